@@ -28,9 +28,9 @@ use std::process::ExitCode;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use counting::{count, measured};
+use counting::{count_instructions, measured};
 use serfling::cluster::Cluster;
-use serfling::gossip::Queue;
+use serfling::gossip::BroadcastKind;
 use serfling::gossip::internals::{Ack, Envelope, EnvelopeConfig, Message, PacketScratch, Ping};
 use serfling::log_ring::LogRing;
 use serfling::model::{NetworkCommand, NetworkEvent};
@@ -41,265 +41,295 @@ use serfling::util::msgpack::frame::Scanner;
 use serfling::util::timer_wheel::TimerWheel;
 use serfling::wire::rpc::{self as message, CoordinateRequest, MembersFilteredRequest, Text};
 
-/// Relative differences below this are ignored.
+/// Largest relative increase over the baseline that still passes.
 const TOLERANCE: f64 = 0.05;
-const BASELINE: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/benches/instructions.txt");
+const BASELINE_PATH: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/benches/instructions.txt");
 /// Number of requests per pipelined batch.
-const PIPELINED: usize = 16;
-const ROUNDS: usize = 64;
+const PIPELINE_DEPTH: usize = 16;
+/// Number of pipelined batches per RPC workload.
+const ROUND_COUNT: usize = 64;
 
 /// The workloads. Each runs its setup and then the measured part.
-const WORK: [(&str, fn()); 14] = [
-    ("frame-scanner", frame_scanner),
-    ("session-members", || requests(1, message::Command::Members)),
-    ("session-members-of-1000", || {
-        requests(1000, message::Command::Members)
+const WORKLOADS: [(&str, fn()); 14] = [
+    ("frame-scanner", measure_frame_scanner),
+    ("session-members", || {
+        measure_command(1, message::Command::Members)
     }),
-    ("serf-stats", stats),
-    ("session-get-coordinate", coordinate),
-    ("session-members-filtered", members_filtered),
-    ("session-members-filtered-cold", members_filtered_cold),
-    ("session-event", || events(node::node(1), 0)),
-    ("serf-event", || events(serf(), 0)),
-    ("fan-out-100", || events(node::node(1), 100)),
-    ("timer-wheel", timer_wheel),
-    ("packets", packets),
-    ("probes", probes),
-    ("push-pull-merge", push_pull),
+    ("session-members-of-1000", || {
+        measure_command(1000, message::Command::Members)
+    }),
+    ("serf-stats", measure_stats),
+    ("session-get-coordinate", measure_get_coordinate),
+    ("session-members-filtered", measure_members_filtered),
+    (
+        "session-members-filtered-cold",
+        measure_members_filtered_cold,
+    ),
+    ("session-event", || measure_events(node::fleet_node(1), 0)),
+    ("serf-event", || measure_events(serf_node(), 0)),
+    ("fan-out-100", || measure_events(node::fleet_node(1), 100)),
+    ("timer-wheel", measure_timer_wheel),
+    ("packets", measure_packets),
+    ("probes", measure_probes),
+    ("push-pull-merge", measure_push_pull_merge),
 ];
 
 fn main() -> ExitCode {
-    // `cargo bench` passes `--bench`.
-    let mut arguments = std::env::args()
-        .skip(1)
-        .filter(|argument| argument != "--bench");
-    let argument = arguments.next();
-    if let Some((_, work)) = WORK
+    // Ignore the `--bench` flag that `cargo bench` passes.
+    let mut args = std::env::args().skip(1).filter(|arg| arg != "--bench");
+    let arg = args.next();
+    // Given a workload's name, this is the child process that runs under callgrind.
+    if let Some((_, workload)) = WORKLOADS
         .iter()
-        .find(|(name, _)| argument.as_deref() == Some(*name))
+        .find(|(name, _)| arg.as_deref() == Some(*name))
     {
-        work();
+        workload();
         return ExitCode::SUCCESS;
     }
     if !cfg!(target_arch = "x86_64") {
         println!("the baseline is of x86-64: nothing is compared here");
         return ExitCode::SUCCESS;
     }
-    let counts: BTreeMap<&str, u64> = WORK
+    let counts: BTreeMap<&str, u64> = WORKLOADS
         .iter()
-        .map(|(name, _)| (*name, count(&[name]).0.iter().sum()))
+        .map(|(name, _)| (*name, count_instructions(&[name]).0.iter().sum()))
         .collect();
-    if argument.as_deref() == Some("--update") {
+    if arg.as_deref() == Some("--update") {
         let lines = counts
             .iter()
             .map(|(name, count)| format!("{name} {count}\n"));
-        std::fs::write(BASELINE, lines.collect::<String>()).expect("the baseline is written");
+        std::fs::write(BASELINE_PATH, lines.collect::<String>()).expect("the baseline is written");
         return ExitCode::SUCCESS;
     }
-    compare(&counts)
+    compare_with_baseline(&counts)
 }
 
-fn compare(counts: &BTreeMap<&str, u64>) -> ExitCode {
-    let baseline = std::fs::read_to_string(BASELINE).unwrap_or_default();
+fn compare_with_baseline(counts: &BTreeMap<&str, u64>) -> ExitCode {
+    let baseline = std::fs::read_to_string(BASELINE_PATH).unwrap_or_default();
     let baseline: BTreeMap<&str, u64> = baseline
         .lines()
         .filter_map(|line| line.split_once(' '))
         .filter_map(|(name, count)| Some((name, count.parse().ok()?)))
         .collect();
-    let mut all_hold = true;
+    let mut all_within_tolerance = true;
     for (name, count) in counts {
         let change = match baseline.get(name) {
-            Some(before) => *count as f64 / *before as f64 - 1.0,
+            Some(baseline_count) => *count as f64 / *baseline_count as f64 - 1.0,
             None => f64::INFINITY,
         };
-        all_hold &= change <= TOLERANCE;
+        all_within_tolerance &= change <= TOLERANCE;
         // A decrease is not a failure, because the compiler may optimize unchanged code differently.
         let verdict = match change {
-            more if more > TOLERANCE => "  too many",
-            fewer if fewer < -TOLERANCE => "  fewer",
+            increase if increase > TOLERANCE => "  too many",
+            decrease if decrease < -TOLERANCE => "  fewer",
             _ => "",
         };
         println!("{name:<26} {count:>12} {:>+7.1} %{verdict}", change * 100.0);
     }
-    if all_hold {
+    if all_within_tolerance {
         return ExitCode::SUCCESS;
     }
     println!("if the change is intended, run: tests/task instructions --update");
     ExitCode::FAILURE
 }
 
-fn frame_scanner() {
-    let header = b"\x82\xa7Command\xa7members\xa3Seq\xcd\x12\x34";
-    let mut list = b"\xdc\x27\x10".to_vec();
+/// Measures framing 1,000 request headers and one array of 10,000 (0x2710) small maps.
+fn measure_frame_scanner() {
+    let request_header = b"\x82\xa7Command\xa7members\xa3Seq\xcd\x12\x34";
+    let mut large_array = b"\xdc\x27\x10".to_vec();
     for _ in 0..10_000 {
-        list.extend(b"\x82\xa1a\x01\xa1b\x02");
+        large_array.extend(b"\x82\xa1a\x01\xa1b\x02");
     }
     measured(&mut || {
         for _ in 0..1000 {
-            black_box(Scanner::new(1 << 20).scan(black_box(header))).expect("it is whole");
+            black_box(Scanner::new(1 << 20).scan(black_box(request_header)))
+                .expect("the frame is within the limit");
         }
-        black_box(Scanner::new(1 << 20).scan(black_box(&list))).expect("it is whole");
+        black_box(Scanner::new(1 << 20).scan(black_box(&large_array)))
+            .expect("the frame is within the limit");
     });
 }
 
-fn ask(members: usize, request: &[u8]) {
-    ask_each(members, &vec![request.repeat(PIPELINED); ROUNDS]);
-}
-
-/// Sends these requests, one round after the other.
-fn ask_each(members: usize, rounds: &[Vec<u8>]) {
-    let (mut node, now) = node::node(members);
-    let id = node::client(&mut node, now);
-    let (mut taken, mut gathered) = (0, GatherBuffer::default());
-    measured(&mut || {
-        for requests in rounds {
-            node.handle_bytes(now, id, requests);
-            taken += node::take(&mut node, id, &mut gathered);
-            while node.handle_ready(now) {
-                taken += node::take(&mut node, id, &mut gathered);
-            }
-        }
-    });
-    assert!(taken > ROUNDS * PIPELINED, "every request is answered");
-}
-
-fn requests(members: usize, command: message::Command) {
-    ask(members, &node::request::<()>(command, None));
-}
-
-/// `stats` of a gossiping node. The clock advances between requests, because requests of the same instant share one response.
-fn stats() {
-    let (mut node, start) = serf();
-    let id = node::client(&mut node, start);
-    let request = node::request::<()>(message::Command::Stats, None);
-    let (mut taken, mut gathered) = (0, GatherBuffer::default());
-    measured(&mut || {
-        for round in 0..ROUNDS {
-            let now = start + Duration::from_micros(round as u64);
-            node.handle_bytes(now, id, &request);
-            node.handle_ready(now);
-            taken += node::take(&mut node, id, &mut gathered);
-        }
-    });
-    assert!(taken > ROUNDS * 1000, "every request is answered");
-}
-
-fn coordinate() {
-    let body = CoordinateRequest {
-        node: Text::new("n1"),
-    };
-    ask(
-        1,
-        &node::request(message::Command::GetCoordinate, Some(&body)),
+fn measure_pipelined(member_count: usize, request: &[u8]) {
+    measure_rounds(
+        member_count,
+        &vec![request.repeat(PIPELINE_DEPTH); ROUND_COUNT],
     );
 }
 
-fn members_filtered() {
+/// Measures a client that sends each entry of `rounds` as one pipelined batch and drains the responses.
+fn measure_rounds(member_count: usize, rounds: &[Vec<u8>]) {
+    let (mut node, now) = node::fleet_node(member_count);
+    let id = node::connect_client(&mut node, now);
+    let (mut sent_bytes, mut gather_buffer) = (0, GatherBuffer::default());
+    measured(&mut || {
+        for requests in rounds {
+            node.handle_client_bytes(now, id, requests);
+            sent_bytes += node::drain_output(&mut node, id, &mut gather_buffer);
+            while node.handle_deferred_requests(now) {
+                sent_bytes += node::drain_output(&mut node, id, &mut gather_buffer);
+            }
+        }
+    });
+    assert!(
+        sent_bytes > ROUND_COUNT * PIPELINE_DEPTH,
+        "every request gets a response"
+    );
+}
+
+fn measure_command(member_count: usize, command: message::Command) {
+    measure_pipelined(member_count, &node::encode_request::<()>(command, None));
+}
+
+/// Measures `stats` on a gossiping node. The clock advances between requests, because requests at the same instant
+/// share one response.
+fn measure_stats() {
+    let (mut node, start) = serf_node();
+    let id = node::connect_client(&mut node, start);
+    let request = node::encode_request::<()>(message::Command::Stats, None);
+    let (mut sent_bytes, mut gather_buffer) = (0, GatherBuffer::default());
+    measured(&mut || {
+        for round in 0..ROUND_COUNT {
+            let now = start + Duration::from_micros(round as u64);
+            node.handle_client_bytes(now, id, &request);
+            node.handle_deferred_requests(now);
+            sent_bytes += node::drain_output(&mut node, id, &mut gather_buffer);
+        }
+    });
+    assert!(
+        sent_bytes > ROUND_COUNT * 1000,
+        "every request gets a response"
+    );
+}
+
+fn measure_get_coordinate() {
+    let body = CoordinateRequest {
+        node: Text::new("n1"),
+    };
+    measure_pipelined(
+        1,
+        &node::encode_request(message::Command::GetCoordinate, Some(&body)),
+    );
+}
+
+fn measure_members_filtered() {
     let body = MembersFilteredRequest {
         status: Text::new("alive"),
         ..MembersFilteredRequest::default()
     };
-    ask(
+    measure_pipelined(
         100,
-        &node::request(message::Command::MembersFiltered, Some(&body)),
+        &node::encode_request(message::Command::MembersFiltered, Some(&body)),
     );
 }
 
-/// Filters that are not cached.
-fn members_filtered_cold() {
-    let request = |number: usize| {
+/// Measures `members-filtered` with a distinct pattern per request, so that every request misses the cache.
+fn measure_members_filtered_cold() {
+    let encode_request = |number: usize| {
         let name = format!(r"\w+-\d+|{number:06}");
         let body = MembersFilteredRequest {
             name: Text::new(&name),
             ..MembersFilteredRequest::default()
         };
-        node::request(message::Command::MembersFiltered, Some(&body))
+        node::encode_request(message::Command::MembersFiltered, Some(&body))
     };
-    let round = |round| (0..PIPELINED).flat_map(move |at| request(round * PIPELINED + at));
-    let rounds: Vec<Vec<u8>> = (0..ROUNDS).map(|at| round(at).collect()).collect();
-    ask_each(100, &rounds);
+    let round =
+        |round| (0..PIPELINE_DEPTH).flat_map(move |i| encode_request(round * PIPELINE_DEPTH + i));
+    let rounds: Vec<Vec<u8>> = (0..ROUND_COUNT).map(|i| round(i).collect()).collect();
+    measure_rounds(100, &rounds);
 }
 
-/// The RPC server in front of a node that gossips, as in an agent.
-fn serf() -> (Node<Serf>, Instant) {
-    let now = gossip::now();
-    let sessions =
-        Sessions::new(now, Config::default(), Arc::new(LogRing::new())).expect("it starts");
-    let serf = gossip::serf(EnvelopeConfig::default());
+/// Creates an RPC server backed by a gossiping node, as in an agent.
+fn serf_node() -> (Node<Serf>, Instant) {
+    let now = gossip::frozen_now();
+    let sessions = Sessions::new(now, Config::default(), Arc::new(LogRing::new()))
+        .expect("the configuration is valid");
+    let serf = gossip::new_serf(EnvelopeConfig::default());
     let node = Node::new(now, serf, sessions);
     (node, now)
 }
 
-fn events<C: Cluster>((mut node, now): (Node<C>, Instant), subscribers: usize) {
-    let publisher = node::client(&mut node, now);
+/// Measures a client publishing pipelined user events, each of which is delivered to the given number of
+/// subscribers.
+fn measure_events<C: Cluster>((mut node, now): (Node<C>, Instant), subscribers: usize) {
+    let publisher = node::connect_client(&mut node, now);
     let subscribers: Vec<_> = (0..subscribers)
-        .map(|_| node::subscriber(&mut node, now, "user:deploy"))
+        .map(|_| node::connect_subscriber(&mut node, now, "user:deploy"))
         .collect();
-    let events = node::event("deploy").repeat(PIPELINED);
-    let (mut taken, mut gathered) = (0, GatherBuffer::default());
+    let batch = node::encode_event_request("deploy").repeat(PIPELINE_DEPTH);
+    let (mut sent_bytes, mut gather_buffer) = (0, GatherBuffer::default());
     measured(&mut || {
-        for _ in 0..ROUNDS {
-            node.handle_bytes(now, publisher, &events);
-            node.handle_ready(now);
-            taken += node::take(&mut node, publisher, &mut gathered);
+        for _ in 0..ROUND_COUNT {
+            node.handle_client_bytes(now, publisher, &batch);
+            node.handle_deferred_requests(now);
+            sent_bytes += node::drain_output(&mut node, publisher, &mut gather_buffer);
             for id in &subscribers {
-                taken += node::take(&mut node, *id, &mut gathered);
+                sent_bytes += node::drain_output(&mut node, *id, &mut gather_buffer);
             }
         }
     });
     assert!(
-        taken > ROUNDS * PIPELINED * (1 + subscribers.len()),
-        "everybody hears of it"
+        sent_bytes > ROUND_COUNT * PIPELINE_DEPTH * (1 + subscribers.len()),
+        "every subscriber receives every event"
     );
 }
 
-fn timer_wheel() {
+/// Measures inserting and canceling 10,000 timers in a wheel that holds 10,000 others, and then firing those. The
+/// deadlines are scattered over one minute.
+fn measure_timer_wheel() {
     let start = Instant::now();
     let mut wheel = TimerWheel::new(start);
-    let time = |number: u64| start + Duration::from_millis(number * 37 % 60_000);
+    let deadline = |number: u64| start + Duration::from_millis(number * 37 % 60_000);
     for number in 0..10_000 {
-        wheel.insert(time(number), number);
+        wheel.insert(deadline(number), number);
     }
     measured(&mut || {
         for number in 0..10_000 {
-            let key = wheel.insert(time(number + 7), number);
+            let key = wheel.insert(deadline(number + 7), number);
             wheel.cancel(key);
         }
         let end = start + Duration::from_secs(60);
-        let fired = std::iter::from_fn(|| wheel.pop_expired(end)).count();
-        assert_eq!(fired, 10_000);
+        let fired_count = std::iter::from_fn(|| wheel.pop_expired(end)).count();
+        assert_eq!(fired_count, 10_000);
     });
 }
 
-fn packets() {
-    let packets = gossip::packets(gossip::Wrapping::Compressed, 200);
-    let mut serf = gossip::member(gossip::Wrapping::Compressed.envelope());
-    measured(&mut || gossip::take_packets(&mut serf, &packets));
+/// Measures receiving 200 typical compressed gossip packets.
+fn measure_packets() {
+    let packets = gossip::typical_packets(gossip::EnvelopeKind::Compressed, 200);
+    let mut serf = gossip::joined_serf(gossip::EnvelopeKind::Compressed.envelope());
+    measured(&mut || gossip::receive_packets(&mut serf, &packets));
 }
 
-/// A thousand probes by a node with a hundred peers. Each probe is acked and followed by a probe of this node.
-fn probes() {
-    let mut plain = EnvelopeConfig::default();
-    plain.compress = false;
-    let mut serf = gossip::serf(plain.clone());
-    gossip::merge(&mut serf, 0, &gossip::sealed(plain.clone(), 100));
-    let (envelope, mut scratch) = (Envelope::new(plain), PacketScratch::default());
-    let mut now = gossip::now();
-    let mut turn = |serf: &mut Serf| {
-        now = serf.poll_timeout().map_or(now, |due| due.max(now));
+/// Measures 1,000 probes by a node with 100 peers. Each peer acks the probe and then pings the node in return.
+fn measure_probes() {
+    let mut uncompressed = EnvelopeConfig::default();
+    uncompressed.compress = false;
+    let mut serf = gossip::new_serf(uncompressed.clone());
+    gossip::merge_push_pull(
+        &mut serf,
+        0,
+        &gossip::sealed_push_pull(uncompressed.clone(), 100),
+    );
+    let (envelope, mut scratch) = (Envelope::new(uncompressed), PacketScratch::default());
+    let mut now = gossip::frozen_now();
+    let mut run_iteration = |serf: &mut Serf| {
+        now = serf
+            .poll_timeout()
+            .map_or(now, |deadline| deadline.max(now));
         serf.handle_timeout(now);
-        let mut answered = 0;
+        let mut ack_count = 0;
         while let Some(command) = serf.poll_network() {
             let NetworkCommand::SendPacket { to, payload } = command else {
                 continue;
             };
             let mut messages = envelope
                 .open_packet(&payload, &mut scratch)
-                .expect("a packet");
+                .expect("the packet is valid");
             // Piggybacked broadcasts may follow the ping.
             if let Some(Ok(Message::Ping(ping))) = messages.next().map(Message::decode) {
                 let ack = Message::Ack(Ack::new(ping.seq, b""));
-                let back = Message::Ping(Ping {
+                let reverse_ping = Message::Ping(Ping {
                     seq: 1,
                     node: "me".into(),
                     source_addr: Some(to.ip()),
@@ -307,36 +337,37 @@ fn probes() {
                     source_node: ping.node,
                     ..Ping::default()
                 });
-                for payload in [&ack.to_bytes(), &back.to_bytes()] {
+                for payload in [&ack.to_bytes(), &reverse_ping.to_bytes()] {
                     serf.handle_network(now, NetworkEvent::Packet { from: to, payload });
                 }
-                answered += 1;
+                ack_count += 1;
             }
         }
         while let Some(output) = serf.poll_output() {
             black_box(output);
         }
-        answered
+        ack_count
     };
-    while serf.gossip().queued(Queue::Membership) > 0 {
-        turn(&mut serf);
+    // Send the broadcasts from the merge first, so that only the steady state is measured.
+    while serf.gossip().queue_len(BroadcastKind::Membership) > 0 {
+        run_iteration(&mut serf);
     }
     measured(&mut || {
-        let mut answered = 0;
-        while answered < 1000 {
-            answered += turn(&mut serf);
+        let mut ack_count = 0;
+        while ack_count < 1000 {
+            ack_count += run_iteration(&mut serf);
         }
     });
 }
 
-/// A push/pull with new nodes, then the same again.
-fn push_pull() {
-    let mut plain = EnvelopeConfig::default();
-    plain.compress = false;
-    let bytes = gossip::sealed(plain, 2000);
-    let mut serf = gossip::serf(EnvelopeConfig::default());
+/// Measures merging a push/pull of 2,000 new members, and then merging the same push/pull again.
+fn measure_push_pull_merge() {
+    let mut uncompressed = EnvelopeConfig::default();
+    uncompressed.compress = false;
+    let bytes = gossip::sealed_push_pull(uncompressed, 2000);
+    let mut serf = gossip::new_serf(EnvelopeConfig::default());
     measured(&mut || {
-        gossip::merge(&mut serf, 0, &bytes);
-        gossip::merge(&mut serf, 1, &bytes);
+        gossip::merge_push_pull(&mut serf, 0, &bytes);
+        gossip::merge_push_pull(&mut serf, 1, &bytes);
     });
 }

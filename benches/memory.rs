@@ -22,80 +22,98 @@ use peak_alloc::PeakAlloc;
 use rand::SeedableRng;
 use rand::rngs::StdRng;
 use serfling::cluster::Cluster;
-use serfling::gossip::Queue;
+use serfling::gossip::BroadcastKind;
 use serfling::gossip::internals::{Ack, Envelope, EnvelopeConfig, Message, StreamEnd};
 use serfling::model::{NetworkCommand, NetworkEvent, Operation};
 use serfling::serf::{Serf, SerfConfig};
 
-use gossip_fixture::{addr, merge, sealed, state};
+use gossip_fixture::{encode_push_pull_message, merge_push_pull, node_addr, sealed_push_pull};
 
 #[global_allocator]
 static ALLOCATOR: PeakAlloc = PeakAlloc;
 
-/// These include counts just above and just below powers of two, where hash tables have the most and the least spare capacity.
-const COUNTS: [u32; 6] = [1_000, 10_000, 16_400, 20_000, 32_700, 100_000];
-const JOINS: &str = "joins";
-const WAYS: [&str; 2] = [JOINS, "is joined"];
-/// Length of each member's name and tags.
-const BARE_BYTES: usize = "node-00000".len() + "dceastroleweb".len();
+/// The cluster sizes to measure. Some lie just above or below a power of two, where hash tables have the most and
+/// the least spare capacity.
+const MEMBER_COUNTS: [u32; 6] = [1_000, 10_000, 16_400, 20_000, 32_700, 100_000];
+const NODE_JOINS_CLUSTER: &str = "joins";
+const JOIN_DIRECTIONS: [&str; 2] = [NODE_JOINS_CLUSTER, "is joined"];
+/// Total length of each member's name and its tags `dc=east` and `role=web`, which the results exclude.
+const NAME_AND_TAGS_BYTES: usize = "node-00000".len() + "dceastroleweb".len();
 
 fn main() {
-    let mut words = std::env::args().skip(1);
-    if let Some(way) = words.next().filter(|word| WAYS.contains(&&**word)) {
-        let count = words.next().and_then(|word| word.parse().ok());
-        measure(&way, count.expect("a number of members"));
+    let mut args = std::env::args().skip(1);
+    // With arguments, this is a child process that measures a single row.
+    if let Some(direction) = args.next().filter(|arg| JOIN_DIRECTIONS.contains(&&**arg)) {
+        let member_count = args.next().and_then(|arg| arg.parse().ok());
+        measure(
+            &direction,
+            member_count.expect("the second argument is a member count"),
+        );
         return;
     }
     println!("Bytes for each known member, beyond its name and tags:\n");
     println!("| the node | members | allocated | at the most, while they come | resident |");
     println!("|---|---|---|---|---|");
-    for way in WAYS {
-        for count in COUNTS {
-            let itself = std::env::current_exe().expect("its own path");
-            let status = Command::new(itself)
-                .args([way, &count.to_string()])
+    for direction in JOIN_DIRECTIONS {
+        for member_count in MEMBER_COUNTS {
+            let exe = std::env::current_exe().expect("failed to locate the current executable");
+            let status = Command::new(exe)
+                .args([direction, &member_count.to_string()])
                 .status();
-            assert!(status.expect("it runs").success(), "no figures");
+            assert!(
+                status.expect("failed to spawn the measurement").success(),
+                "the measurement failed"
+            );
         }
     }
 }
 
-/// Merges `count` members, waits until all broadcasts have been sent, and prints a row.
-fn measure(way: &str, count: u32) {
+/// Merges `member_count` members, waits until all broadcasts have been sent, and prints a row.
+fn measure(direction: &str, member_count: u32) {
     let mut config = SerfConfig::new("me", ([10, 0, 0, 0], 7946).into());
-    // Only the pings that verify new members are acked here. Regular probes would make members fail.
+    // Disable regular probes, which could mark the simulated members as failed. Only the pings that verify new
+    // members are sent, and the limits on unverified members are lifted.
     config.gossip.timing.probe_interval = Duration::from_secs(24 * 60 * 60);
     config.gossip.unverified.count = usize::MAX / 2;
     config.gossip.unverified.bytes = usize::MAX / 2;
-    config.gossip.envelope = plain();
-    let mut serf = Serf::new(Instant::now(), config, StdRng::seed_from_u64(3)).expect("it starts");
+    config.gossip.envelope = uncompressed_envelope();
+    let mut serf = Serf::new(Instant::now(), config, StdRng::seed_from_u64(3))
+        .expect("the configuration is valid");
     let resident_before = resident_bytes();
-    let before = ALLOCATOR.current_usage();
+    let allocated_before = ALLOCATOR.current_usage();
     ALLOCATOR.reset_peak_usage();
-    if way == JOINS {
-        join(&mut serf, count);
+    if direction == NODE_JOINS_CLUSTER {
+        join_cluster(&mut serf, member_count);
     } else {
-        merge(&mut serf, 0, &sealed(plain(), count));
+        merge_push_pull(
+            &mut serf,
+            0,
+            &sealed_push_pull(uncompressed_envelope(), member_count),
+        );
     }
     let mut now = Instant::now();
-    while serf.gossip().queued(Queue::Membership) > 0 {
-        now = now.max(serf.poll_timeout().expect("gossip goes on"));
+    while serf.gossip().queue_len(BroadcastKind::Membership) > 0 {
+        now = now.max(
+            serf.poll_timeout()
+                .expect("queued broadcasts keep a timer armed"),
+        );
         serf.handle_timeout(now);
-        answer_pings(&mut serf, now);
+        ack_pings(&mut serf, now);
         while serf.poll_output().is_some() {}
     }
-    assert_eq!(serf.member_count(), count as usize + 1);
-    let each = |bytes: usize| (bytes / count as usize).saturating_sub(BARE_BYTES);
+    assert_eq!(serf.member_count(), member_count as usize + 1);
+    let per_member =
+        |bytes: usize| (bytes / member_count as usize).saturating_sub(NAME_AND_TAGS_BYTES);
     println!(
-        "| {way} | {count} | {} | {} | {} |",
-        each(ALLOCATOR.current_usage() - before),
-        each(ALLOCATOR.peak_usage() - before),
-        each(resident_bytes().saturating_sub(resident_before)),
+        "| {direction} | {member_count} | {} | {} | {} |",
+        per_member(ALLOCATOR.current_usage() - allocated_before),
+        per_member(ALLOCATOR.peak_usage() - allocated_before),
+        per_member(resident_bytes().saturating_sub(resident_before)),
     );
 }
 
 /// Acks all pending pings, so that the members count as verified.
-fn answer_pings(serf: &mut Serf, now: Instant) {
+fn ack_pings(serf: &mut Serf, now: Instant) {
     while let Some(command) = serf.poll_network() {
         if let NetworkCommand::SendPacket { to, payload } = command
             && let Ok(Message::Ping(ping)) = Message::decode(&payload)
@@ -107,28 +125,33 @@ fn answer_pings(serf: &mut Serf, now: Instant) {
     }
 }
 
-fn plain() -> EnvelopeConfig {
+fn uncompressed_envelope() -> EnvelopeConfig {
     let mut config = EnvelopeConfig::default();
     config.compress = false;
     config
 }
 
-/// Joins a node that knows this many members.
-fn join(serf: &mut Serf, count: u32) {
+/// Joins a simulated peer whose push/pull lists `member_count` members.
+fn join_cluster(serf: &mut Serf, member_count: u32) {
     let now = Instant::now();
-    let addresses = vec![addr(1).to_string()];
+    let addresses = vec![node_addr(1).to_string()];
     let replay = false;
     serf.start(now, Operation::Join { addresses, replay });
     let Some(NetworkCommand::Connect { stream, .. }) = serf.poll_network() else {
-        panic!("it dials nobody");
+        panic!("the join opened no connection");
     };
     serf.handle_network(now, NetworkEvent::Connected { stream });
     while serf.poll_network().is_some() {}
     let mut rng = StdRng::seed_from_u64(1);
-    let bytes = Envelope::new(plain()).seal_stream(StreamEnd::Accepter, state(count), &mut rng);
+    let bytes = Envelope::new(uncompressed_envelope()).seal_stream(
+        StreamEnd::Acceptor,
+        encode_push_pull_message(member_count),
+        &mut rng,
+    );
     for bytes in bytes.chunks(64 * 1024) {
         serf.handle_network(now, NetworkEvent::Received { stream, bytes });
     }
+    // Free the input, which is not part of the node's memory.
     drop(bytes);
     while serf.poll_timeout() == Some(now) {
         serf.handle_timeout(now);
@@ -136,8 +159,12 @@ fn join(serf: &mut Serf, count: u32) {
     }
 }
 
+/// Returns this process's resident set size, assuming 4 KiB pages.
 fn resident_bytes() -> usize {
     let statm = std::fs::read_to_string("/proc/self/statm").unwrap_or_default();
-    let pages = statm.split(' ').nth(1).and_then(|pages| pages.parse().ok());
-    pages.unwrap_or(0) * 4096
+    let resident_pages = statm
+        .split(' ')
+        .nth(1)
+        .and_then(|resident_pages| resident_pages.parse().ok());
+    resident_pages.unwrap_or(0) * 4096
 }

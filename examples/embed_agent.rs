@@ -10,38 +10,40 @@ use std::io::Write;
 use serfling::cluster::Cluster;
 use serfling::gossip::Keyring;
 use serfling::model::Event;
-use serfling::node::{END_SIGNALS, NodeEvent, Server};
+use serfling::node::{NodeEvent, Server, TERMINATION_SIGNALS};
 use serfling::serf::SerfConfig;
 
 fn main() -> Result<(), Box<dyn Error>> {
     let args: Vec<String> = std::env::args().skip(1).collect();
-    let [name, address, rpc_address, members @ ..] = &*args else {
+    let [name, address, rpc_address, seeds @ ..] = &*args else {
         return Err("usage: embed_agent NAME ADDRESS RPC-ADDRESS [MEMBER]...".into());
     };
     let mut config = SerfConfig::new(name, address.parse()?);
-    config.gossip.seeds = members.to_vec();
-    if let Ok(key) = std::env::var("ENCRYPT_KEY") {
-        config.gossip.envelope.keyring = Some(Keyring::new(key.parse()?));
+    config.gossip.seeds = seeds.to_vec();
+    if let Ok(encoded_key) = std::env::var("ENCRYPT_KEY") {
+        config.gossip.envelope.keyring = Some(Keyring::new(encoded_key.parse()?));
     }
     let mut server = Server::serf(config, Default::default())?;
+    // Send log records to the server's log ring, from which `serf monitor` streams them.
     log::set_boxed_logger(Box::new(server.log()))?;
     log::set_max_level(log::LevelFilter::Debug);
     server.listen(&rpc_address.parse()?)?;
     server.enable_events();
-    server.watch_signals(&END_SIGNALS)?;
-    let mut out = std::io::stdout();
+    server.watch_signals(&TERMINATION_SIGNALS)?;
+    let mut stdout = std::io::stdout();
     while !server.is_stopped() {
+        // Run one event loop iteration, which blocks until there is work to do.
         server.turn(None)?;
         while let Some(event) = server.poll_event() {
             match event {
                 NodeEvent::Event(Event::Member(event)) => {
                     for member in event.members {
-                        writeln!(out, "{} {}", event.kind, member.name)?;
+                        writeln!(stdout, "{} {}", event.kind, member.name)?;
                     }
                 }
-                NodeEvent::Event(Event::User(event)) => writeln!(out, "event {}", event.name)?,
+                NodeEvent::Event(Event::User(event)) => writeln!(stdout, "event {}", event.name)?,
                 NodeEvent::Event(Event::Query(query)) => {
-                    // This fails if the query's deadline has passed.
+                    // Ignore the error, which means that the query's deadline has passed.
                     let _ = server
                         .with_cluster(|serf, now| serf.respond(now, query.id, name.as_bytes()));
                 }

@@ -1,15 +1,15 @@
 //! Simple leader election on top of cluster membership: `cargo run --example embed_leader NAME ADDRESS [SEED]...`.
 //!
-//! The live member with the lowest name is the leader. A node abstains while it is still looking for its cluster, or while
-//! another node may own its name, so that it does not wrongly elect itself. During a network partition, each side has its own
-//! leader.
+//! The live member with the lowest name is the leader. A node abstains until it has joined its cluster, and while
+//! its name may conflict with another node's, so that it does not wrongly elect itself. There is no quorum: during a
+//! network partition, each side has its own leader.
 
 use std::error::Error;
 use std::io::Write;
 
 use serfling::cluster::{Cluster, Output};
 use serfling::model::MemberStatus;
-use serfling::node::{END_SIGNALS, NodeEvent, Server};
+use serfling::node::{NodeEvent, Server, TERMINATION_SIGNALS};
 use serfling::serf::SerfConfig;
 
 fn main() -> Result<(), Box<dyn Error>> {
@@ -19,6 +19,7 @@ fn main() -> Result<(), Box<dyn Error>> {
     run(&name, &address, args.collect(), &mut std::io::stdout())
 }
 
+/// Runs the node until it is stopped by a signal, and prints the leader's name to `out` whenever the leader changes.
 pub(crate) fn run(
     name: &str,
     address: &str,
@@ -29,7 +30,7 @@ pub(crate) fn run(
     config.gossip.seeds = seeds;
     let mut server = Server::serf(config, Default::default())?;
     server.enable_events();
-    server.watch_signals(&END_SIGNALS)?;
+    server.watch_signals(&TERMINATION_SIGNALS)?;
     let mut leader = None;
     while !server.is_stopped() {
         server.turn(None)?;
@@ -43,20 +44,20 @@ pub(crate) fn run(
             }
         }
         let cluster = server.node().cluster();
-        // The first node of a cluster has no seeds, so it does not wait here.
+        // Abstain until the node has joined. The first node of a cluster has no seeds, so it does not wait here.
         if !cluster.has_found_cluster() {
             continue;
         }
         let members = cluster.members();
-        let living = members
+        let alive_members = members
             .iter()
             .filter(|member| member.status == MemberStatus::Alive);
-        let lowest = living.map(|member| &member.name).min();
-        if let Some(next) = lowest
-            && leader.as_ref() != Some(next)
+        let lowest_name = alive_members.map(|member| &member.name).min();
+        if let Some(candidate) = lowest_name
+            && leader.as_ref() != Some(candidate)
         {
-            writeln!(out, "{next} leads")?;
-            leader = Some(next.clone());
+            writeln!(out, "{candidate} leads")?;
+            leader = Some(candidate.clone());
         }
     }
     Ok(())

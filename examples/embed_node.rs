@@ -1,11 +1,14 @@
-//! Embeds a Serf node in an application, without RPC: `cargo run --example embed_node NAME ADDRESS [MEMBER]`.
+//! Embeds a Serf node in an application, without RPC. The node prints cluster events and responds to every query.
+//!
+//! Run `cargo run --example embed_node NAME ADDRESS [MEMBER]`, where `MEMBER` is the address of a node in the
+//! cluster to join.
 
 use std::error::Error;
 use std::io::Write;
 
 use serfling::cluster::{Cluster, Output};
 use serfling::model::Event;
-use serfling::node::{END_SIGNALS, NodeEvent, Server};
+use serfling::node::{NodeEvent, Server, TERMINATION_SIGNALS};
 use serfling::serf::SerfConfig;
 
 fn main() -> Result<(), Box<dyn Error>> {
@@ -15,6 +18,7 @@ fn main() -> Result<(), Box<dyn Error>> {
     run(&name, &address, args.next(), &mut std::io::stdout())
 }
 
+/// Runs the node until it is stopped by a signal, and prints its events to `out`.
 pub(crate) fn run(
     name: &str,
     address: &str,
@@ -23,11 +27,11 @@ pub(crate) fn run(
 ) -> Result<(), Box<dyn Error>> {
     let mut config = SerfConfig::new(name, address.parse()?);
     config.tags = [("role", "example")].into();
-    // Seeds are retried until they respond.
+    // A seed is the address of an existing member. The node retries joining it until it responds.
     config.gossip.seeds.extend(member);
     let mut server = Server::serf(config, Default::default())?;
     server.enable_events();
-    server.watch_signals(&END_SIGNALS)?;
+    server.watch_signals(&TERMINATION_SIGNALS)?;
     while !server.is_stopped() {
         server.turn(None)?;
         while let Some(event) = server.poll_event() {
@@ -39,7 +43,8 @@ pub(crate) fn run(
                 }
                 NodeEvent::Event(Event::User(event)) => writeln!(out, "event {}", event.name)?,
                 NodeEvent::Event(Event::Query(query)) => {
-                    // This fails if the query's deadline has passed or a response was already sent.
+                    // Ignore the error, which means that the query's deadline has passed or that a response was
+                    // already sent.
                     let _ = server.with_cluster(|serf, now| serf.respond(now, query.id, b"here"));
                 }
                 NodeEvent::Output(Output::SeedAnswered { seed }) => writeln!(out, "found {seed}")?,

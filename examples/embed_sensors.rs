@@ -10,59 +10,71 @@ use std::time::Instant;
 use serfling::address::RpcAddr;
 use serfling::cluster::{Cluster, MemberTable, Output};
 use serfling::model::{
-    ClusterError, JoinFailures, Member, MemberStatus, Operation, OperationId, Outcome, QueryId,
-    QueryRequest,
+    ClusterError, JoinFailures, Member, MemberStatus, Operation, OperationId, OperationOutcome,
+    QueryId, QueryRequest,
 };
-use serfling::node::{END_SIGNALS, Server};
+use serfling::node::{Server, TERMINATION_SIGNALS};
 
-const SENSORS: u16 = 999;
-const PORT: u16 = 4000;
+const SENSOR_COUNT: u16 = 999;
+const MEMBER_PORT: u16 = 4000;
 
 fn main() -> Result<(), Box<dyn Error>> {
     let address = std::env::args().nth(1);
     serve(&address.as_deref().unwrap_or("127.0.0.1:7373").parse()?)
 }
 
+/// Serves RPC on `address` until a signal or a client's `leave` request stops the server.
 pub(crate) fn serve(address: &RpcAddr) -> Result<(), Box<dyn Error>> {
-    let mut server = Server::new(Default::default(), Sensors(sensors()), Default::default())?;
+    let mut server = Server::new(
+        Default::default(),
+        SensorGateway(initial_members()),
+        Default::default(),
+    )?;
     server.listen(address)?;
-    server.watch_signals(&END_SIGNALS)?;
+    server.watch_signals(&TERMINATION_SIGNALS)?;
     server.run()?;
     Ok(())
 }
 
-/// The gateway and its sensors.
-struct Sensors(MemberTable);
+/// A custom backend whose member table holds the gateway, as the local member, and its sensors.
+struct SensorGateway(MemberTable);
 
-fn sensors() -> MemberTable {
-    let mut members = MemberTable::new(Member::alive("gateway", [10, 0, 255, 1].into(), PORT));
-    for number in 1..=SENSORS {
-        let [high, low] = number.to_be_bytes();
+/// Creates the gateway and the sensors, which alternate between two sites.
+fn initial_members() -> MemberTable {
+    let mut members = MemberTable::new(Member::alive(
+        "gateway",
+        [10, 0, 255, 1].into(),
+        MEMBER_PORT,
+    ));
+    for number in 1..=SENSOR_COUNT {
+        let [high_octet, low_octet] = number.to_be_bytes();
         let site = ["north", "south"][usize::from(number % 2)];
         let name = format!("sensor-{number:03}");
-        let sensor = Member::alive(name, [10, 0, high, low].into(), PORT);
+        let sensor = Member::alive(name, [10, 0, high_octet, low_octet].into(), MEMBER_PORT);
         members.put(sensor.with_tags([("site", site)].into()));
     }
     members
 }
 
-impl Sensors {
-    /// Adds a sensor for each address.
-    fn join(&mut self, addresses: &[String]) -> Outcome {
+impl SensorGateway {
+    /// Adds a sensor for each valid IP address, and reports the other addresses as failures.
+    fn join(&mut self, addresses: &[String]) -> OperationOutcome {
         let (mut count, mut failures) = (0, Vec::new());
         for address in addresses {
             match address.parse::<IpAddr>() {
                 Ok(ip) => {
-                    self.0.put(Member::alive(format!("sensor-{ip}"), ip, PORT));
+                    self.0
+                        .put(Member::alive(format!("sensor-{ip}"), ip, MEMBER_PORT));
                     count += 1;
                 }
                 Err(error) => failures.push(format!("Failed to join {address}: {error}")),
             }
         }
         let failures = (!failures.is_empty()).then_some(JoinFailures(failures));
-        Outcome::Joined { count, failures }
+        OperationOutcome::Joined { count, failures }
     }
 
+    /// Marks a sensor as having left or, with `prune`, removes it from the member list.
     fn force_leave(&mut self, name: &str, prune: bool) -> Result<(), ClusterError> {
         let Some(sensor) = self.0.get(name).cloned() else {
             return Err(ClusterError::Other(format!("there is no {name}")));
@@ -76,7 +88,7 @@ impl Sensors {
     }
 }
 
-impl Cluster for Sensors {
+impl Cluster for SensorGateway {
     fn local(&self) -> &Member {
         self.0.local()
     }
@@ -106,31 +118,35 @@ impl Cluster for Sensors {
 
     /// The gateway already has every sensor's reading, so all responses are available immediately.
     fn query(&mut self, _: Instant, request: QueryRequest) -> Result<QueryId, ClusterError> {
-        let (query, asked) = self.0.ask(&request)?;
+        let (query_id, targets) = self.0.begin_query(&request)?;
         if request.name == "temperature" {
-            for sensor in asked {
-                self.0.answer(query, &sensor.name, b"21.5".to_vec());
+            for sensor in targets {
+                self.0.respond(query_id, &sensor.name, b"21.5".to_vec());
             }
         }
-        self.0.end_query(query);
-        Ok(query)
+        self.0.end_query(query_id);
+        Ok(query_id)
     }
 
+    /// Always fails, because this backend never delivers queries to RPC clients.
     fn respond(&mut self, _: Instant, _: QueryId, _: &[u8]) -> Result<(), ClusterError> {
         Err(ClusterError::UnknownQuery)
     }
 
+    /// Every operation completes immediately, and `poll_output` reports its result.
     fn start(&mut self, _: Instant, operation: Operation) -> OperationId {
         let operation_id = self.0.begin_operation();
         let outcome = match operation {
             Operation::Join { addresses, .. } => self.join(&addresses),
-            Operation::Leave => Outcome::Left,
-            Operation::ForceLeave { node, prune } => Outcome::Done(self.force_leave(&node, prune)),
+            Operation::Leave => OperationOutcome::Left,
+            Operation::ForceLeave { node, prune } => {
+                OperationOutcome::Done(self.force_leave(&node, prune))
+            }
             Operation::SetTags(tags) => {
                 self.0.put(self.0.local().clone().with_tags(tags));
-                Outcome::Done(Ok(()))
+                OperationOutcome::Done(Ok(()))
             }
-            _ => Outcome::Done(Err(ClusterError::Other("sensors have no keys".into()))),
+            _ => OperationOutcome::Done(Err(ClusterError::Other("sensors have no keys".into()))),
         };
         self.0.end_operation(operation_id, outcome);
         operation_id

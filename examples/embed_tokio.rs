@@ -1,7 +1,7 @@
 //! Serves Serf's RPC for a custom backend from a tokio task.
 //!
-//! Run `cargo run --example embed_tokio 127.0.0.1:7373`, then try `serfling members`, `serfling monitor` or `serfling query
-//! load`.
+//! Run `cargo run --example embed_tokio 127.0.0.1:7373`, then try `serfling members`, `serfling monitor` or
+//! `serfling query load`.
 
 #[path = "embed/fleet.rs"]
 mod fleet;
@@ -13,7 +13,7 @@ use std::time::Duration;
 use serfling::address::RpcAddr;
 use serfling::cluster::Cluster;
 use serfling::model::{Event, Member};
-use serfling::node::{END_SIGNALS, NodeEvent, Server};
+use serfling::node::{NodeEvent, Server, TERMINATION_SIGNALS};
 use serfling::rpc::Config;
 use tokio::io::Interest;
 use tokio::io::unix::AsyncFd;
@@ -30,9 +30,10 @@ pub(crate) async fn serve(address: &RpcAddr) -> Result<(), Box<dyn Error>> {
     let mut server = Server::new(Config::default(), Fleet::new("host"), Default::default())?;
     server.listen(address)?;
     server.enable_events();
-    server.watch_signals(&END_SIGNALS)?;
+    server.watch_signals(&TERMINATION_SIGNALS)?;
 
-    // A handle gives other tasks and threads access to the cluster.
+    // A handle gives other tasks and threads access to the cluster. This task adds a member, and then publishes an
+    // event every second until the server stops.
     let handle = server.handle();
     tokio::spawn(async move {
         let truck = Member::alive("truck-1", [10, 0, 0, 1].into(), 7946);
@@ -46,18 +47,20 @@ pub(crate) async fn serve(address: &RpcAddr) -> Result<(), Box<dyn Error>> {
         deprecated,
         reason = "the replacement is unsafe; an owned file descriptor meets its requirement"
     )]
-    let readiness =
+    let server_fd =
         AsyncFd::with_interest(server.as_fd().try_clone_to_owned()?, Interest::READABLE)?;
     while !server.is_stopped() {
+        // Wait until the server has I/O to process or its next timer is due, then run one iteration without
+        // blocking.
         let timeout = server.poll_timeout().unwrap_or(Duration::MAX);
-        if let Ok(ready) = tokio::time::timeout(timeout, readiness.readable()).await {
-            ready?.clear_ready();
+        if let Ok(ready_guard) = tokio::time::timeout(timeout, server_fd.readable()).await {
+            ready_guard?.clear_ready();
         }
         server.turn(Some(Duration::ZERO))?;
         while let Some(event) = server.poll_event() {
             match event {
                 NodeEvent::Event(Event::Query(query)) => {
-                    // This fails if the query's deadline has passed.
+                    // Ignore the error, which means that the query's deadline has passed.
                     let _ = server.with_cluster(|fleet, now| fleet.respond(now, query.id, b"0.5"));
                 }
                 NodeEvent::Signal(_) => server.leave(),

@@ -5,7 +5,8 @@ use std::io::Write;
 
 use serfling::client::{Client, Options, ReconnectingStream, StreamEvent, StreamUpdate};
 
-const CHANGES: &str = "member-join,member-leave,member-failed,member-update,member-reap";
+const MEMBER_EVENT_FILTER: &str =
+    "member-join,member-leave,member-failed,member-update,member-reap";
 
 fn main() -> Result<(), Box<dyn Error>> {
     let address = std::env::args().nth(1);
@@ -13,12 +14,14 @@ fn main() -> Result<(), Box<dyn Error>> {
     watch(&Options::new(address.parse()?), &mut std::io::stdout())
 }
 
-pub(crate) fn watch(agent: &Options, out: &mut dyn Write) -> Result<(), Box<dyn Error>> {
-    let mut stream = ReconnectingStream::new(agent, CHANGES);
+/// Prints the member list after each (re)connection, followed by every membership change.
+pub(crate) fn watch(options: &Options, out: &mut dyn Write) -> Result<(), Box<dyn Error>> {
+    let mut stream = ReconnectingStream::new(options, MEMBER_EVENT_FILTER);
     while let Some(update) = stream.next_update(None)? {
         match update {
             StreamUpdate::Connected => {
-                // If the connection breaks here, the next update reports the error.
+                // Changes made while disconnected are not replayed, so list the members. An error can be ignored
+                // here, because the next update reports a broken connection.
                 let members = stream.client().map(Client::members);
                 for member in members.into_iter().flatten().flatten() {
                     writeln!(out, "{} is {}", member.name, member.status)?;

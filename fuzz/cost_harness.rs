@@ -1,7 +1,8 @@
-//! Fuzzes for algorithmic complexity: no single event loop call may take long, whatever peers, clients or attackers send.
+//! Fuzzes for algorithmic complexity: no single event loop call may take long, whatever peers, clients or attackers
+//! send.
 //!
-//! The goal is to maximize the CPU time of the longest call. Coverage-guided fuzzers such as libFuzzer cannot be given that
-//! objective, so [`reach`] executes a different branch for each doubling of the time.
+//! The goal is to maximize the CPU time of the longest call. Coverage-guided fuzzers such as libFuzzer cannot be
+//! given that objective, so [`report_as_coverage`] executes an additional branch for each doubling of the time.
 
 #[allow(
     clippy::duplicate_mod,
@@ -27,60 +28,62 @@ use serfling::rpc::{Config, GatherBuffer, Peer, Service, SessionId, Sessions};
 use serfling::serf::{Serf, SerfConfig};
 
 /// Maximum CPU time per call. Instrumented builds are many times slower than normal builds.
-const TIME_MAX: Duration = Duration::from_secs(2);
+const CALL_CPU_TIME_MAX: Duration = Duration::from_secs(2);
 /// Maximum size of a packet, or of one chunk of stream or client data.
-const BYTES_MAX: usize = 60_000;
-/// Maximum number of messages per input.
+const CHUNK_BYTES_MAX: usize = 60_000;
+/// Maximum number of steps per input.
 const STEPS_MAX: usize = 32;
-/// Maximum number of event loop iterations at one instant.
-const TURNS_MAX: usize = 100_000;
-const HANDSHAKE: &[u8] = b"\x82\xa7Command\xa9handshake\xa3Seq\x00\x81\xa7Version\x01";
+/// Maximum number of event loop iterations without advancing the clock. Exceeding it indicates a busy loop.
+const ITERATIONS_MAX: usize = 100_000;
+const HANDSHAKE_REQUEST: &[u8] = b"\x82\xa7Command\xa9handshake\xa3Seq\x00\x81\xa7Version\x01";
 
-struct Scene {
+/// A node with one connected RPC client, and the CPU time of the longest call so far.
+struct Fixture {
     now: Instant,
     node: Node<Serf>,
     client: SessionId,
-    gathered: GatherBuffer,
-    streams: u64,
-    most: Duration,
+    gather_buffer: GatherBuffer,
+    next_stream_id: u64,
+    longest_call: Duration,
 }
 
-/// Runs an input. Returns the CPU time of its longest call.
+/// Runs an input and returns the CPU time of the longest call. Each step of the input is an opcode, a length, a
+/// repeat count and the data.
 pub(crate) fn cost(data: &[u8]) -> Duration {
-    let mut scene = Scene::new();
+    let mut fixture = Fixture::new();
     let mut rest = data;
     for _ in 0..STEPS_MAX {
-        let [what, length, times, following @ ..] = rest else {
+        let [opcode, data_len, repeat_count, tail @ ..] = rest else {
             break;
         };
-        let (bytes, following) = following.split_at(usize::from(*length).min(following.len()));
-        rest = following;
-        scene.step(*what, bytes, usize::from(*times) + 1);
+        let (bytes, tail) = tail.split_at(usize::from(*data_len).min(tail.len()));
+        rest = tail;
+        fixture.step(*opcode, bytes, usize::from(*repeat_count) + 1);
     }
-    reach(scene.most.as_micros());
-    scene.most
+    report_as_coverage(fixture.longest_call.as_micros());
+    fixture.longest_call
 }
 
-/// The function that libFuzzer calls.
+/// Entry point of the `cost` fuzz target.
 #[allow(dead_code, reason = "the tests call `cost` directly")]
 pub(crate) fn run(data: &[u8]) {
     cost(data);
 }
 
-/// Executes a different branch for each doubling.
+/// Executes one branch per power of two up to `micros`, so that the fuzzer sees a slower input as new coverage.
 #[inline(never)]
-fn reach(micros: u128) {
-    macro_rules! places {
+fn report_as_coverage(micros: u128) {
+    macro_rules! branch_per_bit {
         ($($place:literal)*) => {
             $(if micros >= 1 << $place {
                 black_box($place);
             })*
         };
     }
-    places!(0 1 2 3 4 5 6 7 8 9 10 11 12 13 14 15 16 17 18 19 20);
+    branch_per_bit!(0 1 2 3 4 5 6 7 8 9 10 11 12 13 14 15 16 17 18 19 20);
 }
 
-fn processor_time() -> Duration {
+fn thread_cpu_time() -> Duration {
     let time = clock_gettime(ClockId::ThreadCPUTime);
     Duration::new(
         time.tv_sec.unsigned_abs(),
@@ -88,8 +91,9 @@ fn processor_time() -> Duration {
     )
 }
 
-/// Encodes a compound message.
-fn compound(parts: &[Vec<u8>]) -> Vec<u8> {
+/// Encodes a memberlist compound message: the type byte 7, the number of parts, each part's 16-bit length, and then
+/// the parts.
+fn encode_compound(parts: &[Vec<u8>]) -> Vec<u8> {
     let parts = &parts[..parts.len().min(255)];
     let mut out = vec![7, parts.len() as u8];
     for part in parts {
@@ -99,114 +103,136 @@ fn compound(parts: &[Vec<u8>]) -> Vec<u8> {
     out
 }
 
-impl Scene {
+impl Fixture {
     fn new() -> Self {
         let now = Instant::now();
-        let here: SocketAddr = ([127, 0, 0, 1], 7946).into();
-        let serf = Serf::new(now, SerfConfig::new("me", here), StdRng::seed_from_u64(4))
-            .expect("it starts");
-        let sessions =
-            Sessions::new(now, Config::default(), Arc::new(LogRing::new())).expect("it starts");
+        let local_addr: SocketAddr = ([127, 0, 0, 1], 7946).into();
+        let serf = Serf::new(
+            now,
+            SerfConfig::new("me", local_addr),
+            StdRng::seed_from_u64(4),
+        )
+        .expect("the configuration is valid");
+        let sessions = Sessions::new(now, Config::default(), Arc::new(LogRing::new()))
+            .expect("the configuration is valid");
         let mut node = Node::new(now, serf, sessions);
         node.set_clock(Clock::Real(Instant::now));
         let client = node.accept(now, Peer::Unix(0), Service::Rpc);
-        node.handle_bytes(now, client, HANDSHAKE);
-        first_state::compare(|event| node.handle_network(now, event));
+        node.handle_client_bytes(now, client, HANDSHAKE_REQUEST);
+        first_state::complete_push_pull(|event| node.handle_network(now, event));
         node.handle_timeout(now);
         Self {
             now,
             node,
             client,
-            gathered: GatherBuffer::default(),
-            streams: 0,
-            most: Duration::ZERO,
+            gather_buffer: GatherBuffer::default(),
+            next_stream_id: 0,
+            longest_call: Duration::ZERO,
         }
     }
 
-    fn step(&mut self, what: u8, bytes: &[u8], times: usize) {
-        let again = bytes.repeat(times);
-        let again = &again[..again.len().min(BYTES_MAX)];
-        let each = vec![bytes.to_vec(); times.min(BYTES_MAX / bytes.len().max(1))];
-        match what % 8 {
-            0 => self.packet(bytes),
-            1 => self.packet(&compound(&each)),
-            2 => self.packet(&compound(&vec![compound(&each); 1 + usize::from(what / 8)])),
+    /// Executes one step. The low three bits of the opcode select a plain packet (0), a compound packet (1), a
+    /// nested compound packet (2), the same with the default envelope's compression (3), stream data (4), RPC client
+    /// data (5 and 6) or a clock advance (7). The remaining bits set the width of a nested compound packet.
+    fn step(&mut self, opcode: u8, bytes: &[u8], repeat_count: usize) {
+        let repeated = bytes.repeat(repeat_count);
+        let repeated = &repeated[..repeated.len().min(CHUNK_BYTES_MAX)];
+        let messages = vec![bytes.to_vec(); repeat_count.min(CHUNK_BYTES_MAX / bytes.len().max(1))];
+        match opcode % 8 {
+            0 => self.receive_packet(bytes),
+            1 => self.receive_packet(&encode_compound(&messages)),
+            2 => self.receive_packet(&encode_compound(&vec![
+                encode_compound(&messages);
+                1 + usize::from(opcode / 8)
+            ])),
             3 => {
                 let envelope = Envelope::new(EnvelopeConfig::default());
-                let message = compound(&vec![compound(&each); 1 + usize::from(what / 8)]);
+                let message = encode_compound(&vec![
+                    encode_compound(&messages);
+                    1 + usize::from(opcode / 8)
+                ]);
                 let (mut rng, mut packets) = (StdRng::seed_from_u64(1), Vec::new());
-                let sealed =
+                let seal_result =
                     envelope.seal_packets(&[message], 0, &mut rng, |packet| packets.push(packet));
-                if sealed.is_ok() {
-                    packets.iter().for_each(|packet| self.packet(packet));
+                if seal_result.is_ok() {
+                    packets
+                        .iter()
+                        .for_each(|packet| self.receive_packet(packet));
                 }
             }
             4 => {
                 let from = ([127, 0, 0, 9], 7946).into();
-                let stream = StreamId::accepted(self.streams);
-                self.streams += 1;
-                self.network(NetworkEvent::Accepted { stream, from });
-                self.network(NetworkEvent::Received {
+                let stream = StreamId::inbound(self.next_stream_id);
+                self.next_stream_id += 1;
+                self.handle_network(NetworkEvent::Accepted { stream, from });
+                self.handle_network(NetworkEvent::Received {
                     stream,
-                    bytes: again,
+                    bytes: repeated,
                 });
             }
             5 | 6 => {
                 let client = self.client;
-                self.call(|node, now| node.handle_bytes(now, client, again));
+                self.timed_call(|node, now| node.handle_client_bytes(now, client, repeated));
             }
-            _ => self.now += Duration::from_millis(times as u64 * bytes.len() as u64),
+            _ => self.now += Duration::from_millis(repeat_count as u64 * bytes.len() as u64),
         }
-        self.go_on();
+        self.run_until_idle();
     }
 
-    fn packet(&mut self, payload: &[u8]) {
-        if payload.len() <= BYTES_MAX {
+    fn receive_packet(&mut self, payload: &[u8]) {
+        if payload.len() <= CHUNK_BYTES_MAX {
             let from = ([127, 0, 0, 9], 7946).into();
-            self.network(NetworkEvent::Packet { from, payload });
+            self.handle_network(NetworkEvent::Packet { from, payload });
         }
     }
 
-    fn network(&mut self, event: NetworkEvent<'_>) {
-        self.call(|node, now| node.handle_network(now, event));
+    fn handle_network(&mut self, event: NetworkEvent<'_>) {
+        self.timed_call(|node, now| node.handle_network(now, event));
     }
 
     /// Makes one event loop call and measures its CPU time.
-    fn call<R>(&mut self, act: impl FnOnce(&mut Node<Serf>, Instant) -> R) -> R {
-        let began = processor_time();
-        let result = act(&mut self.node, self.now);
-        let time = processor_time().saturating_sub(began);
-        self.most = self.most.max(time);
-        assert!(time <= TIME_MAX, "one call has taken {time:?}");
+    fn timed_call<R>(&mut self, call: impl FnOnce(&mut Node<Serf>, Instant) -> R) -> R {
+        let start = thread_cpu_time();
+        let result = call(&mut self.node, self.now);
+        let elapsed = thread_cpu_time().saturating_sub(start);
+        self.longest_call = self.longest_call.max(elapsed);
+        assert!(
+            elapsed <= CALL_CPU_TIME_MAX,
+            "a single call took {elapsed:?}"
+        );
         result
     }
 
-    fn go_on(&mut self) {
-        for _ in 0..TURNS_MAX {
-            let due = self.node.poll_timeout().is_some_and(|due| due <= self.now);
-            if due {
-                self.call(Node::handle_timeout);
+    /// Runs event loop iterations until no work is due, timing each call and discarding all output.
+    fn run_until_idle(&mut self) {
+        for _ in 0..ITERATIONS_MAX {
+            let is_due = self
+                .node
+                .poll_timeout()
+                .is_some_and(|is_due| is_due <= self.now);
+            if is_due {
+                self.timed_call(Node::handle_timeout);
             }
-            let more = self.call(Node::handle_ready);
+            let has_more_work = self.timed_call(Node::handle_deferred_requests);
             while self.node.poll_network().is_some() {}
-            while let Some(id) = self.node.connections_mut().poll_dirty() {
+            while let Some(id) = self.node.connections_mut().poll_flush() {
                 loop {
-                    let count = self
+                    let len = self
                         .node
                         .connections()
-                        .pending(id, &mut self.gathered)
+                        .next_write_bytes(id, &mut self.gather_buffer)
                         .len();
-                    if count == 0 {
+                    if len == 0 {
                         break;
                     }
-                    self.node.connections_mut().handle_sent(id, count);
+                    self.node.connections_mut().handle_sent(id, len);
                 }
             }
             while self.node.poll_event().is_some() {}
-            if !due && !more {
+            if !is_due && !has_more_work {
                 return;
             }
         }
-        panic!("a moment without an end");
+        panic!("the event loop never became idle");
     }
 }

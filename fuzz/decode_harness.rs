@@ -1,4 +1,8 @@
 //! Fuzzes the codecs: every decoded value must survive an encode and decode round trip.
+//!
+//! Each `pub(crate)` function is the entry point of the fuzz target with the same name. An *envelope* is the set of
+//! layers around gossip messages: label, encryption, checksum and compression. Sealing adds these layers, and
+//! opening removes them.
 
 #![allow(dead_code, reason = "each fuzz target uses only part of this module")]
 
@@ -7,9 +11,9 @@ use std::path::Path;
 use rand::SeedableRng;
 use rand::rngs::StdRng;
 use serde::Serialize;
-use serfling::address::{AddrParts, RpcAddr};
+use serfling::address::{HostPort, RpcAddr};
 use serfling::agent::config::{
-    Config, EventScript, Pipes, Report, Settings, format_duration, parse_duration,
+    Config, ConfigReport, EventScript, PipePolicy, Settings, format_duration, parse_duration,
 };
 use serfling::gossip::internals::{
     Envelope, EnvelopeConfig, Key, Keyring, Label, Message, PacketScratch, StreamEnd,
@@ -30,40 +34,41 @@ use serfling::wire::rpc::{
 };
 
 /// Maximum decompressed size of one packet or stream, in bytes.
-const HELD_BYTES_MAX: usize = 33 * 1024 * 1024;
+const BUFFERED_BYTES_MAX: usize = 33 * 1024 * 1024;
 
-/// Builds an envelope from flag bits that select the label, encryption and compression.
-fn envelope(how: u8) -> Envelope {
-    let label = if how & 1 != 0 { "fuzz" } else { "" };
-    let key = Key::new(&[7; 16]).expect("a key");
+/// Builds an envelope from the low four bits of `flags`, which enable a label, encryption, compression and the
+/// acceptance of plaintext.
+fn build_envelope(flags: u8) -> Envelope {
+    let label = if flags & 1 != 0 { "fuzz" } else { "" };
+    let key = Key::new(&[7; 16]).expect("the key length is valid");
     let mut config = EnvelopeConfig::default();
-    config.label = Label::new(label).expect("a label");
-    config.keyring = (how & 2 != 0).then(|| Keyring::new(key));
-    config.compress = how & 4 != 0;
-    config.verify_incoming = how & 8 == 0;
+    config.label = Label::new(label).expect("the label is valid");
+    config.keyring = (flags & 2 != 0).then(|| Keyring::new(key));
+    config.compress = flags & 4 != 0;
+    config.verify_incoming = flags & 8 == 0;
     Envelope::new(config)
 }
 
-fn write<T: Serialize>(value: &T) -> Vec<u8> {
+fn encode_rpc<T: Serialize>(value: &T) -> Vec<u8> {
     let mut bytes = Vec::new();
-    serfling::util::msgpack::write(&mut bytes, value).expect("it is written");
+    serfling::util::msgpack::write(&mut bytes, value).expect("the value is encodable");
     bytes
 }
 
-/// Decodes the input as each of these types of requests, responses and records.
-macro_rules! round_trips {
+/// Decodes the input as each of the given RPC types, and checks that re-encoding is stable.
+macro_rules! check_rpc_round_trips {
     ($data:expr, $($type:ty),* $(,)?) => {
         $(if let Ok(read) = rmp_serde::from_slice::<$type>($data) {
-            let written = write(&read);
-            let again = rmp_serde::from_slice::<$type>(&written).expect("encoded output must decode");
-            assert_eq!(write(&again), written);
+            let encoded = encode_rpc(&read);
+            let round_tripped = rmp_serde::from_slice::<$type>(&encoded).expect("encoded output must decode");
+            assert_eq!(encode_rpc(&round_tripped), encoded);
         })*
     };
 }
 
 /// Fuzzes the RPC codecs. `harness.rs` covers request handling in the server.
 pub(crate) fn request(data: &[u8]) {
-    round_trips!(
+    check_rpc_round_trips!(
         data,
         EventRequest<'_>,
         QueryRequest<'_>,
@@ -79,95 +84,105 @@ pub(crate) fn request(data: &[u8]) {
     );
 }
 
-/// Opens a packet; if it is valid, its messages must survive being sealed and opened again. The first byte selects the
-/// envelope.
+/// Opens the input as a packet. If the packet is valid, its messages must survive being sealed and opened again. The
+/// low half of the first byte selects the envelope, and the high half selects the protocol version.
 pub(crate) fn packet(data: &[u8]) {
-    let Some((&how, bytes)) = data.split_first() else {
+    let Some((&flags, bytes)) = data.split_first() else {
         return;
     };
-    let envelope = envelope(how);
+    let envelope = build_envelope(flags);
     let mut scratch = PacketScratch::default();
     let Ok(messages) = envelope.open_packet(bytes, &mut scratch) else {
         return;
     };
-    assert!(messages.truncated <= 255);
+    assert!(messages.truncated_count <= 255);
     let messages: Vec<&[u8]> = messages.collect();
     for message in &messages {
-        gossip_message(message);
+        check_gossip_round_trip(message);
     }
-    let mut rng = StdRng::seed_from_u64(how.into());
+    let mut rng = StdRng::seed_from_u64(flags.into());
     let mut packets = Vec::new();
-    let sealed =
-        envelope.seal_packets(&messages, how >> 4, &mut rng, |packet| packets.push(packet));
-    if sealed.is_err()
+    let seal_result = envelope.seal_packets(&messages, flags >> 4, &mut rng, |packet| {
+        packets.push(packet)
+    });
+    if seal_result.is_err()
         || messages
             .iter()
             .any(|message| message.is_empty() || message.len() > 0xffff)
     {
         return;
     }
-    let mut opened = Vec::new();
+    let mut reopened_messages = Vec::new();
     for packet in &packets {
         let mut scratch = PacketScratch::default();
-        let Ok(again) = envelope.open_packet(packet, &mut scratch) else {
-            // The only exception is a single message that starts with the type byte of an envelope layer.
+        let Ok(round_tripped) = envelope.open_packet(packet, &mut scratch) else {
+            // Reopening can fail only for a single message that starts with the type byte of an envelope layer,
+            // because that message is mistaken for the layer.
             assert_eq!(messages.len(), 1);
             return;
         };
-        opened.extend(again.map(<[u8]>::to_vec));
+        reopened_messages.extend(round_tripped.map(<[u8]>::to_vec));
     }
-    let wraps = |message: &&[u8]| matches!(message.first(), Some(7 | 9 | 12 | 244));
-    if messages.len() > 1 || !messages.iter().any(wraps) {
-        assert_eq!(opened, messages);
+    // These are the type bytes of the compound, compression, checksum and label layers.
+    let starts_with_envelope_type =
+        |message: &&[u8]| matches!(message.first(), Some(7 | 9 | 12 | 244));
+    if messages.len() > 1 || !messages.iter().any(starts_with_envelope_type) {
+        assert_eq!(reopened_messages, messages);
     }
 }
 
-fn gossip_message(bytes: &[u8]) {
+/// Checks that a gossip message, if it is valid, has a stable encoding.
+fn check_gossip_round_trip(bytes: &[u8]) {
     if let Ok(message) = Message::decode(bytes) {
-        // Fields that belong to another message type are decoded but not encoded.
-        let written = message.to_bytes();
-        let again = Message::decode(&written).map(|message| message.to_bytes());
-        assert_eq!(again.ok(), Some(written));
+        // Compare encodings rather than values, because fields that belong to another message type are decoded but
+        // not encoded.
+        let encoded = message.to_bytes();
+        let round_tripped = Message::decode(&encoded).map(|message| message.to_bytes());
+        assert_eq!(round_tripped.ok(), Some(encoded));
     }
 }
 
 /// A stream must decode to the same message however it is fragmented, with bounded memory. The first two bytes select the
 /// envelope, the sending side and the fragment size.
 pub(crate) fn stream(data: &[u8]) {
-    let [how, cut, bytes @ ..] = data else {
+    let [flags, fragmented, bytes @ ..] = data else {
         return;
     };
-    let envelope = envelope(*how);
-    let speaker = if how & 16 == 0 {
-        StreamEnd::Opener
+    let envelope = build_envelope(*flags);
+    let sender = if flags & 16 == 0 {
+        StreamEnd::Initiator
     } else {
-        StreamEnd::Accepter
+        StreamEnd::Acceptor
     };
-    let whole = read_stream(&envelope, speaker, bytes, usize::MAX);
-    let cut = read_stream(&envelope, speaker, bytes, usize::from(*cut) + 1);
-    assert_eq!(whole, cut);
-    if let Some(message) = whole {
-        let mut rng = StdRng::seed_from_u64((*how).into());
-        let sealed = envelope.seal_stream(speaker, &message, &mut rng);
-        let again = read_stream(&envelope, speaker, &sealed, usize::MAX);
-        assert_eq!(again, Some(message), "sealed and read again");
+    let unfragmented = read_stream(&envelope, sender, bytes, usize::MAX);
+    let fragmented = read_stream(&envelope, sender, bytes, usize::from(*fragmented) + 1);
+    assert_eq!(unfragmented, fragmented);
+    if let Some(message) = unfragmented {
+        let mut rng = StdRng::seed_from_u64((*flags).into());
+        let sealed = envelope.seal_stream(sender, &message, &mut rng);
+        let round_tripped = read_stream(&envelope, sender, &sealed, usize::MAX);
+        assert_eq!(
+            round_tripped,
+            Some(message),
+            "a sealed stream must round-trip"
+        );
     }
 }
 
-/// Decodes the message of a stream and encodes it again. `None` if it is rejected or incomplete.
+/// Decodes a stream's message and re-encodes it. Returns `None` if the message is rejected or incomplete.
 fn read_stream(
     envelope: &Envelope,
-    speaker: StreamEnd,
+    sender: StreamEnd,
     bytes: &[u8],
-    step: usize,
+    fragment_len: usize,
 ) -> Option<Vec<u8>> {
-    let mut reader = StreamReader::new(speaker);
-    for piece in bytes.chunks(step.min(bytes.len().max(1))) {
-        let mut more = piece;
+    let mut reader = StreamReader::new(sender);
+    for fragment in bytes.chunks(fragment_len.min(bytes.len().max(1))) {
+        let mut input = fragment;
         loop {
-            match reader.handle_received(envelope, more) {
-                Ok(Some(message)) => return write_stream_message(message),
-                Ok(None) => assert!(reader.held() <= HELD_BYTES_MAX),
+            match reader.handle_received(envelope, input) {
+                Ok(Some(message)) => return encode_stream_message(message),
+                Ok(None) => assert!(reader.buffered_bytes() <= BUFFERED_BYTES_MAX),
                 Err(_) => return None,
             }
             if let Some(task) = reader.take_task() {
@@ -176,17 +191,19 @@ fn read_stream(
             if !reader.is_busy() {
                 break;
             }
-            more = &[];
+            input = &[];
         }
     }
     None
 }
 
-fn write_stream_message(message: StreamMessage) -> Option<Vec<u8>> {
+/// Re-encodes a stream message, and fuzzes the Serf codecs with its payload. Returns `None` for pings, acks and
+/// errors.
+fn encode_stream_message(message: StreamMessage) -> Option<Vec<u8>> {
     let mut out = Vec::new();
     match message {
         StreamMessage::PushPull(mut push_pull) => {
-            // Invalid nodes are left out.
+            // Invalid nodes are skipped.
             let nodes: Vec<_> = push_pull.nodes().filter_map(Result::ok).collect();
             encode_push_pull(
                 push_pull.is_join(),
@@ -196,11 +213,11 @@ fn write_stream_message(message: StreamMessage) -> Option<Vec<u8>> {
             );
             let state = push_pull.user_state().to_vec();
             serf_message(&state);
-            let mut count = push_pull.nodes_left();
+            let mut remaining_node_count = push_pull.nodes_left();
             while push_pull.next_node().is_some() {
-                count -= 1;
+                remaining_node_count -= 1;
             }
-            assert_eq!(count, 0);
+            assert_eq!(remaining_node_count, 0);
         }
         StreamMessage::User(message) => {
             serf_message(&message);
@@ -215,20 +232,20 @@ fn write_stream_message(message: StreamMessage) -> Option<Vec<u8>> {
 }
 
 /// Decodes the input as each of these Serf messages, and checks that the result survives a round trip.
-macro_rules! serf_round_trips {
+macro_rules! check_serf_round_trips {
     ($data:expr, $($type:ty),* $(,)?) => {
         $(if let Ok(read) = <$type>::decode($data) {
-            let mut written = Vec::new();
-            read.encode(&mut written);
-            let again = <$type>::decode(&written).expect("encoded output must decode");
-            assert_eq!(again, read);
+            let mut encoded = Vec::new();
+            read.encode(&mut encoded);
+            let round_tripped = <$type>::decode(&encoded).expect("encoded output must decode");
+            assert_eq!(round_tripped, read);
         })*
     };
 }
 
 /// Fuzzes Serf messages, tags, filters and coordinates.
 pub(crate) fn serf_message(data: &[u8]) {
-    serf_round_trips!(
+    check_serf_round_trips!(
         data,
         JoinMessage<'_>,
         LeaveMessage<'_>,
@@ -252,42 +269,48 @@ pub(crate) fn serf_message(data: &[u8]) {
                 .iter()
                 .map(|node| lossless::from_bytes(node).into_owned())
                 .collect();
-            let written = encode_node_filter(&names);
-            assert!(matches!(Filter::decode(&written), Ok(Filter::Nodes(again)) if again == nodes));
+            let encoded = encode_node_filter(&names);
+            assert!(
+                matches!(Filter::decode(&encoded), Ok(Filter::Nodes(round_tripped)) if round_tripped == nodes)
+            );
         }
         Ok(Filter::Tag(TagFilter { tag, expression })) => {
-            let written = encode_tag_filter(&tag, &expression);
-            assert!(matches!(Filter::decode(&written), Ok(Filter::Tag(_))));
+            let encoded = encode_tag_filter(&tag, &expression);
+            assert!(matches!(Filter::decode(&encoded), Ok(Filter::Tag(_))));
         }
         Err(_) => {}
     }
     if let Ok(coordinate) = decode_payload(data) {
-        // NaN is not equal to itself, but its encoding is.
-        let written = encode_payload(&coordinate);
-        let again = decode_payload(&written).expect("encoded output must decode");
-        assert_eq!(encode_payload(&again), written);
+        // Compare encodings, because a coordinate may contain NaN, which is not equal to itself.
+        let encoded = encode_payload(&coordinate);
+        let round_tripped = decode_payload(&encoded).expect("encoded output must decode");
+        assert_eq!(encode_payload(&round_tripped), encoded);
     }
 }
 
-/// A configuration file is loaded or rejected. Errors contain the line, and loading never blocks.
+/// Fuzzes configuration parsing. Every error must name the file, and loading must not block.
 pub(crate) fn config(data: &[u8]) {
-    let mut report = Report::default();
+    let mut report = ConfigReport::default();
     let settings = Settings::from_json(Path::new("fuzz.json"), data, &mut report);
-    for error in report.problems {
+    for error in report.errors {
         assert!(error.to_string().starts_with("fuzz.json:"), "{error}");
     }
     // Loading does not resolve interfaces or read other files.
-    drop(Config::load(settings, &[], Pipes::Refuse));
+    drop(Config::load(settings, &[], PipePolicy::Reject));
 }
 
-/// Event handlers, filters, durations, addresses and keys as text.
+/// Fuzzes the text parsers for event handlers, filters, durations, addresses and encryption keys.
 pub(crate) fn text(data: &[u8]) {
     let Ok(text) = std::str::from_utf8(data) else {
         return;
     };
     if let Ok(duration) = parse_duration(text) {
-        let shown = format_duration(duration);
-        assert_eq!(parse_duration(&shown).ok(), Some(duration), "{shown}");
+        let formatted = format_duration(duration);
+        assert_eq!(
+            parse_duration(&formatted).ok(),
+            Some(duration),
+            "{formatted}"
+        );
     }
     if let Ok(script) = text.parse::<EventScript>() {
         assert!(text.ends_with(&*script.script));
@@ -297,19 +320,24 @@ pub(crate) fn text(data: &[u8]) {
         assert_eq!(filters.len(), text.split(',').count());
     }
     for port in [0, 7946] {
-        if let Ok(parts) = AddrParts::parse(text, port) {
-            let shown = parts.to_string();
-            assert_eq!(AddrParts::parse(&shown, 1).ok(), Some(parts), "{shown}");
+        if let Ok(host_port) = HostPort::parse(text, port) {
+            let formatted = host_port.to_string();
+            assert_eq!(
+                HostPort::parse(&formatted, 1).ok(),
+                Some(host_port),
+                "{formatted}"
+            );
         }
         let _ = JoinAddress::parse(text, port);
     }
     if let Ok(address) = text.parse::<RpcAddr>() {
-        let shown = address.to_string();
-        // Once the port is included, a host with this name looks like a path.
-        let host = matches!(&address, RpcAddr::Tcp(parts) if parts.host == "unix");
+        let formatted = address.to_string();
+        // The host `unix` formats as `unix:PORT`, which parses as a socket path.
+        let is_host_named_unix =
+            matches!(&address, RpcAddr::Tcp(host_port) if host_port.host == "unix");
         assert!(
-            host || shown.parse::<RpcAddr>().ok() == Some(address),
-            "{shown}"
+            is_host_named_unix || formatted.parse::<RpcAddr>().ok() == Some(address),
+            "{formatted}"
         );
     }
     if let Ok(bytes) = decode_base64(text)

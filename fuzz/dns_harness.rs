@@ -2,19 +2,20 @@
 
 use rand::SeedableRng;
 use rand::rngs::StdRng;
-use serfling::dns::{AMPLIFICATION_MAX, Dns, PACKET_BYTES_MAX, Source};
+use serfling::dns::{AMPLIFICATION_MAX, DnsServer, PACKET_BYTES_MAX, QuerySource};
 use serfling::rpc::Service;
 
-use super::harness::conversation;
+use super::harness::run_session;
 
-/// Like `harness::session`, but over DNS. The input is also sent as a single packet from a remote host, for which the response
-/// size is limited.
+/// Entry point of the `dns` fuzz target. Sends the input as a DNS client over a stream, with the checks of
+/// `run_session`. The input is also sent as a single UDP packet from a remote host, and the response must stay
+/// within the amplification limit.
 pub(crate) fn dns(data: &[u8]) {
-    conversation(data, Service::Dns, |node| {
-        let dns = Dns::new("serf", 1, StdRng::seed_from_u64(5));
-        node.set_dns(dns.expect("a domain"));
-        let answer = node.answer_packet(Source::Elsewhere, data);
-        let bytes = answer.map_or(0, |answer| answer.len());
-        assert!(bytes <= PACKET_BYTES_MAX.min(AMPLIFICATION_MAX * data.len()));
+    run_session(data, Service::Dns, |node| {
+        let dns = DnsServer::new("serf", 1, StdRng::seed_from_u64(5));
+        node.set_dns(dns.expect("the domain is valid"));
+        let response = node.handle_dns_packet(QuerySource::RemoteUdp, data);
+        let response_len = response.map_or(0, |response| response.len());
+        assert!(response_len <= PACKET_BYTES_MAX.min(AMPLIFICATION_MAX * data.len()));
     });
 }

@@ -5,57 +5,72 @@ use std::borrow::Cow;
 use serfling::util::expression::{
     Anchors, Budget, Expression, ExpressionError, Matcher, PROGRAM_BYTES_MAX,
 };
-use serfling::util::lossless::{from_bytes, shown};
+use serfling::util::lossless::{from_bytes, to_display};
 
-/// The input is a regular expression followed by sample strings, separated by zero bytes.
+/// Entry point of the `expression` fuzz target. The input is a pattern followed by sample strings, separated by zero
+/// bytes. An anchored match must imply an unanchored match, and must agree with the same pattern wrapped in `\A` and
+/// `\z`.
 pub(crate) fn expression(data: &[u8]) {
     let mut parts = data.split(|byte| *byte == 0);
-    let source = String::from_utf8_lossy(parts.next().unwrap_or_default());
-    let texts: Vec<_> = parts.map(from_bytes).collect();
-    let part = compile(&source, Anchors::None);
-    let whole = compile(&source, Anchors::Both);
-    assert_eq!(part.as_ref().err(), whole.as_ref().err());
-    if let (Ok(part), Ok(whole)) = (&part, &whole) {
-        // An equivalent form, unless an unterminated `\Q` swallows the suffix.
-        let bounded = compile(&format!(r"\A(?:{source})\z"), Anchors::None).ok();
-        for text in &texts {
-            let of_whole = matches(whole, text);
-            if of_whole == Some(true) {
-                assert_ne!(matches(part, text), Some(false), "{source} in {text:?}");
+    let pattern = String::from_utf8_lossy(parts.next().unwrap_or_default());
+    let samples: Vec<_> = parts.map(from_bytes).collect();
+    let unanchored = compile(&pattern, Anchors::None);
+    let anchored = compile(&pattern, Anchors::Both);
+    assert_eq!(unanchored.as_ref().err(), anchored.as_ref().err());
+    if let (Ok(unanchored), Ok(anchored)) = (&unanchored, &anchored) {
+        // This form is equivalent to `Anchors::Both`. It fails to compile if an unterminated `\Q` swallows the
+        // suffix.
+        let explicitly_anchored = compile(&format!(r"\A(?:{pattern})\z"), Anchors::None).ok();
+        for sample in &samples {
+            let anchored_match = try_match(anchored, sample);
+            if anchored_match == Some(true) {
+                assert_ne!(
+                    try_match(unanchored, sample),
+                    Some(false),
+                    "{pattern} in {sample:?}"
+                );
             }
-            if let (Some(of_whole), Some(bounded)) = (of_whole, &bounded)
-                && let Some(bounded) = matches(bounded, text)
+            if let (Some(anchored_match), Some(explicitly_anchored)) =
+                (anchored_match, &explicitly_anchored)
+                && let Some(explicitly_anchored) = try_match(explicitly_anchored, sample)
             {
-                assert_eq!(of_whole, bounded, "{source} for {text:?}");
+                assert_eq!(
+                    anchored_match, explicitly_anchored,
+                    "{pattern} for {sample:?}"
+                );
             }
         }
     }
-    quoted(&texts);
+    check_quoted_literals(&samples);
 }
 
-fn compile(source: &str, anchors: Anchors) -> Result<Expression, ExpressionError> {
-    let mut budget = Budget::request();
-    let compiled = Expression::compile(source, anchors, &mut budget);
+fn compile(pattern: &str, anchors: Anchors) -> Result<Expression, ExpressionError> {
+    let mut budget = Budget::for_request();
+    let compiled = Expression::compile(pattern, anchors, &mut budget);
     if let Ok(compiled) = &compiled {
-        assert!(compiled.bytes() <= PROGRAM_BYTES_MAX);
+        assert!(compiled.memory_usage() <= PROGRAM_BYTES_MAX);
     }
     compiled
 }
 
-/// Whether the expression matches, or `None` if the budget is exceeded. The cost must be linear in both the expression and the
-/// text.
-fn matches(expression: &Expression, text: &str) -> Option<bool> {
-    let mut budget = Budget::request();
+/// Returns whether the expression matches, or `None` if the budget is exceeded. Also checks that the step count is
+/// at most the product of the text's length and the expression's size.
+fn try_match(expression: &Expression, text: &str) -> Option<bool> {
+    let mut budget = Budget::for_request();
     let matched = Matcher::default().matches(expression, text, &mut budget);
-    let most = (text.len() + 1) * expression.bytes();
-    assert!(budget.steps() <= most as u64, "{} steps", budget.steps());
+    let steps_max = (text.len() + 1) * expression.memory_usage();
+    assert!(
+        budget.steps() <= steps_max as u64,
+        "{} steps",
+        budget.steps()
+    );
     matched.ok()
 }
 
-/// A quoted text matches itself and nothing else.
-fn quoted(texts: &[Cow<'_, str>]) {
-    for text in texts {
-        let literal = shown(text);
+/// Checks that a sample quoted with `\Q…\E` matches itself and no other sample.
+fn check_quoted_literals(samples: &[Cow<'_, str>]) {
+    for sample in samples {
+        let literal = to_display(sample);
         if literal.contains(r"\E") || literal.ends_with('\\') {
             continue;
         }
@@ -66,9 +81,9 @@ fn quoted(texts: &[Cow<'_, str>]) {
                 continue;
             }
         };
-        for other in texts {
-            let matched = matches(&expression, other);
-            assert!(matched.is_none_or(|matched| matched == (shown(other) == literal)));
+        for other_sample in samples {
+            let matched = try_match(&expression, other_sample);
+            assert!(matched.is_none_or(|matched| matched == (to_display(other_sample) == literal)));
         }
     }
 }

@@ -1,19 +1,20 @@
-//! A node's first push/pull. Until it has completed one, a node ignores its peers' queries and events.
+//! Fixture for a node's initial push/pull, the full state exchange with a peer. A node ignores its peers' queries
+//! and events until it has completed one, so a fuzzer would otherwise never reach that code.
 
 use serfling::gossip::internals::encode_push_pull;
 use serfling::model::{NetworkEvent, StreamId};
 use serfling::serf::internals::PushPullMessage;
 
-/// Feeds a push/pull from a peer with empty state to `tell`.
-pub(crate) fn compare(mut tell: impl FnMut(NetworkEvent<'_>)) {
-    let (mut state, mut bytes) = (Vec::new(), Vec::new());
-    PushPullMessage::default().encode(&mut state);
-    encode_push_pull(false, [].into_iter(), &state, &mut bytes);
-    // No other stream uses this ID.
-    let stream = StreamId::accepted(u64::from(u32::MAX));
+/// Passes the network events of a push/pull from a peer with empty state to `deliver`.
+pub(crate) fn complete_push_pull(mut deliver: impl FnMut(NetworkEvent<'_>)) {
+    let (mut serf_state, mut bytes) = (Vec::new(), Vec::new());
+    PushPullMessage::default().encode(&mut serf_state);
+    encode_push_pull(false, [].into_iter(), &serf_state, &mut bytes);
+    // The harnesses number their streams from 0, so this ID cannot collide.
+    let stream = StreamId::inbound(u64::from(u32::MAX));
     let from = ([127, 0, 0, 1], 7946).into();
     let (bytes, error) = (&bytes[..], None);
-    tell(NetworkEvent::Accepted { stream, from });
-    tell(NetworkEvent::Received { stream, bytes });
-    tell(NetworkEvent::Ended { stream, error });
+    deliver(NetworkEvent::Accepted { stream, from });
+    deliver(NetworkEvent::Received { stream, bytes });
+    deliver(NetworkEvent::Closed { stream, error });
 }

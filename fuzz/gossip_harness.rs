@@ -22,73 +22,73 @@ use serfling::serf::internals::{AfterLeave, Snapshot, UserEventMessage};
 use serfling::serf::{Serf, SerfConfig};
 
 /// Maximum number of bytes that a node may send in response to one input step, including full push/pull states.
-const SENT_MAX: usize = 4 * 1024 * 1024;
+const SENT_BYTES_MAX: usize = 4 * 1024 * 1024;
 
-fn serf(now: Instant) -> Serf {
-    let here: SocketAddr = ([127, 0, 0, 1], 7946).into();
+fn new_serf(now: Instant) -> Serf {
+    let local_addr: SocketAddr = ([127, 0, 0, 1], 7946).into();
     Serf::new(
         now,
-        SerfConfig::new("front", here),
+        SerfConfig::new("front", local_addr),
         StdRng::seed_from_u64(4),
     )
-    .expect("it starts")
+    .expect("the configuration is valid")
 }
 
-fn drain(serf: &mut Serf) -> usize {
-    let mut sent = 0;
+/// Discards the node's output and returns the number of bytes that it sent.
+fn drain_output(serf: &mut Serf) -> usize {
+    let mut sent_bytes = 0;
     while let Some(command) = serf.poll_network() {
-        sent += match command {
+        sent_bytes += match command {
             NetworkCommand::SendPacket { payload, .. } => payload.len(),
             NetworkCommand::Write { bytes, .. } => bytes.len(),
             _ => 0,
         };
     }
     while serf.poll_output().is_some() {}
-    sent
+    sent_bytes
 }
 
-/// Advances the clock. Timers fire when they are due.
-fn wait(serf: &mut Serf, now: &mut Instant, time: Duration) {
-    let end = *now + time;
-    let mut turns = 0;
-    while let Some(next) = serf.poll_timeout().filter(|next| *next <= end) {
-        *now = next.max(*now);
+/// Advances the clock by `duration`, firing each timer at its deadline.
+fn advance_time(serf: &mut Serf, now: &mut Instant, duration: Duration) {
+    let end = *now + duration;
+    let mut iterations = 0;
+    while let Some(deadline) = serf.poll_timeout().filter(|deadline| *deadline <= end) {
+        *now = deadline.max(*now);
         serf.handle_timeout(*now);
-        drain(serf);
-        turns += 1;
-        assert!(turns < 100_000, "timers fire without end");
+        drain_output(serf);
+        iterations += 1;
+        assert!(iterations < 100_000, "timers never stop firing");
     }
     *now = end;
 }
 
-/// Decodes the input as a sequence of packets, stream data and pauses: a byte for the kind, one for the length, then
-/// the data.
+/// Decodes the input as a sequence of steps, each of which is an opcode, a length and the data. A step delivers a
+/// packet, delivers stream data, closes the stream or advances the clock.
 ///
-/// The node must stay a member of its own cluster, send a bounded number of bytes, and release what it held for
-/// streams.
+/// The node must stay a member of its own cluster, send a bounded number of bytes, and release its stream buffers.
 pub(crate) fn gossip(data: &[u8]) {
     let mut now = Instant::now();
-    let mut serf = serf(now);
-    first_state::compare(|event| serf.handle_network(now, event));
+    let mut serf = new_serf(now);
+    first_state::complete_push_pull(|event| serf.handle_network(now, event));
     serf.handle_timeout(now);
     let from: SocketAddr = ([127, 0, 0, 1], 7946).into();
     let mut rest = data;
     let mut stream = None;
-    let mut streams = 0;
-    while let [what, length, following @ ..] = rest {
-        // Lengths are multiples of eight, to allow for whole states.
-        let length = (usize::from(*length) * 8).min(following.len());
-        let (bytes, following) = following.split_at(length);
-        rest = following;
-        match what % 8 {
+    let mut next_stream_id = 0;
+    while let [opcode, data_len, tail @ ..] = rest {
+        // Lengths are scaled by eight, so that one step can hold a complete push/pull.
+        let data_len = (usize::from(*data_len) * 8).min(tail.len());
+        let (bytes, tail) = tail.split_at(data_len);
+        rest = tail;
+        match opcode % 8 {
             0..=3 => {
                 let payload = bytes;
                 serf.handle_network(now, NetworkEvent::Packet { from, payload });
             }
             4 | 5 => {
                 let stream = *stream.get_or_insert_with(|| {
-                    let stream = StreamId::accepted(streams);
-                    streams += 1;
+                    let stream = StreamId::inbound(next_stream_id);
+                    next_stream_id += 1;
                     serf.handle_network(now, NetworkEvent::Accepted { stream, from });
                     stream
                 });
@@ -97,20 +97,21 @@ pub(crate) fn gossip(data: &[u8]) {
             6 => {
                 if let Some(stream) = stream.take() {
                     let error = None;
-                    serf.handle_network(now, NetworkEvent::Ended { stream, error });
+                    serf.handle_network(now, NetworkEvent::Closed { stream, error });
                 }
             }
-            _ => wait(
+            _ => advance_time(
                 &mut serf,
                 &mut now,
-                Duration::from_millis(length as u64 * 4),
+                Duration::from_millis(data_len as u64 * 4),
             ),
         }
-        assert!(drain(&mut serf) <= SENT_MAX);
+        assert!(drain_output(&mut serf) <= SENT_BYTES_MAX);
         assert_eq!(serf.local().name.as_ref(), "front");
     }
-    wait(&mut serf, &mut now, Duration::from_secs(20));
-    assert_eq!(serf.gossip().held_bytes(), 0);
+    // Let any stream that is still open time out.
+    advance_time(&mut serf, &mut now, Duration::from_secs(20));
+    assert_eq!(serf.gossip().buffered_bytes(), 0);
 }
 
 /// Encodes numbers as MessagePack, always in nine bytes.
@@ -162,8 +163,9 @@ pub(crate) fn sync(data: &[u8]) {
     let mut config = SerfConfig::new("front", ([127, 0, 0, 1], 7946).into());
     config.gossip.envelope.compress = false;
     config.event_history_bytes_max = 1000;
-    let mut serf = Serf::new(now, config, StdRng::seed_from_u64(4)).expect("it starts");
-    first_state::compare(|event| serf.handle_network(now, event));
+    let mut serf =
+        Serf::new(now, config, StdRng::seed_from_u64(4)).expect("the configuration is valid");
+    first_state::complete_push_pull(|event| serf.handle_network(now, event));
     let (mut items, mut nonce, mut last_delivered) = (Vec::new(), 0, HashMap::new());
     for (index, step) in data.as_chunks::<8>().0.iter().enumerate() {
         let origin = u64::from(step[1] % 4);
@@ -197,11 +199,11 @@ pub(crate) fn sync(data: &[u8]) {
                     sync_item(5, &[nonce, c, d, origin], b""),
                     std::mem::take(&mut items),
                 ];
-                let stream = StreamId::accepted(index as u64);
+                let stream = StreamId::inbound(index as u64);
                 let (bytes, error) = (&encode_request(&message.concat()), None);
                 serf.handle_network(now, NetworkEvent::Accepted { stream, from });
                 serf.handle_network(now, NetworkEvent::Received { stream, bytes });
-                serf.handle_network(now, NetworkEvent::Ended { stream, error });
+                serf.handle_network(now, NetworkEvent::Closed { stream, error });
             }
         }
         serf.handle_timeout(now);
@@ -221,8 +223,8 @@ pub(crate) fn sync(data: &[u8]) {
             }
         }
     }
-    wait(&mut serf, &mut now, Duration::from_secs(70));
-    assert_eq!(serf.gauges().held, 0);
+    advance_time(&mut serf, &mut now, Duration::from_secs(70));
+    assert_eq!(serf.gauges().pending_items, 0);
 }
 
 /// The nonce in a sync message to `peer`. The request item follows that name, and starts with the nonce.
@@ -236,30 +238,33 @@ fn request_nonce(message: &[u8]) -> Option<u64> {
         .map(u64::from_be_bytes)
 }
 
-/// Any file can be replayed, and the recovered state can be written and replayed again.
+/// Fuzzes snapshot recovery: any file must replay, and the recovered state must survive being written and replayed
+/// again.
 pub(crate) fn snapshot(data: &[u8]) {
     let now = Instant::now();
     let mut snapshot = Snapshot::new(now, data, AfterLeave::Rejoin);
     let recovered = snapshot.recovered().clone();
     snapshot.flush(now);
-    let mut file = data.to_vec();
+    let mut file_contents = data.to_vec();
     while let Some(command) = snapshot.poll_command() {
         match command {
-            serfling::serf::internals::SnapshotCommand::Append(lines) => file.extend(lines),
-            serfling::serf::internals::SnapshotCommand::Replace(lines) => file = lines,
+            serfling::serf::internals::SnapshotCommand::Append(lines) => {
+                file_contents.extend(lines)
+            }
+            serfling::serf::internals::SnapshotCommand::Replace(lines) => file_contents = lines,
             serfling::serf::internals::SnapshotCommand::Sync => {}
         }
     }
-    let again = Snapshot::new(now, &file, AfterLeave::Rejoin);
-    assert_eq!(recovered, *again.recovered());
+    let replayed = Snapshot::new(now, &file_contents, AfterLeave::Rejoin);
+    assert_eq!(recovered, *replayed.recovered());
 }
 
-/// Any keyring file is decoded or rejected, and a decoded one is unchanged after it was written and decoded again.
+/// Fuzzes the keyring file parser: every accepted keyring must survive a JSON round trip.
 pub(crate) fn keyring(data: &[u8]) {
     let Ok(text) = std::str::from_utf8(data) else {
         return;
     };
-    if let Ok(ring) = Keyring::from_json(text) {
-        assert_eq!(Keyring::from_json(&ring.to_json()), Ok(ring));
+    if let Ok(keyring) = Keyring::from_json(text) {
+        assert_eq!(Keyring::from_json(&keyring.to_json()), Ok(keyring));
     }
 }

@@ -5,16 +5,17 @@ use std::time::Instant;
 use serfling::http::{Config, HttpServer};
 use serfling::rpc::Service;
 
-use super::harness::conversation;
+use super::harness::run_session;
 
-/// Like `harness::session`, but over HTTP. The lowest bit of the first byte selects the API or the metrics endpoint.
+/// Entry point of the `http` fuzz target. Sends the input as an HTTP client, with the checks of `run_session`. The
+/// lowest bit of the first byte selects the API or the metrics endpoint.
 pub(crate) fn http(data: &[u8]) {
     let service = match data.first() {
-        Some(how) if how & 1 != 0 => Service::Metrics,
+        Some(flags) if flags & 1 != 0 => Service::Metrics,
         _ => Service::Http,
     };
-    conversation(data, service, |node| {
+    run_session(data, service, |node| {
         let http = HttpServer::new(Instant::now(), Config::default());
-        node.set_http(http.expect("it starts"));
+        node.set_http(http.expect("the configuration is valid"));
     });
 }

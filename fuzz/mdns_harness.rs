@@ -1,36 +1,45 @@
-//! Fuzzes multicast DNS.
+//! Fuzzes the multicast DNS querier and responder with arbitrary packets.
 
 use std::net::SocketAddr;
 use std::time::{Duration, Instant};
 
-use serfling::mdns::{Mdns, Via};
+use serfling::mdns::{Mdns, SocketKind};
 
-/// A response echoes only a few questions, for this node's names, and adds the node's records.
-const ANSWER_BYTES_MAX: usize = 512;
+/// Upper bound on a response, which holds only a few echoed questions and this node's records.
+const RESPONSE_BYTES_MAX: usize = 512;
 
-/// For any multicast or unicast packet, responses are limited in number and size, and every discovered address is joinable.
+/// Entry point of the `mdns` fuzz target. Delivers the input as a packet on both sockets. The node's responses must
+/// be limited in number and size, and every discovered address must be joinable.
 pub(crate) fn mdns(data: &[u8]) {
-    let now = Instant::now();
-    let here: SocketAddr = ([10, 0, 0, 1], 7946).into();
-    let mut mdns = Mdns::new(now, "zz", "web", here, [9; 32]).expect("a name");
-    mdns.handle_timeout(now);
-    assert!(mdns.poll_transmit().is_some(), "it asks at once");
+    let start = Instant::now();
+    let local_addr: SocketAddr = ([10, 0, 0, 1], 7946).into();
+    let mut mdns =
+        Mdns::new(start, "zz", "web", local_addr, [9; 32]).expect("the cluster name is valid");
+    mdns.handle_timeout(start);
+    assert!(
+        mdns.poll_transmit().is_some(),
+        "the first query is sent immediately"
+    );
     let from: SocketAddr = ([10, 0, 0, 2], 40_000).into();
-    mdns.handle_packet(now, Via::Group, from, data);
-    mdns.handle_packet(now, Via::Own, from, data);
-    let mut sent = 0;
-    let mut at = now;
-    while at <= now + Duration::from_millis(900) {
-        mdns.handle_timeout(at);
+    mdns.handle_packet(start, SocketKind::Group, from, data);
+    mdns.handle_packet(start, SocketKind::Query, from, data);
+    let mut sent_count = 0;
+    let mut now = start;
+    // Run the timers until just before the next round, so that only packets caused by the input are counted.
+    while now <= start + Duration::from_millis(900) {
+        mdns.handle_timeout(now);
         while let Some(transmit) = mdns.poll_transmit() {
-            assert!(transmit.payload.len() <= ANSWER_BYTES_MAX);
-            sent += 1;
+            assert!(transmit.payload.len() <= RESPONSE_BYTES_MAX);
+            sent_count += 1;
         }
-        let next = mdns.poll_timeout().expect("there is always a next round");
-        at = next.max(at + Duration::from_millis(1));
+        let deadline = mdns.poll_timeout().expect("there is always a next round");
+        now = deadline.max(now + Duration::from_millis(1));
     }
-    assert!(sent <= 3, "{sent} packets for two");
-    for addr in std::iter::from_fn(|| mdns.poll_found()).flatten() {
+    assert!(
+        sent_count <= 3,
+        "sent {sent_count} packets after receiving two"
+    );
+    for addr in std::iter::from_fn(|| mdns.poll_discovered()).flatten() {
         assert!(addr.port() != 0 && !addr.ip().is_unspecified() && !addr.ip().is_multicast());
     }
 }

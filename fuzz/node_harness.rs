@@ -1,7 +1,8 @@
-//! Structure-aware fuzzing of a node: the input is decoded as a sequence of valid messages, API calls and pauses.
+//! Structure-aware fuzzing of a node: the input is decoded as a sequence of valid messages, API calls and clock
+//! advances.
 //!
-//! `gossip_harness` sends arbitrary bytes to a node. This harness reaches states that arbitrary bytes rarely do: refutations,
-//! name conflicts, key operations and leaves.
+//! `gossip_harness` sends arbitrary bytes to a node. This harness reaches states that arbitrary bytes rarely do:
+//! refutations, name conflicts, key operations and leaves.
 
 #![allow(dead_code, reason = "each fuzz target uses only part of this module")]
 
@@ -33,8 +34,10 @@ use serfling::serf::internals::{
 };
 use serfling::serf::{FileCommand, Serf, SerfConfig};
 
-const NAMES: [&str; 6] = ["n0", "n1", "n2", "n3", "n4", ""];
-const TEXTS: [&str; 6] = [
+/// The first name belongs to the node under test.
+const NODE_NAMES: [&str; 6] = ["n0", "n1", "n2", "n3", "n4", ""];
+/// Names for events and queries, including Serf's internal queries.
+const MESSAGE_NAMES: [&str; 6] = [
     "",
     "deploy",
     "_serf_ping",
@@ -42,15 +45,15 @@ const TEXTS: [&str; 6] = [
     "_serf_install-key",
     "_serf_conflict",
 ];
-/// Maximum number of operations per input. Longer inputs find nothing new.
+/// Maximum number of steps per input. Longer inputs find nothing new.
 const STEPS_MAX: usize = 400;
-/// Maximum number of event loop iterations per pause.
-const TURNS_MAX: usize = 200_000;
+/// Maximum number of event loop iterations per clock advance. Exceeding it indicates a busy loop.
+const ITERATIONS_MAX: usize = 200_000;
 
-/// Draws decisions from the front of the input.
-struct Choices<'a>(&'a [u8]);
+/// Draws decisions from the front of the fuzzer's input, and zeros once the input is exhausted.
+struct FuzzInput<'a>(&'a [u8]);
 
-impl Choices<'_> {
+impl FuzzInput<'_> {
     fn byte(&mut self) -> u8 {
         let Some((&first, rest)) = self.0.split_first() else {
             return 0;
@@ -59,7 +62,7 @@ impl Choices<'_> {
         first
     }
 
-    fn of<T: Copy>(&mut self, choices: &[T]) -> T {
+    fn choose<T: Copy>(&mut self, choices: &[T]) -> T {
         choices[usize::from(self.byte()) % choices.len()]
     }
 
@@ -74,173 +77,193 @@ impl Choices<'_> {
     }
 }
 
-struct Scene {
+/// The node under test, its simulated clock, and the history needed to check the invariants.
+struct Fixture {
     now: Instant,
     serf: Serf,
-    started: HashSet<OperationId>,
-    asked: HashSet<QueryId>,
-    received: Vec<QueryId>,
-    events: HashSet<(u64, String, Vec<u8>)>,
-    version: u64,
-    times: [u64; 3],
-    streams: u64,
-    left: bool,
+    pending_operations: HashSet<OperationId>,
+    pending_queries: HashSet<QueryId>,
+    received_queries: Vec<QueryId>,
+    delivered_events: HashSet<(u64, String, Vec<u8>)>,
+    /// The member list's version as of the previous step.
+    members_version: u64,
+    /// The member, event and query clocks as of the previous step.
+    lamport_times: [u64; 3],
+    next_stream_id: u64,
+    is_leaving: bool,
 }
 
-fn addr(node: usize) -> SocketAddr {
-    let [.., last] = node.to_be_bytes();
-    SocketAddr::new(IpAddr::from([10, 0, 0, last]), 7946)
+fn node_addr(node: usize) -> SocketAddr {
+    let [.., last_octet] = node.to_be_bytes();
+    SocketAddr::new(IpAddr::from([10, 0, 0, last_octet]), 7946)
 }
 
-/// Runs the input's operations on one node. The node must stay alive in its own view until it leaves, clocks must be monotonic,
-/// operations and queries must complete exactly once, no event may be emitted twice, and streams must release their memory.
+/// Entry point of the `node` fuzz target. Runs the input's steps on one node and checks these invariants:
+///
+/// - The node stays alive in its own view until it leaves.
+/// - Lamport clocks never go backward.
+/// - Every operation and query completes exactly once.
+/// - No event or query is delivered twice.
+/// - Streams release their memory.
 pub(crate) fn node(data: &[u8]) {
-    let mut choices = Choices(data);
-    let mut scene = Scene::new(choices.byte());
+    let mut input = FuzzInput(data);
+    let mut fixture = Fixture::new(input.byte());
     for _ in 0..STEPS_MAX {
-        if choices.0.is_empty() {
+        if input.0.is_empty() {
             break;
         }
-        scene.step(&mut choices);
-        scene.drain();
-        scene.check();
+        fixture.step(&mut input);
+        fixture.drain_output();
+        fixture.check_invariants();
     }
-    // Let all operations time out.
-    scene.wait(Duration::from_secs(700));
+    // Let all pending operations and queries time out.
+    fixture.advance_time(Duration::from_secs(700));
     assert!(
-        scene.started.is_empty(),
-        "operations that never end: {:?}",
-        scene.started
+        fixture.pending_operations.is_empty(),
+        "operations never completed: {:?}",
+        fixture.pending_operations
     );
     assert!(
-        scene.asked.is_empty(),
-        "queries that are never done: {:?}",
-        scene.asked
+        fixture.pending_queries.is_empty(),
+        "queries never completed: {:?}",
+        fixture.pending_queries
     );
-    assert_eq!(scene.serf.gossip().held_bytes(), 0);
+    assert_eq!(fixture.serf.gossip().buffered_bytes(), 0);
 }
 
-impl Scene {
-    fn new(how: u8) -> Self {
+impl Fixture {
+    /// Creates the node. From the lowest bit upward, `flags` enables a keyring file, a tags file, early query
+    /// completion, a snapshot and encryption. The next bit skips the initial push/pull.
+    fn new(flags: u8) -> Self {
         let now = Instant::now();
-        let mut config = SerfConfig::new(NAMES[0], addr(0));
-        config.keyring_file = (how & 1 != 0).then(|| "keyring".into());
-        config.tags_file = (how & 2 != 0).then(|| "tags".into());
-        config.early_done = how & 4 != 0;
-        if how & 8 != 0 {
+        let mut config = SerfConfig::new(NODE_NAMES[0], node_addr(0));
+        config.keyring_file = (flags & 1 != 0).then(|| "keyring".into());
+        config.tags_file = (flags & 2 != 0).then(|| "tags".into());
+        config.early_done = flags & 4 != 0;
+        if flags & 8 != 0 {
             config.snapshot = Some(Snapshot::new(now, b"", AfterLeave::StayAway));
         }
-        if how & 16 != 0 {
-            let key = Key::new(&[7; 16]).expect("a key");
+        if flags & 16 != 0 {
+            let key = Key::new(&[7; 16]).expect("the key length is valid");
             config.gossip.envelope.keyring = Some(Keyring::new(key));
             // Accept plaintext, so that this harness need not encrypt its packets.
             config.gossip.envelope.verify_incoming = false;
         }
-        let mut serf =
-            Serf::new(now, config, StdRng::seed_from_u64(how.into())).expect("it starts");
-        if how & 32 == 0 {
-            first_state::compare(|event| serf.handle_network(now, event));
+        let mut serf = Serf::new(now, config, StdRng::seed_from_u64(flags.into()))
+            .expect("the configuration is valid");
+        if flags & 32 == 0 {
+            first_state::complete_push_pull(|event| serf.handle_network(now, event));
         }
         Self {
             now,
             serf,
-            started: HashSet::new(),
-            asked: HashSet::new(),
-            received: Vec::new(),
-            events: HashSet::new(),
-            version: 0,
-            times: [0; 3],
-            streams: 0,
-            left: false,
+            pending_operations: HashSet::new(),
+            pending_queries: HashSet::new(),
+            received_queries: Vec::new(),
+            delivered_events: HashSet::new(),
+            members_version: 0,
+            lamport_times: [0; 3],
+            next_stream_id: 0,
+            is_leaving: false,
         }
     }
 
-    fn step(&mut self, choices: &mut Choices<'_>) {
-        match choices.byte() % 16 {
-            0..=3 => self.handle_of_node(choices),
-            4 => self.handle_probe(choices),
-            5 | 6 => self.handle_intent(choices),
-            7 => self.handle_event(choices),
-            8 => self.handle_query(choices),
-            9 => self.handle_answer(choices),
-            10 => self.compare(choices),
-            11 | 12 => self.operate(choices),
-            13 => self.ask(choices),
-            14 => self.answer(choices),
+    /// Executes one step, which the next input byte selects. Membership claims are the most frequent.
+    fn step(&mut self, input: &mut FuzzInput<'_>) {
+        match input.byte() % 16 {
+            0..=3 => self.receive_claim(input),
+            4 => self.receive_probe(input),
+            5 | 6 => self.receive_intent(input),
+            7 => self.receive_user_event(input),
+            8 => self.receive_query(input),
+            9 => self.receive_query_response(input),
+            10 => self.receive_push_pull(input),
+            11 | 12 => self.start_operation(input),
+            13 => self.send_event_or_query(input),
+            14 => self.respond_to_query(input),
             _ => {
-                let long = choices.byte();
-                self.wait(Duration::from_millis(u64::from(long) * u64::from(long)));
+                let sqrt_millis = input.byte();
+                self.advance_time(Duration::from_millis(
+                    u64::from(sqrt_millis) * u64::from(sqrt_millis),
+                ));
             }
         }
     }
 
-    fn packet(&mut self, payload: &[u8]) {
-        let from = addr(1);
+    fn receive_packet(&mut self, payload: &[u8]) {
+        let from = node_addr(1);
         self.serf
             .handle_network(self.now, NetworkEvent::Packet { from, payload });
     }
 
-    fn user(&mut self, message: &[u8]) {
-        self.packet(&Message::User(message).to_bytes());
+    fn receive_serf_message(&mut self, message: &[u8]) {
+        self.receive_packet(&Message::User(message).to_bytes());
     }
 
-    fn handle_of_node(&mut self, choices: &mut Choices<'_>) {
-        let (node, from) = (choices.of(&NAMES), choices.of(&NAMES));
-        let incarnation = choices.number() as u32;
-        let message = match choices.byte() % 4 {
+    /// Receives an alive, suspect or dead message. The metadata is empty, valid tags, malformed tags or a legacy
+    /// role.
+    fn receive_claim(&mut self, input: &mut FuzzInput<'_>) {
+        let (node, from) = (input.choose(&NODE_NAMES), input.choose(&NODE_NAMES));
+        let incarnation = input.number() as u32;
+        let message = match input.byte() % 4 {
             0 | 1 => {
-                let at = addr(usize::from(choices.byte() % 8));
+                let claimed_addr = node_addr(usize::from(input.byte() % 8));
                 Message::Claim(Claim {
                     incarnation,
                     node: node.into(),
-                    addr: Some(at.ip()),
-                    port: at.port(),
-                    meta: choices.of(&[&b""[..], b"\xff\x81\xa4role\xa3web", b"\xff\xc1", b"db"]),
-                    versions: choices.of(&[Some(Versions::CURRENT), None]),
+                    addr: Some(claimed_addr.ip()),
+                    port: claimed_addr.port(),
+                    meta: input.choose(&[&b""[..], b"\xff\x81\xa4role\xa3web", b"\xff\xc1", b"db"]),
+                    versions: input.choose(&[Some(Versions::CURRENT), None]),
                     ..Claim::default()
                 })
             }
             2 => Message::Claim(Claim::suspect(node, incarnation, from)),
             _ => Message::Claim(Claim::dead(node, incarnation, from)),
         };
-        self.packet(&message.to_bytes());
+        self.receive_packet(&message.to_bytes());
     }
 
-    fn handle_probe(&mut self, choices: &mut Choices<'_>) {
-        let seq = choices.byte().into();
-        let node = choices.of(&NAMES);
-        let source = Ping {
-            source_addr: Some(addr(2).ip()),
-            source_port: choices.of(&[0, 7946]),
+    /// Receives a ping, an indirect ping, an ack or a nack. An ack's payload is empty or an incomplete coordinate.
+    fn receive_probe(&mut self, input: &mut FuzzInput<'_>) {
+        let seq = input.byte().into();
+        let node = input.choose(&NODE_NAMES);
+        let ping_template = Ping {
+            source_addr: Some(node_addr(2).ip()),
+            source_port: input.choose(&[0, 7946]),
             source_node: "n2".into(),
             ..Ping::default()
         };
-        let message = match choices.byte() % 4 {
+        let message = match input.byte() % 4 {
             0 => Message::Ping(Ping {
                 seq,
                 node: node.into(),
-                ..source
+                ..ping_template
             }),
             1 => Message::IndirectPing(Ping {
                 seq,
-                target: choices.of(&[Some(addr(3).ip()), None]),
+                target: input.choose(&[Some(node_addr(3).ip()), None]),
                 port: 7946,
                 node: node.into(),
                 nack: true,
-                ..source
+                ..ping_template
             }),
-            2 => Message::Ack(Ack::new(seq, choices.of(&[&b""[..], b"\x01\x80", b"\x01"]))),
+            2 => Message::Ack(Ack::new(
+                seq,
+                input.choose(&[&b""[..], b"\x01\x80", b"\x01"]),
+            )),
             _ => Message::Nack(seq),
         };
-        self.packet(&message.to_bytes());
+        self.receive_packet(&message.to_bytes());
     }
 
-    fn handle_intent(&mut self, choices: &mut Choices<'_>) {
-        let (node, ltime) = (choices.of(&NAMES), choices.number());
+    /// Receives a join or leave intent, Serf's announcement that a node joins or leaves on purpose.
+    fn receive_intent(&mut self, input: &mut FuzzInput<'_>) {
+        let (node, ltime) = (input.choose(&NODE_NAMES), input.number());
         let mut message = Vec::new();
-        match choices.byte() % 3 {
+        match input.byte() % 3 {
             0 => JoinMessage {
-                joins: ltime.is_multiple_of(2),
+                is_new_join: ltime.is_multiple_of(2),
                 ltime,
                 node: node.into(),
             }
@@ -252,36 +275,36 @@ impl Scene {
             }
             .encode(&mut message),
         }
-        self.user(&message);
+        self.receive_serf_message(&message);
     }
 
-    fn handle_event(&mut self, choices: &mut Choices<'_>) {
+    fn receive_user_event(&mut self, input: &mut FuzzInput<'_>) {
         let mut message = Vec::new();
         UserEventMessage {
-            coalesce: choices.byte() & 1 != 0,
-            ltime: choices.number(),
-            name: choices.of(&TEXTS).into(),
-            payload: choices.of(&[&b""[..], b"1", b"2"]),
+            coalesce: input.byte() & 1 != 0,
+            ltime: input.number(),
+            name: input.choose(&MESSAGE_NAMES).into(),
+            payload: input.choose(&[&b""[..], b"1", b"2"]),
             ..UserEventMessage::default()
         }
         .encode(&mut message);
-        self.user(&message);
+        self.receive_serf_message(&message);
     }
 
-    fn handle_query(&mut self, choices: &mut Choices<'_>) {
+    fn receive_query(&mut self, input: &mut FuzzInput<'_>) {
         let filters = [
-            encode_node_filter(&[NAMES[0].to_owned()]),
-            encode_tag_filter("role", choices.of(&["web", "(", ""])),
+            encode_node_filter(&[NODE_NAMES[0].to_owned()]),
+            encode_tag_filter("role", input.choose(&["web", "(", ""])),
         ];
-        let key = Key::new(&[choices.byte(); 16]).expect("a key");
+        let key = Key::new(&[input.byte(); 16]).expect("the key length is valid");
         let mut payload = Vec::new();
         NodeKeyRequest {
             key: key.as_bytes(),
         }
         .encode(&mut payload);
-        let source = addr(usize::from(choices.byte() % 3));
+        let source_addr = node_addr(usize::from(input.byte() % 3));
         let mut message = Vec::new();
-        let (filter_count, flags) = (choices.byte(), choices.byte());
+        let (filter_count, flags) = (input.byte(), input.byte());
         let extensions = match flags >> 6 {
             0 => Default::default(),
             1 => QueryMessage::OUTCOME_REQUEST,
@@ -289,209 +312,217 @@ impl Scene {
             _ => QueryMessage::OUTCOME_POLL,
         };
         QueryMessage {
-            addr: source.ip(),
-            port: source.port(),
+            addr: source_addr.ip(),
+            port: source_addr.port(),
             filters: filters
                 .iter()
                 .take(usize::from(filter_count % 3))
                 .map(Vec::as_slice)
                 .collect(),
             flags: u32::from(flags % 4),
-            id: choices.byte().into(),
-            ltime: choices.number(),
-            name: choices.of(&TEXTS).into(),
+            id: input.byte().into(),
+            ltime: input.number(),
+            name: input.choose(&MESSAGE_NAMES).into(),
             payload: &payload,
-            relay_factor: choices.byte() % 4,
-            source_node: choices.of(&NAMES).into(),
-            timeout: choices.of(&[0, 1_000_000_000, u64::MAX / 2]),
+            relay_factor: input.byte() % 4,
+            source_node: input.choose(&NODE_NAMES).into(),
+            timeout: input.choose(&[0, 1_000_000_000, u64::MAX / 2]),
             extensions,
         }
         .encode(&mut message);
-        self.user(&message);
+        self.receive_serf_message(&message);
     }
 
-    fn handle_answer(&mut self, choices: &mut Choices<'_>) {
+    /// Receives an ack or response for the latest pending query. One time in four, the message is wrapped in a relay
+    /// request instead.
+    fn receive_query_response(&mut self, input: &mut FuzzInput<'_>) {
         let mut message = Vec::new();
-        let asked = self.asked.iter().max().copied();
-        let query = asked.unwrap_or_else(|| QueryId {
-            ltime: choices.number(),
+        let latest_query = self.pending_queries.iter().max().copied();
+        let query = latest_query.unwrap_or_else(|| QueryId {
+            ltime: input.number(),
             id: 1,
         });
         QueryResponseMessage {
-            flags: choices.of(&[0, FLAG_ACK]),
-            from: choices.of(&NAMES).into(),
+            flags: input.choose(&[0, FLAG_ACK]),
+            from: input.choose(&NODE_NAMES).into(),
             id: query.id,
             ltime: query.ltime,
-            payload: choices.of(&[&b""[..], b"\x08\x81\xa6Result\xc3", b"\x06\x80"]),
+            payload: input.choose(&[&b""[..], b"\x08\x81\xa6Result\xc3", b"\x06\x80"]),
             extensions: Default::default(),
         }
         .encode(&mut message);
-        if choices.byte().is_multiple_of(4) {
+        if input.byte().is_multiple_of(4) {
             let mut relayed = Vec::new();
             RelayMessage {
-                to: addr(2),
-                name: "n2".into(),
+                to: node_addr(2),
+                to_name: "n2".into(),
                 message: &message,
             }
             .encode(&mut relayed);
             message = relayed;
         }
-        self.user(&message);
+        self.receive_serf_message(&message);
     }
 
-    /// Receives a complete or truncated push/pull from a peer.
-    fn compare(&mut self, choices: &mut Choices<'_>) {
-        let nodes: Vec<Claim<'_>> = (0..choices.byte() % 6)
+    /// Receives a push/pull from a peer. One time in four, the message is cut off after three quarters of its
+    /// length.
+    fn receive_push_pull(&mut self, input: &mut FuzzInput<'_>) {
+        let nodes: Vec<Claim<'_>> = (0..input.byte() % 6)
             .map(|_| Claim {
-                node: choices.of(&NAMES).into(),
-                addr: Some(addr(usize::from(choices.byte() % 8)).ip()),
+                node: input.choose(&NODE_NAMES).into(),
+                addr: Some(node_addr(usize::from(input.byte() % 8)).ip()),
                 port: 7946,
                 meta: b"",
-                incarnation: choices.number() as u32,
-                state: choices.of(&[
+                incarnation: input.number() as u32,
+                state: input.choose(&[
                     NodeState::Alive,
                     NodeState::Suspect,
                     NodeState::Dead,
                     NodeState::Left,
                 ]),
-                versions: choices.of(&[Some(Versions::CURRENT), None]),
+                versions: input.choose(&[Some(Versions::CURRENT), None]),
                 ..Claim::default()
             })
             .collect();
-        let mut state = Vec::new();
+        let mut serf_state = Vec::new();
         PushPullMessage {
-            ltime: choices.number(),
-            status_ltimes: (0..choices.byte() % 4)
-                .map(|_| (choices.of(&NAMES).into(), choices.number()))
+            ltime: input.number(),
+            status_ltimes: (0..input.byte() % 4)
+                .map(|_| (input.choose(&NODE_NAMES).into(), input.number()))
                 .collect(),
-            left_members: (0..choices.byte() % 3)
-                .map(|_| choices.of(&NAMES).into())
+            left_members: (0..input.byte() % 3)
+                .map(|_| input.choose(&NODE_NAMES).into())
                 .collect(),
-            event_ltime: choices.number(),
-            query_ltime: choices.number(),
+            event_ltime: input.number(),
+            query_ltime: input.number(),
             ..PushPullMessage::default()
         }
-        .encode(&mut state);
+        .encode(&mut serf_state);
         let mut message = Vec::new();
         encode_push_pull(
-            choices.byte() & 1 != 0,
+            input.byte() & 1 != 0,
             nodes.into_iter(),
-            &state,
+            &serf_state,
             &mut message,
         );
-        let stream = StreamId::accepted(self.streams);
-        self.streams += 1;
-        let from = addr(2);
-        let length = message.len() * usize::from(choices.of(&[4u8, 4, 4, 3])) / 4;
+        let stream = StreamId::inbound(self.next_stream_id);
+        self.next_stream_id += 1;
+        let from = node_addr(2);
+        let delivered_len = message.len() * usize::from(input.choose(&[4u8, 4, 4, 3])) / 4;
         self.serf
             .handle_network(self.now, NetworkEvent::Accepted { stream, from });
-        let bytes = &message[..length];
+        let bytes = &message[..delivered_len];
         self.serf
             .handle_network(self.now, NetworkEvent::Received { stream, bytes });
-        self.drain();
+        self.drain_output();
         self.serf.handle_network(
             self.now,
-            NetworkEvent::Ended {
+            NetworkEvent::Closed {
                 stream,
                 error: None,
             },
         );
     }
 
-    fn operate(&mut self, choices: &mut Choices<'_>) {
-        let key = Key::new(&[choices.byte() % 3; 16])
-            .expect("a key")
+    fn start_operation(&mut self, input: &mut FuzzInput<'_>) {
+        let key = Key::new(&[input.byte() % 3; 16])
+            .expect("the key length is valid")
             .to_base64();
-        let operation = match choices.byte() % 12 {
+        let operation = match input.byte() % 12 {
             0 => Operation::Leave,
             1..=3 => {
                 let addresses = vec![
-                    choices
-                        .of(&["10.0.0.1", "n1/10.0.0.1:7946", "host", "", ":"])
+                    input
+                        .choose(&["10.0.0.1", "n1/10.0.0.1:7946", "host", "", ":"])
                         .to_owned(),
                 ];
                 Operation::Join {
                     addresses,
-                    replay: choices.byte() & 1 != 0,
+                    replay: input.byte() & 1 != 0,
                 }
             }
             4..=6 => Operation::ForceLeave {
-                node: choices.of(&NAMES).to_owned(),
-                prune: choices.byte() & 1 != 0,
+                node: input.choose(&NODE_NAMES).to_owned(),
+                prune: input.byte() & 1 != 0,
             },
             7 | 8 => {
-                let value = "x".repeat(usize::from(choices.byte()) * 4);
+                let value = "x".repeat(usize::from(input.byte()) * 4);
                 Operation::SetTags([("role", value)].into_iter().collect::<Tags>())
             }
             9 => Operation::Key(KeyOperation::List),
             10 => Operation::Key(KeyOperation::Use(key)),
             _ => Operation::Key(KeyOperation::Install(key)),
         };
-        self.left |= operation == Operation::Leave;
+        self.is_leaving |= operation == Operation::Leave;
         let operation_id = self.serf.start(self.now, operation);
-        assert!(self.started.insert(operation_id));
+        assert!(self.pending_operations.insert(operation_id));
     }
 
-    fn ask(&mut self, choices: &mut Choices<'_>) {
-        if choices.byte() & 1 == 0 {
+    fn send_event_or_query(&mut self, input: &mut FuzzInput<'_>) {
+        if input.byte() & 1 == 0 {
             let _ = self
                 .serf
-                .user_event(self.now, choices.of(&TEXTS), b"ours", false);
+                .user_event(self.now, input.choose(&MESSAGE_NAMES), b"ours", false);
             return;
         }
-        let (name, options) = (choices.of(&TEXTS), choices.byte());
+        let (name, flags) = (input.choose(&MESSAGE_NAMES), input.byte());
         let mut request = QueryRequest::default();
         request.name = name.to_owned();
-        request.request_ack = options & 1 != 0;
-        request.request_outcomes = options & 2 != 0;
-        request.relay_factor = choices.byte() % 4;
-        request.timeout = choices.of(&[None, Some(Duration::from_secs(1))]);
+        request.request_ack = flags & 1 != 0;
+        request.request_outcomes = flags & 2 != 0;
+        request.relay_factor = input.byte() % 4;
+        request.timeout = input.choose(&[None, Some(Duration::from_secs(1))]);
         if let Ok(query) = self.serf.query(self.now, request) {
-            assert!(self.asked.insert(query));
+            assert!(self.pending_queries.insert(query));
         }
     }
 
-    fn answer(&mut self, choices: &mut Choices<'_>) {
-        let which = usize::from(choices.byte());
-        if let Some(&query) = self.received.get(which % self.received.len().max(1)) {
+    fn respond_to_query(&mut self, input: &mut FuzzInput<'_>) {
+        let index = usize::from(input.byte());
+        if let Some(&query) = self
+            .received_queries
+            .get(index % self.received_queries.len().max(1))
+        {
             let _ = self.serf.respond(self.now, query, b"answer");
         }
     }
 
-    fn wait(&mut self, time: Duration) {
-        let end = self.now + time;
-        let mut turns = 0;
-        while let Some(next) = self.serf.poll_timeout().filter(|next| *next <= end) {
-            self.now = next.max(self.now);
+    fn advance_time(&mut self, duration: Duration) {
+        let end = self.now + duration;
+        let mut iterations = 0;
+        while let Some(deadline) = self.serf.poll_timeout().filter(|deadline| *deadline <= end) {
+            self.now = deadline.max(self.now);
             self.serf.handle_timeout(self.now);
-            self.drain();
-            turns += 1;
-            assert!(turns < TURNS_MAX, "timers fire without end");
+            self.drain_output();
+            iterations += 1;
+            assert!(iterations < ITERATIONS_MAX, "timers never stop firing");
         }
         self.now = end;
     }
 
-    fn drain(&mut self) {
+    /// Acts as the node's environment: executes its network and file commands, and checks its outputs. Only keyring
+    /// files can be written successfully.
+    fn drain_output(&mut self) {
         while let Some(command) = self.serf.poll_network() {
             let now = self.now;
             match command {
-                // No node accepts the connection.
+                // There are no real peers, so every connection is refused.
                 NetworkCommand::Connect { stream, .. } => {
                     let error = Some("connection refused".to_owned());
                     self.serf
-                        .handle_network(now, NetworkEvent::Ended { stream, error });
+                        .handle_network(now, NetworkEvent::Closed { stream, error });
                 }
                 NetworkCommand::Close { stream } => {
                     self.serf.handle_network(
                         now,
-                        NetworkEvent::Ended {
+                        NetworkEvent::Closed {
                             stream,
                             error: None,
                         },
                     );
                 }
                 NetworkCommand::Resolve { request, .. } => {
-                    let result = Ok(vec![addr(3).ip()]);
+                    let result = Ok(vec![node_addr(3).ip()]);
                     self.serf
                         .handle_network(now, NetworkEvent::Resolved { request, result });
                 }
@@ -504,68 +535,79 @@ impl Scene {
                 | NetworkCommand::Reset { .. } => {}
             }
         }
-        while let Some(file) = self.serf.poll_file() {
-            let result = match file {
+        while let Some(file_command) = self.serf.poll_file() {
+            let result = match file_command {
                 FileCommand::Keyring(_) => Ok(()),
                 FileCommand::Tags(_) | FileCommand::Snapshot(_) => {
                     Err(std::io::ErrorKind::StorageFull.into())
                 }
             };
-            self.serf.file_written(self.now, result);
+            self.serf.handle_file_written(self.now, result);
         }
         while let Some(output) = self.serf.poll_output() {
-            self.take(output);
+            self.check_output(output);
         }
     }
 
-    fn take(&mut self, output: Output) {
+    fn check_output(&mut self, output: Output) {
         match output {
             Output::Event(Event::User(event)) => {
                 let event = (event.ltime, event.name, event.payload);
-                assert!(self.events.insert(event.clone()), "told twice: {event:?}");
+                assert!(
+                    self.delivered_events.insert(event.clone()),
+                    "event delivered twice: {event:?}"
+                );
             }
             Output::Event(Event::Query(query)) => {
-                assert!(!self.received.contains(&query.id), "asked twice");
-                self.received.push(query.id);
+                assert!(
+                    !self.received_queries.contains(&query.id),
+                    "query delivered twice"
+                );
+                self.received_queries.push(query.id);
             }
             Output::QueryAck { query, .. } | Output::QueryResponse { query, .. } => {
                 assert!(
-                    self.asked.contains(&query),
-                    "a record after its query was done"
+                    self.pending_queries.contains(&query),
+                    "reply delivered after its query completed"
                 );
             }
-            Output::QueryDone { query } => assert!(self.asked.remove(&query), "done twice"),
+            Output::QueryDone { query } => {
+                assert!(self.pending_queries.remove(&query), "query completed twice")
+            }
             Output::Completed { operation_id, .. } => {
-                assert!(self.started.remove(&operation_id), "ended twice")
+                assert!(
+                    self.pending_operations.remove(&operation_id),
+                    "operation completed twice"
+                )
             }
             _ => {}
         }
     }
 
-    fn check(&mut self) {
+    fn check_invariants(&mut self) {
         let local = self.serf.local();
-        assert_eq!(&*local.name, NAMES[0]);
-        if !self.left {
+        assert_eq!(&*local.name, NODE_NAMES[0]);
+        if !self.is_leaving {
             assert_eq!(local.status, MemberStatus::Alive);
         }
-        let version = self.serf.members_version();
-        assert!(version >= self.version);
-        self.version = version;
-        let mut times = [0; 3];
-        self.serf.visit_stats(&mut |name, figure| {
-            let clocks = ["member_time", "event_time", "query_time"];
-            if let Some(which) = clocks.iter().position(|clock| *clock == name)
-                && let StatValue::Count(time) = figure
+        let members_version = self.serf.members_version();
+        assert!(members_version >= self.members_version);
+        self.members_version = members_version;
+        let mut lamport_times = [0; 3];
+        self.serf.visit_stats(&mut |name, value| {
+            let clock_names = ["member_time", "event_time", "query_time"];
+            if let Some(index) = clock_names.iter().position(|clock| *clock == name)
+                && let StatValue::Count(ltime) = value
             {
-                times[which] = time;
+                lamport_times[index] = ltime;
             }
         });
         assert!(
-            times
+            lamport_times
                 .iter()
-                .zip(&self.times)
-                .all(|(now, before)| now >= before)
+                .zip(&self.lamport_times)
+                .all(|(current, previous)| current >= previous)
         );
-        self.times = times;
+        self.lamport_times = lamport_times;
     }
 }

@@ -1,9 +1,11 @@
 //! The [`Cluster`] trait, which connects a cluster backend to the RPC server and the event loop.
 //!
-//! A cluster is a sans-I/O protocol core that never reads the clock. Requests are method calls that take the current time, and
-//! events come from [`Cluster::poll_output`]. Outgoing network traffic comes from [`Cluster::poll_network`], and incoming
-//! traffic goes to [`Cluster::handle_network`]. No call ever blocks: a long-running operation (a join, a leave, a key operation
-//! or a tag update) is [started](Cluster::start) under an [`OperationId`] and later completes, possibly immediately, with an
+//! A backend is a sans-I/O state machine. Requests are method calls that take the current time, and events come from
+//! [`Cluster::poll_output`]. Outgoing network traffic comes from [`Cluster::poll_network`], and incoming traffic
+//! goes to [`Cluster::handle_network`].
+//!
+//! No call ever blocks. A long-running operation (a join, a leave, a key operation or a tag update) is
+//! [started](Cluster::start) under an [`OperationId`] and later completes, possibly immediately, with an
 //! [`Output::Completed`].
 //!
 //! `serf::Serf` is the standard implementation. To write a custom backend, start with a [`MemberTable`] and see
@@ -14,7 +16,7 @@ mod member_table;
 #[cfg(test)]
 pub(crate) mod testing;
 
-pub use crate::util::work::{Clock, TimeSlice};
+pub use crate::util::time_slice::{Clock, TimeSlice};
 pub use filter::QueryFilter;
 pub use member_table::MemberTable;
 
@@ -22,42 +24,44 @@ use std::time::{Duration, Instant};
 
 use crate::model::{
     ClusterError, Coordinate, Event, Histogram, Member, NetworkCommand, NetworkEvent, NodeName,
-    Operation, OperationId, Outcome, QueryId, QueryOutcome, QueryRequest, StatVisitor, StatusSince,
+    Operation, OperationId, OperationOutcome, QueryId, QueryOutcome, QueryRequest, StatVisitor,
+    StatusSince,
 };
 
 /// Callback that receives a histogram's metric name, description and data.
 pub type HistogramVisitor<'a> = dyn FnMut(&'static str, &'static str, &Histogram) + 'a;
 
-/// Callback that receives a count of rejected messages, as source address, transport, reason and count. The address or reason is
-/// [`OTHERS`] if there are too many to list.
-pub type RefusalVisitor<'a> = dyn FnMut(&str, &str, &str, u64) + 'a;
+/// Callback for the counts of rejected packets and streams. The arguments are the source address, the transport, the
+/// reason and the count. If there are too many distinct sources to list, the remainder is reported under
+/// [`OVERFLOW_LABEL`].
+pub type RejectionVisitor<'a> = dyn FnMut(&str, &str, &str, u64) + 'a;
 /// Placeholder for all sources or reasons that are not listed individually.
-pub const OTHERS: &str = "others";
+pub const OVERFLOW_LABEL: &str = "others";
 
-/// An output that the cluster reports to its owner.
+/// An event or result that the cluster reports through [`Cluster::poll_output`].
 #[derive(Debug, Clone, PartialEq)]
 #[non_exhaustive]
 pub enum Output {
-    /// An event for streams and event handlers.
+    /// A member event, user event or query, for delivery to event streams and handlers.
     Event(Event),
-    /// This node has skipped user events, because no member that it could reach still had them. The later events of the sender
-    /// follow.
+    /// This node has skipped user events, because no reachable member still had them. Delivery resumes with the
+    /// sender's later events.
     EventsLost {
-        /// Name of the node that sent the events. It is empty if no reachable member knew the name.
+        /// Name of the node that sent the events, or empty if no reachable member knew the name.
         sender: NodeName,
-        /// An upper bound of the number of events.
+        /// An upper bound on the number of skipped events.
         count: u64,
     },
     /// A node has acknowledged a query.
     QueryAck {
-        /// The query that this node sent.
+        /// The ID that [`Cluster::query`] returned.
         query: QueryId,
         /// Name of the acknowledging node.
         from: String,
     },
     /// A node has responded to a query.
     QueryResponse {
-        /// The query that this node sent.
+        /// The ID that [`Cluster::query`] returned.
         query: QueryId,
         /// Name of the responding node.
         from: String,
@@ -67,7 +71,7 @@ pub enum Output {
     /// The nodes that a query targets. This is the first output of a query that
     /// [requests outcomes](QueryRequest::request_outcomes).
     QueryTargets {
-        /// The query that this node sent.
+        /// The ID that [`Cluster::query`] returned.
         query: QueryId,
         /// The names of the nodes, sorted.
         nodes: Vec<String>,
@@ -77,24 +81,24 @@ pub enum Output {
     /// If the query requests outcomes, this is reported exactly once for each target, and for any other node that replies.
     /// Otherwise only failures are reported, on a best-effort basis.
     QueryOutcome {
-        /// The query that this node sent.
+        /// The ID that [`Cluster::query`] returned.
         query: QueryId,
-        /// The name of the node.
+        /// Name of the node that the outcome belongs to.
         node: String,
-        /// The outcome.
+        /// Whether the node's handler succeeded, with its output or the reason for the failure.
         outcome: Box<QueryOutcome>,
     },
     /// The query has reached its deadline, or all requested outcomes are known. This is the last output of every query that
     /// this node sent.
     QueryDone {
-        /// The query that this node sent.
+        /// The ID that [`Cluster::query`] returned.
         query: QueryId,
     },
-    /// The node has found its cluster: it knows the members, and its name is uncontested.
+    /// The node has found its cluster: it knows the members, and no other node claims its name.
     ///
-    /// This is reported once by a node that has seeds or knows other nodes from its snapshot. If there is a name conflict, it is
-    /// reported after the members have voted, and never on the node that is [evicted](Self::Evicted). A seed that refers to the
-    /// node itself does not count.
+    /// This is reported once by a node that has seeds (configured addresses to join) or knows other nodes from its
+    /// snapshot. If there is a name conflict, it is reported after the members have voted, and never on the node
+    /// that is [evicted](Self::Evicted). A seed that refers to the node itself does not count.
     SeedAnswered {
         /// The seed as configured, or the name of a member that was in the snapshot or contacted this node first.
         seed: NodeName,
@@ -117,8 +121,8 @@ pub enum Output {
     Completed {
         /// The value that [`Cluster::start`] returned.
         operation_id: OperationId,
-        /// The result.
-        outcome: Outcome,
+        /// The operation's result, whose variant depends on the kind of operation.
+        outcome: OperationOutcome,
     },
 }
 
@@ -164,11 +168,13 @@ pub trait Cluster {
             .find(|member| *member.name == *name)
     }
 
-    /// Sends a user event to every node, this one included.
+    /// Sends a user event to every node, including the local node.
     ///
     /// # Errors
-    /// [`ClusterError::EventTooLarge`], [`ClusterError::EncodedEventTooLarge`] and [`ClusterError::Leaving`]. While there is
-    /// [no room](Self::has_room_for_event), [`ClusterError::TooManyEvents`] or [`ClusterError::JoinInProgress`].
+    ///
+    /// Returns [`ClusterError::EventTooLarge`], [`ClusterError::EncodedEventTooLarge`] or [`ClusterError::Leaving`].
+    /// While there is [no capacity](Self::has_event_capacity), returns [`ClusterError::TooManyEvents`] or
+    /// [`ClusterError::JoinInProgress`].
     fn user_event(
         &mut self,
         now: Instant,
@@ -177,10 +183,12 @@ pub trait Cluster {
         coalesce: bool,
     ) -> Result<(), ClusterError>;
 
-    /// Whether another user event can be submitted now. While this is false, RPC clients and `Handle::user_event` wait.
+    /// Whether another user event can be submitted now. While this is false, RPC clients and `Handle::user_event`
+    /// wait (backpressure).
     ///
-    /// If only the passage of time makes room, [`poll_timeout`](Self::poll_timeout) must return that time.
-    fn has_room_for_event(&self) -> bool {
+    /// If capacity returns only with the passage of time, [`poll_timeout`](Self::poll_timeout) must return that
+    /// time.
+    fn has_event_capacity(&self) -> bool {
         true
     }
 
@@ -191,22 +199,26 @@ pub trait Cluster {
 
     /// Sends a query to every node that matches the request's filters.
     ///
-    /// Acknowledgements and answers arrive as outputs, and [`Output::QueryDone`] at the deadline. [`QueryFilter`] tells which
-    /// members match. Serf's command `reachability` asks `_serf_ping`, which is acknowledged and not answered.
+    /// Acks and responses arrive as outputs, followed by [`Output::QueryDone`] at the deadline. [`QueryFilter`]
+    /// determines which members match. Serf's `reachability` command sends the query `_serf_ping`, which gets acks
+    /// but no responses.
     ///
     /// # Errors
-    /// [`ClusterError::ReservedQueryName`], [`ClusterError::InvalidFilter`], [`ClusterError::QueryTooLarge`],
-    /// [`ClusterError::NoMatchingMember`], [`ClusterError::TooManyQueries`] and [`ClusterError::QueryRateExceeded`].
+    ///
+    /// Returns [`ClusterError::ReservedQueryName`], [`ClusterError::InvalidFilter`],
+    /// [`ClusterError::QueryTooLarge`], [`ClusterError::NoMatchingMember`], [`ClusterError::TooManyQueries`] or
+    /// [`ClusterError::QueryRateExceeded`].
     fn query(&mut self, now: Instant, request: QueryRequest) -> Result<QueryId, ClusterError>;
 
     /// Responds to a query that arrived as an [`Event::Query`]. A node can respond to each query only once.
     ///
-    /// Late responses are normal, because the sender can choose any timeout. Errors from this method should not be treated as
-    /// fatal.
+    /// Late responses are normal, because the sender can choose any timeout. Errors from this method should not be
+    /// treated as fatal.
     ///
     /// # Errors
-    /// Returns [`ClusterError::UnknownQuery`], [`ClusterError::AlreadyResponded`], [`ClusterError::ResponsePastDeadline`] or
-    /// [`ClusterError::ResponseTooLarge`].
+    ///
+    /// Returns [`ClusterError::UnknownQuery`], [`ClusterError::AlreadyResponded`],
+    /// [`ClusterError::ResponsePastDeadline`] or [`ClusterError::ResponseTooLarge`].
     fn respond(&mut self, now: Instant, query: QueryId, payload: &[u8])
     -> Result<(), ClusterError>;
 
@@ -221,8 +233,8 @@ pub trait Cluster {
     /// Only the first outcome counts. The call does nothing if the query has expired or its sender does not want the outcome.
     fn report_outcome(&mut self, now: Instant, query: QueryId, outcome: &QueryOutcome) {}
 
-    /// Stops retransmitting a query whose outcomes nobody waits for anymore, so that it does not start on further nodes.
-    /// Running handlers continue, and [`Output::QueryDone`] follows at the deadline.
+    /// Stops retransmitting a query whose outcomes are no longer needed, so that the query does not start on further
+    /// nodes. Running handlers continue, and [`Output::QueryDone`] follows at the deadline.
     fn abandon_query(&mut self, now: Instant, query: QueryId) {}
 
     /// Starts an asynchronous operation. Its result is reported as [`Output::Completed`].
@@ -230,16 +242,16 @@ pub trait Cluster {
 
     /// Starts an operation on the node's own behalf, such as a configured join. Operations [started](Self::start) for clients do
     /// not delay it.
-    fn start_own(&mut self, now: Instant, operation: Operation) -> OperationId {
+    fn start_internal(&mut self, now: Instant, operation: Operation) -> OperationId {
         self.start(now, operation)
     }
 
     /// Starts setting or removing one of this node's tags, leaving the other tags unchanged. Wait for the operation to complete
     /// before changing the same tag again.
     fn set_tag(&mut self, now: Instant, tag: &str, value: Option<&str>) -> OperationId {
-        let removed = value.is_none().then_some(tag);
-        let set = value.map(|value| (tag, value));
-        let tags = self.local().tags.changed(removed, set);
+        let removed_tag = value.is_none().then_some(tag);
+        let new_entry = value.map(|value| (tag, value));
+        let tags = self.local().tags.with_changes(removed_tag, new_entry);
         self.start(now, Operation::SetTags(tags))
     }
 
@@ -249,15 +261,15 @@ pub trait Cluster {
     /// Other operations continue and are reported as usual.
     fn cancel(&mut self, now: Instant, operation_id: OperationId) {}
 
-    /// Tells the cluster that the server is stopping. The cluster should emit the events that it has been holding back, and
-    /// leave new ones to its next run.
+    /// Notifies the cluster that the server is stopping. The cluster should emit any events that it has buffered,
+    /// and leave newly arriving events for its next run.
     fn shutdown(&mut self, now: Instant) {}
 
     /// Returns how long a client waits for an operation, or for a query without a timeout. After that, the server reports a
     /// timeout to the client and [cancels](Self::cancel) the operation.
     ///
     /// Return `None` only if the backend always completes every operation and query itself.
-    fn time_limit(&self) -> Option<Duration> {
+    fn operation_timeout(&self) -> Option<Duration> {
         Some(Duration::from_secs(30))
     }
 
@@ -266,8 +278,10 @@ pub trait Cluster {
         None
     }
 
-    /// Visits the nodes that are unresponsive but not known to have failed or left. These are suspected members, each with the
-    /// names of the members that suspect it, and nodes known from before this node started, for which that list is empty.
+    /// Visits the nodes that are unresponsive but not known to have failed or left.
+    ///
+    /// The callback receives the node's name and the names of the members that suspect it of having failed. That
+    /// list is empty for a node that was known before this node started and has not rejoined.
     fn visit_missing(&self, visit: &mut dyn FnMut(&str, &[Box<str>])) {}
 
     /// Returns a node's network coordinate, if known.
@@ -285,7 +299,7 @@ pub trait Cluster {
     fn visit_histograms(&self, visit: &mut HistogramVisitor<'_>) {}
 
     /// Visits the sources of rejected packets and streams, with the reasons, for the `refused` section of `stats`.
-    fn visit_refusals(&self, visit: &mut RefusalVisitor<'_>) {}
+    fn visit_rejections(&self, visit: &mut RejectionVisitor<'_>) {}
 
     /// Fires the timers that are due at `now`.
     fn handle_timeout(&mut self, now: Instant) {}
@@ -298,14 +312,15 @@ pub trait Cluster {
     /// Returns the next output.
     fn poll_output(&mut self) -> Option<Output>;
 
-    /// Sets the clock that measures time slices. Implementations should check it while looping over untrusted input, and defer
-    /// the remainder to the next [`handle_timeout`](Self::handle_timeout).
+    /// Sets the clock that measures time slices, which bound the work done in one call. While looping over untrusted
+    /// input, an implementation should check its slice, and defer the remainder to the next
+    /// [`handle_timeout`](Self::handle_timeout).
     fn set_clock(&mut self, clock: Clock) {}
 
-    /// Handles a network event.
+    /// Handles incoming traffic, or the result of an earlier network command.
     fn handle_network(&mut self, now: Instant, event: NetworkEvent<'_>) {}
 
-    /// Returns the next network command.
+    /// Returns the next command for the network driver to execute, such as sending a packet.
     fn poll_network(&mut self) -> Option<NetworkCommand> {
         None
     }

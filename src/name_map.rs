@@ -1,15 +1,15 @@
-//! A map keyed by node name that grows without latency spikes. Its order is unspecified.
+//! A map keyed by node name that grows without latency spikes.
 //!
-//! A hash table with thousands of entries stalls the event loop for 1 to 2 ms whenever it grows, because it rehashes every name.
-//! This map is a B-tree, which grows incrementally. Entries are ordered by the hash of the name, so a lookup compares only one
-//! string.
+//! A hash table with thousands of entries stalls the event loop for 1 to 2 ms whenever it grows, because it rehashes
+//! every name. This map is a B-tree, which grows incrementally. To avoid a string comparison at every level of the
+//! tree, entries are ordered by the hash of the name first, so a lookup compares only one string.
 
 use std::collections::BTreeMap;
 use std::hash::{BuildHasher, RandomState};
 
 use crate::model::NodeName;
 
-/// A map from node names to values.
+/// A map from node names to values, in unspecified order.
 #[derive(Debug)]
 pub(crate) struct NameMap<V> {
     entries: BTreeMap<(u64, NodeName), V>,
@@ -26,21 +26,22 @@ impl<V> Default for NameMap<V> {
 }
 
 impl<V> NameMap<V> {
-    fn key(&self, name: &NodeName) -> (u64, NodeName) {
+    /// Returns the B-tree key for a name. Cloning the name only increments a reference count.
+    fn entry_key(&self, name: &NodeName) -> (u64, NodeName) {
         (self.hasher.hash_one(&**name), name.clone())
     }
 
     pub(crate) fn get(&self, name: &NodeName) -> Option<&V> {
-        self.entries.get(&self.key(name))
+        self.entries.get(&self.entry_key(name))
     }
 
     /// Inserts a value and returns the previous value, if any.
     pub(crate) fn insert(&mut self, name: &NodeName, value: V) -> Option<V> {
-        self.entries.insert(self.key(name), value)
+        self.entries.insert(self.entry_key(name), value)
     }
 
     pub(crate) fn remove(&mut self, name: &NodeName) -> Option<V> {
-        self.entries.remove(&self.key(name))
+        self.entries.remove(&self.entry_key(name))
     }
 
     #[cfg(test)]
@@ -54,7 +55,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn each_name_has_one_value() {
+    fn insert_replaces_and_remove_deletes_value() {
         let mut map = NameMap::default();
         let name = |number: usize| NodeName::from(&*number.to_string());
         for number in 0..1000 {

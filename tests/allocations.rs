@@ -1,6 +1,8 @@
-//! Checks the number of allocations in a node's steady state, and the memory held for clients that never read.
+//! Regression tests for heap usage: the number of allocations per request or packet in a node's steady state, and
+//! the memory held for clients that never read.
 //!
-//! This binary runs without the test harness, whose thread would allocate concurrently.
+//! A counting global allocator measures a sans-I/O node that is driven directly. This binary runs without the test
+//! harness, whose thread would allocate concurrently.
 
 #![allow(
     clippy::expect_used,
@@ -37,61 +39,63 @@ use stats_alloc::{INSTRUMENTED_SYSTEM, Region, StatsAlloc};
 static ALLOCATOR: &StatsAlloc<System> = &INSTRUMENTED_SYSTEM;
 
 /// Number of warm-up rounds, and also of measured rounds.
-const ROUNDS: usize = 300;
+const ROUND_COUNT: usize = 300;
 
-/// Number of allocations per round, averaged over many.
-fn allocations(mut work: impl FnMut()) -> usize {
-    for _ in 0..ROUNDS {
-        work();
+/// Calls the closure repeatedly to warm up caches and buffers, and then returns the average number of allocations
+/// per further call.
+fn allocations_per_round(mut run_round: impl FnMut()) -> usize {
+    for _ in 0..ROUND_COUNT {
+        run_round();
     }
     let region = Region::new(ALLOCATOR);
-    for _ in 0..ROUNDS {
-        work();
+    for _ in 0..ROUND_COUNT {
+        run_round();
     }
-    let change = region.change();
-    // Round up: even one allocation in many rounds is too many.
-    (change.allocations + change.reallocations).div_ceil(ROUNDS)
+    let delta = region.change();
+    // Round up, so that a limit of zero catches even one allocation in many rounds.
+    (delta.allocations + delta.reallocations).div_ceil(ROUND_COUNT)
 }
 
-fn of_request(request: &[u8]) -> usize {
-    let (mut node, now) = node::node(10);
-    let id = node::client(&mut node, now);
-    let mut gathered = GatherBuffer::default();
-    allocations(|| {
-        node.handle_bytes(now, id, request);
-        assert!(node::take(&mut node, id, &mut gathered) > 0);
+fn allocations_per_request(request: &[u8]) -> usize {
+    let (mut node, now) = node::fleet_node(10);
+    let session_id = node::connect_client(&mut node, now);
+    let mut gather_buf = GatherBuffer::default();
+    allocations_per_round(|| {
+        node.handle_client_bytes(now, session_id, request);
+        assert!(node::drain_output(&mut node, session_id, &mut gather_buf) > 0);
     })
 }
 
-fn of_event_to(streams: usize) -> usize {
-    let (mut node, now) = node::node(1);
-    let publisher = node::client(&mut node, now);
-    let subscribers: Vec<_> = (0..streams)
-        .map(|_| node::subscriber(&mut node, now, "user:deploy"))
+fn allocations_per_event(subscriber_count: usize) -> usize {
+    let (mut node, now) = node::fleet_node(1);
+    let publisher = node::connect_client(&mut node, now);
+    let subscribers: Vec<_> = (0..subscriber_count)
+        .map(|_| node::connect_subscriber(&mut node, now, "user:deploy"))
         .collect();
-    let event = node::event("deploy");
-    let mut gathered = GatherBuffer::default();
-    allocations(|| {
-        node.handle_bytes(now, publisher, &event);
-        node.handle_ready(now);
-        node::take(&mut node, publisher, &mut gathered);
-        for id in &subscribers {
-            assert!(node::take(&mut node, *id, &mut gathered) > 0);
+    let event_request = node::encode_event_request("deploy");
+    let mut gather_buf = GatherBuffer::default();
+    allocations_per_round(|| {
+        node.handle_client_bytes(now, publisher, &event_request);
+        node.handle_deferred_requests(now);
+        node::drain_output(&mut node, publisher, &mut gather_buf);
+        for subscriber in &subscribers {
+            assert!(node::drain_output(&mut node, *subscriber, &mut gather_buf) > 0);
         }
     })
 }
 
-/// The allocations of a node that handles one packet per round.
-fn of_packets(packet: impl Fn(u32) -> Vec<u8>) -> usize {
+/// Number of allocations per gossip packet. `make_packet` builds the packet for a given round, before the
+/// measurement starts.
+fn allocations_per_packet(make_packet: impl Fn(u32) -> Vec<u8>) -> usize {
     let now = Instant::now();
     let sessions = Sessions::new(now, Config::default(), Arc::new(LogRing::new())).unwrap();
-    let serf = gossip::member(EnvelopeConfig::default());
+    let serf = gossip::joined_serf(EnvelopeConfig::default());
     let mut node: Node<Serf> = Node::new(now, serf, sessions);
-    let packets: Vec<Vec<u8>> = (0..2 * ROUNDS as u32).map(packet).collect();
+    let packets: Vec<Vec<u8>> = (0..2 * ROUND_COUNT as u32).map(make_packet).collect();
     let mut packets = packets.iter();
-    allocations(|| {
+    allocations_per_round(|| {
         if let Some(payload) = packets.next() {
-            let from = gossip::addr(9);
+            let from = gossip::node_addr(9);
             node.handle_network(now, NetworkEvent::Packet { from, payload });
         }
         while let Some(command) = node.poll_network() {
@@ -105,9 +109,9 @@ struct Pair {
     nodes: [Serf; 2],
     now: Instant,
     /// The two ends of each stream, indexed like `nodes`.
-    streams: Vec<[StreamId; 2]>,
+    subscriber_count: Vec<[StreamId; 2]>,
     /// The number of allocations that each node has made.
-    allocations: [usize; 2],
+    allocations_per_round: [usize; 2],
     /// The number of user events that each node has delivered.
     deliveries: [usize; 2],
 }
@@ -116,17 +120,17 @@ impl Pair {
     fn new() -> Self {
         let now = Instant::now();
         let nodes = [0, 1].map(|index| {
-            let mut config = SerfConfig::new(format!("n{index}"), gossip::addr(index));
+            let mut config = SerfConfig::new(format!("n{index}"), gossip::node_addr(index));
             if index == 1 {
-                config.gossip.seeds = vec![gossip::addr(0).to_string()];
+                config.gossip.seeds = vec![gossip::node_addr(0).to_string()];
             }
             Serf::new(now, config, StdRng::seed_from_u64(index.into())).unwrap()
         });
         Self {
             nodes,
             now,
-            streams: Vec::new(),
-            allocations: [0; 2],
+            subscriber_count: Vec::new(),
+            allocations_per_round: [0; 2],
             deliveries: [0; 2],
         }
     }
@@ -135,8 +139,8 @@ impl Pair {
     fn call<R>(&mut self, index: usize, call: impl FnOnce(&mut Serf, Instant) -> R) -> R {
         let region = Region::new(ALLOCATOR);
         let result = call(&mut self.nodes[index], self.now);
-        let change = region.change();
-        self.allocations[index] += change.allocations + change.reallocations;
+        let delta = region.change();
+        self.allocations_per_round[index] += delta.allocations + delta.reallocations;
         result
     }
 
@@ -158,9 +162,12 @@ impl Pair {
     }
 
     fn execute(&mut self, local: usize, command: NetworkCommand) {
-        let (peer, from) = (1 - local, gossip::addr(local as u32));
+        let (peer, from) = (1 - local, gossip::node_addr(local as u32));
         let peer_end = |stream| {
-            let ends = self.streams.iter().find(|ends| ends[local] == stream);
+            let ends = self
+                .subscriber_count
+                .iter()
+                .find(|ends| ends[local] == stream);
             ends.expect("a known stream")[peer]
         };
         match command {
@@ -170,8 +177,8 @@ impl Pair {
             }
             NetworkCommand::Connect { stream, .. } => {
                 let mut ends = [stream; 2];
-                ends[peer] = StreamId::accepted(self.streams.len() as u64);
-                self.streams.push(ends);
+                ends[peer] = StreamId::inbound(self.subscriber_count.len() as u64);
+                self.subscriber_count.push(ends);
                 self.notify(local, NetworkEvent::Connected { stream });
                 let stream = ends[peer];
                 self.notify(peer, NetworkEvent::Accepted { stream, from });
@@ -183,7 +190,7 @@ impl Pair {
             NetworkCommand::Close { stream } | NetworkCommand::Reset { stream } => {
                 for (index, stream) in [(peer, peer_end(stream)), (local, stream)] {
                     let error = None;
-                    self.notify(index, NetworkEvent::Ended { stream, error });
+                    self.notify(index, NetworkEvent::Closed { stream, error });
                 }
             }
             other => panic!("unexpected command: {other:?}"),
@@ -202,7 +209,7 @@ fn allocations_per_cluster_event() -> [usize; 2] {
     let mut pair = Pair::new();
     // Two seconds suffice for the join and the first probes.
     (0..2_000).for_each(|_| pair.step());
-    pair.allocations = [0; 2];
+    pair.allocations_per_round = [0; 2];
     for _ in 0..EVENT_COUNT {
         pair.call(0, |node, now| {
             node.user_event(now, "deploy", &[0; 64], false)
@@ -211,7 +218,8 @@ fn allocations_per_cluster_event() -> [usize; 2] {
         pair.step();
     }
     assert_eq!(pair.deliveries, [EVENT_COUNT; 2]);
-    pair.allocations.map(|count| count.div_ceil(EVENT_COUNT))
+    pair.allocations_per_round
+        .map(|count| count.div_ceil(EVENT_COUNT))
 }
 
 fn event_message(ltime: u64) -> Vec<u8> {
@@ -229,23 +237,24 @@ fn event_message(ltime: u64) -> Vec<u8> {
     Message::User(&event).to_bytes()
 }
 
-fn ping(seq: u32) -> Vec<u8> {
-    let (node, source) = ("me".into(), Ping::default());
+fn ping_message(seq: u32) -> Vec<u8> {
+    let (node, defaults) = ("me".into(), Ping::default());
     Message::Ping(Ping {
         seq,
         node,
-        ..source
+        ..defaults
     })
     .to_bytes()
 }
 
-/// Publishes events to both stalled and reading clients. Returns the memory that the node then holds, in bytes.
-fn held_by_stalled(stalled: usize, events: usize) -> isize {
-    const READERS: usize = 3;
-    let (mut node, now) = node::node(1);
-    let publisher = node::client(&mut node, now);
-    let [_, readers] = [stalled, READERS].map(|count| {
-        let subscribe = |_| node::subscriber(&mut node, now, "user:deploy");
+/// Publishes events to stalled subscribers, which never read, and to a few that do. Returns by how many bytes the
+/// node's heap has grown.
+fn bytes_held_for_stalled_clients(stalled_count: usize, event_count: usize) -> isize {
+    const READER_COUNT: usize = 3;
+    let (mut node, now) = node::fleet_node(1);
+    let publisher = node::connect_client(&mut node, now);
+    let [_, readers] = [stalled_count, READER_COUNT].map(|count| {
+        let subscribe = |_| node::connect_subscriber(&mut node, now, "user:deploy");
         (0..count).map(subscribe).collect::<Vec<_>>()
     });
     let body = EventRequest {
@@ -253,68 +262,95 @@ fn held_by_stalled(stalled: usize, events: usize) -> isize {
         name: Text::new("deploy"),
         payload: [b'x'; 400][..].into(),
     };
-    let event = node::request(Command::Event, Some(&body));
-    let (mut read, mut gathered) = (0, GatherBuffer::default());
+    let event_request = node::encode_request(Command::Event, Some(&body));
+    let (mut bytes_read, mut gather_buf) = (0, GatherBuffer::default());
     let region = Region::new(ALLOCATOR);
     let mut now = now;
-    for _ in 0..events {
-        node.handle_bytes(now, publisher, &event);
-        node.handle_ready(now);
-        while node::take(&mut node, publisher, &mut gathered) == 0 {
-            // The node waits once for the stalled clients.
+    for _ in 0..event_count {
+        node.handle_client_bytes(now, publisher, &event_request);
+        node.handle_deferred_requests(now);
+        while node::drain_output(&mut node, publisher, &mut gather_buf) == 0 {
+            // The node applies backpressure to the publisher once, until a timer gives up on the stalled clients.
+            // Advance the clock to that timer.
             now = now.max(node.poll_timeout().unwrap_or(now));
             node.handle_timeout(now);
-            node.handle_ready(now);
+            node.handle_deferred_requests(now);
         }
-        for id in &readers {
-            read += node::take(&mut node, *id, &mut gathered);
+        for reader in &readers {
+            bytes_read += node::drain_output(&mut node, *reader, &mut gather_buf);
         }
     }
-    let change = region.change();
-    assert!(read > READERS * events * 400, "the others lose nothing");
-    let counters = node.sessions().figures();
-    let lost = counters.dropped_events as usize;
-    assert!(lost < stalled * events);
-    assert_eq!(lost > 0, events > 20_000, "{lost} are counted");
-    change.bytes_allocated as isize - change.bytes_deallocated as isize + change.bytes_reallocated
+    let delta = region.change();
+    assert!(
+        bytes_read > READER_COUNT * event_count * 400,
+        "reading clients must receive every event"
+    );
+    let rpc_stats = node.sessions().rpc_stats();
+    let dropped_count = rpc_stats.dropped_events as usize;
+    assert!(dropped_count < stalled_count * event_count);
+    // Only the long run overflows the stalled clients' buffers.
+    assert_eq!(
+        dropped_count > 0,
+        event_count > 20_000,
+        "{dropped_count} events counted as dropped"
+    );
+    delta.bytes_allocated as isize - delta.bytes_deallocated as isize + delta.bytes_reallocated
 }
 
 fn main() {
-    let coordinate = CoordinateRequest {
+    let coordinate_request = CoordinateRequest {
         node: Text::new("n1"),
     };
-    let coordinate = node::request(Command::GetCoordinate, Some(&coordinate));
-    let members = node::request::<()>(Command::Members, None);
-    let stats = node::request::<()>(Command::Stats, None);
+    let coordinate_request =
+        node::encode_request(Command::GetCoordinate, Some(&coordinate_request));
+    let members_request = node::encode_request::<()>(Command::Members, None);
+    let stats_request = node::encode_request::<()>(Command::Stats, None);
     let [sending, receiving] = allocations_per_cluster_event();
-    for (what, allocations, most) in [
-        ("members", of_request(&members), 0),
-        ("stats", of_request(&stats), 0),
-        ("get-coordinate", of_request(&coordinate), 0),
-        // The example's backend copies the event's name and payload.
-        ("an event that nobody listens to", of_event_to(0), 2),
-        ("an event to 100 streams", of_event_to(100), 2),
+    for (label, allocations_per_round, allocations_max) in [
+        ("members", allocations_per_request(&members_request), 0),
+        ("stats", allocations_per_request(&stats_request), 0),
         (
-            "an event that was heard before",
-            of_packets(|_| event_message(1)),
+            "get-coordinate",
+            allocations_per_request(&coordinate_request),
+            0,
+        ),
+        // The two allocations are in the example's backend, which copies the event's name and payload.
+        ("an event without subscribers", allocations_per_event(0), 2),
+        ("an event to 100 streams", allocations_per_event(100), 2),
+        (
+            "a duplicate event",
+            allocations_per_packet(|_| event_message(1)),
             1,
         ),
         (
-            "an event that is new",
-            of_packets(|at| event_message(at.into())),
+            "a new event",
+            allocations_per_packet(|index| event_message(index.into())),
             6,
         ),
         ("sending an event to a member", sending, 10),
         ("receiving an event from a member", receiving, 6),
-        ("a ping and its answer", of_packets(ping), 2),
+        (
+            "a ping and its ack",
+            allocations_per_packet(ping_message),
+            2,
+        ),
     ] {
-        println!("{what}: {allocations}");
-        assert!(allocations <= most, "{what}: {allocations} allocations");
+        println!("{label}: {allocations_per_round}");
+        assert!(
+            allocations_per_round <= allocations_max,
+            "{label}: {allocations_per_round} allocations"
+        );
     }
-    let all = 24 * 1024 * 1024;
-    for (stalled, events) in [(200, 30_000), (10_000, 300)] {
-        let held = held_by_stalled(stalled, events);
-        println!("{stalled} clients that read nothing of {events} events: {held} bytes");
-        assert!(held < all, "{stalled} clients: {held} bytes");
+    let held_bytes_max = 24 * 1024 * 1024;
+    // Memory must stay bounded both with many events per client and with many clients.
+    for (stalled_count, event_count) in [(200, 30_000), (10_000, 300)] {
+        let held_bytes = bytes_held_for_stalled_clients(stalled_count, event_count);
+        println!(
+            "{stalled_count} clients that read nothing of {event_count} events: {held_bytes} bytes"
+        );
+        assert!(
+            held_bytes < held_bytes_max,
+            "{stalled_count} clients: {held_bytes} bytes"
+        );
     }
 }

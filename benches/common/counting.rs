@@ -1,48 +1,55 @@
-//! Instruction counting with valgrind's callgrind, which counts everything inside [`measured`].
+//! Counts executed instructions with valgrind's callgrind.
+//!
+//! A benchmark runs its own binary again under callgrind, which resets its counters on entry to [`measured`] and
+//! dumps them on exit. Setup code outside that function is therefore not counted.
 
 use std::hint::black_box;
 use std::process::Command;
 
-/// The name by which callgrind knows [`measured`].
-const MEASURED: &str = concat!(module_path!(), "::measured");
+/// The symbol name of [`measured`], for callgrind's triggers.
+const MEASURED_SYMBOL: &str = concat!(module_path!(), "::measured");
 
 /// glibc tunables that disable `rep` instructions for copying and filling. Callgrind counts one instruction per byte for those,
 /// so a buffer that happens to move as it grows would dominate the measurement.
-const COPIES_BY_VECTORS: &str =
+const NO_REP_TUNABLES: &str =
     "glibc.cpu.x86_rep_movsb_threshold=0x10000000:glibc.cpu.x86_rep_stosb_threshold=0x10000000";
 
-/// Runs this binary under callgrind. Returns the instruction count of each call of [`measured`], and the binary's output. One
-/// run can contain many measurements, because startup takes longer than most of them.
-pub(crate) fn count(arguments: &[&str]) -> (Vec<u64>, String) {
-    let folder = tempfile::tempdir().expect("a folder");
-    let out = folder.path().join("counts");
+/// Runs this binary with `args` under callgrind. Returns the instruction count of each call to [`measured`], and the
+/// binary's standard output. One run can contain many measurements, because starting callgrind takes longer than
+/// most of them.
+pub(crate) fn count_instructions(args: &[&str]) -> (Vec<u64>, String) {
+    let dir = tempfile::tempdir().expect("failed to create a temporary directory");
+    let dump_path = dir.path().join("counts");
     let output = Command::new("valgrind")
         .arg("--tool=callgrind")
-        .arg(format!("--zero-before={MEASURED}"))
-        .arg(format!("--dump-after={MEASURED}"))
-        .arg(format!("--callgrind-out-file={}", out.display()))
-        .arg(std::env::current_exe().expect("this program"))
-        .args(arguments)
-        .env("GLIBC_TUNABLES", COPIES_BY_VECTORS)
+        .arg(format!("--zero-before={MEASURED_SYMBOL}"))
+        .arg(format!("--dump-after={MEASURED_SYMBOL}"))
+        .arg(format!("--callgrind-out-file={}", dump_path.display()))
+        .arg(std::env::current_exe().expect("failed to locate the current executable"))
+        .args(args)
+        .env("GLIBC_TUNABLES", NO_REP_TUNABLES)
         .output()
         .expect("valgrind is missing; `tests/task instructions` downloads it");
-    let said = String::from_utf8_lossy(&output.stderr);
-    assert!(output.status.success(), "{arguments:?}: {said}");
-    let texts = (1..).map(|number| std::fs::read_to_string(out.with_extension(number.to_string())));
-    let total = |text: String| {
-        let mut lines = text.lines();
+    let stderr = String::from_utf8_lossy(&output.stderr);
+    assert!(output.status.success(), "{args:?}: {stderr}");
+    let dumps = (1..).map(|dump_number| {
+        std::fs::read_to_string(dump_path.with_extension(dump_number.to_string()))
+    });
+    let total = |dump: String| {
+        let mut lines = dump.lines();
         let total = lines.find_map(|line| line.strip_prefix("totals: "));
-        let total = total.expect("a total").trim().parse();
-        total.expect("a number")
+        let total = total.expect("the dump has a totals line").trim().parse();
+        total.expect("the total is a number")
     };
-    let counts: Vec<u64> = texts.map_while(Result::ok).map(total).collect();
-    assert!(!counts.is_empty(), "callgrind finds what is measured");
+    let counts: Vec<u64> = dumps.map_while(Result::ok).map(total).collect();
+    assert!(!counts.is_empty(), "callgrind recorded no measurements");
     (counts, String::from_utf8_lossy(&output.stdout).into_owned())
 }
 
-/// Only instructions within this function are counted.
+/// Runs `work` as one measurement. Callgrind finds this function by its symbol name, so it must not be inlined.
 #[inline(never)]
 pub(crate) fn measured(work: &mut dyn FnMut()) {
     work();
+    // Prevent a tail call, so that this function returns only after `work` has finished.
     black_box(());
 }

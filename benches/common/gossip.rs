@@ -1,4 +1,7 @@
-//! Fixtures: nodes without sockets, and messages from simulated peers.
+//! Benchmark fixtures for gossip: nodes without sockets, and messages from simulated peers.
+//!
+//! A *push/pull* is the full state exchange between two nodes over a TCP stream. To *seal* a message is to apply the
+//! envelope's compression and encryption.
 
 use std::hint::black_box;
 use std::net::SocketAddr;
@@ -17,41 +20,47 @@ use serfling::model::{NetworkCommand, NetworkEvent, StreamId};
 use serfling::serf::internals::{PushPullMessage, QueryMessage, UserEventMessage};
 use serfling::serf::{Serf, SerfConfig};
 
-/// The address of a simulated node. It is a loopback address, so that nothing can leave the machine.
-pub(crate) fn addr(number: u32) -> SocketAddr {
-    let [_, a, b, c] = number.to_be_bytes();
+/// Returns the address of the simulated node with this index. It is a loopback address, so that nothing can leave
+/// the machine.
+pub(crate) fn node_addr(index: u32) -> SocketAddr {
+    let [_, a, b, c] = index.to_be_bytes();
     SocketAddr::from(([127, a + 1, b, c], 7946))
 }
 
-/// A frozen clock, so that no timer fires during a measurement, however busy the machine is.
-pub(crate) fn now() -> Instant {
+/// Returns a frozen time, so that no timer fires during a measurement, however busy the machine is.
+pub(crate) fn frozen_now() -> Instant {
     static NOW: OnceLock<Instant> = OnceLock::new();
     *NOW.get_or_init(Instant::now)
 }
 
-/// A node without sockets.
-pub(crate) fn serf(envelope: EnvelopeConfig) -> Serf {
-    let mut config = SerfConfig::new("me", addr(0));
+/// Creates a node without sockets.
+pub(crate) fn new_serf(envelope: EnvelopeConfig) -> Serf {
+    let mut config = SerfConfig::new("me", node_addr(0));
     config.gossip.envelope = envelope;
-    Serf::new(now(), config, StdRng::seed_from_u64(3)).expect("it starts")
+    Serf::new(frozen_now(), config, StdRng::seed_from_u64(3)).expect("the configuration is valid")
 }
 
-/// A node without sockets that has completed a push/pull. Until then, a node ignores its peers' queries and events.
-pub(crate) fn member(envelope: EnvelopeConfig) -> Serf {
-    let mut serf = serf(envelope.clone());
-    merge(&mut serf, u64::from(u32::MAX), &sealed(envelope, 0));
+/// Creates a node without sockets that has completed a push/pull. Until then, a node ignores its peers' queries and
+/// events.
+pub(crate) fn joined_serf(envelope: EnvelopeConfig) -> Serf {
+    let mut serf = new_serf(envelope.clone());
+    merge_push_pull(
+        &mut serf,
+        u64::from(u32::MAX),
+        &sealed_push_pull(envelope, 0),
+    );
     serf
 }
 
-/// The envelope of the packets.
+/// Selects the compression and encryption of packets and streams.
 #[derive(Clone, Copy)]
-pub(crate) enum Wrapping {
+pub(crate) enum EnvelopeKind {
     Plain,
     Compressed,
     Encrypted,
 }
 
-impl Wrapping {
+impl EnvelopeKind {
     pub(crate) fn envelope(self) -> EnvelopeConfig {
         let mut config = EnvelopeConfig::default();
         config.keyring =
@@ -62,32 +71,34 @@ impl Wrapping {
 }
 
 /// The receiver's protocol version. From version 5, unencrypted packets have a checksum.
-const PROTOCOL: u8 = 5;
+const PROTOCOL_VERSION: u8 = 5;
 
-/// Typical gossip packets, each with a ping, membership updates and an event.
-pub(crate) fn packets(wrapping: Wrapping, count: u32) -> Vec<Vec<u8>> {
-    let envelope = Envelope::new(wrapping.envelope());
+/// Builds typical gossip packets, each with a ping, eight alive messages, a user event and a suspect message.
+pub(crate) fn typical_packets(envelope_kind: EnvelopeKind, packet_count: u32) -> Vec<Vec<u8>> {
+    let envelope = Envelope::new(envelope_kind.envelope());
     let mut rng = StdRng::seed_from_u64(1);
     let mut packets = Vec::new();
-    for number in 0..count {
-        let source = Ping::default();
-        let seq = number;
+    for index in 0..packet_count {
+        let ping_template = Ping::default();
+        let seq = index;
         let node = "me";
         let mut messages = vec![
             Message::Ping(Ping {
                 seq,
                 node: node.into(),
-                ..source
+                ..ping_template
             })
             .to_bytes(),
         ];
-        for other in 0..8 {
-            let name = format!("node-{:04}", (number * 8 + other) % 1000);
+        for offset in 0..8 {
+            let name = format!("node-{:04}", (index * 8 + offset) % 1000);
             messages.push(
                 Message::Claim(Claim {
-                    incarnation: 1 + number / 125,
+                    // 125 packets cover all 1,000 names. The incarnation then increases, so that the messages remain
+                    // updates.
+                    incarnation: 1 + index / 125,
                     node: (&*name).into(),
-                    addr: Some(addr(1 + other).ip()),
+                    addr: Some(node_addr(1 + offset).ip()),
                     port: 7946,
                     meta: b"\xff\x81\xa4role\xa3web",
                     versions: Some(Versions::CURRENT),
@@ -99,7 +110,7 @@ pub(crate) fn packets(wrapping: Wrapping, count: u32) -> Vec<Vec<u8>> {
         let mut event = Vec::new();
         UserEventMessage {
             coalesce: false,
-            ltime: u64::from(number) + 1,
+            ltime: u64::from(index) + 1,
             name: "deploy".into(),
             payload: b"version 1.2.3",
             ..UserEventMessage::default()
@@ -109,7 +120,7 @@ pub(crate) fn packets(wrapping: Wrapping, count: u32) -> Vec<Vec<u8>> {
         let suspect = Claim::suspect("node-0000", 0, "node-0001");
         messages.push(Message::Claim(suspect).to_bytes());
         envelope
-            .seal_packets(&messages, PROTOCOL, &mut rng, |packet| {
+            .seal_packets(&messages, PROTOCOL_VERSION, &mut rng, |packet| {
                 packets.push(packet);
             })
             .unwrap();
@@ -117,16 +128,16 @@ pub(crate) fn packets(wrapping: Wrapping, count: u32) -> Vec<Vec<u8>> {
     packets
 }
 
-/// The push/pull of a joining node with `count` members, all new to the receiver. As in a real push/pull, the members are
-/// unordered.
-pub(crate) fn state(count: u32) -> Vec<u8> {
-    let mut names: Vec<String> = (0..count)
-        .map(|number| format!("node-{number:05}"))
+/// Encodes the push/pull of a joining node with `member_count` members, all new to the receiver. As in a real
+/// push/pull, the members are unordered.
+pub(crate) fn encode_push_pull_message(member_count: u32) -> Vec<u8> {
+    let mut names: Vec<String> = (0..member_count)
+        .map(|index| format!("node-{index:05}"))
         .collect();
     names.shuffle(&mut StdRng::seed_from_u64(2));
-    let nodes = names.iter().enumerate().map(|(number, name)| Claim {
+    let nodes = names.iter().enumerate().map(|(index, name)| Claim {
         node: name.into(),
-        addr: Some(addr(number as u32 + 1).ip()),
+        addr: Some(node_addr(index as u32 + 1).ip()),
         port: 7946,
         meta: b"\xff\x82\xa2dc\xa4east\xa4role\xa3web",
         incarnation: 1,
@@ -134,26 +145,26 @@ pub(crate) fn state(count: u32) -> Vec<u8> {
         versions: Some(Versions::CURRENT),
         ..Claim::default()
     });
-    let user = PushPullMessage {
+    let serf_state = PushPullMessage {
         ltime: 10,
         status_ltimes: names.iter().map(|name| ((&**name).into(), 1)).collect(),
         ..PushPullMessage::default()
     };
     let mut user_state = Vec::new();
-    user.encode(&mut user_state);
+    serf_state.encode(&mut user_state);
     let mut message = Vec::new();
     encode_push_pull(true, nodes, &user_state, &mut message);
     message
 }
 
 /// Discards a node's output, runs its tasks, and closes any stream that it opens. A new node opens one to ask a member about the cluster.
-pub(crate) fn drain(serf: &mut Serf, now: Instant) {
+pub(crate) fn drain_network(serf: &mut Serf, now: Instant) {
     while let Some(command) = serf.poll_network() {
         match command {
             NetworkCommand::Write { bytes, .. } => _ = black_box(bytes.len()),
             NetworkCommand::Connect { stream, .. } => {
                 let error = None;
-                serf.handle_network(now, NetworkEvent::Ended { stream, error });
+                serf.handle_network(now, NetworkEvent::Closed { stream, error });
             }
             NetworkCommand::Compute(task) => {
                 serf.handle_network(now, NetworkEvent::Computed(task.run()));
@@ -163,41 +174,46 @@ pub(crate) fn drain(serf: &mut Serf, now: Instant) {
     }
 }
 
-/// Handles a push/pull, in as many event loop iterations as necessary.
-pub(crate) fn merge(serf: &mut Serf, number: u64, bytes: &[u8]) {
-    let now = now();
-    let stream = StreamId::accepted(number);
-    let from = addr(9);
-    let turn = |serf: &mut Serf| {
-        drain(serf, now);
+/// Delivers a sealed push/pull on a new stream, and runs as many event loop iterations as the node needs to merge
+/// it.
+pub(crate) fn merge_push_pull(serf: &mut Serf, stream_id: u64, bytes: &[u8]) {
+    let now = frozen_now();
+    let stream = StreamId::inbound(stream_id);
+    let from = node_addr(9);
+    let run_iteration = |serf: &mut Serf| {
+        drain_network(serf, now);
         while let Some(output) = serf.poll_output() {
             black_box(output);
         }
         serf.poll_timeout() == Some(now)
     };
     serf.handle_network(now, NetworkEvent::Accepted { stream, from });
-    let mut more = turn(serf);
+    let mut has_more_work = run_iteration(serf);
     for bytes in bytes.chunks(64 * 1024) {
         serf.handle_network(now, NetworkEvent::Received { stream, bytes });
-        more = turn(serf);
+        has_more_work = run_iteration(serf);
     }
-    while more {
+    while has_more_work {
         serf.handle_timeout(now);
-        more = turn(serf);
+        has_more_work = run_iteration(serf);
     }
 }
 
-/// A push/pull with this many nodes, encoded for a stream.
-pub(crate) fn sealed(envelope: EnvelopeConfig, count: u32) -> Vec<u8> {
+/// Returns a push/pull with `member_count` members, sealed for a stream.
+pub(crate) fn sealed_push_pull(envelope: EnvelopeConfig, member_count: u32) -> Vec<u8> {
     let mut rng = StdRng::seed_from_u64(1);
-    Envelope::new(envelope).seal_stream(StreamEnd::Opener, state(count), &mut rng)
+    Envelope::new(envelope).seal_stream(
+        StreamEnd::Initiator,
+        encode_push_pull_message(member_count),
+        &mut rng,
+    )
 }
 
-/// Handles packets and drains the responses.
-pub(crate) fn take_packets(serf: &mut Serf, packets: &[Vec<u8>]) {
-    let now = now();
+/// Delivers packets to the node and discards its output.
+pub(crate) fn receive_packets(serf: &mut Serf, packets: &[Vec<u8>]) {
+    let now = frozen_now();
     for payload in packets {
-        let from = addr(0);
+        let from = node_addr(0);
         serf.handle_network(now, NetworkEvent::Packet { from, payload });
         while let Some(command) = serf.poll_network() {
             black_box(command);
@@ -208,17 +224,17 @@ pub(crate) fn take_packets(serf: &mut Serf, packets: &[Vec<u8>]) {
     }
 }
 
-/// A MessagePack map with `count` unknown fields.
-pub(crate) fn unknown_fields(count: usize) -> Vec<u8> {
+/// Encodes a MessagePack map 32 with `field_count` entries of `"?": nil`, a field that no message has.
+pub(crate) fn encode_unknown_fields(field_count: usize) -> Vec<u8> {
     let mut map = vec![0xdf];
-    map.extend((count as u32).to_be_bytes());
-    map.extend([0xa1, b'?', 0xc0].repeat(count));
+    map.extend((field_count as u32).to_be_bytes());
+    map.extend([0xa1, b'?', 0xc0].repeat(field_count));
     map
 }
 
-/// The ID and Lamport time of a query that a node sends now.
-pub(crate) fn query_sent(serf: &mut Serf) -> (u32, u64) {
-    serf.handle_timeout(now());
+/// Sends the node's pending gossip and returns the ID and Lamport time of the query in it.
+pub(crate) fn poll_sent_query(serf: &mut Serf) -> (u32, u64) {
+    serf.handle_timeout(frozen_now());
     let (envelope, mut scratch) = (
         Envelope::new(EnvelopeConfig::default()),
         PacketScratch::default(),
@@ -227,7 +243,7 @@ pub(crate) fn query_sent(serf: &mut Serf) -> (u32, u64) {
         if let NetworkCommand::SendPacket { payload, .. } = command {
             for message in envelope
                 .open_packet(&payload, &mut scratch)
-                .expect("a packet")
+                .expect("the packet is valid")
             {
                 if let Ok(Message::User(message)) = Message::decode(message)
                     && let Ok(query) = QueryMessage::decode(message)
@@ -237,5 +253,5 @@ pub(crate) fn query_sent(serf: &mut Serf) -> (u32, u64) {
             }
         }
     }
-    panic!("no query");
+    panic!("the node sent no query");
 }

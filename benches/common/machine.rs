@@ -1,9 +1,9 @@
-//! Describes the conditions of a measurement.
+//! Describes the environment in which a benchmark ran.
 
 use std::process::{Command, Stdio};
 
-/// The first line that a command prints, or "unknown".
-fn output(command: &str) -> String {
+/// Runs a shell command and returns its first line of output, or "unknown".
+fn first_output_line(command: &str) -> String {
     let mut shell = Command::new("sh");
     let output = shell.args(["-c", command]).stderr(Stdio::null()).output();
     let stdout = output.map(|output| output.stdout).unwrap_or_default();
@@ -11,15 +11,15 @@ fn output(command: &str) -> String {
     text.lines().next().unwrap_or("unknown").trim().to_owned()
 }
 
-/// A sentence with the date, the machine and the versions.
-pub(crate) fn description() -> String {
+/// Returns a sentence with the date, the CPUs, and the kernel, serfling and Serf versions.
+pub(crate) fn describe_environment() -> String {
     format!(
         "Measured on {} with {} CPUs ({}), Linux {}, serfling {} and Serf {}.",
-        output("date -u +%Y-%m-%d"),
-        output("nproc"),
-        output("sed -n 's/^model name.*: //p' /proc/cpuinfo"),
-        output("uname -r | cut -d. -f1,2"),
+        first_output_line("date -u +%Y-%m-%d"),
+        first_output_line("nproc"),
+        first_output_line("sed -n 's/^model name.*: //p' /proc/cpuinfo"),
+        first_output_line("uname -r | cut -d. -f1,2"),
         env!("CARGO_PKG_VERSION"),
-        output("serf version"),
+        first_output_line("serf version"),
     )
 }

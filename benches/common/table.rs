@@ -1,37 +1,37 @@
-//! Markdown table output.
+//! Prints benchmark results as Markdown tables.
 
-/// The bound for a value.
-pub(crate) enum Bound {
+/// A pass or fail threshold for a measured value.
+pub(crate) enum Threshold {
     #[allow(dead_code, reason = "each benchmark uses only some variants")]
     AtLeast(f64),
     AtMost(f64),
 }
 
-impl Bound {
-    /// Formats the bound and whether `value` meets it.
-    pub(crate) fn verdict(&self, value: f64) -> String {
-        let (sign, bound, holds) = match *self {
-            Self::AtLeast(bound) => (">=", bound, value >= bound),
-            Self::AtMost(bound) => ("<=", bound, value <= bound),
+impl Threshold {
+    /// Formats the threshold and whether `value` meets it.
+    pub(crate) fn format_verdict(&self, value: f64) -> String {
+        let (operator, threshold, is_met) = match *self {
+            Self::AtLeast(threshold) => (">=", threshold, value >= threshold),
+            Self::AtMost(threshold) => ("<=", threshold, value <= threshold),
         };
         format!(
-            "{sign} {bound}: {}",
-            if holds { "met" } else { "**missed**" }
+            "{operator} {threshold}: {}",
+            if is_met { "met" } else { "**missed**" }
         )
     }
 }
 
-pub(crate) fn head(cells: &[&str]) {
+pub(crate) fn print_header(cells: &[&str]) {
     println!("| {} |", cells.join(" | "));
     println!("|{}", "---|".repeat(cells.len()));
 }
 
-pub(crate) fn row(cells: &[String]) {
+pub(crate) fn print_row(cells: &[String]) {
     println!("| {} |", cells.join(" | "));
 }
 
-/// A number with a suitable precision.
-pub(crate) fn number(value: f64) -> String {
+/// Formats a number with two decimals below 10, one decimal below 1,000, and thousands separators from there on.
+pub(crate) fn format_number(value: f64) -> String {
     if value.abs() < 10.0 {
         return format!("{value:.2}");
     }
@@ -39,12 +39,12 @@ pub(crate) fn number(value: f64) -> String {
         return format!("{value:.1}");
     }
     let digits = format!("{value:.0}");
-    let mut text = String::new();
-    for (at, digit) in digits.chars().enumerate() {
-        if at > 0 && (digits.len() - at) % 3 == 0 {
-            text.push(',');
+    let mut grouped = String::new();
+    for (index, digit) in digits.chars().enumerate() {
+        if index > 0 && (digits.len() - index) % 3 == 0 {
+            grouped.push(',');
         }
-        text.push(digit);
+        grouped.push(digit);
     }
-    text
+    grouped
 }

@@ -1,41 +1,44 @@
-//! Files and other user-supplied text, scaled by the number of elements.
+//! Doubling cases for files and other user-supplied text, scaled by the number of elements.
+//!
+//! Each case is a name, a base size and a workload that is run at that size `n` and at twice that size.
 
 use std::fmt::Write as _;
 use std::hint::black_box;
 use std::path::Path;
 use std::time::Instant;
 
-use serfling::agent::config::{EventScript, Report, Settings};
+use serfling::agent::config::{ConfigReport, EventScript, Settings};
 use serfling::gossip::internals::{Key, Keyring};
 use serfling::model::EventFilter;
 use serfling::serf::internals::{AfterLeave, Snapshot};
 use serfling::util::expression::{Anchors, Budget, Expression};
 
-use crate::Row;
+use crate::Case;
 use crate::counting::measured;
 
-pub(crate) const ROWS: &[Row] = &[
+pub(crate) const CASES: &[Case] = &[
     ("snapshot-of-nodes", 5000, |n| {
-        snapshot(n, |lines, at| {
+        measure_snapshot_replay(n, |lines, i| {
             writeln!(
                 lines,
-                "alive: node-{at} 10.0.{}.{}:7946",
-                at / 250 % 250,
-                at % 250
+                "alive: node-{i} 10.0.{}.{}:7946",
+                i / 250 % 250,
+                i % 250
             )
         });
     }),
     ("snapshot-of-clocks", 5000, |n| {
-        snapshot(n, |lines, at| writeln!(lines, "clock: {at}"));
+        measure_snapshot_replay(n, |lines, i| writeln!(lines, "clock: {i}"));
     }),
+    // One node repeatedly joins and fails.
     ("snapshot-of-comings-and-goings", 5000, |n| {
-        snapshot(n, |lines, at| match at % 2 {
+        measure_snapshot_replay(n, |lines, i| match i % 2 {
             0 => writeln!(lines, "alive: n 10.0.0.1:7946"),
             _ => writeln!(lines, "not-alive: n"),
         });
     }),
     ("snapshot-line", 100_000, |n| {
-        snapshot(1, |lines, _| writeln!(lines, "alive: {}", "x".repeat(n)));
+        measure_snapshot_replay(1, |lines, _| writeln!(lines, "alive: {}", "x".repeat(n)));
     }),
     ("keyring-file", 50, |n| {
         let key = |number: u32| {
@@ -54,29 +57,30 @@ pub(crate) const ROWS: &[Row] = &[
         });
     }),
     ("configuration-tags", 1000, |n| {
-        let tags: Vec<String> = (0..n).map(|at| format!("\"t{at}\": \"v\"")).collect();
-        configuration(&format!("{{\"tags\": {{{}}}}}", tags.join(",")));
+        let tags: Vec<String> = (0..n).map(|i| format!("\"t{i}\": \"v\"")).collect();
+        measure_config_parse(&format!("{{\"tags\": {{{}}}}}", tags.join(",")));
     }),
     ("configuration-handlers", 1000, |n| {
         let handlers = vec!["\"user:deploy=/bin/true\""; n];
-        configuration(&format!("{{\"event_handlers\": [{}]}}", handlers.join(",")));
+        measure_config_parse(&format!("{{\"event_handlers\": [{}]}}", handlers.join(",")));
     }),
     ("configuration-joins", 1000, |n| {
-        let joins: Vec<String> = (0..n).map(|at| format!("\"10.0.0.1:{at}\"")).collect();
-        configuration(&format!(
+        let joins: Vec<String> = (0..n).map(|i| format!("\"10.0.0.1:{i}\"")).collect();
+        measure_config_parse(&format!(
             "{{\"start_join\": [{}], \"retry_join\": [{0}]}}",
             joins.join(",")
         ));
     }),
+    // A configuration file that consists of unknown options.
     ("configuration-nobody-knows", 1000, |n| {
-        let keys: Vec<String> = (0..n).map(|at| format!("\"x{at}\": 1")).collect();
-        configuration(&format!("{{{}}}", keys.join(",")));
+        let keys: Vec<String> = (0..n).map(|i| format!("\"x{i}\": 1")).collect();
+        measure_config_parse(&format!("{{{}}}", keys.join(",")));
     }),
     ("configuration-space", 50_000, |n| {
-        configuration(&format!("{{{}}}", "\n".repeat(n)))
+        measure_config_parse(&format!("{{{}}}", "\n".repeat(n)))
     }),
     ("handler-filters", 2000, |n| {
-        let filters: Vec<String> = (0..n).map(|at| format!("user:e{at}")).collect();
+        let filters: Vec<String> = (0..n).map(|i| format!("user:e{i}")).collect();
         let text = format!("{}=/bin/true", filters.join(","));
         measured(&mut || drop(black_box(text.parse::<EventScript>())));
     }),
@@ -84,23 +88,29 @@ pub(crate) const ROWS: &[Row] = &[
         let text = "member-join,".repeat(n);
         measured(&mut || drop(black_box(EventFilter::parse_list(&text))));
     }),
-    ("expression-text", 4000, |n| expression(&"x".repeat(n))),
+    ("expression-text", 4000, |n| {
+        measure_regex_compile(&"x".repeat(n))
+    }),
     ("expression-classes", 200, |n| {
-        expression(&r"[a-z\d]".repeat(n))
+        measure_regex_compile(&r"[a-z\d]".repeat(n))
     }),
     ("expression-alternatives", 500, |n| {
-        let words: Vec<String> = (0..n).map(|at| format!("word-{at}")).collect();
-        expression(&words.join("|"));
+        let alternatives: Vec<String> = (0..n).map(|i| format!("word-{i}")).collect();
+        measure_regex_compile(&alternatives.join("|"));
     }),
     ("expression-repetition", 100, |n| {
-        expression(&format!(r"\d{{{n}}}"))
+        measure_regex_compile(&format!(r"\d{{{n}}}"))
     }),
 ];
 
-fn snapshot(count: usize, line: impl Fn(&mut String, usize) -> std::fmt::Result) {
+/// Measures recovering from a snapshot of `line_count` lines and flushing the result.
+fn measure_snapshot_replay(
+    line_count: usize,
+    write_line: impl Fn(&mut String, usize) -> std::fmt::Result,
+) {
     let mut lines = String::new();
-    for at in 0..count {
-        line(&mut lines, at).unwrap();
+    for i in 0..line_count {
+        write_line(&mut lines, i).unwrap();
     }
     measured(&mut || {
         let now = Instant::now();
@@ -111,17 +121,17 @@ fn snapshot(count: usize, line: impl Fn(&mut String, usize) -> std::fmt::Result)
     });
 }
 
-fn configuration(text: &str) {
+fn measure_config_parse(json: &str) {
     measured(&mut || {
-        let mut report = Report::default();
+        let mut report = ConfigReport::default();
         let path = Path::new("agent.json");
-        let _ = black_box(Settings::from_json(path, text.as_bytes(), &mut report));
+        let _ = black_box(Settings::from_json(path, json.as_bytes(), &mut report));
     });
 }
 
-fn expression(source: &str) {
+fn measure_regex_compile(pattern: &str) {
     measured(&mut || {
-        let mut budget = Budget::request();
-        let _ = black_box(Expression::compile(source, Anchors::Both, &mut budget));
+        let mut budget = Budget::for_request();
+        let _ = black_box(Expression::compile(pattern, Anchors::Both, &mut budget));
     });
 }

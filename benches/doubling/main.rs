@@ -1,8 +1,9 @@
 //! Checks that the cost of untrusted input grows at most linearly with its size.
 //!
-//! `cargo bench --profile instructions --bench doubling` counts the instructions for every kind of request, record, message and
-//! file, at one size and at twice that size. It fails if the cost of a row grows by more than a factor of [`MOST`]. `-- ROW`
-//! measures a single row. `benches/common/counting.rs` explains how instructions are counted.
+//! `cargo bench --profile instructions --bench doubling` counts the instructions for every kind of request, record,
+//! message and file, at one size and at twice that size. It fails if the cost of a case grows by more than
+//! [`GROWTH_FACTOR_MAX`]. `-- NAME` measures only the cases whose names contain `NAME`. `benches/common/counting.rs`
+//! explains how instructions are counted.
 
 #![allow(
     clippy::expect_used,
@@ -14,12 +15,12 @@
 
 #[path = "../common/counting.rs"]
 mod counting;
+mod dns;
 mod files;
 #[allow(dead_code, reason = "other benches use the rest")]
 #[path = "../common/gossip.rs"]
 mod gossip;
 mod messages;
-mod names;
 #[allow(dead_code, reason = "other benches use the rest")]
 #[path = "../common/node.rs"]
 mod node;
@@ -32,87 +33,91 @@ use std::process::ExitCode;
 use serfling::serf::Serf;
 
 /// Maximum growth of the cost when the input size doubles.
-const MOST: f64 = 2.3;
+const GROWTH_FACTOR_MAX: f64 = 2.3;
 
-/// Counts the instructions of work on a node.
-fn measured_of(serf: &mut Serf, work: &mut dyn FnMut(&mut Serf)) {
+/// Counts the instructions that `work` executes on a node.
+fn measure_serf(serf: &mut Serf, work: &mut dyn FnMut(&mut Serf)) {
     counting::measured(&mut || work(serf));
 }
 
-/// A row's name, its base size, and the work to run for a given size.
-type Row = (&'static str, usize, fn(usize));
+/// A case's name, its base size, and its workload. The workload takes the size `n`, and must call `measured` exactly
+/// once.
+type Case = (&'static str, usize, fn(usize));
 
-fn rows() -> impl Iterator<Item = &'static Row> {
-    let rooms = [
-        requests::ROWS,
-        records::ROWS,
-        messages::ROWS,
-        streams::ROWS,
-        names::ROWS,
-        files::ROWS,
+fn all_cases() -> impl Iterator<Item = &'static Case> {
+    let groups = [
+        requests::CASES,
+        records::CASES,
+        messages::CASES,
+        streams::CASES,
+        dns::CASES,
+        files::CASES,
     ];
-    rooms.into_iter().flatten()
+    groups.into_iter().flatten()
 }
 
 fn main() -> ExitCode {
-    // `cargo bench` passes `--bench`.
-    let arguments: Vec<String> = std::env::args()
+    // Ignore the `--bench` flag that `cargo bench` passes.
+    let args: Vec<String> = std::env::args()
         .skip(1)
-        .filter(|argument| argument != "--bench")
+        .filter(|arg| arg != "--bench")
         .collect();
-    if let Some(("--work", names)) = arguments
-        .split_first()
-        .map(|(first, rest)| (&**first, rest))
-    {
+    // This is the child process that `check_linear_growth` runs under callgrind. It executes each named case at both
+    // sizes.
+    if let Some(("--work", names)) = args.split_first().map(|(first, rest)| (&**first, rest)) {
         for name in names {
-            let (_, parts, work) = rows().find(|row| row.0 == name).expect("a row's name");
-            for parts in [*parts, 2 * parts] {
-                work(parts);
+            let (_, size, workload) = all_cases()
+                .find(|case| case.0 == name)
+                .expect("the case exists");
+            for size in [*size, 2 * size] {
+                workload(size);
             }
         }
         return ExitCode::SUCCESS;
     }
-    let wanted = arguments.first();
-    let chosen: Vec<&Row> = rows()
-        .filter(|row| wanted.is_none_or(|wanted| row.0.contains(wanted.as_str())))
+    let filter = args.first();
+    let selected_cases: Vec<&Case> = all_cases()
+        .filter(|case| filter.is_none_or(|filter| case.0.contains(filter.as_str())))
         .collect();
-    let processors = std::thread::available_parallelism().map_or(1, usize::from);
-    let processors = processors.min(chosen.len());
-    let all_hold = std::thread::scope(|scope| {
-        // Interleave the rows, so that each CPU gets a similar mix.
-        let shares = (0..processors).map(|first| chosen.iter().skip(first).step_by(processors));
-        let runs = shares.map(|rows| scope.spawn(move || hold(rows.copied().collect())));
-        let runs: Vec<_> = runs.collect();
-        runs.into_iter().all(|run| run.join().unwrap())
+    let thread_count = std::thread::available_parallelism().map_or(1, usize::from);
+    let thread_count = thread_count.min(selected_cases.len());
+    let all_linear = std::thread::scope(|scope| {
+        // Interleave the cases, so that each CPU gets a similar mix.
+        let batches =
+            (0..thread_count).map(|first| selected_cases.iter().skip(first).step_by(thread_count));
+        let workers =
+            batches.map(|batch| scope.spawn(move || check_linear_growth(batch.copied().collect())));
+        let workers: Vec<_> = workers.collect();
+        workers.into_iter().all(|worker| worker.join().unwrap())
     });
-    ExitCode::from(u8::from(!all_hold))
+    ExitCode::from(u8::from(!all_linear))
 }
 
-/// Whether doubling the size costs at most [`MOST`] times as many instructions for each of these rows.
-fn hold(rows: Vec<&Row>) -> bool {
-    let arguments: Vec<&str> = ["--work"]
+/// Measures and prints `cases`. Returns whether all of them stay within [`GROWTH_FACTOR_MAX`].
+fn check_linear_growth(cases: Vec<&Case>) -> bool {
+    let args: Vec<&str> = ["--work"]
         .into_iter()
-        .chain(rows.iter().map(|row| row.0))
+        .chain(cases.iter().map(|case| case.0))
         .collect();
-    let (counts, _) = counting::count(&arguments);
+    let (counts, _) = counting::count_instructions(&args);
     assert_eq!(
         counts.len(),
-        2 * rows.len(),
-        "callgrind finds what is measured"
+        2 * cases.len(),
+        "expected two measurements per case"
     );
-    let mut all_hold = true;
-    for ((name, parts, _), counts) in rows.into_iter().zip(counts.chunks(2)) {
-        let times = counts[1] as f64 / counts[0] as f64;
-        let verdict = if times > MOST {
+    let mut all_linear = true;
+    for ((name, base_size, _), counts) in cases.into_iter().zip(counts.chunks(2)) {
+        let growth_factor = counts[1] as f64 / counts[0] as f64;
+        let verdict = if growth_factor > GROWTH_FACTOR_MAX {
             "  worse than linear"
         } else {
             ""
         };
         println!(
-            "{name:<32} {parts:>8} {:>12} {:>12} {times:>6.2}{verdict}",
+            "{name:<32} {base_size:>8} {:>12} {:>12} {growth_factor:>6.2}{verdict}",
             counts[0], counts[1]
         );
-        all_hold &= verdict.is_empty();
+        all_linear &= verdict.is_empty();
     }
-    all_hold
+    all_linear
 }

@@ -1,4 +1,6 @@
-//! Gossip packets, scaled by the number or size of their messages.
+//! Doubling cases for gossip packets, scaled by the number or size of their messages.
+//!
+//! Each case is a name, a base size and a workload that is run at that size `n` and at twice that size.
 
 use std::time::Duration;
 
@@ -15,15 +17,14 @@ use serfling::serf::internals::{
     UserEventMessage, encode_node_filter, encode_tag_filter,
 };
 
-use crate::{Row, gossip, measured_of};
+use crate::{Case, gossip, measure_serf};
 
-/// Number of messages in one packet.
-const PER_PACKET: usize = 20;
+const MESSAGES_PER_PACKET: usize = 20;
 
-pub(crate) const ROWS: &[Row] = &[
+pub(crate) const CASES: &[Case] = &[
     ("pings", 400, |n| {
         let (seq, node) = (1, "me");
-        each(n, |_| {
+        measure_messages(n, |_| {
             let source = Ping::default();
             Message::Ping(Ping {
                 seq,
@@ -35,10 +36,10 @@ pub(crate) const ROWS: &[Row] = &[
         });
     }),
     ("indirect-pings", 400, |n| {
-        each(n, |at| {
+        measure_messages(n, |i| {
             Message::IndirectPing(Ping {
-                seq: at as u32,
-                target: Some(gossip::addr(5).ip()),
+                seq: i as u32,
+                target: Some(gossip::node_addr(5).ip()),
                 port: 7946,
                 node: "n5".into(),
                 nack: true,
@@ -50,68 +51,70 @@ pub(crate) const ROWS: &[Row] = &[
     }),
     ("acks", 1000, |n| {
         let payload = b"";
-        each(n, |at| {
-            Message::Ack(Ack::new(at as u32, payload))
+        measure_messages(n, |i| {
+            Message::Ack(Ack::new(i as u32, payload))
                 .to_bytes()
                 .to_vec()
         });
     }),
     ("nacks", 1000, |n| {
-        each(n, |at| Message::Nack(at as u32).to_bytes().to_vec());
+        measure_messages(n, |i| Message::Nack(i as u32).to_bytes().to_vec());
     }),
     ("alives-of-new-nodes", 1000, |n| {
-        each(n, |at| alive(&format!("node-{at:05}"), at, 1));
+        measure_messages(n, |i| encode_alive(&format!("node-{i:05}"), i, 1));
     }),
+    // Alive messages with a higher incarnation, which update known members.
     ("alives-with-news", 1000, |n| {
-        among(n, |at| alive(&format!("node-{at:05}"), at, 2));
+        measure_messages_per_member(n, |i| encode_alive(&format!("node-{i:05}"), i, 2));
     }),
     ("alives-with-nothing-new", 1000, |n| {
-        among(n, |at| alive(&format!("node-{at:05}"), at, 1));
+        measure_messages_per_member(n, |i| encode_alive(&format!("node-{i:05}"), i, 1));
     }),
     ("suspects", 500, |n| {
-        among(n, |at| {
-            let (node, from, incarnation) = (&*format!("node-{at:05}"), "node-00000", 1);
+        measure_messages_per_member(n, |i| {
+            let (node, from, incarnation) = (&*format!("node-{i:05}"), "node-00000", 1);
             Message::Claim(Claim::suspect(node, incarnation, from))
                 .to_bytes()
                 .to_vec()
         });
     }),
     ("deads", 1000, |n| {
-        among(n, |at| {
-            let (node, from, incarnation) = (&*format!("node-{at:05}"), "node-00000", 1);
+        measure_messages_per_member(n, |i| {
+            let (node, from, incarnation) = (&*format!("node-{i:05}"), "node-00000", 1);
             Message::Claim(Claim::dead(node, incarnation, from))
                 .to_bytes()
                 .to_vec()
         });
     }),
+    // Runs the timers until every suspected member has been declared dead.
     ("suspicions-that-end", 300, |n| {
-        let mut serf = members(n);
-        let suspects = (0..n).map(|at| {
-            let (node, from, incarnation) = (&*format!("node-{at:05}"), "node-00000", 1);
+        let mut serf = serf_with_members(n);
+        let suspects = (0..n).map(|i| {
+            let (node, from, incarnation) = (&*format!("node-{i:05}"), "node-00000", 1);
             Message::Claim(Claim::suspect(node, incarnation, from))
                 .to_bytes()
                 .to_vec()
         });
-        gossip::take_packets(&mut serf, &packets(suspects));
-        let mut now = gossip::now();
+        gossip::receive_packets(&mut serf, &batch_into_packets(suspects));
+        let mut now = gossip::frozen_now();
         let end = now + Duration::from_secs(600);
-        let mut fire = |serf: &mut Serf| {
-            while let Some(due) = serf.poll_timeout().filter(|due| *due <= end) {
-                now = due.max(now);
+        let mut run_timers = |serf: &mut Serf| {
+            while let Some(deadline) = serf.poll_timeout().filter(|deadline| *deadline <= end) {
+                now = deadline.max(now);
                 serf.handle_timeout(now);
                 while serf.poll_network().is_some() {}
                 while serf.poll_output().is_some() {}
-                if serf.gossip().present() == 1 {
+                if serf.gossip().live_count() == 1 {
                     return;
                 }
             }
         };
-        measured_of(&mut serf, &mut fire);
+        measure_serf(&mut serf, &mut run_timers);
     }),
     ("joins-of-nodes", 500, |n| {
-        among(n, |at| {
-            let node = &*format!("node-{at:05}");
-            user(|out| {
+        measure_messages_per_member(n, |i| {
+            let node = &*format!("node-{i:05}");
+            encode_serf_message(|out| {
                 JoinMessage {
                     ltime: 5,
                     node: node.into(),
@@ -121,10 +124,11 @@ pub(crate) const ROWS: &[Row] = &[
             })
         });
     }),
+    // Join intents for nodes that are not members.
     ("joins-of-strangers", 500, |n| {
-        each(n, |at| {
-            let node = &*format!("node-{at:05}");
-            user(|out| {
+        measure_messages(n, |i| {
+            let node = &*format!("node-{i:05}");
+            encode_serf_message(|out| {
                 JoinMessage {
                     ltime: 5,
                     node: node.into(),
@@ -135,9 +139,9 @@ pub(crate) const ROWS: &[Row] = &[
         });
     }),
     ("leaves", 500, |n| {
-        among(n, |at| {
-            let (node, ltime, prune) = (&*format!("node-{at:05}"), 5, at % 2 == 0);
-            user(|out| {
+        measure_messages_per_member(n, |i| {
+            let (node, ltime, prune) = (&*format!("node-{i:05}"), 5, i % 2 == 0);
+            encode_serf_message(|out| {
                 LeaveMessage {
                     ltime,
                     node: node.into(),
@@ -148,10 +152,10 @@ pub(crate) const ROWS: &[Row] = &[
         });
     }),
     ("user-events", 1000, |n| {
-        each(n, |at| {
+        measure_messages(n, |i| {
             let (ltime, name, payload, coalesce) =
-                (1 + at as u64 / 20, &*format!("e{at}"), b"p", true);
-            user(|out| {
+                (1 + i as u64 / 20, &*format!("e{i}"), b"p", true);
+            encode_serf_message(|out| {
                 UserEventMessage {
                     ltime,
                     name: name.into(),
@@ -165,9 +169,9 @@ pub(crate) const ROWS: &[Row] = &[
     }),
     ("user-event-payload", 15_000, |n| {
         let payload = vec![7; n];
-        each(1, |_| {
+        measure_messages(1, |_| {
             let (ltime, name, coalesce) = (1, "e", true);
-            user(|out| {
+            encode_serf_message(|out| {
                 UserEventMessage {
                     ltime,
                     name: name.into(),
@@ -179,28 +183,31 @@ pub(crate) const ROWS: &[Row] = &[
             })
         });
     }),
-    ("queries-heard", 500, |n| each(n, |at| query(at, &[]))),
+    ("queries-heard", 500, |n| {
+        measure_messages(n, |i| encode_query(i, &[]))
+    }),
     ("queries-with-filters", 500, |n| {
         let filter = encode_tag_filter("role", "^web-[0-9]+$");
-        each(n, |at| query(at, &[&filter]));
+        measure_messages(n, |i| encode_query(i, &[&filter]));
     }),
     ("query-of-filters", 200, |n| {
         let filter = encode_node_filter(&["me".to_owned()]);
-        each(1, |at| query(at, &vec![&filter[..]; n]));
+        measure_messages(1, |i| encode_query(i, &vec![&filter[..]; n]));
     }),
     ("query-of-nodes", 1000, |n| {
-        let names: Vec<String> = (0..n).map(|at| format!("n{at}")).collect();
+        let names: Vec<String> = (0..n).map(|i| format!("n{i}")).collect();
         let filter = encode_node_filter(&names);
-        each(1, |at| query(at, &[&filter]));
+        measure_messages(1, |i| encode_query(i, &[&filter]));
     }),
     ("query-of-an-expression", 2000, |n| {
         let filter = encode_tag_filter("role", &"x".repeat(n));
-        each(1, |at| query(at, &[&filter]));
+        measure_messages(1, |i| encode_query(i, &[&filter]));
     }),
+    // Responses to a query that this node never sent.
     ("answers-nobody-asked-for", 1000, |n| {
-        each(n, |at| {
-            let from = &*format!("n{at}");
-            user(|out| {
+        measure_messages(n, |i| {
+            let from = &*format!("n{i}");
+            encode_serf_message(|out| {
                 QueryResponseMessage {
                     flags: 0,
                     from: from.into(),
@@ -214,8 +221,8 @@ pub(crate) const ROWS: &[Row] = &[
         });
     }),
     ("relays", 500, |n| {
-        each(n, |at| {
-            let from = &*format!("n{at}");
+        measure_messages(n, |i| {
+            let from = &*format!("n{i}");
             let mut message = Vec::new();
             QueryResponseMessage {
                 flags: 0,
@@ -226,53 +233,58 @@ pub(crate) const ROWS: &[Row] = &[
                 extensions: Default::default(),
             }
             .encode(&mut message);
-            let (to, name, message) = (gossip::addr(7), "n7", &message[..]);
-            user(|out| {
+            let (to, name, message) = (gossip::node_addr(7), "n7", &message[..]);
+            encode_serf_message(|out| {
                 RelayMessage {
                     to,
-                    name: name.into(),
+                    to_name: name.into(),
                     message,
                 }
                 .encode(out)
             })
         });
     }),
-    ("no-messages", 2000, |n| each(n, |_| vec![99])),
+    // 99 is not a valid message type.
+    ("no-messages", 2000, |n| measure_messages(n, |_| vec![99])),
+    // Alive messages (type 4) that consist only of unknown fields.
     ("fields-that-nobody-knows", 5000, |n| {
-        each(5, |_| [&[4][..], &gossip::unknown_fields(n)].concat());
+        measure_messages(5, |_| {
+            [&[4][..], &gossip::encode_unknown_fields(n)].concat()
+        });
     }),
     ("tags-of-new-nodes", 50, |n| {
+        // Serf's magic byte for tags, followed by a map 16 of `n` tags with two-letter names and empty values.
         let mut meta = vec![0xff, 0xde];
         meta.extend((n as u16).to_be_bytes());
-        (0..n).for_each(|at| {
-            meta.extend([0xa2, b'a' + (at / 26) as u8, b'a' + (at % 26) as u8, 0xa0])
-        });
-        each(200, |at| {
-            let node = &*format!("node-{at:05}");
+        (0..n)
+            .for_each(|i| meta.extend([0xa2, b'a' + (i / 26) as u8, b'a' + (i % 26) as u8, 0xa0]));
+        measure_messages(200, |i| {
+            let node = &*format!("node-{i:05}");
             let tagged = Claim {
                 meta: &meta,
-                ..claim(node, at, 1)
+                ..alive_claim(node, i, 1)
             };
             Message::Claim(tagged).to_bytes()
         });
     }),
+    // A response to `list-keys` that contains `n` encryption keys.
     ("keys-of-a-node", 600, |n| {
-        let mut serf = members(1);
+        let mut serf = serf_with_members(1);
         let list = Operation::Key(KeyOperation::List);
-        serf.start(gossip::now(), list);
-        let (id, ltime) = gossip::query_sent(&mut serf);
+        serf.start(gossip::frozen_now(), list);
+        let (id, ltime) = gossip::poll_sent_query(&mut serf);
         let mut payload = Vec::new();
-        let keys = (0..n).map(|at| format!("{at:044}")).collect();
+        let keys = (0..n).map(|i| format!("{i:044}")).collect();
         let (message, primary_key, result) = (String::new(), String::new(), true);
         NodeKeyResponse {
-            kept: None,
+            persisted: None,
             keys,
             message,
             primary_key,
             result,
         }
         .encode(&mut payload);
-        let answer = user(|out| {
+        let response = encode_serf_message(|out| {
             let (flags, from) = (0, "node-00000".into());
             QueryResponseMessage {
                 flags,
@@ -284,21 +296,26 @@ pub(crate) const ROWS: &[Row] = &[
             }
             .encode(out);
         });
-        let packets = packets([answer].into_iter());
-        measured_of(&mut serf, &mut |serf| gossip::take_packets(serf, &packets));
+        let packets = batch_into_packets([response].into_iter());
+        measure_serf(&mut serf, &mut |serf| {
+            gossip::receive_packets(serf, &packets)
+        });
     }),
     ("compressed-bytes", 15_000, |n| {
-        compressed(n, |at| (at * at % 251) as u8)
+        measure_decompression(n, |i| (i * i % 251) as u8)
     }),
-    ("compressed-zeros", 15_000, |n| compressed(n, |_| 0)),
+    ("compressed-zeros", 15_000, |n| {
+        measure_decompression(n, |_| 0)
+    }),
+    // Packets that none of the keyring's `n` keys can decrypt, so that every key is tried.
     ("keys-that-do-not-fit", 50, |n| {
-        let ring = |first: u32, count: u32| {
+        let build_keyring = |first: u32, count: u32| {
             let key = |number: u32| Key::new(&[number.to_be_bytes(); 4].concat()).unwrap();
-            let mut ring = Keyring::new(key(first));
+            let mut build_keyring = Keyring::new(key(first));
             for number in first..first + count {
-                let _ = ring.install(key(number));
+                let _ = build_keyring.install(key(number));
             }
-            ring
+            build_keyring
         };
         let envelope = |keyring| {
             let mut config = EnvelopeConfig::default();
@@ -306,22 +323,22 @@ pub(crate) const ROWS: &[Row] = &[
             config.compress = false;
             config
         };
-        let mut serf = gossip::serf(envelope(ring(1, n as u32)));
-        let other = Envelope::new(envelope(ring(1 << 20, 1)));
-        let packets = sealed(&other, &[vec![8; 1000]]);
-        measured_of(&mut serf, &mut |serf| {
+        let mut serf = gossip::new_serf(envelope(build_keyring(1, n as u32)));
+        let foreign_envelope = Envelope::new(envelope(build_keyring(1 << 20, 1)));
+        let packets = seal_packets(&foreign_envelope, &[vec![8; 1000]]);
+        measure_serf(&mut serf, &mut |serf| {
             for _ in 0..20 {
-                gossip::take_packets(serf, &packets);
+                gossip::receive_packets(serf, &packets);
             }
         });
     }),
 ];
 
-fn claim(node: &str, at: usize, incarnation: u32) -> Claim<'_> {
+fn alive_claim(node: &str, index: usize, incarnation: u32) -> Claim<'_> {
     Claim {
         incarnation,
         node: node.into(),
-        addr: Some(gossip::addr(1 + at as u32).ip()),
+        addr: Some(gossip::node_addr(1 + index as u32).ip()),
         port: 7946,
         meta: b"\xff\x81\xa4role\xa3web",
         versions: Some(Versions::CURRENT),
@@ -329,24 +346,26 @@ fn claim(node: &str, at: usize, incarnation: u32) -> Claim<'_> {
     }
 }
 
-fn alive(node: &str, at: usize, incarnation: u32) -> Vec<u8> {
-    Message::Claim(claim(node, at, incarnation)).to_bytes()
+fn encode_alive(node: &str, index: usize, incarnation: u32) -> Vec<u8> {
+    Message::Claim(alive_claim(node, index, incarnation)).to_bytes()
 }
 
-fn user(encode: impl FnOnce(&mut Vec<u8>)) -> Vec<u8> {
+/// Wraps the Serf message that `encode` writes in a memberlist user message.
+fn encode_serf_message(encode: impl FnOnce(&mut Vec<u8>)) -> Vec<u8> {
     let mut message = Vec::new();
     encode(&mut message);
     Message::User(&message).to_bytes().to_vec()
 }
 
-fn query(at: usize, filters: &[&[u8]]) -> Vec<u8> {
-    user(|out| {
+/// Encodes a query that requests an ack. Every 20 queries share a Lamport time.
+fn encode_query(index: usize, filters: &[&[u8]]) -> Vec<u8> {
+    encode_serf_message(|out| {
         QueryMessage {
-            addr: gossip::addr(9).ip(),
+            addr: gossip::node_addr(9).ip(),
             filters: filters.to_vec(),
             flags: 1,
-            id: at as u32,
-            ltime: 1 + at as u64 / 20,
+            id: index as u32,
+            ltime: 1 + index as u64 / 20,
             name: "load".into(),
             payload: b"",
             port: 7946,
@@ -359,54 +378,60 @@ fn query(at: usize, filters: &[&[u8]]) -> Vec<u8> {
     })
 }
 
-fn sealed(envelope: &Envelope, messages: &[Vec<u8>]) -> Vec<Vec<u8>> {
+fn seal_packets(envelope: &Envelope, messages: &[Vec<u8>]) -> Vec<Vec<u8>> {
     let mut rng = StdRng::seed_from_u64(1);
     let mut packets = Vec::new();
-    let sealed = envelope.seal_packets(messages, 0, &mut rng, |packet| packets.push(packet));
-    sealed.unwrap();
+    let result = envelope.seal_packets(messages, 0, &mut rng, |packet| packets.push(packet));
+    result.unwrap();
     packets
 }
 
-fn packets(messages: impl Iterator<Item = Vec<u8>>) -> Vec<Vec<u8>> {
+/// Groups messages into uncompressed packets of up to `MESSAGES_PER_PACKET` messages.
+fn batch_into_packets(messages: impl Iterator<Item = Vec<u8>>) -> Vec<Vec<u8>> {
     let mut config = EnvelopeConfig::default();
     config.compress = false;
     let envelope = Envelope::new(config);
     let messages: Vec<_> = messages.collect();
-    let packets = messages.chunks(PER_PACKET);
-    packets
-        .flat_map(|messages| sealed(&envelope, messages))
+    let batches = messages.chunks(MESSAGES_PER_PACKET);
+    batches
+        .flat_map(|messages| seal_packets(&envelope, messages))
         .collect()
 }
 
-/// A node that knows `count` other members.
-fn members(count: usize) -> Serf {
-    let mut serf = gossip::member(EnvelopeConfig::default());
-    let alives = (0..count).map(|at| alive(&format!("node-{at:05}"), at, 1));
-    gossip::take_packets(&mut serf, &packets(alives));
+/// Creates a node that knows `peer_count` other members.
+fn serf_with_members(peer_count: usize) -> Serf {
+    let mut serf = gossip::joined_serf(EnvelopeConfig::default());
+    let alive_messages = (0..peer_count).map(|i| encode_alive(&format!("node-{i:05}"), i, 1));
+    gossip::receive_packets(&mut serf, &batch_into_packets(alive_messages));
     serf
 }
 
-/// Sends `count` messages to a node that knows no other members.
-fn each(count: usize, message: impl Fn(usize) -> Vec<u8>) {
-    let mut serf = gossip::member(EnvelopeConfig::default());
-    let packets = packets((0..count).map(message));
-    measured_of(&mut serf, &mut |serf| gossip::take_packets(serf, &packets));
+/// Measures a node without peers receiving `message_count` messages.
+fn measure_messages(message_count: usize, make_message: impl Fn(usize) -> Vec<u8>) {
+    let mut serf = gossip::joined_serf(EnvelopeConfig::default());
+    let packets = batch_into_packets((0..message_count).map(make_message));
+    measure_serf(&mut serf, &mut |serf| {
+        gossip::receive_packets(serf, &packets)
+    });
 }
 
-/// Sends one message per member to a node that knows `count` members.
-fn among(count: usize, message: impl Fn(usize) -> Vec<u8>) {
-    let mut serf = members(count);
-    let packets = packets((0..count).map(message));
-    measured_of(&mut serf, &mut |serf| gossip::take_packets(serf, &packets));
+/// Measures a node with `peer_count` peers receiving one message about each peer.
+fn measure_messages_per_member(peer_count: usize, make_message: impl Fn(usize) -> Vec<u8>) {
+    let mut serf = serf_with_members(peer_count);
+    let packets = batch_into_packets((0..peer_count).map(make_message));
+    measure_serf(&mut serf, &mut |serf| {
+        gossip::receive_packets(serf, &packets)
+    });
 }
 
-fn compressed(count: usize, byte: impl Fn(usize) -> u8) {
-    let mut serf = gossip::serf(EnvelopeConfig::default());
-    let message = [vec![8], (0..count).map(byte).collect()].concat();
-    let packets = sealed(&Envelope::new(EnvelopeConfig::default()), &[message]);
-    measured_of(&mut serf, &mut |serf| {
+/// Measures receiving a compressed user message (type 8) of `len` bytes ten times.
+fn measure_decompression(len: usize, byte_at: impl Fn(usize) -> u8) {
+    let mut serf = gossip::new_serf(EnvelopeConfig::default());
+    let message = [vec![8], (0..len).map(byte_at).collect()].concat();
+    let packets = seal_packets(&Envelope::new(EnvelopeConfig::default()), &[message]);
+    measure_serf(&mut serf, &mut |serf| {
         for _ in 0..10 {
-            gossip::take_packets(serf, &packets);
+            gossip::receive_packets(serf, &packets);
         }
     });
 }

@@ -1,4 +1,7 @@
-//! Stream records, scaled by the number of records or clients.
+//! Doubling cases for the records that are sent to subscribers (events, queries and log lines), scaled by the number
+//! of records or clients.
+//!
+//! Each case is a name, a base size and a workload that is run at that size `n` and at twice that size.
 
 use std::time::Instant;
 
@@ -11,97 +14,106 @@ use serfling::serf::Serf;
 
 use crate::counting::measured;
 use crate::requests::{
-    go_on, hear, map, numbered, publish, request, say, serf_node, serf_node_with_log,
+    encode_request, encode_request_with_seq, map_value, publish_event, receive_from_client,
+    receive_packet, run_until_idle, serf_node, serf_node_with_log,
 };
-use crate::{Row, gossip, node};
+use crate::{Case, gossip, node};
 
-/// A node that also serves HTTP.
-fn http_node(members: usize) -> (Node<Serf>, Instant) {
-    let (mut node, now) = serf_node(members);
-    node.set_http(HttpServer::new(now, http::Config::default()).expect("it starts"));
+/// Creates a node with `member_count` members that serves HTTP as well as RPC.
+fn http_node(member_count: usize) -> (Node<Serf>, Instant) {
+    let (mut node, now) = serf_node(member_count);
+    node.set_http(
+        HttpServer::new(now, http::Config::default()).expect("the configuration is valid"),
+    );
     (node, now)
 }
 
 /// Connects an HTTP client, requests `path` and drains the initial output.
-fn http_client(node: &mut Node<Serf>, now: Instant, path: &str) -> SessionId {
+fn connect_http_client(node: &mut Node<Serf>, now: Instant, path: &str) -> SessionId {
     let id = node.accept(now, Peer::Unix(1), Service::Http);
     let request = format!("GET {path} HTTP/1.1\r\nHost: ::1\r\n\r\n");
-    say(node, now, id, request.as_bytes());
-    node::take(node, id, &mut GatherBuffer::default());
+    receive_from_client(node, now, id, request.as_bytes());
+    node::drain_output(node, id, &mut GatherBuffer::default());
     id
 }
 
-pub(crate) const ROWS: &[Row] = &[
+pub(crate) const CASES: &[Case] = &[
     ("event-records-of-many-clients", 100, |n| {
         let (mut node, now) = serf_node(1);
         for _ in 0..n {
-            node::subscriber(&mut node, now, "user:deploy");
+            node::connect_subscriber(&mut node, now, "user:deploy");
         }
-        go_on(&mut node, now);
+        run_until_idle(&mut node, now);
         measured(&mut || {
             for _ in 0..10 {
-                publish(&mut node, now, "deploy", b"payload");
+                publish_event(&mut node, now, "deploy", b"payload");
             }
         });
     }),
+    // None of the `n` subscribers matches the published event.
     ("event-records-of-other-filters", 500, |n| {
         let (mut node, now) = serf_node(1);
-        for at in 0..n {
-            node::subscriber(&mut node, now, &format!("user:other-{at}"));
+        for i in 0..n {
+            node::connect_subscriber(&mut node, now, &format!("user:other-{i}"));
         }
         measured(&mut || {
             for _ in 0..10 {
-                publish(&mut node, now, "deploy", b"payload");
+                publish_event(&mut node, now, "deploy", b"payload");
             }
         });
     }),
+    // A single client has `n` streams that all match the event.
     ("event-records-of-one-client", 500, |n| {
         let (mut node, now) = serf_node(1);
-        let id = node::client(&mut node, now);
-        let body = map(&[("Type", "user".into())]);
+        let id = node::connect_client(&mut node, now);
+        let body = map_value(&[("Type", "user".into())]);
         for seq in 0..n {
-            let stream = numbered("stream", seq, Some(body.clone()));
-            say(&mut node, now, id, &stream);
+            let stream = encode_request_with_seq("stream", seq, Some(body.clone()));
+            receive_from_client(&mut node, now, id, &stream);
         }
         measured(&mut || {
             for _ in 0..20 {
-                publish(&mut node, now, "deploy", b"payload");
+                publish_event(&mut node, now, "deploy", b"payload");
             }
         });
     }),
     ("event-records-waiting", 1000, |n| {
         // The records queue up and are then drained in small chunks.
         let (mut node, now) = serf_node(1);
-        let id = node::subscriber(&mut node, now, "user");
+        let id = node::connect_subscriber(&mut node, now, "user");
         measured(&mut || {
-            for at in 0..n {
-                let name = format!("e{at}");
+            for i in 0..n {
+                let name = format!("e{i}");
                 node.with_cluster(now, |cluster| {
                     let _ = cluster.user_event(now, &name, b"x", false);
                 });
             }
-            let mut gathered = GatherBuffer::default();
-            while node.connections().pending_bytes(id) > 0 {
-                let some = node.connections().pending(id, &mut gathered).len().min(100);
-                node.connections_mut().handle_sent(id, some);
+            let mut gather_buffer = GatherBuffer::default();
+            while node.connections().sendable_bytes(id) > 0 {
+                let chunk_len = node
+                    .connections()
+                    .next_write_bytes(id, &mut gather_buffer)
+                    .len()
+                    .min(100);
+                node.connections_mut().handle_sent(id, chunk_len);
             }
         });
     }),
     ("member-records", 500, |n| {
         let (mut node, now) = serf_node(1);
-        node::subscriber(&mut node, now, "*");
-        let packets = gossip::packets(gossip::Wrapping::Plain, n as u32);
+        node::connect_subscriber(&mut node, now, "*");
+        let packets = gossip::typical_packets(gossip::EnvelopeKind::Plain, n as u32);
         measured(&mut || {
             for packet in &packets {
-                hear(&mut node, now, packet);
+                receive_packet(&mut node, now, packet);
             }
         });
     }),
     ("log-records", 1000, |n| {
         let (mut node, now, log) = serf_node_with_log(1);
-        let id = node::client(&mut node, now);
-        let monitor = request("monitor", map(&[("LogLevel", "trace".into())]));
-        say(&mut node, now, id, &monitor);
+        let id = node::connect_client(&mut node, now);
+        let monitor = encode_request("monitor", map_value(&[("LogLevel", "trace".into())]));
+        receive_from_client(&mut node, now, id, &monitor);
         measured(&mut || {
             for _ in 0..n {
                 log.push(
@@ -109,54 +121,55 @@ pub(crate) const ROWS: &[Row] = &[
                     None,
                     "a line of the usual length, more or less",
                 );
-                node.handle_log(now);
-                go_on(&mut node, now);
+                node.forward_log_lines(now);
+                run_until_idle(&mut node, now);
             }
         });
     }),
+    // This case and the next measure `n` subscribers disconnecting.
     ("monitors-that-end", 500, |n| {
         let (mut node, now) = serf_node(1);
-        let monitor = request("monitor", map(&[("LogLevel", "err".into())]));
-        let open = |node: &mut Node<Serf>| {
-            let id = node::client(node, now);
-            say(node, now, id, &monitor);
+        let monitor = encode_request("monitor", map_value(&[("LogLevel", "err".into())]));
+        let open_monitor = |node: &mut Node<Serf>| {
+            let id = node::connect_client(node, now);
+            receive_from_client(node, now, id, &monitor);
             id
         };
-        let ids: Vec<_> = (0..n).map(|_| open(&mut node)).collect();
-        measured(&mut || ids.iter().for_each(|id| node.handle_gone(now, *id)));
+        let ids: Vec<_> = (0..n).map(|_| open_monitor(&mut node)).collect();
+        measured(&mut || ids.iter().for_each(|id| node.handle_disconnect(now, *id)));
     }),
     ("http-streams-that-end", 500, |n| {
         let (mut node, now) = http_node(1);
         let ids: Vec<_> = (0..n)
-            .map(|_| http_client(&mut node, now, "/v1/event/stream"))
+            .map(|_| connect_http_client(&mut node, now, "/v1/event/stream"))
             .collect();
-        measured(&mut || ids.iter().for_each(|id| node.handle_gone(now, *id)));
+        measured(&mut || ids.iter().for_each(|id| node.handle_disconnect(now, *id)));
     }),
     ("http-streams-of-other-events", 500, |n| {
         let (mut node, now) = http_node(1);
-        for at in 0..n {
-            let path = format!("/v1/event/stream?event=user:other-{at}");
-            http_client(&mut node, now, &path);
+        for i in 0..n {
+            let path = format!("/v1/event/stream?event=user:other-{i}");
+            connect_http_client(&mut node, now, &path);
         }
         measured(&mut || {
             for _ in 0..50 {
-                publish(&mut node, now, "deploy", b"payload");
-                go_on(&mut node, now);
+                publish_event(&mut node, now, "deploy", b"payload");
+                run_until_idle(&mut node, now);
             }
         });
     }),
     ("http-members-of-many", 1000, |n| {
         let (mut node, now) = http_node(n);
         measured(&mut || {
-            let id = http_client(&mut node, now, "/v1/agent/members");
-            node::take(&mut node, id, &mut GatherBuffer::default());
+            let id = connect_http_client(&mut node, now, "/v1/agent/members");
+            node::drain_output(&mut node, id, &mut GatherBuffer::default());
         });
     }),
     ("query-records", 300, |n| {
         let (mut node, now) = serf_node(1);
-        node::subscriber(&mut node, now, "query");
-        let id = node::client(&mut node, now);
-        let query = request("query", map(&[("Name", "q".into())])).repeat(n);
-        measured(&mut || say(&mut node, now, id, &query));
+        node::connect_subscriber(&mut node, now, "query");
+        let id = node::connect_client(&mut node, now);
+        let query = encode_request("query", map_value(&[("Name", "q".into())])).repeat(n);
+        measured(&mut || receive_from_client(&mut node, now, id, &query));
     }),
 ];

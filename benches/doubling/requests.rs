@@ -1,4 +1,7 @@
-//! RPC requests, scaled by the size of each field that can be large.
+//! Doubling cases for RPC requests, scaled by the size of each field that can be large, or by the number of requests
+//! or clients.
+//!
+//! Each case is a name, a base size and a workload that is run at that size `n` and at twice that size.
 
 use std::sync::Arc;
 use std::time::Instant;
@@ -13,242 +16,337 @@ use serfling::rpc::{Config, GatherBuffer, Peer, Service, SessionId, Sessions};
 use serfling::serf::Serf;
 
 use crate::counting::measured;
-use crate::{Row, gossip, node};
+use crate::{Case, gossip, node};
 
-pub(crate) const ROWS: &[Row] = &[
+pub(crate) const CASES: &[Case] = &[
     ("handshake-of-fields", 2000, |n| {
-        let fields = (0..n).map(|at| (Value::from(format!("x{at}")), 1.into()));
-        ask(1, &[request("handshake", Value::Map(fields.collect()))]);
+        let fields = (0..n).map(|i| (Value::from(format!("x{i}")), 1.into()));
+        measure_requests(
+            1,
+            &[encode_request("handshake", Value::Map(fields.collect()))],
+        );
     }),
     ("auth-key", 8000, |n| {
-        ask(1, &[request("auth", map(&[("AuthKey", text(n))]))]);
+        measure_requests(
+            1,
+            &[encode_request(
+                "auth",
+                map_value(&[("AuthKey", string_value(n))]),
+            )],
+        );
     }),
     ("event-payload", 100_000, |n| {
-        ask(
+        measure_requests(
             1,
-            &[request(
+            &[encode_request(
                 "event",
-                map(&[("Name", "e".into()), ("Payload", bytes(n))]),
+                map_value(&[("Name", "e".into()), ("Payload", binary_value(n))]),
             )],
         );
     }),
     ("event-name", 100_000, |n| {
-        ask(1, &[request("event", map(&[("Name", text(n))]))]);
+        measure_requests(
+            1,
+            &[encode_request(
+                "event",
+                map_value(&[("Name", string_value(n))]),
+            )],
+        );
     }),
-    ("query-payload", 500_000, |n| query("Payload", bytes(n))),
+    ("query-payload", 500_000, |n| {
+        measure_query("Payload", binary_value(n))
+    }),
     ("query-filter-nodes", 5000, |n| {
-        query("FilterNodes", list(n))
+        measure_query("FilterNodes", string_array(n))
     }),
     ("query-filter-tags", 2000, |n| {
-        query("FilterTags", pairs(n, "v"))
+        measure_query("FilterTags", string_map(n, "v"))
     }),
     ("query-expression", 2000, |n| {
-        let tag = (Value::from("role"), text(n));
-        query("FilterTags", Value::Map(vec![tag]));
+        let tag = (Value::from("role"), string_value(n));
+        measure_query("FilterTags", Value::Map(vec![tag]));
     }),
     ("queries", 500, |n| {
-        let body = map(&[("Name", "q".into())]);
-        ask(1, &vec![request("query", body); n]);
+        let body = map_value(&[("Name", "q".into())]);
+        measure_requests(1, &vec![encode_request("query", body); n]);
     }),
     ("respond-payload", 30_000, |n| {
-        ask(
+        measure_requests(
             1,
-            &[request(
+            &[encode_request(
                 "respond",
-                map(&[("ID", 1.into()), ("Payload", bytes(n))]),
+                map_value(&[("ID", 1.into()), ("Payload", binary_value(n))]),
             )],
         );
     }),
     ("force-leave-name", 100_000, |n| {
-        ask(1, &[request("force-leave", map(&[("Node", text(n))]))]);
+        measure_requests(
+            1,
+            &[encode_request(
+                "force-leave",
+                map_value(&[("Node", string_value(n))]),
+            )],
+        );
     }),
     ("join-addresses", 2000, |n| {
         let addresses =
-            (0..n).map(|at| Value::from(format!("127.0.{}.{}:7946", at / 250, at % 250 + 1)));
+            (0..n).map(|i| Value::from(format!("127.0.{}.{}:7946", i / 250, i % 250 + 1)));
         let existing = Value::Array(addresses.collect());
-        ask(1, &[request("join", map(&[("Existing", existing)]))]);
+        measure_requests(
+            1,
+            &[encode_request("join", map_value(&[("Existing", existing)]))],
+        );
     }),
     ("join-names", 1000, |n| {
-        let addresses = (0..n).map(|at| Value::from(format!("host-{at}.invalid")));
+        let addresses = (0..n).map(|i| Value::from(format!("host-{i}.invalid")));
         let existing = Value::Array(addresses.collect());
-        ask(1, &[request("join", map(&[("Existing", existing)]))]);
+        measure_requests(
+            1,
+            &[encode_request("join", map_value(&[("Existing", existing)]))],
+        );
     }),
     ("join-not-addresses", 2000, |n| {
         let existing = Value::Array(vec![":x:y".into(); n]);
-        ask(1, &[request("join", map(&[("Existing", existing)]))]);
+        measure_requests(
+            1,
+            &[encode_request("join", map_value(&[("Existing", existing)]))],
+        );
     }),
-    ("members-of-many", 1000, |n| ask(n, &[plain("members")])),
+    ("members-of-many", 1000, |n| {
+        measure_requests(n, &[encode_bodyless_request("members")])
+    }),
     ("members-changing", 200, |n| {
-        // Each response is encoded again, because members change in between. The number of requests is constant, because one
-        // request per member would be quadratic.
+        // Each response is re-encoded, because members change between requests. The number of requests is constant,
+        // because one request per member would be quadratic.
         let (mut node, now) = serf_node(n);
-        let id = node::client(&mut node, now);
+        let id = node::connect_client(&mut node, now);
         measured(&mut || {
             for round in 0..10 {
-                let packets = gossip::packets(gossip::Wrapping::Plain, 10 + round);
+                let packets = gossip::typical_packets(gossip::EnvelopeKind::Plain, 10 + round);
                 let Some(packet) = packets.last() else { return };
-                hear(&mut node, now, packet);
-                say(&mut node, now, id, &plain("members"));
+                receive_packet(&mut node, now, packet);
+                receive_from_client(&mut node, now, id, &encode_bodyless_request("members"));
             }
         });
     }),
     ("members-filtered-of-many", 1000, |n| {
-        filtered(n, map(&[("Name", r"node-\d+".into())]));
+        measure_members_filtered(n, map_value(&[("Name", r"node-\d+".into())]));
     }),
     ("members-filtered-tags", 500, |n| {
-        filtered(10, map(&[("Tags", pairs(n, "web"))]));
+        measure_members_filtered(10, map_value(&[("Tags", string_map(n, "web"))]));
     }),
     ("members-filtered-expression", 4000, |n| {
-        filtered(1, map(&[("Name", text(n))]));
+        measure_members_filtered(1, map_value(&[("Name", string_value(n))]));
     }),
     ("members-filtered-groups", 500, |n| {
-        filtered(1, map(&[("Name", "(a|b)?".repeat(n).into())]));
+        measure_members_filtered(1, map_value(&[("Name", "(a|b)?".repeat(n).into())]));
     }),
     ("members-filtered-status", 8000, |n| {
-        filtered(1, map(&[("Status", text(n))]));
+        measure_members_filtered(1, map_value(&[("Status", string_value(n))]));
     }),
+    // Every request has a different pattern, so none can be served from the cache.
     ("members-filtered-new-each", 50, |n| {
         let requests: Vec<_> = (0..n)
-            .map(|at| {
-                request(
+            .map(|i| {
+                encode_request(
                     "members-filtered",
-                    map(&[("Name", format!("n{at:05}x*").into())]),
+                    map_value(&[("Name", format!("n{i:05}x*").into())]),
                 )
             })
             .collect();
-        ask(10, &requests);
+        measure_requests(10, &requests);
     }),
     ("tags-set", 2000, |n| {
-        ask(1, &[request("tags", map(&[("Tags", pairs(n, "v"))]))])
+        measure_requests(
+            1,
+            &[encode_request(
+                "tags",
+                map_value(&[("Tags", string_map(n, "v"))]),
+            )],
+        )
     }),
     ("tags-deleted", 2000, |n| {
-        ask(1, &[request("tags", map(&[("DeleteTags", list(n))]))]);
+        measure_requests(
+            1,
+            &[encode_request(
+                "tags",
+                map_value(&[("DeleteTags", string_array(n))]),
+            )],
+        );
     }),
     ("stream-filters", 4000, |n| {
-        let filters: Vec<String> = (0..n).map(|at| format!("user:e{at}")).collect();
-        let body = map(&[("Type", filters.join(",").into())]);
-        ask(1, &[request("stream", body)]);
+        let filters: Vec<String> = (0..n).map(|i| format!("user:e{i}")).collect();
+        let body = map_value(&[("Type", filters.join(",").into())]);
+        measure_requests(1, &[encode_request("stream", body)]);
     }),
     ("stream-filters-wrong", 4000, |n| {
-        let body = map(&[("Type", "x,".repeat(n).into())]);
-        ask(1, &[request("stream", body)]);
+        let body = map_value(&[("Type", "x,".repeat(n).into())]);
+        measure_requests(1, &[encode_request("stream", body)]);
     }),
     ("streams-and-stops", 500, |n| {
         let (mut node, now) = serf_node(1);
-        let id = node::client(&mut node, now);
+        let id = node::connect_client(&mut node, now);
         measured(&mut || {
-            for at in 0..n {
-                let filter = format!("user:e{at}").into();
-                say(
+            for i in 0..n {
+                let filter = format!("user:e{i}").into();
+                receive_from_client(
                     &mut node,
                     now,
                     id,
-                    &numbered("stream", at, Some(map(&[("Type", filter)]))),
+                    &encode_request_with_seq("stream", i, Some(map_value(&[("Type", filter)]))),
                 );
             }
-            for at in 0..n {
-                let stop = map(&[("Stop", (at as u64).into())]);
-                say(&mut node, now, id, &numbered("stop", n + at, Some(stop)));
+            for i in 0..n {
+                let stop = map_value(&[("Stop", (i as u64).into())]);
+                receive_from_client(
+                    &mut node,
+                    now,
+                    id,
+                    &encode_request_with_seq("stop", n + i, Some(stop)),
+                );
             }
         });
     }),
+    // A client with `n` streams disconnects.
     ("streams-and-goodbye", 500, |n| {
         let (mut node, now) = serf_node(1);
-        let id = node::client(&mut node, now);
-        for at in 0..n {
+        let id = node::connect_client(&mut node, now);
+        for i in 0..n {
             let filter = "user".into();
-            say(
+            receive_from_client(
                 &mut node,
                 now,
                 id,
-                &numbered("stream", at, Some(map(&[("Type", filter)]))),
+                &encode_request_with_seq("stream", i, Some(map_value(&[("Type", filter)]))),
             );
         }
-        measured(&mut || node.handle_gone(now, id));
+        measured(&mut || node.handle_disconnect(now, id));
     }),
     ("monitor-level", 200_000, |n| {
-        ask(1, &[request("monitor", map(&[("LogLevel", text(n))]))]);
+        measure_requests(
+            1,
+            &[encode_request(
+                "monitor",
+                map_value(&[("LogLevel", string_value(n))]),
+            )],
+        );
     }),
     ("install-key", 8000, |n| {
-        ask(1, &[request("install-key", map(&[("Key", text(n))]))])
+        measure_requests(
+            1,
+            &[encode_request(
+                "install-key",
+                map_value(&[("Key", string_value(n))]),
+            )],
+        )
     }),
     ("use-key", 8000, |n| {
-        ask(1, &[request("use-key", map(&[("Key", text(n))]))])
+        measure_requests(
+            1,
+            &[encode_request(
+                "use-key",
+                map_value(&[("Key", string_value(n))]),
+            )],
+        )
     }),
     ("remove-key", 8000, |n| {
-        ask(1, &[request("remove-key", map(&[("Key", text(n))]))])
+        measure_requests(
+            1,
+            &[encode_request(
+                "remove-key",
+                map_value(&[("Key", string_value(n))]),
+            )],
+        )
     }),
-    ("list-keys", 200, |n| ask(1, &vec![plain("list-keys"); n])),
-    ("stats", 200, |n| ask(1, &vec![plain("stats"); n])),
+    ("list-keys", 200, |n| {
+        measure_requests(1, &vec![encode_bodyless_request("list-keys"); n])
+    }),
+    ("stats", 200, |n| {
+        measure_requests(1, &vec![encode_bodyless_request("stats"); n])
+    }),
     ("get-coordinate", 100_000, |n| {
-        ask(1, &[request("get-coordinate", map(&[("Node", text(n))]))]);
+        measure_requests(
+            1,
+            &[encode_request(
+                "get-coordinate",
+                map_value(&[("Node", string_value(n))]),
+            )],
+        );
     }),
     ("unknown-command", 8000, |n| {
-        ask(1, &[request("nope", list(n))]);
+        measure_requests(1, &[encode_request("nope", string_array(n))]);
     }),
     ("fields-nobody-knows", 16_000, |n| {
-        let fields = (0..n).map(|at| (Value::from(format!("x{at}")), list(1)));
-        ask(1, &[request("event", Value::Map(fields.collect()))]);
+        let fields = (0..n).map(|i| (Value::from(format!("x{i}")), string_array(1)));
+        measure_requests(1, &[encode_request("event", Value::Map(fields.collect()))]);
     }),
     ("nested-values", 4000, |n| {
         let value = Value::Array(vec![Value::Array(vec![Value::Array(vec![])]); n]);
-        ask(1, &[request("event", map(&[("x", value)]))]);
+        measure_requests(1, &[encode_request("event", map_value(&[("x", value)]))]);
     }),
     ("request-in-pieces", 20_000, |n| {
         let (mut node, now) = serf_node(1);
-        let id = node::client(&mut node, now);
-        let request = request("event", map(&[("Name", "e".into()), ("Payload", bytes(n))]));
+        let id = node::connect_client(&mut node, now);
+        let request = encode_request(
+            "event",
+            map_value(&[("Name", "e".into()), ("Payload", binary_value(n))]),
+        );
         measured(&mut || {
-            for piece in request.chunks(7) {
-                say(&mut node, now, id, piece);
+            for fragment in request.chunks(7) {
+                receive_from_client(&mut node, now, id, fragment);
             }
         });
     }),
     ("list-in-pieces", 5000, |n| {
         let (mut node, now) = serf_node(1);
-        let id = node::client(&mut node, now);
-        let request = request("event", map(&[("x", list(n))]));
+        let id = node::connect_client(&mut node, now);
+        let request = encode_request("event", map_value(&[("x", string_array(n))]));
         measured(&mut || {
-            for piece in request.chunks(5) {
-                say(&mut node, now, id, piece);
+            for fragment in request.chunks(5) {
+                receive_from_client(&mut node, now, id, fragment);
             }
         });
     }),
     ("sent-ahead", 2000, |n| {
-        // Pipelined requests in pieces that end within a request.
+        // Pipelined requests, fragmented so that the boundaries fall inside requests.
         let (mut node, now) = serf_node(1);
-        let id = node::client(&mut node, now);
-        let requests = plain("members").repeat(n);
+        let id = node::connect_client(&mut node, now);
+        let requests = encode_bodyless_request("members").repeat(n);
         measured(&mut || {
-            for piece in requests.chunks(1001) {
-                say(&mut node, now, id, piece);
+            for fragment in requests.chunks(1001) {
+                receive_from_client(&mut node, now, id, fragment);
             }
         });
     }),
     ("clients", 500, |n| {
         let (mut node, now) = serf_node(1);
         measured(&mut || {
-            let ids: Vec<_> = (0..n).map(|_| node::client(&mut node, now)).collect();
+            let ids: Vec<_> = (0..n)
+                .map(|_| node::connect_client(&mut node, now))
+                .collect();
             for id in ids {
-                node.handle_gone(now, id);
+                node.handle_disconnect(now, id);
                 while node.connections_mut().poll_close().is_some() {}
             }
         });
     }),
+    // `n` clients send small requests while 100 other clients leave large responses unread.
     ("clients-while-too-much-waits", 500, |n| {
         let (mut node, now) = serf_node(1000);
         for _ in 0..100 {
-            let id = node::client(&mut node, now);
-            node.handle_bytes(now, id, &plain("members"));
+            let id = node::connect_client(&mut node, now);
+            node.handle_client_bytes(now, id, &encode_bodyless_request("members"));
         }
-        // These clients never read.
-        while node.connections_mut().poll_dirty().is_some() {}
-        node.handle_ready(now);
-        let ids: Vec<_> = (0..n).map(|_| node::client(&mut node, now)).collect();
-        let coordinate = request("get-coordinate", map(&[("Node", "n1".into())]));
+        // Acknowledge the pending output without sending it, as if these clients never read.
+        while node.connections_mut().poll_flush().is_some() {}
+        node.handle_deferred_requests(now);
+        let ids: Vec<_> = (0..n)
+            .map(|_| node::connect_client(&mut node, now))
+            .collect();
+        let coordinate = encode_request("get-coordinate", map_value(&[("Node", "n1".into())]));
         measured(&mut || {
             for id in &ids {
-                say(&mut node, now, *id, &coordinate);
+                receive_from_client(&mut node, now, *id, &coordinate);
             }
         });
     }),
@@ -258,14 +356,14 @@ pub(crate) const ROWS: &[Row] = &[
             for _ in 0..n {
                 let _ = node.accept(now, Peer::Unix(1), Service::Rpc);
                 while let Some(id) = node.connections_mut().poll_close() {
-                    node.handle_gone(now, id);
+                    node.handle_disconnect(now, id);
                 }
             }
         });
     }),
 ];
 
-pub(crate) fn map(fields: &[(&str, Value)]) -> Value {
+pub(crate) fn map_value(fields: &[(&str, Value)]) -> Value {
     let fields = fields.iter();
     Value::Map(
         fields
@@ -274,25 +372,28 @@ pub(crate) fn map(fields: &[(&str, Value)]) -> Value {
     )
 }
 
-pub(crate) fn text(length: usize) -> Value {
-    "x".repeat(length).into()
+/// Returns a string of `len` bytes.
+pub(crate) fn string_value(len: usize) -> Value {
+    "x".repeat(len).into()
 }
 
-pub(crate) fn bytes(length: usize) -> Value {
-    Value::Binary(vec![7; length])
+pub(crate) fn binary_value(len: usize) -> Value {
+    Value::Binary(vec![7; len])
 }
 
-pub(crate) fn list(length: usize) -> Value {
-    Value::Array((0..length).map(|at| format!("n{at}").into()).collect())
+/// Returns an array of `len` distinct strings.
+pub(crate) fn string_array(len: usize) -> Value {
+    Value::Array((0..len).map(|i| format!("n{i}").into()).collect())
 }
 
-fn pairs(length: usize, value: &str) -> Value {
-    let pair = |at| (format!("k{at}").into(), value.into());
-    Value::Map((0..length).map(pair).collect())
+/// Returns a map of `len` distinct keys, each of which maps to `value`.
+fn string_map(len: usize, value: &str) -> Value {
+    let entry = |i| (format!("k{i}").into(), value.into());
+    Value::Map((0..len).map(entry).collect())
 }
 
-pub(crate) fn numbered(command: &str, seq: usize, body: Option<Value>) -> Vec<u8> {
-    let header = map(&[("Command", command.into()), ("Seq", (seq as u64).into())]);
+pub(crate) fn encode_request_with_seq(command: &str, seq: usize, body: Option<Value>) -> Vec<u8> {
+    let header = map_value(&[("Command", command.into()), ("Seq", (seq as u64).into())]);
     let mut out = Vec::new();
     for value in [Some(header), body].into_iter().flatten() {
         rmpv::encode::write_value(&mut out, &value).unwrap();
@@ -300,46 +401,51 @@ pub(crate) fn numbered(command: &str, seq: usize, body: Option<Value>) -> Vec<u8
     out
 }
 
-pub(crate) fn request(command: &str, body: Value) -> Vec<u8> {
-    numbered(command, 7, Some(body))
+pub(crate) fn encode_request(command: &str, body: Value) -> Vec<u8> {
+    encode_request_with_seq(command, 7, Some(body))
 }
 
-pub(crate) fn plain(command: &str) -> Vec<u8> {
-    numbered(command, 7, None)
+pub(crate) fn encode_bodyless_request(command: &str) -> Vec<u8> {
+    encode_request_with_seq(command, 7, None)
 }
 
-/// A node of a real cluster with this many members and an RPC server.
-pub(crate) fn serf_node(members: usize) -> (Node<Serf>, Instant) {
-    let (node, now, _) = serf_node_with_log(members);
+/// Creates an RPC server backed by a gossiping node with `member_count` members.
+pub(crate) fn serf_node(member_count: usize) -> (Node<Serf>, Instant) {
+    let (node, now, _) = serf_node_with_log(member_count);
     (node, now)
 }
 
 /// Like `serf_node`, but also returns the node's log.
-pub(crate) fn serf_node_with_log(members: usize) -> (Node<Serf>, Instant, Arc<LogRing>) {
-    let mut serf = gossip::serf(EnvelopeConfig::default());
-    if members > 1 {
-        let mut plain = EnvelopeConfig::default();
-        plain.compress = false;
-        gossip::merge(&mut serf, 0, &gossip::sealed(plain, members as u32));
+pub(crate) fn serf_node_with_log(member_count: usize) -> (Node<Serf>, Instant, Arc<LogRing>) {
+    let mut serf = gossip::new_serf(EnvelopeConfig::default());
+    if member_count > 1 {
+        let mut uncompressed = EnvelopeConfig::default();
+        uncompressed.compress = false;
+        gossip::merge_push_pull(
+            &mut serf,
+            0,
+            &gossip::sealed_push_pull(uncompressed, member_count as u32),
+        );
     }
-    let now = gossip::now();
+    let now = gossip::frozen_now();
     // Raise the limits, so that rejections do not hide the cost.
     let mut config = Config::default();
     config.filters_max = usize::MAX / 2;
     config.outbox_bytes_max = 1 << 30;
     let log = Arc::new(LogRing::new());
-    let sessions = Sessions::new(now, config, Arc::clone(&log)).expect("it starts");
+    let sessions =
+        Sessions::new(now, config, Arc::clone(&log)).expect("the configuration is valid");
     let mut node = Node::new(now, serf, sessions);
     node.handle_timeout(now);
     (node, now, log)
 }
 
-/// Does all the work that the event loop would do now.
-pub(crate) fn go_on(node: &mut Node<Serf>, now: Instant) {
-    let mut gathered = GatherBuffer::default();
+/// Runs the event loop's work until nothing more is due at `now`, discarding all output.
+pub(crate) fn run_until_idle(node: &mut Node<Serf>, now: Instant) {
+    let mut gather_buffer = GatherBuffer::default();
     loop {
-        while let Some(id) = node.connections_mut().poll_dirty() {
-            node::take(node, id, &mut gathered);
+        while let Some(id) = node.connections_mut().poll_flush() {
+            node::drain_output(node, id, &mut gather_buffer);
         }
         while let Some(command) = node.poll_network() {
             if let NetworkCommand::Write { bytes, .. } = command {
@@ -347,48 +453,57 @@ pub(crate) fn go_on(node: &mut Node<Serf>, now: Instant) {
             }
         }
         while node.poll_event().is_some() {}
-        let due = node.poll_timeout().is_some_and(|due| due <= now);
-        if due {
+        let is_due = node.poll_timeout().is_some_and(|is_due| is_due <= now);
+        if is_due {
             node.handle_timeout(now);
         }
-        if !node.handle_ready(now) && !due {
+        if !node.handle_deferred_requests(now) && !is_due {
             return;
         }
     }
 }
 
-pub(crate) fn say(node: &mut Node<Serf>, now: Instant, id: SessionId, bytes: &[u8]) {
+/// Delivers a client's bytes in chunks of the size of a socket read, and runs the node until it is idle after each
+/// chunk.
+pub(crate) fn receive_from_client(
+    node: &mut Node<Serf>,
+    now: Instant,
+    id: SessionId,
+    bytes: &[u8],
+) {
     for bytes in bytes.chunks(64 * 1024) {
-        node.handle_bytes(now, id, bytes);
-        go_on(node, now);
+        node.handle_client_bytes(now, id, bytes);
+        run_until_idle(node, now);
     }
 }
 
-pub(crate) fn hear(node: &mut Node<Serf>, now: Instant, payload: &[u8]) {
-    let from = gossip::addr(0);
+pub(crate) fn receive_packet(node: &mut Node<Serf>, now: Instant, payload: &[u8]) {
+    let from = gossip::node_addr(0);
     node.handle_network(now, NetworkEvent::Packet { from, payload });
-    go_on(node, now);
+    run_until_idle(node, now);
 }
 
-fn ask(members: usize, requests: &[Vec<u8>]) {
-    let (mut node, now) = serf_node(members);
-    let id = node::client(&mut node, now);
+/// Measures one client sending `requests` back to back to a node with `member_count` members.
+fn measure_requests(member_count: usize, requests: &[Vec<u8>]) {
+    let (mut node, now) = serf_node(member_count);
+    let id = node::connect_client(&mut node, now);
     let requests = requests.concat();
-    measured(&mut || say(&mut node, now, id, &requests));
+    measured(&mut || receive_from_client(&mut node, now, id, &requests));
 }
 
-fn filtered(members: usize, body: Value) {
-    ask(members, &[request("members-filtered", body)]);
+fn measure_members_filtered(member_count: usize, body: Value) {
+    measure_requests(member_count, &[encode_request("members-filtered", body)]);
 }
 
-fn query(field: &str, value: Value) {
-    let body = map(&[("Name", "q".into()), (field, value)]);
-    ask(1, &[request("query", body)]);
+/// Measures a query request whose `field` is set to `value`.
+fn measure_query(field: &str, value: Value) {
+    let body = map_value(&[("Name", "q".into()), (field, value)]);
+    measure_requests(1, &[encode_request("query", body)]);
 }
 
 /// Publishes a user event from this node.
-pub(crate) fn publish(node: &mut Node<Serf>, now: Instant, name: &str, payload: &[u8]) {
-    let published = |cluster: &mut Serf| cluster.user_event(now, name, payload, false);
-    node.with_cluster(now, published).unwrap();
-    go_on(node, now);
+pub(crate) fn publish_event(node: &mut Node<Serf>, now: Instant, name: &str, payload: &[u8]) {
+    let broadcast = |cluster: &mut Serf| cluster.user_event(now, name, payload, false);
+    node.with_cluster(now, broadcast).unwrap();
+    run_until_idle(node, now);
 }

@@ -1,4 +1,8 @@
-//! Gossip stream messages, scaled by their size.
+//! Doubling cases for messages on gossip's TCP streams, scaled by their size.
+//!
+//! Each case is a name, a base size and a workload that is run at that size `n` and at twice that size. The `state-`
+//! cases receive a push/pull, the full state exchange between two nodes. It consists of memberlist's node list and a
+//! user state, which holds Serf's events and member statuses.
 
 use rand::SeedableRng;
 use rand::rngs::StdRng;
@@ -12,35 +16,43 @@ use serfling::serf::internals::{
     PushPullMessage, QueryMessage, UserEventMessage, encode_node_filter,
 };
 
-use crate::gossip::Wrapping;
-use crate::{Row, gossip, measured_of};
+use crate::gossip::EnvelopeKind;
+use crate::{Case, gossip, measure_serf};
 
-pub(crate) const ROWS: &[Row] = &[
-    ("state-of-nodes", 1000, |n| nodes(Wrapping::Plain, n)),
+pub(crate) const CASES: &[Case] = &[
+    ("state-of-nodes", 1000, |n| {
+        measure_merge(EnvelopeKind::Plain, n)
+    }),
     ("state-of-nodes-compressed", 1000, |n| {
-        nodes(Wrapping::Compressed, n)
+        measure_merge(EnvelopeKind::Compressed, n)
     }),
     ("state-of-nodes-encrypted", 1000, |n| {
-        nodes(Wrapping::Encrypted, n)
+        measure_merge(EnvelopeKind::Encrypted, n)
     }),
+    // The push/pull arrives in fragments of 7 bytes.
     ("state-in-pieces", 500, |n| {
-        let bytes = gossip::sealed(Wrapping::Plain.envelope(), n as u32);
-        let mut serf = gossip::serf(Wrapping::Plain.envelope());
-        measured_of(&mut serf, &mut |serf| in_pieces(serf, &bytes, 7));
+        let bytes = gossip::sealed_push_pull(EnvelopeKind::Plain.envelope(), n as u32);
+        let mut serf = gossip::new_serf(EnvelopeKind::Plain.envelope());
+        measure_serf(&mut serf, &mut |serf| receive_fragmented(serf, &bytes, 7));
     }),
     ("state-in-pieces-compressed", 500, |n| {
-        let bytes = gossip::sealed(Wrapping::Compressed.envelope(), n as u32);
-        let mut serf = gossip::serf(Wrapping::Compressed.envelope());
-        measured_of(&mut serf, &mut |serf| in_pieces(serf, &bytes, 7));
+        let bytes = gossip::sealed_push_pull(EnvelopeKind::Compressed.envelope(), n as u32);
+        let mut serf = gossip::new_serf(EnvelopeKind::Compressed.envelope());
+        measure_serf(&mut serf, &mut |serf| receive_fragmented(serf, &bytes, 7));
     }),
+    // A node with `n` members sends its own state in response to small push/pulls.
     ("state-that-is-sent", 1000, |n| {
-        let plain = Wrapping::Plain.envelope();
-        let mut serf = gossip::serf(plain.clone());
-        gossip::merge(&mut serf, 0, &gossip::sealed(plain.clone(), n as u32));
-        let small = gossip::sealed(plain, 1);
-        measured_of(&mut serf, &mut |serf| {
+        let plain_envelope = EnvelopeKind::Plain.envelope();
+        let mut serf = gossip::new_serf(plain_envelope.clone());
+        gossip::merge_push_pull(
+            &mut serf,
+            0,
+            &gossip::sealed_push_pull(plain_envelope.clone(), n as u32),
+        );
+        let small_push_pull = gossip::sealed_push_pull(plain_envelope, 1);
+        measure_serf(&mut serf, &mut |serf| {
             for number in 1..5 {
-                gossip::merge(serf, number, &small);
+                gossip::merge_push_pull(serf, number, &small_push_pull);
             }
         });
     }),
@@ -54,47 +66,49 @@ pub(crate) const ROWS: &[Row] = &[
             ..UserEventMessage::default()
         };
         let events = (0..10 * n as u64).map(event).collect();
-        state(&PushPullMessage {
+        measure_serf_state(&PushPullMessage {
             events,
             event_ltime: 1 + n as u64,
             ..PushPullMessage::default()
         });
     }),
     ("state-of-statuses", 1000, |n| {
-        let names: Vec<String> = (0..n).map(|at| format!("node-{at:05}")).collect();
+        let names: Vec<String> = (0..n).map(|i| format!("node-{i:05}")).collect();
         let status_ltimes = names.iter().map(|name| ((&**name).into(), 5)).collect();
-        state(&PushPullMessage {
+        measure_serf_state(&PushPullMessage {
             status_ltimes,
             ..PushPullMessage::default()
         });
     }),
     ("state-of-the-left", 1000, |n| {
-        let names: Vec<String> = (0..n).map(|at| format!("node-{at:05}")).collect();
+        let names: Vec<String> = (0..n).map(|i| format!("node-{i:05}")).collect();
         let status_ltimes = names.iter().map(|name| ((&**name).into(), 5)).collect();
         let left_members = names.iter().map(|name| (&**name).into()).collect();
-        state(&PushPullMessage {
+        measure_serf_state(&PushPullMessage {
             left_members,
             status_ltimes,
             ..PushPullMessage::default()
         });
     }),
     ("state-of-nothing-known", 5000, |n| {
-        let mut user = vec![2, 0x81, 0xa1, b'x', 0xdc];
-        user.extend_from_slice(&(n as u16).to_be_bytes());
-        user.extend(std::iter::repeat_n(0xc0, n));
-        send_state(&user);
+        // A Serf push/pull (type 2) whose only field is unknown and holds an array of `n` nils.
+        let mut user_state = vec![2, 0x81, 0xa1, b'x', 0xdc];
+        user_state.extend_from_slice(&(n as u16).to_be_bytes());
+        user_state.extend(std::iter::repeat_n(0xc0, n));
+        measure_user_state(&user_state);
     }),
     ("state-of-nodes-with-fields", 5000, |n| {
+        // A memberlist push/pull (type 6) of 100 (0x64) nodes, each with `n` unknown fields.
         let mut message = vec![6, 0x83];
         message.extend(b"\xa4Join\xc2\xa5Nodes\x64\xacUserStateLen\x00");
-        message.extend(gossip::unknown_fields(n).repeat(100));
-        send(&message);
+        message.extend(gossip::encode_unknown_fields(n).repeat(100));
+        measure_stream(&message);
     }),
     ("query-in-a-stream", 10_000, |n| {
         let filter = encode_node_filter(&[]);
         let mut query = Vec::new();
         QueryMessage {
-            addr: gossip::addr(9).ip(),
+            addr: gossip::node_addr(9).ip(),
             filters: vec![&filter; n],
             flags: 1,
             id: 1,
@@ -110,7 +124,7 @@ pub(crate) const ROWS: &[Row] = &[
         .encode(&mut query);
         let mut message = Vec::new();
         encode_user(&query, &mut message);
-        send(&message);
+        measure_stream(&message);
     }),
     ("message-in-a-stream", 20_000, |n| {
         let payload = vec![7; n];
@@ -126,16 +140,17 @@ pub(crate) const ROWS: &[Row] = &[
         .encode(&mut event);
         let mut message = Vec::new();
         encode_user(&event, &mut message);
-        send(&message);
+        measure_stream(&message);
     }),
     ("streams", 200, |n| {
-        let mut serf = gossip::serf(Wrapping::Plain.envelope());
-        let now = gossip::now();
-        let from = gossip::addr(9);
-        measured_of(&mut serf, &mut |serf| {
+        let mut serf = gossip::new_serf(EnvelopeKind::Plain.envelope());
+        let now = gossip::frozen_now();
+        let from = gossip::node_addr(9);
+        measure_serf(&mut serf, &mut |serf| {
             for number in 0..n as u64 {
-                let stream = StreamId::accepted(number);
+                let stream = StreamId::inbound(number);
                 serf.handle_network(now, NetworkEvent::Accepted { stream, from });
+                // Send only the type byte of a push/pull, so that the stream stays open.
                 let bytes = &[6];
                 serf.handle_network(now, NetworkEvent::Received { stream, bytes });
                 while serf.poll_network().is_some() {}
@@ -144,48 +159,53 @@ pub(crate) const ROWS: &[Row] = &[
     }),
 ];
 
-fn nodes(wrapping: Wrapping, count: usize) {
-    let bytes = gossip::sealed(wrapping.envelope(), count as u32);
-    let mut serf = gossip::serf(wrapping.envelope());
-    measured_of(&mut serf, &mut |serf| {
-        gossip::merge(serf, 0, &bytes);
-        gossip::merge(serf, 1, &bytes);
+/// Measures merging a push/pull twice: first when all members are new, and then when all are known.
+fn measure_merge(envelope_kind: EnvelopeKind, member_count: usize) {
+    let bytes = gossip::sealed_push_pull(envelope_kind.envelope(), member_count as u32);
+    let mut serf = gossip::new_serf(envelope_kind.envelope());
+    measure_serf(&mut serf, &mut |serf| {
+        gossip::merge_push_pull(serf, 0, &bytes);
+        gossip::merge_push_pull(serf, 1, &bytes);
     });
 }
 
-fn in_pieces(serf: &mut Serf, bytes: &[u8], length: usize) {
-    let now = gossip::now();
-    let (stream, from) = (StreamId::accepted(0), gossip::addr(9));
+/// Delivers `bytes` on a new stream in fragments of `fragment_len`, and runs the node until it is idle.
+fn receive_fragmented(serf: &mut Serf, bytes: &[u8], fragment_len: usize) {
+    let now = gossip::frozen_now();
+    let (stream, from) = (StreamId::inbound(0), gossip::node_addr(9));
     serf.handle_network(now, NetworkEvent::Accepted { stream, from });
-    for bytes in bytes.chunks(length) {
+    for bytes in bytes.chunks(fragment_len) {
         serf.handle_network(now, NetworkEvent::Received { stream, bytes });
-        gossip::drain(serf, now);
+        gossip::drain_network(serf, now);
     }
-    while serf.poll_timeout().is_some_and(|due| due <= now) {
+    while serf.poll_timeout().is_some_and(|deadline| deadline <= now) {
         serf.handle_timeout(now);
-        gossip::drain(serf, now);
+        gossip::drain_network(serf, now);
         while serf.poll_output().is_some() {}
     }
 }
 
-fn send(message: &[u8]) {
+/// Measures a new node receiving `message` on a stream.
+fn measure_stream(message: &[u8]) {
     let envelope = EnvelopeConfig::default();
     let mut rng = StdRng::seed_from_u64(1);
-    let bytes = Envelope::new(envelope.clone()).seal_stream(StreamEnd::Opener, message, &mut rng);
-    let mut serf = gossip::serf(envelope);
-    measured_of(&mut serf, &mut |serf| {
-        gossip::merge(serf, 0, &bytes);
+    let bytes =
+        Envelope::new(envelope.clone()).seal_stream(StreamEnd::Initiator, message, &mut rng);
+    let mut serf = gossip::new_serf(envelope);
+    measure_serf(&mut serf, &mut |serf| {
+        gossip::merge_push_pull(serf, 0, &bytes);
     });
 }
 
-fn send_state(user: &[u8]) {
+/// Measures a push/pull that has no nodes and carries `user_state`.
+fn measure_user_state(user_state: &[u8]) {
     let mut message = Vec::new();
-    encode_push_pull(true, [].into_iter(), user, &mut message);
-    send(&message);
+    encode_push_pull(true, [].into_iter(), user_state, &mut message);
+    measure_stream(&message);
 }
 
-fn state(state: &PushPullMessage<'_>) {
-    let mut user = Vec::new();
-    state.encode(&mut user);
-    send_state(&user);
+fn measure_serf_state(state: &PushPullMessage<'_>) {
+    let mut user_state = Vec::new();
+    state.encode(&mut user_state);
+    measure_user_state(&user_state);
 }

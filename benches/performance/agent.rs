@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use serfling::bench::{Chart, Plan, Report, Request, Series, Workload};
+use serfling::bench::{Chart, Plan, Report, RequestTemplate, Series, Workload};
 
 use crate::page::{self, number};
 use crate::server::{SERF, SERFLING, Server, pin};
@@ -23,7 +23,7 @@ fn plan(server: &Server, workload: Workload) -> Plan {
         depth: DEPTH,
         duration: DURATION,
         timeout: Duration::from_secs(2),
-        node: "n1".to_owned(),
+        coordinate_node: "n1".to_owned(),
         ..Plan::new(server.options(), workload)
     }
 }
@@ -31,12 +31,12 @@ fn plan(server: &Server, workload: Workload) -> Plan {
 /// A bare server whose responses are as long as those of `agent`, and the length of their bodies.
 fn bare_like(agent: &Server, workload: Workload) -> (Server, usize) {
     let plan = Plan {
-        requests: Some(10),
+        request_limit: Some(10),
         ..plan(agent, workload)
     };
     let report = run(&plan);
     let body_bytes = (report.totals.received_bytes / report.total.answered - HEADER_BYTES) as usize;
-    let server = Server::bare(&Request::of(&plan, workload), body_bytes);
+    let server = Server::bare(&RequestTemplate::for_workload(&plan, workload), body_bytes);
     (server.pinned(), body_bytes)
 }
 
@@ -121,7 +121,9 @@ fn write_chart(servers: [(&str, &Server); 3]) {
                 ..plan(server, Workload::Members)
             })
         });
-        let figures = runs.take_while(Report::reached_rate).map(|run| run.total);
+        let figures = runs
+            .take_while(Report::has_reached_rate)
+            .map(|run| run.total);
         let points = figures.map(|figures| (figures.answered_per_second, figures.response.p99));
         Series {
             name: name.to_owned(),

@@ -7,7 +7,7 @@ use std::io::{ErrorKind, Read, Write};
 
 use mio::net::{TcpListener, TcpStream};
 use mio::{Events, Interest, Poll, Token};
-use serfling::bench::Request;
+use serfling::bench::RequestTemplate;
 
 /// A response header up to its `Seq`.
 const HEADER: &[u8] = b"\x82\xa5Error\xa0\xa3Seq";
@@ -31,8 +31,8 @@ struct Requests {
 }
 
 /// The arguments after `--serve-bare PORT` for a server with these requests and bodies of this length.
-pub(crate) fn arguments(request: &Request, body_bytes: usize) -> Vec<String> {
-    [request.bytes.len(), request.seq_at, body_bytes]
+pub(crate) fn arguments(request: &RequestTemplate, body_bytes: usize) -> Vec<String> {
+    [request.bytes.len(), request.seq_offset, body_bytes]
         .map(|number| number.to_string())
         .to_vec()
 }

@@ -8,7 +8,7 @@ use std::net::{SocketAddr, TcpListener, TcpStream, UdpSocket};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use serfling::bench::Distribution;
+use serfling::bench::LatencyHistogram;
 
 use crate::cluster::{PAYLOAD_BYTES, STEP_DURATION, Step};
 use crate::server::Server;
@@ -249,7 +249,7 @@ pub(crate) fn measure(transport: &impl Transport, rate: u64) -> Step {
     let count = (rate as f64 * STEP_DURATION.as_secs_f64()) as u64;
     // The subscribers' threads must be waiting when the first message is due.
     let start = Instant::now() + Duration::from_millis(50);
-    let mut latencies = Distribution::default();
+    let mut latencies = LatencyHistogram::default();
     let seconds = std::thread::scope(|scope| {
         let subscribers = 0..transport.subscribers();
         let threads: Vec<_> = subscribers
@@ -294,11 +294,16 @@ fn publish(transport: &impl Transport, start: Instant, rate: u64, count: u64) {
     }
 }
 
-fn subscribe(transport: &impl Transport, index: usize, start: Instant, count: u64) -> Distribution {
+fn subscribe(
+    transport: &impl Transport,
+    index: usize,
+    start: Instant,
+    count: u64,
+) -> LatencyHistogram {
     let (prefix, suffix) = transport.framing();
     let frame_bytes = prefix + PAYLOAD_BYTES + suffix;
     let (mut buffer, mut filled) = (vec![0; 256 * 1024], 0);
-    let mut latencies = Distribution::default();
+    let mut latencies = LatencyHistogram::default();
     while latencies.count() < count
         && let Ok(read @ 1..) = transport.receive(index, &mut buffer[filled..])
     {

@@ -2,7 +2,7 @@
 
 use std::time::{Duration, Instant};
 
-use serfling::bench::{Chart, Latencies, Plan, Series, Workload};
+use serfling::bench::{Chart, LatencySummary, Plan, Series, Workload};
 use serfling::model::MemberStatus;
 
 use crate::baseline::{self, Broker, Relay, Transport, Udp};
@@ -28,7 +28,7 @@ pub(crate) struct Step {
     pub(crate) rate: u64,
     /// Accepted events per second.
     pub(crate) achieved: f64,
-    pub(crate) latencies: Latencies,
+    pub(crate) latencies: LatencySummary,
     pub(crate) lost: u64,
 }
 
@@ -92,7 +92,7 @@ impl Cluster {
         });
         // Slow deliveries extend the run, but do not lower the rate at which events were accepted.
         let achieved = match rate {
-            Some(rate) if report.reached_rate() => rate as f64,
+            Some(rate) if report.has_reached_rate() => rate as f64,
             _ => report.total.answered_per_second,
         };
         Step {

@@ -28,7 +28,7 @@ impl Embedded {
         for index in 0..size {
             let mut config = SerfConfig::new(format!("n{index}"), ([127, 0, 0, 1], 0).into());
             let seed = nodes.first().map(|seed| seed.node().cluster());
-            let seed = seed.map(|seed| seed.gossip().advertise().to_string());
+            let seed = seed.map(|seed| seed.gossip().advertise_addr().to_string());
             config.gossip.seeds.extend(seed);
             let mut node = Server::serf(config, Default::default()).unwrap();
             if index > 0 {
@@ -60,7 +60,7 @@ impl Transport for Embedded {
     fn publish(&self, payloads: &[[u8; PAYLOAD_BYTES]]) {
         let mut node = self.node(0);
         for payload in payloads {
-            while !node.node().cluster().has_room_for_event() {
+            while !node.node().cluster().has_event_capacity() {
                 node.turn(None).unwrap();
             }
             node.with_cluster(|serf, now| serf.user_event(now, "bench", payload, false))

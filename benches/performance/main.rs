@@ -47,7 +47,7 @@ fn main() {
         assert!(is_known, "choose among agent, cluster and startup");
     }
     server::check_installed();
-    page::replace("conditions", &machine::description());
+    page::replace("conditions", &machine::describe_environment());
     for (name, measure) in parts {
         if arguments.is_empty() || arguments.iter().any(|wanted| wanted == name) {
             measure();
@@ -57,5 +57,5 @@ fn main() {
 
 fn run(plan: &Plan) -> Report {
     let report = serfling::bench::run(plan, &mut |_| true);
-    report.unwrap_or_else(|error| panic!("{}: {error}", plan.mix_text()))
+    report.unwrap_or_else(|error| panic!("{}: {error}", plan.format_mix()))
 }

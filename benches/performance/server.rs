@@ -4,7 +4,7 @@ use std::net::{SocketAddr, TcpStream};
 use std::process::{Child, Command, Stdio};
 use std::time::{Duration, Instant};
 
-use serfling::bench::Request;
+use serfling::bench::RequestTemplate;
 use serfling::client::{Client, Options};
 
 use crate::bare;
@@ -75,7 +75,7 @@ impl Server {
     }
 
     /// A bare server for this request, whose response bodies have this length.
-    pub(crate) fn bare(request: &Request, body_bytes: usize) -> Self {
+    pub(crate) fn bare(request: &RequestTemplate, body_bytes: usize) -> Self {
         let port = free_port();
         let mut command = command(std::env::current_exe().unwrap().to_str().unwrap());
         command.args(["--serve-bare", &port.to_string()]);

@@ -9,37 +9,37 @@ use serfling::log_ring::LogRing;
 use serfling::node::Server;
 use serfling::rpc::Config;
 
-use crate::common::lone::{lone_config, lone_node};
+use crate::common::lone::{standalone_config, standalone_node};
 
 /// Number of events, which are published one at a time.
-const EVENTS: usize = 1000;
+const EVENT_COUNT: usize = 1000;
 /// Time between events, during which the event loop goes to sleep.
-const PAUSE: Duration = Duration::from_millis(1);
+const EVENT_INTERVAL: Duration = Duration::from_millis(1);
 
-/// Measures, and prints the median and the 99th percentile.
-pub(crate) fn measure() {
-    let cluster = lone_node(Instant::now(), lone_config("host"));
+/// Runs the benchmark and prints the median and 99th percentile latency.
+pub(crate) fn measure_publish_latency() {
+    let cluster = standalone_node(Instant::now(), standalone_config("host"));
     let mut server = Server::new(Config::default(), cluster, Arc::new(LogRing::new())).unwrap();
     let address = server.listen(&"127.0.0.1:0".parse().unwrap()).unwrap();
     let handle = server.handle();
-    let thread = std::thread::spawn(move || server.run().unwrap());
+    let server_thread = std::thread::spawn(move || server.run().unwrap());
     let mut client = Client::connect(&Options::new(address)).unwrap();
     let stream = client.stream("user").unwrap();
-    let mut times: Vec<f64> = (0..EVENTS)
+    let mut latencies_micros: Vec<f64> = (0..EVENT_COUNT)
         .map(|_| {
-            std::thread::sleep(PAUSE);
-            let begin = Instant::now();
+            std::thread::sleep(EVENT_INTERVAL);
+            let start = Instant::now();
             handle.user_event("tick", b"".as_slice(), false).unwrap();
             client.next(&stream, None).unwrap();
-            begin.elapsed().as_secs_f64() * 1e6
+            start.elapsed().as_secs_f64() * 1e6
         })
         .collect();
     handle.stop();
-    thread.join().unwrap();
-    times.sort_by(f64::total_cmp);
+    server_thread.join().unwrap();
+    latencies_micros.sort_by(f64::total_cmp);
     println!(
         "\nPublished by another thread, to a subscriber of a server that slept: median {:.0} µs, 99 of 100 within {:.0} µs.",
-        times[EVENTS / 2],
-        times[EVENTS * 99 / 100]
+        latencies_micros[EVENT_COUNT / 2],
+        latencies_micros[EVENT_COUNT * 99 / 100]
     );
 }

@@ -1,13 +1,14 @@
 //! Measures how quickly an idle node reacts, for serfling and Serf in the same run.
 //!
-//! `cargo bench --bench quiet` prints a Markdown table with the machine, versions and date. Each row shows whether serfling's
-//! median is at most 5 ms slower than Serf's. `cargo bench --bench quiet -- WORD…` measures only the rows whose names start with
-//! one of the words. [`scenes`] lists the rows, and `handle` measures only the embedded serfling server. The environment
-//! variable `SERFLING_TEST_PROGRAM` selects another serfling build.
+//! `cargo bench --bench quiet` prints a Markdown table with the machine, versions and date. Each row shows whether
+//! serfling's median is at most 5 ms slower than Serf's. `cargo bench --bench quiet -- PREFIX…` runs only the
+//! benchmarks whose names start with one of the prefixes. [`scenarios`] lists the benchmarks. The additional
+//! benchmark `handle` measures an embedded serfling server and has no Serf counterpart. The environment variable
+//! `SERFLING_TEST_PROGRAM` selects another serfling build.
 //!
-//! Nothing may wake the node under test, so it is never polled: connections are opened in advance and stay silent, and the
-//! effect is observed at the other end. Before each measurement, all nodes idle for a random time so that their timers are not
-//! synchronized with it. The two implementations alternate within each round.
+//! Nothing may wake the node under test, so it is never polled: connections are opened in advance and stay silent,
+//! and the effect is observed at the other end. Before each measurement, all nodes idle for a random time so that
+//! their timers are not synchronized with the measurement. The two implementations alternate within each round.
 
 #![allow(
     clippy::expect_used,
@@ -22,36 +23,36 @@ mod handle;
 #[allow(dead_code, reason = "other benches use the rest")]
 #[path = "../common/machine.rs"]
 mod machine;
-mod scenes;
+mod scenarios;
 #[allow(dead_code, reason = "other benches use the rest")]
 #[path = "../common/table.rs"]
 mod table;
 
 use std::time::Duration;
 
-use common::agent::Kind;
+use common::agent::AgentKind;
 use rand::Rng;
-use scenes::{ROWS, Row, Scene};
+use scenarios::{BENCHMARKS, Benchmark, Scenario};
 use serfling::reactor::system_random;
-use table::{Bound, head, number, row};
+use table::{Threshold, format_number, print_header, print_row};
 
 /// Range of the idle time before a measurement, in milliseconds.
-const REST_MILLIS: std::ops::Range<u64> = 1200..2500;
+const IDLE_MILLIS: std::ops::Range<u64> = 1200..2500;
 /// How much slower than Serf a node may react, in milliseconds.
-const LATER_MILLIS_MAX: f64 = 5.0;
+const SLOWDOWN_MILLIS_MAX: f64 = 5.0;
 
 fn main() {
-    // `cargo bench` passes `--bench`.
-    let wanted: Vec<String> = std::env::args()
+    // Ignore the `--bench` flag that `cargo bench` passes.
+    let prefixes: Vec<String> = std::env::args()
         .skip(1)
-        .filter(|argument| argument != "--bench")
+        .filter(|arg| arg != "--bench")
         .collect();
-    println!("{}", machine::description());
+    println!("{}", machine::describe_environment());
     println!(
         "Times in ms. Nodes were left alone for {} to {} ms before each measurement.\n",
-        REST_MILLIS.start, REST_MILLIS.end
+        IDLE_MILLIS.start, IDLE_MILLIS.end
     );
-    head(&[
+    print_header(&[
         "what, and from when to when",
         "times",
         "serfling, median",
@@ -60,74 +61,96 @@ fn main() {
         "longest",
         "difference of medians",
     ]);
-    for row in ROWS {
-        if wanted.is_empty() || wanted.iter().any(|word| row.name.starts_with(&**word)) {
-            measure(row);
+    for benchmark in BENCHMARKS {
+        if prefixes.is_empty()
+            || prefixes
+                .iter()
+                .any(|prefix| benchmark.name.starts_with(&**prefix))
+        {
+            run_benchmark(benchmark);
         }
     }
-    if wanted.is_empty() || wanted.iter().any(|word| word == "handle") {
-        handle::measure();
+    if prefixes.is_empty() || prefixes.iter().any(|prefix| prefix == "handle") {
+        handle::measure_publish_latency();
     }
 }
 
-/// One implementation's timings in milliseconds, for each column of a row.
-type Times = Vec<Vec<f64>>;
+/// One implementation's samples in milliseconds, for each metric of a benchmark.
+type Samples = Vec<Vec<f64>>;
 
-fn measure(what: &Row) {
-    let mut scenes: Vec<(usize, Box<dyn Scene>)> = (0..what.copies)
-        .flat_map(|_| [Kind::Serfling, Kind::Reference].into_iter().enumerate())
-        .map(|(at, kind)| (at, (what.begin)(kind)))
+/// Runs all rounds of a benchmark for both implementations, and prints one table row per metric.
+fn run_benchmark(benchmark: &Benchmark) {
+    let mut scenarios: Vec<(usize, Box<dyn Scenario>)> = (0..benchmark.instance_count)
+        .flat_map(|_| {
+            [AgentKind::Serfling, AgentKind::GoSerf]
+                .into_iter()
+                .enumerate()
+        })
+        .map(|(implementation_index, kind)| {
+            (implementation_index, (benchmark.create_scenario)(kind))
+        })
         .collect();
-    let mut all: [Times; 2] = std::array::from_fn(|_| vec![Vec::new(); what.figures.len()]);
-    for _ in 0..what.rounds {
-        for (_, scene) in &mut scenes {
-            scene.prepare();
+    let mut all_samples: [Samples; 2] =
+        std::array::from_fn(|_| vec![Vec::new(); benchmark.metric_labels.len()]);
+    for _ in 0..benchmark.round_count {
+        for (_, scenario) in &mut scenarios {
+            scenario.prepare();
         }
-        // The order reverses in each round.
-        scenes.reverse();
-        rest();
-        for (at, scene) in &mut scenes {
-            let figures = scene.measure();
-            assert_eq!(figures.len(), what.figures.len(), "{}", what.name);
-            for (times, figure) in all[*at].iter_mut().zip(figures) {
-                times.push(figure.as_secs_f64() * 1e3);
+        // Reverse the order in each round, so that neither implementation always runs first.
+        scenarios.reverse();
+        sleep_random_idle_time();
+        for (implementation_index, scenario) in &mut scenarios {
+            let timings = scenario.measure();
+            assert_eq!(
+                timings.len(),
+                benchmark.metric_labels.len(),
+                "{}",
+                benchmark.name
+            );
+            for (samples, metric) in all_samples[*implementation_index].iter_mut().zip(timings) {
+                samples.push(metric.as_secs_f64() * 1e3);
             }
         }
-        for (_, scene) in &mut scenes {
-            scene.settle();
+        for (_, scenario) in &mut scenarios {
+            scenario.clean_up();
         }
     }
-    let [ours, reference] = all;
-    for ((figure, ours), reference) in what.figures.iter().zip(ours).zip(reference) {
-        let difference = median(&ours) - median(&reference);
-        row(&[
-            (*figure).to_owned(),
-            ours.len().to_string(),
-            number(median(&ours)),
-            number(longest(&ours)),
-            number(median(&reference)),
-            number(longest(&reference)),
+    let [serfling_samples, go_serf_samples] = all_samples;
+    for ((metric, serfling_samples), go_serf_samples) in benchmark
+        .metric_labels
+        .iter()
+        .zip(serfling_samples)
+        .zip(go_serf_samples)
+    {
+        let difference = median(&serfling_samples) - median(&go_serf_samples);
+        print_row(&[
+            (*metric).to_owned(),
+            serfling_samples.len().to_string(),
+            format_number(median(&serfling_samples)),
+            format_number(max(&serfling_samples)),
+            format_number(median(&go_serf_samples)),
+            format_number(max(&go_serf_samples)),
             format!(
                 "{} ({})",
-                number(difference),
-                Bound::AtMost(LATER_MILLIS_MAX).verdict(difference)
+                format_number(difference),
+                Threshold::AtMost(SLOWDOWN_MILLIS_MAX).format_verdict(difference)
             ),
         ]);
     }
 }
 
-fn rest() {
+fn sleep_random_idle_time() {
     let random = system_random().next_u64();
-    let millis = REST_MILLIS.start + random % (REST_MILLIS.end - REST_MILLIS.start);
+    let millis = IDLE_MILLIS.start + random % (IDLE_MILLIS.end - IDLE_MILLIS.start);
     std::thread::sleep(Duration::from_millis(millis));
 }
 
-fn median(times: &[f64]) -> f64 {
-    let mut sorted = times.to_vec();
+fn median(samples: &[f64]) -> f64 {
+    let mut sorted = samples.to_vec();
     sorted.sort_by(f64::total_cmp);
     sorted[sorted.len() / 2]
 }
 
-fn longest(times: &[f64]) -> f64 {
-    times.iter().copied().fold(0.0, f64::max)
+fn max(samples: &[f64]) -> f64 {
+    samples.iter().copied().fold(0.0, f64::max)
 }

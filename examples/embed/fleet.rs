@@ -5,23 +5,25 @@ use std::time::{Duration, Instant};
 
 use serfling::cluster::{Cluster, MemberTable, Output};
 use serfling::model::{
-    ClusterError, Event, Member, Operation, OperationId, Outcome, QueryEvent, QueryId, QueryRequest,
+    ClusterError, Event, Member, Operation, OperationId, OperationOutcome, QueryEvent, QueryId,
+    QueryRequest,
 };
 
-const QUERY_TIMEOUT: Duration = Duration::from_secs(5);
+/// The default and maximum time that the application has to respond to a query.
+const QUERY_TIMEOUT_MAX: Duration = Duration::from_secs(5);
 
-/// The member list and the open queries.
+/// A backend with an application-managed member list.
 pub(crate) struct Fleet {
     members: MemberTable,
     /// Queries that await a response, with their deadlines.
-    queries: Vec<(QueryId, Instant)>,
+    pending_queries: Vec<(QueryId, Instant)>,
 }
 
 impl Fleet {
     pub(crate) fn new(name: &str) -> Self {
         Self {
             members: MemberTable::new(Member::alive(name, [127, 0, 0, 1].into(), 0)),
-            queries: Vec::new(),
+            pending_queries: Vec::new(),
         }
     }
 
@@ -62,33 +64,47 @@ impl Cluster for Fleet {
         Ok(())
     }
 
-    /// All live members receive the query, and the application responds to it.
+    /// Delivers the query to the application as an event if it targets the local node. The query completes when the
+    /// application responds, or at its deadline.
     fn query(&mut self, now: Instant, request: QueryRequest) -> Result<QueryId, ClusterError> {
-        let (query, asked) = self.members.ask(&request)?;
-        let is_for_local = asked.contains(self.members.local());
-        // The `reachability` command only needs acks for its ping.
-        if !is_for_local || request.name == "_serf_ping" {
-            self.members.end_query(query);
-            return Ok(query);
+        let (query_id, targets) = self.members.begin_query(&request)?;
+        let targets_local_node = targets.contains(self.members.local());
+        // Complete the query now if no response can follow. `_serf_ping`, which the `reachability` command sends,
+        // needs only acks.
+        if !targets_local_node || request.name == "_serf_ping" {
+            self.members.end_query(query_id);
+            return Ok(query_id);
         }
-        let deadline = now + request.timeout.unwrap_or(QUERY_TIMEOUT).min(QUERY_TIMEOUT);
-        self.queries.push((query, deadline));
+        let deadline = now
+            + request
+                .timeout
+                .unwrap_or(QUERY_TIMEOUT_MAX)
+                .min(QUERY_TIMEOUT_MAX);
+        self.pending_queries.push((query_id, deadline));
         self.members.emit(Event::Query(QueryEvent {
-            id: query,
+            id: query_id,
             name: request.name,
             payload: request.payload.unwrap_or_default(),
             deadline,
         }));
-        Ok(query)
+        Ok(query_id)
     }
 
-    fn respond(&mut self, _: Instant, query: QueryId, payload: &[u8]) -> Result<(), ClusterError> {
-        let asked = self.queries.iter().position(|(id, _)| *id == query);
-        self.queries
-            .remove(asked.ok_or(ClusterError::UnknownQuery)?);
+    fn respond(
+        &mut self,
+        _: Instant,
+        query_id: QueryId,
+        payload: &[u8],
+    ) -> Result<(), ClusterError> {
+        let index = self
+            .pending_queries
+            .iter()
+            .position(|(id, _)| *id == query_id);
+        self.pending_queries
+            .remove(index.ok_or(ClusterError::UnknownQuery)?);
         let from = self.members.local().name.to_string();
-        self.members.answer(query, &from, payload.to_vec());
-        self.members.end_query(query);
+        self.members.respond(query_id, &from, payload.to_vec());
+        self.members.end_query(query_id);
         Ok(())
     }
 
@@ -96,22 +112,25 @@ impl Cluster for Fleet {
     fn start(&mut self, _: Instant, operation: Operation) -> OperationId {
         let operation_id = self.members.begin_operation();
         let outcome = match operation {
-            Operation::Leave => Outcome::Left,
-            _ => Outcome::Done(Err(ClusterError::Other("not in this cluster".into()))),
+            Operation::Leave => OperationOutcome::Left,
+            _ => OperationOutcome::Done(Err(ClusterError::Other("not in this cluster".into()))),
         };
         self.members.end_operation(operation_id, outcome);
         operation_id
     }
 
     fn handle_timeout(&mut self, now: Instant) {
-        let over = self
-            .queries
+        let expired = self
+            .pending_queries
             .extract_if(.., |(_, deadline)| *deadline <= now);
-        over.for_each(|(query, _)| self.members.end_query(query));
+        expired.for_each(|(query_id, _)| self.members.end_query(query_id));
     }
 
     fn poll_timeout(&self) -> Option<Instant> {
-        self.queries.iter().map(|(_, deadline)| *deadline).min()
+        self.pending_queries
+            .iter()
+            .map(|(_, deadline)| *deadline)
+            .min()
     }
 
     fn poll_output(&mut self) -> Option<Output> {

@@ -1,15 +1,16 @@
 //! Chooses which of the host's addresses to advertise to other nodes.
 //!
-//! A node that binds a wildcard address advertises a private address. A public address is advertised only if it is configured,
-//! and a loopback address would make every other node contact itself. The initial choice matches Serf's (hashicorp/go-sockaddr),
-//! which `tests/cluster/addresses.rs` verifies, except that container bridges rank last. Unlike Serf, the agent does not need
-//! the `ip` command to find the default route.
+//! A node that binds a wildcard address advertises one of the host's private addresses. A public address is
+//! advertised only if it is configured explicitly, and a loopback address would make every other node contact
+//! itself. The initial choice matches Serf's (hashicorp/go-sockaddr), as `tests/cluster/addresses.rs` verifies,
+//! except that container bridges rank last. Unlike Serf, the agent does not need the `ip` command to find the
+//! default route.
 //!
-//! A self-assigned IPv4 link-local address, as on a direct cable between two hosts, is advertised only while there is no other
-//! address. IPv6 link-local addresses are never advertised, because their zone ID differs on each host.
+//! A self-assigned IPv4 link-local address, as on a direct cable between two hosts, is advertised only while there
+//! is no other address. IPv6 link-local addresses are never advertised, because their zone ID differs on each host.
 //!
-//! Later choices follow [a single rule](AdvertiseHistory::next), which is a pure function of the host's addresses and the previously
-//! advertised addresses. [`moves`](super::moves) applies the rule.
+//! When the host's addresses change later, the `address_watcher` module asks [`AdvertiseHistory`] for the next
+//! address. That choice is a pure function of the host's current addresses and the previously advertised ones.
 
 use std::collections::BTreeSet;
 use std::io;
@@ -20,36 +21,40 @@ use log::warn;
 
 use super::error::{InterfaceError, StartError};
 use crate::model::Cidr;
-use crate::reactor::bind::local_addresses;
+use crate::reactor::bind::describe_local_addresses;
 
 /// Private networks: the forwardable special-purpose ranges of RFC 6890. Serf includes all of `2001::/16`, except
-/// [`NOT_PRIVATE`].
-const PRIVATE: &str = "10.0.0.0/8 100.64.0.0/10 172.16.0.0/12 192.88.99.0/24 192.168.0.0/16 198.18.0.0/15 \
+/// [`EXCLUDED_NETWORKS`].
+const PRIVATE_NETWORKS: &str = "10.0.0.0/8 100.64.0.0/10 172.16.0.0/12 192.88.99.0/24 192.168.0.0/16 198.18.0.0/15 \
                        64:ff9b::/96 100::/64 2001::/16 2002::/16 fc00::/7";
-const NOT_PRIVATE: &str = "2001:10::/28 2001:db8::/32";
+/// The parts of `PRIVATE_NETWORKS` that Serf does not treat as private.
+const EXCLUDED_NETWORKS: &str = "2001:10::/28 2001:db8::/32";
 /// Linux's IPv4 routing table.
-const ROUTES: &str = "/proc/net/route";
+const ROUTE_TABLE_PATH: &str = "/proc/net/route";
 
 /// Name prefixes of the interfaces for containers and virtual machines.
-const CONTAINERS: [&str; 12] = [
+const CONTAINER_INTERFACE_PREFIXES: [&str; 12] = [
     "docker", "podman", "cni", "cbr", "kube", "weave", "lxcbr", "lxdbr", "incusbr", "virbr",
     "vboxnet", "vmnet",
 ];
-/// Number of previously advertised addresses that a node can return to.
-const PLACES_MAX: usize = 8;
+/// The maximum number of previously advertised addresses that are remembered.
+const HISTORY_LEN_MAX: usize = 8;
 
-/// The address to bind on an interface: `bind`, which must belong to the interface, or the first usable address if `bind` is a
-/// wildcard.
-pub(super) fn interface_address(name: &str, bind: IpAddr) -> Result<IpAddr, StartError> {
-    let addresses = addresses_of(name)?;
-    let mut ips = addresses.iter();
-    let (found, error) = if bind.is_unspecified() {
-        let usable = ips.find(|interface| !interface.is_link_local());
-        let usable = usable.or_else(|| addresses.iter().find(|it| is_ipv4_link_local(it)));
+/// Returns the IP address to bind on the named interface.
+///
+/// If `bind_ip` is a wildcard, this is the interface's first address, with IPv4 link-local addresses as a last
+/// resort. Otherwise it is `bind_ip` itself, which must belong to the interface.
+pub(super) fn bind_ip_on_interface(name: &str, bind_ip: IpAddr) -> Result<IpAddr, StartError> {
+    let addresses = interface_addresses(name)?;
+    let mut candidates = addresses.iter();
+    let (found, error) = if bind_ip.is_unspecified() {
+        let usable = candidates.find(|interface| !interface.is_link_local());
+        let usable =
+            usable.or_else(|| addresses.iter().find(|address| is_ipv4_link_local(address)));
         (usable, InterfaceError::NoUsableAddress)
     } else {
-        let same = ips.find(|interface| interface.ip() == bind);
-        (same, InterfaceError::AddressNotAssigned(bind))
+        let exact = candidates.find(|interface| interface.ip() == bind_ip);
+        (exact, InterfaceError::AddressNotAssigned(bind_ip))
     };
     let ip = found.map(Interface::ip);
     ip.ok_or_else(|| StartError::Interface {
@@ -59,10 +64,11 @@ pub(super) fn interface_address(name: &str, bind: IpAddr) -> Result<IpAddr, Star
 }
 
 /// The addresses of an interface. Fails if there are none.
-pub(super) fn addresses_of(name: &str) -> Result<Vec<Interface>, StartError> {
-    let all = if_addrs::get_if_addrs()?.into_iter();
-    let (found, others): (Vec<_>, Vec<_>) = all.partition(|interface| interface.name == name);
-    if found.is_empty() {
+pub(super) fn interface_addresses(name: &str) -> Result<Vec<Interface>, StartError> {
+    let interfaces = if_addrs::get_if_addrs()?.into_iter();
+    let (matching, others): (Vec<_>, Vec<_>) =
+        interfaces.partition(|interface| interface.name == name);
+    if matching.is_empty() {
         let names: BTreeSet<String> = others.into_iter().map(|other| other.name).collect();
         let error = InterfaceError::NotFound {
             available: Vec::from_iter(names),
@@ -72,39 +78,41 @@ pub(super) fn addresses_of(name: &str) -> Result<Vec<Interface>, StartError> {
             error,
         });
     }
-    Ok(found)
+    Ok(matching)
 }
 
 /// Chooses the address to advertise at startup. If the network is not up yet, the node advertises the loopback address until
 /// another address appears.
-pub(super) fn choose() -> Result<IpAddr, StartError> {
-    let machine = HostAddresses::look().map_err(StartError::ListAddresses)?;
-    if machine.is_offline() {
+pub(super) fn choose_advertise_ip() -> Result<IpAddr, StartError> {
+    let host_addresses = HostAddresses::query().map_err(StartError::ListAddresses)?;
+    if host_addresses.is_offline() {
         warn!(
             "agent: This host has no network address yet; the agent will advertise one as soon as it is available"
         );
         return Ok(Ipv4Addr::LOCALHOST.into());
     }
-    machine.best().ok_or_else(|| StartError::NoPrivateAddress {
-        addresses: local_addresses(),
-    })
+    host_addresses
+        .initial_advertise_ip()
+        .ok_or_else(|| StartError::NoPrivateAddress {
+            addresses: describe_local_addresses(),
+        })
 }
 
 /// Which of the host's addresses a node may advertise.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(super) enum Scope {
+pub(super) enum AddressScope {
     /// Private addresses that other hosts can reach.
     Private,
     /// The addresses of one interface (`-iface`).
     Interface(String),
 }
 
-impl Scope {
+impl AddressScope {
     fn includes(&self, address: &Interface, default_interface: Option<&str>) -> bool {
         match self {
             Self::Private => {
                 (is_private(address.ip()) || is_ipv4_link_local(address))
-                    && !is_for_containers(address, default_interface)
+                    && !is_container_bridge(address, default_interface)
             }
             Self::Interface(name) => {
                 address.name == *name && (!address.is_link_local() || is_ipv4_link_local(address))
@@ -115,105 +123,121 @@ impl Scope {
 
 /// An advertised address, with its interface and subnet.
 #[derive(Debug, Clone, PartialEq, Eq)]
-struct Place {
+struct HistoryEntry {
     ip: IpAddr,
     interface: String,
     network: Option<Cidr>,
 }
 
-impl Place {
+impl HistoryEntry {
     fn new(address: &Interface) -> Self {
-        let network = format!("{}/{}", address.ip(), prefix_bits(address));
+        let network = format!("{}/{}", address.ip(), prefix_len(address));
         Self {
             ip: address.ip(),
-            interface: name_of(address).to_owned(),
+            interface: interface_base_name(address).to_owned(),
             network: network.parse().ok(),
         }
     }
 
-    /// Whether `address` is on the same interface and subnet, as after a new DHCP lease.
-    fn is_beside(&self, address: &Interface) -> bool {
+    /// Whether `address` is on the same interface and subnet as this entry, as it would be after a new DHCP lease.
+    fn is_same_subnet(&self, address: &Interface) -> bool {
         let network = self.network.as_ref();
-        self.interface == name_of(address)
+        self.interface == interface_base_name(address)
             && network.is_some_and(|network| network.contains(address.ip()))
     }
 }
 
-/// The history of advertised addresses, and the rule for choosing the next address.
+/// The currently advertised address and its predecessors, which together determine the next address to advertise.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) struct AdvertiseHistory {
-    scope: Scope,
-    present: Place,
+    scope: AddressScope,
+    current: HistoryEntry,
     /// The previously advertised addresses, oldest first.
-    earlier: Vec<Place>,
+    previous: Vec<HistoryEntry>,
 }
 
 impl AdvertiseHistory {
     /// Starts the history with `ip`, the address advertised at startup.
-    pub(super) fn new(scope: Scope, ip: IpAddr, machine: &HostAddresses) -> Self {
-        let address = machine.all.iter().find(|address| address.ip() == ip);
-        let unknown = || Place {
+    pub(super) fn new(scope: AddressScope, ip: IpAddr, host_addresses: &HostAddresses) -> Self {
+        let address = host_addresses
+            .interfaces
+            .iter()
+            .find(|address| address.ip() == ip);
+        let entry_without_interface = || HistoryEntry {
             ip,
             interface: String::new(),
             network: None,
         };
         Self {
             scope,
-            present: address.map_or_else(unknown, Place::new),
-            earlier: Vec::new(),
+            current: address.map_or_else(entry_without_interface, HistoryEntry::new),
+            previous: Vec::new(),
         }
     }
 
     /// The currently advertised address.
     pub(super) const fn ip(&self) -> IpAddr {
-        self.present.ip
+        self.current.ip
     }
 
-    /// Chooses the address to advertise, given the host's current addresses.
+    /// Chooses the address to advertise given the host's current addresses, and returns the updated history.
     ///
-    /// 1. Prefer the earliest advertised address that the host still has, or has again. The current address therefore survives
-    ///    changes of the default route, and a node that had to move returns when it can. A new address on the same interface and
-    ///    subnet counts as the same address.
-    /// 2. Otherwise, use the best remaining address, preferring the same interface.
-    /// 3. If no address is reachable from other hosts, keep the current address although it is gone. A container bridge has the
-    ///    same address on many hosts, so each node would mistake the other nodes for itself.
-    pub(super) fn next(&self, machine: &HostAddresses) -> Self {
-        let default = machine.default_interface.as_deref();
-        let usable = machine.all.iter();
-        let mut usable: Vec<&Interface> = usable
-            .filter(|address| self.scope.includes(address, default))
+    /// 1. Prefer the oldest address in the history that the host currently has. The current address therefore
+    ///    survives changes of the default route, and a node that had to switch addresses switches back when it can.
+    ///    A new address on the same interface and subnet counts as the same address.
+    /// 2. Otherwise, use the best remaining address, preferring the current interface.
+    /// 3. If no address is reachable from other hosts, keep the current address even though the host has lost it.
+    ///    Falling back to a container bridge would be worse: it has the same address on many hosts, so each node
+    ///    would mistake the other nodes for itself.
+    pub(super) fn with_next_address(&self, host_addresses: &HostAddresses) -> Self {
+        let default_interface = host_addresses.default_interface.as_deref();
+        let candidates = host_addresses.interfaces.iter();
+        let mut candidates: Vec<&Interface> = candidates
+            .filter(|address| self.scope.includes(address, default_interface))
             .collect();
-        let has_others = match self.scope {
-            Scope::Private => !machine.has_only_link_local(),
-            Scope::Interface(_) => !usable.iter().all(|address| is_ipv4_link_local(address)),
+        let has_routable_address = match self.scope {
+            AddressScope::Private => !host_addresses.has_only_link_local(),
+            AddressScope::Interface(_) => {
+                !candidates.iter().all(|address| is_ipv4_link_local(address))
+            }
         };
-        usable.retain(|address| !has_others || !is_ipv4_link_local(address));
-        let found_again = |place: &Place| {
-            let same = usable.iter().find(|address| address.ip() == place.ip);
-            same.or_else(|| usable.iter().find(|address| place.is_beside(address)))
+        candidates.retain(|address| !has_routable_address || !is_ipv4_link_local(address));
+        let find_match = |entry: &HistoryEntry| {
+            let exact = candidates.iter().find(|address| address.ip() == entry.ip);
+            exact.or_else(|| {
+                candidates
+                    .iter()
+                    .find(|address| entry.is_same_subnet(address))
+            })
         };
-        let places = self.earlier.iter().chain([&self.present]).enumerate();
-        let mut again = places.filter_map(|(at, place)| Some((at, found_again(place)?)));
-        let other = || {
-            let other = usable.iter().min_by_key(|address| {
-                let is_elsewhere = self.present.interface != name_of(address);
-                (is_elsewhere, preference(address, default))
+        let entries = self.previous.iter().chain([&self.current]).enumerate();
+        let mut history_matches =
+            entries.filter_map(|(index, entry)| Some((index, find_match(entry)?)));
+        let fallback = || {
+            let fallback = candidates.iter().min_by_key(|address| {
+                let is_other_interface = self.current.interface != interface_base_name(address);
+                (
+                    is_other_interface,
+                    preference_key(address, default_interface),
+                )
             });
-            other.map(|address| (self.earlier.len() + 1, address))
+            fallback.map(|address| (self.previous.len() + 1, address))
         };
-        let Some((kept, address)) = again.next().or_else(other) else {
+        // Returning to an earlier address discards that entry and all later ones. A new address keeps the whole
+        // history.
+        let Some((keep_count, address)) = history_matches.next().or_else(fallback) else {
             return self.clone();
         };
-        let mut earlier = self.earlier.clone();
-        earlier.push(self.present.clone());
-        earlier.truncate(kept);
-        if earlier.len() > PLACES_MAX {
-            earlier.remove(0);
+        let mut previous = self.previous.clone();
+        previous.push(self.current.clone());
+        previous.truncate(keep_count);
+        if previous.len() > HISTORY_LEN_MAX {
+            previous.remove(0);
         }
         Self {
             scope: self.scope.clone(),
-            present: Place::new(address),
-            earlier,
+            current: HistoryEntry::new(address),
+            previous,
         }
     }
 }
@@ -221,7 +245,7 @@ impl AdvertiseHistory {
 /// A snapshot of the host's addresses and default route.
 #[derive(Debug, Clone)]
 pub(super) struct HostAddresses {
-    all: Vec<Interface>,
+    interfaces: Vec<Interface>,
     default_interface: Option<String>,
 }
 
@@ -229,22 +253,23 @@ impl HostAddresses {
     /// Queries the operating system.
     ///
     /// # Errors
-    /// The addresses cannot be listed.
-    pub(super) fn look() -> io::Result<Self> {
-        // Without this file no interface is preferred.
-        let routes = std::fs::read_to_string(ROUTES).unwrap_or_default();
-        let mut all = if_addrs::get_if_addrs()?;
-        all.retain(|interface| is_up(interface, &routes));
-        let default_interface = gateway_interface(&routes).map(str::to_owned);
+    ///
+    /// Fails if the addresses cannot be listed.
+    pub(super) fn query() -> io::Result<Self> {
+        // If the routing table is unavailable, there is no default interface to prefer.
+        let routes = std::fs::read_to_string(ROUTE_TABLE_PATH).unwrap_or_default();
+        let mut interfaces = if_addrs::get_if_addrs()?;
+        interfaces.retain(|interface| is_admin_up(interface, &routes));
+        let default_interface = default_route_interface(&routes).map(str::to_owned);
         Ok(Self {
-            all,
+            interfaces,
             default_interface,
         })
     }
 
     /// Whether the host has no address that another host could reach.
     fn is_offline(&self) -> bool {
-        let mut addresses = self.all.iter();
+        let mut addresses = self.interfaces.iter();
         addresses.all(|address| {
             address.is_loopback() || address.is_link_local() && !is_ipv4_link_local(address)
         })
@@ -252,43 +277,46 @@ impl HostAddresses {
 
     /// Whether other hosts can reach this host only at link-local addresses.
     fn has_only_link_local(&self) -> bool {
-        let default = self.default_interface.as_deref();
-        let mut addresses = self.all.iter();
+        let default_interface = self.default_interface.as_deref();
+        let mut addresses = self.interfaces.iter();
         addresses.all(|address| {
-            address.is_loopback() || address.is_link_local() || is_for_containers(address, default)
+            address.is_loopback()
+                || address.is_link_local()
+                || is_container_bridge(address, default_interface)
         })
     }
 
-    /// The address to advertise at startup.
-    fn best(&self) -> Option<IpAddr> {
-        let default = self.default_interface.as_deref();
-        let cables_count = self.has_only_link_local();
-        let usable = self.all.iter();
-        let usable =
-            usable.filter(|it| is_private(it.ip()) || cables_count && is_ipv4_link_local(it));
+    /// Returns the best address to advertise at startup, or `None` if the host has no suitable address.
+    fn initial_advertise_ip(&self) -> Option<IpAddr> {
+        let default_interface = self.default_interface.as_deref();
+        let allow_link_local = self.has_only_link_local();
+        let usable = self.interfaces.iter();
+        let usable = usable.filter(|address| {
+            is_private(address.ip()) || allow_link_local && is_ipv4_link_local(address)
+        });
         let best = usable.min_by_key(|address| {
             (
-                is_for_containers(address, default),
-                preference(address, default),
+                is_container_bridge(address, default_interface),
+                preference_key(address, default_interface),
             )
         });
         best.map(Interface::ip)
     }
 }
 
-/// The sort key for addresses. Prefers the default route's interface, then IPv4, then the larger subnet, then the older
-/// interface.
-fn preference(address: &Interface, default_interface: Option<&str>) -> (bool, bool, u8, u32) {
+/// Returns a key that is smaller for better addresses. In order of importance, it prefers the default route's
+/// interface, IPv4, a larger subnet, and an older interface.
+fn preference_key(address: &Interface, default_interface: Option<&str>) -> (bool, bool, u8, u32) {
     (
-        default_interface != Some(name_of(address)),
+        default_interface != Some(interface_base_name(address)),
         address.ip().is_ipv6(),
-        prefix_bits(address),
+        prefix_len(address),
         // Newer interfaces have higher indices.
         address.index.unwrap_or(u32::MAX),
     )
 }
 
-const fn prefix_bits(address: &Interface) -> u8 {
+const fn prefix_len(address: &Interface) -> u8 {
     match &address.addr {
         IfAddr::V4(addr) => addr.prefixlen,
         IfAddr::V6(addr) => addr.prefixlen,
@@ -297,14 +325,16 @@ const fn prefix_bits(address: &Interface) -> u8 {
 
 /// Whether an address belongs to a bridge for local containers or virtual machines, judging by the interface names that Docker,
 /// Podman, Kubernetes, LXC, libvirt, VirtualBox and VMware use.
-fn is_for_containers(address: &Interface, default_interface: Option<&str>) -> bool {
-    let name = name_of(address);
+fn is_container_bridge(address: &Interface, default_interface: Option<&str>) -> bool {
+    let name = interface_base_name(address);
     // A network that was created by `docker network create`.
-    let of_docker = name.strip_prefix("br-").is_some_and(|number| {
-        number.len() == 12 && number.bytes().all(|byte| byte.is_ascii_hexdigit())
+    let is_docker_network = name.strip_prefix("br-").is_some_and(|network_id| {
+        network_id.len() == 12 && network_id.bytes().all(|byte| byte.is_ascii_hexdigit())
     });
-    let is_theirs = CONTAINERS.iter().any(|prefix| name.starts_with(prefix));
-    (is_theirs || of_docker) && default_interface != Some(name)
+    let has_container_prefix = CONTAINER_INTERFACE_PREFIXES
+        .iter()
+        .any(|prefix| name.starts_with(prefix));
+    (has_container_prefix || is_docker_network) && default_interface != Some(name)
 }
 
 /// Whether this is a self-assigned IPv4 link-local address, which hosts on the same link can reach.
@@ -313,37 +343,43 @@ fn is_ipv4_link_local(address: &Interface) -> bool {
 }
 
 fn is_private(ip: IpAddr) -> bool {
-    let is_in = |networks: &str| {
+    let is_in_any = |networks: &str| {
         let mut networks = networks
             .split(' ')
-            .filter_map(|text| text.parse::<Cidr>().ok());
+            .filter_map(|cidr| cidr.parse::<Cidr>().ok());
         networks.any(|network| network.contains(ip))
     };
-    is_in(PRIVATE) && !is_in(NOT_PRIVATE)
+    is_in_any(PRIVATE_NETWORKS) && !is_in_any(EXCLUDED_NETWORKS)
 }
 
-/// The interface of the first default route that leads to a gateway.
-fn gateway_interface(routes: &str) -> Option<&str> {
+/// Returns the interface of the first default route that leads to a gateway.
+///
+/// `routes` is the content of `/proc/net/route`: a header line, then the columns interface, destination, gateway,
+/// flags, reference count, use, metric and mask.
+fn default_route_interface(routes: &str) -> Option<&str> {
     routes.lines().skip(1).find_map(|line| {
         let mut fields = line.split_whitespace();
         let (name, destination) = (fields.next()?, fields.next()?);
         let flags = u32::from_str_radix(fields.nth(1)?, 16).ok()?;
         let mask = fields.nth(3)?;
         let is_default = [destination, mask] == ["00000000"; 2];
-        // The flags `RTF_UP` and `RTF_GATEWAY`.
+        // Require the flags `RTF_UP` (0x1) and `RTF_GATEWAY` (0x2).
         (is_default && flags & 0b11 == 0b11).then_some(name)
     })
 }
 
 /// The name of an interface without its `:alias` suffix.
-fn name_of(interface: &Interface) -> &str {
+fn interface_base_name(interface: &Interface) -> &str {
     interface.name.split(':').next().unwrap_or_default()
 }
 
-/// Whether an interface is administratively up, with or without carrier. An interface without carrier is recognized by its
-/// routes, which remain while the interface is up. IPv6 addresses disappear when an interface goes down.
-fn is_up(interface: &Interface, routes: &str) -> bool {
-    let has_route = |line: &str| line.split_whitespace().next() == Some(name_of(interface));
+/// Whether an interface is administratively up, even if it has no carrier.
+///
+/// An interface without carrier is not operationally up, but keeps its routes. An IPv6 address proves that the
+/// interface is up, because such addresses are removed when it goes down.
+fn is_admin_up(interface: &Interface, routes: &str) -> bool {
+    let has_route =
+        |line: &str| line.split_whitespace().next() == Some(interface_base_name(interface));
     interface.ip().is_ipv6() || interface.is_oper_up() || routes.lines().any(has_route)
 }
 
@@ -353,7 +389,7 @@ mod tests {
 
     use super::*;
 
-    fn address(name: &str, index: u32, network: &str) -> Interface {
+    fn interface_with_address(name: &str, index: u32, network: &str) -> Interface {
         let (ip, prefix) = network.split_once('/').unwrap();
         let (prefixlen, broadcast) = (prefix.parse().unwrap(), None);
         Interface {
@@ -378,25 +414,26 @@ mod tests {
         }
     }
 
-    /// Builds a host from comma-separated addresses such as `eth0 10.1.2.3/24`.
-    fn machine(addresses: &str, default: &str) -> HostAddresses {
-        let all = addresses.split(", ").filter(|text| !text.is_empty());
-        let all = all.map(|text| {
-            let (name, network) = text.split_once(' ').unwrap();
+    /// Builds a host from comma-separated entries such as `eth0 10.1.2.3/24`. Interfaces are indexed in the order
+    /// `lo`, `eth0`, `wlan0`, `tun0`, followed by all others.
+    fn host_with_addresses(addresses: &str, default_interface: &str) -> HostAddresses {
+        let entries = addresses.split(", ").filter(|entry| !entry.is_empty());
+        let entries = entries.map(|entry| {
+            let (name, network) = entry.split_once(' ').unwrap();
             let index = ["lo", "eth0", "wlan0", "tun0"]
                 .iter()
-                .position(|known| *known == name);
-            address(name, index.unwrap_or(9) as u32, network)
+                .position(|known_name| *known_name == name);
+            interface_with_address(name, index.unwrap_or(9) as u32, network)
         });
         HostAddresses {
-            all: all.collect(),
-            default_interface: Some(default.to_owned()).filter(|name| !name.is_empty()),
+            interfaces: entries.collect(),
+            default_interface: Some(default_interface.to_owned()).filter(|name| !name.is_empty()),
         }
     }
 
     #[test]
     fn initial_address_follows_preference_order() {
-        for (addresses, default, expected) in [
+        for (addresses, default_interface, expected) in [
             (
                 "eth0 192.168.5.5/24, wlan0 10.1.2.3/24, tun0 10.2.0.1/16, x fd00::5/8",
                 "",
@@ -445,7 +482,7 @@ mod tests {
                 "192.168.122.1",
             ),
         ] {
-            let best = machine(addresses, default).best();
+            let best = host_with_addresses(addresses, default_interface).initial_advertise_ip();
             let best = best.map_or_else(|| "none".to_owned(), |ip| ip.to_string());
             assert_eq!(best, expected, "{addresses}");
         }
@@ -453,9 +490,9 @@ mod tests {
 
     #[test]
     fn advertised_address_tracks_host_changes() {
-        const BOTH: &str = "eth0 10.1.2.3/24, wlan0 192.168.5.5/24";
+        const WIRED_AND_WIFI: &str = "eth0 10.1.2.3/24, wlan0 192.168.5.5/24";
         // Each scenario lists, per step, the host's addresses, its default interface, and the expected advertised address.
-        for (what, steps) in [
+        for (scenario, steps) in [
             (
                 "a VPN takes the default route",
                 &[
@@ -465,10 +502,10 @@ mod tests {
                 ][..],
             ),
             (
-                "another way out, then a container",
+                "a second uplink appears, then a container bridge",
                 &[
                     ("eth0 10.1.2.3/24", "eth0", "10.1.2.3"),
-                    (BOTH, "wlan0", "10.1.2.3"),
+                    (WIRED_AND_WIFI, "wlan0", "10.1.2.3"),
                     (
                         "eth0 10.1.2.3/24, wlan0 192.168.5.5/24, docker0 172.17.0.1/16",
                         "wlan0",
@@ -486,7 +523,7 @@ mod tests {
                 ],
             ),
             (
-                "the machine starts before its network",
+                "the host boots before its network is up",
                 &[
                     ("docker0 172.17.0.1/16", "", "172.17.0.1"),
                     ("docker0 172.17.0.1/16, eth0 10.1.2.3/24", "", "10.1.2.3"),
@@ -494,7 +531,7 @@ mod tests {
                 ],
             ),
             (
-                "another address, with and without a gateway",
+                "the address changes, with and without a gateway",
                 &[
                     ("eth0 10.1.2.3/24", "eth0", "10.1.2.3"),
                     ("eth0 10.5.5.5/24", "", "10.5.5.5"),
@@ -514,9 +551,9 @@ mod tests {
                 ],
             ),
             (
-                "a laptop leaves its cable and returns, to another address of the same network",
+                "a laptop is unplugged, and gets another address in the same subnet when reconnected",
                 &[
-                    (BOTH, "eth0", "10.1.2.3"),
+                    (WIRED_AND_WIFI, "eth0", "10.1.2.3"),
                     ("wlan0 192.168.5.5/24", "wlan0", "192.168.5.5"),
                     (
                         "wlan0 192.168.5.5/24, eth0 10.1.2.77/24",
@@ -524,11 +561,11 @@ mod tests {
                         "10.1.2.77",
                     ),
                     ("wlan0 192.168.5.5/24", "", "192.168.5.5"),
-                    (BOTH, "wlan0", "10.1.2.3"),
+                    (WIRED_AND_WIFI, "wlan0", "10.1.2.3"),
                 ],
             ),
             (
-                "two machines on a cable get a router, and lose it",
+                "two directly connected hosts gain and then lose a router",
                 &[
                     ("eth0 169.254.1.1/16", "", "169.254.1.1"),
                     ("eth0 169.254.1.1/16, eth0 10.1.2.3/24", "eth0", "10.1.2.3"),
@@ -541,56 +578,64 @@ mod tests {
                 ],
             ),
             (
-                "a public address is announced only if it is configured",
+                "a public address is not advertised automatically",
                 &[
                     ("eth0 10.1.2.3/24", "eth0", "10.1.2.3"),
                     ("eth0 8.8.4.4/24", "eth0", "10.1.2.3"),
                 ],
             ),
         ] {
-            let (first, default, ip) = steps[0];
-            let first = machine(first, default);
-            assert_eq!(first.best(), Some(ip.parse().unwrap()), "{what}");
-            let mut announced =
-                AdvertiseHistory::new(Scope::Private, first.best().unwrap(), &first);
-            for (addresses, default, expected) in steps {
-                announced = announced.next(&machine(addresses, default));
-                let ip = announced.ip().to_string();
-                assert_eq!(ip, *expected, "{what}: {addresses}");
+            let (initial, default_interface, ip) = steps[0];
+            let initial = host_with_addresses(initial, default_interface);
+            assert_eq!(
+                initial.initial_advertise_ip(),
+                Some(ip.parse().unwrap()),
+                "{scenario}"
+            );
+            let mut history = AdvertiseHistory::new(
+                AddressScope::Private,
+                initial.initial_advertise_ip().unwrap(),
+                &initial,
+            );
+            for (addresses, default_interface, expected) in steps {
+                history =
+                    history.with_next_address(&host_with_addresses(addresses, default_interface));
+                let ip = history.ip().to_string();
+                assert_eq!(ip, *expected, "{scenario}: {addresses}");
             }
         }
     }
 
     #[test]
     fn interface_scope_ignores_other_interfaces() {
-        let start = machine("eth0 8.8.4.4/24, wlan0 192.168.5.5/24", "wlan0");
-        let scope = Scope::Interface("eth0".to_owned());
-        let mut announced = AdvertiseHistory::new(scope, "8.8.4.4".parse().unwrap(), &start);
+        let initial = host_with_addresses("eth0 8.8.4.4/24, wlan0 192.168.5.5/24", "wlan0");
+        let scope = AddressScope::Interface("eth0".to_owned());
+        let mut history = AdvertiseHistory::new(scope, "8.8.4.4".parse().unwrap(), &initial);
         for (addresses, expected) in [
             ("wlan0 192.168.5.5/24", "8.8.4.4"),
             ("wlan0 192.168.5.5/24, eth0 fe80::1/64", "8.8.4.4"),
             ("wlan0 192.168.5.5/24, eth0 8.8.9.9/24", "8.8.9.9"),
             ("eth0 8.8.9.9/24, eth0 8.8.4.4/24", "8.8.4.4"),
         ] {
-            announced = announced.next(&machine(addresses, "wlan0"));
-            assert_eq!(announced.ip().to_string(), expected, "{addresses}");
+            history = history.with_next_address(&host_with_addresses(addresses, "wlan0"));
+            assert_eq!(history.ip().to_string(), expected, "{addresses}");
         }
     }
 
     #[test]
-    fn only_a_default_route_with_a_gateway_counts() {
-        let head = "Iface Destination Gateway Flags RefCnt Use Metric Mask MTU Window IRTT\n";
-        let routes = |lines: &str| format!("{head}{lines}");
+    fn default_interface_requires_an_active_default_route_with_a_gateway() {
+        let header = "Iface Destination Gateway Flags RefCnt Use Metric Mask MTU Window IRTT\n";
+        let routes = |lines: &str| format!("{header}{lines}");
         let table = routes(
             "v0\t00000000\t00000000\t0001\t0\t0\t50\t00000000\t0\t0\t0\n\
              w0\t00000000\t0102010A\t0003\t0\t0\t100\t00000000\t0\t0\t0\n\
              x0\t00000000\t0103010A\t0003\t0\t0\t200\t00000000\t0\t0\t0\n",
         );
-        assert_eq!(gateway_interface(&table), Some("w0"));
-        let half = routes("w0 00000000 0102010A 0003 0 0 0 00000080 0 0 0\n");
-        assert_eq!(gateway_interface(&half), None);
-        let off = routes("w0 00000000 0102010A 0002 0 0 0 00000000 0 0 0\nshort 1\n");
-        assert_eq!(gateway_interface(&off), None);
-        assert_eq!(gateway_interface(""), None);
+        assert_eq!(default_route_interface(&table), Some("w0"));
+        let partial_mask = routes("w0 00000000 0102010A 0003 0 0 0 00000080 0 0 0\n");
+        assert_eq!(default_route_interface(&partial_mask), None);
+        let route_down = routes("w0 00000000 0102010A 0002 0 0 0 00000000 0 0 0\nshort 1\n");
+        assert_eq!(default_route_interface(&route_down), None);
+        assert_eq!(default_route_interface(""), None);
     }
 }

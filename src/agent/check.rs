@@ -2,7 +2,7 @@
 //!
 //! The check binds all ports at the same time, as the agent does, and then releases them. It opens the files that the agent
 //! writes, or creates and removes a temporary file next to them. It is stricter than startup in two ways, because Serf
-//! tolerates both: it rejects [options that can never work](Report::tolerated) and event handlers that cannot be run.
+//! tolerates both: it rejects [options that can never work](Report::tolerated_errors) and event handlers that cannot be run.
 //!
 //! Many errors depend on the current state of the host and may be gone by the next start; see [`StartError::may_change`].
 
@@ -14,7 +14,7 @@ use std::time::{Duration, Instant};
 
 use rustix::fs::{Access, access};
 
-use super::config::{Config, Pipes, Report, Settings};
+use super::config::{Config, ConfigReport, PipePolicy, Settings};
 #[cfg(feature = "mdns")]
 use super::discovery::Discovery;
 use super::syslog::Syslog;
@@ -22,112 +22,126 @@ use super::{StartError, daemon};
 use super::{keys, serf_config};
 use crate::client::{Client, Options};
 use crate::model::JoinAddress;
-use crate::node::files::{at, is_refusal, try_locking, try_replacing};
-use crate::node::{ServerError, exposure};
+use crate::node::files::{check_replaceable, check_unlocked, error_with_path, is_unwritable};
+use crate::node::{ServerError, exposure_warning};
 use crate::reactor::socket::PacketSocket;
 use crate::reactor::{GossipPort, Listener, bind, system_random};
 use crate::rpc::Service;
 use crate::serf::Serf;
-use crate::util::address::{AddrParts, DEFAULT_GOSSIP_PORT, RpcAddr};
+use crate::util::address::{DEFAULT_GOSSIP_PORT, HostPort, RpcAddr};
 use crate::util::keepalive::connect_to_first;
 use crate::util::secret::Secret;
 
 /// Timeout for connecting to another agent and for its response.
-const ANSWER_TIMEOUT: Duration = Duration::from_secs(3);
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(3);
 
-/// Checks whether an agent would start with these files and flags.
-pub fn check(files: &[PathBuf], flags: &Settings) -> Report {
-    let (config, mut report) = Config::examine(flags.clone(), files, Pipes::Read);
-    // After an error, a default address may be standing in for the intended one, so do not bind it.
-    let (has_mistakes, defaults) = (!report.problems.is_empty(), Settings::defaults());
-    let is_meant = |key: &str| !has_mistakes || config.settings.text(key) != defaults.text(key);
-    report.problems.append(&mut report.tolerated);
-    report.try_everything(&config, &is_meant);
+/// Checks whether an agent would start with this configuration, and returns all errors and warnings.
+pub fn check_config(config_paths: &[PathBuf], flags: &Settings) -> ConfigReport {
+    let (config, mut report) =
+        Config::load_with_report(flags.clone(), config_paths, PipePolicy::Read);
+    // Invalid options fall back to their defaults. After an error, an address that equals its default may therefore
+    // not be the intended one, so it is not bound.
+    let (has_errors, defaults) = (!report.errors.is_empty(), Settings::defaults());
+    let should_check_address =
+        |option: &str| !has_errors || config.settings.text(option) != defaults.text(option);
+    report.errors.append(&mut report.tolerated_errors);
+    report.run_checks(&config, &should_check_address);
     report
 }
 
-impl Report {
-    /// Warns if a file cannot be replaced.
-    fn try_replacing(&mut self, what: &str, path: Option<&PathBuf>) {
+impl ConfigReport {
+    /// Adds a warning if the file at `path` cannot be replaced. `description` says what would be saved there.
+    fn warn_if_unwritable(&mut self, description: &str, path: Option<&PathBuf>) {
         if let Some(path) = path
-            && let Err(error) = try_replacing(path)
+            && let Err(error) = check_replaceable(path)
         {
-            let (path, words) = (path.display(), bind::words(&error));
-            let warning = format!("{what} cannot be saved to {path}: {words}");
+            let (path, reason) = (path.display(), bind::os_error_message(&error));
+            let warning = format!("{description} cannot be saved to {path}: {reason}");
             self.warnings.push(warning);
         }
     }
 
-    fn try_everything(&mut self, config: &Config, is_meant: &dyn Fn(&str) -> bool) {
+    /// Performs the steps of startup without running the agent. `should_check_address` says whether to bind the
+    /// address of the named option.
+    fn run_checks(&mut self, config: &Config, should_check_address: &dyn Fn(&str) -> bool) {
         // Exceeding the file size limit raises SIGXFSZ, which must not kill the check.
-        self.take(daemon::catch_unused_signals());
-        self.take(daemon::raise_limit());
+        self.record_error(daemon::catch_unused_signals());
+        self.record_error(daemon::raise_fd_limit());
         if let Some(facility) = config.syslog {
-            let connected = Syslog::connect(facility);
-            self.take(connected);
+            let result = Syslog::connect(facility);
+            self.record_error(result);
         }
         // An invalid key has already been reported.
-        let is_wrong =
+        let is_key_invalid =
             config.encrypt_key.is_none() && config.settings.text("encrypt_key").is_some();
-        let keyring = (!is_wrong).then(|| keys::keyring(config, &mut self.warnings));
-        let keyring = keyring.and_then(|keyring| self.take(keyring));
-        let tags = self.take(serf_config::tags(config));
-        self.try_files(config);
-        self.try_handlers(config);
-        let has_address = config.bind != AddrParts::default() && is_meant("bind");
-        let addr = has_address
-            .then(|| serf_config::bind_address(config))
-            .and_then(|addr| self.take(addr));
-        // Keep each port bound until all are, to detect conflicts between them.
-        let port = addr.and_then(|addr| self.take(serf_config::bind(addr)));
-        let local = port.as_ref().map(GossipPort::local_addr).or(addr);
-        // The name, tags and limits can be validated with any address.
-        let any = SocketAddr::from((Ipv4Addr::LOCALHOST, DEFAULT_GOSSIP_PORT));
-        let local = local.or_else(|| (!has_address).then_some(any));
-        if let Some(local) = local {
+        let keyring = (!is_key_invalid).then(|| keys::load_keyring(config, &mut self.warnings));
+        let keyring = keyring.and_then(|keyring| self.record_error(keyring));
+        let tags = self.record_error(serf_config::load_tags(config));
+        self.check_files(config);
+        self.check_handlers(config);
+        let should_bind = config.bind != HostPort::default() && should_check_address("bind");
+        let bind_addr = should_bind
+            .then(|| serf_config::resolve_bind_address(config))
+            .and_then(|bind_addr| self.record_error(bind_addr));
+        // Keep each port open until all have been bound, to detect conflicts between them.
+        let gossip_port = bind_addr
+            .and_then(|bind_addr| self.record_error(serf_config::bind_gossip_port(bind_addr)));
+        let local_addr = gossip_port
+            .as_ref()
+            .map(GossipPort::local_addr)
+            .or(bind_addr);
+        // The node name, tags and limits do not depend on the address, so a placeholder will do if binding was
+        // skipped.
+        let placeholder_addr = SocketAddr::from((Ipv4Addr::LOCALHOST, DEFAULT_GOSSIP_PORT));
+        let local_addr = local_addr.or_else(|| (!should_bind).then_some(placeholder_addr));
+        if let Some(local_addr) = local_addr {
             let tags = tags.unwrap_or_default();
-            let serf = serf_config::serf_config(config, keyring.flatten(), tags, local);
-            if let Some(serf) = self.take(serf) {
-                let made = Serf::new(Instant::now(), serf, system_random());
-                self.take(made);
+            let serf_settings =
+                serf_config::build_serf_config(config, keyring.flatten(), tags, local_addr);
+            if let Some(serf_settings) = self.record_error(serf_settings) {
+                let result = Serf::new(Instant::now(), serf_settings, system_random());
+                self.record_error(result);
             }
         }
-        let listeners = self.try_addresses(config, is_meant);
+        let listeners = self.check_listeners(config, should_check_address);
         #[cfg(feature = "mdns")]
-        if let Some(local) = local
-            && let Ok(advertised) = serf_config::advertised(config, local)
+        if let Some(local_addr) = local_addr
+            && let Ok(advertised) = serf_config::advertised_address(config, local_addr)
         {
-            self.take(Discovery::open(config, &local.ip(), advertised));
+            self.record_error(Discovery::open(config, &local_addr.ip(), advertised));
         }
         // Close the listeners so that the following connections reach the intended agent instead of this process.
         drop(listeners);
-        self.try_joining(config);
-        self.excuse_running_agent(config, port.is_some());
+        self.check_join_addresses(config);
+        self.downgrade_in_use_errors(config, gossip_port.is_some());
     }
 
     /// Checks the files and directories that the agent writes to.
-    fn try_files(&mut self, config: &Config) {
+    fn check_files(&mut self, config: &Config) {
         let keyring = config.settings.keyring_path();
-        self.try_replacing("changed keys", keyring.as_ref());
-        self.try_replacing("tags_file: changed tags", config.tags_file.as_ref());
-        match config
-            .snapshot_path
-            .as_ref()
-            .map(|path| (path, try_replacing(path).and_then(|()| try_locking(path))))
-        {
-            Some((path, Err(error))) if !is_refusal(&error) => {
-                let error = ServerError::Snapshot(at(path, &error));
-                self.problems.push(error.into());
+        self.warn_if_unwritable("changed keys", keyring.as_ref());
+        self.warn_if_unwritable("tags_file: changed tags", config.tags_file.as_ref());
+        match config.snapshot_path.as_ref().map(|path| {
+            (
+                path,
+                check_replaceable(path).and_then(|()| check_unlocked(path)),
+            )
+        }) {
+            Some((path, Err(error))) if !is_unwritable(&error) => {
+                let error = ServerError::Snapshot(error_with_path(path, &error));
+                self.errors.push(error.into());
             }
-            // The agent can start without its snapshot.
-            Some((path, Err(_))) => self.try_replacing("snapshot_path: the snapshot", Some(path)),
+            // An unwritable snapshot is only a warning, because the agent can start without it.
+            Some((path, Err(_))) => {
+                self.warn_if_unwritable("snapshot_path: the snapshot", Some(path))
+            }
             _ => {}
         }
         if let Some(path) = &config.rpc_addr_file
             && config.rpc_addr.is_some()
         {
-            let tried = try_replacing(path);
-            self.take(tried.map_err(|source| StartError::RpcAddressFile {
+            let result = check_replaceable(path);
+            self.record_error(result.map_err(|source| StartError::RpcAddressFile {
                 path: path.clone(),
                 source,
             }));
@@ -135,114 +149,126 @@ impl Report {
     }
 
     /// Checks that the command of each event handler exists. The agent itself starts regardless, as Serf does.
-    fn try_handlers(&mut self, config: &Config) {
+    fn check_handlers(&mut self, config: &Config) {
         for handler in &config.event_handlers {
             if let Some(command) = command_name(&handler.script)
-                && let Err(source) = find_command(command)
+                && let Err(source) = check_command_runnable(command)
             {
                 let command = command.to_owned();
-                self.problems
+                self.errors
                     .push(StartError::HandlerNotExecutable { command, source });
             }
         }
     }
 
     /// Binds the addresses of all client services. Returns the sockets, which keep the ports reserved.
-    fn try_addresses(
+    fn check_listeners(
         &mut self,
         config: &Config,
-        is_meant: &dyn Fn(&str) -> bool,
+        should_check_address: &dyn Fn(&str) -> bool,
     ) -> Vec<(Listener, Option<PacketSocket>)> {
-        let mut held = Vec::new();
-        let meant = |&(_, flag, _): &(_, &str, _)| is_meant(&flag.replace('-', "_"));
-        let has_auth_key = daemon::rpc_config(config).auth_key.is_some();
-        for (service, flag, address) in daemon::addresses(config).filter(meant) {
-            let tried = Listener::open(&address).and_then(|listener| {
-                let packets = match &address {
+        let mut sockets = Vec::new();
+        let should_check =
+            |&(_, flag, _): &(_, &str, _)| should_check_address(&flag.replace('-', "_"));
+        let has_auth_token = daemon::rpc_config(config).auth_key.is_some();
+        for (service, flag, address) in daemon::listen_addresses(config).filter(should_check) {
+            let result = Listener::open(&address).and_then(|listener| {
+                let dns_udp_socket = match &address {
                     RpcAddr::Tcp(address) if service == Service::Dns => {
                         Some(PacketSocket::open(address)?)
                     }
                     _ => None,
                 };
-                let local = listener.local_address();
+                let local_addr = listener.local_address();
                 self.warnings
-                    .extend(exposure(service, &local, has_auth_key));
-                Ok((listener, packets))
+                    .extend(exposure_warning(service, &local_addr, has_auth_token));
+                Ok((listener, dns_udp_socket))
             });
-            held.extend(self.take(tried.map_err(|source| StartError::Listen {
-                flag,
-                source: source.into(),
-            })));
+            sockets.extend(
+                self.record_error(result.map_err(|source| StartError::Listen {
+                    flag,
+                    source: source.into(),
+                })),
+            );
         }
         for (protocol, address) in &config.collectors {
             if let Err(error) = address.resolve() {
-                let (key, words) = (protocol.key(), bind::words(&error));
+                let (option, reason) = (protocol.option_name(), bind::os_error_message(&error));
                 self.warnings.push(format!(
-                    "{key} {address}: {words}; the agent will keep retrying"
+                    "{option} {address}: {reason}; the agent will keep retrying"
                 ));
             }
         }
-        held
+        sockets
     }
 
-    /// Checks that a join address is reachable, in the cases where the agent would otherwise exit. Only a real join could
-    /// detect an encryption key mismatch.
-    fn try_joining(&mut self, config: &Config) {
-        if let Some((failures, source)) = unreachable(&config.start_join, config) {
-            self.problems
+    /// Checks that at least one join address is reachable, in the configurations where the agent would otherwise
+    /// exit.
+    ///
+    /// This only opens a TCP connection, so it cannot detect mismatched encryption keys.
+    fn check_join_addresses(&mut self, config: &Config) {
+        if let Some((failures, source)) = describe_if_all_unreachable(&config.start_join, config) {
+            self.errors
                 .push(StartError::JoinUnreachable { failures, source });
         }
         if let Some(attempts) = config.retry_max_attempts
-            && let Some((words, _)) = unreachable(&config.retry_join, config)
+            && let Some((reason, _)) = describe_if_all_unreachable(&config.retry_join, config)
         {
             let attempts = attempts.saturating_add(1);
             self.warnings.push(format!(
-                "retry_join: no address is reachable ({words}); the agent would exit after {attempts} attempts (retry_max_attempts)"
+                "retry_join: no address is reachable ({reason}); the agent would exit after {attempts} attempts (retry_max_attempts)"
             ));
         }
     }
 
-    /// Downgrades "in use" errors to warnings if the same agent is already running, since a configuration is often checked
-    /// before a reload or restart. An agent with a different name and gossip port is a real conflict.
-    fn excuse_running_agent(&mut self, config: &Config, has_port: bool) {
-        let Some(address) = &config.rpc_addr else {
+    /// Downgrades "in use" errors to warnings if this agent is already running, because a configuration is often
+    /// checked just before a reload or restart.
+    ///
+    /// The errors are kept if the agent at the RPC address is evidently a different one: it has another name and
+    /// does not hold the configured gossip port.
+    fn downgrade_in_use_errors(&mut self, config: &Config, is_gossip_port_free: bool) {
+        let Some(rpc_addr) = &config.rpc_addr else {
             return;
         };
         let is_in_use = |error: &mut StartError| {
-            let in_use = [io::ErrorKind::AddrInUse, io::ErrorKind::AlreadyExists];
-            error.io_kind().is_some_and(|cause| in_use.contains(&cause))
+            let in_use_kinds = [io::ErrorKind::AddrInUse, io::ErrorKind::AlreadyExists];
+            error
+                .io_kind()
+                .is_some_and(|cause| in_use_kinds.contains(&cause))
         };
         let options = Options {
-            connect_timeout: ANSWER_TIMEOUT,
-            request_timeout: ANSWER_TIMEOUT,
-            ..Options::new(address.clone())
+            connect_timeout: CONNECT_TIMEOUT,
+            request_timeout: CONNECT_TIMEOUT,
+            ..Options::new(rpc_addr.clone())
         };
-        let key = daemon::rpc_config(config).auth_key;
-        let options = options.auth_key(key.as_ref().map_or("", Secret::as_str));
-        if self.problems.iter_mut().any(is_in_use)
+        let auth_token = daemon::rpc_config(config).auth_key;
+        let options = options.auth_key(auth_token.as_ref().map_or("", Secret::as_str));
+        if self.errors.iter_mut().any(is_in_use)
             && let Ok(mut client) = Client::connect(&options)
-            && !(has_port && has_other_name(&mut client, &config.node_name))
+            && !(is_gossip_port_free && has_different_name(&mut client, &config.node_name))
         {
-            let excused = self.problems.extract_if(.., is_in_use).map(|error| {
-                format!("{error}; the agent at {address} is probably using it, which is expected if you are about to restart that agent")
+            let downgraded = self.errors.extract_if(.., is_in_use).map(|error| {
+                format!("{error}; the agent at {rpc_addr} is probably using it, which is expected if you are about to restart that agent")
             });
-            self.warnings.extend(excused);
+            self.warnings.extend(downgraded);
         }
     }
 }
 
-/// Returns the first word of a shell script if it is a literal command name. Returns `None` if only the shell can tell what it
-/// means, as with quotes, variables, assignments and function definitions.
+/// Returns the first word of a shell script if it is a literal command name.
+///
+/// Returns `None` if only the shell can interpret the word, as with quotes, variables, assignments and function
+/// definitions.
 fn command_name(script: &str) -> Option<&str> {
-    let mut words = script.split_whitespace();
-    let word = words.next()?.trim_end_matches(';');
+    let mut tokens = script.split_whitespace();
+    let command = tokens.next()?.trim_end_matches(';');
     let is_literal = |char: char| char.is_alphanumeric() || "_-+./@".contains(char);
-    let defines_function = words.next().is_some_and(|next| next.starts_with('('));
-    (word.chars().all(is_literal) && !defines_function).then_some(word)
+    let defines_function = tokens.next().is_some_and(|next| next.starts_with('('));
+    (command.chars().all(is_literal) && !defines_function).then_some(command)
 }
 
 /// Checks that the shell would find a command and be allowed to run it.
-fn find_command(command: &str) -> io::Result<()> {
+fn check_command_runnable(command: &str) -> io::Result<()> {
     if command.contains('/') {
         if Path::new(command).is_dir() {
             return Err(io::ErrorKind::IsADirectory.into());
@@ -259,41 +285,45 @@ fn find_command(command: &str) -> io::Result<()> {
     }
 }
 
-/// Describes why none of the addresses is reachable, and returns the last error. Returns `None` if one is reachable or there
-/// are none.
-fn unreachable(addresses: &[String], config: &Config) -> Option<(String, io::Error)> {
+/// Tries to connect to each address. If all attempts fail, returns a description of the failures and the last error.
+///
+/// Returns `None` if any address is reachable or there are no valid addresses.
+fn describe_if_all_unreachable(
+    addresses: &[String],
+    config: &Config,
+) -> Option<(String, io::Error)> {
     let mut failures = Vec::new();
-    for text in addresses {
+    for address in addresses {
         // A malformed address has been reported already.
-        let Ok(node) = JoinAddress::parse(text, config.bind.port) else {
+        let Ok(join_address) = JoinAddress::parse(address, config.bind.port) else {
             continue;
         };
-        match reach(node) {
+        match connect_to_node(join_address) {
             Ok(()) => return None,
-            Err(error) => failures.push((text, error)),
+            Err(error) => failures.push((address, error)),
         }
     }
-    let words = failures
+    let reasons = failures
         .iter()
-        .map(|(text, error)| format!("{text}: {}", bind::words(error)));
-    let words = words.collect::<Vec<_>>().join(", ");
-    failures.pop().map(|(_, error)| (words, error))
+        .map(|(address, error)| format!("{address}: {}", bind::os_error_message(error)));
+    let reasons = reasons.collect::<Vec<_>>().join(", ");
+    failures.pop().map(|(_, error)| (reasons, error))
 }
 
 /// Connects to a node over TCP, as a join does.
-fn reach(node: JoinAddress) -> io::Result<()> {
-    let (ips, port) = (node.ips().into_iter(), node.port);
+fn connect_to_node(join_address: JoinAddress) -> io::Result<()> {
+    let (ips, port) = (join_address.literal_ips().into_iter(), join_address.port);
     let mut addresses: Vec<_> = ips.map(|ip| SocketAddr::new(ip, port)).collect();
     if addresses.is_empty() {
-        let host = node.host;
-        addresses = (AddrParts { host, port }).resolve_all()?;
+        let host = join_address.host;
+        addresses = (HostPort { host, port }).resolve_all()?;
     }
-    connect_to_first(&addresses, ANSWER_TIMEOUT).map(drop)
+    connect_to_first(&addresses, CONNECT_TIMEOUT).map(drop)
 }
 
 /// Whether the running agent reports a different node name.
-fn has_other_name(client: &mut Client, name: &str) -> bool {
+fn has_different_name(client: &mut Client, name: &str) -> bool {
     let stats = client.stats().unwrap_or_default();
-    let theirs = stats.get("agent").and_then(|agent| agent.get("name"));
-    theirs.is_some_and(|theirs| theirs != name)
+    let running_name = stats.get("agent").and_then(|agent| agent.get("name"));
+    running_name.is_some_and(|running_name| running_name != name)
 }

@@ -1,21 +1,22 @@
 //! Loads and validates the agent's configuration from files and flags.
 //!
-//! Each source produces [`Settings`]. [`Config::load`] merges the files in order, then the flags, and parses the result into
-//! values that the rest of the agent need not validate again. Errors identify the file and line, or the option. Settings
-//! that are unusual but work produce warnings, which the caller prints.
+//! Each source produces unparsed [`Settings`]. [`Config::load`] merges the files in order, then the flags, and
+//! parses the result into values that the rest of the agent need not validate again. Errors identify the file and
+//! line, or the option. Settings that are unusual but work produce warnings, which the caller prints.
 //!
-//! Loading does not use the network: hostnames are resolved later ([`AddrParts::resolve`]). Network interfaces and files are
-//! checked when they are used, except that no two [owned] paths may refer to the same file.
+//! Loading does not use the network: host names are resolved later ([`HostPort::resolve`]). Network interfaces and
+//! files are checked when they are used. The exception is that no two paths that the agent writes to may refer to
+//! the same file.
 //!
 //! The behavior follows hashicorp/serf (`cmd/serf/command/agent/config.go`, `command.go` and
 //! `docs/agent/options.html.markdown`) and the output of a running Serf agent.
 
 mod derived;
+mod directory;
 mod error;
 mod files;
-mod folder;
 mod memory;
-mod owned;
+mod owned_paths;
 mod profile;
 mod table;
 #[cfg(test)]
@@ -28,49 +29,49 @@ use std::time::Duration;
 use jiff::fmt::friendly::{Designator, Spacing, SpanParser, SpanPrinter};
 use zeroize::Zeroizing;
 
-pub use self::error::{FileError, OptionError, ValueError};
-pub use self::files::Pipes;
-pub(crate) use self::files::similar;
-pub(super) use self::files::text_of;
+pub use self::error::{ConfigFileError, OptionError, ValueError};
+pub use self::files::PipePolicy;
+pub(super) use self::files::decode_utf8_lossy;
+pub(crate) use self::files::similar_names;
 pub use self::profile::{Profile, UnknownProfile};
-pub(crate) use self::table::keys;
-pub use self::table::{Config, KEY_GROUPS, Key, KeyGroup, Settings, ValueKind};
+pub(crate) use self::table::all_options;
+pub use self::table::{Config, OPTION_GROUPS, OptionGroup, OptionSpec, Settings, ValueKind};
 use super::StartError;
 pub use super::handlers::EventScript;
 use super::syslog::Facility;
 use crate::gossip::Timing;
 use crate::gossip::codec::keyring::{self, decode_base64};
 use crate::gossip::codec::packet::PACKET_BYTES_MAX;
-use crate::gossip::timing::{TIME_MAX, TIME_MIN};
+use crate::gossip::timing::{TIMING_DURATION_MAX, TIMING_DURATION_MIN};
 use crate::model::{JoinAddress, MemoryBudget, Tags};
-use crate::util::address::{AddrError, AddrParts, DEFAULT_GOSSIP_PORT, RpcAddr};
-use crate::util::log_ring::{Level, level_of};
+use crate::util::address::{AddrError, DEFAULT_GOSSIP_PORT, HostPort, RpcAddr};
+use crate::util::log_ring::{Level, parse_level};
 
 /// Environment variable for the RPC auth token. It is not passed on to event handlers.
-pub const RPC_AUTH_VARIABLE: &str = "SERFLING_RPC_AUTH";
+pub const RPC_AUTH_ENV: &str = "SERFLING_RPC_AUTH";
 /// Environment variable from which the CLI reads the auth token. The agent uses it as a fallback, because a user who sets it
 /// expects authentication. It is passed on to event handlers, so that they can run CLI commands.
-pub const CLIENT_AUTH_VARIABLE: &str = "SERF_RPC_AUTH";
+pub const CLIENT_AUTH_ENV: &str = "SERF_RPC_AUTH";
 /// The longest node name that [`Config::validate_node_names`] allows, in bytes.
 const NODE_NAME_BYTES_MAX: usize = 128;
-/// Lower bound for the retry interval and the broadcast timeout. Faster retries only add traffic, and a leave needs this
-/// long to reach other nodes.
-const INTERVAL_MIN: Duration = Duration::from_secs(1);
-/// Replaces a negative duration, which Serf accepts.
+/// The lower bound for `retry_interval` and `broadcast_timeout`. Faster retries only add traffic, and a leave needs
+/// this long to reach other nodes.
+const CLAMPED_DURATION_MIN: Duration = Duration::from_secs(1);
+/// The shortest positive duration. It is substituted for negative durations, which Serf accepts.
 const DURATION_MIN: Duration = Duration::from_nanos(1);
 
-/// The protocol of a metrics sink.
+/// The protocol used to send metrics to a collector.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Protocol {
+pub enum CollectorProtocol {
     /// statsd lines over UDP.
     Statsd,
     /// statsd lines over TCP.
     Statsite,
 }
 
-impl Protocol {
-    /// The option that sets the sink's address.
-    pub(super) const fn key(self) -> &'static str {
+impl CollectorProtocol {
+    /// The name of the option that sets the collector's address.
+    pub(super) const fn option_name(self) -> &'static str {
         match self {
             Self::Statsd => "statsd_addr",
             Self::Statsite => "statsite_addr",
@@ -80,94 +81,107 @@ impl Protocol {
 
 /// The errors and warnings found in a configuration.
 #[derive(Debug, Default)]
-pub struct Report {
+pub struct ConfigReport {
     /// Errors that prevent startup, in the order of files and options.
-    pub problems: Vec<StartError>,
+    pub errors: Vec<StartError>,
     /// Options that can never work, but that do not prevent Serf from starting. The agent logs them as warnings and starts
     /// too; `-check` reports them as errors.
-    pub tolerated: Vec<StartError>,
+    pub tolerated_errors: Vec<StartError>,
     /// Settings that are unusual but work.
     pub warnings: Vec<String>,
 }
 
-impl Report {
-    /// Returns the value, or records the error.
-    pub(super) fn take<T>(&mut self, tried: Result<T, impl Into<StartError>>) -> Option<T> {
-        tried.map_err(|error| self.problems.push(error.into())).ok()
+impl ConfigReport {
+    /// Returns the value of `result`, or records its error and returns `None`.
+    pub(super) fn record_error<T>(
+        &mut self,
+        result: Result<T, impl Into<StartError>>,
+    ) -> Option<T> {
+        result.map_err(|error| self.errors.push(error.into())).ok()
     }
 
     /// Records an error in the value of an option.
-    fn refuse(&mut self, option: &str, error: impl Into<OptionError>) {
+    fn reject(&mut self, option: &str, error: impl Into<OptionError>) {
         let (option, error) = (option.to_owned(), error.into());
-        self.problems
+        self.errors
             .push(StartError::InvalidOption { option, error });
     }
 
-    /// Adds an error that does not prevent startup.
-    fn tolerate(&mut self, option: &str, error: impl Into<OptionError>) {
+    /// Records an error in the value of an option that does not prevent startup.
+    fn add_tolerated_error(&mut self, option: &str, error: impl Into<OptionError>) {
         let (option, error) = (option.to_owned(), error.into());
-        self.tolerated
+        self.tolerated_errors
             .push(StartError::InvalidOption { option, error });
     }
 
-    fn warn(&mut self, text: impl Into<String>) {
-        self.warnings.push(text.into());
+    fn warn(&mut self, message: impl Into<String>) {
+        self.warnings.push(message.into());
     }
 }
 
 impl Config {
-    /// Loads the configuration like [`examine`](Self::examine), but fails on the first error. Returns it with any warnings.
+    /// Loads the configuration like [`load_with_report`](Self::load_with_report), but fails on the first error. Also returns any
+    /// warnings.
     ///
     /// # Errors
-    /// A file is unreadable or invalid, or options conflict.
+    ///
+    /// Fails if a file is unreadable or invalid, or if options conflict.
     pub fn load(
         command_line: Settings,
-        files: &[PathBuf],
-        pipes: Pipes,
+        paths: &[PathBuf],
+        pipes: PipePolicy,
     ) -> Result<(Self, Vec<String>), StartError> {
-        let (config, report) = Self::examine(command_line, files, pipes);
-        let count = report.problems.len();
-        match report.problems.into_iter().next() {
-            Some(problem) if count > 1 => Err(StartError::Multiple {
-                first: Box::new(problem),
-                more: count - 1,
+        let (config, report) = Self::load_with_report(command_line, paths, pipes);
+        let error_count = report.errors.len();
+        match report.errors.into_iter().next() {
+            Some(error) if error_count > 1 => Err(StartError::Multiple {
+                first: Box::new(error),
+                more: error_count - 1,
             }),
-            Some(problem) => Err(problem),
+            Some(error) => Err(error),
             None => {
-                let tolerated = report.tolerated.iter().map(ToString::to_string);
+                let tolerated = report.tolerated_errors.iter().map(ToString::to_string);
                 Ok((config, tolerated.chain(report.warnings).collect()))
             }
         }
     }
 
-    /// Reads `files` in order (for a directory, its `*.json` files in alphabetical order), then applies the flags. A file
-    /// can be a pipe, such as a shell's `<(command)`, which is read until the writer closes it. Collects all errors,
-    /// replacing invalid values with their defaults.
-    pub fn examine(command_line: Settings, files: &[PathBuf], pipes: Pipes) -> (Self, Report) {
-        let mut report = Report::default();
-        let mut given = files::read(files, &command_line, pipes, &mut report);
-        given.merge(command_line);
-        let defaults = derived::defaults_for(&given);
+    /// Loads the configuration and collects all errors and warnings. Invalid values are replaced with their
+    /// defaults.
+    ///
+    /// The `paths` are read in order, and the command line is applied last. For a directory, its `*.json` files are
+    /// read in alphabetical order. A path can also be a pipe, such as a shell's `<(command)`, which is read until
+    /// the writer closes it.
+    pub fn load_with_report(
+        command_line: Settings,
+        paths: &[PathBuf],
+        pipes: PipePolicy,
+    ) -> (Self, ConfigReport) {
+        let mut report = ConfigReport::default();
+        let mut explicit_settings = files::read_and_merge(paths, &command_line, pipes, &mut report);
+        explicit_settings.merge(command_line);
+        let defaults = derived::derive_defaults(&explicit_settings);
         let mut merged = defaults.clone();
-        merged.put("node_name", host_name());
-        merged.merge(given);
-        correct(&mut merged, &mut report);
+        merged.set_scalar("node_name", host_name());
+        merged.merge(explicit_settings);
+        clamp_values(&mut merged, &mut report);
         let mut config = Self::of(merged, &defaults, &mut report);
-        config.complete(&mut report);
-        config.check(&mut report);
+        config.derive_fields(&mut report);
+        config.validate(&mut report);
         config.check_timing(&mut report);
-        config.check_memory(&mut report);
+        config.check_memory_budget(&mut report);
         (config, report)
     }
 
-    /// The profile's timing, with the timing options applied.
+    /// Returns the protocol timing: the profile's values, overridden by the individual timing options.
     pub fn timing(&self) -> Timing {
         let profile = self.profile.timing();
         // Serf accepts any value for this option, so it is clamped instead of rejected.
         let reconnect_interval = if self.reconnect_interval.is_zero() {
             profile.reconnect_interval
         } else {
-            self.reconnect_interval.clamp(TIME_MIN, TIME_MAX)
+            self.reconnect_interval
+                .clamp(TIMING_DURATION_MIN, TIMING_DURATION_MAX)
         };
         Timing {
             probe_interval: self.probe_interval,
@@ -189,38 +203,46 @@ impl Config {
         bytes.map_or(MemoryBudget::UNLIMITED, MemoryBudget::new)
     }
 
-    /// Rejects timing options that cannot work. The profile's timing replaces them, so that later checks report nothing twice.
-    fn check_timing(&mut self, report: &mut Report) {
+    /// Rejects timing options that cannot work.
+    ///
+    /// Invalid intervals are reset to the profile's values, so that later checks do not report the same problem
+    /// again.
+    fn check_timing(&mut self, report: &mut ConfigReport) {
         let timing = self.timing();
-        if let Err(mut error) = timing.check() {
+        if let Err(mut error) = timing.validate() {
             error.field = error.field.trim_start_matches("timing.");
-            report.problems.push(error.into());
-            let valid = self.profile.timing();
-            (self.probe_interval, self.probe_timeout) = (valid.probe_interval, valid.probe_timeout);
-            self.gossip_interval = valid.gossip_interval;
-            self.push_pull_interval = valid.push_pull_interval;
+            report.errors.push(error.into());
+            let profile_timing = self.profile.timing();
+            (self.probe_interval, self.probe_timeout) =
+                (profile_timing.probe_interval, profile_timing.probe_timeout);
+            self.gossip_interval = profile_timing.gossip_interval;
+            self.push_pull_interval = profile_timing.push_pull_interval;
         } else if timing.gossip_interval > timing.suspicion_min(1) {
             let (interval, timeout) = (timing.gossip_interval, timing.suspicion_min(1));
-            report.refuse(
+            report.reject(
                 "gossip_interval",
                 OptionError::GossipSlowerThanSuspicion { interval, timeout },
             );
         }
     }
 
-    fn check_memory(&self, report: &mut Report) {
+    /// Rejects a memory budget below the minimum, and warns if the budget exceeds the cgroup's limit.
+    fn check_memory_budget(&self, report: &mut ConfigReport) {
         let (budget, min) = (self.memory_budget().bytes(), MemoryBudget::MIN.bytes());
         if let Some(bytes) = self.memory_budget_bytes.filter(|bytes| *bytes < min) {
-            report.refuse("memory_budget_bytes", OptionError::BudgetTooSmall(bytes));
-        } else if let Some(limit) = memory::cgroup_limit().filter(|limit| *limit < budget as u64) {
+            report.reject("memory_budget_bytes", OptionError::BudgetTooSmall(bytes));
+        } else if let Some(limit) =
+            memory::cgroup_memory_limit().filter(|limit| *limit < budget as u64)
+        {
             report.warn(format!(
                 "memory_budget_bytes of {budget} exceeds the cgroup's limit of {limit}: the agent may be killed under load"
             ));
         }
     }
 
-    /// Sets the fields that are derived from several options.
-    fn complete(&mut self, report: &mut Report) {
+    /// Computes the values that depend on several options: the `role` tag, the syslog facility and the metrics
+    /// collectors. Also drops event handlers that have no command.
+    fn derive_fields(&mut self, report: &mut ConfigReport) {
         if let Some(role) = &self.role {
             report.warn(format!(
                 "role is deprecated; use the tag role={role} instead"
@@ -229,18 +251,21 @@ impl Config {
         }
         match Facility::parse(&self.syslog_facility) {
             Ok(facility) => self.syslog = self.enable_syslog.then_some(facility),
-            Err(error) if self.enable_syslog => report.refuse("syslog_facility", error),
+            Err(error) if self.enable_syslog => report.reject("syslog_facility", error),
             Err(error) => report.warn(format!("syslog_facility: {error}")),
         }
         for (protocol, address) in [
-            (Protocol::Statsd, &self.statsd_addr),
-            (Protocol::Statsite, &self.statsite_addr),
+            (CollectorProtocol::Statsd, &self.statsd_addr),
+            (CollectorProtocol::Statsite, &self.statsite_addr),
         ] {
             let address = address.as_ref();
-            let address = address.map(|text| AddrParts::parse(text, 8125));
+            // 8125 is the standard statsd port.
+            let address = address.map(|text| HostPort::parse(text, 8125));
             match address.transpose() {
-                Ok(address) => self.collectors.extend(address.map(|to| (protocol, to))),
-                Err(error) => report.tolerate(protocol.key(), error),
+                Ok(address) => self
+                    .collectors
+                    .extend(address.map(|address| (protocol, address))),
+                Err(error) => report.add_tolerated_error(protocol.option_name(), error),
             }
         }
         let has_no_command = |handler: &mut EventScript| handler.script.is_empty();
@@ -251,79 +276,92 @@ impl Config {
         }
     }
 
-    /// Drops the encryption key from memory, since the cluster may rotate it out while this configuration is in use. A hash
-    /// is kept so that a reload can detect a change.
-    pub(super) fn forget_key(&mut self, hasher: &RandomState) {
+    /// Removes the encryption key from this configuration, so that it does not linger in memory after the cluster
+    /// has rotated it out.
+    ///
+    /// The setting is replaced with a hash, which lets a reload detect that the key has changed.
+    pub(super) fn discard_encrypt_key(&mut self, hasher: &RandomState) {
         self.encrypt_key = None;
-        if let Some(key) = self.settings.text("encrypt_key") {
-            let hash = hasher.hash_one(key).to_string();
-            self.settings.put("encrypt_key", hash);
+        if let Some(encoded_key) = self.settings.text("encrypt_key") {
+            let hash = hasher.hash_one(encoded_key).to_string();
+            self.settings.set_scalar("encrypt_key", hash);
         }
     }
 
     /// Builds the sans-I/O DNS server.
     #[cfg(feature = "dns")]
-    pub(super) fn dns(&self) -> Result<crate::dns::Dns, crate::model::InvalidField> {
+    pub(super) fn build_dns_server(
+        &self,
+    ) -> Result<crate::dns::DnsServer, crate::model::InvalidField> {
         use rand::{RngExt, SeedableRng, rngs::StdRng};
         let ttl = u32::try_from(self.dns_ttl.as_secs()).unwrap_or(u32::MAX);
-        let random = StdRng::from_seed(crate::reactor::system_random().random());
-        crate::dns::Dns::new(&self.dns_domain, ttl, random)
+        let rng = StdRng::from_seed(crate::reactor::system_random().random());
+        crate::dns::DnsServer::new(&self.dns_domain, ttl, rng)
     }
 
-    /// Returns the node's tags after a reload to `to`, or `None` if they are unchanged. Only tags that differ between the
-    /// two configurations are touched, so tags from a tags file or RPC are preserved.
-    pub(super) fn changed_tags(&self, to: &Self, now: &Tags) -> Option<Tags> {
-        if self.tags_file.is_some() || self.tags == to.tags {
+    /// Returns the node's tags after a reload to `new_config`, or `None` if they are unchanged.
+    ///
+    /// Only the tags that differ between the two configurations are touched, so tags that were set over RPC are
+    /// preserved. With a tags file, a reload never changes the tags.
+    pub(super) fn tags_after_reload(&self, new_config: &Self, current_tags: &Tags) -> Option<Tags> {
+        if self.tags_file.is_some() || self.tags == new_config.tags {
             return None;
         }
-        let is_over = |key, value| to.tags.get(key).is_none() && now.get(key) == Some(value);
-        let before = self.tags.iter();
-        let removed = before.filter_map(|(key, value)| is_over(key, value).then_some(key));
-        let after = to.tags.iter();
-        let set = after.filter(|(key, value)| self.tags.get(key) != Some(value));
-        let tags = now.changed(removed, set);
-        (tags != *now).then_some(tags)
+        let is_removed = |name, value| {
+            new_config.tags.get(name).is_none() && current_tags.get(name) == Some(value)
+        };
+        let old_tags = self.tags.iter();
+        let removed = old_tags.filter_map(|(name, value)| is_removed(name, value).then_some(name));
+        let new_tags = new_config.tags.iter();
+        let added_or_changed = new_tags.filter(|(name, value)| self.tags.get(name) != Some(value));
+        let tags = current_tags.with_changes(removed, added_or_changed);
+        (tags != *current_tags).then_some(tags)
     }
 
-    /// Validates options that depend on each other.
-    fn check(&self, report: &mut Report) {
-        for (key, is_built) in [
+    /// Validates the constraints that involve several options or this build's features, and warns about options that
+    /// have no effect.
+    fn validate(&self, report: &mut ConfigReport) {
+        for (option, is_compiled_in) in [
             ("discover", cfg!(feature = "mdns")),
             ("http_addr", cfg!(feature = "http")),
             ("metrics_addr", cfg!(feature = "http")),
             ("dns_addr", cfg!(feature = "dns")),
         ] {
-            if !is_built && self.settings.text(key).is_some() {
-                report.refuse(key, OptionError::FeatureDisabled);
+            if !is_compiled_in && self.settings.text(option).is_some() {
+                report.reject(option, OptionError::FeatureDisabled);
             }
         }
         if self.tags_file.is_some() && !self.tags.is_empty() {
-            report.refuse("tags_file", OptionError::ConflictsWithTags);
+            report.reject("tags_file", OptionError::ConflictsWithTags);
         }
-        self.settings.check_owned(report);
+        self.settings.check_owned_paths(report);
         #[cfg(feature = "dns")]
-        if let Err(error) = self.dns() {
-            report.problems.push(error.into());
+        if let Err(error) = self.build_dns_server() {
+            report.errors.push(error.into());
         }
         if self.http_allowed_names.iter().any(String::is_empty) {
-            report.refuse("http_allowed_names", OptionError::EmptyName);
+            report.reject("http_allowed_names", OptionError::EmptyName);
         }
         if self.mdns_interface.is_some() && self.discover.is_none() {
-            report.refuse("mdns.interface", OptionError::RequiresDiscover);
+            report.reject("mdns.interface", OptionError::RequiresDiscover);
         }
         if self.discover.is_some() && self.mdns_disable_ipv4 && self.mdns_disable_ipv6 {
-            report.refuse("mdns", OptionError::NoIpVersion);
+            report.reject("mdns", OptionError::NoIpVersion);
         }
-        if self.advertise.as_ref().is_some_and(|to| to.host.is_empty()) {
-            report.refuse("advertise", OptionError::MissingHost);
+        if self
+            .advertise
+            .as_ref()
+            .is_some_and(|address| address.host.is_empty())
+        {
+            report.reject("advertise", OptionError::MissingHost);
         }
         if self.validate_node_names && !is_valid_node_name(&self.node_name) {
-            report.refuse(
+            report.reject(
                 "node_name",
                 OptionError::InvalidNodeName(self.node_name.clone()),
             );
         }
-        if self.advertise.as_ref().is_some_and(AddrParts::is_wildcard) {
+        if self.advertise.as_ref().is_some_and(HostPort::is_wildcard) {
             report.warn(
                 "advertise: other nodes cannot reach 0.0.0.0 or ::; advertising an address of this host instead",
             );
@@ -343,7 +381,7 @@ impl Config {
         ] {
             for address in addresses {
                 if let Err(error) = JoinAddress::parse(address, DEFAULT_GOSSIP_PORT) {
-                    report.tolerate(option, error.reason().clone());
+                    report.add_tolerated_error(option, error.reason().clone());
                 }
             }
         }
@@ -353,84 +391,90 @@ impl Config {
         if self.rejoin_after_leave && self.snapshot_path.is_none() {
             report.warn("rejoin_after_leave has no effect without snapshot_path");
         }
-        for (key, time) in [
+        for (option, duration) in [
             ("reconnect_timeout", self.reconnect_timeout),
             ("tombstone_timeout", self.tombstone_timeout),
         ] {
-            if time == DURATION_MIN {
+            if duration == DURATION_MIN {
                 report.warn(format!(
-                    "{key} is not positive, so nodes are removed immediately"
+                    "{option} is not positive, so nodes are removed immediately"
                 ));
             }
         }
     }
 }
 
-/// Clamps values that Serf accepts but that cannot work.
-fn correct(settings: &mut Settings, report: &mut Report) {
-    for key in [
+/// Clamps values that Serf accepts but that cannot work, with a warning: size limits above the largest UDP packet,
+/// and durations that are too short.
+fn clamp_values(settings: &mut Settings, report: &mut ConfigReport) {
+    for option in [
         "query_response_size_limit",
         "query_size_limit",
         "retry_interval",
         "broadcast_timeout",
     ] {
-        let text = settings.text(key).unwrap_or_default();
-        let is_too_large = text.parse::<usize>().is_ok_and(|it| it > PACKET_BYTES_MAX);
-        let (problem, usable) = match parse_duration(text) {
-            Ok(time) if time < INTERVAL_MIN => ("is too low", format_duration(INTERVAL_MIN)),
+        let text = settings.text(option).unwrap_or_default();
+        let is_too_large = text
+            .parse::<usize>()
+            .is_ok_and(|bytes| bytes > PACKET_BYTES_MAX);
+        let (reason, clamped) = match parse_duration(text) {
+            Ok(duration) if duration < CLAMPED_DURATION_MIN => {
+                ("is too low", format_duration(CLAMPED_DURATION_MIN))
+            }
             _ if is_too_large => (
                 "bytes does not fit in a UDP packet",
                 PACKET_BYTES_MAX.to_string(),
             ),
             _ => continue,
         };
-        report.warn(format!("{key} of {text} {problem}: using {usable}"));
-        settings.put(key, usable);
+        report.warn(format!("{option} of {text} {reason}: using {clamped}"));
+        settings.set_scalar(option, clamped);
     }
 }
 
 pub(super) fn host_name() -> String {
-    let system = rustix::system::uname();
-    system.nodename().to_string_lossy().into_owned()
+    let uname = rustix::system::uname();
+    uname.nodename().to_string_lossy().into_owned()
 }
 
 /// Whether a node may have this name while [`Config::validate_node_names`] is set.
 fn is_valid_node_name(name: &str) -> bool {
-    let valid = |byte: u8| byte.is_ascii_alphanumeric() || matches!(byte, b'-' | b'.');
-    (1..=NODE_NAME_BYTES_MAX).contains(&name.len()) && name.bytes().all(valid)
+    let is_allowed = |byte: u8| byte.is_ascii_alphanumeric() || matches!(byte, b'-' | b'.');
+    (1..=NODE_NAME_BYTES_MAX).contains(&name.len()) && name.bytes().all(is_allowed)
 }
 
 /// Parses a duration such as `500ms`, `30s` or `1h30m`.
 ///
 /// # Errors
-/// The input is malformed, negative, or longer than Go's maximum of 292 years.
+///
+/// Fails if the input is malformed, negative, or longer than Go's maximum of 292 years.
 pub fn parse_duration(text: &str) -> Result<Duration, ValueError> {
     if text == "0" {
         return Ok(Duration::ZERO);
     }
-    // jiff accepts more formats than Go does.
-    let is_short = text.chars().all(|char| "0123456789.hmsuµμn".contains(char));
+    // `jiff` accepts more formats than Go does, so allow only the characters of Go's syntax.
+    let is_go_syntax = text.chars().all(|char| "0123456789.hmsuµμn".contains(char));
     let parsed = SpanParser::new().parse_unsigned_duration(text).ok();
     parsed
-        .filter(|_| is_short)
-        .filter(|time| time.as_nanos() <= i64::MAX as u128)
-        .ok_or_else(|| ValueError::Duration(text.to_owned()))
+        .filter(|_| is_go_syntax)
+        .filter(|duration| duration.as_nanos() <= i64::MAX as u128)
+        .ok_or_else(|| ValueError::InvalidDuration(text.to_owned()))
 }
 
 /// Formats a duration in the syntax of [`parse_duration`].
-pub fn format_duration(time: Duration) -> String {
+pub fn format_duration(duration: Duration) -> String {
     let printer = SpanPrinter::new().designator(Designator::Compact);
     printer
         .spacing(Spacing::None)
-        .unsigned_duration_to_string(&time)
+        .unsigned_duration_to_string(&duration)
 }
 
-fn gossip_addr(text: &str) -> Result<AddrParts, AddrError> {
-    AddrParts::parse(text, DEFAULT_GOSSIP_PORT)
+fn parse_gossip_addr(text: &str) -> Result<HostPort, AddrError> {
+    HostPort::parse(text, DEFAULT_GOSSIP_PORT)
 }
 
-fn log_level(name: &str) -> Result<Option<Level>, ValueError> {
-    level_of(name)
+fn parse_log_level(name: &str) -> Result<Option<Level>, ValueError> {
+    parse_level(name)
         .map(Some)
         .ok_or_else(|| ValueError::UnknownChoice {
             value: name.to_owned(),
@@ -439,13 +483,16 @@ fn log_level(name: &str) -> Result<Option<Level>, ValueError> {
 }
 
 /// Parses the RPC address. Returns `None` for `off`; a host named `off` needs an explicit port.
-fn rpc_addr(text: &str) -> Result<Option<RpcAddr>, AddrError> {
-    let is_on = text != "off";
-    is_on.then(|| RpcAddr::parse(text)).transpose()
+fn parse_rpc_addr(text: &str) -> Result<Option<RpcAddr>, AddrError> {
+    let is_enabled = text != "off";
+    is_enabled.then(|| RpcAddr::parse(text)).transpose()
 }
 
-fn encrypt_key(base64: &str) -> Result<Option<keyring::Key>, ValueError> {
-    let key = Zeroizing::new(decode_base64(base64).map_err(|_| ValueError::KeyEncoding)?);
-    let wrong_length = |_| ValueError::KeyLength(key.len());
-    keyring::Key::new(&key).map(Some).map_err(wrong_length)
+fn parse_encrypt_key(base64: &str) -> Result<Option<keyring::Key>, ValueError> {
+    let key_bytes =
+        Zeroizing::new(decode_base64(base64).map_err(|_| ValueError::InvalidKeyEncoding)?);
+    let length_error = |_| ValueError::InvalidKeyLength(key_bytes.len());
+    keyring::Key::new(&key_bytes)
+        .map(Some)
+        .map_err(length_error)
 }

@@ -1,8 +1,11 @@
-//! The lifecycle of the agent process: startup, the main loop, shutdown and signal handling.
+//! The lifecycle of the agent process: startup, the event loop, shutdown and signal handling.
 //!
-//! Go's runtime catches most signals whose default action is to terminate the process, so the Serf agent survives them, and this
-//! agent must survive the same set. In measurements, Serf exits on SIGQUIT, SIGILL, SIGTRAP, SIGABRT, SIGBUS, SIGFPE, SIGSEGV,
-//! SIGSTKFLT, SIGSYS and the first real-time signal. This agent keeps the default action for those signals.
+//! `run` loads the configuration, opens all sockets and prints the startup banner. `Daemon` then drives the event
+//! loop: it passes the node's events to the sans-I/O `AgentCore` and executes the commands that come back.
+//!
+//! The agent survives the same signals as the Serf agent, whose Go runtime catches most signals that would terminate
+//! a process by default. Serf has been observed to exit on SIGQUIT, SIGILL, SIGTRAP, SIGABRT, SIGBUS, SIGFPE,
+//! SIGSEGV, SIGSTKFLT, SIGSYS and the first real-time signal, so those keep their default action.
 
 use std::fmt;
 use std::hash::RandomState;
@@ -19,27 +22,27 @@ use signal_hook::consts::{
 };
 
 use super::StartError;
-use super::config::{CLIENT_AUTH_VARIABLE, Config, Pipes, RPC_AUTH_VARIABLE, Settings};
+use super::address_watcher::AddressWatcher;
+use super::agent_core::{AgentCommand, AgentCore, ExitReason};
+use super::config::{CLIENT_AUTH_ENV, Config, PipePolicy, RPC_AUTH_ENV, Settings};
 #[cfg(feature = "mdns")]
 use super::discovery::Discovery;
-use super::heap::Heap;
-use super::log::{LogControl, install};
-use super::metrics::{self, Reporter};
-use super::moves::AddressWatcher;
-use super::program::{Command, Exit, Program};
+use super::heap::HeapTrimmer;
+use super::log::{Logger, install_logger};
+use super::metrics::{self, MetricsReporter};
 use super::serf_config;
 use super::systemd::notify_service_manager;
-use crate::node::files::{Access, replace};
+use crate::node::files::{FileAccess, replace};
 use crate::node::{NodeEvent, RunError, Server};
-use crate::reactor::helpers::Helpers;
+use crate::reactor::helpers::HelperPool;
 use crate::reactor::{descriptor_limit, raise_descriptor_limit};
-use crate::rpc::{self, Overflow, Service};
+use crate::rpc::{self, OverflowPolicy, Service};
 use crate::serf::{AfterLeave, Serf};
-use crate::util::address::{AddrParts, RpcAddr};
+use crate::util::address::{HostPort, RpcAddr};
 use crate::util::secret::Secret;
 
 /// Signals that are delivered to the event loop.
-const WATCHED: [i32; 5] = [SIGINT, SIGTERM, SIGHUP, SIGUSR1, SIGCHLD];
+const HANDLED_SIGNALS: [i32; 5] = [SIGINT, SIGTERM, SIGHUP, SIGUSR1, SIGCHLD];
 /// Signals that are caught and discarded.
 const DISCARDED_SIGNALS: [i32; 8] = [
     SIGALRM, SIGIO, SIGPIPE, SIGPROF, SIGUSR2, SIGVTALRM, SIGXCPU, SIGXFSZ,
@@ -47,46 +50,56 @@ const DISCARDED_SIGNALS: [i32; 8] = [
 /// Linux's power failure signal, for which `signal-hook` has no constant.
 #[cfg(target_os = "linux")]
 const SIGPWR: i32 = rustix::process::Signal::POWER.as_raw();
-/// All real-time signals except the first, which terminates the Serf agent.
+/// The real-time signals to discard. The first one (34) is left out because it also terminates the Serf agent.
 #[cfg(target_os = "linux")]
-const REAL_TIME: std::ops::RangeInclusive<i32> = 35..=64;
+const REAL_TIME_SIGNALS: std::ops::RangeInclusive<i32> = 35..=64;
 
 /// Minimum file descriptor limit. With fewer descriptors, the agent could not open its sockets and files and still serve
 /// clients.
-pub(super) const DESCRIPTORS_MIN: u64 = 32;
+pub(super) const FD_LIMIT_MIN: u64 = 32;
 
-/// Runs the agent until it exits. `odd` contains warnings about the flags, which are logged.
+/// Runs the agent until it exits.
+///
+/// The configuration is read from `config_paths`, with `flags` taking precedence. `flag_warnings` come from parsing
+/// the command line and are logged at startup.
 ///
 /// # Errors
-/// Returns an error for the caller to print with [`say_last`](super::log::say_last).
-pub fn run(files: &[PathBuf], flags: &Settings, odd: &[String]) -> Result<Exit, StartError> {
+///
+/// Fails if the agent cannot start or its event loop fails. The caller should print the error with
+/// [`print_fatal_error`](super::log::print_fatal_error).
+pub fn run(
+    config_paths: &[PathBuf],
+    flags: &Settings,
+    flag_warnings: &[String],
+) -> Result<ExitReason, StartError> {
     catch_unused_signals()?;
-    let (mut config, warnings) = Config::load(flags.clone(), files, Pipes::Read)?;
-    let log = install(&config)?;
-    log.say("==> Starting Serf agent...");
+    let (mut config, warnings) = Config::load(flags.clone(), config_paths, PipePolicy::Read)?;
+    let log = install_logger(&config)?;
+    log.print_status("==> Starting Serf agent...");
     info!("agent: Serf agent starting");
-    raise_limit()?;
-    for warning in odd.iter().chain(&warnings) {
+    raise_fd_limit()?;
+    for warning in flag_warnings.iter().chain(&warnings) {
         warn!("agent: {warning}");
     }
-    let (port, serf, encrypted) = serf_config::open(&mut config)?;
-    let hasher = RandomState::new();
-    config.forget_key(&hasher);
+    let (port, serf, is_encrypted) = serf_config::prepare_node(&mut config)?;
+    let key_hasher = RandomState::new();
+    config.discard_encrypt_key(&key_hasher);
     let bind_addr = port.local_addr();
     #[cfg(feature = "mdns")]
-    let advertised = serf.advertise;
+    let advertise_addr = serf.advertise;
     let after_leave = if config.rejoin_after_leave {
         AfterLeave::Rejoin
     } else {
         AfterLeave::StayAway
     };
-    let (rpc, ring) = (rpc_config(&config), Arc::clone(&log.ring));
-    let server = Server::at_port(port, serf, after_leave, rpc, ring);
+    let (rpc_settings, log_ring) = (rpc_config(&config), Arc::clone(&log.ring));
+    let server = Server::serf_with_port(port, serf, after_leave, rpc_settings, log_ring);
     let mut server = server?;
-    server.node_mut().owner_stats().process = Some(metrics::process(log, &config));
-    let mut program = Program::new(Instant::now(), config.clone(), server.node_mut());
+    server.node_mut().owner_stats_mut().process = Some(metrics::process_stats_source(log, &config));
+    let mut agent_core = AgentCore::new(Instant::now(), config.clone(), server.node_mut());
     if !config.collectors.is_empty() {
-        program.reporter = Some(Reporter::new(Instant::now(), &config.collectors)?);
+        agent_core.metrics_reporter =
+            Some(MetricsReporter::new(Instant::now(), &config.collectors)?);
     }
     #[cfg(feature = "http")]
     if config.http_addr.is_some() || config.metrics_addr.is_some() {
@@ -94,111 +107,118 @@ pub fn run(files: &[PathBuf], flags: &Settings, odd: &[String]) -> Result<Exit, 
     }
     #[cfg(feature = "dns")]
     if config.dns_addr.is_some() {
-        server.serve_dns(config.dns()?);
+        server.serve_dns(config.build_dns_server()?);
     }
     if let (true, Some((name, _))) = (config.rpc_auth.is_empty(), auth_token_from_environment()) {
         info!("agent: Using the RPC auth token from the environment variable {name}");
     }
     let (mut rpc_addr, mut http_addr) = (None, None);
-    for (service, flag, address) in addresses(&config) {
-        let listening = server.listen_for(service, &address);
-        let local = listening.map_err(|source| StartError::Listen { flag, source })?;
+    for (service, flag, address) in listen_addresses(&config) {
+        let result = server.listen_for(service, &address);
+        let local_addr = result.map_err(|source| StartError::Listen { flag, source })?;
         match service {
             Service::Rpc => {
-                log.say("==> Starting Serf agent RPC...");
-                rpc_addr = Some(local);
+                log.print_status("==> Starting Serf agent RPC...");
+                rpc_addr = Some(local_addr);
             }
-            Service::Http => http_addr = Some(local),
-            Service::Metrics => info!("agent: Serving metrics at http://{local}/metrics"),
+            Service::Http => http_addr = Some(local_addr),
+            Service::Metrics => info!("agent: Serving metrics at http://{local_addr}/metrics"),
             Service::Dns => {
                 let domain = &config.dns_domain;
-                info!("agent: Serving DNS at {local} for the domain {domain}");
+                info!("agent: Serving DNS at {local_addr} for the domain {domain}");
             }
         }
     }
-    server.watch_signals(&WATCHED)?;
+    server.watch_signals(&HANDLED_SIGNALS)?;
     if let (Some(path), Some(rpc_addr)) = (&config.rpc_addr_file, &rpc_addr) {
         // Write atomically, because other processes wait for this file to appear.
-        let written = replace(path, format!("{rpc_addr}\n").as_bytes(), Access::Public);
-        written.map_err(|source| StartError::RpcAddressFile {
+        let result = replace(path, format!("{rpc_addr}\n").as_bytes(), FileAccess::Public);
+        result.map_err(|source| StartError::RpcAddressFile {
             path: path.clone(),
             source,
         })?;
     }
     #[cfg(feature = "mdns")]
-    if let Some((discovery, port)) = Discovery::open(&config, &bind_addr.ip(), advertised)? {
+    if let Some((discovery, port)) = Discovery::open(&config, &bind_addr.ip(), advertise_addr)? {
         server.open_multicast(port)?;
-        server.with_cluster(|serf, now| program.discover(now, serf, discovery));
+        server.with_cluster(|serf, now| agent_core.start_discovery(now, serf, discovery));
     }
-    let served = (rpc_addr.as_ref(), http_addr.as_ref());
-    print_banner(log, &config, &bind_addr, served, encrypted);
-    program.started(log);
+    let client_addrs = (rpc_addr.as_ref(), http_addr.as_ref());
+    print_banner(log, &config, &bind_addr, client_addrs, is_encrypted);
+    agent_core.finish_banner(log);
     let daemon = Daemon {
-        program,
-        moves: AddressWatcher::new(&config, bind_addr, &mut server),
-        heap: Heap::new(Instant::now()),
-        loader: Helpers::new("config", 1, Some(server.waker())),
-        sources: (flags.clone(), files.to_vec()),
-        hasher,
+        agent_core,
+        address_watcher: AddressWatcher::new(&config, bind_addr, &mut server),
+        heap_trimmer: HeapTrimmer::new(Instant::now()),
+        config_loader: HelperPool::new("config", 1, Some(server.waker())),
+        config_sources: (flags.clone(), config_paths.to_vec()),
+        key_hasher,
     };
-    Ok(daemon.serve(server, log)?)
+    Ok(daemon.run_event_loop(server, log)?)
 }
 
 /// Raises the file descriptor limit as far as the system allows.
 ///
 /// # Errors
-/// The resulting limit is too low.
-pub(super) fn raise_limit() -> Result<(), StartError> {
+///
+/// Fails if the resulting limit is below `FD_LIMIT_MIN`.
+pub(super) fn raise_fd_limit() -> Result<(), StartError> {
     if let Err(error) = raise_descriptor_limit() {
         warn!("agent: Failed to raise the file descriptor limit: {error}");
     }
     match descriptor_limit() {
-        Some(limit) if limit < DESCRIPTORS_MIN => Err(StartError::DescriptorLimit(limit)),
+        Some(limit) if limit < FD_LIMIT_MIN => Err(StartError::DescriptorLimit(limit)),
         _ => Ok(()),
     }
 }
 
-/// The name of the environment variable that sets the RPC auth token, and the token.
+/// Returns the RPC auth token from the environment, together with the name of the variable that holds it.
 fn auth_token_from_environment() -> Option<(&'static str, Secret)> {
-    let mut names = [RPC_AUTH_VARIABLE, CLIENT_AUTH_VARIABLE].into_iter();
-    names.find_map(|name| {
-        let key = std::env::var(name).ok().filter(|key| !key.is_empty());
-        Some((name, key?.into()))
+    let mut env_vars = [RPC_AUTH_ENV, CLIENT_AUTH_ENV].into_iter();
+    env_vars.find_map(|name| {
+        let token = std::env::var(name).ok().filter(|token| !token.is_empty());
+        Some((name, token?.into()))
     })
 }
 
+/// Builds the RPC server's settings from the configuration. Limits without an option of their own are capped by the
+/// memory budget.
 pub(super) fn rpc_config(config: &Config) -> rpc::Config {
-    let configured = Some(config.rpc_auth.clone()).filter(|key| !key.is_empty());
-    let (budget, ceilings) = (config.memory_budget(), rpc::Config::default());
+    let configured_token = Some(config.rpc_auth.clone()).filter(|token| !token.is_empty());
+    let (budget, defaults) = (config.memory_budget(), rpc::Config::default());
     rpc::Config {
-        auth_key: configured.or_else(|| auth_token_from_environment().map(|(_, key)| key)),
+        auth_key: configured_token
+            .or_else(|| auth_token_from_environment().map(|(_, token)| token)),
         clients_max: config.rpc_max_clients,
         handshake_timeout: config.rpc_handshake_timeout,
         outbox_bytes_max: config.rpc_queue_bytes,
         memory_bytes_max: config.rpc_memory_bytes,
         overflow: match &*config.rpc_overflow {
-            "disconnect" => Overflow::Disconnect,
-            _ => Overflow::Drop,
+            "disconnect" => OverflowPolicy::Disconnect,
+            _ => OverflowPolicy::Drop,
         },
         metrics_members_max: config.metrics_members_max,
         handshakes_max: config.rpc_max_handshakes,
         filters_max: config.rpc_filters_max,
-        queries_max: ceilings.queries_max.min(budget.connections()),
-        request_bytes_max: ceilings.request_bytes_max.min(budget.client_bytes() / 4),
+        queries_max: defaults.queries_max.min(budget.connections()),
+        request_bytes_max: defaults.request_bytes_max.min(budget.client_bytes() / 4),
         socket_buffer_bytes: budget.socket_buffer_bytes(),
     }
 }
 
-/// The configured listeners, each as its service, flag name and address.
-pub(super) fn addresses(config: &Config) -> impl Iterator<Item = (Service, &'static str, RpcAddr)> {
-    let tcp = |address: &Option<AddrParts>| address.clone().map(RpcAddr::Tcp);
-    let all = [
+/// Returns the service, flag name and address of each configured client listener.
+pub(super) fn listen_addresses(
+    config: &Config,
+) -> impl Iterator<Item = (Service, &'static str, RpcAddr)> {
+    let tcp = |address: &Option<HostPort>| address.clone().map(RpcAddr::Tcp);
+    let listeners = [
         (Service::Rpc, "rpc-addr", config.rpc_addr.clone()),
         (Service::Http, "http-addr", config.http_addr.clone()),
         (Service::Metrics, "metrics-addr", tcp(&config.metrics_addr)),
         (Service::Dns, "dns-addr", tcp(&config.dns_addr)),
     ];
-    all.into_iter()
+    listeners
+        .into_iter()
         .filter_map(|(service, flag, address)| Some((service, flag, address?)))
 }
 
@@ -210,60 +230,61 @@ fn http_config(config: &Config) -> crate::http::Config {
         Some(RpcAddr::Tcp(address)) => Some(address),
         _ => None,
     };
-    let addresses = http_addr.into_iter().chain(&config.metrics_addr);
-    host_names.extend(addresses.map(|address| address.host.clone()));
+    let http_addresses = http_addr.into_iter().chain(&config.metrics_addr);
+    host_names.extend(http_addresses.map(|address| address.host.clone()));
     // An address that consists of only a port has no host name.
     host_names.retain(|name| !name.is_empty());
-    let run = crate::reactor::system_random().random();
+    let run_id = crate::reactor::system_random().random();
     let allowed_names = config.http_allowed_names.clone();
     crate::http::Config {
-        host_names,
-        allowed_names,
-        run,
+        local_host_names: host_names,
+        proxy_host_names: allowed_names,
+        run_id,
     }
 }
 
 fn print_banner(
-    log: &LogControl,
+    log: &Logger,
     config: &Config,
     bind_addr: &dyn fmt::Display,
     (rpc_addr, http_addr): (Option<&RpcAddr>, Option<&RpcAddr>),
-    encrypted: bool,
+    is_encrypted: bool,
 ) {
-    log.say("==> Serf agent running!");
-    let line = |key: &str, value: &dyn fmt::Display| log.say(&format!("{key:>31}: {value}"));
-    line("Node name", &format_args!("'{}'", config.node_name));
-    line("Bind addr", &format_args!("'{bind_addr}'"));
+    log.print_status("==> Serf agent running!");
+    let print_field =
+        |label: &str, value: &dyn fmt::Display| log.print_status(&format!("{label:>31}: {value}"));
+    print_field("Node name", &format_args!("'{}'", config.node_name));
+    print_field("Bind addr", &format_args!("'{bind_addr}'"));
     if let Some(advertise) = &config.advertise {
-        line("Advertise addr", &format_args!("'{advertise}'"));
+        print_field("Advertise addr", &format_args!("'{advertise}'"));
     }
     match rpc_addr {
-        Some(rpc_addr) => line("RPC addr", &format_args!("'{rpc_addr}'")),
-        None => line("RPC addr", &"off"),
+        Some(rpc_addr) => print_field("RPC addr", &format_args!("'{rpc_addr}'")),
+        None => print_field("RPC addr", &"off"),
     }
     match http_addr {
         Some(RpcAddr::Tcp(address)) => {
-            line(
+            print_field(
                 "Status page",
-                &format_args!("http://{}/ui/", reachable(address)),
+                &format_args!("http://{}/ui/", browsable_address(address)),
             );
         }
-        Some(path) => line("HTTP addr", &format_args!("'{path}'")),
+        Some(path) => print_field("HTTP addr", &format_args!("'{path}'")),
         None => {}
     }
-    line("Encrypted", &encrypted);
-    line("Snapshot", &config.snapshot_path.is_some());
-    line("Profile", &config.profile);
-    line("Message Compression Enabled", &config.enable_compression);
+    print_field("Encrypted", &is_encrypted);
+    print_field("Snapshot", &config.snapshot_path.is_some());
+    print_field("Profile", &config.profile);
+    print_field("Message Compression Enabled", &config.enable_compression);
     if let Some(cluster) = &config.discover {
-        line("mDNS cluster", cluster);
+        print_field("mDNS cluster", cluster);
     }
-    // This comes last, so that Serf's lines keep their positions.
-    line("Version", &concat!("serfling ", env!("CARGO_PKG_VERSION")));
+    // The version comes last so that the lines shared with Serf's banner keep their positions.
+    print_field("Version", &concat!("serfling ", env!("CARGO_PKG_VERSION")));
 }
 
-/// Replaces a wildcard with an address that a local browser can open.
-fn reachable(address: &AddrParts) -> AddrParts {
+/// Replaces a wildcard host with the loopback address, which a local browser can open.
+fn browsable_address(address: &HostPort) -> HostPort {
     let mut address = address.clone();
     if address.is_wildcard() {
         address.host = "127.0.0.1".to_owned();
@@ -271,120 +292,130 @@ fn reachable(address: &AddrParts) -> AddrParts {
     address
 }
 
-/// The process-level state around the agent's node.
+/// The state that the event loop keeps in addition to the server.
 struct Daemon {
-    program: Program,
-    moves: AddressWatcher,
-    heap: Heap,
-    /// Reloads the configuration on a helper thread.
-    loader: Helpers<Result<Config, StartError>>,
-    /// The command-line flags and the configuration file paths.
-    sources: (Settings, Vec<PathBuf>),
-    /// Hashes the configured [encryption key](Config::forget_key).
-    hasher: RandomState,
+    agent_core: AgentCore,
+    address_watcher: AddressWatcher,
+    heap_trimmer: HeapTrimmer,
+    /// Reloads the configuration on a helper thread, so that a slow disk cannot stall the event loop.
+    config_loader: HelperPool<Result<Config, StartError>>,
+    /// The command-line flags and the configuration paths, kept for reloads.
+    config_sources: (Settings, Vec<PathBuf>),
+    /// Hashes the encryption key, so that a reload can detect a changed key without keeping the key in memory; see
+    /// [`Config::discard_encrypt_key`].
+    key_hasher: RandomState,
 }
 
 impl Daemon {
     /// Runs the event loop until a client, a signal or the cluster stops the agent.
-    fn serve(mut self, mut server: Server<Serf>, log: &LogControl) -> io::Result<Exit> {
+    fn run_event_loop(mut self, mut server: Server<Serf>, log: &Logger) -> io::Result<ExitReason> {
         notify_service_manager("READY=1");
-        log.attend();
+        log.register_event_loop_thread();
         loop {
-            self.react(&mut server);
-            server.defer_stop(!self.program.is_drained());
+            self.process_events(&mut server);
+            // Keep the server running until the queued event handlers have finished.
+            server.defer_stop(!self.agent_core.is_drained());
             log.handle_timeout(Instant::now());
             if server.is_stopped() {
                 break;
             }
-            let due = self.program.poll_timeout().into_iter();
-            let due = due.chain(self.moves.poll_timeout());
-            let due = due.chain(log.poll_timeout()).min();
-            match server.turn(due.map(|due| due.saturating_duration_since(Instant::now()))) {
-                // `Program` has already received the eviction as an event and reacted to it.
+            let deadline = self.agent_core.poll_timeout().into_iter();
+            let deadline = deadline.chain(self.address_watcher.poll_timeout());
+            let deadline = deadline.chain(log.poll_timeout()).min();
+            match server
+                .turn(deadline.map(|deadline| deadline.saturating_duration_since(Instant::now())))
+            {
+                // An eviction (losing a name conflict) needs no handling here, because `AgentCore` also receives it
+                // as an event.
                 Ok(()) | Err(RunError::Evicted(_)) => {}
                 Err(RunError::Poll(error)) => return Err(error),
             }
         }
         notify_service_manager("STOPPING=1");
         // Print the buffered log even if the agent exits before startup completes.
-        log.release();
-        self.program.report_unhandled();
+        log.flush_startup_buffer();
+        self.agent_core.log_unhandled_events();
         info!("agent: requesting serf shutdown");
-        if self.program.exit == Exit::Abrupt {
+        if self.agent_core.exit_reason == ExitReason::Abrupt {
             warn!("serf: Shutdown without a Leave");
         }
         info!("agent: shutdown complete");
         log.drain();
-        Ok(self.program.exit)
+        Ok(self.agent_core.exit_reason)
     }
 
-    /// Passes the node's events to `Program`, and executes the resulting commands.
-    fn react(&mut self, server: &mut Server<Serf>) {
+    /// Passes the node's events and expired timers to `AgentCore`, and executes the resulting commands until none
+    /// are left.
+    fn process_events(&mut self, server: &mut Server<Serf>) {
         let now = Instant::now();
-        self.heap.handle_turn(now);
-        let program = &mut self.program;
+        self.heap_trimmer.trim_if_due(now);
+        let agent_core = &mut self.agent_core;
         if server.is_stopping() {
-            program.start_draining(now);
+            agent_core.start_draining(now);
         }
         // Handle events before timers, because a timer may be waiting for one of the events.
         while let Some(event) = server.poll_event() {
             match event {
-                NodeEvent::AddressesChanged => self.moves.handle_changed(now),
-                event => program.handle_event(now, event, server.node_mut()),
+                NodeEvent::AddressesChanged => self.address_watcher.handle_address_change(now),
+                event => agent_core.handle_event(now, event, server.node_mut()),
             }
         }
-        while let Some(loaded) = self.loader.poll() {
-            program.handle_loaded(now, loaded, server.node_mut());
+        while let Some(load_result) = self.config_loader.poll() {
+            agent_core.handle_config_loaded(now, load_result, server.node_mut());
         }
-        self.moves.handle_turn(now, server, program);
-        program.handle_timeout(now, server.node_mut());
+        self.address_watcher.run_due_checks(now, server, agent_core);
+        agent_core.handle_timeout(now, server.node_mut());
         loop {
+            // Executing a command can produce new events, which are handled before the next command.
             if let Some(event) = server.poll_event() {
-                program.handle_event(now, event, server.node_mut());
+                agent_core.handle_event(now, event, server.node_mut());
                 continue;
             }
-            match program.poll_command(now, server.node_mut()) {
-                Some(Command::StartChild(spec)) => server.start_child(spec),
-                Some(Command::SignalChild(number, signal)) => server.signal_child(number, signal),
+            match agent_core.poll_command(now, server.node_mut()) {
+                Some(AgentCommand::StartChild(spec)) => server.start_child(spec),
+                Some(AgentCommand::SignalChild(child_id, signal)) => {
+                    server.signal_child(child_id, signal)
+                }
                 #[cfg(feature = "mdns")]
-                Some(Command::SendMulticast(transmit)) => server.send_multicast(&transmit),
-                Some(Command::Load) => {
-                    let (flags, files) = self.sources.clone();
-                    let hasher = self.hasher.clone();
-                    self.loader.start(move |thread| {
+                Some(AgentCommand::SendMulticast(transmit)) => server.send_multicast(&transmit),
+                Some(AgentCommand::ReloadConfig) => {
+                    let (flags, config_paths) = self.config_sources.clone();
+                    let key_hasher = self.key_hasher.clone();
+                    self.config_loader.start(move |thread| {
                         thread?;
-                        let (mut config, warnings) = Config::load(flags, &files, Pipes::Refuse)?;
+                        let (mut config, warnings) =
+                            Config::load(flags, &config_paths, PipePolicy::Reject)?;
                         for warning in warnings {
                             warn!("agent: {warning}");
                         }
-                        config.forget_key(&hasher);
+                        config.discard_encrypt_key(&key_hasher);
                         Ok(config)
                     });
                 }
-                Some(Command::Stop) => {
-                    program.start_draining(now);
+                Some(AgentCommand::Stop) => {
+                    agent_core.start_draining(now);
                     server.stop();
                 }
                 None => break,
             }
         }
-        program.save_unhandled(now, server.node_mut());
+        agent_core.save_unhandled(now, server.node_mut());
     }
 }
 
 /// Makes the process survive signals that it does not use. The signals are caught rather than ignored, because child processes
 /// would inherit an ignored disposition.
 pub(super) fn catch_unused_signals() -> io::Result<()> {
-    let flag = Arc::new(AtomicBool::new(false));
+    let unused_flag = Arc::new(AtomicBool::new(false));
     for signal in DISCARDED_SIGNALS {
-        signal_hook::flag::register(signal, Arc::clone(&flag))?;
+        signal_hook::flag::register(signal, Arc::clone(&unused_flag))?;
     }
     #[cfg(target_os = "linux")]
-    for signal in [SIGPWR].into_iter().chain(REAL_TIME) {
-        match signal_hook::flag::register(signal, Arc::clone(&flag)) {
+    for signal in [SIGPWR].into_iter().chain(REAL_TIME_SIGNALS) {
+        match signal_hook::flag::register(signal, Arc::clone(&unused_flag)) {
             // Valgrind and QEMU reserve the last real-time signals.
             Err(error) if error.kind() == io::ErrorKind::InvalidInput => {}
-            registered => drop(registered?),
+            result => drop(result?),
         }
     }
     Ok(())

@@ -1,8 +1,12 @@
-//! mDNS discovery (`-discover`): runs [`Mdns`] on the chosen network interface and joins the nodes that it finds.
+//! Peer discovery over multicast DNS (`-discover`): runs [`Mdns`] on one network interface and joins the nodes that
+//! it finds.
 //!
-//! Each round joins a random sample of the discovered nodes that are not members yet; a few joins reveal the rest of the cluster.
-//! There is no separate retry logic: a node that is still missing is discovered again in the next round, and the rounds back off
-//! exponentially. Serf tries each address only once. Joins run concurrently, so an unresponsive address does not delay the others.
+//! After each round of mDNS queries, the agent joins a random sample of the discovered nodes that are not members
+//! yet. A few joins suffice, because each one reveals the rest of the cluster. Joins run concurrently, so an
+//! unresponsive address does not delay the others.
+//!
+//! Serf tries each address only once. Here, a node that could not be joined is simply discovered again in the next
+//! round, and the rounds back off exponentially.
 
 use std::collections::{HashMap, HashSet};
 use std::io;
@@ -14,25 +18,25 @@ use rand::RngExt;
 use rand::seq::IteratorRandom;
 
 use super::StartError;
-use super::addresses::addresses_of;
+use super::addresses::interface_addresses;
 use super::config::Config;
 use super::error::InterfaceError;
 use crate::cluster::Cluster;
 use crate::mdns::{self, Mdns};
-use crate::model::{MemberStatus, Operation, OperationId, Outcome};
+use crate::model::{MemberStatus, Operation, OperationId, OperationOutcome};
 use crate::reactor::bind::source_ip;
 use crate::reactor::{MulticastInterface, MulticastPort, system_random};
 use crate::serf::Serf;
 
-/// Most nodes that one round joins.
-const JOINS_MAX: usize = 16;
+/// The maximum number of discovered nodes to join per round of mDNS queries.
+const JOINS_PER_ROUND_MAX: usize = 16;
 
 /// Why no interface can be used for multicast DNS.
 #[derive(Debug, thiserror::Error)]
 pub enum MulticastError {
-    #[error("cannot use multicast DNS on interface {interface}: {source}")]
+    #[error("cannot use multicast DNS on interface {select_interface}: {source}")]
     Open {
-        interface: String,
+        select_interface: String,
         source: io::Error,
     },
     #[error("{0}; choose a network interface with -mdns-iface or -iface")]
@@ -44,62 +48,67 @@ pub enum MulticastError {
 }
 
 /// The interface that discovery uses, and the address that it advertises.
-type Place = (MulticastInterface, SocketAddr);
+type InterfaceBinding = (MulticastInterface, SocketAddr);
 
-/// The agent's discovery state. The owner passes time and packets to `core`.
+/// The agent's discovery state. The owner passes timeouts and received packets directly to the `mdns` field.
 pub(super) struct Discovery {
-    pub(super) core: Mdns,
-    /// `None` while no usable interface exists.
-    place: Option<Place>,
+    pub(super) mdns: Mdns,
+    /// The interface and address in use, or `None` while no usable interface exists.
+    binding: Option<InterfaceBinding>,
     replay: bool,
     /// The joins in progress, with their addresses.
-    joining: HashMap<OperationId, Vec<SocketAddr>>,
+    pending_joins: HashMap<OperationId, Vec<SocketAddr>>,
 }
 
 impl Discovery {
-    /// Starts discovery if it is configured. `bind` is the bound address of gossip, `local` the advertised one. The
-    /// returned port is for the owner of the loop.
+    /// Starts discovery, or returns `None` if it is not configured.
+    ///
+    /// `bind_ip` is the address that gossip is bound to. The caller must register the returned port with the event
+    /// loop.
     pub(super) fn open(
         config: &Config,
-        bind: &IpAddr,
-        local: SocketAddr,
+        bind_ip: &IpAddr,
+        advertise_addr: SocketAddr,
     ) -> Result<Option<(Self, MulticastPort)>, StartError> {
         if config.discover.is_none() {
             return Ok(None);
         }
-        let core = core(config, local)?;
-        let interface = interface(config, bind, local)?;
-        let port = open_port(&interface)?;
+        let mdns = new_mdns(config, advertise_addr)?;
+        let select_interface = select_interface(config, bind_ip, advertise_addr)?;
+        let port = open_multicast_port(&select_interface)?;
         info!(
             "agent: Starting mDNS listener on interface {}",
-            interface.name
+            select_interface.name
         );
         let discovery = Self {
-            core,
-            place: Some((interface, local)),
+            mdns,
+            binding: Some((select_interface, advertise_addr)),
             replay: config.replay_on_join,
-            joining: HashMap::new(),
+            pending_joins: HashMap::new(),
         };
         Ok(Some((discovery, port)))
     }
 
-    /// Reopens the sockets after the host's addresses have changed, because an interface that disappeared has lost its multicast
-    /// group memberships. If the interface or the advertised address is different, discovery restarts.
-    pub(super) fn handle_moved(
+    /// Reopens the multicast sockets after the host's addresses have changed, and returns them for the caller to
+    /// register.
+    ///
+    /// Reopening is always necessary, because an interface that disappeared has lost its multicast group
+    /// memberships. If the interface or the advertised address has changed, the mDNS state is reset too.
+    pub(super) fn handle_address_change(
         &mut self,
         config: &Config,
-        bind: &IpAddr,
-        local: SocketAddr,
+        bind_ip: &IpAddr,
+        advertise_addr: SocketAddr,
     ) -> Option<MulticastPort> {
-        let before = self.place.take();
-        match self.find_place(config, bind, local, before.as_ref()) {
-            Ok((place, port)) => {
-                self.place = Some(place);
+        let previous_binding = self.binding.take();
+        match self.rebind(config, bind_ip, advertise_addr, previous_binding.as_ref()) {
+            Ok((binding, port)) => {
+                self.binding = Some(binding);
                 Some(port)
             }
             Err(error) => {
-                // The next address change triggers another attempt.
-                if before.is_some() {
+                // Warn only once per outage. The next address change triggers another attempt.
+                if previous_binding.is_some() {
                     warn!("agent.mdns: Discovery is temporarily unavailable: {error}");
                 }
                 None
@@ -107,58 +116,68 @@ impl Discovery {
         }
     }
 
-    fn find_place(
+    fn rebind(
         &mut self,
         config: &Config,
-        bind: &IpAddr,
-        local: SocketAddr,
-        before: Option<&Place>,
-    ) -> Result<(Place, MulticastPort), StartError> {
-        let place = (interface(config, bind, local)?, local);
-        let port = open_port(&place.0)?;
-        if before != Some(&place) {
+        bind_ip: &IpAddr,
+        advertise_addr: SocketAddr,
+        previous_binding: Option<&InterfaceBinding>,
+    ) -> Result<(InterfaceBinding, MulticastPort), StartError> {
+        let binding = (
+            select_interface(config, bind_ip, advertise_addr)?,
+            advertise_addr,
+        );
+        let port = open_multicast_port(&binding.0)?;
+        if previous_binding != Some(&binding) {
             info!(
                 "agent: Starting mDNS listener on interface {}",
-                place.0.name
+                binding.0.name
             );
-            self.core = core(config, local)?;
+            self.mdns = new_mdns(config, advertise_addr)?;
         }
-        Ok((place, port))
+        Ok((binding, port))
     }
 
-    /// Joins the nodes that were found.
-    pub(super) fn join_found(&mut self, now: Instant, serf: &mut Serf) {
-        while let Some(found) = self.core.poll_found() {
-            self.join(now, found, serf);
+    /// Starts joins for the nodes that mDNS has discovered since the last call.
+    pub(super) fn join_discovered(&mut self, now: Instant, serf: &mut Serf) {
+        while let Some(discovered) = self.mdns.poll_discovered() {
+            self.join_random_sample(now, discovered, serf);
         }
     }
 
-    fn join(&mut self, now: Instant, found: Vec<SocketAddr>, serf: &mut Serf) {
-        let mut members = HashSet::new();
+    /// Joins a random sample of the `discovered` addresses that are neither live members nor already being joined.
+    fn join_random_sample(&mut self, now: Instant, discovered: Vec<SocketAddr>, serf: &mut Serf) {
+        let mut known_addrs = HashSet::new();
         serf.visit_members(&mut |member| {
             if member.status == MemberStatus::Alive {
-                members.insert(member.socket_addr());
+                known_addrs.insert(member.socket_addr());
             }
         });
-        members.extend(self.joining.values().flatten());
-        let non_members = found.into_iter().filter(|addr| !members.contains(addr));
-        // Responses can be spoofed, so the earliest ones get no preference.
-        let chosen = non_members.sample(&mut system_random(), JOINS_MAX);
-        if chosen.is_empty() {
+        known_addrs.extend(self.pending_joins.values().flatten());
+        let candidates = discovered
+            .into_iter()
+            .filter(|addr| !known_addrs.contains(addr));
+        // Sample at random, because an attacker could otherwise fill all slots by spoofing the earliest responses.
+        let sample = candidates.sample(&mut system_random(), JOINS_PER_ROUND_MAX);
+        if sample.is_empty() {
             return;
         }
-        let addresses: Vec<String> = chosen.iter().map(ToString::to_string).collect();
+        let addresses: Vec<String> = sample.iter().map(ToString::to_string).collect();
         info!("agent.mdns: Joining {}", addresses.join(", "));
         let replay = self.replay;
         let operation = Operation::Join { addresses, replay };
-        let operation_id = serf.start_own(now, operation);
-        self.joining.insert(operation_id, chosen);
+        let operation_id = serf.start_internal(now, operation);
+        self.pending_joins.insert(operation_id, sample);
     }
 
     /// Logs the result of a join that discovery started.
-    pub(super) fn handle_completed(&mut self, operation_id: OperationId, outcome: &Outcome) {
-        if let Outcome::Joined { count, failures } = outcome
-            && self.joining.remove(&operation_id).is_some()
+    pub(super) fn handle_completed(
+        &mut self,
+        operation_id: OperationId,
+        outcome: &OperationOutcome,
+    ) {
+        if let OperationOutcome::Joined { count, failures } = outcome
+            && self.pending_joins.remove(&operation_id).is_some()
         {
             if let Some(failures) = failures {
                 error!("agent.mdns: Failed to join: {}", failures.0.join("; "));
@@ -170,74 +189,94 @@ impl Discovery {
     }
 }
 
-fn core(config: &Config, local: SocketAddr) -> Result<Mdns, StartError> {
+fn new_mdns(config: &Config, advertise_addr: SocketAddr) -> Result<Mdns, StartError> {
     let seed = system_random().random();
     let cluster = config.discover.as_deref().unwrap_or_default();
-    Mdns::new(Instant::now(), cluster, &config.node_name, local, seed).map_err(StartError::Mdns)
+    Mdns::new(
+        Instant::now(),
+        cluster,
+        &config.node_name,
+        advertise_addr,
+        seed,
+    )
+    .map_err(StartError::Mdns)
 }
 
-fn open_port(interface: &MulticastInterface) -> Result<MulticastPort, StartError> {
-    MulticastPort::open(interface).map_err(|source| {
-        let interface = interface.name.clone();
-        StartError::Multicast(MulticastError::Open { interface, source })
+fn open_multicast_port(select_interface: &MulticastInterface) -> Result<MulticastPort, StartError> {
+    MulticastPort::open(select_interface).map_err(|source| {
+        let select_interface = select_interface.name.clone();
+        StartError::Multicast(MulticastError::Open {
+            select_interface,
+            source,
+        })
     })
 }
 
-/// The name of the interface with the address of gossip, or else of the system's default interface for multicast. Without a
-/// default route it is the one with the advertised address.
-fn likely_interface(bind: &IpAddr, local: SocketAddr) -> Result<String, StartError> {
-    let addr = if bind.is_unspecified() || bind.is_loopback() {
-        multicast_source().unwrap_or_else(|_| local.ip())
+/// Infers the interface to use if none is configured.
+///
+/// This is the interface that has the gossip bind address. For a wildcard or loopback bind address, it is the
+/// system's default multicast interface or, if there is no route, the interface that has the advertised address.
+fn infer_interface_name(
+    bind_ip: &IpAddr,
+    advertise_addr: SocketAddr,
+) -> Result<String, StartError> {
+    let addr = if bind_ip.is_unspecified() || bind_ip.is_loopback() {
+        multicast_source_ip().unwrap_or_else(|_| advertise_addr.ip())
     } else {
-        *bind
+        *bind_ip
     };
-    let all = if_addrs::get_if_addrs()
+    let interfaces = if_addrs::get_if_addrs()
         .map_err(|error| StartError::Multicast(MulticastError::ListInterfaces(error)))?;
-    all.into_iter()
-        .find(|interface| interface.ip() == addr)
-        .map(|interface| interface.name)
+    interfaces
+        .into_iter()
+        .find(|select_interface| select_interface.ip() == addr)
+        .map(|select_interface| select_interface.name)
         .ok_or(StartError::Multicast(MulticastError::NoInterface(addr)))
 }
 
 /// The source address that the system uses for the mDNS multicast groups.
-fn multicast_source() -> io::Result<IpAddr> {
+fn multicast_source_ip() -> io::Result<IpAddr> {
     let v4 = source_ip(Ipv4Addr::UNSPECIFIED.into(), mdns::GROUP_V4.into());
     let v6 = || source_ip(Ipv6Addr::UNSPECIFIED.into(), mdns::GROUP_V6.into());
     v4.or_else(|error| v6().map_err(|_| error))
 }
 
 /// The index and addresses of the configured or inferred interface.
-fn interface(
+fn select_interface(
     config: &Config,
-    bind: &IpAddr,
-    local: SocketAddr,
+    bind_ip: &IpAddr,
+    advertise_addr: SocketAddr,
 ) -> Result<MulticastInterface, StartError> {
-    let named = config.mdns_interface.as_ref().or(config.interface.as_ref());
-    let name = named
+    let configured_name = config.mdns_interface.as_ref().or(config.interface.as_ref());
+    let name = configured_name
         .cloned()
-        .map_or_else(|| likely_interface(bind, local), Ok)?;
-    let addresses = addresses_of(&name)?;
-    let index = addresses.iter().find_map(|interface| interface.index);
-    let mut v4 = addresses
+        .map_or_else(|| infer_interface_name(bind_ip, advertise_addr), Ok)?;
+    let addresses = interface_addresses(&name)?;
+    let index = addresses
         .iter()
-        .filter_map(|interface| match interface.ip() {
-            IpAddr::V4(addr) => Some(addr),
-            IpAddr::V6(_) => None,
-        });
+        .find_map(|select_interface| select_interface.index);
+    let mut ipv4_addrs =
+        addresses
+            .iter()
+            .filter_map(|select_interface| match select_interface.ip() {
+                IpAddr::V4(addr) => Some(addr),
+                IpAddr::V6(_) => None,
+            });
     // IPv6 multicast does not work on the loopback interface.
-    let has_v6 =
-        |interface: &if_addrs::Interface| interface.ip().is_ipv6() && !interface.is_loopback();
-    let interface = MulticastInterface {
+    let is_usable_ipv6 = |select_interface: &if_addrs::Interface| {
+        select_interface.ip().is_ipv6() && !select_interface.is_loopback()
+    };
+    let select_interface = MulticastInterface {
         name,
         index: index.unwrap_or_default(),
-        v4: v4.next().filter(|_| !config.mdns_disable_ipv4),
-        v6: addresses.iter().any(has_v6) && !config.mdns_disable_ipv6,
+        ipv4_addr: ipv4_addrs.next().filter(|_| !config.mdns_disable_ipv4),
+        use_ipv6: addresses.iter().any(is_usable_ipv6) && !config.mdns_disable_ipv6,
     };
-    if interface.v4.is_none() && !interface.v6 {
+    if select_interface.ipv4_addr.is_none() && !select_interface.use_ipv6 {
         return Err(StartError::Interface {
-            name: interface.name,
+            name: select_interface.name,
             error: InterfaceError::IpVersionDisabled,
         });
     }
-    Ok(interface)
+    Ok(select_interface)
 }

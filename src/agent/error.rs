@@ -5,15 +5,15 @@ use std::io;
 use std::net::{IpAddr, SocketAddr};
 use std::path::PathBuf;
 
-use super::config::{FileError, OptionError};
-use super::daemon::DESCRIPTORS_MIN;
+use super::config::{ConfigFileError, OptionError};
+use super::daemon::FD_LIMIT_MIN;
 use super::serf_config::TagsFileError;
 use crate::gossip::KeyringFileError;
 use crate::model::InvalidField;
 use crate::node::ServerError;
 use crate::reactor::bind;
 use crate::serf::SerfError;
-use crate::util::address::AddrParts;
+use crate::util::address::HostPort;
 
 /// An error that prevents the agent from starting, or makes it exit.
 ///
@@ -31,7 +31,7 @@ pub enum StartError {
     ConfigFile {
         path: PathBuf,
         line: usize,
-        source: Box<FileError>,
+        source: Box<ConfigFileError>,
     },
     #[error("{option}: {error}")]
     InvalidOption { option: String, error: OptionError },
@@ -56,13 +56,13 @@ pub enum StartError {
     KeyNotInKeyring(PathBuf),
     #[error("cannot write the RPC address to {}: {source}", .path.display())]
     RpcAddressFile { path: PathBuf, source: io::Error },
-    #[error("event_handlers: cannot run {command}: {}", bind::words(.source))]
+    #[error("event_handlers: cannot run {command}: {}", bind::os_error_message(.source))]
     HandlerNotExecutable { command: String, source: io::Error },
 
     #[error("cannot resolve the {role} address {address}: {source}{}", interface_advice(.address, *.is_interface))]
     Resolve {
         role: &'static str,
-        address: AddrParts,
+        address: HostPort,
         source: io::Error,
         is_interface: bool,
     },
@@ -101,7 +101,7 @@ pub enum StartError {
     Multicast(super::discovery::MulticastError),
 
     #[error(
-        "the file descriptor limit is {0}, but the agent needs at least {DESCRIPTORS_MIN}; raise the limit (LimitNOFILE or ulimit -n)"
+        "the file descriptor limit is {0}, but the agent needs at least {FD_LIMIT_MIN}; raise the limit (LimitNOFILE or ulimit -n)"
     )]
     DescriptorLimit(u64),
     #[error("cannot write the log to standard output: {0}")]
@@ -172,7 +172,7 @@ impl From<ServerError> for StartError {
 }
 
 /// Suggests `-iface` if the name of a network interface was given as a host.
-fn interface_advice(address: &AddrParts, is_interface: bool) -> String {
+fn interface_advice(address: &HostPort, is_interface: bool) -> String {
     let name = &address.host;
     if is_interface {
         format!("; {name} is a network interface; use -iface={name}")

@@ -35,7 +35,7 @@ pub use self::invocation::{EventScript, InvalidHandler};
 use self::job::{Job, OUTPUT_BYTES_MAX, OutputTail, Run, TimerAction, is_busy};
 use self::outcomes::{PendingOutcomes, outcome_from_exit};
 use self::queue::{Candidate, Queue, matching_commands};
-use crate::model::{Event, HandlerFigures, Histogram, MemoryBudget, QueryId, QueryOutcome};
+use crate::model::{Event, HandlerStats, Histogram, MemoryBudget, QueryId, QueryOutcome};
 use crate::reactor::{ChildError, ChildEvent};
 use crate::serf::UnhandledEvent;
 use crate::util::log_batch::LogBatch;
@@ -109,7 +109,7 @@ pub struct Handlers {
     next_job_id: u64,
     /// Shutdown waits for the jobs from this ID on.
     first_draining_job: Option<u64>,
-    counters: HandlerFigures,
+    counters: HandlerStats,
     /// Number of events that the full queue has dropped since the last log line.
     unlogged_drops: LogBatch<u64>,
     /// Run times of the commands that have exited.
@@ -141,8 +141,8 @@ impl Handlers {
     }
 
     /// The `handlers` section of `stats`.
-    pub fn stats(&self) -> HandlerFigures {
-        HandlerFigures {
+    pub fn stats(&self) -> HandlerStats {
+        HandlerStats {
             queued: self.queued() as u64,
             ..self.counters
         }
@@ -339,8 +339,8 @@ impl Handlers {
     pub fn handle_child(&mut self, now: Instant, job: u64, event: ChildEvent) {
         let run = self.jobs.get_mut(&job).and_then(|job| job.run.as_mut());
         match (event, run) {
-            (ChildEvent::Output(bytes), Some(run)) => run.output.extend(&bytes),
-            (ChildEvent::Errors(bytes), Some(run)) => run.stderr.extend(&bytes),
+            (ChildEvent::Stdout(bytes), Some(run)) => run.output.extend(&bytes),
+            (ChildEvent::Stderr(bytes), Some(run)) => run.stderr.extend(&bytes),
             (ChildEvent::Exited(result), _) => self.handle_exit(now, job, result),
             (ChildEvent::Closed, _) => self.handle_output_closed(now, job),
             _ => {}
@@ -363,7 +363,7 @@ impl Handlers {
         self.counters.running -= 1;
         self.counters.failed += u64::from(result.is_err());
         let elapsed = now.saturating_duration_since(run.started);
-        self.run_times.add(elapsed);
+        self.run_times.record(elapsed);
         let background_deadline = now + BACKGROUND_WAIT;
         run.timer = Some(match &*run.event {
             Event::Query(query) if result.is_ok() => {

@@ -1,66 +1,73 @@
-//! Returns memory to the operating system after a burst.
+//! Returns memory to the operating system after a burst of activity.
 //!
-//! The allocator retains most of the memory that a burst has used. [`Heap`] periodically compares the resident set size (RSS)
-//! with the allocated bytes, and trims the heap if the difference has grown.
+//! The allocator retains most of the memory that a burst has used. [`HeapTrimmer`] periodically measures the
+//! overhead, which is the resident set size (RSS) minus the allocated bytes, and trims the heap if the overhead has
+//! grown.
 //!
-//! The check has no timer of its own, so it never wakes an idle agent; it runs when the event loop wakes for other work.
-//! Applications that embed a node manage their own heap.
+//! The check has no timer of its own, so it never wakes an idle agent; it runs when the event loop wakes for other
+//! work. Only the standalone agent trims, because applications that embed a node manage their own heap.
 
 use std::time::{Duration, Instant};
 
-use super::free_memory::{allocated_bytes, return_free_memory};
+use super::glibc_heap::{allocated_bytes, trim_heap};
 use crate::reactor::resident_bytes;
 
 /// Minimum interval between checks.
-const LOOK_INTERVAL: Duration = Duration::from_secs(5);
-/// Minimum amount of free memory that justifies trimming, in bytes.
-const FREE_BYTES: usize = 1024 * 1024;
+const CHECK_INTERVAL: Duration = Duration::from_secs(5);
+/// How far the overhead must exceed its baseline before the heap is trimmed, in bytes.
+const TRIM_BYTES_MIN: usize = 1024 * 1024;
 
-/// Tracks how much of the resident memory is not allocated.
+/// Decides when to trim the heap, based on how much resident memory is not allocated.
 #[derive(Debug)]
-pub(super) struct Heap {
+pub(super) struct HeapTrimmer {
     /// The earliest time of the next check.
-    look_at: Instant,
+    next_check_at: Instant,
     /// The lowest overhead since the last trim, in bytes. This baseline consists of code and of free memory that cannot be
     /// returned.
-    settled: usize,
+    baseline_overhead_bytes: usize,
 }
 
-impl Heap {
+impl HeapTrimmer {
     pub(super) fn new(now: Instant) -> Self {
         Self {
-            look_at: now + LOOK_INTERVAL,
-            settled: 0,
+            next_check_at: now + CHECK_INTERVAL,
+            baseline_overhead_bytes: 0,
         }
     }
 
     /// Checks the heap if the interval has elapsed. Call this once per event loop iteration.
-    pub(super) fn handle_turn(&mut self, now: Instant) {
-        if now >= self.look_at {
-            self.look_at = now + LOOK_INTERVAL;
-            self.look(not_allocated, return_free_memory);
+    pub(super) fn trim_if_due(&mut self, now: Instant) {
+        if now >= self.next_check_at {
+            self.next_check_at = now + CHECK_INTERVAL;
+            self.trim_if_needed(unallocated_resident_bytes, trim_heap);
         }
     }
 
-    fn look(&mut self, not_allocated: impl Fn() -> Option<usize>, return_free: impl FnOnce()) {
-        let Some(bytes) = not_allocated() else { return };
-        if bytes < self.settled + FREE_BYTES {
-            self.settled = self.settled.min(bytes);
+    fn trim_if_needed(
+        &mut self,
+        measure_overhead: impl Fn() -> Option<usize>,
+        trim: impl FnOnce(),
+    ) {
+        let Some(overhead) = measure_overhead() else {
+            return;
+        };
+        if overhead < self.baseline_overhead_bytes + TRIM_BYTES_MIN {
+            self.baseline_overhead_bytes = self.baseline_overhead_bytes.min(overhead);
             return;
         }
-        return_free();
-        self.settled = not_allocated().unwrap_or(bytes);
+        trim();
+        self.baseline_overhead_bytes = measure_overhead().unwrap_or(overhead);
     }
 }
 
 /// Resident memory that is not allocated, in bytes.
-fn not_allocated() -> Option<usize> {
-    resident_bytes().map(|resident| without(resident as u64, allocated_bytes()))
+fn unallocated_resident_bytes() -> Option<usize> {
+    resident_bytes().map(|resident| overhead_bytes(resident as u64, allocated_bytes()))
 }
 
 /// Subtracts the allocated bytes from the resident bytes. glibc counts allocations modulo 4 GiB, so the result is modulo 4 GiB
 /// too.
-const fn without(resident: u64, allocated: u32) -> usize {
+const fn overhead_bytes(resident: u64, allocated: u32) -> usize {
     (resident.saturating_sub(allocated as u64) % (1 << u32::BITS)) as usize
 }
 
@@ -73,10 +80,11 @@ mod tests {
     const MIB: usize = 1024 * 1024;
 
     #[test]
-    fn free_memory_is_returned_once() {
-        let mut heap = Heap::new(Instant::now());
-        // RSS in MiB, allocated MiB, and whether the heap is trimmed.
-        for (size, allocated, returns) in [
+    fn heap_is_trimmed_once_per_burst() {
+        let mut trimmer = HeapTrimmer::new(Instant::now());
+        // Each step has the RSS, the allocated memory, and whether a trim is expected. The simulated trim leaves 2
+        // MiB of overhead.
+        for (rss_mib, allocated_mib, should_trim) in [
             (5, 3, true),
             (5, 3, false),
             (30, 4, true),
@@ -89,22 +97,26 @@ mod tests {
             (20, 4, true),
             (6, 4, false),
         ] {
-            let (resident, returned) = (Cell::new(size * MIB), Cell::new(false));
-            let return_free = || {
-                resident.set((allocated + 2) * MIB);
-                returned.set(true);
+            let (resident, trimmed) = (Cell::new(rss_mib * MIB), Cell::new(false));
+            let trim = || {
+                resident.set((allocated_mib + 2) * MIB);
+                trimmed.set(true);
             };
-            heap.look(|| Some(resident.get() - allocated * MIB), return_free);
-            assert_eq!(returned.get(), returns, "{size} MiB, {allocated} allocated");
+            trimmer.trim_if_needed(|| Some(resident.get() - allocated_mib * MIB), trim);
+            assert_eq!(
+                trimmed.get(),
+                should_trim,
+                "{rss_mib} MiB, {allocated_mib} allocated"
+            );
         }
     }
 
     #[test]
     fn overhead_is_correct_above_4_gib() {
         let (resident, free): (u64, u64) = (9 << 30, 3 << 20);
-        assert_eq!(without(resident, (resident - free) as u32), 3 * MIB);
-        assert_eq!(without(5 << 20, 2 << 20), 3 * MIB);
+        assert_eq!(overhead_bytes(resident, (resident - free) as u32), 3 * MIB);
+        assert_eq!(overhead_bytes(5 << 20, 2 << 20), 3 * MIB);
         // Memory that is allocated but never touched is not resident.
-        assert_eq!(without(5 << 20, 6 << 20), 0);
+        assert_eq!(overhead_bytes(5 << 20, 6 << 20), 0);
     }
 }

@@ -1,11 +1,12 @@
-//! Loads the encryption keyring at startup and reconciles it with `encrypt_key`.
+//! Loads the encryption keyring at startup and reconciles it with the `encrypt_key` option.
 //!
-//! A cluster rotates its keys at runtime (`keys -rotate`) without changing the configuration, so `encrypt_key` only seeds
-//! the keyring. The current keyring is saved in `keyring_file`, or else next to the snapshot. If the user later changes
-//! `encrypt_key`, the new value takes effect, unless the cluster has already used and removed that key; the file keeps
-//! fingerprints of removed keys for this purpose.
+//! A cluster rotates its keys at runtime (`keys -rotate`) without changing the configuration, so `encrypt_key` only
+//! seeds the keyring. The current keyring is saved in `keyring_file`, or else next to the snapshot. If the user
+//! later changes `encrypt_key`, the new key takes effect, unless the cluster has already used and removed it. The
+//! file keeps fingerprints of removed keys to recognize that case.
 //!
-//! Without `encrypt_key`, the `keyring_file` must exist, as in Serf: losing the file must not silently disable encryption.
+//! If `keyring_file` is set without `encrypt_key`, the file must exist, as in Serf: losing the file must not
+//! silently disable encryption.
 
 use std::io;
 use std::os::unix::fs::MetadataExt;
@@ -17,39 +18,41 @@ use zeroize::Zeroizing;
 use super::StartError;
 use super::config::Config;
 use crate::gossip::codec::keyring::{Key, Keyring};
-use crate::node::files::{Access, regular_file, replace};
+use crate::node::files::{FileAccess, regular_file, replace};
 use crate::reactor::bind;
 
-/// Returns the initial keyring, or `None` if encryption is off. Adds surprising outcomes to `warnings`.
-pub(super) fn keyring(
+/// Returns the initial keyring, or `None` if encryption is off. Problems that do not prevent startup are appended to
+/// `warnings`.
+pub(super) fn load_keyring(
     config: &Config,
     warnings: &mut Vec<String>,
 ) -> Result<Option<Keyring>, StartError> {
-    let configured = config.encrypt_key.clone();
+    let configured_key = config.encrypt_key.clone();
     let Some(path) = config.settings.keyring_path() else {
-        warnings.extend(warning_if_unused(config));
-        return Ok(configured.map(Keyring::new));
+        warnings.extend(unused_keyring_warning(config));
+        return Ok(configured_key.map(Keyring::new));
     };
-    let ring = match (read(&path), configured) {
-        (Ok(ring), None) => ring,
-        (Ok(ring), Some(key)) => resume(ring, key, &path, warnings)?,
+    let keyring = match (read_keyring(&path), configured_key) {
+        (Ok(keyring), None) => keyring,
+        (Ok(keyring), Some(key)) => reconcile_with_encrypt_key(keyring, key, &path, warnings)?,
         (Err(error), Some(key)) if error.io_kind() == Some(io::ErrorKind::NotFound) => {
             return Ok(Some(Keyring::seeded(key)));
         }
         (Err(error), _) => return Err(error),
     };
-    warnings.extend(regular_file::warning_if_public(&path));
+    warnings.extend(regular_file::world_readable_warning(&path));
     info!(
         "agent: Restored keyring with {} keys from {}",
-        ring.keys().len(),
+        keyring.keys().len(),
         path.display()
     );
-    Ok(Some(ring))
+    Ok(Some(keyring))
 }
 
-/// Warns if there is a keyring next to the snapshot but `encrypt_key` is not set.
-fn warning_if_unused(config: &Config) -> Option<String> {
-    let path = config.settings.keyring_of_snapshot()?;
+/// Returns a warning if a keyring was saved next to the snapshot but is unused, because `encrypt_key` is no longer
+/// set.
+fn unused_keyring_warning(config: &Config) -> Option<String> {
+    let path = config.settings.default_keyring_path()?;
     path.exists().then(|| {
         format!(
             "gossip is not encrypted: the keys in {} are only used if encrypt_key is set; set it again or delete the file",
@@ -58,60 +61,67 @@ fn warning_if_unused(config: &Config) -> Option<String> {
     })
 }
 
-fn resume(
-    ring: Keyring,
+/// Combines the saved keyring with the configured `key`, and reports whether the key replaced the saved keys or was
+/// ignored.
+fn reconcile_with_encrypt_key(
+    keyring: Keyring,
     key: Key,
     path: &Path,
     warnings: &mut Vec<String>,
 ) -> Result<Keyring, StartError> {
-    let before = ring.keys().to_vec();
-    let ring = ring
-        .resume(key.clone())
+    let saved_keys = keyring.keys().to_vec();
+    let keyring = keyring
+        .reconcile(key.clone())
         .map_err(|_| StartError::KeyNotInKeyring(path.to_owned()))?;
     let path = path.display();
-    if !before.iter().all(|key| ring.keys().contains(key)) {
+    if !saved_keys.iter().all(|key| keyring.keys().contains(key)) {
         warnings.push(format!(
             "encrypt_key has changed and replaces the keys in {path}; if the other members still use the old keys, set encrypt_key to a key that `serfling keys -list` shows on one of them"
         ));
     }
-    if !ring.keys().contains(&key) {
+    if !keyring.keys().contains(&key) {
         info!("agent: Ignoring encrypt_key because the cluster has rotated its keys");
     }
-    Ok(ring)
+    Ok(keyring)
 }
 
-/// Saves the keyring if `encrypt_key` has changed it. Otherwise, reverting `encrypt_key` would revive the old keys. Returns
-/// the file's path, or `None` if it cannot be written.
-pub(super) fn keep(config: &Config, ring: &Keyring) -> Option<PathBuf> {
+/// Saves the keyring if `encrypt_key` has created or changed it. If this were skipped, reverting `encrypt_key` would
+/// bring back the old keys.
+///
+/// Returns the path to which later key changes should be saved, or `None` if there is no such path or it cannot be
+/// written.
+pub(super) fn persist_keyring(config: &Config, keyring: &Keyring) -> Option<PathBuf> {
     let path = config.settings.keyring_path()?;
     if config.encrypt_key.is_none() {
         return Some(path);
     }
-    let text = Zeroizing::new(ring.to_json());
-    if regular_file::read_to_string(&path).is_ok_and(|old| Zeroizing::new(old) == text) {
+    let json = Zeroizing::new(keyring.to_json());
+    if regular_file::read_to_string(&path)
+        .is_ok_and(|saved_json| Zeroizing::new(saved_json) == json)
+    {
         return Some(path);
     }
-    match replace(&path, text.as_bytes(), Access::Secret) {
+    match replace(&path, json.as_bytes(), FileAccess::Secret) {
         Ok(()) => Some(path),
         Err(error) => {
-            let (path, words) = (path.display(), bind::words(&error));
+            let (path, reason) = (path.display(), bind::os_error_message(&error));
             warn!(
-                "agent: Cannot save key changes to {path}: {words}; the agent will revert to encrypt_key after a restart"
+                "agent: Cannot save key changes to {path}: {reason}; the agent will revert to encrypt_key after a restart"
             );
             None
         }
     }
 }
 
-fn read(path: &Path) -> Result<Keyring, StartError> {
-    let text = regular_file::read_to_string(path).map_err(|source| {
+fn read_keyring(path: &Path) -> Result<Keyring, StartError> {
+    let json = regular_file::read_to_string(path).map_err(|source| {
         let advice = match source.kind() {
             io::ErrorKind::NotFound => {
                 "; create it as a JSON array, [\"KEY\"], with a key from `serfling keygen`"
                     .to_owned()
             }
             io::ErrorKind::PermissionDenied => {
-                let command = command_to_own(path).unwrap_or_default();
+                let command = chown_hint(path).unwrap_or_default();
                 format!("; the agent's user needs read and write permission{command}")
             }
             _ => String::new(),
@@ -122,20 +132,21 @@ fn read(path: &Path) -> Result<Keyring, StartError> {
             advice,
         }
     })?;
-    let text = Zeroizing::new(text);
-    Keyring::from_json(&text).map_err(|source| StartError::KeyringFile {
+    let json = Zeroizing::new(json);
+    Keyring::from_json(&json).map_err(|source| StartError::KeyringFile {
         path: path.to_owned(),
         source,
     })
 }
 
-/// Returns a `chown` command if this user owns the directory but not the file, as happens after running the agent as root.
-fn command_to_own(path: &Path) -> Option<String> {
-    let folder = path.parent()?;
-    let is_ours =
+/// Suggests a `chown` command if the current user owns the directory but not the file, which happens after running
+/// the agent as root.
+fn chown_hint(path: &Path) -> Option<String> {
+    let dir = path.parent()?;
+    let is_owned_by_user =
         |path: &Path| Some(path.metadata().ok()?.uid() == rustix::process::geteuid().as_raw());
-    (is_ours(folder)? && !is_ours(path)?).then(|| {
-        let [folder, path] = [folder, path].map(regular_file::shell_word);
-        format!(": sudo chown --reference={folder} {path}")
+    (is_owned_by_user(dir)? && !is_owned_by_user(path)?).then(|| {
+        let [dir, path] = [dir, path].map(regular_file::shell_quote);
+        format!(": sudo chown --reference={dir} {path}")
     })
 }

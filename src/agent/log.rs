@@ -1,11 +1,12 @@
-//! The agent's logger. Lines go to standard output, optionally to syslog, and to a [ring buffer](LogRing) for monitors.
+//! The agent's logger. Lines go to standard output, optionally to syslog, and to a [ring buffer](LogRing) that
+//! serves `monitor` clients.
 //!
-//! Lines use Serf's format, `2026/11/23 15:18:48 [INFO] agent: …`, in local time. On standard output, log lines are indented by
-//! four spaces and interleaved with status lines ([`LogControl::say`]), which start with `==>`. During startup, log lines are
-//! buffered until the banner is complete ([`LogControl::release`]). In JSON mode, both kinds of lines are written as one object
-//! per line.
+//! Log lines use Serf's format, `2026/11/23 15:18:48 [INFO] agent: …`, in local time. On standard output they are
+//! indented by four spaces and interleaved with status lines, which are the messages that start with `==>`. During
+//! startup, log lines are buffered so that they appear after the banner, the block of status lines that describes
+//! the agent. In JSON mode, both kinds of lines are written as one object per line.
 //!
-//! Logging never blocks, even if nothing reads the output (see [`Stream`]).
+//! Logging never blocks, even if nothing reads the output (see [`OutputStream`]).
 
 mod stream;
 
@@ -21,153 +22,163 @@ use std::time::{Duration, Instant};
 use jiff::tz::TimeZone;
 use jiff::{Timestamp, ZonedDateTime};
 
-use self::stream::Stream;
+use self::stream::OutputStream;
 use super::StartError;
 use super::config::Config;
 use super::syslog::Syslog;
 use crate::node::files::regular_file;
-use crate::util::log_ring::{CLIENT_KEY, Level, LogRing, client_of, lock, name_of};
+use crate::util::log_ring::{
+    CLIENT_KEY, Level, LogRing, client_id_of, level_name, lock_ignoring_poison,
+};
 use crate::util::printable;
 
 /// Maximum number of lines buffered during startup. On overflow, all lines are printed ahead of the banner.
-const HELD_MAX: usize = 1024;
+const STARTUP_LINES_MAX: usize = 1024;
 /// How long the process waits at exit for its output to be read.
-const LAST_LINES_TIMEOUT: Duration = Duration::from_secs(1);
+const DRAIN_TIMEOUT: Duration = Duration::from_secs(1);
 /// Maximum line length in bytes. Longer lines are truncated.
 const LINE_BYTES_MAX: usize = 8 * 1024;
 /// The suffix of a truncated line.
-const CUT_MARK: &str = " [cut]";
+const TRUNCATION_SUFFIX: &str = " [cut]";
 
 /// The directories that may hold the time zone database.
-const ZONE_DIRECTORIES: [&str; 3] = ["/usr/share/zoneinfo", "/usr/lib/zoneinfo", "/etc/zoneinfo"];
+const ZONEINFO_DIRS: [&str; 3] = ["/usr/share/zoneinfo", "/usr/lib/zoneinfo", "/etc/zoneinfo"];
 
-/// The global logger, set by [`install`].
-static INSTALLED: OnceLock<LogControl> = OnceLock::new();
+/// The global logger, set by [`install_logger`].
+static LOGGER: OnceLock<Logger> = OnceLock::new();
 
-/// Whether log lines are printed.
-enum Gate {
+/// What happens to log lines that are destined for standard output.
+enum OutputMode {
     /// Lines are printed immediately.
-    Open,
+    Immediate,
     /// Newline-terminated lines are buffered during startup, so that they follow the banner.
-    Holding(Vec<(Level, String)>),
+    Buffering(Vec<(Level, String)>),
     /// Lines are discarded, because startup has failed and the error must remain the last line.
-    Shut,
+    Discarding,
 }
 
-/// The process-wide logger and its controls.
-pub struct LogControl {
-    /// The most recent lines.
+/// The process-wide logger. Besides implementing `log::Log`, it prints status lines and controls buffering and the
+/// log level.
+pub struct Logger {
+    /// The most recent lines, for `monitor` clients. It also applies the rate limit.
     pub(super) ring: Arc<LogRing>,
-    /// The minimum level for standard output.
+    /// The least severe level that is printed, as a `Level` discriminant.
     level: AtomicU8,
-    json: bool,
-    output: Stream,
-    writing: Mutex<Writing>,
+    is_json: bool,
+    stdout: OutputStream,
+    writer: Mutex<WriterState>,
     /// The thread that calls [`handle_timeout`](Self::handle_timeout).
-    attendant: OnceLock<ThreadId>,
+    event_loop_thread: OnceLock<ThreadId>,
 }
 
-struct Writing {
+/// The logger's mutable state. Holding its lock while writing keeps lines in the same order in all destinations.
+struct WriterState {
     syslog: Option<Syslog>,
-    gate: Gate,
+    mode: OutputMode,
 }
 
-impl LogControl {
-    fn new(output: Stream, json: bool, syslog: Option<Syslog>) -> Self {
-        let gate = Gate::Open;
+impl Logger {
+    fn new(stdout: OutputStream, is_json: bool, syslog: Option<Syslog>) -> Self {
+        let mode = OutputMode::Immediate;
         Self {
             ring: Arc::new(LogRing::new()),
             level: AtomicU8::new(Level::Info as u8),
-            json,
-            output,
-            writing: Mutex::new(Writing { syslog, gate }),
-            attendant: OnceLock::new(),
+            is_json,
+            stdout,
+            writer: Mutex::new(WriterState { syslog, mode }),
+            event_loop_thread: OnceLock::new(),
         }
     }
 
-    /// Registers the current thread as the one that calls [`handle_timeout`](Self::handle_timeout) at
-    /// [`poll_timeout`](Self::poll_timeout). That thread's lines can then be batched, except for warnings and errors.
-    pub(super) fn attend(&self) {
-        let _ = self.attendant.set(thread::current().id());
+    /// Registers the current thread as the event loop thread, which must call
+    /// [`handle_timeout`](Self::handle_timeout) at the time that [`poll_timeout`](Self::poll_timeout) returns.
+    ///
+    /// Only this thread's lines are batched, because only this thread is certain to flush them in time. Warnings and
+    /// errors are never batched.
+    pub(super) fn register_event_loop_thread(&self) {
+        let _ = self.event_loop_thread.set(thread::current().id());
     }
 
     /// When the batched lines are due to be written.
     pub(super) fn poll_timeout(&self) -> Option<Instant> {
-        self.output.poll_timeout()
+        self.stdout.poll_timeout()
     }
 
     /// Flushes the batched lines if they are due.
     pub(super) fn handle_timeout(&self, now: Instant) {
-        self.output.handle_timeout(now);
+        self.stdout.handle_timeout(now);
     }
 
     /// Sets the minimum level for standard output.
     pub fn set_level(&self, level: Level) {
         self.level.store(level as u8, Ordering::Relaxed);
-        // Monitors may ask for debug lines at any time.
+        // Debug lines are always generated, because a `monitor` client may request them at any time.
         ::log::set_max_level(level.max(Level::Debug).to_level_filter());
     }
 
     /// Prints status text verbatim on standard output, in order with the log lines.
-    pub fn say(&self, text: &str) {
-        self.say_at(Level::Info, text);
+    pub fn print_status(&self, text: &str) {
+        self.print_status_at(Level::Info, text);
     }
 
-    fn say_at(&self, level: Level, text: &str) {
-        self.output.push(&if self.json {
-            own_as_json(&local_time(), level, text)
+    fn print_status_at(&self, level: Level, text: &str) {
+        self.stdout.push(&if self.is_json {
+            status_to_json(&local_time(), level, text)
         } else {
             format!("{text}\n")
         });
     }
 
     /// Prints the buffered warnings, followed by the reason why startup failed. Later log lines are discarded.
-    pub fn say_failure(&self, text: &str) {
-        self.show_warnings();
-        self.say_end(text);
+    pub fn print_startup_failure(&self, text: &str) {
+        self.flush_warnings();
+        self.print_final_error(text);
     }
 
-    /// Like `say_failure`, but omits the warnings logged since [`show_warnings`](Self::show_warnings), which would repeat the
-    /// error.
-    pub fn say_end(&self, text: &str) {
-        lock(&self.writing).gate = Gate::Shut;
-        self.say_at(Level::Error, text);
+    /// Prints the reason why startup failed, and discards all buffered and later log lines.
+    ///
+    /// Unlike `print_startup_failure`, this does not print the buffered warnings first. Use it when they would only
+    /// repeat the error.
+    pub fn print_final_error(&self, text: &str) {
+        lock_ignoring_poison(&self.writer).mode = OutputMode::Discarding;
+        self.print_status_at(Level::Error, text);
     }
 
     /// Prints the buffered warnings and errors.
-    pub fn show_warnings(&self) {
-        if let Gate::Holding(held) = &mut lock(&self.writing).gate {
-            let warnings = held.extract_if(.., |(level, _)| *level <= Level::Warn);
-            warnings.for_each(|(_, line)| self.output.push(&line));
+    pub fn flush_warnings(&self) {
+        if let OutputMode::Buffering(buffered) = &mut lock_ignoring_poison(&self.writer).mode {
+            let warnings = buffered.extract_if(.., |(level, _)| *level <= Level::Warn);
+            warnings.for_each(|(_, line)| self.stdout.push(&line));
         }
     }
 
-    /// Prints the lines buffered since [`install`], and stops buffering. Idempotent.
-    pub fn release(&self) {
-        lock(&self.writing).release(&self.output);
+    /// Prints the lines buffered since [`install_logger`], and stops buffering. Idempotent.
+    pub fn flush_startup_buffer(&self) {
+        lock_ignoring_poison(&self.writer).flush_startup_buffer(&self.stdout);
     }
 
     /// Waits briefly for all lines to be written. Call this before the process exits.
     pub fn drain(&self) {
-        self.output.drain(Instant::now() + LAST_LINES_TIMEOUT);
+        self.stdout.drain(Instant::now() + DRAIN_TIMEOUT);
     }
 
-    /// The numbers of lines dropped by standard output and by syslog. The ring buffer received these lines regardless.
-    pub fn dropped(&self) -> (u64, u64) {
-        let syslog = &lock(&self.writing).syslog;
+    /// Returns the number of lines dropped by standard output and by syslog, in that order. The ring buffer still
+    /// received those lines.
+    pub fn dropped_counts(&self) -> (u64, u64) {
+        let syslog = &lock_ignoring_poison(&self.writer).syslog;
         (
-            self.output.dropped(),
-            syslog.as_ref().map_or(0, |syslog| syslog.dropped),
+            self.stdout.dropped_count(),
+            syslog.as_ref().map_or(0, |syslog| syslog.dropped_count),
         )
     }
 }
 
-/// Standard error, set by [`install`].
-static ERRORS: OnceLock<Stream> = OnceLock::new();
+/// Standard error, set by [`install_logger`].
+static STDERR: OnceLock<OutputStream> = OnceLock::new();
 
-/// Prints newline-terminated lines on standard error, as Serf does.
-pub(super) fn say_error(lines: &str) {
-    if let Some(stream) = ERRORS.get() {
+/// Prints newline-terminated lines on standard error without blocking. Does nothing before the logger is installed.
+pub(super) fn print_to_stderr(lines: &str) {
+    if let Some(stream) = STDERR.get() {
         stream.push(lines);
     }
 }
@@ -175,71 +186,77 @@ pub(super) fn say_error(lines: &str) {
 /// Installs the global logger.
 ///
 /// # Errors
-/// A logger is already installed, or standard output or syslog cannot be opened.
-pub(super) fn install(config: &Config) -> Result<&'static LogControl, StartError> {
+///
+/// Fails if a logger is already installed, or if standard output or syslog cannot be opened.
+pub(super) fn install_logger(config: &Config) -> Result<&'static Logger, StartError> {
     let syslog = config.syslog.map(Syslog::connect).transpose()?;
-    let new = LogControl::new(stdout(config.log_json)?, config.log_json, syslog);
-    lock(&new.writing).gate = Gate::Holding(Vec::new());
-    let control = INSTALLED.get_or_init(|| new);
-    ::log::set_logger(control)?;
+    let new_logger = Logger::new(open_stdout(config.log_json)?, config.log_json, syslog);
+    lock_ignoring_poison(&new_logger.writer).mode = OutputMode::Buffering(Vec::new());
+    let logger = LOGGER.get_or_init(|| new_logger);
+    ::log::set_logger(logger)?;
     // Standard error is rarely needed, but is opened now because inspecting it may block on a disk.
-    if let Ok(stream) = Stream::open(io::stderr(), |_| String::new()) {
-        let _ = ERRORS.set(stream);
+    if let Ok(stream) = OutputStream::open(io::stderr(), |_| String::new()) {
+        let _ = STDERR.set(stream);
     }
-    control.set_level(config.log_level.unwrap_or(Level::Info));
-    show_at_panic(control);
-    Ok(control)
+    logger.set_level(config.log_level.unwrap_or(Level::Info));
+    install_panic_hook(logger);
+    Ok(logger)
 }
 
 /// Installs a panic hook that first flushes the pending lines, which may explain the panic.
-fn show_at_panic(control: &'static LogControl) {
-    let report = std::panic::take_hook();
+fn install_panic_hook(logger: &'static Logger) {
+    let previous_hook = std::panic::take_hook();
     std::panic::set_hook(Box::new(move |panic| {
         // The panicking thread may hold this lock.
-        if let Ok(mut writing) = control.writing.try_lock() {
-            writing.release(&control.output);
+        if let Ok(mut writer) = logger.writer.try_lock() {
+            writer.flush_startup_buffer(&logger.stdout);
         }
-        control.drain();
-        report(panic);
+        logger.drain();
+        previous_hook(panic);
     }));
 }
 
 /// The current local time, for display. The time zone lookup is cached, even if it finds none.
 pub(super) fn local_time() -> ZonedDateTime {
     static ZONE: OnceLock<TimeZone> = OnceLock::new();
-    let zone = ZONE.get_or_init(|| time_zone(&std::env::var("TZ").unwrap_or_default()));
+    let zone = ZONE.get_or_init(|| load_time_zone(&std::env::var("TZ").unwrap_or_default()));
     Timestamp::now().to_zoned_datetime(zone.clone())
 }
 
-/// The time zone in the `TZ` variable, such as `Europe/Berlin`, or else the system's zone. The name is resolved here, because
-/// the library would keep an index of all zones in memory to do so.
-fn time_zone(named: &str) -> TimeZone {
-    let name = named.trim_start_matches(':');
-    let mut files = ZONE_DIRECTORIES
-        .map(|folder| Path::new(folder).join(name))
+/// Loads the time zone named by the `TZ` variable, such as `Europe/Berlin`, or else the system's zone.
+///
+/// The zone file is read directly, because `jiff` would keep an index of all zones in memory to look up a name.
+fn load_time_zone(tz_variable: &str) -> TimeZone {
+    let name = tz_variable.trim_start_matches(':');
+    let mut candidate_paths = ZONEINFO_DIRS
+        .map(|dir| Path::new(dir).join(name))
         .into_iter();
-    let zone = files.find_map(|path| TimeZone::tzif(name, &regular_file::read(&path).ok()?).ok());
+    let zone = candidate_paths
+        .find_map(|path| TimeZone::tzif(name, &regular_file::read(&path).ok()?).ok());
     zone.unwrap_or_else(TimeZone::system)
 }
 
-fn stdout(json: bool) -> Result<Stream, StartError> {
-    Stream::open(io::stdout(), move |count| notice(json, count)).map_err(StartError::Stdout)
+fn open_stdout(is_json: bool) -> Result<OutputStream, StartError> {
+    OutputStream::open(io::stdout(), move |count| {
+        format_drop_notice(is_json, count)
+    })
+    .map_err(StartError::Stdout)
 }
 
 /// Prints a fatal error on standard output, through the logger if one is installed, and waits briefly for the write.
-pub fn say_last(text: &str) {
-    if INSTALLED.get().is_none()
-        && let Ok(output) = stdout(false)
+pub fn print_fatal_error(text: &str) {
+    if LOGGER.get().is_none()
+        && let Ok(output) = open_stdout(false)
     {
-        let _ = INSTALLED.set(LogControl::new(output, false, None));
+        let _ = LOGGER.set(Logger::new(output, false, None));
     }
-    if let Some(control) = INSTALLED.get() {
-        control.say_failure(text);
-        control.drain();
+    if let Some(logger) = LOGGER.get() {
+        logger.print_startup_failure(text);
+        logger.drain();
     }
 }
 
-impl ::log::Log for LogControl {
+impl ::log::Log for Logger {
     fn enabled(&self, _: &::log::Metadata<'_>) -> bool {
         true
     }
@@ -250,28 +267,35 @@ impl ::log::Log for LogControl {
             return;
         }
         let level = record.level();
-        let is_shown = level as u8 <= self.level.load(Ordering::Relaxed);
-        // Rate limiting does not apply to debug lines that are being printed.
-        let whole = (is_shown && level > Level::Info).then(String::new);
-        let Some(left_out) = whole.or_else(|| self.ring.admit(Instant::now(), record)) else {
+        let is_printed = level as u8 <= self.level.load(Ordering::Relaxed);
+        // Debug lines that the user asked to print bypass rate limiting. For other lines, `admit` returns `None` to
+        // suppress the line, or a note about earlier suppressed lines to append.
+        let rate_limit_bypass = (is_printed && level > Level::Info).then(String::new);
+        let Some(suppressed_note) =
+            rate_limit_bypass.or_else(|| self.ring.admit(Instant::now(), record))
+        else {
             return;
         };
-        let about = client_of(record);
-        let writing = &mut *lock(&self.writing);
+        let client_id = client_id_of(record);
+        let writer = &mut *lock_ignoring_poison(&self.writer);
         let now = local_time();
-        let line = line(&now, level, &format_args!("{}{left_out}", record.args()));
-        self.ring.push(level, about, &line);
-        if is_shown {
-            if let Some(syslog) = &mut writing.syslog {
-                syslog.send(&now, level, message_of(&line));
+        let line = format_line(
+            &now,
+            level,
+            &format_args!("{}{suppressed_note}", record.args()),
+        );
+        self.ring.push(level, client_id, &line);
+        if is_printed {
+            if let Some(syslog) = &mut writer.syslog {
+                syslog.send(&now, level, strip_time_and_level(&line));
             }
-            let line = printed(self.json, &now, level, about, &line);
-            let attendant = self.attendant.get();
-            let can_wait =
-                level > Level::Warn && attendant.is_some_and(|id| *id == thread::current().id());
-            match writing.gate {
-                Gate::Open if can_wait => self.output.push_later(&line),
-                _ => writing.print(level, line, &self.output),
+            let line = format_for_stdout(self.is_json, &now, level, client_id, &line);
+            let event_loop_thread = self.event_loop_thread.get();
+            let can_batch = level > Level::Warn
+                && event_loop_thread.is_some_and(|id| *id == thread::current().id());
+            match writer.mode {
+                OutputMode::Immediate if can_batch => self.stdout.push_batched(&line),
+                _ => writer.print(level, line, &self.stdout),
             }
         }
     }
@@ -279,95 +303,99 @@ impl ::log::Log for LogControl {
     fn flush(&self) {}
 }
 
-impl Writing {
-    /// Prints, buffers or discards a line, depending on the gate.
-    fn print(&mut self, level: Level, line: String, output: &Stream) {
-        match &mut self.gate {
-            Gate::Open => output.push(&line),
-            Gate::Holding(held) if held.len() < HELD_MAX => held.push((level, line)),
-            Gate::Holding(_) => {
-                self.release(output);
+impl WriterState {
+    /// Prints, buffers or discards a line, depending on the output mode.
+    fn print(&mut self, level: Level, line: String, output: &OutputStream) {
+        match &mut self.mode {
+            OutputMode::Immediate => output.push(&line),
+            OutputMode::Buffering(buffered) if buffered.len() < STARTUP_LINES_MAX => {
+                buffered.push((level, line))
+            }
+            OutputMode::Buffering(_) => {
+                self.flush_startup_buffer(output);
                 output.push(&line);
             }
-            Gate::Shut => {}
+            OutputMode::Discarding => {}
         }
     }
 
     /// Prints the buffered lines.
-    fn release(&mut self, output: &Stream) {
-        if let Gate::Holding(held) = &self.gate {
-            held.iter().for_each(|(_, line)| output.push(line));
-            self.gate = Gate::Open;
+    fn flush_startup_buffer(&mut self, output: &OutputStream) {
+        if let OutputMode::Buffering(buffered) = &self.mode {
+            buffered.iter().for_each(|(_, line)| output.push(line));
+            self.mode = OutputMode::Immediate;
         }
     }
 }
 
 /// Formats the log line that reports dropped lines.
-fn notice(json: bool, count: u64) -> String {
-    let text = format_args!("agent: Dropped {count} log lines: standard output was blocked");
+fn format_drop_notice(is_json: bool, dropped_count: u64) -> String {
+    let message =
+        format_args!("agent: Dropped {dropped_count} log lines: standard output was blocked");
     let now = local_time();
-    let line = line(&now, Level::Warn, &text);
-    printed(json, &now, Level::Warn, None, &line)
+    let line = format_line(&now, Level::Warn, &message);
+    format_for_stdout(is_json, &now, Level::Warn, None, &line)
 }
 
-/// Formats a log line, without a newline.
-fn line(now: &ZonedDateTime, level: Level, message: &fmt::Arguments<'_>) -> String {
+/// Formats a log line without a newline, escaping control characters and truncating it to `LINE_BYTES_MAX`.
+fn format_line(now: &ZonedDateTime, level: Level, message: &fmt::Arguments<'_>) -> String {
     let (year, month, day) = (now.year(), now.month(), now.day());
     let (hour, minute, second) = (now.hour(), now.minute(), now.second());
-    let mut line = String::with_capacity(160);
-    // Format by hand, because `strftime` would dominate the cost, and every received message is logged, if only for monitors.
+    let mut log_line = String::with_capacity(160);
+    // Format the time by hand, because `strftime` would dominate the cost. This is a hot path: every received
+    // message is logged, even if only for monitors.
     let _ = write!(
-        line,
+        log_line,
         "{year}/{month:02}/{day:02} {hour:02}:{minute:02}:{second:02} [{}] {message}",
-        name_of(level)
+        level_name(level)
     );
-    if let Cow::Owned(shown) = printable::entry(&line) {
-        line = shown;
+    if let Cow::Owned(escaped) = printable::escape_log_entry(&log_line) {
+        log_line = escaped;
     }
-    if line.len() > LINE_BYTES_MAX {
-        line.truncate(line.floor_char_boundary(LINE_BYTES_MAX - CUT_MARK.len()));
-        line.push_str(CUT_MARK);
+    if log_line.len() > LINE_BYTES_MAX {
+        log_line.truncate(log_line.floor_char_boundary(LINE_BYTES_MAX - TRUNCATION_SUFFIX.len()));
+        log_line.push_str(TRUNCATION_SUFFIX);
     }
-    line
+    log_line
 }
 
 /// Strips the time and level from a log line.
-fn message_of(line: &str) -> &str {
+fn strip_time_and_level(line: &str) -> &str {
     line.split_once("] ").map_or(line, |(_, message)| message)
 }
 
 /// Formats a log line for standard output, including the newline.
-fn printed(
-    json: bool,
+fn format_for_stdout(
+    is_json: bool,
     now: &ZonedDateTime,
     level: Level,
-    about: Option<u64>,
+    client_id: Option<u64>,
     line: &str,
 ) -> String {
-    if !json {
+    if !is_json {
         return format!("    {line}\n");
     }
-    let mut object = json_of(now, level, message_of(line));
-    if let (Some(client), Some(object)) = (about, object.as_object_mut()) {
+    let mut object = json_record(now, level, strip_time_and_level(line));
+    if let (Some(client), Some(object)) = (client_id, object.as_object_mut()) {
         object.insert(CLIENT_KEY.to_owned(), client.into());
     }
     format!("{object}\n")
 }
 
 /// Formats status text as newline-terminated JSON objects, skipping empty lines.
-fn own_as_json(now: &ZonedDateTime, level: Level, text: &str) -> String {
-    let words = text.lines().map(str::trim);
-    let words = words.map(|line| line.strip_prefix("==> ").unwrap_or(line));
-    let objects = words.filter(|line| !line.is_empty());
+fn status_to_json(now: &ZonedDateTime, level: Level, text: &str) -> String {
+    let messages = text.lines().map(str::trim);
+    let messages = messages.map(|line| line.strip_prefix("==> ").unwrap_or(line));
+    let objects = messages.filter(|line| !line.is_empty());
     objects
-        .map(|line| format!("{}\n", json_of(now, level, line)))
+        .map(|line| format!("{}\n", json_record(now, level, line)))
         .collect()
 }
 
-fn json_of(now: &ZonedDateTime, level: Level, message: &str) -> serde_json::Value {
+fn json_record(now: &ZonedDateTime, level: Level, message: &str) -> serde_json::Value {
     serde_json::json!({
         "time": format!("{:.3}", now.timestamp()),
-        "level": name_of(level),
+        "level": level_name(level),
         "message": message,
     })
 }

@@ -1,13 +1,14 @@
-//! Metrics under Serf's names, sent to collectors every second and printed on SIGUSR1.
+//! Reports metrics under Serf's names: every second to the configured collectors, and on SIGUSR1 to standard error.
 //!
-//! statsd (UDP) and statsite (TCP) use the same line format: counters are deltas since the last report, and gauges are absolute.
-//! Each collector has its own thread, because name resolution, connecting and writing can block. Reports are dropped while that
-//! thread is busy.
+//! A collector is a statsd (UDP) or statsite (TCP) server. Both use the same line format, in which counters are
+//! deltas since the last report and gauges are absolute. Each collector has its own thread, because name resolution,
+//! connecting and writing can block. Reports are dropped while that thread is busy.
 //!
-//! On SIGUSR1, Serf prints one block per recent ten-second interval. This agent prints a single block of totals since startup:
-//! `[G]` gauges, `[C]` counters and `[S]` samples in Serf's format, followed by the sections of `stats` as `info` prints them.
+//! On SIGUSR1, Serf prints one block per recent ten-second interval. This agent prints a single block of totals
+//! since startup: `[G]` gauges, `[C]` counters and `[S]` samples in Serf's format, followed by the sections of
+//! `stats` as `info` prints them.
 //!
-//! Source of the names and the format: the output of a running Serf agent (go-metrics, service `serf-agent`).
+//! The names and the format were taken from the output of a running Serf agent (go-metrics, service `serf-agent`).
 
 use std::cell::Cell;
 use std::collections::BTreeMap;
@@ -21,34 +22,35 @@ use std::time::{Duration, Instant};
 
 use log::warn;
 
-use super::config::{Config, Protocol, host_name};
-use super::log::{LogControl, local_time};
-use crate::gossip::{Gossip, Queue};
-use crate::model::{Event, MemberEventKind, RpcFigures, StatValue};
+use super::config::{CollectorProtocol, Config, host_name};
+use super::log::{Logger, local_time};
+use crate::gossip::{BroadcastKind, Gossip};
+use crate::model::{Event, MemberEventKind, RpcStats, StatValue};
 use crate::node::Node;
-use crate::reactor::{descriptor_limit, machine_time, processor_time};
-use crate::rpc::ProcessFigures;
+use crate::reactor::{cpu_time, descriptor_limit, system_uptime};
+use crate::rpc::ProcessStatsFn;
 use crate::serf::Serf;
-use crate::util::address::AddrParts;
+use crate::util::address::HostPort;
 use crate::util::keepalive;
 
 /// The prefix of all metric names.
-const SERVICE: &str = "serf-agent";
+const METRIC_PREFIX: &str = "serf-agent";
 /// Time between reports.
-const INTERVAL: Duration = Duration::from_secs(1);
-/// Number of event and query names that are counted individually between two reports.
-const NAMES_MAX: usize = 256;
-/// Largest datagram, in bytes, so that it fits an Ethernet frame.
+const REPORT_INTERVAL: Duration = Duration::from_secs(1);
+/// The maximum number of distinct event and query names that get their own counter in one report. Names come from
+/// the network, so their number must be bounded.
+const EVENT_NAMES_MAX: usize = 256;
+/// The maximum size of a statsd datagram in bytes, chosen to fit in an Ethernet frame.
 const DATAGRAM_BYTES_MAX: usize = 1400;
 /// Timeout for connecting and writing to a collector, and the delay between attempts.
 const COLLECTOR_TIMEOUT: Duration = Duration::from_secs(5);
 /// Minimum interval between warnings about an unreachable collector.
 const UNREACHABLE_WARNING_INTERVAL: Duration = Duration::from_secs(60 * 60);
 
-/// All counters.
-fn totals(rpc: &RpcFigures, serf: &Serf) -> [(&'static str, u64); 16] {
-    let (gossip, tally) = (serf.gossip().counters(), serf.event_tally());
-    let members = |kind: MemberEventKind| tally.members[kind as usize];
+/// Returns the cumulative value of each counter.
+fn counter_totals(rpc: &RpcStats, serf: &Serf) -> [(&'static str, u64); 16] {
+    let (gossip, event_counts) = (serf.gossip().counters(), serf.event_counts());
+    let member_events = |kind: MemberEventKind| event_counts.member_events[kind as usize];
     [
         ("agent.ipc.accept", rpc.accepted),
         ("agent.ipc.command", rpc.requests),
@@ -60,90 +62,104 @@ fn totals(rpc: &RpcFigures, serf: &Serf) -> [(&'static str, u64); 16] {
         ("memberlist.tcp.sent", gossip.stream_bytes_out),
         ("memberlist.udp.received", gossip.bytes_in),
         ("memberlist.udp.sent", gossip.bytes_out),
-        ("serf.events", tally.events),
-        ("serf.member.failed", members(MemberEventKind::Failed)),
-        ("serf.member.join", members(MemberEventKind::Join)),
-        ("serf.member.left", members(MemberEventKind::Leave)),
-        ("serf.member.update", members(MemberEventKind::Update)),
-        ("serf.queries", tally.queries),
+        ("serf.events", event_counts.user_events),
+        ("serf.member.failed", member_events(MemberEventKind::Failed)),
+        ("serf.member.join", member_events(MemberEventKind::Join)),
+        ("serf.member.left", member_events(MemberEventKind::Leave)),
+        ("serf.member.update", member_events(MemberEventKind::Update)),
+        ("serf.queries", event_counts.queries),
     ]
 }
 
-/// Gauges.
-fn gauges(gossip: &Gossip) -> [(&'static str, u64); 4] {
+/// Returns the current value of each gauge.
+fn gauge_values(gossip: &Gossip) -> [(&'static str, u64); 4] {
     [
         ("memberlist.health.score", u64::from(gossip.health_score())),
-        ("serf.queue.Event", gossip.queued(Queue::Events) as u64),
-        ("serf.queue.Intent", gossip.queued(Queue::Intents) as u64),
-        ("serf.queue.Query", gossip.queued(Queue::Queries) as u64),
+        (
+            "serf.queue.Event",
+            gossip.queue_len(BroadcastKind::Events) as u64,
+        ),
+        (
+            "serf.queue.Intent",
+            gossip.queue_len(BroadcastKind::Intents) as u64,
+        ),
+        (
+            "serf.queue.Query",
+            gossip.queue_len(BroadcastKind::Queries) as u64,
+        ),
     ]
 }
 
-/// The report that SIGUSR1 prints.
-pub(super) fn block(node: &Node<Serf>) -> String {
-    let (serf, rpc) = (node.cluster(), node.sessions());
+/// Formats the metrics dump that is printed on SIGUSR1.
+pub(super) fn format_signal_dump(node: &Node<Serf>) -> String {
+    let (serf, sessions) = (node.cluster(), node.sessions());
     let now = local_time().timestamp();
-    let stamp = now.strftime("[%Y-%m-%d %H:%M:%S +0000 UTC]").to_string();
+    let timestamp = now.strftime("[%Y-%m-%d %H:%M:%S +0000 UTC]").to_string();
     let gossip = serf.gossip();
-    let mut text = String::new();
+    let mut dump = String::new();
     // Writing to a `String` cannot fail.
-    for (name, value) in gauges(gossip) {
-        let _ = writeln!(text, "{stamp}[G] '{SERVICE}.{name}': {value}.000");
+    for (name, value) in gauge_values(gossip) {
+        let _ = writeln!(dump, "{timestamp}[G] '{METRIC_PREFIX}.{name}': {value}.000");
     }
     let counters = gossip.counters();
-    for (name, total) in totals(&rpc.figures(), serf) {
+    for (name, total) in counter_totals(&sessions.rpc_stats(), serf) {
         let _ = writeln!(
-            text,
-            "{stamp}[C] '{SERVICE}.{name}': Count: {total} Sum: {total}.000"
+            dump,
+            "{timestamp}[C] '{METRIC_PREFIX}.{name}': Count: {total} Sum: {total}.000"
         );
     }
-    // In milliseconds, as in Serf.
-    let sum = micros_to_millis(counters.probe_ack_micros);
+    // The only sample is the probe round-trip time, which Serf reports in milliseconds.
+    let sum = format_micros_as_millis(counters.probe_ack_micros);
     let (count, mean) = (
         counters.probe_acks,
-        micros_to_millis(counters.probe_ack_micros / counters.probe_acks.max(1)),
+        format_micros_as_millis(counters.probe_ack_micros / counters.probe_acks.max(1)),
     );
     let _ = writeln!(
-        text,
-        "{stamp}[S] '{SERVICE}.memberlist.probeNode': Count: {count} Mean: {mean} Sum: {sum}"
+        dump,
+        "{timestamp}[S] '{METRIC_PREFIX}.memberlist.probeNode': Count: {count} Mean: {mean} Sum: {sum}"
     );
     for name in ["gossip", "handlers", "process", "refused", "rpc", "serf"] {
-        let _ = writeln!(text, "{name}:");
-        rpc.show_section(serf, name, &mut |key, value| {
-            let _ = writeln!(text, "\t{key} = {value}");
+        let _ = writeln!(dump, "{name}:");
+        sessions.visit_section(serf, name, &mut |key, value| {
+            let _ = writeln!(dump, "\t{key} = {value}");
         });
     }
-    text
+    dump
 }
 
-/// Tracks the process start time as a Unix timestamp. Hosts without a real-time clock boot in 1970 and learn the time later.
-struct Start {
+/// Tracks the process start time as a Unix timestamp.
+///
+/// The time cannot simply be recorded once, because a host without a real-time clock boots in 1970 and sets its
+/// clock later. It is derived from the host's uptime instead.
+struct ProcessStartTime {
     /// The host's uptime when the process started.
-    machine: Duration,
-    /// The last reported start time.
-    told: Cell<i64>,
+    uptime_at_start: Duration,
+    /// The start time that was last reported, in seconds since the Unix epoch.
+    last_reported_secs: Cell<i64>,
 }
 
-impl Start {
+impl ProcessStartTime {
     fn now() -> Self {
         Self {
-            machine: machine_time(),
-            told: Cell::new(local_time().timestamp().as_second()),
+            uptime_at_start: system_uptime(),
+            last_reported_secs: Cell::new(local_time().timestamp().as_second()),
         }
     }
 
-    /// The start time according to the current wall clock. Clock adjustments of up to ten seconds are ignored.
-    fn seconds(&self, now: i64, machine: Duration) -> u64 {
-        let age = machine.saturating_sub(self.machine).as_secs();
-        let start = now.saturating_sub_unsigned(age);
-        if start.abs_diff(self.told.get()) > 10 {
-            self.told.set(start);
+    /// Returns the start time according to the current wall clock. Clock adjustments of up to ten seconds are
+    /// ignored, which keeps the value stable.
+    fn unix_seconds(&self, now_secs: i64, uptime: Duration) -> u64 {
+        let age_secs = uptime.saturating_sub(self.uptime_at_start).as_secs();
+        let start_secs = now_secs.saturating_sub_unsigned(age_secs);
+        if start_secs.abs_diff(self.last_reported_secs.get()) > 10 {
+            self.last_reported_secs.set(start_secs);
         }
-        self.told.get().try_into().unwrap_or_default()
+        self.last_reported_secs.get().try_into().unwrap_or_default()
     }
 }
 
-/// The values that come from the operating system. They are cached, because the system calls would dominate the cost of `stats`.
+/// Process statistics from the operating system. A sample is reused for `MAX_AGE`, because the system calls would
+/// otherwise dominate the cost of a `stats` request.
 #[derive(Clone, Copy)]
 struct ProcessSample {
     taken_at: Instant,
@@ -156,26 +172,27 @@ struct ProcessSample {
 impl ProcessSample {
     const MAX_AGE: Duration = Duration::from_millis(1);
 
-    fn take(start: &Start) -> Self {
+    fn capture(start: &ProcessStartTime) -> Self {
         Self {
             taken_at: Instant::now(),
-            cpu_time: processor_time(),
+            cpu_time: cpu_time(),
             descriptor_limit: descriptor_limit(),
-            start_time: start.seconds(local_time().timestamp().as_second(), machine_time()),
+            start_time: start.unix_seconds(local_time().timestamp().as_second(), system_uptime()),
         }
     }
 }
 
-/// The process metrics. `start_time` is a Unix timestamp in seconds, and `cpu_millis` is the CPU time used so far.
-pub(super) fn process(log: &'static LogControl, config: &Config) -> ProcessFigures {
+/// Returns a callback that reports the `process` section of `stats`. `start_time` is a Unix timestamp in seconds,
+/// and `cpu_millis` is the CPU time used so far.
+pub(super) fn process_stats_source(log: &'static Logger, config: &Config) -> ProcessStatsFn {
     let domain = config.dns_domain.trim_end_matches('.').to_ascii_lowercase();
     let domain = config.dns_addr.as_ref().map(|_| domain);
-    let start = Start::now();
-    let last_sample = Cell::new(ProcessSample::take(&start));
+    let start = ProcessStartTime::now();
+    let last_sample = Cell::new(ProcessSample::capture(&start));
     let memory_budget = config.memory_budget().bytes() as u64;
     Box::new(move |visit| {
         if last_sample.get().taken_at.elapsed() >= ProcessSample::MAX_AGE {
-            last_sample.set(ProcessSample::take(&start));
+            last_sample.set(ProcessSample::capture(&start));
         }
         let sample = last_sample.get();
         if let Some(time) = sample.cpu_time {
@@ -188,108 +205,133 @@ pub(super) fn process(log: &'static LogControl, config: &Config) -> ProcessFigur
         if let Some(domain) = &domain {
             visit("dns_domain", StatValue::Text(domain));
         }
-        let (lost, lost_syslog) = log.dropped();
-        visit("log_lines_lost", lost.into());
-        visit("log_lines_lost_syslog", lost_syslog.into());
-        visit("log_lines_suppressed", log.ring.left_out().into());
+        let (stdout_dropped, syslog_dropped) = log.dropped_counts();
+        visit("log_lines_lost", stdout_dropped.into());
+        visit("log_lines_lost_syslog", syslog_dropped.into());
+        visit("log_lines_suppressed", log.ring.suppressed_count().into());
         visit("memory_budget_bytes", memory_budget.into());
         visit("start_time", sample.start_time.into());
         visit("version", StatValue::Text(env!("CARGO_PKG_VERSION")));
     })
 }
 
-fn micros_to_millis(micros: u64) -> String {
+fn format_micros_as_millis(micros: u64) -> String {
     format!("{}.{:03}", micros / 1000, micros % 1000)
 }
 
-/// Reports metrics to collectors.
-pub(super) struct Reporter {
-    host: String,
+/// Builds a report every second and hands it to the collector threads.
+pub(super) struct MetricsReporter {
+    hostname: String,
     /// The channels to the collector threads.
     collectors: Vec<SyncSender<Arc<[String]>>>,
-    /// Counts since the last report, by name.
-    counts: BTreeMap<String, u64>,
-    /// Totals at the last report, to compute the differences.
-    totals: BTreeMap<&'static str, u64>,
+    /// The counter increments for the next report, by metric name.
+    pending_counts: BTreeMap<String, u64>,
+    /// The counter totals at the last report, from which the deltas are computed.
+    previous_totals: BTreeMap<&'static str, u64>,
     /// When to call [`report`](Self::report).
-    pub(super) due: Instant,
+    pub(super) next_report_at: Instant,
 }
 
-impl Reporter {
+impl MetricsReporter {
     /// Spawns a thread for each collector.
-    pub(super) fn new(now: Instant, collectors: &[(Protocol, AddrParts)]) -> io::Result<Self> {
-        let start = |(protocol, address): &(Protocol, AddrParts)| {
+    pub(super) fn new(
+        now: Instant,
+        collectors: &[(CollectorProtocol, HostPort)],
+    ) -> io::Result<Self> {
+        let spawn_collector = |(protocol, address): &(CollectorProtocol, HostPort)| {
             let (sender, reports) = sync_channel(1);
             let (protocol, address) = (*protocol, address.clone());
-            thread::Builder::new().spawn(move || deliver(protocol, &address, &reports))?;
+            thread::Builder::new().spawn(move || run_collector(protocol, &address, &reports))?;
             Ok(sender)
         };
         Ok(Self {
-            host: host_name(),
-            collectors: collectors.iter().map(start).collect::<io::Result<_>>()?,
-            counts: BTreeMap::new(),
-            totals: BTreeMap::new(),
-            due: now,
+            hostname: host_name(),
+            collectors: collectors
+                .iter()
+                .map(spawn_collector)
+                .collect::<io::Result<_>>()?,
+            pending_counts: BTreeMap::new(),
+            previous_totals: BTreeMap::new(),
+            next_report_at: now,
         })
     }
 
     /// Counts a user event or a query by its name.
     pub(super) fn handle_event(&mut self, event: &Event) {
-        let (what, name) = match event {
+        let (prefix, name) = match event {
             Event::Member(_) => return,
             Event::User(event) => ("serf.events", &event.name),
             Event::Query(event) => ("serf.queries", &event.name),
         };
-        if self.counts.len() < NAMES_MAX {
+        if self.pending_counts.len() < EVENT_NAMES_MAX {
             // These characters are delimiters in the statsd protocol.
             let name = name.replace([':', ' ', '|', '@', '\n'], "_");
-            *self.counts.entry(format!("{what}.{name}")).or_default() += 1;
+            *self
+                .pending_counts
+                .entry(format!("{prefix}.{name}"))
+                .or_default() += 1;
         }
     }
 
-    /// Sends a report.
-    pub(super) fn report(&mut self, now: Instant, rpc: &RpcFigures, serf: &Serf) {
-        self.due = now + INTERVAL;
-        let lines = self.lines(&totals(rpc, serf), &gauges(serf.gossip()));
+    /// Sends a report to every collector and schedules the next one.
+    pub(super) fn report(&mut self, now: Instant, rpc: &RpcStats, serf: &Serf) {
+        self.next_report_at = now + REPORT_INTERVAL;
+        let lines =
+            self.build_report_lines(&counter_totals(rpc, serf), &gauge_values(serf.gossip()));
         for collector in &self.collectors {
             // Drop the report if the thread is still busy with an earlier report.
             let _ = collector.try_send(Arc::clone(&lines));
         }
     }
 
-    fn lines(
+    /// Formats a report as statsd lines, and resets the counters. Counters that have not increased are omitted.
+    fn build_report_lines(
         &mut self,
         totals: &[(&'static str, u64)],
         gauges: &[(&'static str, u64)],
     ) -> Arc<[String]> {
         for (name, total) in totals {
-            let before = self.totals.insert(name, *total).unwrap_or_default();
-            if *total > before {
-                self.counts.insert((*name).to_owned(), total - before);
+            let previous = self
+                .previous_totals
+                .insert(name, *total)
+                .unwrap_or_default();
+            if *total > previous {
+                self.pending_counts
+                    .insert((*name).to_owned(), total - previous);
             }
         }
-        let counts = std::mem::take(&mut self.counts).into_iter();
-        let counts = counts.map(|(name, count)| format!("{SERVICE}.{name}:{count}.000000|c\n"));
-        let host = &self.host;
-        let gauge =
-            |(name, value): &(_, u64)| format!("{SERVICE}.{host}.{name}:{value}.000000|g\n");
-        counts.chain(gauges.iter().map(gauge)).collect()
+        let counter_lines = std::mem::take(&mut self.pending_counts).into_iter();
+        let counter_lines =
+            counter_lines.map(|(name, count)| format!("{METRIC_PREFIX}.{name}:{count}.000000|c\n"));
+        let hostname = &self.hostname;
+        let format_gauge = |(name, value): &(_, u64)| {
+            format!("{METRIC_PREFIX}.{hostname}.{name}:{value}.000000|g\n")
+        };
+        counter_lines
+            .chain(gauges.iter().map(format_gauge))
+            .collect()
     }
 }
 
 /// Delivers reports to a collector until the channel is closed. Persistent failures are logged once an hour.
-fn deliver(protocol: Protocol, address: &AddrParts, reports: &Receiver<Arc<[String]>>) {
-    let (mut socket, mut told) = (None, None::<Instant>);
+fn run_collector(
+    protocol: CollectorProtocol,
+    address: &HostPort,
+    reports: &Receiver<Arc<[String]>>,
+) {
+    let (mut socket, mut last_warning_at) = (None, None::<Instant>);
     while let Ok(lines) = reports.recv() {
-        let connected = socket.take().map_or_else(|| connect(protocol, address), Ok);
-        match connected.and_then(|socket| send(socket, &lines)) {
-            Ok(open) => socket = Some(open),
+        let connected = socket
+            .take()
+            .map_or_else(|| connect_to_collector(protocol, address), Ok);
+        match connected.and_then(|socket| send_lines(socket, &lines)) {
+            Ok(connection) => socket = Some(connection),
             Err(error) => {
-                if told.is_none_or(|at| at.elapsed() >= UNREACHABLE_WARNING_INTERVAL) {
-                    told = Some(Instant::now());
-                    let key = protocol.key();
+                if last_warning_at.is_none_or(|at| at.elapsed() >= UNREACHABLE_WARNING_INTERVAL) {
+                    last_warning_at = Some(Instant::now());
+                    let option = protocol.option_name();
                     warn!(
-                        "agent: {key} {address}: unreachable: {error}; dropping metrics until it recovers"
+                        "agent: {option} {address}: unreachable: {error}; dropping metrics until it recovers"
                     );
                 }
                 thread::sleep(COLLECTOR_TIMEOUT);
@@ -299,34 +341,42 @@ fn deliver(protocol: Protocol, address: &AddrParts, reports: &Receiver<Arc<[Stri
 }
 
 /// The socket to a collector.
-enum Connection {
+enum CollectorConnection {
     Statsd(UdpSocket),
     Statsite(TcpStream),
 }
 
 /// Resolves the address, which may have changed, and connects.
-fn connect(protocol: Protocol, address: &AddrParts) -> io::Result<Connection> {
-    if protocol == Protocol::Statsite {
+fn connect_to_collector(
+    protocol: CollectorProtocol,
+    address: &HostPort,
+) -> io::Result<CollectorConnection> {
+    if protocol == CollectorProtocol::Statsite {
         let stream = keepalive::connect(address, COLLECTOR_TIMEOUT)?;
         stream.set_write_timeout(Some(COLLECTOR_TIMEOUT))?;
-        return Ok(Connection::Statsite(stream));
+        return Ok(CollectorConnection::Statsite(stream));
     }
     let addr = address.resolve()?;
-    let any = if addr.is_ipv4() {
+    let wildcard = if addr.is_ipv4() {
         "0.0.0.0:0"
     } else {
         "[::]:0"
     };
-    let socket = UdpSocket::bind(any)?;
+    let socket = UdpSocket::bind(wildcard)?;
     socket.connect(addr)?;
-    Ok(Connection::Statsd(socket))
+    Ok(CollectorConnection::Statsd(socket))
 }
 
-/// Sends lines. The socket is closed on failure, because a partial write would corrupt the next line.
-fn send(mut connection: Connection, lines: &[String]) -> io::Result<Connection> {
+/// Sends lines in batches of at most `DATAGRAM_BYTES_MAX`, and returns the connection for reuse.
+///
+/// On failure the connection is dropped, because a partial write would corrupt the next line.
+fn send_lines(
+    mut connection: CollectorConnection,
+    lines: &[String],
+) -> io::Result<CollectorConnection> {
     let mut write = |text: &str| match &mut connection {
-        Connection::Statsd(socket) => socket.send(text.as_bytes()).map(drop),
-        Connection::Statsite(stream) => stream.write_all(text.as_bytes()),
+        CollectorConnection::Statsd(socket) => socket.send(text.as_bytes()).map(drop),
+        CollectorConnection::Statsite(stream) => stream.write_all(text.as_bytes()),
     };
     let mut datagram = String::new();
     for line in lines {
@@ -346,35 +396,40 @@ mod tests {
     use crate::model::UserEvent;
 
     #[test]
-    fn times_are_milliseconds() {
-        assert_eq!(micros_to_millis(0), "0.000");
-        assert_eq!(micros_to_millis(12_045), "12.045");
+    fn micros_are_formatted_as_millis() {
+        assert_eq!(format_micros_as_millis(0), "0.000");
+        assert_eq!(format_micros_as_millis(12_045), "12.045");
     }
 
     #[test]
     fn start_time_is_corrected_when_clock_is_set() {
-        let machine = Duration::from_secs;
-        let start = Start {
-            machine: machine(7),
-            told: Cell::new(3),
+        let secs = Duration::from_secs;
+        let start = ProcessStartTime {
+            uptime_at_start: secs(7),
+            last_reported_secs: Cell::new(3),
         };
         const NOW: i64 = 1_800_000_000;
-        for (now, up, expected) in [
+        for (now, uptime_secs, expected) in [
             (3, 7, 3),
             (13, 17, 3),
-            // The clock is set from the network, and then adjusted.
+            // The clock is set from the network 20 seconds after the start. The later 5-second adjustment is
+            // ignored.
             (NOW, 27, NOW as u64 - 20),
             (NOW + 95, 127, NOW as u64 - 20),
             (NOW + 1000, 1027, NOW as u64 - 20),
         ] {
-            assert_eq!(start.seconds(now, machine(up)), expected, "{now}");
+            assert_eq!(
+                start.unix_seconds(now, secs(uptime_secs)),
+                expected,
+                "{now}"
+            );
         }
     }
 
     #[test]
-    fn collectors_get_differences_and_gauges() {
-        let mut reporter = Reporter::new(Instant::now(), &[]).unwrap();
-        reporter.host = "host".to_owned();
+    fn report_has_counter_deltas_and_absolute_gauges() {
+        let mut reporter = MetricsReporter::new(Instant::now(), &[]).unwrap();
+        reporter.hostname = "host".to_owned();
         for (total, expected) in [
             (
                 150,
@@ -394,7 +449,7 @@ mod tests {
                 }));
             }
             let totals = [("memberlist.udp.sent", total), ("memberlist.tcp.accept", 0)];
-            let lines = reporter.lines(&totals, &[("memberlist.health.score", 2)]);
+            let lines = reporter.build_report_lines(&totals, &[("memberlist.health.score", 2)]);
             let gauge = "serf-agent.host.memberlist.health.score:2.000000|g\n";
             assert_eq!(lines.concat(), format!("{expected}{gauge}"));
         }
@@ -404,11 +459,11 @@ mod tests {
     fn statsd_datagrams_are_split_at_line_boundaries() {
         let listener = UdpSocket::bind("127.0.0.1:0").unwrap();
         let address = listener.local_addr().unwrap().to_string();
-        let address = AddrParts::parse(&address, 0).unwrap();
+        let address = HostPort::parse(&address, 0).unwrap();
         let lines = (0..200).map(|number| format!("serf.events.{number}:1.000000|c\n"));
         let lines: Vec<_> = lines.collect();
-        let socket = connect(Protocol::Statsd, &address).unwrap();
-        send(socket, &lines).unwrap();
+        let socket = connect_to_collector(CollectorProtocol::Statsd, &address).unwrap();
+        send_lines(socket, &lines).unwrap();
         let (mut text, mut buffer) = (String::new(), [0; 2000]);
         while text.len() < lines.concat().len() {
             let length = listener.recv(&mut buffer).unwrap();

@@ -1,22 +1,25 @@
-//! The daemon that wraps the protocol cores: configuration, logging, process lifecycle and files.
+//! The standalone agent: the long-running process that `serfling agent` starts.
+//!
+//! This module adds what a daemon needs on top of an embeddable node: configuration, logging, signal handling, event
+//! handlers, discovery and metrics. `daemon` owns the process and its event loop, and is the place to start reading.
 
+mod address_watcher;
 mod addresses;
+pub mod agent_core;
 pub mod check;
 pub mod config;
 pub mod daemon;
 #[cfg(feature = "mdns")]
 mod discovery;
 mod error;
-mod free_memory;
+mod glibc_heap;
 pub mod handlers;
 mod heap;
-mod joining;
 mod keys;
 pub mod log;
 mod metrics;
-mod moves;
-pub mod program;
 pub mod serf_config;
+mod startup_join;
 pub mod syslog;
 mod systemd;
 

@@ -1,4 +1,7 @@
-//! Creates the cluster node from the agent's configuration: addresses, tags and limits.
+//! Translates the agent's configuration into the settings of its Serf node.
+//!
+//! This resolves the bind and advertise addresses, binds the gossip port, and loads the keyring and the tags. Both
+//! startup and `agent -check` use these steps.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -8,82 +11,91 @@ use std::path::Path;
 use log::{info, warn};
 
 use super::StartError;
-use super::addresses::{addresses_of, choose, interface_address};
-use super::config::{Config, text_of};
+use super::addresses::{bind_ip_on_interface, choose_advertise_ip, interface_addresses};
+use super::config::{Config, decode_utf8_lossy};
 use super::keys;
 use crate::gossip::codec::envelope::EnvelopeConfig;
 use crate::gossip::codec::keyring::Keyring;
 use crate::model::Tags;
 use crate::node::files::regular_file;
 use crate::reactor::GossipPort;
-use crate::reactor::bind::cause_for_both;
+use crate::reactor::bind::explain_gossip_bind_error;
 use crate::serf::SerfConfig;
 use crate::serf::coalesce::Coalescer;
-use crate::util::address::AddrParts;
+use crate::util::address::HostPort;
 
-/// Binds the gossip port. Returns the port, the node's configuration, and whether gossip is encrypted.
-///
-/// On Debian, `/etc/hosts` maps the host's own name to a loopback address, at which every other node would contact itself. Such
-/// a name in `advertise` refers to this host, so it is replaced by the bind address.
-pub(super) fn open(config: &mut Config) -> Result<(GossipPort, SerfConfig, bool), StartError> {
+/// Loads the keyring and tags and binds the gossip port. Returns the port, the node's configuration, and whether
+/// gossip is encrypted.
+pub(super) fn prepare_node(
+    config: &mut Config,
+) -> Result<(GossipPort, SerfConfig, bool), StartError> {
     let mut warnings = Vec::new();
-    let keyring = keys::keyring(config, &mut warnings)?;
+    let keyring = keys::load_keyring(config, &mut warnings)?;
     for warning in warnings {
         warn!("agent: {warning}");
     }
-    let tags = tags(config)?;
-    let port = bind(bind_address(config)?)?;
-    let keyring_file = keyring.as_ref().and_then(|ring| keys::keep(config, ring));
-    let encrypted = keyring.is_some();
-    let bind = port.local_addr().ip();
-    let mut serf = serf_config(config, keyring, tags, port.local_addr())?;
-    if let Some(advertise) = config.advertise.as_mut().filter(|it| it.is_name())
-        && serf.advertise.ip().is_loopback()
-        && !bind.is_loopback()
+    let tags = load_tags(config)?;
+    let gossip_port = bind_gossip_port(resolve_bind_address(config)?)?;
+    let keyring_file = keyring
+        .as_ref()
+        .and_then(|loaded_keyring| keys::persist_keyring(config, loaded_keyring));
+    let is_encrypted = keyring.is_some();
+    let bind_ip = gossip_port.local_addr().ip();
+    let mut serf_config = build_serf_config(config, keyring, tags, gossip_port.local_addr())?;
+    // On Debian, `/etc/hosts` maps the host's own name to a loopback address. Advertising it would make every other
+    // node contact itself, so use an address derived from the bind address instead.
+    if let Some(advertise) = config
+        .advertise
+        .as_mut()
+        .filter(|address| address.is_hostname())
+        && serf_config.advertise.ip().is_loopback()
+        && !bind_ip.is_loopback()
     {
-        serf.advertise.set_ip(announced(bind)?);
-        let (ip, name) = (serf.advertise.ip(), &advertise.host);
+        serf_config.advertise.set_ip(advertise_ip_for(bind_ip)?);
+        let (ip, name) = (serf_config.advertise.ip(), &advertise.host);
         info!("agent: {name} resolves to a loopback address; advertising {ip} instead");
-        advertise.host = bind.to_string();
+        advertise.host = bind_ip.to_string();
     }
-    serf.snapshot_path.clone_from(&config.snapshot_path);
-    serf.keyring_file = keyring_file;
-    Ok((port, serf, encrypted))
+    serf_config.snapshot_path.clone_from(&config.snapshot_path);
+    serf_config.keyring_file = keyring_file;
+    Ok((gossip_port, serf_config, is_encrypted))
 }
 
-/// The address to bind for gossip.
-pub(super) fn bind_address(config: &Config) -> Result<SocketAddr, StartError> {
-    let mut bind = resolve("bind", &config.bind)?;
-    if let Some(name) = &config.interface {
-        bind.set_ip(interface_address(name, bind.ip())?);
+/// Resolves the address to bind for gossip. If an interface is configured, the IP address is taken from that
+/// interface.
+pub(super) fn resolve_bind_address(config: &Config) -> Result<SocketAddr, StartError> {
+    let mut bind_addr = resolve_address("bind", &config.bind)?;
+    if let Some(interface_name) = &config.interface {
+        bind_addr.set_ip(bind_ip_on_interface(interface_name, bind_addr.ip())?);
     }
-    Ok(bind)
+    Ok(bind_addr)
 }
 
-/// Binds the gossip port.
-pub(super) fn bind(addr: SocketAddr) -> Result<GossipPort, StartError> {
+/// Binds the gossip port. The error explains how to choose a different address.
+pub(super) fn bind_gossip_port(addr: SocketAddr) -> Result<GossipPort, StartError> {
     GossipPort::bind(addr).map_err(|source| StartError::ListenGossip {
         addr,
-        diagnosis: cause_for_both(addr, &source),
+        diagnosis: explain_gossip_bind_error(addr, &source),
         source,
     })
 }
 
-/// Builds the configuration of a node that is bound to `local`, excluding the snapshot and keyring paths.
-pub(super) fn serf_config(
+/// Builds the configuration of a node that is bound to `local_addr`. The snapshot and keyring paths are left unset,
+/// so that `agent -check` can create a node without touching those files.
+pub(super) fn build_serf_config(
     config: &Config,
     keyring: Option<Keyring>,
     tags: Tags,
-    local: SocketAddr,
+    local_addr: SocketAddr,
 ) -> Result<SerfConfig, StartError> {
-    let advertise = advertised(config, local)?;
-    let mut serf = SerfConfig::new(config.node_name.clone(), advertise);
-    serf.tags = tags;
-    serf.gossip.default_port = local.port();
-    serf.protocol = config.protocol;
-    serf.gossip.timing = config.timing();
-    serf.gossip.memory = config.memory_budget();
-    serf.gossip.envelope = EnvelopeConfig {
+    let advertise_addr = advertised_address(config, local_addr)?;
+    let mut serf_config = SerfConfig::new(config.node_name.clone(), advertise_addr);
+    serf_config.tags = tags;
+    serf_config.gossip.default_port = local_addr.port();
+    serf_config.protocol = config.protocol;
+    serf_config.gossip.timing = config.timing();
+    serf_config.gossip.memory = config.memory_budget();
+    serf_config.gossip.envelope = EnvelopeConfig {
         label: config.gossip_label.clone(),
         keyring,
         compress: config.enable_compression,
@@ -92,68 +104,74 @@ pub(super) fn serf_config(
         verify_outgoing: config.encrypt_verify_outgoing,
         ..EnvelopeConfig::default()
     };
-    serf.gossip.allowed_cidrs = config.gossip_allowed_cidrs.clone();
+    serf_config.gossip.allowed_cidrs = config.gossip_allowed_cidrs.clone();
     let coalescer = Coalescer::new(config.coalesce_period, config.quiescent_period);
-    let (period, quiescent) = (config.user_coalesce_period, config.user_quiescent_period);
-    serf.coalescer = Some(coalescer.with_user_periods(period, quiescent));
-    serf.snapshot_flush_interval = config.snapshot_flush_interval;
-    serf.gossip.seeds = [config.start_join.clone(), config.retry_join.clone()].concat();
-    serf.replay = config.replay_on_join;
-    serf.tags_file.clone_from(&config.tags_file);
-    serf.user_event_bytes_max = config.user_event_size_limit;
-    serf.query_bytes_max = config.query_size_limit;
-    serf.received_queries_max = config.received_queries_max;
-    serf.event_history_bytes_max = config.event_history_bytes;
-    serf.gossip.unverified.count = config.unverified_nodes_max;
-    // An unverified node takes about 1 KiB.
-    serf.gossip.unverified.bytes = 1024 * config.unverified_nodes_max;
-    serf.query_response_bytes_max = config.query_response_size_limit;
-    serf.reconnect_timeout = config.reconnect_timeout;
-    serf.tombstone_timeout = config.tombstone_timeout;
-    serf.broadcast_timeout = config.broadcast_timeout;
-    serf.resolve_conflicts = !config.disable_name_resolution;
-    serf.early_done = config.query_early_done;
-    serf.coordinates = !config.disable_coordinates;
-    Ok(serf)
+    let (user_coalesce_period, user_quiescent_period) =
+        (config.user_coalesce_period, config.user_quiescent_period);
+    serf_config.coalescer =
+        Some(coalescer.with_user_periods(user_coalesce_period, user_quiescent_period));
+    serf_config.snapshot_flush_interval = config.snapshot_flush_interval;
+    serf_config.gossip.seeds = [config.start_join.clone(), config.retry_join.clone()].concat();
+    serf_config.replay = config.replay_on_join;
+    serf_config.tags_file.clone_from(&config.tags_file);
+    serf_config.user_event_bytes_max = config.user_event_size_limit;
+    serf_config.query_bytes_max = config.query_size_limit;
+    serf_config.received_queries_max = config.received_queries_max;
+    serf_config.event_history_bytes_max = config.event_history_bytes;
+    serf_config.gossip.unverified.count = config.unverified_nodes_max;
+    // Limit the memory for unverified nodes to match the count, at about 1 KiB per node.
+    serf_config.gossip.unverified.bytes = 1024 * config.unverified_nodes_max;
+    serf_config.query_response_bytes_max = config.query_response_size_limit;
+    serf_config.reconnect_timeout = config.reconnect_timeout;
+    serf_config.tombstone_timeout = config.tombstone_timeout;
+    serf_config.broadcast_timeout = config.broadcast_timeout;
+    serf_config.resolve_conflicts = !config.disable_name_resolution;
+    serf_config.early_done = config.query_early_done;
+    serf_config.coordinates = !config.disable_coordinates;
+    Ok(serf_config)
 }
 
-/// The address that a node bound to `local` advertises.
-pub(super) fn advertised(config: &Config, local: SocketAddr) -> Result<SocketAddr, StartError> {
+/// Returns the address to advertise: the `advertise` option, or else `local_addr`. A port of 0 is replaced by the
+/// bound port.
+pub(super) fn advertised_address(
+    config: &Config,
+    local_addr: SocketAddr,
+) -> Result<SocketAddr, StartError> {
     let advertise = match &config.advertise {
-        Some(advertise) => resolve("advertise", advertise)?,
-        None => local,
+        Some(advertise) => resolve_address("advertise", advertise)?,
+        None => local_addr,
     };
     let port = match advertise.port() {
-        0 => local.port(),
+        0 => local_addr.port(),
         port => port,
     };
-    Ok(SocketAddr::new(announced(advertise.ip())?, port))
+    Ok(SocketAddr::new(advertise_ip_for(advertise.ip())?, port))
 }
 
 /// The IP address to advertise for a bind address. For a wildcard, chooses an address that other nodes can probably reach.
-fn announced(bind: IpAddr) -> Result<IpAddr, StartError> {
-    if bind.to_canonical().is_unspecified() {
-        choose()
+fn advertise_ip_for(bind_ip: IpAddr) -> Result<IpAddr, StartError> {
+    if bind_ip.to_canonical().is_unspecified() {
+        choose_advertise_ip()
     } else {
-        Ok(bind.to_canonical())
+        Ok(bind_ip.to_canonical())
     }
 }
 
 /// Resolves a configured address. This blocks, which is acceptable during startup.
-fn resolve(role: &'static str, address: &AddrParts) -> Result<SocketAddr, StartError> {
+fn resolve_address(role: &'static str, address: &HostPort) -> Result<SocketAddr, StartError> {
     address.resolve().map_err(|source| StartError::Resolve {
         role,
         address: address.clone(),
         source,
-        is_interface: addresses_of(&address.host).is_ok(),
+        is_interface: interface_addresses(&address.host).is_ok(),
     })
 }
 
-/// The configured tags.
-pub(super) fn tags(config: &Config) -> Result<Tags, StartError> {
+/// Returns the node's initial tags, from `tags_file` if it is set and from the configuration otherwise.
+pub(super) fn load_tags(config: &Config) -> Result<Tags, StartError> {
     match &config.tags_file {
         Some(path) => {
-            let tags = read_tags(path).map_err(|error| StartError::TagsFile {
+            let tags = read_tags_file(path).map_err(|error| StartError::TagsFile {
                 path: path.clone(),
                 error,
             })?;
@@ -177,15 +195,15 @@ pub enum TagsFileError {
     Parse(serde_json::Error),
 }
 
-/// Reads a tags file. A missing file, `null` and an empty file mean no tags, as in Serf.
-fn read_tags(path: &Path) -> Result<Tags, TagsFileError> {
+/// Reads a tags file. As in Serf, a missing file or a JSON `null` means no tags.
+fn read_tags_file(path: &Path) -> Result<Tags, TagsFileError> {
     let bytes = match regular_file::read(path) {
         Ok(bytes) => bytes,
         Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(Tags::new()),
         Err(error) => return Err(TagsFileError::Read(error)),
     };
     let tags: Option<BTreeMap<String, Option<String>>> =
-        serde_json::from_str(&text_of(&bytes)).map_err(TagsFileError::Parse)?;
+        serde_json::from_str(&decode_utf8_lossy(&bytes)).map_err(TagsFileError::Parse)?;
     let tags = tags.unwrap_or_default().into_iter();
     Ok(tags
         .map(|(key, value)| (key, value.unwrap_or_default()))

@@ -1,9 +1,11 @@
 //! Sends log lines to syslog.
 //!
-//! Each line is a datagram in the BSD syslog format (RFC 3164), as in Serf (`cmd/serf/command/agent/syslog.go`). The socket is
-//! non-blocking: a line that syslog does not accept immediately is dropped, but remains in the ring buffer. A notice with the
-//! number of dropped lines precedes the next accepted line. The socket reconnects after a failure, because the daemon may have
-//! restarted.
+//! As in Serf (`cmd/serf/command/agent/syslog.go`), each line is a datagram in the BSD syslog format (RFC 3164).
+//!
+//! The socket is non-blocking, so a stalled syslog daemon cannot stall the agent. A line that is not accepted
+//! immediately is dropped, although the agent's other log destinations still receive it, and the next accepted line
+//! is preceded by a notice with the number of dropped lines. After any other failure the socket reconnects, because
+//! the daemon may have restarted.
 
 use std::io;
 use std::os::unix::net::UnixDatagram;
@@ -15,18 +17,18 @@ use super::StartError;
 use crate::util::log_ring::Level;
 
 /// The paths of the syslog socket on different systems.
-const PATHS: [&str; 3] = ["/dev/log", "/var/run/syslog", "/var/run/log"];
-/// The tag of all lines.
-const TAG: &str = "serf";
+const SOCKET_PATHS: [&str; 3] = ["/dev/log", "/var/run/syslog", "/var/run/log"];
+/// The program name on each line. It matches Serf's.
+const SYSLOG_TAG: &str = "serf";
 
-/// The facilities, in the order of their numbers (RFC 3164, 4.1.1).
-const FACILITIES: [&str; 24] = [
+/// The facility names, indexed by their numerical code (RFC 3164, section 4.1.1).
+const FACILITY_NAMES: [&str; 24] = [
     "KERN", "USER", "MAIL", "DAEMON", "AUTH", "SYSLOG", "LPR", "NEWS", "UUCP", "CRON", "AUTHPRIV",
     "FTP", "NTP", "AUDIT", "ALERT", "CLOCK", "LOCAL0", "LOCAL1", "LOCAL2", "LOCAL3", "LOCAL4",
     "LOCAL5", "LOCAL6", "LOCAL7",
 ];
 
-/// A syslog facility.
+/// A syslog facility, stored as its numerical code.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Facility(u8);
 
@@ -41,11 +43,12 @@ impl Facility {
     /// Parses a facility name, ignoring case.
     ///
     /// # Errors
-    /// The name is unknown.
+    ///
+    /// Fails if the name is unknown.
     pub fn parse(name: &str) -> Result<Self, UnknownFacility> {
-        FACILITIES
+        FACILITY_NAMES
             .iter()
-            .position(|known| known.eq_ignore_ascii_case(name))
+            .position(|facility| facility.eq_ignore_ascii_case(name))
             .and_then(|number| u8::try_from(number).ok())
             .map(Self)
             .ok_or_else(|| UnknownFacility(name.to_owned()))
@@ -60,57 +63,59 @@ pub struct UnknownFacility(String);
 /// A connection to syslog that survives restarts of the daemon.
 #[derive(Debug)]
 pub(super) struct Syslog {
-    paths: Vec<PathBuf>,
+    socket_paths: Vec<PathBuf>,
     facility: Facility,
     socket: UnixDatagram,
-    /// Lines lost since the last accepted one.
-    missing: u64,
-    /// Number of lines lost so far.
-    pub(super) dropped: u64,
+    /// The number of dropped lines that no notice has reported yet.
+    unreported_drop_count: u64,
+    /// The total number of dropped lines.
+    pub(super) dropped_count: u64,
 }
 
 impl Syslog {
     /// Connects to syslog.
     pub(super) fn connect(facility: Facility) -> Result<Self, StartError> {
-        Self::connect_to(PATHS.map(PathBuf::from).to_vec(), facility).map_err(StartError::Syslog)
+        Self::connect_to(SOCKET_PATHS.map(PathBuf::from).to_vec(), facility)
+            .map_err(StartError::Syslog)
     }
 
-    fn connect_to(paths: Vec<PathBuf>, facility: Facility) -> io::Result<Self> {
+    fn connect_to(socket_paths: Vec<PathBuf>, facility: Facility) -> io::Result<Self> {
         Ok(Self {
-            socket: open(&paths)?,
-            paths,
+            socket: connect_socket(&socket_paths)?,
+            socket_paths,
             facility,
-            missing: 0,
-            dropped: 0,
+            unreported_drop_count: 0,
+            dropped_count: 0,
         })
     }
 
-    /// Sends a line with its time and level.
-    pub(super) fn send(&mut self, now: &ZonedDateTime, level: Level, text: &str) {
-        let count = self.missing;
+    /// Sends a line, preceded by a notice if earlier lines were dropped. If the notice cannot be sent, the line is
+    /// dropped too.
+    pub(super) fn send(&mut self, now: &ZonedDateTime, level: Level, message: &str) {
+        let count = self.unreported_drop_count;
         let notice = format!("agent: Dropped {count} log lines: syslog did not accept them");
-        if count > 0 && self.deliver(now, Level::Warn, &notice) {
-            self.missing = 0;
+        if count > 0 && self.send_datagram(now, Level::Warn, &notice) {
+            self.unreported_drop_count = 0;
         }
-        if self.missing > 0 || !self.deliver(now, level, text) {
-            self.missing += 1;
-            self.dropped += 1;
+        if self.unreported_drop_count > 0 || !self.send_datagram(now, level, message) {
+            self.unreported_drop_count += 1;
+            self.dropped_count += 1;
         }
     }
 
     /// Sends a datagram, reconnecting once on failure. Returns whether syslog accepted the datagram.
-    fn deliver(&mut self, now: &ZonedDateTime, level: Level, text: &str) -> bool {
-        // Serf's severities (`levelPriority`): 3 for errors, up to 7 for traces.
+    fn send_datagram(&mut self, now: &ZonedDateTime, level: Level, message: &str) -> bool {
+        // Map the levels to Serf's severities (`levelPriority`), from 3 for errors to 7 for traces.
         let severity = level as u8 + 2;
         let priority = self.facility.0 * 8 + severity;
-        let process = std::process::id();
-        let stamp = now.strftime("%b %e %H:%M:%S");
-        let datagram = format!("<{priority}>{stamp} {TAG}[{process}]: {text}");
+        let pid = std::process::id();
+        let timestamp = now.strftime("%b %e %H:%M:%S");
+        let datagram = format!("<{priority}>{timestamp} {SYSLOG_TAG}[{pid}]: {message}");
         match self.socket.send(datagram.as_bytes()) {
             Ok(_) => true,
             // The daemon is listening, but its buffer is full.
             Err(error) if error.kind() == io::ErrorKind::WouldBlock => false,
-            Err(_) => open(&self.paths).is_ok_and(|socket| {
+            Err(_) => connect_socket(&self.socket_paths).is_ok_and(|socket| {
                 self.socket = socket;
                 self.socket.send(datagram.as_bytes()).is_ok()
             }),
@@ -119,14 +124,14 @@ impl Syslog {
 }
 
 /// Connects to the first of these paths on which a process listens.
-fn open(paths: &[PathBuf]) -> io::Result<UnixDatagram> {
+fn connect_socket(paths: &[PathBuf]) -> io::Result<UnixDatagram> {
     let socket = UnixDatagram::unbound()?;
     socket.set_nonblocking(true)?;
-    let mut connected = Err(io::ErrorKind::NotFound.into());
+    let mut result = Err(io::ErrorKind::NotFound.into());
     for path in paths {
-        connected = connected.or_else(|_| socket.connect(path));
+        result = result.or_else(|_| socket.connect(path));
     }
-    connected.map(|()| socket)
+    result.map(|()| socket)
 }
 
 #[cfg(test)]
@@ -135,8 +140,8 @@ mod tests {
 
     use super::*;
 
-    /// The time of all lines.
-    fn now() -> ZonedDateTime {
+    /// Returns the timestamp used for all lines.
+    fn fixed_time() -> ZonedDateTime {
         let now: jiff::Timestamp = "2026-11-24T05:00:00Z".parse().unwrap();
         now.to_zoned_datetime(jiff::tz::TimeZone::UTC)
     }
@@ -153,51 +158,52 @@ mod tests {
         String::from_utf8_lossy(&buffer[..length]).into_owned()
     }
 
-    /// The message of the next line.
-    fn message(listener: &UnixDatagram) -> String {
+    /// Receives the next line and strips its syslog header.
+    fn receive_message(listener: &UnixDatagram) -> String {
         let line = receive(listener);
         line.split_once("]: ").unwrap().1.to_owned()
     }
 
     #[test]
-    fn lines_arrive_with_their_priority() {
-        let folder = tempfile::tempdir().unwrap();
-        let path = folder.path().join("log");
+    fn datagram_has_priority_timestamp_and_tag() {
+        let dir = tempfile::tempdir().unwrap();
+        let path = dir.path().join("log");
         let listener = UnixDatagram::bind(&path).unwrap();
         let mut syslog = connect(&path).unwrap();
+        // The priority is 8 times the facility (19 for LOCAL3) plus the severity.
         for (level, priority) in [(Level::Error, 155), (Level::Info, 157), (Level::Trace, 159)] {
-            syslog.send(&now(), level, "agent: hello");
-            let process = std::process::id();
-            let expected = format!("<{priority}>Nov 24 05:00:00 serf[{process}]: agent: hello");
+            syslog.send(&fixed_time(), level, "agent: hello");
+            let pid = std::process::id();
+            let expected = format!("<{priority}>Nov 24 05:00:00 serf[{pid}]: agent: hello");
             assert_eq!(receive(&listener), expected);
         }
     }
 
     #[test]
-    fn lines_that_syslog_does_not_accept_are_counted_and_reported() {
-        let folder = tempfile::tempdir().unwrap();
-        let path = folder.path().join("log");
+    fn full_socket_drops_lines_and_reports_the_count() {
+        let dir = tempfile::tempdir().unwrap();
+        let path = dir.path().join("log");
         let listener = UnixDatagram::bind(&path).unwrap();
         let mut syslog = connect(&path).unwrap();
-        // No process reads, and sending does not block.
+        // Nothing reads from the socket, so its buffer fills up. Sending must not block.
         for number in 0..10_000 {
-            syslog.send(&now(), Level::Info, &format!("line {number}"));
+            syslog.send(&fixed_time(), Level::Info, &format!("line {number}"));
         }
-        let dropped = syslog.dropped;
+        let dropped = syslog.dropped_count;
         assert!(dropped > 0);
         for number in 0..10_000 - dropped {
-            assert_eq!(message(&listener), format!("line {number}"));
+            assert_eq!(receive_message(&listener), format!("line {number}"));
         }
-        syslog.send(&now(), Level::Info, "again");
-        let told = format!("agent: Dropped {dropped} log lines: syslog did not accept them");
-        assert_eq!(message(&listener), told);
-        assert_eq!(message(&listener), "again");
+        syslog.send(&fixed_time(), Level::Info, "again");
+        let notice = format!("agent: Dropped {dropped} log lines: syslog did not accept them");
+        assert_eq!(receive_message(&listener), notice);
+        assert_eq!(receive_message(&listener), "again");
     }
 
     #[test]
     fn syslog_reconnects_after_daemon_restart() {
-        let folder = tempfile::tempdir().unwrap();
-        let path = folder.path().join("log");
+        let dir = tempfile::tempdir().unwrap();
+        let path = dir.path().join("log");
         assert!(connect(&path).is_err());
         let listener = UnixDatagram::bind(&path).unwrap();
         let mut syslog = connect(&path).unwrap();
@@ -205,24 +211,24 @@ mod tests {
         drop(listener);
         std::fs::remove_file(&path).unwrap();
         let listener = UnixDatagram::bind(&path).unwrap();
-        syslog.send(&now(), Level::Info, "to the second");
-        assert_eq!(message(&listener), "to the second");
-        assert_eq!(syslog.dropped, 0);
+        syslog.send(&fixed_time(), Level::Info, "to the second");
+        assert_eq!(receive_message(&listener), "to the second");
+        assert_eq!(syslog.dropped_count, 0);
         // The daemon is down for a while.
         drop(listener);
-        syslog.send(&now(), Level::Info, "lost");
+        syslog.send(&fixed_time(), Level::Info, "lost");
         std::fs::remove_file(&path).unwrap();
-        syslog.send(&now(), Level::Info, "lost too");
+        syslog.send(&fixed_time(), Level::Info, "lost too");
         let listener = UnixDatagram::bind(&path).unwrap();
-        syslog.send(&now(), Level::Info, "to the third");
-        let told = "agent: Dropped 2 log lines: syslog did not accept them";
-        assert_eq!(message(&listener), told);
-        assert_eq!(message(&listener), "to the third");
-        assert_eq!(syslog.dropped, 2);
+        syslog.send(&fixed_time(), Level::Info, "to the third");
+        let notice = "agent: Dropped 2 log lines: syslog did not accept them";
+        assert_eq!(receive_message(&listener), notice);
+        assert_eq!(receive_message(&listener), "to the third");
+        assert_eq!(syslog.dropped_count, 2);
     }
 
     #[test]
-    fn facilities_are_known_by_name() {
+    fn facility_names_parse_case_insensitively() {
         assert_eq!(Facility::parse("LOCAL0"), Ok(Facility(16)));
         assert_eq!(Facility::parse("daemon"), Ok(Facility(3)));
         assert_eq!(Facility::parse("LOCAL0"), Ok(Facility::default()));

@@ -13,27 +13,27 @@ use std::os::unix::net::{SocketAddr, UnixDatagram};
 use log::warn;
 
 /// Environment variable with the path of the service manager's socket.
-pub(super) const NOTIFY_VARIABLE: &str = "NOTIFY_SOCKET";
+pub(super) const NOTIFY_SOCKET_ENV: &str = "NOTIFY_SOCKET";
 
-/// Sends a line to the service manager, if there is one.
+/// Sends a state change such as `READY=1` to the service manager, if there is one. A failure is only logged.
 pub(super) fn notify_service_manager(line: &str) {
-    if let Some(socket) = std::env::var_os(NOTIFY_VARIABLE)
-        && let Err(error) = notify(&socket, line)
+    if let Some(socket_path) = std::env::var_os(NOTIFY_SOCKET_ENV)
+        && let Err(error) = send_notification(&socket_path, line)
     {
         warn!("agent: Failed to notify the service manager: {error}");
     }
 }
 
-fn notify(socket: &OsStr, line: &str) -> io::Result<()> {
-    let address = match socket.as_bytes().split_first() {
-        // A name that begins with @ is in the abstract namespace, which only Linux has.
+fn send_notification(socket_path: &OsStr, line: &str) -> io::Result<()> {
+    let address = match socket_path.as_bytes().split_first() {
+        // A leading `@` denotes a socket in the abstract namespace, which exists only on Linux.
         #[cfg(target_os = "linux")]
         Some((b'@', name)) => SocketAddr::from_abstract_name(name)?,
-        _ => SocketAddr::from_pathname(socket)?,
+        _ => SocketAddr::from_pathname(socket_path)?,
     };
-    let datagram = UnixDatagram::unbound()?;
-    datagram.set_nonblocking(true)?;
-    datagram.send_to_addr(line.as_bytes(), &address)?;
+    let socket = UnixDatagram::unbound()?;
+    socket.set_nonblocking(true)?;
+    socket.send_to_addr(line.as_bytes(), &address)?;
     Ok(())
 }
 
@@ -43,19 +43,19 @@ mod tests {
 
     #[test]
     fn notify_supports_path_and_abstract_sockets() {
-        let folder = tempfile::tempdir().unwrap();
-        let path = folder.path().join("notify");
-        let by_path = UnixDatagram::bind(&path).unwrap();
+        let dir = tempfile::tempdir().unwrap();
+        let path = dir.path().join("notify");
+        let path_socket = UnixDatagram::bind(&path).unwrap();
         let name = format!("serfling-test-{}", std::process::id());
         let address = SocketAddr::from_abstract_name(&name).unwrap();
-        let by_name = UnixDatagram::bind_addr(&address).unwrap();
-        notify(path.as_os_str(), "READY=1").unwrap();
-        notify(OsStr::new(&format!("@{name}")), "STOPPING=1").unwrap();
+        let abstract_socket = UnixDatagram::bind_addr(&address).unwrap();
+        send_notification(path.as_os_str(), "READY=1").unwrap();
+        send_notification(OsStr::new(&format!("@{name}")), "STOPPING=1").unwrap();
         let mut buffer = [0; 100];
-        let length = by_path.recv(&mut buffer).unwrap();
+        let length = path_socket.recv(&mut buffer).unwrap();
         assert_eq!(&buffer[..length], b"READY=1");
-        let length = by_name.recv(&mut buffer).unwrap();
+        let length = abstract_socket.recv(&mut buffer).unwrap();
         assert_eq!(&buffer[..length], b"STOPPING=1");
-        assert!(notify(OsStr::new("/no/such/socket"), "READY=1").is_err());
+        assert!(send_notification(OsStr::new("/no/such/socket"), "READY=1").is_err());
     }
 }

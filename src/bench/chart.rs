@@ -5,19 +5,20 @@
 
 use std::fmt;
 
-const WIDTH: f64 = 860.0;
-const HEIGHT: f64 = 440.0;
-/// The edges of the plot area, in pixels. The legend is to its right.
-const LEFT: f64 = 76.0;
-const RIGHT: f64 = 640.0;
-const TOP: f64 = 48.0;
-const BOTTOM: f64 = 384.0;
-/// Okabe and Ito's palette, which remains distinguishable with color blindness.
-const COLORS: [&str; 7] = [
+const CHART_WIDTH: f64 = 860.0;
+const CHART_HEIGHT: f64 = 440.0;
+/// The left edge of the plot area. All positions are in pixels from the top left corner, and the legend is to the
+/// right of the plot area.
+const PLOT_LEFT: f64 = 76.0;
+const PLOT_RIGHT: f64 = 640.0;
+const PLOT_TOP: f64 = 48.0;
+const PLOT_BOTTOM: f64 = 384.0;
+/// The Okabe-Ito palette, whose colors remain distinguishable for color-blind readers.
+const SERIES_COLORS: [&str; 7] = [
     "#0072b2", "#d55e00", "#009e73", "#cc79a7", "#e69f00", "#56b4e9", "#000000",
 ];
 
-/// One curve.
+/// One curve of a chart.
 #[derive(Debug, Clone)]
 pub struct Series {
     /// The text in the legend.
@@ -41,46 +42,49 @@ pub struct Chart {
 
 /// A logarithmic axis that spans whole decades.
 struct Axis {
-    /// Powers of ten.
-    lowest: i32,
-    highest: i32,
-    /// The pixel positions of both ends.
-    pixels: (f64, f64),
+    /// The axis runs from 10^`min_exponent` to 10^`max_exponent`.
+    min_exponent: i32,
+    max_exponent: i32,
+    /// The pixel positions of the axis minimum and maximum.
+    pixel_range: (f64, f64),
 }
 
 impl Axis {
-    fn covering(values: impl Iterator<Item = f64> + Clone, pixels: (f64, f64)) -> Self {
+    /// Returns the smallest axis that contains all `values` and spans at least one decade.
+    fn covering(values: impl Iterator<Item = f64> + Clone, pixel_range: (f64, f64)) -> Self {
         let exponents = values.map(libm::log10);
-        let lowest = libm::floor(exponents.clone().reduce(f64::min).unwrap_or(0.0)) as i32;
-        let highest = libm::ceil(exponents.reduce(f64::max).unwrap_or(0.0)) as i32;
+        let min_exponent = libm::floor(exponents.clone().reduce(f64::min).unwrap_or(0.0)) as i32;
+        let max_exponent = libm::ceil(exponents.reduce(f64::max).unwrap_or(0.0)) as i32;
         Self {
-            lowest,
-            highest: highest.max(lowest + 1),
-            pixels,
+            min_exponent,
+            max_exponent: max_exponent.max(min_exponent + 1),
+            pixel_range,
         }
     }
 
-    fn position(&self, value: f64) -> f64 {
-        let decades = f64::from(self.highest - self.lowest);
-        let fraction = (libm::log10(value) - f64::from(self.lowest)) / decades;
-        self.pixels.0 + fraction * (self.pixels.1 - self.pixels.0)
+    fn to_pixel(&self, value: f64) -> f64 {
+        let decades = f64::from(self.max_exponent - self.min_exponent);
+        let fraction = (libm::log10(value) - f64::from(self.min_exponent)) / decades;
+        self.pixel_range.0 + fraction * (self.pixel_range.1 - self.pixel_range.0)
     }
 
+    /// Returns the tick values, one per power of ten.
     fn ticks(&self) -> impl Iterator<Item = f64> {
-        (self.lowest..=self.highest).map(|exponent| libm::exp10(exponent.into()))
+        (self.min_exponent..=self.max_exponent).map(|exponent| libm::exp10(exponent.into()))
     }
 }
 
 impl Series {
-    fn drawable(&self) -> impl Iterator<Item = (f64, f64)> + Clone {
+    /// Returns the points that logarithmic axes can show: those with positive, finite coordinates.
+    fn drawable_points(&self) -> impl Iterator<Item = (f64, f64)> + Clone {
         let is_drawable = |value: f64| value > 0.0 && value.is_finite();
         let points = self.points.iter().copied();
         points.filter(move |(x, y)| is_drawable(*x) && is_drawable(*y))
     }
 }
 
-/// Writes a value with the largest of three units, each 1,000 times the previous one, in which it is at least 1.
-fn with_unit(value: f64, units: [&str; 3]) -> String {
+/// Formats `value` in the largest unit in which it is at least 1. Each unit is 1,000 times the previous one.
+fn format_with_unit(value: f64, units: [&str; 3]) -> String {
     match value {
         ..999.5 => format!("{}{}", value as f32, units[0]),
         ..999_500.0 => format!("{:.0}{}", value / 1e3, units[1]),
@@ -88,7 +92,14 @@ fn with_unit(value: f64, units: [&str; 3]) -> String {
     }
 }
 
-fn text(f: &mut fmt::Formatter<'_>, x: f64, y: f64, attributes: &str, text: &str) -> fmt::Result {
+/// Writes an SVG `text` element, escaping its content.
+fn write_text(
+    f: &mut fmt::Formatter<'_>,
+    x: f64,
+    y: f64,
+    attributes: &str,
+    text: &str,
+) -> fmt::Result {
     let text = text.replace('&', "&amp;").replace('<', "&lt;");
     writeln!(
         f,
@@ -99,47 +110,75 @@ fn text(f: &mut fmt::Formatter<'_>, x: f64, y: f64, attributes: &str, text: &str
 impl fmt::Display for Chart {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         const CENTERED: &str = r#"text-anchor="middle""#;
-        let points = self.series.iter().flat_map(Series::drawable);
-        let x_axis = Axis::covering(points.clone().map(|(x, _)| x), (LEFT, RIGHT));
-        let y_axis = Axis::covering(points.map(|(_, y)| y), (BOTTOM, TOP));
+        let points = self.series.iter().flat_map(Series::drawable_points);
+        let x_axis = Axis::covering(points.clone().map(|(x, _)| x), (PLOT_LEFT, PLOT_RIGHT));
+        let y_axis = Axis::covering(points.map(|(_, y)| y), (PLOT_BOTTOM, PLOT_TOP));
         writeln!(
             f,
-            r#"<svg xmlns="http://www.w3.org/2000/svg" viewBox="0 0 {WIDTH} {HEIGHT}" width="{WIDTH}" font-family="sans-serif" font-size="13">"#
+            r#"<svg xmlns="http://www.w3.org/2000/svg" viewBox="0 0 {CHART_WIDTH} {CHART_HEIGHT}" width="{CHART_WIDTH}" font-family="sans-serif" font-size="13">"#
         )?;
         writeln!(f, r#"<rect width="100%" height="100%" fill="white"/>"#)?;
-        text(f, LEFT, 28.0, r#"font-size="16""#, &self.title)?;
+        write_text(f, PLOT_LEFT, 28.0, r#"font-size="16""#, &self.title)?;
         for tick in x_axis.ticks() {
-            let x = x_axis.position(tick);
-            writeln!(f, r##"<path d="M{x:.1} {TOP}V{BOTTOM}" stroke="#ddd"/>"##)?;
-            let label = with_unit(tick, ["", "k", "M"]);
-            text(f, x, BOTTOM + 18.0, CENTERED, &label)?;
+            let x = x_axis.to_pixel(tick);
+            writeln!(
+                f,
+                r##"<path d="M{x:.1} {PLOT_TOP}V{PLOT_BOTTOM}" stroke="#ddd"/>"##
+            )?;
+            let label = format_with_unit(tick, ["", "k", "M"]);
+            write_text(f, x, PLOT_BOTTOM + 18.0, CENTERED, &label)?;
         }
         for tick in y_axis.ticks() {
-            let y = y_axis.position(tick);
-            writeln!(f, r##"<path d="M{LEFT} {y:.1}H{RIGHT}" stroke="#ddd"/>"##)?;
-            let label = with_unit(tick, [" µs", " ms", " s"]);
-            text(f, LEFT - 6.0, y + 4.0, r#"text-anchor="end""#, &label)?;
+            let y = y_axis.to_pixel(tick);
+            writeln!(
+                f,
+                r##"<path d="M{PLOT_LEFT} {y:.1}H{PLOT_RIGHT}" stroke="#ddd"/>"##
+            )?;
+            let label = format_with_unit(tick, [" µs", " ms", " s"]);
+            write_text(f, PLOT_LEFT - 6.0, y + 4.0, r#"text-anchor="end""#, &label)?;
         }
-        let (center, middle) = (LEFT.midpoint(RIGHT), TOP.midpoint(BOTTOM));
-        text(f, center, HEIGHT - 14.0, CENTERED, &self.throughput_label)?;
-        let rotated = format!(r#"{CENTERED} transform="rotate(-90)""#);
-        text(f, -middle, 16.0, &rotated, &self.latency_label)?;
+        let (center_x, center_y) = (
+            PLOT_LEFT.midpoint(PLOT_RIGHT),
+            PLOT_TOP.midpoint(PLOT_BOTTOM),
+        );
+        write_text(
+            f,
+            center_x,
+            CHART_HEIGHT - 14.0,
+            CENTERED,
+            &self.throughput_label,
+        )?;
+        let rotated_attributes = format!(r#"{CENTERED} transform="rotate(-90)""#);
+        write_text(f, -center_y, 16.0, &rotated_attributes, &self.latency_label)?;
 
-        for ((series, color), row) in self.series.iter().zip(COLORS.iter().cycle()).zip(0..) {
-            let legend = TOP + 8.0 + 22.0 * f64::from(row);
-            let mut line = String::new();
-            for (x, y) in series.drawable() {
-                let (x, y) = (x_axis.position(x), y_axis.position(y));
-                line += &format!("{x:.1},{y:.1} ");
+        for ((series, color), legend_row) in self
+            .series
+            .iter()
+            .zip(SERIES_COLORS.iter().cycle())
+            .zip(0..)
+        {
+            let legend_y = PLOT_TOP + 8.0 + 22.0 * f64::from(legend_row);
+            let mut polyline = String::new();
+            for (x, y) in series.drawable_points() {
+                let (x, y) = (x_axis.to_pixel(x), y_axis.to_pixel(y));
+                polyline += &format!("{x:.1},{y:.1} ");
                 writeln!(
                     f,
                     r#"<circle cx="{x:.1}" cy="{y:.1}" r="3" fill="{color}"/>"#
                 )?;
             }
             let stroke = format!(r#"fill="none" stroke="{color}" stroke-width="2""#);
-            writeln!(f, r#"<polyline points="{}" {stroke}/>"#, line.trim_end())?;
-            writeln!(f, r#"<path d="M{} {legend}h20" {stroke}/>"#, RIGHT + 16.0)?;
-            text(f, RIGHT + 42.0, legend + 4.0, "", &series.name)?;
+            writeln!(
+                f,
+                r#"<polyline points="{}" {stroke}/>"#,
+                polyline.trim_end()
+            )?;
+            writeln!(
+                f,
+                r#"<path d="M{} {legend_y}h20" {stroke}/>"#,
+                PLOT_RIGHT + 16.0
+            )?;
+            write_text(f, PLOT_RIGHT + 42.0, legend_y + 4.0, "", &series.name)?;
         }
         writeln!(f, "</svg>")
     }

@@ -1,4 +1,7 @@
-//! The non-blocking connections of a run, and the state that each keeps for its role.
+//! The load generator's non-blocking connections to agents.
+//!
+//! Each connection has one role, such as sending requests or subscribing to events, and holds the state for that
+//! role. Connections are set up with the blocking RPC client and then handed over to a worker's event loop.
 
 use std::collections::{HashMap, VecDeque};
 
@@ -6,25 +9,26 @@ use mio::net::{TcpStream, UnixStream};
 
 use super::sequence::{SentEvents, SequenceTracker};
 use crate::client::{AgentSocket, Client, ClientError, Result};
-use crate::reactor::socket::{Progress, Socket};
+use crate::reactor::socket::{IoOutcome, StreamSocket};
 
-/// The first `Seq` of a client. From here on every `Seq` is encoded in five bytes, so all headers have the same length.
+/// The sequence number (`Seq`) of a client's first request. MessagePack encodes every `u32` from this value on in
+/// five bytes, so all headers have the same length.
 const FIRST_SEQ: u32 = 65_536;
 
-/// A request without a response. Times are in nanoseconds since the start of the run.
+/// A request that is awaiting its response. Times are in nanoseconds since the start of the run.
 #[derive(Debug, Clone, Copy)]
-pub(super) struct InFlight {
+pub(super) struct InFlightRequest {
     pub(super) seq: u32,
-    pub(super) due: u64,
-    pub(super) sent: u64,
-    /// The position of its workload in the mix.
-    pub(super) workload: usize,
+    pub(super) due_at: u64,
+    pub(super) sent_at: u64,
+    /// Index into the workload mix.
+    pub(super) workload_index: usize,
 }
 
-/// A query that the agent has accepted and not yet ended.
+/// A query that the agent has accepted and not yet closed.
 #[derive(Debug)]
 pub(super) struct OpenQuery {
-    pub(super) request: InFlight,
+    pub(super) request: InFlightRequest,
     /// The nodes that have responded.
     pub(super) responders: Vec<String>,
 }
@@ -35,34 +39,36 @@ pub(super) struct ClientState {
     /// The index among all clients of the run.
     pub(super) index: usize,
     pub(super) next_seq: u32,
-    /// Oldest first, which is the order in which the agent responds.
-    pub(super) in_flight: VecDeque<InFlight>,
-    /// By `Seq`.
-    pub(super) queries: HashMap<u64, OpenQuery>,
-    pub(super) events: SentEvents,
+    /// The requests awaiting a response, oldest first, which is the order in which the agent responds.
+    pub(super) in_flight: VecDeque<InFlightRequest>,
+    /// Open queries, keyed by `Seq`.
+    pub(super) open_queries: HashMap<u64, OpenQuery>,
+    pub(super) sent_events: SentEvents,
 }
 
 /// The purpose of a connection.
 #[derive(Debug)]
-pub(super) enum Role {
+pub(super) enum ConnectionRole {
+    /// Sends the requests of the workload mix.
     Client(Box<ClientState>),
-    /// Receives the events of the run, with one tracker per client.
+    /// Receives the run's events. Holds one sequence tracker per sending client, indexed by client.
     Subscriber(Vec<SequenceTracker>),
     /// Responds to the queries of the run.
     Responder,
     /// Follows the agent's log.
     Monitor,
+    /// Stays connected without sending requests.
     Idle,
 }
 
-impl Role {
+impl ConnectionRole {
     pub(super) fn client(index: usize) -> Self {
         Self::Client(Box::new(ClientState {
             index,
             next_seq: FIRST_SEQ,
             in_flight: VecDeque::new(),
-            queries: HashMap::new(),
-            events: SentEvents::default(),
+            open_queries: HashMap::new(),
+            sent_events: SentEvents::default(),
         }))
     }
 }
@@ -70,17 +76,17 @@ impl Role {
 /// One connection to an agent.
 #[derive(Debug)]
 pub(super) struct Connection {
-    pub(super) role: Role,
+    pub(super) role: ConnectionRole,
     /// `None` between two requests of the `connect` workload, and after the agent has closed an idle connection.
-    pub(super) socket: Option<Socket>,
+    pub(super) socket: Option<StreamSocket>,
     pub(super) write_buffer: Vec<u8>,
-    /// The start of an incomplete message.
+    /// The buffered prefix of an incomplete message.
     pub(super) read_buffer: Vec<u8>,
 }
 
 impl Connection {
     /// A connection that has no socket yet.
-    pub(super) const fn new(role: Role) -> Self {
+    pub(super) const fn new(role: ConnectionRole) -> Self {
         Self {
             role,
             socket: None,
@@ -89,8 +95,9 @@ impl Connection {
         }
     }
 
-    /// Takes over the socket of a blocking client, and the bytes that the client has read ahead.
-    pub(super) fn attach(&mut self, client: Client) -> Result<&mut Socket> {
+    /// Takes over a blocking client's socket and makes it non-blocking. Bytes that the client has already buffered
+    /// are kept.
+    pub(super) fn attach(&mut self, client: Client) -> Result<&mut StreamSocket> {
         let (socket, read_ahead) = client.into_parts();
         self.read_buffer = read_ahead;
         Ok(self.socket.insert(match socket {
@@ -110,26 +117,27 @@ impl Connection {
         while let Some(socket) = &mut self.socket
             && !self.write_buffer.is_empty()
         {
-            match transferred(socket.write(&self.write_buffer))? {
+            match bytes_transferred(socket.write(&self.write_buffer))? {
                 0 => break,
-                count => drop(self.write_buffer.drain(..count)),
+                written => drop(self.write_buffer.drain(..written)),
             }
         }
         Ok(())
     }
 
-    /// Reads once. Returns the number of bytes, which is 0 if none are available.
+    /// Reads from the socket once. Returns 0 if the read would block.
     pub(super) fn read(&mut self, buffer: &mut [u8]) -> Result<usize> {
         let socket = self.socket.as_mut();
-        socket.map_or(Ok(0), |socket| transferred(socket.read(buffer)))
+        socket.map_or(Ok(0), |socket| bytes_transferred(socket.read(buffer)))
     }
 }
 
-fn transferred(progress: Progress) -> Result<usize> {
-    match progress {
-        Progress::Bytes(count) => Ok(count),
-        Progress::Blocked => Ok(0),
-        Progress::Ended => Err(ClientError::Closed),
-        Progress::Broken(error) => Err(error.into()),
+/// Converts the outcome of a read or write into a byte count, which is 0 if the call would block.
+fn bytes_transferred(outcome: IoOutcome) -> Result<usize> {
+    match outcome {
+        IoOutcome::Transferred(count) => Ok(count),
+        IoOutcome::WouldBlock => Ok(0),
+        IoOutcome::Eof => Err(ClientError::Closed),
+        IoOutcome::Failed(error) => Err(error.into()),
     }
 }

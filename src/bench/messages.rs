@@ -1,7 +1,8 @@
-//! Request templates, and parsers for responses and records.
+//! Encodes the load generator's requests and parses the agent's responses and stream records.
 //!
-//! The generator must cost less per message than the agent. Requests are therefore encoded once and patched, and the parsers
-//! compare bytes with the expected encoding before they fall back to a MessagePack decoder.
+//! To measure the agent, the generator must spend less CPU time per message than the agent does. Each request is
+//! therefore encoded once as a template and only patched afterwards. Parsers first compare the input with the
+//! expected bytes, and fall back to a MessagePack decoder if it differs.
 
 use serde::Serialize;
 
@@ -9,7 +10,7 @@ use super::plan::{Plan, STAMP_BYTES, Workload};
 use crate::client::{ClientError, Result, decode};
 use crate::util::msgpack::frame::Scanner;
 use crate::util::sort;
-use crate::wire::encode::HEADER_WITHOUT_ERROR;
+use crate::wire::encode::SUCCESS_HEADER_PREFIX;
 use crate::wire::rpc::{
     Command, CoordinateRequest, EventRequest, HandshakeRequest, JoinRequest,
     MembersFilteredRequest, PROTOCOL_VERSION, Payload, QueryRequest, RespondRequest,
@@ -17,44 +18,49 @@ use crate::wire::rpc::{
 };
 
 /// The name of all events, queries and tags of a run.
-pub(super) const NAME: &str = "serfling-bench";
+pub(super) const BENCH_NAME: &str = "serfling-bench";
 /// Maximum size of a response: enough for several hundred thousand members.
 const MESSAGE_BYTES_MAX: usize = 256 * 1024 * 1024;
-/// The constant parts of an event record, before and after its Lamport time.
+/// The MessagePack encoding of a benchmark event record up to its Lamport time: a map of five entries, starting with
+/// `Coalesce: false`, `Event: "user"` and the key `LTime`.
 const EVENT_PREFIX: &[u8] = b"\x85\xa8Coalesce\xc2\xa5Event\xa4user\xa5LTime";
+/// The MessagePack encoding between the Lamport time and the payload: `Name: "serfling-bench"` and the key
+/// `Payload`.
 const EVENT_INFIX: &[u8] = b"\xa4Name\xaeserfling-bench\xa7Payload";
 
-/// An encoded request whose `Seq` is filled in for each use.
+/// A pre-encoded request whose sequence number (`Seq`) is overwritten for each use.
 #[derive(Debug, Clone)]
-pub struct Request {
+pub struct RequestTemplate {
     /// The encoded request.
     pub bytes: Vec<u8>,
     /// Offset of the four bytes of `Seq`.
-    pub seq_at: usize,
+    pub seq_offset: usize,
     response_has_body: bool,
 }
 
-impl Request {
+impl RequestTemplate {
     fn new(command: Command, body: Option<&impl Serialize>) -> Self {
+        // `u32::MAX` forces a four-byte `Seq`. It is the header's last field, so encoding the header alone reveals
+        // its offset.
         let (mut header, mut bytes) = (Vec::new(), Vec::new());
         push_request(&mut header, command, u32::MAX.into(), None::<&()>);
         push_request(&mut bytes, command, u32::MAX.into(), body);
         Self {
             bytes,
-            seq_at: header.len() - size_of::<u32>(),
+            seq_offset: header.len() - size_of::<u32>(),
             response_has_body: command.response_has_body(),
         }
     }
 
-    /// The request of a workload.
-    pub fn of(plan: &Plan, workload: Workload) -> Self {
-        let (name, payload) = (Text::new(NAME), vec![b'x'; plan.payload_bytes]);
-        let payload = Payload::unless_empty(&payload);
+    /// Builds the request template for a workload.
+    pub fn for_workload(plan: &Plan, workload: Workload) -> Self {
+        let (name, payload) = (Text::new(BENCH_NAME), vec![b'x'; plan.payload_bytes]);
+        let payload = Payload::nil_if_empty(&payload);
         match workload {
             Workload::Members => Self::new(Command::Members, None::<&()>),
             Workload::Stats => Self::new(Command::Stats, None::<&()>),
             Workload::MembersFiltered => {
-                let (name, status, tags) = &plan.filter;
+                let (name, status, tags) = &plan.member_filter;
                 let tags = tags.iter();
                 let body = MembersFilteredRequest {
                     name: Text::new(name),
@@ -64,7 +70,7 @@ impl Request {
                 Self::new(Command::MembersFiltered, Some(&body))
             }
             Workload::GetCoordinate => {
-                let node = Text::new(&plan.node);
+                let node = Text::new(&plan.coordinate_node);
                 Self::new(Command::GetCoordinate, Some(&CoordinateRequest { node }))
             }
             Workload::Event | Workload::FanOut => {
@@ -94,7 +100,7 @@ impl Request {
             }
             Workload::Join => {
                 // Port 1 is assigned to an obsolete service, so nothing listens there.
-                let address = plan.join.as_deref().unwrap_or("127.0.0.1:1");
+                let address = plan.join_address.as_deref().unwrap_or("127.0.0.1:1");
                 let body = JoinRequest {
                     existing: vec![Text::new(address)],
                     replay: false,
@@ -109,51 +115,52 @@ impl Request {
         }
     }
 
-    /// The response to a query.
+    /// Builds the `respond` request for query `id`.
     pub(super) fn respond(id: u64, payload: &[u8]) -> Self {
-        let payload = Payload::unless_empty(payload);
+        let payload = Payload::nil_if_empty(payload);
         Self::new(Command::Respond, Some(&RespondRequest { id, payload }))
     }
 
-    /// Appends the request with this `Seq`.
-    pub(super) fn push(&self, seq: u32, out: &mut Vec<u8>) {
-        let at = out.len() + self.seq_at;
+    /// Appends the request to `out`, with `seq` patched in.
+    pub(super) fn append_to(&self, seq: u32, out: &mut Vec<u8>) {
+        let offset = out.len() + self.seq_offset;
         out.extend_from_slice(&self.bytes);
-        out[at..at + size_of::<u32>()].copy_from_slice(&seq.to_be_bytes());
+        out[offset..offset + size_of::<u32>()].copy_from_slice(&seq.to_be_bytes());
     }
 }
 
-/// The first bytes of an event's payload, which identify the event to subscribers.
+/// The first bytes of an event's payload, from which subscribers measure latency and detect lost events. The fields
+/// are encoded in order, as big-endian integers.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) struct Stamp {
+pub(super) struct EventStamp {
     /// Distinguishes this run from earlier and concurrent ones.
-    pub(super) run: u32,
+    pub(super) run_id: u32,
     /// The index of the client that sent the event.
-    pub(super) client: u32,
+    pub(super) client_index: u32,
     /// The event's sequence number at that client.
-    pub(super) number: u32,
+    pub(super) seq: u32,
     /// When the event was due, in nanoseconds since the start of the run.
-    pub(super) due: u64,
+    pub(super) due_nanos: u64,
 }
 
-impl Stamp {
+impl EventStamp {
     /// Overwrites the start of a payload, which must have at least [`STAMP_BYTES`] bytes.
     pub(super) fn write(self, payload: &mut [u8]) {
-        payload[..4].copy_from_slice(&self.run.to_be_bytes());
-        payload[4..8].copy_from_slice(&self.client.to_be_bytes());
-        payload[8..12].copy_from_slice(&self.number.to_be_bytes());
-        payload[12..STAMP_BYTES].copy_from_slice(&self.due.to_be_bytes());
+        payload[..4].copy_from_slice(&self.run_id.to_be_bytes());
+        payload[4..8].copy_from_slice(&self.client_index.to_be_bytes());
+        payload[8..12].copy_from_slice(&self.seq.to_be_bytes());
+        payload[12..STAMP_BYTES].copy_from_slice(&self.due_nanos.to_be_bytes());
     }
 
     fn read(payload: &[u8]) -> Option<Self> {
-        let (run, rest) = payload.split_first_chunk()?;
-        let (client, rest) = rest.split_first_chunk()?;
-        let (number, rest) = rest.split_first_chunk()?;
+        let (run_id, rest) = payload.split_first_chunk()?;
+        let (client_index, rest) = rest.split_first_chunk()?;
+        let (seq, rest) = rest.split_first_chunk()?;
         Some(Self {
-            run: u32::from_be_bytes(*run),
-            client: u32::from_be_bytes(*client),
-            number: u32::from_be_bytes(*number),
-            due: u64::from_be_bytes(*rest.first_chunk()?),
+            run_id: u32::from_be_bytes(*run_id),
+            client_index: u32::from_be_bytes(*client_index),
+            seq: u32::from_be_bytes(*seq),
+            due_nanos: u64::from_be_bytes(*rest.first_chunk()?),
         })
     }
 }
@@ -162,34 +169,37 @@ impl Stamp {
 #[derive(Debug)]
 pub(super) struct WorkloadCodec {
     pub(super) workload: Workload,
-    pub(super) request: Request,
-    last_body: Vec<u8>,
+    pub(super) request: RequestTemplate,
+    /// The most recent response body. An identical response can be skipped with a byte comparison instead of being
+    /// parsed.
+    previous_body: Vec<u8>,
 }
 
 impl WorkloadCodec {
     pub(super) fn new(plan: &Plan, workload: Workload) -> Self {
         Self {
             workload,
-            request: Request::of(plan, workload),
-            last_body: Vec::new(),
+            request: RequestTemplate::for_workload(plan, workload),
+            previous_body: Vec::new(),
         }
     }
 
     /// The length of the response body at the start of `bytes`; `None` if it is incomplete.
     pub(super) fn body_length(&mut self, bytes: &[u8]) -> Result<Option<usize>> {
-        let last = &mut self.last_body;
+        let previous_body = &mut self.previous_body;
         if !self.request.response_has_body {
             return Ok(Some(0));
         }
-        // MessagePack is prefix-free, so input that starts with the previous body contains exactly that body.
-        if last.is_empty() || !bytes.starts_with(last) {
+        // No MessagePack object is a prefix of another, so input that starts with the previous body contains exactly
+        // that body and need not be scanned.
+        if previous_body.is_empty() || !bytes.starts_with(previous_body) {
             let Some(length) = object_length(bytes)? else {
                 return Ok(None);
             };
-            last.clear();
-            last.extend_from_slice(bytes.get(..length).unwrap_or_default());
+            previous_body.clear();
+            previous_body.extend_from_slice(bytes.get(..length).unwrap_or_default());
         }
-        Ok(Some(last.len()))
+        Ok(Some(previous_body.len()))
     }
 }
 
@@ -199,40 +209,49 @@ pub(super) struct Header {
     pub(super) seq: u64,
     pub(super) error: Option<String>,
     /// The encoded length, in bytes.
-    pub(super) length: usize,
+    pub(super) encoded_len: usize,
 }
 
 /// Parses the header at the start of `bytes`; `None` if it is incomplete.
 pub(super) fn parse_header(bytes: &[u8]) -> Result<Option<Header>> {
-    if let Some(mut rest) = bytes.strip_prefix(HEADER_WITHOUT_ERROR)
+    if let Some(mut rest) = bytes.strip_prefix(SUCCESS_HEADER_PREFIX)
         && let Ok(seq) = rmp::decode::read_int(&mut rest)
     {
         let (error, length) = (None, bytes.len() - rest.len());
-        return Ok(Some(Header { seq, error, length }));
+        return Ok(Some(Header {
+            seq,
+            error,
+            encoded_len: length,
+        }));
     }
     let Some(length) = object_length(bytes)? else {
         return Ok(None);
     };
     let ResponseHeader { error, seq } = decode(bytes)?;
     let error = Some(error.into_owned()).filter(|error| !error.is_empty());
-    Ok(Some(Header { seq, error, length }))
+    Ok(Some(Header {
+        seq,
+        error,
+        encoded_len: length,
+    }))
 }
 
 /// Parses the stream record at the start of `bytes`. Returns its length and its stamp, if it has one; `None` if it is incomplete.
-pub(super) fn parse_event(bytes: &[u8]) -> Result<Option<(usize, Option<Stamp>)>> {
-    if let Some((payload, rest)) = canonical_payload(bytes) {
-        return Ok(Some((bytes.len() - rest.len(), Stamp::read(payload))));
+pub(super) fn parse_event(bytes: &[u8]) -> Result<Option<(usize, Option<EventStamp>)>> {
+    if let Some((payload, rest)) = split_canonical_event(bytes) {
+        return Ok(Some((bytes.len() - rest.len(), EventStamp::read(payload))));
     }
     let Some(length) = object_length(bytes)? else {
         return Ok(None);
     };
     let record = decode::<UserEventRecord<'_>>(bytes).ok();
-    let stamp = record.and_then(|record| Stamp::read(record.payload.0));
+    let stamp = record.and_then(|record| EventStamp::read(record.payload.0));
     Ok(Some((length, stamp)))
 }
 
-/// The payload of an event record in Serf's exact encoding, and the bytes after the record.
-fn canonical_payload(bytes: &[u8]) -> Option<(&[u8], &[u8])> {
+/// The fast path for an event record that is encoded exactly as Serf encodes it. Returns the payload and the bytes
+/// after the record, or `None` for any other input.
+fn split_canonical_event(bytes: &[u8]) -> Option<(&[u8], &[u8])> {
     let mut rest = bytes.strip_prefix(EVENT_PREFIX)?;
     rmp::decode::read_int::<u64, _>(&mut rest).ok()?;
     rest = rest.strip_prefix(EVENT_INFIX)?;
@@ -253,12 +272,12 @@ mod tests {
     use crate::wire::encode::push_user_event;
 
     #[test]
-    fn stamp_is_read_from_canonical_and_other_records() {
-        let stamp = Stamp {
-            run: 1,
-            client: 2,
-            number: 3,
-            due: 4,
+    fn stamp_is_parsed_on_fast_path_and_by_fallback_decoder() {
+        let stamp = EventStamp {
+            run_id: 1,
+            client_index: 2,
+            seq: 3,
+            due_nanos: 4,
         };
         let mut payload = vec![0; 300];
         stamp.write(&mut payload);
@@ -266,12 +285,12 @@ mod tests {
             let mut record = Vec::new();
             let event = UserEvent {
                 ltime: 70_000,
-                name: NAME.to_owned(),
+                name: BENCH_NAME.to_owned(),
                 payload: payload.clone(),
                 coalesce,
             };
             push_user_event(&mut record, &event);
-            assert_eq!(canonical_payload(&record).is_some(), !coalesce);
+            assert_eq!(split_canonical_event(&record).is_some(), !coalesce);
             let parsed = parse_event(&record).unwrap();
             assert_eq!(parsed, Some((record.len(), Some(stamp))));
             assert_eq!(parse_event(&record[..record.len() - 1]).unwrap(), None);

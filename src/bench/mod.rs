@@ -1,17 +1,23 @@
-//! A load generator for the RPC protocol, which works against serfling and Serf agents: `serfling bench`.
+//! A load generator for the RPC protocol, used by `serfling bench`. It works against both serfling and Serf agents.
 //!
-//! A run opens all connections, distributes them over [`worker`] threads, sends requests for the planned duration, and then
-//! drains: it waits for outstanding responses and deliveries until the timeout. The calling thread only coordinates.
+//! A run opens all connections, distributes them over [`worker`] threads, and sends requests for the planned
+//! duration. It then drains, which means that it waits up to a timeout for outstanding responses and event
+//! deliveries. The calling thread only coordinates the workers.
 //!
-//! - **Closed loop** (no rate): each client keeps `depth` requests in flight and sends the next one when a response arrives.
-//! - **Open loop** (with a rate): a [`schedule`] fixes when each request is due. Latency counts from that time, even if the
-//!   request had to wait, so a stalled agent cannot hide the delay that it causes (coordinated omission, after Gil Tene's wrk2).
+//! There are two load models:
 //!
-//! Invariant: every scheduled request is reported as exactly one of answered, rejected, unanswered or, for a query, incomplete.
-//! Events carry a sequence number per client, from which each subscriber counts lost, duplicate and reordered deliveries
-//! ([`sequence`]). All connections belong to one process, so latency across agents needs no clock synchronization.
+//! - **Closed loop** (no rate): each client keeps `depth` requests in flight and sends the next one when a response
+//!   arrives.
+//! - **Open loop** (with a rate): a [`schedule`] fixes when each request is due. Latency is measured from that time
+//!   even if the request was sent late, so a stalled agent cannot hide the delay that it causes. This avoids
+//!   coordinated omission, as Gil Tene's wrk2 does.
 //!
-//! Events, queries and tags are real and reach the whole cluster, under the name `serfling-bench`.
+//! Every scheduled request is reported as exactly one of `answered`, rejected (`errors`), `unanswered` or, for a
+//! query, incomplete. Events carry a per-client sequence number, from which each subscriber counts lost, duplicate
+//! and reordered deliveries ([`sequence`]). All connections belong to one process, so measuring latency across
+//! agents needs no clock synchronization.
+//!
+//! The generated events, queries and tags are real and reach the whole cluster, under the name `serfling-bench`.
 
 mod chart;
 mod connection;
@@ -26,11 +32,11 @@ mod sweep;
 mod worker;
 
 pub use chart::{Chart, Series};
-pub use latency::{Distribution, Latencies};
-pub use messages::Request;
+pub use latency::{LatencyHistogram, LatencySummary};
+pub use messages::RequestTemplate;
 pub use plan::{Plan, PlanError, Workload};
-pub use report::{Figures, Part, Report, Totals, Warning};
-pub use runner::{Observer, Progress, run};
+pub use report::{PeriodStats, Report, RunCounters, RunWarning, WorkloadStats};
+pub use runner::{Progress, ProgressObserver, run};
 pub use sweep::RateSearch;
 
 use crate::client::ClientError;

@@ -1,4 +1,7 @@
-//! The description of a load test, and its validation.
+//! The settings of a load test, and their validation.
+//!
+//! A [`Plan`] combines one or more weighted workloads (the mix) with the agents to connect to, the number of
+//! connections of each kind, and the load model.
 
 use std::fmt;
 use std::time::Duration;
@@ -7,11 +10,13 @@ use serde::{Deserialize, Serialize, Serializer};
 
 use crate::client::Options;
 
-/// The size of the stamp that identifies an event to subscribers, and so the smallest payload.
+/// The size of the stamp at the start of an event's payload, which identifies the event to subscribers. This is also
+/// the minimum payload size when deliveries are measured.
 pub(super) const STAMP_BYTES: usize = 20;
 const CONNECTIONS_MAX: usize = 100_000;
-/// Every subscriber tracks the sequence numbers of every client, which takes 32 bytes per pair.
-const PAIRS_MAX: usize = 4_000_000;
+/// The maximum number of client-subscriber pairs. Every subscriber tracks the sequence numbers of every client,
+/// which takes 32 bytes per pair.
+const TRACKER_PAIRS_MAX: usize = 4_000_000;
 const DEPTH_MAX: usize = 65_536;
 const PAYLOAD_BYTES_MAX: usize = 65_536;
 const THREADS_MAX: usize = 256;
@@ -22,36 +27,36 @@ const INTERVAL_MIN: Duration = Duration::from_millis(50);
 #[allow(missing_docs, reason = "the messages describe the variants")]
 pub enum PlanError {
     #[error("the workload mix is empty, or its weights are too large")]
-    Weights,
+    InvalidWeights,
     #[error("connect and idle cannot be mixed with other workloads; use -idle to add idle clients")]
     ExclusiveWorkload,
     #[error("event and fan-out cannot be mixed, because fan-out already sends events")]
     EventWithFanOut,
     #[error("-listen needs the workload event, fan-out or query")]
-    NothingToListenTo,
+    UnusedListeners,
     #[error("-clients must be at least 1 for each agent that receives requests")]
     TooFewClients,
     #[error("too many connections; the limit is {CONNECTIONS_MAX}")]
     TooManyConnections,
-    #[error("clients times subscribers must not exceed {PAIRS_MAX}")]
-    TooManyPairs,
+    #[error("clients times subscribers must not exceed {TRACKER_PAIRS_MAX}")]
+    TooManyTrackerPairs,
     #[error("-depth must be between 1 and {DEPTH_MAX}")]
-    Depth,
+    InvalidDepth,
     #[error("-threads must be between 1 and {THREADS_MAX}")]
-    Threads,
+    InvalidThreadCount,
     #[error("-payload must not exceed {PAYLOAD_BYTES_MAX} bytes")]
-    Payload,
+    PayloadTooLarge,
     #[error("-rate must be at least 1")]
     ZeroRate,
     #[error("-poisson needs -rate")]
     PoissonWithoutRate,
     #[error("-interval must be at least {INTERVAL_MIN:?}")]
-    Interval,
+    IntervalTooShort,
     #[error("-idle-streams must not exceed -idle")]
-    IdleStreams,
+    TooManyIdleStreams,
 }
 
-/// A kind of request.
+/// The kind of request that clients send.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 pub enum Workload {
@@ -71,7 +76,7 @@ pub enum Workload {
     FanOut,
     /// Set one tag to the same value repeatedly.
     Tags,
-    /// Join the cluster at [`Plan::join`].
+    /// Join the cluster at [`Plan::join_address`].
     Join,
     /// Connect, perform the handshake, and disconnect.
     Connect,
@@ -86,20 +91,20 @@ impl fmt::Display for Workload {
     }
 }
 
-/// The description of a load test. Reports include the main settings.
+/// The settings of a load test. The fields that are serialized appear in the JSON report.
 #[derive(Debug, Clone, Serialize)]
 pub struct Plan {
     /// The workloads and their weights.
     #[serde(skip)]
     pub mix: Vec<(Workload, u32)>,
     /// The agent that receives requests.
-    #[serde(serialize_with = "address")]
+    #[serde(serialize_with = "serialize_address")]
     pub agent: Options,
     /// Additional agents that receive requests. Clients are assigned to all agents round-robin.
-    #[serde(serialize_with = "addresses")]
+    #[serde(serialize_with = "serialize_addresses")]
     pub senders: Vec<Options>,
     /// The agents on which subscribers and query responders listen. If empty, they listen on `agent`.
-    #[serde(serialize_with = "addresses")]
+    #[serde(serialize_with = "serialize_addresses")]
     pub listeners: Vec<Options>,
     /// Number of connections that send requests.
     pub clients: usize,
@@ -132,31 +137,35 @@ pub struct Plan {
     pub query_timeout: Duration,
     /// Stop after this many requests.
     #[serde(skip)]
-    pub requests: Option<u64>,
+    pub request_limit: Option<u64>,
     /// Length of the reporting intervals, if any.
     #[serde(skip)]
     pub interval: Option<Duration>,
     /// The gossip address for [`Workload::Join`]. `None` selects a closed port, so that every join fails immediately.
     #[serde(skip)]
-    pub join: Option<String>,
+    pub join_address: Option<String>,
     /// The node whose coordinate is requested.
     #[serde(skip)]
-    pub node: String,
+    pub coordinate_node: String,
     /// Regular expressions for name, status and tags, for [`Workload::MembersFiltered`].
     #[serde(skip)]
-    pub filter: (String, String, Vec<(String, String)>),
+    pub member_filter: (String, String, Vec<(String, String)>),
 }
 
-fn address<S: Serializer>(agent: &Options, serializer: S) -> Result<S::Ok, S::Error> {
+fn serialize_address<S: Serializer>(agent: &Options, serializer: S) -> Result<S::Ok, S::Error> {
     serializer.collect_str(&agent.address)
 }
 
-fn addresses<S: Serializer>(agents: &[Options], serializer: S) -> Result<S::Ok, S::Error> {
+fn serialize_addresses<S: Serializer>(
+    agents: &[Options],
+    serializer: S,
+) -> Result<S::Ok, S::Error> {
     serializer.collect_seq(agents.iter().map(|agent| agent.address.to_string()))
 }
 
 impl Plan {
-    /// A closed loop of ten seconds, with 16 clients that each have one request in flight.
+    /// Creates the default plan for a workload: a closed loop of ten seconds, with 16 clients that each have one
+    /// request in flight.
     pub fn new(agent: Options, workload: Workload) -> Self {
         Self {
             mix: vec![(workload, 1)],
@@ -176,16 +185,16 @@ impl Plan {
             duration: Duration::from_secs(10),
             timeout: Duration::from_secs(10),
             query_timeout: Duration::from_secs(1),
-            requests: None,
+            request_limit: None,
             interval: None,
-            join: None,
-            node: String::new(),
-            filter: (String::new(), "alive".to_owned(), Vec::new()),
+            join_address: None,
+            coordinate_node: String::new(),
+            member_filter: (String::new(), "alive".to_owned(), Vec::new()),
         }
     }
 
-    /// The mix in command line syntax.
-    pub fn mix_text(&self) -> String {
+    /// Formats the mix in command-line syntax, such as `members:3,event:1`.
+    pub fn format_mix(&self) -> String {
         if let [(workload, _)] = self.mix[..] {
             return workload.to_string();
         }
@@ -195,12 +204,13 @@ impl Plan {
     }
 
     /// Whether the mix contains this workload.
-    pub fn has(&self, workload: Workload) -> bool {
-        self.mix.iter().any(|(own, _)| *own == workload)
+    pub fn has_workload(&self, workload: Workload) -> bool {
+        self.mix.iter().any(|(entry, _)| *entry == workload)
     }
 
-    /// The position in the mix of the workload whose event deliveries are measured, if there is one.
-    pub(super) fn delivered_workload(&self) -> Option<usize> {
+    /// Returns the index in the mix of the workload whose events are stamped so that their delivery can be measured,
+    /// if there is one.
+    pub(super) fn stamped_workload_index(&self) -> Option<usize> {
         self.mix.iter().position(|(workload, _)| match workload {
             Workload::FanOut => true,
             Workload::Event => !self.listeners.is_empty(),
@@ -208,10 +218,11 @@ impl Plan {
         })
     }
 
-    /// The agent to which the client with this index connects.
-    pub(super) fn sender(&self, client: usize) -> &Options {
-        let position = (client % (self.senders.len() + 1)).checked_sub(1);
-        position.map_or(&self.agent, |position| &self.senders[position])
+    /// Returns the agent that a client connects to. Clients are assigned round-robin, first to `agent` and then to
+    /// each of `senders`.
+    pub(super) fn agent_for_client(&self, client_index: usize) -> &Options {
+        let sender_index = (client_index % (self.senders.len() + 1)).checked_sub(1);
+        sender_index.map_or(&self.agent, |sender_index| &self.senders[sender_index])
     }
 
     /// The agents on which subscribers and responders listen.
@@ -223,65 +234,77 @@ impl Plan {
     }
 
     /// The number of subscribers on all listening agents.
-    pub(super) fn total_subscribers(&self) -> usize {
-        let agents = self.listening_agents().len();
-        self.subscribers.saturating_mul(agents)
+    pub(super) fn total_subscriber_count(&self) -> usize {
+        let agent_count = self.listening_agents().len();
+        self.subscribers.saturating_mul(agent_count)
     }
 
-    /// Validates the plan, and adjusts the settings that its workloads imply.
+    /// Validates the plan, and returns a copy with the adjustments that its workloads require: a payload large
+    /// enough for the stamp, no subscribers unless deliveries are measured, and a depth of 1 for `connect`.
     pub(super) fn validated(&self) -> Result<Self, PlanError> {
         let mut plan = self.clone();
-        let has_subscribers = plan.delivered_workload().is_some();
+        let has_subscribers = plan.stamped_workload_index().is_some();
         if has_subscribers {
             plan.payload_bytes = plan.payload_bytes.max(STAMP_BYTES);
         } else {
             plan.subscribers = 0;
         }
-        if plan.has(Workload::Connect) {
+        if plan.has_workload(Workload::Connect) {
             plan.depth = 1;
         }
-        let subscribers = plan.total_subscribers();
-        let connections = [plan.clients, subscribers, plan.monitors, plan.idle];
-        let connections = connections.into_iter().fold(0, usize::saturating_add);
-        let is_exclusive = plan.has(Workload::Connect) || plan.has(Workload::Idle);
-        let can_listen = has_subscribers || plan.has(Workload::Query);
-        let violations = [
+        let subscriber_count = plan.total_subscriber_count();
+        let connection_count = [plan.clients, subscriber_count, plan.monitors, plan.idle];
+        let connection_count = connection_count.into_iter().fold(0, usize::saturating_add);
+        let is_exclusive =
+            plan.has_workload(Workload::Connect) || plan.has_workload(Workload::Idle);
+        let uses_listeners = has_subscribers || plan.has_workload(Workload::Query);
+        let checks = [
             (
                 is_exclusive && plan.mix.len() > 1,
                 PlanError::ExclusiveWorkload,
             ),
             (
-                plan.has(Workload::Event) && plan.has(Workload::FanOut),
+                plan.has_workload(Workload::Event) && plan.has_workload(Workload::FanOut),
                 PlanError::EventWithFanOut,
             ),
             (
-                !plan.listeners.is_empty() && !can_listen,
-                PlanError::NothingToListenTo,
+                !plan.listeners.is_empty() && !uses_listeners,
+                PlanError::UnusedListeners,
             ),
             (plan.clients <= plan.senders.len(), PlanError::TooFewClients),
-            (connections > CONNECTIONS_MAX, PlanError::TooManyConnections),
             (
-                plan.clients.saturating_mul(subscribers) > PAIRS_MAX,
-                PlanError::TooManyPairs,
+                connection_count > CONNECTIONS_MAX,
+                PlanError::TooManyConnections,
             ),
-            (!(1..=DEPTH_MAX).contains(&plan.depth), PlanError::Depth),
+            (
+                plan.clients.saturating_mul(subscriber_count) > TRACKER_PAIRS_MAX,
+                PlanError::TooManyTrackerPairs,
+            ),
+            (
+                !(1..=DEPTH_MAX).contains(&plan.depth),
+                PlanError::InvalidDepth,
+            ),
             (
                 !(1..=THREADS_MAX).contains(&plan.threads),
-                PlanError::Threads,
+                PlanError::InvalidThreadCount,
             ),
-            (plan.payload_bytes > PAYLOAD_BYTES_MAX, PlanError::Payload),
+            (
+                plan.payload_bytes > PAYLOAD_BYTES_MAX,
+                PlanError::PayloadTooLarge,
+            ),
             (plan.rate == Some(0), PlanError::ZeroRate),
             (
                 plan.poisson && plan.rate.is_none(),
                 PlanError::PoissonWithoutRate,
             ),
             (
-                plan.interval.is_some_and(|length| length < INTERVAL_MIN),
-                PlanError::Interval,
+                plan.interval
+                    .is_some_and(|interval| interval < INTERVAL_MIN),
+                PlanError::IntervalTooShort,
             ),
-            (plan.idle_streams > plan.idle, PlanError::IdleStreams),
+            (plan.idle_streams > plan.idle, PlanError::TooManyIdleStreams),
         ];
-        match violations.into_iter().find(|(is_violated, _)| *is_violated) {
+        match checks.into_iter().find(|(is_violated, _)| *is_violated) {
             Some((_, error)) => Err(error),
             None => Ok(plan),
         }
@@ -296,7 +319,7 @@ mod tests {
     fn contradictory_mixes_are_rejected() {
         use Workload::{Connect, Event, FanOut, Idle, Join, Members, Query, Tags};
         let plan = Plan::new(Options::new("127.0.0.1:1".parse().unwrap()), Members);
-        for (mix, error) in [
+        for (mix, expected_error) in [
             (&[Members, Event, Query, Tags, Join][..], None),
             (&[Members, Idle], Some(PlanError::ExclusiveWorkload)),
             (&[Connect, Members], Some(PlanError::ExclusiveWorkload)),
@@ -307,7 +330,7 @@ mod tests {
                 mix: mix.iter().map(|workload| (*workload, 1)).collect(),
                 ..plan.clone()
             };
-            assert_eq!(plan.validated().err(), error, "{mix:?}");
+            assert_eq!(plan.validated().err(), expected_error, "{mix:?}");
         }
     }
 }

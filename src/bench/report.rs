@@ -1,53 +1,64 @@
-//! The results of a run: what each worker records, and the report that combines them.
+//! The results of a benchmark run.
+//!
+//! Each worker thread collects measurements in its own `Recorder`. When the run is over, the recorders are merged
+//! and converted into a `Report`, whose field names are those of the JSON output.
+//!
+//! Two latencies are distinguished. Response time is measured from when a request was due, and service time from
+//! when it was actually sent. They differ when an open loop falls behind its schedule.
 
 use std::fmt;
 use std::time::Duration;
 
 use serde::{Serialize, Serializer};
 
-use super::latency::{Distribution, Latencies};
+use super::latency::{LatencyHistogram, LatencySummary};
 use super::plan::Plan;
 
-/// An open loop has reached its rate if the agent completes at least this fraction of it.
-const RATE_TOLERANCE: f64 = 0.95;
-/// A worker that is busy for this fraction of the time is a bottleneck.
-const SATURATION: f64 = 0.9;
-/// If workers are descheduled for this fraction of the time, the 99th percentile measures the generator.
-const LATENESS_MAX: f64 = 0.01;
+/// An open-loop run has reached its rate if the agent completes at least this fraction of the offered requests per
+/// second.
+const ACHIEVED_RATE_RATIO_MIN: f64 = 0.95;
+/// A worker that is busy for at least this fraction of the time is reported as a bottleneck.
+const SATURATION_THRESHOLD: f64 = 0.9;
+/// The fraction of the run that a worker may oversleep before a warning. At 1%, the 99th percentile latency reflects
+/// the generator's scheduling delays instead of the agent.
+const OVERSLEEP_FRACTION_MAX: f64 = 0.01;
 
 /// What happened to a request or an event.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum Sample {
-    Answered,
+pub(super) enum SampleKind {
+    /// A request received a successful response.
+    Completed,
+    /// An event reached a subscriber.
     Delivered,
-    /// Only the latency is recorded, which is a lower bound.
-    Unanswered,
+    /// No response arrived. Only the latency is recorded, as a lower bound.
+    TimedOut,
 }
 
 /// The samples of a run, an interval or a workload.
 #[derive(Debug, Clone, Default)]
 pub(super) struct Samples {
-    pub(super) answered: u64,
-    pub(super) delivered: u64,
-    latencies: Distribution,
+    pub(super) completed_count: u64,
+    pub(super) delivered_count: u64,
+    latencies: LatencyHistogram,
 }
 
 impl Samples {
     pub(super) fn merge(&mut self, other: &Self) {
-        self.answered += other.answered;
-        self.delivered += other.delivered;
+        self.completed_count += other.completed_count;
+        self.delivered_count += other.delivered_count;
         self.latencies.merge(&other.latencies);
     }
 
-    /// Summarizes samples that were taken between these times, in nanoseconds since the start of the run.
-    pub(super) fn figures(&self, since: u64, until: u64) -> Figures {
-        let seconds = until.saturating_sub(since).max(1) as f64 / 1e9;
-        Figures {
-            until_seconds: until as f64 / 1e9,
-            answered: self.answered,
-            answered_per_second: self.answered as f64 / seconds,
-            delivered: self.delivered,
-            delivered_per_second: self.delivered as f64 / seconds,
+    /// Summarizes the samples of the period from `start_nanos` to `end_nanos`, both measured from the start of the
+    /// run.
+    pub(super) fn summarize(&self, start_nanos: u64, end_nanos: u64) -> PeriodStats {
+        let seconds = end_nanos.saturating_sub(start_nanos).max(1) as f64 / 1e9;
+        PeriodStats {
+            until_seconds: end_nanos as f64 / 1e9,
+            answered: self.completed_count,
+            answered_per_second: self.completed_count as f64 / seconds,
+            delivered: self.delivered_count,
+            delivered_per_second: self.delivered_count as f64 / seconds,
             response: self.latencies.summary(),
         }
     }
@@ -55,7 +66,7 @@ impl Samples {
 
 /// The counters of a run.
 #[derive(Debug, Clone, Copy, Default, Serialize)]
-pub struct Totals {
+pub struct RunCounters {
     /// Requests sent.
     pub sent: u64,
     /// Requests that the agent rejected with an error.
@@ -74,7 +85,7 @@ pub struct Totals {
     pub log_lines: u64,
 }
 
-impl Totals {
+impl RunCounters {
     const fn merge(&mut self, other: &Self) {
         self.sent += other.sent;
         self.errors += other.errors;
@@ -90,152 +101,172 @@ impl Totals {
 /// The measurements of one worker, or of all workers after merging. Times are in nanoseconds since the start of the run.
 #[derive(Debug)]
 pub(super) struct Recorder {
-    pub(super) total: Samples,
+    pub(super) all_samples: Samples,
     /// The samples of the current interval, if intervals are reported.
-    pub(super) interval: Option<Samples>,
+    pub(super) interval_samples: Option<Samples>,
     /// The samples of each workload, if the mix has several.
-    parts: Vec<Samples>,
-    /// Latencies since sending, in an open loop.
-    service: Option<Distribution>,
-    pub(super) totals: Totals,
+    workload_samples: Vec<Samples>,
+    /// Service times, measured from when each request was sent. Only recorded in an open loop.
+    service_latencies: Option<LatencyHistogram>,
+    pub(super) totals: RunCounters,
     /// The first error response.
     pub(super) first_error: Option<String>,
     /// The times of the first and the last completed request.
-    completions: Option<(u64, u64)>,
+    completion_span: Option<(u64, u64)>,
     /// The time of the last sample, or the end of the load if that is later.
-    pub(super) end: u64,
+    pub(super) ended_at: u64,
     /// The fraction of the time in which the busiest worker was not waiting.
     pub(super) utilization: f64,
     /// The highest fraction of the time for which a worker overslept.
-    pub(super) lateness: f64,
+    pub(super) oversleep_fraction: f64,
 }
 
 impl Recorder {
     pub(super) fn new(plan: &Plan) -> Self {
-        let parts = plan.mix.iter().filter(|_| plan.mix.len() > 1);
+        let workload_samples = plan.mix.iter().filter(|_| plan.mix.len() > 1);
         Self {
-            total: Samples::default(),
-            interval: plan.interval.map(|_| Samples::default()),
-            parts: parts.map(|_| Samples::default()).collect(),
-            service: plan.rate.map(|_| Distribution::default()),
-            totals: Totals::default(),
+            all_samples: Samples::default(),
+            interval_samples: plan.interval.map(|_| Samples::default()),
+            workload_samples: workload_samples.map(|_| Samples::default()).collect(),
+            service_latencies: plan.rate.map(|_| LatencyHistogram::default()),
+            totals: RunCounters::default(),
             first_error: None,
-            completions: None,
-            end: 0,
+            completion_span: None,
+            ended_at: 0,
             utilization: 0.0,
-            lateness: 0.0,
+            oversleep_fraction: 0.0,
         }
     }
 
-    /// Records `count` samples for the workload at this position of the mix. Without `due`, they have no latency.
+    /// Records `count` samples for a workload. Latency is measured from `due_at`, and is not recorded if that is
+    /// `None`.
     pub(super) fn record(
         &mut self,
         now: u64,
-        workload: usize,
-        sample: Sample,
-        due: Option<u64>,
+        workload_index: usize,
+        kind: SampleKind,
+        due_at: Option<u64>,
         count: u64,
     ) {
-        let scopes = std::iter::once(&mut self.total).chain(&mut self.interval);
-        for samples in scopes.chain(self.parts.get_mut(workload)) {
-            match sample {
-                Sample::Answered => samples.answered += count,
-                Sample::Delivered => samples.delivered += count,
-                Sample::Unanswered => {}
+        let sample_sets = std::iter::once(&mut self.all_samples).chain(&mut self.interval_samples);
+        for samples in sample_sets.chain(self.workload_samples.get_mut(workload_index)) {
+            match kind {
+                SampleKind::Completed => samples.completed_count += count,
+                SampleKind::Delivered => samples.delivered_count += count,
+                SampleKind::TimedOut => {}
             }
-            if let Some(due) = due {
-                samples.latencies.record(now.saturating_sub(due), count);
+            if let Some(due_at) = due_at {
+                samples.latencies.record(now.saturating_sub(due_at), count);
             }
         }
-        match sample {
-            Sample::Answered => self.completions.get_or_insert((now, now)).1 = now,
-            Sample::Delivered => {}
-            Sample::Unanswered => return self.totals.unanswered += count,
+        match kind {
+            SampleKind::Completed => self.completion_span.get_or_insert((now, now)).1 = now,
+            SampleKind::Delivered => {}
+            SampleKind::TimedOut => return self.totals.unanswered += count,
         }
-        self.end = now;
+        self.ended_at = now;
     }
 
     /// Records the time between sending a request and its response.
-    pub(super) fn record_service(&mut self, nanos: u64) {
-        if let Some(service) = &mut self.service {
-            service.record(nanos, 1);
+    pub(super) fn record_service_time(&mut self, nanos: u64) {
+        if let Some(service_latencies) = &mut self.service_latencies {
+            service_latencies.record(nanos, 1);
         }
     }
 
     /// Adds the measurements of another worker, except for its current interval.
     pub(super) fn merge(&mut self, other: Self) {
-        self.total.merge(&other.total);
-        for (own, other) in self.parts.iter_mut().zip(&other.parts) {
-            own.merge(other);
+        self.all_samples.merge(&other.all_samples);
+        for (merged, other) in self
+            .workload_samples
+            .iter_mut()
+            .zip(&other.workload_samples)
+        {
+            merged.merge(other);
         }
-        if let (Some(own), Some(other)) = (&mut self.service, &other.service) {
-            own.merge(other);
+        if let (Some(merged), Some(other)) = (&mut self.service_latencies, &other.service_latencies)
+        {
+            merged.merge(other);
         }
         self.totals.merge(&other.totals);
         self.first_error = self.first_error.take().or(other.first_error);
-        let spans = self.completions.into_iter().chain(other.completions);
-        self.completions = spans.reduce(|a, b| (a.0.min(b.0), a.1.max(b.1)));
-        self.end = self.end.max(other.end);
+        let spans = self
+            .completion_span
+            .into_iter()
+            .chain(other.completion_span);
+        self.completion_span = spans.reduce(|a, b| (a.0.min(b.0), a.1.max(b.1)));
+        self.ended_at = self.ended_at.max(other.ended_at);
         self.utilization = self.utilization.max(other.utilization);
-        self.lateness = self.lateness.max(other.lateness);
+        self.oversleep_fraction = self.oversleep_fraction.max(other.oversleep_fraction);
     }
 
-    /// `load_end` is the time from which no more requests were due.
-    fn warnings(&self, plan: &Plan, load_end: u64) -> Vec<Warning> {
+    /// Returns the warnings for the run. `load_end` is when the schedule ended.
+    fn warnings(&self, plan: &Plan, load_end: u64) -> Vec<RunWarning> {
         let mut warnings = Vec::new();
         if let Some(requested) = plan.rate {
-            // Measuring from the first completion leaves out a constant latency, which does not limit the rate.
-            let (first, last) = self.completions.unwrap_or_default();
-            let seconds = (last - first).max(load_end).max(1) as f64 / 1e9;
-            let achieved = self.total.answered as f64 / seconds;
+            // The period starts at the first completion, so that a high but constant latency is not mistaken for a
+            // low rate.
+            let (first_completion_at, last_completion_at) =
+                self.completion_span.unwrap_or_default();
+            let seconds = (last_completion_at - first_completion_at)
+                .max(load_end)
+                .max(1) as f64
+                / 1e9;
+            let achieved = self.all_samples.completed_count as f64 / seconds;
             let totals = &self.totals;
-            let scheduled = totals.sent.max(self.total.answered + totals.unanswered);
-            // Random arrivals and short runs offer less than the nominal rate.
+            let scheduled = totals
+                .sent
+                .max(self.all_samples.completed_count + totals.unanswered);
+            // Poisson arrivals and short runs can offer less than the nominal rate, so compare with the rate that
+            // was actually scheduled.
             let offered = (requested as f64).min(scheduled as f64 * 1e9 / load_end.max(1) as f64);
-            if achieved < RATE_TOLERANCE * offered {
-                warnings.push(Warning::RateNotReached {
+            if achieved < ACHIEVED_RATE_RATIO_MIN * offered {
+                warnings.push(RunWarning::RateNotReached {
                     requested,
                     achieved,
                 });
             }
         }
-        if self.utilization >= SATURATION {
-            warnings.push(Warning::GeneratorSaturated(self.utilization));
+        if self.utilization >= SATURATION_THRESHOLD {
+            warnings.push(RunWarning::GeneratorSaturated(self.utilization));
         }
-        if self.lateness >= LATENESS_MAX {
-            warnings.push(Warning::GeneratorDescheduled(self.lateness));
+        if self.oversleep_fraction >= OVERSLEEP_FRACTION_MAX {
+            warnings.push(RunWarning::GeneratorDescheduled(self.oversleep_fraction));
         }
         warnings
     }
 
-    /// Builds the report, without the fields that only the coordinator knows.
-    pub(super) fn into_report(self, plan: Plan, setup: Duration, load_end: u64) -> Report {
-        let parts = plan.mix.iter().zip(&self.parts);
-        let parts = parts.map(|((workload, _), samples)| Part {
+    /// Builds the report. The coordinator fills in `intervals` and `ended` afterwards.
+    pub(super) fn into_report(self, plan: Plan, setup_time: Duration, load_end: u64) -> Report {
+        let workload_stats = plan.mix.iter().zip(&self.workload_samples);
+        let workload_stats = workload_stats.map(|((workload, _), samples)| WorkloadStats {
             workload: workload.to_string(),
-            figures: samples.figures(0, self.end),
+            figures: samples.summarize(0, self.ended_at),
         });
         Report {
-            workload: plan.mix_text(),
-            parts: parts.collect(),
+            workload: plan.format_mix(),
+            parts: workload_stats.collect(),
             warnings: self.warnings(&plan, load_end),
             plan,
-            total: self.total.figures(0, self.end),
-            setup_seconds: setup.as_secs_f64(),
+            total: self.all_samples.summarize(0, self.ended_at),
+            setup_seconds: setup_time.as_secs_f64(),
             totals: self.totals,
             generator_utilization: self.utilization,
-            service: self.service.as_ref().map(Distribution::summary),
+            service: self
+                .service_latencies
+                .as_ref()
+                .map(LatencyHistogram::summary),
             intervals: Vec::new(),
             first_error: self.first_error,
             ended: None,
-            latencies: self.total.latencies,
+            latencies: self.all_samples.latencies,
         }
     }
 }
 
-/// A reason to distrust the figures of a run, or to read them differently.
+/// A condition that may distort the results of a run.
 #[derive(Debug, Clone, Copy, PartialEq)]
-pub enum Warning {
+pub enum RunWarning {
     /// The agent completed fewer requests than were scheduled.
     RateNotReached {
         /// The planned requests per second.
@@ -249,7 +280,7 @@ pub enum Warning {
     GeneratorDescheduled(f64),
 }
 
-impl fmt::Display for Warning {
+impl fmt::Display for RunWarning {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match *self {
             Self::RateNotReached {
@@ -275,7 +306,7 @@ impl fmt::Display for Warning {
     }
 }
 
-impl Serialize for Warning {
+impl Serialize for RunWarning {
     fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
         serializer.collect_str(self)
     }
@@ -283,7 +314,7 @@ impl Serialize for Warning {
 
 /// Throughput and latency of a run, an interval or a workload.
 #[derive(Debug, Clone, Default, Serialize)]
-pub struct Figures {
+pub struct PeriodStats {
     /// The end of the period, in seconds since the start of the run.
     pub until_seconds: f64,
     /// Requests that succeeded. A query succeeds when all responders have responded.
@@ -296,48 +327,48 @@ pub struct Figures {
     pub delivered_per_second: f64,
     /// Latency from when a request was due until its response or, for events with subscribers, until each delivery.
     /// Unanswered requests are included with the time that they had waited at the timeout.
-    pub response: Latencies,
+    pub response: LatencySummary,
 }
 
 /// The results of one workload of a mix.
 #[derive(Debug, Clone, Serialize)]
-pub struct Part {
+pub struct WorkloadStats {
     /// The name of the workload.
     pub workload: String,
-    /// Its results.
+    /// The workload's throughput and latency.
     #[serde(flatten)]
-    pub figures: Figures,
+    pub figures: PeriodStats,
 }
 
 /// The results of a run.
 #[derive(Debug, Clone, Serialize)]
 pub struct Report {
-    /// The workload mix.
+    /// The workload mix in command-line syntax, such as `members:3,event:1`.
     pub workload: String,
-    /// The settings.
+    /// The plan that was run, after validation.
     pub plan: Plan,
     /// The results of all workloads together.
     #[serde(flatten)]
-    pub total: Figures,
+    pub total: PeriodStats,
     /// The time that it took to open the connections.
     pub setup_seconds: f64,
-    /// The counters.
+    /// Counters for requests, failures and received data.
     #[serde(flatten)]
-    pub totals: Totals,
+    pub totals: RunCounters,
     /// The fraction of the time in which the busiest generator thread was not waiting.
     pub generator_utilization: f64,
     /// Latency from sending a request until its response, which excludes queueing in the generator. Only in an open loop.
     #[serde(skip_serializing_if = "Option::is_none")]
-    pub service: Option<Latencies>,
+    pub service: Option<LatencySummary>,
     /// The results per workload, if the mix has several.
     #[serde(skip_serializing_if = "Vec::is_empty")]
-    pub parts: Vec<Part>,
+    pub parts: Vec<WorkloadStats>,
     /// The results per interval. The last interval includes the drain.
     #[serde(skip_serializing_if = "Vec::is_empty")]
-    pub intervals: Vec<Figures>,
-    /// Reasons to distrust the figures.
+    pub intervals: Vec<PeriodStats>,
+    /// Conditions that may have distorted the results.
     #[serde(skip_serializing_if = "Vec::is_empty")]
-    pub warnings: Vec<Warning>,
+    pub warnings: Vec<RunWarning>,
     /// The first error response.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub first_error: Option<String>,
@@ -346,14 +377,14 @@ pub struct Report {
     pub ended: Option<String>,
     /// The distribution behind `total.response`.
     #[serde(skip)]
-    pub latencies: Distribution,
+    pub latencies: LatencyHistogram,
 }
 
 impl Report {
     /// Whether an open loop kept up with its schedule. Always true for a closed loop.
-    pub fn reached_rate(&self) -> bool {
+    pub fn has_reached_rate(&self) -> bool {
         let mut warnings = self.warnings.iter();
-        !warnings.any(|warning| matches!(warning, Warning::RateNotReached { .. }))
+        !warnings.any(|warning| matches!(warning, RunWarning::RateNotReached { .. }))
     }
 
     /// Whether the agents sustained the load: at the planned rate, without errors, losses or duplicates, and with a 99th
@@ -361,7 +392,7 @@ impl Report {
     pub fn is_sustained(&self, p99_bound: Duration) -> bool {
         let totals = &self.totals;
         let failures = totals.errors + totals.unanswered + totals.lost + totals.duplicates;
-        let is_complete = self.ended.is_none() && failures == 0 && self.reached_rate();
+        let is_complete = self.ended.is_none() && failures == 0 && self.has_reached_rate();
         is_complete && self.total.response.p99 <= p99_bound.as_secs_f64() * 1e6
     }
 }
@@ -374,8 +405,13 @@ mod tests {
 
     const SECOND: u64 = 1_000_000_000;
 
-    /// The warnings for 1,000 requests that were due within one second and completed evenly between these times.
-    fn warnings(first: u64, last: u64, utilization: f64) -> Vec<Warning> {
+    /// Returns the warnings for 1,000 requests that were due within one second, and whose first and last responses
+    /// arrived at these times.
+    fn warnings(
+        first_completion_at: u64,
+        last_completion_at: u64,
+        utilization: f64,
+    ) -> Vec<RunWarning> {
         let agent = Options::new("127.0.0.1:1".parse().unwrap());
         let plan = Plan {
             rate: Some(1000),
@@ -384,23 +420,23 @@ mod tests {
         let mut recorder = Recorder::new(&plan);
         recorder.totals.sent = 1000;
         recorder.utilization = utilization;
-        recorder.record(first, 0, Sample::Answered, None, 1);
-        recorder.record(last, 0, Sample::Answered, None, 999);
+        recorder.record(first_completion_at, 0, SampleKind::Completed, None, 1);
+        recorder.record(last_completion_at, 0, SampleKind::Completed, None, 999);
         recorder.warnings(&plan, SECOND)
     }
 
     #[test]
-    fn constant_latency_is_not_a_missed_rate() {
+    fn constant_latency_causes_no_rate_warning() {
         assert_eq!(warnings(SECOND, 2 * SECOND, 0.5), []);
     }
 
     #[test]
     fn slow_agent_and_busy_generator_are_reported() {
-        let missed = Warning::RateNotReached {
+        let missed = RunWarning::RateNotReached {
             requested: 1000,
             achieved: 500.0,
         };
-        let saturated = Warning::GeneratorSaturated(0.97);
+        let saturated = RunWarning::GeneratorSaturated(0.97);
         assert_eq!(warnings(0, 2 * SECOND, 0.97), [missed, saturated]);
     }
 }

@@ -1,4 +1,5 @@
-//! The coordinator of a run: opens the connections, starts the workers, decides when the run is over, and merges the results.
+//! The coordinator of a run: opens the connections, starts the workers, decides when the run is finished, and merges
+//! the results.
 
 use std::collections::BTreeMap;
 use std::hash::{BuildHasher, RandomState};
@@ -7,178 +8,201 @@ use std::sync::mpsc::{self, Receiver};
 use std::time::{Duration, Instant};
 
 use super::BenchError;
-use super::connection::{Connection, Role};
-use super::messages::NAME;
+use super::connection::{Connection, ConnectionRole};
+use super::messages::BENCH_NAME;
 use super::plan::{Plan, Workload};
-use super::report::{Figures, Recorder, Report, Samples};
+use super::report::{PeriodStats, Recorder, Report, Samples};
 use super::schedule::Schedule;
 use super::sequence::{SentEvents, SequenceTracker};
-use super::worker::{Shared, Status, Update, Worker, nanos};
+use super::worker::{RunContext, Worker, WorkerStatus, WorkerUpdate, as_nanos_saturating};
 use crate::client::{Client, ClientError, Options, Result};
 use crate::reactor::raise_descriptor_limit;
 
 /// Time between calls of the observer.
-const PROGRESS_PERIOD: Duration = Duration::from_millis(200);
-/// The longest drain after an interrupt.
-const INTERRUPT_TIMEOUT: Duration = Duration::from_secs(1);
+const PROGRESS_INTERVAL: Duration = Duration::from_millis(200);
+/// How long to wait for outstanding responses and deliveries after an interrupt, at most.
+const INTERRUPT_DRAIN_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// The state of a run, for a progress display.
 #[derive(Debug, Clone, Copy)]
 pub struct Progress<'a> {
     /// The number of open connections.
-    pub connections: usize,
+    pub connection_count: usize,
     /// The number of responses and deliveries so far.
-    pub completed: u64,
+    pub completed_count: u64,
     /// The interval that has just ended, if any.
-    pub interval: Option<&'a Figures>,
+    pub interval: Option<&'a PeriodStats>,
 }
 
-/// Is called several times per second. Returning `false` interrupts the run.
-pub type Observer<'a> = dyn FnMut(Progress<'_>) -> bool + 'a;
+/// A progress callback, called several times per second. Returning `false` interrupts the run.
+pub type ProgressObserver<'a> = dyn FnMut(Progress<'_>) -> bool + 'a;
 
-/// Runs a load test. If a connection fails after at least one request has succeeded, the report covers the time until then.
+/// Runs a load test. If a connection fails after at least one request has succeeded, the report covers the time
+/// until then.
 ///
 /// # Errors
-/// [`BenchError`].
-pub fn run(plan: &Plan, observer: &mut Observer<'_>) -> Result<Report, BenchError> {
-    let shared = Shared {
+///
+/// Fails if the plan is invalid, if a connection cannot be opened, or if requests were attempted and none succeeded.
+pub fn run(plan: &Plan, observer: &mut ProgressObserver<'_>) -> Result<Report, BenchError> {
+    let context = RunContext {
         plan: plan.validated()?,
-        run: RandomState::new().hash_one(()) as u32,
+        run_id: RandomState::new().hash_one(()) as u32,
         interrupted: AtomicBool::new(false),
         stopped: AtomicBool::new(false),
     };
-    // If this fails, connections beyond the limit fail with a clear error.
+    // Best effort: if the limit cannot be raised, opening too many connections fails with a clear error.
     let _ = raise_descriptor_limit();
     let setup_start = Instant::now();
     let mut coordinator = Coordinator {
-        shared: &shared,
+        context: &context,
         observer,
-        last_progress: setup_start,
-        connections: 0,
-        statuses: vec![None; shared.plan.threads],
+        last_progress_at: setup_start,
+        connection_count: 0,
+        worker_statuses: vec![None; context.plan.threads],
         open_intervals: BTreeMap::new(),
-        intervals: Vec::new(),
+        closed_intervals: Vec::new(),
     };
-    let workers = (0..shared.plan.threads).map(|index| coordinator.create_worker(index));
+    let workers = (0..context.plan.threads).map(|index| coordinator.create_worker(index));
     let mut workers = workers.collect::<Result<Vec<_>, _>>()?;
-    let setup = setup_start.elapsed();
-    let failure = coordinator.run_workers(&mut workers);
-    let mut report = coordinator.merge(workers, setup);
+    let setup_time = setup_start.elapsed();
+    let connection_error = coordinator.run_workers(&mut workers);
+    let mut report = coordinator.build_report(workers, setup_time);
     if report.total.answered == 0 {
         let rejection = report.first_error.take().map(ClientError::Agent);
         let timeout = (report.totals.unanswered > 0).then_some(ClientError::Timeout);
-        return match failure.or(rejection).or(timeout) {
+        return match connection_error.or(rejection).or(timeout) {
             Some(error) => Err(error.into()),
             None => Ok(report),
         };
     }
-    report.ended = failure.map(|error| error.to_string());
+    report.ended = connection_error.map(|error| error.to_string());
     Ok(report)
 }
 
+/// Drives a run from the calling thread: sets up the workers, collects their updates and reports progress.
 struct Coordinator<'a, 'o> {
-    shared: &'a Shared,
-    observer: &'a mut Observer<'o>,
-    last_progress: Instant,
-    connections: usize,
-    /// The latest status of each worker.
-    statuses: Vec<Option<Status>>,
-    /// Intervals by index that are not reported yet, with the number of workers that have contributed.
+    context: &'a RunContext,
+    observer: &'a mut ProgressObserver<'o>,
+    last_progress_at: Instant,
+    connection_count: usize,
+    /// The latest status of each worker, or `None` until its first update.
+    worker_statuses: Vec<Option<WorkerStatus>>,
+    /// The reporting intervals that still await samples, keyed by index. Each holds the merged samples and the
+    /// number of workers that have contributed.
     open_intervals: BTreeMap<usize, (Samples, usize)>,
-    intervals: Vec<Figures>,
+    closed_intervals: Vec<PeriodStats>,
 }
 
 impl<'a> Coordinator<'a, '_> {
-    /// Opens a worker's share of each kind of connection.
+    /// Creates worker `index` and opens its portion of each kind of connection.
     fn create_worker(&mut self, index: usize) -> Result<Worker<'a>, BenchError> {
-        let plan = &self.shared.plan;
-        let share = |count: usize| count * index / plan.threads..count * (index + 1) / plan.threads;
+        let plan = &self.context.plan;
+        // Splits `0..count` evenly across the workers and returns this worker's range.
+        let partition =
+            |count: usize| count * index / plan.threads..count * (index + 1) / plan.threads;
         let listeners = plan.listening_agents();
         let mut connections = Vec::new();
-        let clients = share(plan.clients);
-        for client in clients.clone() {
-            connections.push(if plan.has(Workload::Connect) {
-                Connection::new(Role::client(client))
-            } else if plan.has(Workload::Idle) {
-                self.open(plan.sender(client), Role::Idle, None)?
+        let client_range = partition(plan.clients);
+        for client_index in client_range.clone() {
+            connections.push(if plan.has_workload(Workload::Connect) {
+                Connection::new(ConnectionRole::client(client_index))
+            } else if plan.has_workload(Workload::Idle) {
+                self.connect(
+                    plan.agent_for_client(client_index),
+                    ConnectionRole::Idle,
+                    None,
+                )?
             } else {
-                self.open(plan.sender(client), Role::client(client), None)?
+                self.connect(
+                    plan.agent_for_client(client_index),
+                    ConnectionRole::client(client_index),
+                    None,
+                )?
             });
         }
-        for subscriber in share(plan.total_subscribers()) {
-            let role = Role::Subscriber(vec![SequenceTracker::default(); plan.clients]);
-            let agent = &listeners[subscriber % listeners.len()];
-            connections.push(self.open(agent, role, Some(&format!("user:{NAME}")))?);
+        for subscriber_index in partition(plan.total_subscriber_count()) {
+            let role = ConnectionRole::Subscriber(vec![SequenceTracker::default(); plan.clients]);
+            let agent = &listeners[subscriber_index % listeners.len()];
+            connections.push(self.connect(agent, role, Some(&format!("user:{BENCH_NAME}")))?);
         }
-        if plan.has(Workload::Query) {
-            for agent in &listeners[share(listeners.len())] {
-                let filter = format!("query:{NAME}");
-                connections.push(self.open(agent, Role::Responder, Some(&filter))?);
+        if plan.has_workload(Workload::Query) {
+            for agent in &listeners[partition(listeners.len())] {
+                let filter = format!("query:{BENCH_NAME}");
+                connections.push(self.connect(agent, ConnectionRole::Responder, Some(&filter))?);
             }
         }
-        for _ in share(plan.monitors) {
-            connections.push(self.open(&plan.agent, Role::Monitor, None)?);
+        for _ in partition(plan.monitors) {
+            connections.push(self.connect(&plan.agent, ConnectionRole::Monitor, None)?);
         }
-        for idle in share(plan.idle) {
-            let filter = (idle < plan.idle_streams).then_some("user:serfling-bench-nothing");
-            connections.push(self.open(&plan.agent, Role::Idle, filter)?);
+        for idle_index in partition(plan.idle) {
+            let filter = (idle_index < plan.idle_streams).then_some("user:serfling-bench-nothing");
+            connections.push(self.connect(&plan.agent, ConnectionRole::Idle, filter)?);
         }
-        let schedule = Schedule::new(plan, clients.start, clients.len());
-        Worker::new(self.shared, index, schedule, connections)
+        let schedule = Schedule::new(plan, client_range.start, client_range.len());
+        Worker::new(self.context, index, schedule, connections)
     }
 
-    /// Connects to an agent, and subscribes to the events that match the filter. After an interrupt it opens no socket.
-    fn open(&mut self, agent: &Options, role: Role, filter: Option<&str>) -> Result<Connection> {
+    /// Connects to an agent and, if there is a filter, subscribes to the matching events.
+    ///
+    /// After an interrupt, this returns an idle connection without a socket, so that the setup finishes quickly.
+    fn connect(
+        &mut self,
+        agent: &Options,
+        role: ConnectionRole,
+        filter: Option<&str>,
+    ) -> Result<Connection> {
         if self.is_interrupted() {
-            return Ok(Connection::new(Role::Idle));
+            return Ok(Connection::new(ConnectionRole::Idle));
         }
         let mut client = Client::connect(agent)?;
         if let Some(filter) = filter {
             client.stream(filter)?;
         }
-        if matches!(role, Role::Monitor) {
+        if matches!(role, ConnectionRole::Monitor) {
             client.monitor("DEBUG")?;
         }
         let mut connection = Connection::new(role);
         connection.attach(client)?;
-        self.connections += 1;
-        self.show_progress(None);
+        self.connection_count += 1;
+        self.report_progress(None);
         Ok(connection)
     }
 
     fn is_interrupted(&self) -> bool {
-        self.shared.interrupted.load(Ordering::Relaxed)
+        self.context.interrupted.load(Ordering::Relaxed)
     }
 
-    fn show_progress(&mut self, interval: Option<&Figures>) {
-        if interval.is_none() && self.last_progress.elapsed() < PROGRESS_PERIOD {
+    /// Calls the observer, at most once per `PROGRESS_INTERVAL` unless a reporting interval has just ended.
+    fn report_progress(&mut self, interval: Option<&PeriodStats>) {
+        if interval.is_none() && self.last_progress_at.elapsed() < PROGRESS_INTERVAL {
             return;
         }
-        self.last_progress = Instant::now();
+        self.last_progress_at = Instant::now();
         let progress = Progress {
-            connections: self.connections,
-            completed: self.sum(|status| status.answered + status.delivered),
+            connection_count: self.connection_count,
+            completed_count: self
+                .sum_statuses(|status| status.completed_count + status.delivered_count),
             interval,
         };
         if !(self.observer)(progress) {
-            self.shared.interrupted.store(true, Ordering::Relaxed);
+            self.context.interrupted.store(true, Ordering::Relaxed);
         }
     }
 
-    fn sum(&self, value: fn(&Status) -> u64) -> u64 {
-        self.statuses.iter().flatten().map(value).sum()
+    fn sum_statuses(&self, counter: fn(&WorkerStatus) -> u64) -> u64 {
+        self.worker_statuses.iter().flatten().map(counter).sum()
     }
 
-    /// Runs each worker on its own thread until the run is over. Returns the first connection failure.
+    /// Runs each worker on its own thread until the run is finished. Returns the first connection failure.
     fn run_workers(&mut self, workers: &mut [Worker<'_>]) -> Option<ClientError> {
-        let (shared, start) = (self.shared, Instant::now());
+        let (context, start) = (self.context, Instant::now());
         let (sender, updates) = mpsc::channel();
         std::thread::scope(|scope| {
             let spawn = |worker| {
                 let sender = sender.clone();
                 scope.spawn(move || {
                     let result = Worker::run(worker, start, &sender);
-                    shared.stopped.store(true, Ordering::Relaxed);
+                    context.stopped.store(true, Ordering::Relaxed);
                     result
                 })
             };
@@ -194,102 +218,108 @@ impl<'a> Coordinator<'a, '_> {
     }
 
     /// Handles updates until all workers have returned.
-    fn supervise(&mut self, start: Instant, updates: &Receiver<Update>) {
-        let plan = &self.shared.plan;
+    fn supervise(&mut self, start: Instant, updates: &Receiver<WorkerUpdate>) {
+        let plan = &self.context.plan;
         for update in updates {
             match update {
-                Update::Status(worker, status) => self.statuses[worker] = Some(status),
-                Update::Interval(index, samples) => {
+                WorkerUpdate::Progress(worker_index, status) => {
+                    self.worker_statuses[worker_index] = Some(status)
+                }
+                WorkerUpdate::Interval(index, samples) => {
                     if self.add_to_interval(index, &samples) == plan.threads {
-                        let length = plan.interval.map_or(0, nanos);
-                        self.close_interval(length * (index as u64 + 1));
+                        let interval_nanos = plan.interval.map_or(0, as_nanos_saturating);
+                        self.close_interval(interval_nanos * (index as u64 + 1));
                     }
                 }
             }
-            self.show_progress(None);
-            if self.is_over(nanos(start.elapsed())) {
-                self.shared.stopped.store(true, Ordering::Relaxed);
+            self.report_progress(None);
+            if self.is_finished(as_nanos_saturating(start.elapsed())) {
+                self.context.stopped.store(true, Ordering::Relaxed);
             }
         }
     }
 
-    /// Whether everything that can be expected has arrived, or the drain has timed out.
-    fn is_over(&self, now: u64) -> bool {
-        if self.statuses.iter().any(Option::is_none) {
+    /// Whether all responses and deliveries have arrived, or the timeout after the end of the load has expired.
+    fn is_finished(&self, now: u64) -> bool {
+        if self.worker_statuses.iter().any(Option::is_none) {
             return false;
         }
-        let (plan, mut statuses) = (&self.shared.plan, self.statuses.iter().flatten());
-        let load_end = statuses.clone().map(|status| status.load_end).max();
+        let (plan, mut worker_statuses) =
+            (&self.context.plan, self.worker_statuses.iter().flatten());
+        let load_end = worker_statuses.clone().map(|status| status.load_end).max();
         let timeout = match self.is_interrupted() {
-            true => plan.timeout.min(INTERRUPT_TIMEOUT),
+            true => plan.timeout.min(INTERRUPT_DRAIN_TIMEOUT),
             false => plan.timeout,
         };
-        let expected = self.sum(|status| status.accepted_events) * plan.total_subscribers() as u64;
-        let is_complete = statuses.all(|status| status.is_drained)
-            && self.sum(|status| status.delivered) >= expected;
-        is_complete || now.saturating_sub(load_end.unwrap_or(0)) >= nanos(timeout)
+        let expected_deliveries = self.sum_statuses(|status| status.accepted_event_count)
+            * plan.total_subscriber_count() as u64;
+        let is_complete = worker_statuses.all(|status| status.is_drained)
+            && self.sum_statuses(|status| status.delivered_count) >= expected_deliveries;
+        is_complete || now.saturating_sub(load_end.unwrap_or(0)) >= as_nanos_saturating(timeout)
     }
 
-    /// Returns the number of workers that have contributed to the interval so far.
+    /// Merges one worker's samples into an interval. Returns the number of workers that have contributed so far.
     fn add_to_interval(&mut self, index: usize, samples: &Samples) -> usize {
-        let (merged, workers) = self.open_intervals.entry(index).or_default();
+        let (merged, worker_count) = self.open_intervals.entry(index).or_default();
         merged.merge(samples);
-        *workers += 1;
-        *workers
+        *worker_count += 1;
+        *worker_count
     }
 
-    /// Reports the oldest open interval, which ended at `until`.
-    fn close_interval(&mut self, until: u64) {
+    /// Summarizes and reports the oldest open interval, which ended at `end_nanos`.
+    fn close_interval(&mut self, end_nanos: u64) {
         if let Some((index, (samples, _))) = self.open_intervals.pop_first() {
-            let length = self.shared.plan.interval.map_or(0, nanos);
-            let figures = samples.figures(length * index as u64, until);
-            self.show_progress(Some(&figures));
-            self.intervals.push(figures);
+            let interval_nanos = self.context.plan.interval.map_or(0, as_nanos_saturating);
+            let stats = samples.summarize(interval_nanos * index as u64, end_nanos);
+            self.report_progress(Some(&stats));
+            self.closed_intervals.push(stats);
         }
     }
 
-    fn merge(mut self, workers: Vec<Worker<'_>>, setup: Duration) -> Report {
-        let plan = &self.shared.plan;
+    /// Merges the workers' measurements into the report, and closes the remaining intervals. The last interval
+    /// extends to the end of the run.
+    fn build_report(mut self, workers: Vec<Worker<'_>>, setup_time: Duration) -> Report {
+        let plan = &self.context.plan;
         let mut recorder = Recorder::new(plan);
-        recorder.totals.lost = lost_events(plan, &workers);
+        recorder.totals.lost = count_lost_events(plan, &workers);
         let load_end = workers.iter().map(Worker::load_end).max().unwrap_or(0);
         for worker in workers {
-            if let Some(samples) = &worker.recorder.interval {
+            if let Some(samples) = &worker.recorder.interval_samples {
                 self.add_to_interval(worker.interval_index, samples);
             }
             recorder.merge(worker.recorder);
         }
-        let length = plan.interval.map_or(0, nanos);
+        let interval_nanos = plan.interval.map_or(0, as_nanos_saturating);
         while let Some(&index) = self.open_intervals.keys().next() {
             let is_last = self.open_intervals.len() == 1;
-            let regular_end = length * (index as u64 + 1);
+            let regular_end = interval_nanos * (index as u64 + 1);
             self.close_interval(match is_last {
-                true => recorder.end.max(regular_end - length),
+                true => recorder.ended_at.max(regular_end - interval_nanos),
                 false => regular_end,
             });
         }
         Report {
-            intervals: self.intervals,
-            ..recorder.into_report(plan.clone(), setup, load_end)
+            intervals: self.closed_intervals,
+            ..recorder.into_report(plan.clone(), setup_time, load_end)
         }
     }
 }
 
-/// Compares the events that the agents accepted with those that each subscriber received.
-fn lost_events(plan: &Plan, workers: &[Worker<'_>]) -> u64 {
+/// Counts, over all subscribers, the events that an agent accepted but the subscriber never received.
+fn count_lost_events(plan: &Plan, workers: &[Worker<'_>]) -> u64 {
     let connections = workers.iter().flat_map(|worker| &worker.connections);
     let roles = connections.map(|connection| &connection.role);
-    let none = SentEvents::default();
-    let mut sent = vec![&none; plan.clients];
+    let no_events = SentEvents::default();
+    let mut sent = vec![&no_events; plan.clients];
     for role in roles.clone() {
-        if let Role::Client(client) = role {
-            sent[client.index] = &client.events;
+        if let ConnectionRole::Client(client) = role {
+            sent[client.index] = &client.sent_events;
         }
     }
     let lost = roles.map(|role| match role {
-        Role::Subscriber(trackers) => {
+        ConnectionRole::Subscriber(trackers) => {
             let pairs = trackers.iter().zip(&sent);
-            pairs.map(|(tracker, sent)| tracker.lost(sent)).sum()
+            pairs.map(|(tracker, sent)| tracker.lost_count(sent)).sum()
         }
         _ => 0,
     });

@@ -1,67 +1,79 @@
 //! The arrival schedule of one worker: when each request is due, and when the load ends.
 //!
-//! All times are in nanoseconds since the start of the run.
+//! In an open loop, due times follow from the rate alone and do not depend on responses, which avoids coordinated
+//! omission. In a closed loop, the next request is always due immediately. All times are in nanoseconds since the
+//! start of the run.
 
 use rand::rngs::StdRng;
 use rand::{RngExt, SeedableRng};
 
 use super::plan::Plan;
 
-/// An abandoned backlog is reported in this many batches, however large it is.
-const BACKLOG_BATCHES: u64 = 1024;
+/// The maximum number of batches in which unsent requests are reported. This bounds the cost of recording a large
+/// backlog.
+const BACKLOG_BATCHES_MAX: u64 = 1024;
 
 #[derive(Debug)]
 pub(super) struct Schedule {
     /// Mean time between requests; `None` in a closed loop.
-    period: Option<f64>,
-    /// Set if arrivals follow a Poisson process. The seed is fixed, so that runs are comparable.
-    poisson: Option<StdRng>,
-    next_due: f64,
-    /// Requests left of `Plan::requests`.
-    remaining: u64,
+    mean_gap_nanos: Option<f64>,
+    /// The random source for Poisson arrivals, or `None` for evenly spaced ones. The seed is fixed, so that runs are
+    /// comparable.
+    poisson_rng: Option<StdRng>,
+    next_due_at: f64,
+    /// The number of requests left in this worker's part of the plan's request limit.
+    remaining_requests: u64,
     /// No request is due from this time on.
     end: u64,
 }
 
 impl Schedule {
-    /// The share of a worker that owns the clients with the indexes `first..first + count`.
-    pub(super) fn new(plan: &Plan, first: usize, count: usize) -> Self {
-        let share_up_to = |total: u64, client: usize| {
+    /// Creates the schedule for the worker that owns `client_count` clients, starting at index `first_client`. The
+    /// worker gets a proportional part of the rate and of the request limit.
+    pub(super) fn new(plan: &Plan, first_client: usize, client_count: usize) -> Self {
+        // The quota of all clients before the given one. Subtracting two such values splits the total across workers
+        // without rounding losses.
+        let cumulative_quota = |total: u64, client: usize| {
             (u128::from(total) * client as u128 / plan.clients as u128) as u64
         };
-        let total = plan.requests.unwrap_or(u64::MAX);
-        let remaining = share_up_to(total, first + count) - share_up_to(total, first);
+        let total = plan.request_limit.unwrap_or(u64::MAX);
+        let remaining_requests = cumulative_quota(total, first_client + client_count)
+            - cumulative_quota(total, first_client);
         let duration = u64::try_from(plan.duration.as_nanos()).unwrap_or(u64::MAX);
-        let overall_period = plan.rate.map(|rate| 1e9 / rate as f64);
-        let slowdown = plan.clients as f64 / count.max(1) as f64;
-        let phase = first as f64 / count.max(1) as f64;
+        let overall_gap = plan.rate.map(|rate| 1e9 / rate as f64);
+        let gap_scale = plan.clients as f64 / client_count.max(1) as f64;
+        // Offset each worker's first request, so that the workers do not all send at the same instant.
+        let phase = first_client as f64 / client_count.max(1) as f64;
         Self {
-            period: overall_period.map(|period| period * slowdown),
-            poisson: plan.poisson.then(|| StdRng::seed_from_u64(first as u64)),
-            next_due: overall_period.map_or(0.0, |period| period * phase),
-            remaining,
-            end: if remaining > 0 { duration } else { 0 },
+            mean_gap_nanos: overall_gap.map(|gap| gap * gap_scale),
+            poisson_rng: plan
+                .poisson
+                .then(|| StdRng::seed_from_u64(first_client as u64)),
+            next_due_at: overall_gap.map_or(0.0, |gap| gap * phase),
+            remaining_requests,
+            end: if remaining_requests > 0 { duration } else { 0 },
         }
     }
 
     /// When the next request is due, which may be in the past; `None` if there are no more.
     pub(super) fn peek(&self, now: u64) -> Option<u64> {
-        let due = self.period.map_or(now, |_| self.next_due as u64);
-        (self.remaining > 0 && due < self.end).then_some(due)
+        let due_at = self.mean_gap_nanos.map_or(now, |_| self.next_due_at as u64);
+        (self.remaining_requests > 0 && due_at < self.end).then_some(due_at)
     }
 
     /// Takes the next request if it is due, and returns the time at which it became due.
     pub(super) fn pop_due(&mut self, now: u64) -> Option<u64> {
-        let due = self.peek(now).filter(|due| *due <= now)?;
-        self.remaining -= 1;
-        if self.remaining == 0 {
-            self.end = due;
+        let due_at = self.peek(now).filter(|due_at| *due_at <= now)?;
+        self.remaining_requests -= 1;
+        if self.remaining_requests == 0 {
+            self.end = due_at;
         }
-        // The random number is below 1, so the logarithm is finite.
-        let factor =
-            (self.poisson.as_mut()).map_or(1.0, |rng| -libm::log(1.0 - rng.random::<f64>()));
-        self.next_due += factor * self.period.unwrap_or_default();
-        Some(due)
+        // Poisson arrivals have exponentially distributed gaps (inverse transform sampling). The random number is
+        // below 1, so the logarithm is finite.
+        let gap_factor =
+            (self.poisson_rng.as_mut()).map_or(1.0, |rng| -libm::log(1.0 - rng.random::<f64>()));
+        self.next_due_at += gap_factor * self.mean_gap_nanos.unwrap_or_default();
+        Some(due_at)
     }
 
     /// The time at which the load ends.
@@ -69,21 +81,25 @@ impl Schedule {
         self.end
     }
 
-    /// Ends the load early. Requests that are already due remain so.
-    pub(super) fn end_at(&mut self, now: u64) {
+    /// Ends the load at `now`, unless it has already ended. Requests that were due earlier can still be sent.
+    pub(super) fn end_early(&mut self, now: u64) {
         self.end = self.end.min(now);
     }
 
-    /// Removes the requests that are due but were never sent. Returns batches of a due time and a number of requests.
+    /// Removes the backlog: the requests that were due but never sent. Returns them in batches of `(due time,
+    /// request count)`. A closed loop has no backlog.
     pub(super) fn take_backlog(&mut self) -> impl Iterator<Item = (u64, u64)> + use<> {
-        let (first, period) = (self.next_due, self.period.unwrap_or(f64::INFINITY));
-        let count = libm::ceil((self.end as f64 - first) / period) as u64;
-        let count = count.min(std::mem::take(&mut self.remaining));
-        let batch = count.div_ceil(BACKLOG_BATCHES).max(1);
-        (0..count.div_ceil(batch)).map(move |index| {
-            let skipped = index * batch;
-            let due = first + skipped as f64 * period;
-            (due as u64, batch.min(count - skipped))
+        let (first_due, mean_gap_nanos) = (
+            self.next_due_at,
+            self.mean_gap_nanos.unwrap_or(f64::INFINITY),
+        );
+        let backlog_count = libm::ceil((self.end as f64 - first_due) / mean_gap_nanos) as u64;
+        let backlog_count = backlog_count.min(std::mem::take(&mut self.remaining_requests));
+        let batch_size = backlog_count.div_ceil(BACKLOG_BATCHES_MAX).max(1);
+        (0..backlog_count.div_ceil(batch_size)).map(move |index| {
+            let batch_offset = index * batch_size;
+            let due_at = first_due + batch_offset as f64 * mean_gap_nanos;
+            (due_at as u64, batch_size.min(backlog_count - batch_offset))
         })
     }
 }
@@ -96,7 +112,7 @@ mod tests {
     use crate::bench::Workload;
     use crate::client::Options;
 
-    fn plan(rate: u64) -> Plan {
+    fn plan_with_rate(rate: u64) -> Plan {
         let agent = Options::new("127.0.0.1:1".parse().unwrap());
         Plan {
             rate: Some(rate),
@@ -107,7 +123,8 @@ mod tests {
 
     #[test]
     fn sent_requests_and_backlog_add_up_to_the_planned_load() {
-        let mut schedule = Schedule::new(&plan(1_000_000), 0, 16);
+        let mut schedule = Schedule::new(&plan_with_rate(1_000_000), 0, 16);
+        // One request is due per microsecond, so 2,000 of the 3 million requests are due in the first 2 ms.
         let sent = std::iter::from_fn(|| schedule.pop_due(1_999_999)).count();
         assert_eq!(sent, 2000);
         let backlog: Vec<_> = schedule.take_backlog().collect();
@@ -120,9 +137,10 @@ mod tests {
     #[test]
     fn workers_divide_a_request_limit_exactly() {
         let plan = Plan {
-            requests: Some(101),
-            ..plan(1000)
+            request_limit: Some(101),
+            ..plan_with_rate(1000)
         };
+        // Three workers own 5, 0 and 11 of the 16 clients.
         let sent = [(0, 5), (5, 0), (5, 11)].map(|(first, count)| {
             let mut schedule = Schedule::new(&plan, first, count);
             std::iter::from_fn(|| schedule.pop_due(u64::MAX)).count()

@@ -1,60 +1,69 @@
-//! Detects lost, duplicate and reordered records from their sequence numbers, as an RTP receiver does (RFC 4737, section 3).
+//! Detects lost, duplicate and reordered events from their sequence numbers.
+//!
+//! Each client numbers its events from zero, and each subscriber tracks the gaps in the numbers that it has received
+//! from that client. As in RFC 4737, section 3, an event is reordered if it arrives after one with a higher sequence
+//! number.
 
 use std::collections::BTreeMap;
 
-/// How a record arrived relative to the earlier records of its sender.
+/// How an event arrived relative to the earlier events from the same sender.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum Arrival {
-    /// Its number is higher than all earlier ones.
+pub(super) enum ArrivalOrder {
+    /// The sequence number is the highest so far.
     InOrder,
-    /// It arrived after a record with a higher number.
+    /// The event arrived after one with a higher sequence number.
     Reordered,
-    /// Its number has arrived before.
+    /// The sequence number was already received.
     Duplicate,
 }
 
 /// The sequence numbers that one subscriber has received from one sender. Memory grows only with the number of gaps.
 #[derive(Debug, Clone, Default)]
 pub(super) struct SequenceTracker {
-    /// The highest number so far, plus one.
-    next: u64,
-    /// The missing numbers below `next`, as half-open ranges from start to end.
+    /// The next expected sequence number, which is one more than the highest received.
+    next_seq: u64,
+    /// Missing sequence numbers below `next_seq`, as half-open ranges keyed by start.
     gaps: BTreeMap<u64, u64>,
 }
 
 impl SequenceTracker {
-    pub(super) fn receive(&mut self, number: u32) -> Arrival {
-        let number = u64::from(number);
-        if number >= self.next {
-            if number > self.next {
-                self.gaps.insert(self.next, number);
+    /// Records the arrival of `seq` and classifies it.
+    pub(super) fn receive(&mut self, seq: u32) -> ArrivalOrder {
+        let seq = u64::from(seq);
+        if seq >= self.next_seq {
+            if seq > self.next_seq {
+                self.gaps.insert(self.next_seq, seq);
             }
-            self.next = number + 1;
-            return Arrival::InOrder;
+            self.next_seq = seq + 1;
+            return ArrivalOrder::InOrder;
         }
-        let Some((start, end)) = self.gap_around(number) else {
-            return Arrival::Duplicate;
+        let Some((start, end)) = self.gap_containing(seq) else {
+            return ArrivalOrder::Duplicate;
         };
+        // Split the gap around `seq`, keeping only the non-empty halves.
         self.gaps.remove(&start);
-        let remaining = [(start, number), (number + 1, end)].into_iter();
-        self.gaps.extend(remaining.filter(|(from, to)| from < to));
-        Arrival::Reordered
+        let remaining_gaps = [(start, seq), (seq + 1, end)].into_iter();
+        self.gaps
+            .extend(remaining_gaps.filter(|(from, to)| from < to));
+        ArrivalOrder::Reordered
     }
 
-    fn gap_around(&self, number: u64) -> Option<(u64, u64)> {
-        let (start, end) = self.gaps.range(..=number).next_back()?;
-        (number < *end).then_some((*start, *end))
+    fn gap_containing(&self, seq: u64) -> Option<(u64, u64)> {
+        let (start, end) = self.gaps.range(..=seq).next_back()?;
+        (seq < *end).then_some((*start, *end))
     }
 
     /// The number of events that the agent accepted and this subscriber did not receive.
-    pub(super) fn lost(&self, sent: &SentEvents) -> u64 {
-        let limit = u64::from(sent.acknowledged);
+    pub(super) fn lost_count(&self, sent: &SentEvents) -> u64 {
+        let limit = u64::from(sent.acked_count);
         let gaps = self.gaps.range(..limit);
-        let in_gaps: u64 = gaps.map(|(start, end)| limit.min(*end) - start).sum();
-        let rejected = sent.rejected.iter().map(|number| u64::from(*number));
-        let excused =
-            rejected.filter(|number| *number >= self.next || self.gap_around(*number).is_some());
-        in_gaps + limit.saturating_sub(self.next) - excused.count() as u64
+        let missing_in_gaps: u64 = gaps.map(|(start, end)| limit.min(*end) - start).sum();
+        let rejected = sent.rejected_seqs.iter().map(|seq| u64::from(*seq));
+        let rejected_missing =
+            rejected.filter(|seq| *seq >= self.next_seq || self.gap_containing(*seq).is_some());
+        // Acknowledged events are missing either in a gap or after the highest one received. Rejected events were
+        // never broadcast, so they do not count as lost.
+        missing_in_gaps + limit.saturating_sub(self.next_seq) - rejected_missing.count() as u64
     }
 }
 
@@ -62,11 +71,11 @@ impl SequenceTracker {
 #[derive(Debug, Clone, Default)]
 pub(super) struct SentEvents {
     /// The number of events sent.
-    pub(super) count: u32,
+    pub(super) sent_count: u32,
     /// The number of events to which the agent has responded. Responses arrive in order.
-    pub(super) acknowledged: u32,
-    /// The numbers of the events for which the response was an error.
-    pub(super) rejected: Vec<u32>,
+    pub(super) acked_count: u32,
+    /// The sequence numbers of the events that the agent rejected.
+    pub(super) rejected_seqs: Vec<u32>,
 }
 
 #[cfg(test)]
@@ -75,25 +84,26 @@ mod tests {
 
     #[test]
     fn duplicates_and_late_arrivals_do_not_hide_losses() {
-        use Arrival::{Duplicate, InOrder, Reordered};
+        use ArrivalOrder::{Duplicate, InOrder, Reordered};
         let mut tracker = SequenceTracker::default();
-        let arrivals = [0, 4, 4, 2, 2, 0, 9].map(|number| tracker.receive(number));
+        let arrivals = [0, 4, 4, 2, 2, 0, 9].map(|seq| tracker.receive(seq));
         assert_eq!(
             arrivals,
             [
                 InOrder, InOrder, Duplicate, Reordered, Duplicate, Duplicate, InOrder
             ]
         );
-        let lost = |acknowledged, rejected: &[u32]| {
-            tracker.lost(&SentEvents {
-                count: 20,
-                acknowledged,
-                rejected: rejected.to_vec(),
+        let lost_count = |acked_count, rejected: &[u32]| {
+            tracker.lost_count(&SentEvents {
+                sent_count: 20,
+                acked_count,
+                rejected_seqs: rejected.to_vec(),
             })
         };
-        // Numbers 1, 3 and 5 to 8 are missing, and everything from 10 on.
-        assert_eq!(lost(12, &[]), 8);
-        assert_eq!(lost(7, &[]), 4);
-        assert_eq!(lost(12, &[2, 3, 11]), 6);
+        // The numbers 1, 3 and 5 to 8 are missing, as is everything from 10 on. Only acknowledged events count, and
+        // in the last case the missing 3 and 11 were rejected.
+        assert_eq!(lost_count(12, &[]), 8);
+        assert_eq!(lost_count(7, &[]), 4);
+        assert_eq!(lost_count(12, &[2, 3, 11]), 6);
     }
 }

@@ -1,39 +1,46 @@
-//! The search for the highest sustainable rate: exponential search followed by bisection, as in RFC 2544's throughput test.
+//! Finds the highest request rate that an agent can sustain.
+//!
+//! The rate is doubled until a run fails, or halved until one passes. The interval between the passing and the
+//! failing rate is then bisected, as in the throughput test of RFC 2544.
 
 /// The search ends when the lowest failing rate is within this factor of the highest passing rate.
-const RESOLUTION: f64 = 1.1;
-/// Lower rates yield too few samples for a percentile, so the search gives up instead.
+const CONVERGENCE_RATIO: f64 = 1.1;
+/// The search gives up below this rate, because a slower run yields too few samples for a percentile.
 const RATE_MIN: u64 = 10;
-/// Ends the search against an agent that passes at every rate, for example because the number of requests is limited.
+/// The search stops above this rate. Otherwise it would never end if every rate passes, which can happen when the
+/// number of requests is limited.
 const RATE_MAX: u64 = 100_000_000;
 
-/// Chooses the rates of a sweep, in requests per second.
+/// The state of the search, which chooses the rate for each run. All rates are in requests per second.
 #[derive(Debug, Clone, Copy)]
 pub struct RateSearch {
-    start: u64,
-    highest_passed: Option<u64>,
-    lowest_failed: Option<u64>,
+    start_rate: u64,
+    highest_passing_rate: Option<u64>,
+    lowest_failing_rate: Option<u64>,
 }
 
 impl RateSearch {
-    /// A search that tries `start` first.
-    pub const fn new(start: u64) -> Self {
+    /// Creates a search that tries `start_rate` first.
+    pub const fn new(start_rate: u64) -> Self {
         Self {
-            start,
-            highest_passed: None,
-            lowest_failed: None,
+            start_rate,
+            highest_passing_rate: None,
+            lowest_failing_rate: None,
         }
     }
 
     /// The next rate to try; `None` when the search is complete.
     pub fn next_rate(&self) -> Option<u64> {
-        match (self.highest_passed, self.lowest_failed) {
-            (None, None) => Some(self.start),
-            (Some(passed), None) => passed.checked_mul(2).filter(|rate| *rate <= RATE_MAX),
-            (None, Some(failed)) => Some(failed / 2).filter(|rate| *rate >= RATE_MIN),
-            (Some(passed), Some(failed)) => {
-                let is_precise = failed as f64 <= passed as f64 * RESOLUTION;
-                Some(passed.midpoint(failed)).filter(|rate| !is_precise && *rate > passed)
+        match (self.highest_passing_rate, self.lowest_failing_rate) {
+            (None, None) => Some(self.start_rate),
+            (Some(passing_rate), None) => {
+                passing_rate.checked_mul(2).filter(|rate| *rate <= RATE_MAX)
+            }
+            (None, Some(failing_rate)) => Some(failing_rate / 2).filter(|rate| *rate >= RATE_MIN),
+            (Some(passing_rate), Some(failing_rate)) => {
+                let has_converged = failing_rate as f64 <= passing_rate as f64 * CONVERGENCE_RATIO;
+                Some(passing_rate.midpoint(failing_rate))
+                    .filter(|rate| !has_converged && *rate > passing_rate)
             }
         }
     }
@@ -41,15 +48,15 @@ impl RateSearch {
     /// Records the result of the rate that [`next_rate`](Self::next_rate) returned.
     pub const fn record(&mut self, rate: u64, passed: bool) {
         if passed {
-            self.highest_passed = Some(rate);
+            self.highest_passing_rate = Some(rate);
         } else {
-            self.lowest_failed = Some(rate);
+            self.lowest_failing_rate = Some(rate);
         }
     }
 
     /// The highest rate that has passed.
-    pub const fn highest_passed(&self) -> Option<u64> {
-        self.highest_passed
+    pub const fn highest_passing_rate(&self) -> Option<u64> {
+        self.highest_passing_rate
     }
 }
 
@@ -59,17 +66,21 @@ mod tests {
 
     #[test]
     fn search_converges_from_below_and_above() {
-        for (start, ceiling, expected) in [
+        for (start_rate, capacity, expected) in [
             (100, 1700, Some(1700)),
             (1000, 330, Some(312)),
             (1, 1, Some(1)),
             (100, 5, None),
         ] {
-            let mut search = RateSearch::new(start);
+            let mut search = RateSearch::new(start_rate);
             while let Some(rate) = search.next_rate() {
-                search.record(rate, rate <= ceiling);
+                search.record(rate, rate <= capacity);
             }
-            assert_eq!(search.highest_passed(), expected, "{start} {ceiling}");
+            assert_eq!(
+                search.highest_passing_rate(),
+                expected,
+                "{start_rate} {capacity}"
+            );
         }
     }
 }

@@ -1,7 +1,12 @@
-//! One thread of the load generator: a mio loop that sends the requests that are due and records what arrives.
+//! One thread of the load generator: a mio event loop that sends requests when they are due, and records responses
+//! and event deliveries.
 //!
-//! A worker shares no measurements with other threads. It sends [`Update`]s to the coordinator, and obeys two flags.
-//! All times are in nanoseconds since the start of the run.
+//! Each client connection has `depth` slots, and a request occupies one slot until it completes. To measure
+//! deliveries, each event's payload starts with a stamp that tells subscribers which client sent the event and when
+//! it was due.
+//!
+//! A worker shares no measurements with other threads. It sends [`WorkerUpdate`]s to the coordinator, which controls
+//! it through the `interrupted` and `stopped` flags. All times are in nanoseconds since the start of the run.
 
 use std::collections::VecDeque;
 use std::io;
@@ -18,82 +23,86 @@ use rustix::io::Errno;
 use rustix::net::sockopt::set_socket_linger;
 
 use super::BenchError;
-use super::connection::{ClientState, Connection, InFlight, OpenQuery, Role};
+use super::connection::{ClientState, Connection, ConnectionRole, InFlightRequest, OpenQuery};
 use super::messages::{
-    Header, Request, Stamp, WorkloadCodec, object_length, parse_event, parse_header,
+    EventStamp, Header, RequestTemplate, WorkloadCodec, object_length, parse_event, parse_header,
 };
 use super::plan::{Plan, PlanError, Workload};
-use super::report::{Recorder, Sample, Samples};
+use super::report::{Recorder, SampleKind, Samples};
 use super::schedule::Schedule;
-use super::sequence::Arrival;
+use super::sequence::ArrivalOrder;
 use crate::client::{Client, ClientError, Result, decode, is_error_without_body};
 use crate::wire::rpc::{QueryEventRecord, QueryRecord};
 
-/// Time between status updates, and so the longest wait.
-const STATUS_PERIOD: u64 = 20_000_000;
-/// The operating system ends a sleep up to this late even on an idle machine. That delay is not charged to the agent.
-const TIMER_SLACK: u64 = 1_000_000;
+/// Interval between status updates, which also bounds each sleep.
+const STATUS_INTERVAL_NANOS: u64 = 20_000_000;
+/// How much the operating system may oversleep even on an idle host. Oversleeping by up to this amount is excluded
+/// from the measured latency.
+const TIMER_SLACK_NANOS: u64 = 1_000_000;
 /// If the agent rejects this many requests before it accepts any, the plan is at fault and the run is aborted.
 const INITIAL_ERRORS_MAX: u64 = 100;
-/// The `Seq` of all `respond` requests.
+/// The `Seq` of every `respond` request, which lets a responder tell the results of these requests from incoming
+/// queries.
 const RESPOND_SEQ: u32 = 0;
-const READ_BYTES: usize = 256 * 1024;
+const READ_BUFFER_BYTES: usize = 256 * 1024;
 
-/// What all workers of a run share.
+/// State shared by the coordinator and all workers of a run.
 #[derive(Debug)]
-pub(super) struct Shared {
+pub(super) struct RunContext {
     pub(super) plan: Plan,
-    /// The value of [`Stamp::run`].
-    pub(super) run: u32,
-    /// Schedule no more requests, and drain.
+    /// A random ID that is stamped on events to distinguish them from those of other runs.
+    pub(super) run_id: u32,
+    /// Tells workers to stop scheduling requests and to wait only for the outstanding ones.
     pub(super) interrupted: AtomicBool,
-    /// Return now.
+    /// Tells workers to return immediately.
     pub(super) stopped: AtomicBool,
 }
 
 /// The progress of a worker.
 #[derive(Debug, Clone, Copy, Default)]
-pub(super) struct Status {
-    pub(super) answered: u64,
-    pub(super) delivered: u64,
-    pub(super) accepted_events: u64,
+pub(super) struct WorkerStatus {
+    pub(super) completed_count: u64,
+    pub(super) delivered_count: u64,
+    pub(super) accepted_event_count: u64,
     /// Whether all requests of this worker have been sent and have completed.
     pub(super) is_drained: bool,
-    /// The time from which no more requests are due; 0 for a worker without clients.
+    /// When the worker's schedule ends, or 0 for a worker without clients.
     pub(super) load_end: u64,
 }
 
 /// A message from a worker to the coordinator.
 #[derive(Debug)]
-pub(super) enum Update {
-    Status(usize, Status),
+pub(super) enum WorkerUpdate {
+    Progress(usize, WorkerStatus),
     /// The samples of the interval with this index.
     Interval(usize, Samples),
 }
 
 pub(super) struct Worker<'a> {
-    shared: &'a Shared,
+    context: &'a RunContext,
     index: usize,
-    start: Instant,
+    started_at: Instant,
     poll: Poll,
-    /// Indexed by token.
+    /// The worker's connections, indexed by mio token.
     pub(super) connections: Vec<Connection>,
     codecs: Vec<WorkloadCodec>,
-    /// The position in the mix of the workload whose events are stamped.
-    delivered_workload: Option<usize>,
-    weights: WeightedIndex<u32>,
+    /// Index of the workload whose events are stamped and tracked to subscribers.
+    stamped_workload_index: Option<usize>,
+    workload_weights: WeightedIndex<u32>,
     rng: StdRng,
     schedule: Schedule,
-    /// One entry for each further request that a connection may have in flight.
+    /// The free request slots. Each entry is the token of a client connection that may send one more request.
     free_slots: VecDeque<usize>,
-    total_slots: usize,
+    slot_count: usize,
     /// Connections with new bytes in their write buffer.
-    unflushed: Vec<usize>,
-    /// The end of the last sleep during which a request could have been sent.
+    unflushed_tokens: Vec<usize>,
+    /// When the worker last woke from a sleep with a request waiting to be sent. Latency is not measured from
+    /// earlier than this, which excludes the timer slack.
     woke_at: u64,
     idle_nanos: u64,
-    late_nanos: u64,
-    accepted_events: u64,
+    /// The total time by which sleeps exceeded their deadline plus the timer slack.
+    overslept_nanos: u64,
+    accepted_event_count: u64,
     /// The index of the interval that is being recorded.
     pub(super) interval_index: usize,
     response_payload: Vec<u8>,
@@ -102,44 +111,44 @@ pub(super) struct Worker<'a> {
 
 impl<'a> Worker<'a> {
     pub(super) fn new(
-        shared: &'a Shared,
+        context: &'a RunContext,
         index: usize,
         schedule: Schedule,
         mut connections: Vec<Connection>,
     ) -> Result<Self, BenchError> {
-        let plan = &shared.plan;
+        let plan = &context.plan;
         let poll = Poll::new().map_err(ClientError::Io)?;
-        let mut clients = Vec::new();
+        let mut client_tokens = Vec::new();
         for (token, connection) in connections.iter_mut().enumerate() {
             if let Some(socket) = &mut connection.socket {
                 let registered = socket.register(poll.registry(), Token(token));
                 registered.map_err(ClientError::Io)?;
             }
-            if matches!(connection.role, Role::Client(_)) {
-                clients.push(token);
+            if matches!(connection.role, ConnectionRole::Client(_)) {
+                client_tokens.push(token);
             }
         }
-        let weights = WeightedIndex::new(plan.mix.iter().map(|(_, weight)| *weight));
+        let workload_weights = WeightedIndex::new(plan.mix.iter().map(|(_, weight)| *weight));
         let codecs = plan.mix.iter();
         let codecs = codecs.map(|(workload, _)| WorkloadCodec::new(plan, *workload));
         Ok(Self {
-            shared,
+            context,
             index,
-            start: Instant::now(),
+            started_at: Instant::now(),
             poll,
             connections,
             codecs: codecs.collect(),
-            delivered_workload: plan.delivered_workload(),
-            weights: weights.map_err(|_| PlanError::Weights)?,
+            stamped_workload_index: plan.stamped_workload_index(),
+            workload_weights: workload_weights.map_err(|_| PlanError::InvalidWeights)?,
             rng: StdRng::seed_from_u64(index as u64),
             schedule,
-            free_slots: clients.repeat(plan.depth).into(),
-            total_slots: clients.len() * plan.depth,
-            unflushed: Vec::new(),
+            free_slots: client_tokens.repeat(plan.depth).into(),
+            slot_count: client_tokens.len() * plan.depth,
+            unflushed_tokens: Vec::new(),
             woke_at: 0,
             idle_nanos: 0,
-            late_nanos: 0,
-            accepted_events: 0,
+            overslept_nanos: 0,
+            accepted_event_count: 0,
             interval_index: 0,
             response_payload: vec![b'x'; plan.payload_bytes],
             recorder: Recorder::new(plan),
@@ -147,206 +156,221 @@ impl<'a> Worker<'a> {
     }
 
     fn now(&self) -> u64 {
-        nanos(self.start.elapsed())
+        as_nanos_saturating(self.started_at.elapsed())
     }
 
-    /// Runs until the coordinator stops the run or a connection fails. The recorder is complete in both cases.
-    pub(super) fn run(&mut self, start: Instant, updates: &Sender<Update>) -> Result<()> {
-        self.start = start;
+    /// Runs until the coordinator stops the run or a connection fails. In both cases, outstanding requests are
+    /// recorded before returning.
+    pub(super) fn run(
+        &mut self,
+        started_at: Instant,
+        updates: &Sender<WorkerUpdate>,
+    ) -> Result<()> {
+        self.started_at = started_at;
         let result = self.event_loop(updates);
-        self.record_unanswered();
+        self.record_outstanding();
         result
     }
 
-    fn event_loop(&mut self, updates: &Sender<Update>) -> Result<()> {
+    fn event_loop(&mut self, updates: &Sender<WorkerUpdate>) -> Result<()> {
         let mut events = Events::with_capacity(1024);
-        let mut scratch = vec![0; READ_BYTES];
+        let mut scratch = vec![0; READ_BUFFER_BYTES];
+        // Process any messages that were already buffered while the connections were being set up.
         for token in 0..self.connections.len() {
             self.handle_bytes(token, &[])?;
         }
-        let mut next_status = 0;
-        while !self.shared.stopped.load(Ordering::Relaxed) {
+        let mut next_status_at = 0;
+        while !self.context.stopped.load(Ordering::Relaxed) {
             let now = self.now();
-            if now >= next_status {
-                next_status = now + STATUS_PERIOD;
-                if self.shared.interrupted.load(Ordering::Relaxed) {
-                    self.schedule.end_at(now);
+            if now >= next_status_at {
+                next_status_at = now + STATUS_INTERVAL_NANOS;
+                if self.context.interrupted.load(Ordering::Relaxed) {
+                    self.schedule.end_early(now);
                 }
-                // The coordinator outlives its workers, here and below.
-                let _ = updates.send(Update::Status(self.index, self.status(now)));
+                // Send errors are ignored, here and below, because the coordinator outlives its workers.
+                let _ = updates.send(WorkerUpdate::Progress(self.index, self.status(now)));
             }
             while self.interval_end().is_some_and(|end| end <= now) {
-                let samples = self.recorder.interval.replace(Samples::default());
-                let update = Update::Interval(self.interval_index, samples.unwrap_or_default());
+                let samples = self.recorder.interval_samples.replace(Samples::default());
+                let update =
+                    WorkerUpdate::Interval(self.interval_index, samples.unwrap_or_default());
                 let _ = updates.send(update);
                 self.interval_index += 1;
             }
-            self.send_due(now)?;
+            self.send_due_requests(now)?;
             match self.poll.poll(&mut events, Some(Duration::ZERO)) {
                 Err(error) if error.kind() != io::ErrorKind::Interrupted => Err(error)?,
-                _ if events.is_empty() => self.wait(next_status)?,
+                _ if events.is_empty() => self.sleep_until_ready(next_status_at)?,
                 _ => {}
             }
             for event in &events {
-                self.handle_ready(event.token().0, &mut scratch)?;
+                self.handle_socket_ready(event.token().0, &mut scratch)?;
             }
         }
         Ok(())
     }
 
-    /// When the current interval ends; `None` for the last one, which includes the drain.
+    /// When the current reporting interval ends. Returns `None` if there are no intervals or this is the last one,
+    /// which lasts until the run is over.
     fn interval_end(&self) -> Option<u64> {
-        let plan = &self.shared.plan;
-        let end = nanos(plan.interval?).checked_mul(self.interval_index as u64 + 1)?;
-        (end < nanos(plan.duration)).then_some(end)
+        let plan = &self.context.plan;
+        let end =
+            as_nanos_saturating(plan.interval?).checked_mul(self.interval_index as u64 + 1)?;
+        (end < as_nanos_saturating(plan.duration)).then_some(end)
     }
 
-    fn status(&self, now: u64) -> Status {
+    fn status(&self, now: u64) -> WorkerStatus {
         let load_end = self.load_end();
-        let is_sending =
-            now < load_end || self.total_slots > 0 && self.schedule.peek(now).is_some();
-        Status {
-            answered: self.recorder.total.answered,
-            delivered: self.recorder.total.delivered,
-            accepted_events: self.accepted_events,
-            is_drained: !is_sending && self.free_slots.len() == self.total_slots,
+        let is_sending = now < load_end || self.slot_count > 0 && self.schedule.peek(now).is_some();
+        WorkerStatus {
+            completed_count: self.recorder.all_samples.completed_count,
+            delivered_count: self.recorder.all_samples.delivered_count,
+            accepted_event_count: self.accepted_event_count,
+            is_drained: !is_sending && self.free_slots.len() == self.slot_count,
             load_end,
         }
     }
 
-    /// The time from which no more requests are due.
+    /// When the schedule ends. No request is due after this time.
     pub(super) const fn load_end(&self) -> u64 {
         self.schedule.end()
     }
 
-    /// Whether a request could be sent now. A backlog is sent only during the first half of the timeout, so that the last
-    /// requests still have time to complete.
+    /// Whether a request could be sent now.
+    ///
+    /// After the schedule ends, overdue requests are sent only during the first half of the timeout, so that they
+    /// still have time to complete.
     fn can_send(&self, now: u64) -> bool {
-        let grace = nanos(self.shared.plan.timeout) / 2;
-        !self.free_slots.is_empty() && now < self.schedule.end().saturating_add(grace)
+        let grace_nanos = as_nanos_saturating(self.context.plan.timeout) / 2;
+        !self.free_slots.is_empty() && now < self.schedule.end().saturating_add(grace_nanos)
     }
 
     /// Sleeps until a socket is ready, the next request is due, or `deadline`.
-    fn wait(&mut self, deadline: u64) -> Result<()> {
-        let before = self.now();
-        let next_due = self.schedule.peek(before).filter(|_| self.can_send(before));
+    fn sleep_until_ready(&mut self, deadline: u64) -> Result<()> {
+        let sleep_start = self.now();
+        let next_due = self
+            .schedule
+            .peek(sleep_start)
+            .filter(|_| self.can_send(sleep_start));
         let deadlines = [next_due, self.interval_end()].into_iter().flatten();
         let deadline = deadlines.fold(deadline, u64::min);
-        if deadline <= before {
+        if deadline <= sleep_start {
             return Ok(());
         }
         // mio rounds timeouts up to milliseconds, which would force the loop to spin. `poll(2)` on mio's descriptor takes
         // nanoseconds where the system supports them.
-        let timeout = Timespec::try_from(Duration::from_nanos(deadline - before)).ok();
-        let mut descriptors = [PollFd::new(self.poll.registry(), PollFlags::IN)];
-        match rustix::event::poll(&mut descriptors, timeout.as_ref()) {
+        let timeout = Timespec::try_from(Duration::from_nanos(deadline - sleep_start)).ok();
+        let mut poll_fds = [PollFd::new(self.poll.registry(), PollFlags::IN)];
+        match rustix::event::poll(&mut poll_fds, timeout.as_ref()) {
             Ok(_) | Err(Errno::INTR) => {}
             Err(error) => return Err(io::Error::from(error).into()),
         }
-        let after = self.now();
-        let woke_at = after.min(deadline + TIMER_SLACK);
-        self.idle_nanos += after - before;
+        let sleep_end = self.now();
+        let woke_at = sleep_end.min(deadline + TIMER_SLACK_NANOS);
+        self.idle_nanos += sleep_end - sleep_start;
         if next_due.is_some() {
             self.woke_at = woke_at;
-            self.late_nanos += after - woke_at;
+            self.overslept_nanos += sleep_end - woke_at;
         }
         Ok(())
     }
 
-    /// Sends the requests that are due, as far as clients have free slots.
-    fn send_due(&mut self, now: u64) -> Result<()> {
+    /// Sends the requests that are due, as long as there are free slots, and flushes the connections.
+    fn send_due_requests(&mut self, now: u64) -> Result<()> {
         while self.can_send(now)
-            && let Some(due) = self.schedule.pop_due(now)
+            && let Some(due_at) = self.schedule.pop_due(now)
             && let Some(token) = self.free_slots.pop_front()
         {
-            self.send(token, due.max(self.woke_at), now)?;
+            self.queue_request(token, due_at.max(self.woke_at), now)?;
         }
-        while let Some(token) = self.unflushed.pop() {
+        while let Some(token) = self.unflushed_tokens.pop() {
             self.connections[token].flush()?;
         }
         Ok(())
     }
 
-    /// Queues one request.
-    fn send(&mut self, token: usize, due: u64, now: u64) -> Result<()> {
-        let plan = &self.shared.plan;
-        // A fixed rotation could give each client the same workload every time.
-        let workload = match self.codecs.len() {
+    /// Appends one request to a client's write buffer and tracks it as in flight.
+    fn queue_request(&mut self, token: usize, due_at: u64, now: u64) -> Result<()> {
+        let plan = &self.context.plan;
+        // Pick the workload at random, because a fixed rotation could give each client the same workload every time.
+        let workload_index = match self.codecs.len() {
             1 => 0,
-            _ => self.rng.sample(&self.weights),
+            _ => self.rng.sample(&self.workload_weights),
         };
-        let (connection, codec) = (&mut self.connections[token], &self.codecs[workload]);
+        let (connection, codec) = (&mut self.connections[token], &self.codecs[workload_index]);
         if codec.workload == Workload::Connect
-            && let Role::Client(client) = &connection.role
+            && let ConnectionRole::Client(client) = &connection.role
         {
-            let socket = connection.attach(Client::open(plan.sender(client.index))?)?;
+            let socket = connection.attach(Client::open(plan.agent_for_client(client.index))?)?;
             socket.register(self.poll.registry(), Token(token))?;
         }
-        let (Role::Client(client), buffer) = (&mut connection.role, &mut connection.write_buffer)
+        let (ConnectionRole::Client(client), buffer) =
+            (&mut connection.role, &mut connection.write_buffer)
         else {
             return Ok(());
         };
         if buffer.is_empty() {
-            self.unflushed.push(token);
+            self.unflushed_tokens.push(token);
         }
         let seq = client.next_seq;
         client.next_seq = seq.wrapping_add(1);
-        codec.request.push(seq, buffer);
-        client.in_flight.push_back(InFlight {
+        codec.request.append_to(seq, buffer);
+        client.in_flight.push_back(InFlightRequest {
             seq,
-            due,
-            sent: now,
-            workload,
+            due_at,
+            sent_at: now,
+            workload_index,
         });
-        if self.delivered_workload == Some(workload) {
-            let stamp = Stamp {
-                run: self.shared.run,
-                client: client.index as u32,
-                number: client.events.count,
-                due,
+        if self.stamped_workload_index == Some(workload_index) {
+            let stamp = EventStamp {
+                run_id: self.context.run_id,
+                client_index: client.index as u32,
+                seq: client.sent_events.sent_count,
+                due_nanos: due_at,
             };
-            client.events.count += 1;
+            client.sent_events.sent_count += 1;
             // The payload is the last field of the request.
-            let payload_at = buffer.len() - plan.payload_bytes;
-            stamp.write(&mut buffer[payload_at..]);
+            let payload_offset = buffer.len() - plan.payload_bytes;
+            stamp.write(&mut buffer[payload_offset..]);
         }
         self.recorder.totals.sent += 1;
         Ok(())
     }
 
-    /// Reads everything that a connection has received, and sends the requests that this makes room for.
-    fn handle_ready(&mut self, token: usize, scratch: &mut [u8]) -> Result<()> {
+    /// Reads a ready socket until it is empty, and refills the slots that the responses have freed.
+    fn handle_socket_ready(&mut self, token: usize, scratch: &mut [u8]) -> Result<()> {
         loop {
-            let count = match self.connections[token].read(scratch) {
-                Err(_) if self.shared.plan.has(Workload::Idle) => {
+            let bytes_read = match self.connections[token].read(scratch) {
+                Err(_) if self.context.plan.has_workload(Workload::Idle) => {
                     self.connections[token].socket = None;
                     self.recorder.totals.lost += 1;
                     return Ok(());
                 }
                 result => result?,
             };
-            self.recorder.totals.received_bytes += count as u64;
-            let now = self.handle_bytes(token, &scratch[..count])?;
-            self.send_due(now)?;
+            self.recorder.totals.received_bytes += bytes_read as u64;
+            let now = self.handle_bytes(token, &scratch[..bytes_read])?;
+            self.send_due_requests(now)?;
             self.connections[token].flush()?;
-            // A short read has emptied the socket.
-            if count < scratch.len() {
+            // A short read means that the socket is empty, which saves a read that would block.
+            if bytes_read < scratch.len() {
                 return Ok(());
             }
         }
     }
 
-    /// Handles all complete messages and buffers the rest. Returns the time of their arrival.
+    /// Handles all complete messages and buffers an incomplete remainder. Returns the time at which the bytes
+    /// arrived.
     fn handle_bytes(&mut self, token: usize, bytes: &[u8]) -> Result<u64> {
         let now = self.now();
         let mut buffered = std::mem::take(&mut self.connections[token].read_buffer);
         if buffered.is_empty() {
-            let used = self.handle_messages(now, token, bytes)?;
-            buffered.extend_from_slice(&bytes[used..]);
+            let consumed = self.handle_messages(now, token, bytes)?;
+            buffered.extend_from_slice(&bytes[consumed..]);
         } else {
             buffered.extend_from_slice(bytes);
-            let used = self.handle_messages(now, token, &buffered)?;
-            buffered.drain(..used);
+            let consumed = self.handle_messages(now, token, &buffered)?;
+            buffered.drain(..consumed);
         }
         self.connections[token].read_buffer = buffered;
         Ok(now)
@@ -354,33 +378,35 @@ impl<'a> Worker<'a> {
 
     /// Handles the complete messages at the start of `bytes`, and returns their total length.
     fn handle_messages(&mut self, now: u64, token: usize, bytes: &[u8]) -> Result<usize> {
-        let mut rest = bytes;
-        while !rest.is_empty()
-            && let Some(header) = parse_header(rest)?
+        let mut remaining = bytes;
+        while !remaining.is_empty()
+            && let Some(header) = parse_header(remaining)?
         {
-            let body = rest.get(header.length..).unwrap_or_default();
+            let body = remaining.get(header.encoded_len..).unwrap_or_default();
             let length = match self.connections[token].role {
-                Role::Client(_) => self.handle_response(now, token, header, body)?,
-                Role::Subscriber(_) => self.handle_event(now, token, body)?,
-                // A response that is too late fails, and is counted as lost by the client that sent the query.
-                Role::Responder if header.seq == u64::from(RESPOND_SEQ) => Some(0),
-                Role::Responder => self.handle_query(token, body)?,
-                Role::Monitor => {
+                ConnectionRole::Client(_) => self.handle_response(now, token, header, body)?,
+                ConnectionRole::Subscriber(_) => self.handle_event(now, token, body)?,
+                // This is the result of a `respond` request, which has no body. An error can be ignored, because the
+                // querying client counts a late response as lost.
+                ConnectionRole::Responder if header.seq == u64::from(RESPOND_SEQ) => Some(0),
+                ConnectionRole::Responder => self.handle_query(token, body)?,
+                ConnectionRole::Monitor => {
                     let length = object_length(body)?;
                     self.recorder.totals.log_lines += u64::from(length.is_some());
                     length
                 }
-                Role::Idle => object_length(body)?,
+                ConnectionRole::Idle => object_length(body)?,
             };
             let Some(length) = length else { break };
-            rest = body.get(length..).unwrap_or_default();
+            remaining = body.get(length..).unwrap_or_default();
         }
-        Ok(bytes.len() - rest.len())
+        Ok(bytes.len() - remaining.len())
     }
 
-    /// Handles the response to a client's oldest request, or a record of one of its queries.
+    /// Handles the response to a client's oldest request, or a record that belongs to one of its open queries.
     ///
-    /// Like the other message handlers, it returns the length of the body, or `None` without any effect if that is incomplete.
+    /// Like the other message handlers, this returns the length of the message body. If the body is incomplete, it
+    /// returns `None` and has no effect.
     fn handle_response(
         &mut self,
         now: u64,
@@ -389,33 +415,36 @@ impl<'a> Worker<'a> {
         body: &[u8],
     ) -> Result<Option<usize>> {
         let connection = &mut self.connections[token];
-        let Role::Client(client) = &mut connection.role else {
+        let ConnectionRole::Client(client) = &mut connection.role else {
             return Ok(None);
         };
         let oldest = client.in_flight.front().copied();
         let Some(request) = oldest.filter(|request| u64::from(request.seq) == header.seq) else {
             return self.handle_query_record(now, token, header.seq, body);
         };
-        let codec = &mut self.codecs[request.workload];
-        let is_meant_to_fail = codec.workload == Workload::Join && self.shared.plan.join.is_none();
+        let codec = &mut self.codecs[request.workload_index];
+        // Without a join address, the `join` workload targets a closed port on purpose.
+        let is_failure_expected =
+            codec.workload == Workload::Join && self.context.plan.join_address.is_none();
         let error = match header.error {
             Some(error) if is_error_without_body(&error) => {
                 return Err(ClientError::Agent(error));
             }
-            error => error.filter(|_| !is_meant_to_fail),
+            error => error.filter(|_| !is_failure_expected),
         };
         let Some(length) = codec.body_length(body)? else {
             return Ok(None);
         };
         client.in_flight.pop_front();
-        let is_stamped = self.delivered_workload == Some(request.workload);
+        let is_stamped = self.stamped_workload_index == Some(request.workload_index);
         if is_stamped {
-            acknowledge_event(client, error.is_some());
+            record_event_ack(client, error.is_some());
         }
         if codec.workload == Workload::Connect
             && let Some(socket) = connection.socket.take()
         {
-            // A reset frees the port immediately, instead of leaving it in TIME_WAIT.
+            // A zero linger time closes the socket with a reset, which frees the port immediately instead of leaving
+            // it in `TIME_WAIT`.
             let _ = set_socket_linger(&socket, Some(Duration::ZERO));
         }
         if let Some(error) = error {
@@ -426,15 +455,15 @@ impl<'a> Worker<'a> {
                 request,
                 responders,
             };
-            client.queries.insert(header.seq, query);
+            client.open_queries.insert(header.seq, query);
         } else if is_stamped {
-            // The latency of an event is measured at its subscribers.
-            self.accepted_events += 1;
+            // No latency is recorded here, because a stamped event's latency is measured at its subscribers.
+            self.accepted_event_count += 1;
             self.recorder
-                .record(now, request.workload, Sample::Answered, None, 1);
+                .record(now, request.workload_index, SampleKind::Completed, None, 1);
             self.free_slots.push_back(token);
         } else {
-            self.complete(now, token, request);
+            self.complete_request(now, token, request);
         }
         Ok(Some(length))
     }
@@ -443,7 +472,8 @@ impl<'a> Worker<'a> {
         let recorder = &mut self.recorder;
         recorder.totals.errors += 1;
         let first_error = recorder.first_error.get_or_insert(error);
-        if recorder.total.answered == 0 && recorder.totals.errors >= INITIAL_ERRORS_MAX {
+        if recorder.all_samples.completed_count == 0 && recorder.totals.errors >= INITIAL_ERRORS_MAX
+        {
             return Err(ClientError::Agent(first_error.clone()));
         }
         self.free_slots.push_back(token);
@@ -451,15 +481,24 @@ impl<'a> Worker<'a> {
     }
 
     /// Records a successful request and frees its slot.
-    fn complete(&mut self, now: u64, token: usize, request: InFlight) {
+    fn complete_request(&mut self, now: u64, token: usize, request: InFlightRequest) {
         let recorder = &mut self.recorder;
-        let due = Some(request.due);
-        recorder.record(now, request.workload, Sample::Answered, due, 1);
-        recorder.record_service(now.saturating_sub(request.sent));
+        let due_at = Some(request.due_at);
+        recorder.record(
+            now,
+            request.workload_index,
+            SampleKind::Completed,
+            due_at,
+            1,
+        );
+        recorder.record_service_time(now.saturating_sub(request.sent_at));
         self.free_slots.push_back(token);
     }
 
-    /// Handles a response to a query, or the end of a query.
+    /// Handles a record of an open query: a node's response, or the `done` record that closes the query.
+    ///
+    /// The query completes once every listening agent has responded. Responses still missing at `done` count as
+    /// lost.
     fn handle_query_record(
         &mut self,
         now: u64,
@@ -467,19 +506,20 @@ impl<'a> Worker<'a> {
         seq: u64,
         body: &[u8],
     ) -> Result<Option<usize>> {
-        let expected = self.shared.plan.listening_agents().len();
-        let Role::Client(client) = &mut self.connections[token].role else {
+        let expected_responses = self.context.plan.listening_agents().len();
+        let ConnectionRole::Client(client) = &mut self.connections[token].role else {
             return Ok(None);
         };
-        if !self.shared.plan.has(Workload::Query) {
-            let text = format!("a response with Seq {seq}, which is not the oldest open request");
-            return Err(ClientError::Protocol(text));
+        if !self.context.plan.has_workload(Workload::Query) {
+            let message =
+                format!("a response with Seq {seq}, which is not the oldest open request");
+            return Err(ClientError::Protocol(message));
         }
         let Some(length) = object_length(body)? else {
             return Ok(None);
         };
         let record: QueryRecord<'_> = decode(body)?;
-        let Some(query) = client.queries.get_mut(&seq) else {
+        let Some(query) = client.open_queries.get_mut(&seq) else {
             return Ok(Some(length));
         };
         match &*record.r#type {
@@ -488,16 +528,16 @@ impl<'a> Worker<'a> {
             }
             "response" => {
                 query.responders.push(record.from.into_owned());
-                if query.responders.len() == expected {
+                if query.responders.len() == expected_responses {
                     let request = query.request;
-                    self.complete(now, token, request);
+                    self.complete_request(now, token, request);
                 }
             }
             "done" => {
-                let missing = expected.saturating_sub(query.responders.len());
-                client.queries.remove(&seq);
-                if missing > 0 {
-                    self.recorder.totals.lost += missing as u64;
+                let missing_responses = expected_responses.saturating_sub(query.responders.len());
+                client.open_queries.remove(&seq);
+                if missing_responses > 0 {
+                    self.recorder.totals.lost += missing_responses as u64;
                     self.free_slots.push_back(token);
                 }
             }
@@ -506,13 +546,13 @@ impl<'a> Worker<'a> {
         Ok(Some(length))
     }
 
-    /// Responds to a query.
+    /// Handles a query that has reached a responder connection by queuing a `respond` request.
     fn handle_query(&mut self, token: usize, body: &[u8]) -> Result<Option<usize>> {
         let length = object_length(body)?;
         if length.is_some() {
             let QueryEventRecord { id, .. } = decode(body)?;
             let buffer = &mut self.connections[token].write_buffer;
-            Request::respond(id, &self.response_payload).push(RESPOND_SEQ, buffer);
+            RequestTemplate::respond(id, &self.response_payload).append_to(RESPOND_SEQ, buffer);
         }
         Ok(length)
     }
@@ -522,62 +562,80 @@ impl<'a> Worker<'a> {
         let Some((length, stamp)) = parse_event(body)? else {
             return Ok(None);
         };
-        if let Some(stamp) = stamp.filter(|stamp| stamp.run == self.shared.run)
-            && let Role::Subscriber(trackers) = &mut self.connections[token].role
-            && let Some(tracker) = trackers.get_mut(stamp.client as usize)
-            && let Some(workload) = self.delivered_workload
+        if let Some(stamp) = stamp.filter(|stamp| stamp.run_id == self.context.run_id)
+            && let ConnectionRole::Subscriber(trackers) = &mut self.connections[token].role
+            && let Some(tracker) = trackers.get_mut(stamp.client_index as usize)
+            && let Some(workload_index) = self.stamped_workload_index
         {
-            let (arrival, recorder) = (tracker.receive(stamp.number), &mut self.recorder);
-            recorder.totals.reordered += u64::from(arrival == Arrival::Reordered);
-            if arrival == Arrival::Duplicate {
+            let (arrival, recorder) = (tracker.receive(stamp.seq), &mut self.recorder);
+            recorder.totals.reordered += u64::from(arrival == ArrivalOrder::Reordered);
+            if arrival == ArrivalOrder::Duplicate {
                 recorder.totals.duplicates += 1;
             } else {
-                recorder.record(now, workload, Sample::Delivered, Some(stamp.due), 1);
+                recorder.record(
+                    now,
+                    workload_index,
+                    SampleKind::Delivered,
+                    Some(stamp.due_nanos),
+                    1,
+                );
             }
         }
         Ok(Some(length))
     }
 
-    /// Records the requests that are still in flight or were never sent, with the time that they have waited so far.
-    fn record_unanswered(&mut self) {
+    /// Records the requests that are still in flight or were never sent, using their wait so far as the latency.
+    fn record_outstanding(&mut self) {
         let now = self.now();
-        self.schedule.end_at(now);
-        let expected = self.shared.plan.listening_agents().len();
+        self.schedule.end_early(now);
+        let expected_responses = self.context.plan.listening_agents().len();
         let load_end = self.load_end();
         let recorder = &mut self.recorder;
         for connection in &self.connections {
-            let Role::Client(client) = &connection.role else {
+            let ConnectionRole::Client(client) = &connection.role else {
                 continue;
             };
-            let queries = client.queries.values();
-            let queries = queries.filter(|query| query.responders.len() < expected);
+            let queries = client.open_queries.values();
+            let queries = queries.filter(|query| query.responders.len() < expected_responses);
             for request in queries.map(|query| &query.request).chain(&client.in_flight) {
-                let due = Some(request.due);
-                recorder.record(now, request.workload, Sample::Unanswered, due, 1);
+                let due_at = Some(request.due_at);
+                recorder.record(now, request.workload_index, SampleKind::TimedOut, due_at, 1);
             }
         }
-        if self.total_slots > 0 {
-            for (due, count) in self.schedule.take_backlog() {
-                let workload = self.rng.sample(&self.weights);
-                recorder.record(now, workload, Sample::Unanswered, Some(due), count);
+        if self.slot_count > 0 {
+            for (due_at, count) in self.schedule.take_backlog() {
+                let workload_index = self.rng.sample(&self.workload_weights);
+                recorder.record(
+                    now,
+                    workload_index,
+                    SampleKind::TimedOut,
+                    Some(due_at),
+                    count,
+                );
             }
         }
-        recorder.end = recorder.end.max(load_end);
-        // The drain would dilute the load on the generator, so only the time until the last sample counts.
-        let (busy, active) = (now.saturating_sub(self.idle_nanos), recorder.end.max(1));
-        recorder.utilization = (busy as f64 / active as f64).min(1.0);
-        recorder.lateness = self.late_nanos as f64 / active as f64;
+        recorder.ended_at = recorder.ended_at.max(load_end);
+        // Utilization is relative to the time of the last sample. Including the idle wait for the timeout would
+        // understate it.
+        let (busy_nanos, active_nanos) = (
+            now.saturating_sub(self.idle_nanos),
+            recorder.ended_at.max(1),
+        );
+        recorder.utilization = (busy_nanos as f64 / active_nanos as f64).min(1.0);
+        recorder.oversleep_fraction = self.overslept_nanos as f64 / active_nanos as f64;
     }
 }
 
-fn acknowledge_event(client: &mut ClientState, is_rejected: bool) {
-    let events = &mut client.events;
+/// Records the agent's response to a client's oldest unacknowledged event. Responses arrive in order, so
+/// `acked_count` is that event's sequence number.
+fn record_event_ack(client: &mut ClientState, is_rejected: bool) {
+    let events = &mut client.sent_events;
     if is_rejected {
-        events.rejected.push(events.acknowledged);
+        events.rejected_seqs.push(events.acked_count);
     }
-    events.acknowledged += 1;
+    events.acked_count += 1;
 }
 
-pub(super) fn nanos(duration: Duration) -> u64 {
+pub(super) fn as_nanos_saturating(duration: Duration) -> u64 {
     u64::try_from(duration.as_nanos()).unwrap_or(u64::MAX)
 }

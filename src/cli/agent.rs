@@ -1,107 +1,136 @@
-//! `agent`: runs an agent.
+//! `agent`: converts the flags to configuration settings, then either runs the agent or validates its configuration
+//! (`-check`).
 
 use std::path::PathBuf;
 
-use super::arguments::{Arguments, invalid};
+use super::arguments::{Arguments, invalid_flag_value};
+use super::messages::with_hint;
 use super::output::{print, print_error};
-use super::texts::with_hint;
 use super::{CliError, Result, printable, service};
 use crate::agent::StartError;
-use crate::agent::check::check;
-use crate::agent::config::{Report, Settings, ValueKind, keys};
+use crate::agent::agent_core::ExitReason;
+use crate::agent::check::check_config;
+use crate::agent::config::{ConfigReport, Settings, ValueKind, all_options};
 use crate::agent::daemon;
-use crate::agent::log::say_last;
-use crate::agent::program::Exit;
+use crate::agent::log::print_fatal_error;
 
 pub(super) fn run(arguments: &Arguments) -> Result {
-    let mut wrong = Vec::new();
-    let (files, flags) = sources(arguments, &mut wrong);
-    if arguments.is_on("check") {
-        if let Some(result) = service::check(arguments, |others| sources(others, &mut Vec::new())) {
+    let mut flag_errors = Vec::new();
+    let (config_paths, flag_overrides) = config_sources(arguments, &mut flag_errors);
+    if arguments.is_enabled("check") {
+        if let Some(result) = service::check_as_service(arguments, |service_arguments| {
+            config_sources(service_arguments, &mut Vec::new())
+        }) {
             return result;
         }
-        return report(arguments, &wrong, &check(&files, &flags));
+        // `-check` reports all invalid flags, whereas a normal start fails on the first one.
+        return print_check_report(
+            arguments,
+            &flag_errors,
+            &check_config(&config_paths, &flag_overrides),
+        );
     }
-    if let Some(error) = wrong.into_iter().next() {
+    if let Some(error) = flag_errors.into_iter().next() {
         return Err(error);
     }
-    match daemon::run(&files, &flags, &arguments.warnings) {
-        Ok(Exit::Graceful) => Ok(()),
-        Ok(Exit::Abrupt) => Err(CliError::Said),
+    match daemon::run(&config_paths, &flag_overrides, &arguments.warnings) {
+        Ok(ExitReason::Graceful) => Ok(()),
+        Ok(ExitReason::Abrupt) => Err(CliError::Said),
         Err(error) => {
             // Like Serf, the agent prints startup errors to standard output.
-            let text = with_hint(&format!("==> {error}"), listen_hint(&error));
-            say_last(&printable::text(&text));
+            let message = with_hint(&format!("==> {error}"), rpc_addr_in_use_hint(&error));
+            print_fatal_error(&printable::escape_multiline(&message));
             Err(CliError::Said)
         }
     }
 }
 
-/// Returns the configuration paths and the settings from flags. Errors for invalid flags are added to `wrong`.
-fn sources(arguments: &Arguments, wrong: &mut Vec<CliError>) -> (Vec<PathBuf>, Settings) {
-    let files = arguments.texts(&["config-file", "config-dir"]);
-    let files = files.into_iter().map(PathBuf::from).collect();
-    (files, settings(arguments, wrong))
+/// Returns the configuration paths and the settings from flags. Errors for invalid flags are added to `flag_errors`.
+fn config_sources(
+    arguments: &Arguments,
+    flag_errors: &mut Vec<CliError>,
+) -> (Vec<PathBuf>, Settings) {
+    let config_paths = arguments.values(&["config-file", "config-dir"]);
+    let config_paths = config_paths.into_iter().map(PathBuf::from).collect();
+    (config_paths, settings_from_flags(arguments, flag_errors))
 }
 
 /// Prints the result of `-check`, including errors for invalid flags.
-fn report(arguments: &Arguments, wrong: &[CliError], report: &Report) -> Result {
+fn print_check_report(
+    arguments: &Arguments,
+    flag_errors: &[CliError],
+    report: &ConfigReport,
+) -> Result {
     for warning in arguments.warnings.iter().chain(&report.warnings) {
         print(&format!("warning: {warning}"));
     }
-    if wrong.is_empty() && report.problems.is_empty() {
+    if flag_errors.is_empty() && report.errors.is_empty() {
         print("The configuration is valid");
         return Ok(());
     }
-    let texts = report.problems.iter().map(|error| {
-        let mut text = format!("==> {error}");
+    let error_messages = report.errors.iter().map(|error| {
+        let mut message = format!("==> {error}");
         if error.may_change() {
-            // Start a new line, because the error may end with a command to copy.
-            text.push_str("\n    (this depends on the current state of the host)");
+            // The note goes on its own line, because the error may end with a command that the user will copy.
+            message.push_str("\n    (this depends on the current state of the host)");
         }
-        with_hint(&text, listen_hint(error))
+        with_hint(&message, rpc_addr_in_use_hint(error))
     });
-    let flags = wrong.iter().map(|error| format!("==> {error}"));
-    print_error(&flags.chain(texts).collect::<Vec<_>>().join("\n"));
+    let flag_messages = flag_errors.iter().map(|error| format!("==> {error}"));
+    print_error(
+        &flag_messages
+            .chain(error_messages)
+            .collect::<Vec<_>>()
+            .join("\n"),
+    );
     Err(CliError::Said)
 }
 
 /// Returns a hint if the RPC address is in use.
-fn listen_hint(error: &StartError) -> Option<&'static str> {
+fn rpc_addr_in_use_hint(error: &StartError) -> Option<&'static str> {
     (error.taken_flag() == Some("rpc-addr")).then_some(
         "an agent may already be running (try `{program} info`), or another process is using the port. Use -rpc-addr to choose a different address, or -rpc-addr=off to disable RPC",
     )
 }
 
-/// Converts flags to settings. Errors for invalid flags are added to `wrong`.
-fn settings(arguments: &Arguments, wrong: &mut Vec<CliError>) -> Settings {
+/// Converts flags to settings. Errors for invalid flags are added to `flag_errors`.
+fn settings_from_flags(arguments: &Arguments, flag_errors: &mut Vec<CliError>) -> Settings {
     let mut settings = Settings::default();
-    for key in keys().filter(|key| !key.flag.is_empty()) {
-        let (flag, is_default) = (key.flag, key.default != "true");
-        let texts = match key.kind {
-            ValueKind::Switch if arguments.is_on(flag) => Ok(vec![is_default.to_string()]),
-            ValueKind::Switch => Ok(Vec::new()),
-            // Serf reads a negative number as "not set".
+    for option in all_options().filter(|option| !option.flag.is_empty()) {
+        // A boolean flag inverts its option's default, so the flag for an option that defaults to true sets it to
+        // false.
+        let (flag, value_if_present) = (option.flag, option.default != "true");
+        let values = match option.kind {
+            ValueKind::Boolean if arguments.is_enabled(flag) => {
+                Ok(vec![value_if_present.to_string()])
+            }
+            ValueKind::Boolean => Ok(Vec::new()),
+            // Serf treats a negative number as unset, which is represented as zero here.
             ValueKind::Number => {
-                let number = arguments.number(flag).unwrap_or_default();
+                let number = arguments.integer(flag).unwrap_or_default();
                 Ok(vec![number.max(0).to_string()])
             }
             ValueKind::Duration => {
-                let time = arguments.text(flag).map(|text| key.duration(text));
-                time.transpose().map(Vec::from_iter).map_err(invalid(flag))
+                let duration = arguments
+                    .non_empty_value(flag)
+                    .map(|text| option.normalize_duration(text));
+                duration
+                    .transpose()
+                    .map(Vec::from_iter)
+                    .map_err(invalid_flag_value(flag))
             }
-            ValueKind::Text | ValueKind::Secret => {
-                Ok(Vec::from_iter(arguments.text(flag).map(str::to_owned)))
-            }
-            ValueKind::List => Ok(arguments.texts(&[flag])),
-            ValueKind::Map => arguments.pairs(flag).map(|pairs| {
+            ValueKind::Text | ValueKind::Secret => Ok(Vec::from_iter(
+                arguments.non_empty_value(flag).map(str::to_owned),
+            )),
+            ValueKind::List => Ok(arguments.values(&[flag])),
+            ValueKind::Map => arguments.key_value_pairs(flag).map(|pairs| {
                 let pairs = pairs.into_iter();
-                pairs.flat_map(|(key, value)| [key, value]).collect()
+                pairs.flat_map(|(option, value)| [option, value]).collect()
             }),
         };
-        match texts {
-            Ok(texts) => settings.set(key, texts),
-            Err(error) => wrong.push(error),
+        match values {
+            Ok(values) => settings.set(option, values),
+            Err(error) => flag_errors.push(error),
         }
     }
     settings

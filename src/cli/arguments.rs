@@ -1,11 +1,11 @@
-//! Reads a command's arguments in the syntax of Go's `flag` package.
+//! Command-line parser that is compatible with Go's `flag` package.
 //!
-//! Scripts and unit files use that syntax: one dash or two, `-f v` or `-f=v`, switches as `-f` or `-f=false`, and no
-//! flags after the first argument that is not one. As with Serf, `-h`, `-help` or `--help` anywhere before
-//! `--` asks for help.
+//! Existing scripts and unit files rely on Go's syntax: one dash or two, `-f v` or `-f=v`, boolean flags as `-f` or
+//! `-f=false`, and no flags after the first positional argument. As in Serf, `-h`, `-help` or `--help` anywhere
+//! before `--` requests help.
 //!
-//! Odd arguments that Serf accepts cause a warning: arguments that the command does not use, and flags in a
-//! place where they count as arguments.
+//! Suspicious input that Serf accepts produces a warning: unused positional arguments, and flags that follow a
+//! positional argument.
 
 use std::borrow::Cow;
 use std::error::Error;
@@ -14,23 +14,23 @@ use std::os::unix::ffi::OsStrExt;
 use std::time::Duration;
 
 use super::error::{CommandError, UsageError};
-use super::spec::{CommandSpec, FlagSpec, Words};
-use super::texts::similar_to;
-use super::{CliError, Result, fail, wrong};
+use super::messages::suggest_similar;
+use super::spec::{CommandSpec, FlagSpec, Positionals};
+use super::{CliError, Result, fail, usage_error};
 use crate::agent::config::{ValueKind, parse_duration};
 use crate::util::lossless;
 
-/// The result of reading a command's arguments.
+/// The result of parsing a command line.
 #[derive(Debug)]
-pub(super) enum Parsed {
-    /// The user asks for help.
+pub(super) enum ParseOutcome {
+    /// A help flag was present.
     Help,
-    /// Run the command with these.
+    /// The command should run with these arguments.
     Arguments(Arguments),
 }
 
-/// Turns the error of a flag's value into one of the command.
-pub(super) fn invalid<E: Into<Box<dyn Error>>>(flag: &str) -> impl Fn(E) -> CliError {
+/// Returns a function that converts an error in the value of `flag` into a usage error.
+pub(super) fn invalid_flag_value<E: Into<Box<dyn Error>>>(flag: &str) -> impl Fn(E) -> CliError {
     move |error| {
         CliError::Usage(UsageError::InvalidValue {
             flag: flag.to_owned(),
@@ -39,143 +39,155 @@ pub(super) fn invalid<E: Into<Box<dyn Error>>>(flag: &str) -> impl Fn(E) -> CliE
     }
 }
 
-/// The arguments of a command. All flags are known to the command, and all values have the right type.
+/// A command's parsed arguments. Parsing has already rejected unknown flags and invalid boolean and integer values.
 #[derive(Debug)]
 pub(super) struct Arguments {
     spec: &'static CommandSpec,
-    known: Vec<FlagSpec>,
-    /// Names and values, in the order they were given.
-    flags: Vec<(&'static str, String)>,
-    /// The arguments after the flags.
-    pub(super) words: Vec<OsString>,
-    /// Whether `--` ended the flags, so that the arguments are meant literally.
+    flag_specs: Vec<FlagSpec>,
+    /// Flag names and values, in command-line order.
+    flag_values: Vec<(&'static str, String)>,
+    pub(super) positionals: Vec<OsString>,
+    /// Whether the flags were terminated by `--`, which means that positional arguments starting with a dash are
+    /// intentional.
     pub(super) has_separator: bool,
-    /// What is odd about them, in words for the user.
+    /// Messages about suspicious arguments, to be shown to the user.
     pub(super) warnings: Vec<String>,
 }
 
-/// Reads the arguments after the command's name.
-pub(super) fn parse(spec: &'static CommandSpec, given: &[OsString]) -> Result<Parsed> {
-    if asks_for_help(given) {
-        return Ok(Parsed::Help);
+/// Parses the arguments that follow the command name.
+pub(super) fn parse(spec: &'static CommandSpec, args: &[OsString]) -> Result<ParseOutcome> {
+    if contains_help_flag(args) {
+        return Ok(ParseOutcome::Help);
     }
     let mut arguments = Arguments {
         spec,
-        known: spec.all_flags().collect(),
-        flags: Vec::new(),
-        words: Vec::new(),
+        flag_specs: spec.all_flags().collect(),
+        flag_values: Vec::new(),
+        positionals: Vec::new(),
         has_separator: false,
         warnings: Vec::new(),
     };
-    let mut rest = given.iter();
-    if spec.words != Words::Unchecked {
-        while let Some(flag) = rest.as_slice().first().and_then(|word| flag_of(word)) {
-            rest.next();
+    let mut remaining = args.iter();
+    if spec.positionals != Positionals::Ignored {
+        while let Some(flag) = remaining
+            .as_slice()
+            .first()
+            .and_then(|arg| strip_flag_dash(arg))
+        {
+            remaining.next();
+            // The first dash has been stripped, so this is the `--` separator.
             if flag == "-" {
                 arguments.has_separator = true;
                 break;
             }
-            arguments.take_flag(&text_of(flag), &mut rest)?;
+            arguments.parse_flag(&decode_lossless(flag), &mut remaining)?;
         }
     }
-    arguments.take_words(rest.as_slice())?;
-    Ok(Parsed::Arguments(arguments))
+    arguments.set_positionals(remaining.as_slice())?;
+    Ok(ParseOutcome::Arguments(arguments))
 }
 
-/// The part of a flag after its first dash. A single dash is an argument, not a flag.
-fn flag_of(argument: &OsStr) -> Option<&OsStr> {
-    let rest = argument.as_bytes().strip_prefix(b"-")?;
-    (!rest.is_empty()).then(|| OsStr::from_bytes(rest))
+/// Strips a flag's first dash. Returns `None` for a positional argument, which includes a lone `-`.
+fn strip_flag_dash(argument: &OsStr) -> Option<&OsStr> {
+    let stripped = argument.as_bytes().strip_prefix(b"-")?;
+    (!stripped.is_empty()).then(|| OsStr::from_bytes(stripped))
 }
 
-fn asks_for_help(given: &[OsString]) -> bool {
-    let mut before = given.iter().take_while(|argument| *argument != "--");
-    before.any(|argument| argument == "-h" || argument == "-help" || argument == "--help")
+fn contains_help_flag(args: &[OsString]) -> bool {
+    let mut before_separator = args.iter().take_while(|argument| *argument != "--");
+    before_separator.any(|argument| argument == "-h" || argument == "-help" || argument == "--help")
 }
 
-/// An argument as text, also if it is not UTF-8.
-fn text_of(argument: &OsStr) -> Cow<'_, str> {
+/// Converts an argument to a string, preserving bytes that are not valid UTF-8.
+fn decode_lossless(argument: &OsStr) -> Cow<'_, str> {
     lossless::from_bytes(argument.as_bytes())
 }
 
 impl Arguments {
-    /// Reads other arguments of the same command.
-    pub(super) fn others(&self, given: &[OsString]) -> Result<Parsed> {
-        parse(self.spec, given)
+    /// Parses another command line for the same command.
+    pub(super) fn reparse(&self, args: &[OsString]) -> Result<ParseOutcome> {
+        parse(self.spec, args)
     }
 
-    /// Reads a flag, given without its first dash, and its value if that is the next argument.
-    fn take_flag(&mut self, flag: &str, rest: &mut std::slice::Iter<'_, OsString>) -> Result {
-        let bare = flag.strip_prefix('-').unwrap_or(flag);
-        if bare.is_empty() || bare.starts_with(['-', '=']) {
-            return wrong(UsageError::FlagSyntax(flag.to_owned()));
+    /// Parses a flag whose first dash has been stripped, consuming the next argument if the flag needs a value.
+    fn parse_flag(&mut self, flag: &str, remaining: &mut std::slice::Iter<'_, OsString>) -> Result {
+        let undashed = flag.strip_prefix('-').unwrap_or(flag);
+        if undashed.is_empty() || undashed.starts_with(['-', '=']) {
+            return usage_error(UsageError::FlagSyntax(flag.to_owned()));
         }
-        let (name, value) = match bare.split_once('=') {
+        let (name, value) = match undashed.split_once('=') {
             Some((name, value)) => (name, Some(value.to_owned())),
-            None => (bare, None),
+            None => (undashed, None),
         };
         let Some(spec) = self.flag(name) else {
             let names: Vec<String> = self
-                .known
+                .flag_specs
                 .iter()
-                .map(|it| format!("-{}", it.name))
+                .map(|flag_spec| format!("-{}", flag_spec.name))
                 .collect();
             let names: Vec<&str> = names.iter().map(String::as_str).collect();
-            let otherwise = format!("see `{{program}} {} -h`", self.spec.name);
-            let advice = similar_to(&format!("-{}", name.replace('_', "-")), &names, &otherwise);
-            return wrong(UsageError::UnknownFlag {
+            let fallback = format!("see `{{program}} {} -h`", self.spec.name);
+            let suggestion =
+                suggest_similar(&format!("-{}", name.replace('_', "-")), &names, &fallback);
+            return usage_error(UsageError::UnknownFlag {
                 name: name.to_owned(),
-                advice,
+                advice: suggestion,
             });
         };
         let value = match value {
             Some(value) => value,
-            None if spec.is_switch() => {
-                self.look_behind_switch(spec.name, rest.as_slice().first())?;
+            None if spec.is_boolean() => {
+                self.check_space_separated_boolean(spec.name, remaining.as_slice().first())?;
                 "true".to_owned()
             }
-            None => match rest.next() {
-                Some(value) => text_of(value).into_owned(),
+            None => match remaining.next() {
+                Some(value) => decode_lossless(value).into_owned(),
                 None => {
-                    return wrong(UsageError::MissingValue {
+                    return usage_error(UsageError::MissingValue {
                         syntax: spec.syntax(),
                     });
                 }
             },
         };
-        let value = if spec.takes_any_bytes {
+        let value = if spec.allows_non_utf8 {
             value
         } else {
-            // The value is shown as it was typed: it may be a path.
-            let text = lossless::to_text(&value).map(Cow::into_owned);
-            text.ok_or(UsageError::NotUtf8 { flag: spec.name })?
+            // Undo the lossless encoding, so that the value is used exactly as typed. It may be a path.
+            let utf8_value = lossless::to_text(&value).map(Cow::into_owned);
+            utf8_value.ok_or(UsageError::NotUtf8 { flag: spec.name })?
         };
         match spec.kind {
-            ValueKind::Switch if boolean(&value).is_none() => wrong(UsageError::NotBoolean {
-                flag: spec.name,
-                value,
-            }),
-            ValueKind::Number if number(&value).is_none() => wrong(UsageError::NotInteger {
-                flag: spec.name,
-                value,
-            }),
+            ValueKind::Boolean if parse_bool(&value).is_none() => {
+                usage_error(UsageError::NotBoolean {
+                    flag: spec.name,
+                    value,
+                })
+            }
+            ValueKind::Number if parse_int(&value).is_none() => {
+                usage_error(UsageError::NotInteger {
+                    flag: spec.name,
+                    value,
+                })
+            }
             _ => {
-                self.flags.push((spec.name, value));
+                self.flag_values.push((spec.name, value));
                 Ok(())
             }
         }
     }
 
-    /// A user who writes `-prune false` means `-prune=false`. Go's syntax would switch the flag on and treat `false` as
-    /// an argument, such as a node's name.
-    fn look_behind_switch(&mut self, name: &str, next: Option<&OsString>) -> Result {
+    /// Detects `-prune false`, where the user means `-prune=false`.
+    ///
+    /// Go would enable the flag and treat `false` as a positional argument, such as a node name. This is an error
+    /// for every command except `agent`, which only warns so that existing unit files keep working.
+    fn check_space_separated_boolean(&mut self, name: &str, next: Option<&OsString>) -> Result {
         let value = next.map(|next| next.to_ascii_lowercase());
         let Some(value) = value.filter(|value| value == "true" || value == "false") else {
             return Ok(());
         };
         let value = value.to_string_lossy();
-        if !self.spec.is_service() {
-            return wrong(UsageError::DetachedBoolean {
+        if !self.spec.is_agent() {
+            return usage_error(UsageError::DetachedBoolean {
                 flag: name.to_owned(),
                 value: value.into_owned(),
             });
@@ -186,121 +198,147 @@ impl Arguments {
         Ok(())
     }
 
-    /// Keeps the remaining arguments. Warns of those that are not used or look like flags, and refuses those without
-    /// which the command would do something else than they say.
-    fn take_words(&mut self, words: &[OsString]) -> Result {
-        self.words = words.to_vec();
-        let quoted = |words: &[OsString]| {
-            let words: Vec<String> = words.iter().map(|word| format!("{word:?}")).collect();
-            words.join(" ")
+    /// Stores the positional arguments. Warns about arguments that are unused or look like flags, and rejects them
+    /// if ignoring them would change what the command does.
+    fn set_positionals(&mut self, positionals: &[OsString]) -> Result {
+        self.positionals = positionals.to_vec();
+        let quote_all = |positionals: &[OsString]| {
+            let positionals: Vec<String> =
+                positionals.iter().map(|arg| format!("{arg:?}")).collect();
+            positionals.join(" ")
         };
-        let late = words.iter().skip(1).filter(|word| self.is_known_flag(word));
-        let late: Vec<OsString> = late.cloned().collect();
-        let refused = match self.spec.words {
-            Words::Refused(advice) => {
-                let mut words = words.iter();
-                words.find(|word| !word.is_empty()).map(|it| (it, advice))
+        // The first positional argument is the one that ended flag parsing, so only later ones can be misplaced
+        // flags.
+        let misplaced_flags = positionals
+            .iter()
+            .skip(1)
+            .filter(|arg| self.is_known_flag(arg));
+        let misplaced_flags: Vec<OsString> = misplaced_flags.cloned().collect();
+        let rejected = match self.spec.positionals {
+            Positionals::Rejected(advice) => {
+                let mut positionals = positionals.iter();
+                positionals
+                    .find(|arg| !arg.is_empty())
+                    .map(|arg| (arg, advice))
             }
-            Words::None if !self.spec.is_service() => late
+            Positionals::None if !self.spec.is_agent() => misplaced_flags
                 .first()
-                .map(|it| (it, "flags must come before arguments")),
+                .map(|arg| (arg, "flags must come before arguments")),
             _ => None,
         };
-        let name = self.spec.name;
-        if let Some((word, advice)) = refused {
-            return wrong(UsageError::UnexpectedArgument {
-                command: name,
-                argument: word.clone(),
+        let command_name = self.spec.name;
+        if let Some((arg, advice)) = rejected {
+            return usage_error(UsageError::UnexpectedArgument {
+                command: command_name,
+                argument: arg.clone(),
                 advice,
             });
         }
-        if let Words::Named(_) = self.spec.words {
-            let text = "is treated as an argument, because flags must come before arguments";
-            let is_literal = self.has_separator || words.iter().any(|word| word == "--");
-            let warning =
-                (!late.is_empty() && !is_literal).then(|| format!("{} {text}", quoted(&late)));
+        if let Positionals::Named(_) = self.spec.positionals {
+            let message = "is treated as an argument, because flags must come before arguments";
+            let is_literal = self.has_separator || positionals.iter().any(|arg| arg == "--");
+            let warning = (!misplaced_flags.is_empty() && !is_literal)
+                .then(|| format!("{} {message}", quote_all(&misplaced_flags)));
             self.warnings.extend(warning);
-        } else if !words.is_empty() {
-            let has_flags = words.iter().skip(1).any(|word| flag_of(word).is_some());
+        } else if !positionals.is_empty() {
+            let has_flags = positionals
+                .iter()
+                .skip(1)
+                .any(|arg| strip_flag_dash(arg).is_some());
             let advice = if has_flags {
                 "; flags must come before arguments"
             } else {
                 ""
             };
-            let words = quoted(words);
+            let positionals = quote_all(positionals);
             self.warnings.push(format!(
-                "`{name}` takes no arguments; ignored {words}{advice}"
+                "`{command_name}` takes no arguments; ignored {positionals}{advice}"
             ));
         }
         Ok(())
     }
 
-    fn is_known_flag(&self, word: &OsStr) -> bool {
-        let flag = flag_of(word).and_then(OsStr::to_str).unwrap_or_default();
+    fn is_known_flag(&self, arg: &OsStr) -> bool {
+        let flag = strip_flag_dash(arg)
+            .and_then(OsStr::to_str)
+            .unwrap_or_default();
         let flag = flag.strip_prefix('-').unwrap_or(flag);
         let name = flag.split('=').next().unwrap_or_default();
         self.flag(name).is_some()
     }
 
     fn flag(&self, name: &str) -> Option<FlagSpec> {
-        self.known.iter().find(|flag| flag.name == name).cloned()
+        self.flag_specs
+            .iter()
+            .find(|flag| flag.name == name)
+            .cloned()
     }
 
-    /// Whether a switch is on.
-    pub(super) fn is_on(&self, name: &str) -> bool {
-        match self.given(name) {
-            Some(value) => boolean(value).unwrap_or_default(),
-            None => self.flag(name).is_some_and(|flag| flag.value == "false"),
+    /// Returns the value of a boolean flag, or its default if the flag is absent.
+    ///
+    /// A flag that defaults to true is defined with the placeholder `false`, as in `-coalesce=false`.
+    pub(super) fn is_enabled(&self, name: &str) -> bool {
+        match self.value(name) {
+            Some(value) => parse_bool(value).unwrap_or_default(),
+            None => self
+                .flag(name)
+                .is_some_and(|flag| flag.placeholder == "false"),
         }
     }
 
-    /// The last value of a flag, which may be empty; `None` if the flag was not given.
-    pub(super) fn given(&self, name: &str) -> Option<&str> {
+    /// Returns the last value of a flag, which may be empty, or `None` if the flag is absent.
+    pub(super) fn value(&self, name: &str) -> Option<&str> {
         debug_assert!(self.flag(name).is_some(), "{name} is defined");
-        let mut values = self.flags.iter().filter(|(flag, _)| *flag == name);
+        let mut values = self.flag_values.iter().filter(|(flag, _)| *flag == name);
         values.next_back().map(|(_, value)| value.as_str())
     }
 
-    /// The last value of a flag, unless it is empty or the flag was not given.
-    pub(super) fn text(&self, name: &str) -> Option<&str> {
-        self.given(name).filter(|text| !text.is_empty())
+    /// Returns the last value of a flag, treating an empty value as absent.
+    pub(super) fn non_empty_value(&self, name: &str) -> Option<&str> {
+        self.value(name).filter(|value| !value.is_empty())
     }
 
-    /// All values of these flags, in the order they were given.
-    pub(super) fn texts(&self, names: &[&str]) -> Vec<String> {
-        let given = self.flags.iter().filter(|(flag, _)| names.contains(flag));
-        given.map(|(_, value)| value.clone()).collect()
+    /// Returns all values of the named flags, in command-line order.
+    pub(super) fn values(&self, names: &[&str]) -> Vec<String> {
+        let matching = self
+            .flag_values
+            .iter()
+            .filter(|(flag, _)| names.contains(flag));
+        matching.map(|(_, value)| value.clone()).collect()
     }
 
-    /// All values of a flag for tags, `key=value`.
-    pub(super) fn pairs(&self, name: &str) -> Result<Vec<(String, String)>> {
-        let pair = |text: String| match text.split_once('=') {
+    /// Parses all values of a repeatable `KEY=VALUE` flag.
+    pub(super) fn key_value_pairs(&self, name: &str) -> Result<Vec<(String, String)>> {
+        let parse_pair = |text: String| match text.split_once('=') {
             Some((key, value)) if !key.is_empty() => Ok((key.to_owned(), value.to_owned())),
             _ => fail(CommandError::InvalidTag(text)),
         };
-        self.texts(&[name]).into_iter().map(pair).collect()
+        self.values(&[name]).into_iter().map(parse_pair).collect()
     }
 
-    /// A number, if it was given.
-    pub(super) fn number(&self, name: &str) -> Option<i64> {
-        self.given(name).and_then(number)
+    /// Returns the value of an integer flag, if present.
+    pub(super) fn integer(&self, name: &str) -> Option<i64> {
+        self.value(name).and_then(parse_int)
     }
 
-    /// A duration, if it was given.
+    /// Parses the value of a duration flag, if present.
     pub(super) fn duration(&self, name: &str) -> Result<Option<Duration>> {
-        let parsed = self.given(name).map(parse_duration).transpose();
-        parsed.map_err(invalid(name))
+        let parsed = self.value(name).map(parse_duration).transpose();
+        parsed.map_err(invalid_flag_value(name))
     }
 
-    /// The arguments after the flags, as text.
-    pub(super) fn text_words(&self) -> Vec<String> {
-        let words = self.words.iter();
-        words.map(|word| text_of(word).into_owned()).collect()
+    /// Returns the positional arguments as strings. Bytes that are not valid UTF-8 are preserved by the `lossless`
+    /// encoding.
+    pub(super) fn positional_strings(&self) -> Vec<String> {
+        let positionals = self.positionals.iter();
+        positionals
+            .map(|arg| decode_lossless(arg).into_owned())
+            .collect()
     }
 }
 
-/// Reads a boolean like Go's `strconv.ParseBool`.
-fn boolean(value: &str) -> Option<bool> {
+/// Parses a boolean like Go's `strconv.ParseBool`.
+fn parse_bool(value: &str) -> Option<bool> {
     match value {
         "1" | "t" | "T" | "true" | "TRUE" | "True" => Some(true),
         "0" | "f" | "F" | "false" | "FALSE" | "False" => Some(false),
@@ -308,8 +346,9 @@ fn boolean(value: &str) -> Option<bool> {
     }
 }
 
-/// Reads a number like Go's `strconv.ParseInt` with base 0: `0x1f`, `0b11`, `0o17` or `017`.
-fn number(text: &str) -> Option<i64> {
+/// Parses an integer like Go's `strconv.ParseInt` with base 0: `0x1f`, `0b11`, `0o17` or `017`.
+fn parse_int(text: &str) -> Option<i64> {
+    // Split off the optional sign: the boolean converts to a length of 0 or 1.
     let (sign, digits) = text.split_at_checked(text.starts_with(['+', '-']).into())?;
     let digits = digits.to_ascii_lowercase().replace('_', "");
     let mut prefixes = [("0x", 16), ("0b", 2), ("0o", 8), ("0", 8), ("", 10)].into_iter();
@@ -317,10 +356,10 @@ fn number(text: &str) -> Option<i64> {
         let digits = digits.strip_prefix(prefix)?;
         (!digits.is_empty()).then_some((digits, radix))
     })?;
-    // Rust would accept a second sign.
-    let has_digits = digits.starts_with(|first: char| first.is_ascii_alphanumeric());
+    // `from_str_radix` would accept a sign after the radix prefix.
+    let starts_with_digit = digits.starts_with(|first: char| first.is_ascii_alphanumeric());
     let number = i64::from_str_radix(&format!("{sign}{digits}"), radix).ok();
-    number.filter(|_| has_digits)
+    number.filter(|_| starts_with_digit)
 }
 
 #[cfg(test)]
@@ -329,7 +368,8 @@ mod tests {
 
     use super::*;
 
-    const FLAGS: &str = "
+    /// Flag definitions in the format of `commands.txt`. Each `\x20` is the trailing space of an empty description.
+    const TEST_FLAGS: &str = "
 
 Flags
 -node=NAME in any bytes |\x20
@@ -340,63 +380,89 @@ Flags
 -max=N |\x20";
 
     fn spec(usage: &str) -> &'static CommandSpec {
-        let text = Box::leak(format!("{usage} | {FLAGS}").into_boxed_str());
+        let text = Box::leak(format!("{usage} | {TEST_FLAGS}").into_boxed_str());
         Box::leak(Box::new(CommandSpec::parse(text).unwrap()))
     }
 
-    static NAMED: LazyLock<&CommandSpec> = LazyLock::new(|| spec("x WORD..."));
+    static SPEC_WITH_POSITIONALS: LazyLock<&CommandSpec> = LazyLock::new(|| spec("x WORD..."));
 
-    fn split(line: &str) -> Vec<OsString> {
+    fn split_args(line: &str) -> Vec<OsString> {
         // An empty argument is written as two quotes.
-        let words = line.split_whitespace().map(|word| word.replace("''", ""));
-        words.map(OsString::from).collect()
+        let args = line.split_whitespace().map(|arg| arg.replace("''", ""));
+        args.map(OsString::from).collect()
     }
 
-    fn run(spec: &'static CommandSpec, line: &str) -> Result<Arguments, CliError> {
-        match parse(spec, &split(line))? {
-            Parsed::Help => panic!("{line} asks for help"),
-            Parsed::Arguments(arguments) => Ok(arguments),
+    fn parse_line(spec: &'static CommandSpec, line: &str) -> Result<Arguments, CliError> {
+        match parse(spec, &split_args(line))? {
+            ParseOutcome::Help => panic!("{line} asks for help"),
+            ParseOutcome::Arguments(arguments) => Ok(arguments),
         }
     }
 
     #[test]
-    fn every_form_of_a_flag_is_read() {
-        let got = run(&NAMED, "-node=a --tag k=v -tag=x=y -replay -max=0x10 w -v").unwrap();
-        assert_eq!(got.text("node"), Some("a"));
-        assert_eq!(got.texts(&["tag"]), ["k=v", "x=y"]);
-        assert_eq!(got.texts(&["tag", "node"]), ["a", "k=v", "x=y"]);
-        assert!(got.is_on("replay") && got.is_on("coalesce"));
-        assert_eq!(got.number("max"), Some(16));
-        assert_eq!(got.words, ["w", "-v"]);
+    fn all_go_flag_forms_parse() {
+        let arguments = parse_line(
+            &SPEC_WITH_POSITIONALS,
+            "-node=a --tag k=v -tag=x=y -replay -max=0x10 w -v",
+        )
+        .unwrap();
+        assert_eq!(arguments.non_empty_value("node"), Some("a"));
+        assert_eq!(arguments.values(&["tag"]), ["k=v", "x=y"]);
+        assert_eq!(arguments.values(&["tag", "node"]), ["a", "k=v", "x=y"]);
+        assert!(arguments.is_enabled("replay") && arguments.is_enabled("coalesce"));
+        assert_eq!(arguments.integer("max"), Some(16));
+        assert_eq!(arguments.positionals, ["w", "-v"]);
 
-        let got = run(
-            &NAMED,
+        let arguments = parse_line(
+            &SPEC_WITH_POSITIONALS,
             "-replay=T -replay=F -coalesce=0 -node - -node a b -c",
         )
         .unwrap();
-        assert!(!got.is_on("replay") && !got.is_on("coalesce"));
-        assert_eq!((got.text("node"), got.words.len()), (Some("a"), 2));
+        assert!(!arguments.is_enabled("replay") && !arguments.is_enabled("coalesce"));
+        assert_eq!(
+            (
+                arguments.non_empty_value("node"),
+                arguments.positionals.len()
+            ),
+            (Some("a"), 2)
+        );
 
-        let got = run(&NAMED, "-node='' -- -node").unwrap();
-        assert_eq!((got.given("node"), got.text("node")), (Some(""), None));
-        assert_eq!(got.text_words(), ["-node"]);
-        assert_eq!(run(&NAMED, "- -node").unwrap().words, ["-", "-node"]);
+        let arguments = parse_line(&SPEC_WITH_POSITIONALS, "-node='' -- -node").unwrap();
+        assert_eq!(
+            (arguments.value("node"), arguments.non_empty_value("node")),
+            (Some(""), None)
+        );
+        assert_eq!(arguments.positional_strings(), ["-node"]);
+        assert_eq!(
+            parse_line(&SPEC_WITH_POSITIONALS, "- -node")
+                .unwrap()
+                .positionals,
+            ["-", "-node"]
+        );
     }
 
     #[test]
-    fn help_is_asked_for_anywhere_before_two_dashes() {
+    fn help_flag_is_recognized_anywhere_before_separator() {
         for line in ["-h", "--help", "w -help", "-node -h", "-bogus -h"] {
             assert!(
-                matches!(parse(&NAMED, &split(line)), Ok(Parsed::Help)),
+                matches!(
+                    parse(&SPEC_WITH_POSITIONALS, &split_args(line)),
+                    Ok(ParseOutcome::Help)
+                ),
                 "{line}"
             );
         }
-        assert_eq!(run(&NAMED, "-- -h").unwrap().words, ["-h"]);
+        assert_eq!(
+            parse_line(&SPEC_WITH_POSITIONALS, "-- -h")
+                .unwrap()
+                .positionals,
+            ["-h"]
+        );
     }
 
     #[test]
-    fn wrong_flags_are_named_and_what_is_right() {
-        for (line, text) in [
+    fn malformed_flags_are_rejected_with_advice() {
+        for (line, expected_message) in [
             (
                 "-coalesce false deploy",
                 "the boolean flag -coalesce requires \"=\" before its value: use -coalesce=false, or -coalesce -- false to pass it as an argument",
@@ -405,18 +471,21 @@ Flags
             ("--=x", "bad flag syntax: --=x"),
             ("-=x", "bad flag syntax: -=x"),
         ] {
-            let error = run(&NAMED, line).map(|_| ()).unwrap_err().to_string();
-            assert!(error.starts_with(text), "{line}: {error}");
+            let error = parse_line(&SPEC_WITH_POSITIONALS, line)
+                .map(|_| ())
+                .unwrap_err()
+                .to_string();
+            assert!(error.starts_with(expected_message), "{line}: {error}");
         }
-        assert!(run(&NAMED, "--coalesce TRUE x").is_err());
+        assert!(parse_line(&SPEC_WITH_POSITIONALS, "--coalesce TRUE x").is_err());
         assert!(
-            run(&NAMED, "-coalesce -- false")
+            parse_line(&SPEC_WITH_POSITIONALS, "-coalesce -- false")
                 .unwrap()
                 .warnings
                 .is_empty()
         );
         assert!(
-            run(&NAMED, "-coalesce deploy false")
+            parse_line(&SPEC_WITH_POSITIONALS, "-coalesce deploy false")
                 .unwrap()
                 .warnings
                 .is_empty()
@@ -424,7 +493,7 @@ Flags
     }
 
     #[test]
-    fn meaningless_arguments_are_ignored_if_they_are_harmless() {
+    fn extra_positionals_warn_if_harmless_and_fail_otherwise() {
         for (spec, line, warning) in [
             (
                 spec("x"),
@@ -442,13 +511,13 @@ Flags
                 "`x` takes no arguments; ignored \"-bogus\"",
             ),
             (
-                *NAMED,
+                *SPEC_WITH_POSITIONALS,
                 "w -replay --max=3 -other",
                 "\"-replay\" \"--max=3\" is treated as an argument, because flags must come before arguments",
             ),
         ] {
-            let got = run(spec, line).unwrap();
-            assert_eq!(got.warnings, [warning], "{line}");
+            let arguments = parse_line(spec, line).unwrap();
+            assert_eq!(arguments.warnings, [warning], "{line}");
         }
         for (spec, line, error) in [
             (
@@ -462,35 +531,46 @@ Flags
                 "`x` does not accept the argument \"-node=a\": flags must come before arguments",
             ),
         ] {
-            let refused = run(spec, line).map(|_| ()).unwrap_err();
-            assert_eq!(refused.to_string(), error);
+            let rejected = parse_line(spec, line).map(|_| ()).unwrap_err();
+            assert_eq!(rejected.to_string(), error);
         }
-        assert!(run(spec("x !write y"), "-replay ''").is_ok());
-        let got = run(spec("agent"), "-replay false -node=a").unwrap();
-        assert!(got.is_on("replay") && got.text("node").is_none());
-        assert_eq!(got.warnings.len(), 2);
-        assert!(got.warnings[0].contains("use -replay=false"), "{got:?}");
-        assert!(got.warnings[1].contains("\"-node=a\""), "{got:?}");
+        assert!(parse_line(spec("x !write y"), "-replay ''").is_ok());
+        let arguments = parse_line(spec("agent"), "-replay false -node=a").unwrap();
+        assert!(arguments.is_enabled("replay") && arguments.non_empty_value("node").is_none());
+        assert_eq!(arguments.warnings.len(), 2);
+        assert!(
+            arguments.warnings[0].contains("use -replay=false"),
+            "{arguments:?}"
+        );
+        assert!(
+            arguments.warnings[1].contains("\"-node=a\""),
+            "{arguments:?}"
+        );
     }
 
     #[test]
-    fn names_may_contain_any_bytes() {
-        let bytes = || OsString::from(OsStr::from_bytes(b"caf\xe9"));
-        let Ok(Parsed::Arguments(got)) = parse(&NAMED, &["name".into(), bytes()]) else {
-            panic!("it is taken")
+    fn non_utf8_is_accepted_only_in_positionals_and_marked_flags() {
+        let non_utf8_arg = || OsString::from(OsStr::from_bytes(b"caf\xe9"));
+        let Ok(ParseOutcome::Arguments(arguments)) =
+            parse(&SPEC_WITH_POSITIONALS, &["name".into(), non_utf8_arg()])
+        else {
+            panic!("non-UTF-8 positionals should parse")
         };
-        assert_eq!(got.words.len(), 2);
-        assert_eq!(lossless::to_bytes(&got.text_words()[1]), &b"caf\xe9"[..]);
-        assert!(parse(&NAMED, &["-node".into(), bytes()]).is_ok());
+        assert_eq!(arguments.positionals.len(), 2);
+        assert_eq!(
+            lossless::to_bytes(&arguments.positional_strings()[1]),
+            &b"caf\xe9"[..]
+        );
+        assert!(parse(&SPEC_WITH_POSITIONALS, &["-node".into(), non_utf8_arg()]).is_ok());
         let flag = |flag: &[u8]| vec![OsStr::from_bytes(flag).to_owned()];
-        assert!(parse(&NAMED, &flag(b"-node=\xe9")).is_ok());
-        assert!(parse(&NAMED, &flag(b"-file=\xe9")).is_err());
-        assert!(parse(&NAMED, &flag(b"-\xe9")).is_err());
+        assert!(parse(&SPEC_WITH_POSITIONALS, &flag(b"-node=\xe9")).is_ok());
+        assert!(parse(&SPEC_WITH_POSITIONALS, &flag(b"-file=\xe9")).is_err());
+        assert!(parse(&SPEC_WITH_POSITIONALS, &flag(b"-\xe9")).is_err());
     }
 
     #[test]
-    fn numbers_are_gos() {
-        for (text, value) in [
+    fn integers_parse_as_in_go() {
+        for (text, expected) in [
             ("0", Some(0)),
             ("-1", Some(-1)),
             ("+7", Some(7)),
@@ -508,7 +588,7 @@ Flags
             ("0x", None),
             ("1.5", None),
         ] {
-            assert_eq!(number(text), value, "{text:?}");
+            assert_eq!(parse_int(text), expected, "{text:?}");
         }
     }
 }

@@ -1,4 +1,7 @@
-//! The `bench` command: translates flags into load tests, runs them, and turns the results into output and an exit status.
+//! `bench`: converts the flags into a load test plan for each agent, runs the plans, and reports the results.
+//!
+//! The load generator itself is in `crate::bench`. This module adds repeated runs (`-repeat`), comparisons between
+//! agents (`-compare`), rate sweeps (`-sweep`) and pass/fail thresholds (`-threshold`).
 
 mod error;
 mod report;
@@ -16,20 +19,21 @@ use signal_hook::consts::{SIGHUP, SIGINT, SIGTERM};
 
 pub(super) use self::error::{BenchFailure, BenchUsageError};
 use self::threshold::Threshold;
-use super::arguments::{Arguments, invalid};
+use super::arguments::{Arguments, invalid_flag_value};
 use super::error::{CommandError, UsageError};
 use super::output::{Format, Progress, print, print_error, to_json};
-use super::rpc::{call_failed, options, own_name, watch_signals};
-use super::{CliError, Result, fail, wrong};
+use super::rpc::{client_options, fetch_local_name, register_signal_flag, rpc_error};
+use super::{CliError, Result, fail, usage_error};
 use crate::bench::{self, BenchError, Plan, Report, Workload};
 use crate::client::{Client, Options};
 
-/// The exit status if a threshold is not met, as in k6.
-const THRESHOLD_EXIT_STATUS: u8 = 99;
-/// The default of `-depth` for sweeps and across nodes, where the requests in flight must not be what limits the rate.
+/// The exit code if a threshold is not met. The k6 load testing tool uses the same code.
+const THRESHOLD_EXIT_CODE: u8 = 99;
+/// The default `-depth` (requests in flight per client) with `-sweep` or `-listen`. It is high so that waiting for
+/// responses does not limit the request rate.
 const PIPELINED_DEPTH: usize = 256;
 
-/// The output format. Only this command has CSV.
+/// The output format. Unlike other commands, `bench` also supports CSV.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum ReportFormat {
     Text,
@@ -37,121 +41,129 @@ enum ReportFormat {
     Csv,
 }
 
-/// Runs load tests with a progress display, until the user interrupts.
-struct Session {
+/// The settings and the interrupt flag that all runs of one `bench` invocation share.
+struct BenchSession {
     format: ReportFormat,
     thresholds: Vec<Threshold>,
     interrupted: Arc<AtomicBool>,
 }
 
 pub(super) fn run(arguments: &Arguments) -> Result {
-    let format = match arguments.given("format") {
+    let format = match arguments.value("format") {
         Some("csv") => ReportFormat::Csv,
-        _ if Format::of(arguments)? == Format::Json => ReportFormat::Json,
+        _ if Format::from_arguments(arguments)? == Format::Json => ReportFormat::Json,
         _ => ReportFormat::Text,
     };
     check_flag_conflicts(arguments)?;
-    let thresholds = arguments.texts(&["threshold"]);
+    let thresholds = arguments.values(&["threshold"]);
     let thresholds = thresholds.iter().map(|text| text.parse());
     let thresholds = thresholds.collect::<Result<_, _>>();
-    let agent = options(arguments)?;
-    let mut agents = addresses(arguments, "compare", &agent)?;
+    let agent = client_options(arguments)?;
+    let mut agents = agents_from_flag(arguments, "compare", &agent)?;
     agents.insert(0, agent);
-    let plans = agents.iter().map(|agent| plan(arguments, agent));
+    let plans = agents.iter().map(|agent| build_plan(arguments, agent));
     let plans = plans.collect::<Result<Vec<_>, _>>()?;
-    let session = Session {
+    let session = BenchSession {
         format,
-        thresholds: thresholds.map_err(invalid("threshold"))?,
-        // `timeout` sends SIGTERM.
-        interrupted: watch_signals(&[SIGINT, SIGTERM, SIGHUP])?,
+        thresholds: thresholds.map_err(invalid_flag_value("threshold"))?,
+        // SIGTERM is included so that a run stopped by `timeout(1)` still prints its report.
+        interrupted: register_signal_flag(&[SIGINT, SIGTERM, SIGHUP])?,
     };
     let result = match arguments.duration("sweep")? {
-        Some(bound) => sweep::run(&session, arguments, &plans, bound),
+        Some(p99_bound) => sweep::run(&session, arguments, &plans, p99_bound),
         None => run_rounds(&session, arguments, &plans),
     };
-    for plan in plans.iter().filter(|plan| plan.has(Workload::Tags)) {
+    for plan in plans
+        .iter()
+        .filter(|plan| plan.has_workload(Workload::Tags))
+    {
         plan.senders
             .iter()
             .chain([&plan.agent])
-            .for_each(delete_tag);
+            .for_each(delete_bench_tag);
     }
     result
 }
 
 fn check_flag_conflicts(arguments: &Arguments) -> Result {
-    let is_given = |name| arguments.given(name).is_some();
-    if is_given("plot") && !is_given("sweep") {
-        return wrong(BenchUsageError::PlotWithoutSweep);
+    let is_set = |name| arguments.value(name).is_some();
+    if is_set("plot") && !is_set("sweep") {
+        return usage_error(BenchUsageError::PlotWithoutSweep);
     }
-    for (flag, others) in [
+    for (flag, conflicts) in [
         (
             "sweep",
             &["requests", "repeat", "interval", "histogram"][..],
         ),
         ("compare", &["send", "listen"]),
     ] {
-        if let Some(other) = others
+        if let Some(conflicting_flag) = conflicts
             .iter()
-            .find(|other| is_given(flag) && is_given(other))
+            .find(|conflicting_flag| is_set(flag) && is_set(conflicting_flag))
         {
-            return wrong(BenchUsageError::ConflictingFlags(flag, other));
+            return usage_error(BenchUsageError::ConflictingFlags(flag, conflicting_flag));
         }
     }
     Ok(())
 }
 
-/// Runs the plans alternately for `-repeat` rounds.
-fn run_rounds(session: &Session, arguments: &Arguments, plans: &[Plan]) -> Result {
-    let rounds = number(arguments, "repeat")?.unwrap_or(if plans.len() > 1 { 3 } else { 1 });
-    let histogram = OutputFile::open(arguments, "histogram")?;
+/// Runs every plan once per round, for `-repeat` rounds, then prints the results and checks the thresholds.
+///
+/// Comparisons default to three rounds, and single plans to one.
+fn run_rounds(session: &BenchSession, arguments: &Arguments, plans: &[Plan]) -> Result {
+    let round_count =
+        unsigned_flag(arguments, "repeat")?.unwrap_or(if plans.len() > 1 { 3 } else { 1 });
+    let histogram_file = OutputFile::open(arguments, "histogram")?;
     session.warm_up(arguments, plans)?;
     let mut runs: Vec<Report> = Vec::new();
-    for plan in std::iter::repeat_n(plans, rounds).flatten() {
+    for plan in std::iter::repeat_n(plans, round_count).flatten() {
         if session.is_interrupted() || runs.last().is_some_and(|run| run.ended.is_some()) {
             break;
         }
-        runs.push(session.measure(plan)?);
+        runs.push(session.run_plan(plan)?);
     }
     print(&match (session.format, &runs[..]) {
-        (ReportFormat::Csv, runs) => report::csv(runs),
+        (ReportFormat::Csv, runs) => report::render_csv(runs),
         (ReportFormat::Json, [run]) => to_json(run)?,
         (ReportFormat::Json, runs) => to_json(&runs)?,
-        (ReportFormat::Text, runs) => report::describe(runs, plans.len()),
+        (ReportFormat::Text, runs) => report::render_table(runs, plans.len()),
     });
-    if let (Some(file), Some(last)) = (histogram, runs.last()) {
-        file.write(&report::hgrm(last))?;
+    if let (Some(file), Some(last_run)) = (histogram_file, runs.last()) {
+        file.write(&report::render_hgrm(last_run))?;
     }
-    for (number, run) in (1..).zip(&runs) {
+    for (run_number, run) in (1..).zip(&runs) {
         for warning in &run.warnings {
             match runs.len() {
                 1 => print_error(&format!("Warning: {warning}")),
-                _ => print_error(&format!("Warning: run {number}: {warning}")),
+                _ => print_error(&format!("Warning: run {run_number}: {warning}")),
             }
         }
     }
-    // With `-compare`, the other agent is only the baseline.
+    // Thresholds apply only to the runs of the first plan. The agents in `-compare` are just baselines.
     let violations = runs.iter().step_by(plans.len());
-    let violations: Vec<_> = violations.flat_map(|run| session.violations(run)).collect();
+    let violations: Vec<_> = violations
+        .flat_map(|run| session.threshold_violations(run))
+        .collect();
     for violation in &violations {
         print_error(&format!("Threshold not met: {violation}"));
     }
     runs.iter().try_for_each(check_completed)?;
     match violations.is_empty() {
         true => Ok(()),
-        false => Err(CliError::Code(THRESHOLD_EXIT_STATUS)),
+        false => Err(CliError::Code(THRESHOLD_EXIT_CODE)),
     }
 }
 
 /// Fails if the run ended early, or if the agent rejected or ignored requests.
 fn check_completed(run: &Report) -> Result {
-    check_not_ended(run)?;
+    check_not_aborted(run)?;
     let totals = &run.totals;
-    if let Some(first) = &run.first_error {
+    if let Some(first_error) = &run.first_error {
         let (errors, sent) = (totals.errors, totals.sent);
         return fail(BenchFailure::Rejected {
             errors,
             sent,
-            first: first.clone(),
+            first: first_error.clone(),
         });
     }
     if totals.unanswered > 0 {
@@ -161,26 +173,27 @@ fn check_completed(run: &Report) -> Result {
     Ok(())
 }
 
-fn check_not_ended(run: &Report) -> Result {
+fn check_not_aborted(run: &Report) -> Result {
     match &run.ended {
         Some(cause) => fail(BenchFailure::EndedEarly(cause.clone())),
         None => Ok(()),
     }
 }
 
-impl Session {
+impl BenchSession {
     fn is_interrupted(&self) -> bool {
         self.interrupted.load(Ordering::Relaxed)
     }
 
+    /// Runs each plan for the `-warmup` duration, if that flag is set, and discards the results.
     fn warm_up(&self, arguments: &Arguments, plans: &[Plan]) -> Result {
         let Some(duration) = arguments.duration("warmup")? else {
             return Ok(());
         };
         for plan in plans {
-            self.measure(&Plan {
+            self.run_plan(&Plan {
                 duration,
-                requests: None,
+                request_limit: None,
                 interval: None,
                 ..plan.clone()
             })?;
@@ -189,104 +202,119 @@ impl Session {
     }
 
     /// Runs one plan and displays its progress.
-    fn measure(&self, plan: &Plan) -> Result<Report> {
-        let display = Progress::new();
+    fn run_plan(&self, plan: &Plan) -> Result<Report> {
+        let progress_line = Progress::new();
         let report = bench::run(plan, &mut |progress| {
             if let (Some(interval), ReportFormat::Text) = (progress.interval, self.format) {
-                display.clear();
-                print(&report::interval_line(interval));
+                progress_line.clear();
+                print(&report::format_interval(interval));
             }
-            display.show(&format!(
+            progress_line.show(&format!(
                 "{} connections, {} responses and deliveries",
-                progress.connections, progress.completed
+                progress.connection_count, progress.completed_count
             ));
             !self.is_interrupted()
         });
         report.map_err(|error| match error {
             BenchError::Plan(error) => CliError::Usage(BenchUsageError::Plan(error).into()),
-            BenchError::Client(error) => call_failed("Error")(error).into(),
+            BenchError::Client(error) => rpc_error("Error")(error).into(),
         })
     }
 
-    /// Describes each threshold that the run does not meet.
-    fn violations(&self, run: &Report) -> Vec<String> {
+    /// Returns a message for each threshold that the run does not meet.
+    fn threshold_violations(&self, run: &Report) -> Vec<String> {
         let thresholds = self.thresholds.iter();
-        thresholds.filter_map(|it| it.violation(run)).collect()
+        thresholds
+            .filter_map(|threshold| threshold.describe_violation(run))
+            .collect()
     }
 }
 
-/// A file that is opened before the load starts, so that a wrong path does not waste a long run.
+/// An output file, opened before the load starts so that an invalid path does not waste a long run.
 struct OutputFile<'a> {
     path: &'a str,
     file: File,
 }
 
 impl<'a> OutputFile<'a> {
-    /// Opens the file that a flag names, and keeps its contents for now.
+    /// Opens the file named by `flag`, or returns `None` if the flag is absent. Existing content is kept until the
+    /// results are written.
     fn open(arguments: &'a Arguments, flag: &str) -> Result<Option<Self>> {
-        let Some(path) = arguments.text(flag) else {
+        let Some(path) = arguments.non_empty_value(flag) else {
             return Ok(None);
         };
         let mut options = File::options();
         let file = options.create(true).write(true).truncate(false).open(path);
-        let file = file.map_err(|error| write_failed(path, error))?;
+        let file = file.map_err(|error| write_error(path, error))?;
         Ok(Some(Self { path, file }))
     }
 
-    fn write(mut self, text: &str) -> Result {
-        // This fails for a pipe or a device, which needs no truncation.
+    fn write(mut self, content: &str) -> Result {
+        // Ignore the error: truncation fails for a pipe or a device, where it is not needed.
         let _ = self.file.set_len(0);
-        let written = self.file.write_all(text.as_bytes());
-        written.map_err(|error| write_failed(self.path, error))
+        let result = self.file.write_all(content.as_bytes());
+        result.map_err(|error| write_error(self.path, error))
     }
 }
 
-fn write_failed(path: &str, source: std::io::Error) -> CliError {
+fn write_error(path: &str, source: std::io::Error) -> CliError {
     let path = path.into();
     CommandError::WriteFile { path, source }.into()
 }
 
-/// Deletes the tag that the `tags` workload has set. An agent that has exited has no tags to delete.
-fn delete_tag(agent: &Options) {
+/// Deletes the tag that the `tags` workload set on the agent. Errors are ignored, because the agent may have exited.
+fn delete_bench_tag(agent: &Options) {
     if let Ok(mut client) = Client::connect(agent) {
         let _ = client.update_tags(&[], &["serfling-bench"]);
     }
 }
 
-/// The agents that a flag lists. They share the auth token of `agent`.
-fn addresses(arguments: &Arguments, flag: &str, agent: &Options) -> Result<Vec<Options>> {
-    let texts = arguments.texts(&[flag]);
-    let addresses = texts.iter().flat_map(|list| list.split(','));
-    let parse = |address: &str| {
+/// Returns connection options for the comma-separated agent addresses in `flag`. All other options, including the
+/// auth token, are copied from `main_agent`.
+fn agents_from_flag(
+    arguments: &Arguments,
+    flag: &str,
+    main_agent: &Options,
+) -> Result<Vec<Options>> {
+    let values = arguments.values(&[flag]);
+    let agent_addresses = values.iter().flat_map(|list| list.split(','));
+    let parse_agent = |address: &str| {
         Ok(Options {
-            address: address.parse().map_err(invalid(flag))?,
-            ..agent.clone()
+            address: address.parse().map_err(invalid_flag_value(flag))?,
+            ..main_agent.clone()
         })
     };
-    addresses.map(parse).collect()
+    agent_addresses.map(parse_agent).collect()
 }
 
-fn plan(arguments: &Arguments, agent: &Options) -> Result<Plan> {
+/// Builds the load test plan for `agent`. `-listen` and `-sweep` change some defaults, and explicit flags override
+/// them.
+fn build_plan(arguments: &Arguments, agent: &Options) -> Result<Plan> {
     let mut plan = Plan::new(agent.clone(), Workload::Members);
-    plan.senders = addresses(arguments, "send", agent)?;
-    plan.listeners = addresses(arguments, "listen", agent)?;
+    plan.senders = agents_from_flag(arguments, "send", agent)?;
+    plan.listeners = agents_from_flag(arguments, "listen", agent)?;
     if !plan.listeners.is_empty() {
         plan.mix = vec![(Workload::Event, 1)];
         (plan.clients, plan.subscribers) = (plan.senders.len() + 1, 1);
         plan.depth = PIPELINED_DEPTH;
     }
-    if arguments.given("sweep").is_some() {
+    if arguments.value("sweep").is_some() {
         (plan.duration, plan.timeout) = (sweep::STEP_DURATION, sweep::STEP_DURATION);
         (plan.rate, plan.depth) = (Some(sweep::START_RATE), PIPELINED_DEPTH);
     }
-    match &arguments.text_words()[..] {
+    match &arguments.positional_strings()[..] {
         [] => {}
-        [mix] => plan.mix = mix.split(',').map(weighted).collect::<Result<_, _>>()?,
+        [mix] => {
+            plan.mix = mix
+                .split(',')
+                .map(parse_mix_entry)
+                .collect::<Result<_, _>>()?
+        }
         _ => {
-            return wrong(BenchUsageError::SeveralMixes);
+            return usage_error(BenchUsageError::SeveralMixes);
         }
     }
-    for (name, value) in [
+    for (name, setting) in [
         ("clients", &mut plan.clients),
         ("depth", &mut plan.depth),
         ("payload", &mut plan.payload_bytes),
@@ -296,43 +324,44 @@ fn plan(arguments: &Arguments, agent: &Options) -> Result<Plan> {
         ("subscribers", &mut plan.subscribers),
         ("threads", &mut plan.threads),
     ] {
-        *value = number(arguments, name)?.unwrap_or(*value);
+        *setting = unsigned_flag(arguments, name)?.unwrap_or(*setting);
     }
-    for (name, value) in [
+    for (name, setting) in [
         ("duration", &mut plan.duration),
         ("timeout", &mut plan.timeout),
         ("query-timeout", &mut plan.query_timeout),
     ] {
-        *value = arguments.duration(name)?.unwrap_or(*value);
+        *setting = arguments.duration(name)?.unwrap_or(*setting);
     }
-    plan.requests = number(arguments, "requests")?;
-    plan.rate = number(arguments, "rate")?.or(plan.rate);
-    plan.poisson = arguments.is_on("poisson");
+    plan.request_limit = unsigned_flag(arguments, "requests")?;
+    plan.rate = unsigned_flag(arguments, "rate")?.or(plan.rate);
+    plan.poisson = arguments.is_enabled("poisson");
     plan.interval = arguments.duration("interval")?;
-    let text = |name, default: &str| arguments.given(name).unwrap_or(default).to_owned();
-    let tags = arguments.pairs("tag")?;
-    plan.filter = (text("name", ""), text("status", "alive"), tags);
-    plan.join = arguments.text("join").map(str::to_owned);
-    plan.node = text("node", "");
-    if plan.node.is_empty() && plan.has(Workload::GetCoordinate) {
-        plan.node = own_name(&mut Client::connect(agent)?)?;
+    let flag_or = |name, default: &str| arguments.value(name).unwrap_or(default).to_owned();
+    let tags = arguments.key_value_pairs("tag")?;
+    plan.member_filter = (flag_or("name", ""), flag_or("status", "alive"), tags);
+    plan.join_address = arguments.non_empty_value("join").map(str::to_owned);
+    plan.coordinate_node = flag_or("node", "");
+    if plan.coordinate_node.is_empty() && plan.has_workload(Workload::GetCoordinate) {
+        plan.coordinate_node = fetch_local_name(&mut Client::connect(agent)?)?;
     }
     Ok(plan)
 }
 
 /// Parses one part of a mix: a workload with an optional weight, as in `members:3`.
-fn weighted(part: &str) -> Result<(Workload, u32)> {
-    let (name, weight) = part.split_once(':').unwrap_or((part, "1"));
+fn parse_mix_entry(entry: &str) -> Result<(Workload, u32)> {
+    let (name, weight) = entry.split_once(':').unwrap_or((entry, "1"));
     let workload = Workload::deserialize(name.into_deserializer());
     let workload =
         workload.map_err(|error| UsageError::Bench(BenchUsageError::UnknownWorkload(error)))?;
     match weight.parse() {
         Ok(weight) if weight > 0 => Ok((workload, weight)),
-        _ => wrong(BenchUsageError::InvalidWeight(weight.to_owned())),
+        _ => usage_error(BenchUsageError::InvalidWeight(weight.to_owned())),
     }
 }
 
-fn number<T: TryFrom<i64>>(arguments: &Arguments, name: &str) -> Result<Option<T>> {
-    let number = arguments.number(name).map(T::try_from).transpose();
-    number.or_else(|_| wrong(BenchUsageError::Negative(name.to_owned())))
+/// Returns the value of an integer flag as an unsigned type, or `None` if the flag is absent.
+fn unsigned_flag<T: TryFrom<i64>>(arguments: &Arguments, name: &str) -> Result<Option<T>> {
+    let number = arguments.integer(name).map(T::try_from).transpose();
+    number.or_else(|_| usage_error(BenchUsageError::Negative(name.to_owned())))
 }

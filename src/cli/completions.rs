@@ -1,7 +1,8 @@
-//! `completions`: completes command lines in bash, zsh and fish, and installs that and the manual pages.
+//! `completions`: shell completion for bash, zsh and fish, and installation of the completion scripts and man pages.
 //!
-//! The scripts for the shells are short. They run `completions SHELL -- WORD...` with the words of the command line up to
-//! the cursor, and offer what it prints. So all shells offer the same, and names of members come from the agent.
+//! The shell scripts are thin wrappers. They run `completions SHELL -- WORD...` with the command line up to the
+//! cursor and offer the candidates that it prints. All shells therefore behave alike, and member names can be
+//! fetched from the agent.
 
 use std::ffi::OsString;
 use std::fs::{DirBuilder, OpenOptions, Permissions};
@@ -11,18 +12,18 @@ use std::path::Path;
 use std::sync::mpsc;
 use std::time::Duration;
 
-use super::arguments::{Arguments, Parsed, parse};
+use super::arguments::{Arguments, ParseOutcome, parse};
 use super::error::{CommandError, UsageError};
+use super::messages::expand_binary_name;
 use super::output::print;
-use super::rpc::options;
-use super::spec::{COMMANDS, CommandSpec, FlagSpec, Words};
-use super::texts::fill;
-use super::{CliError, Result, manual, wrong};
+use super::rpc::client_options;
+use super::spec::{COMMANDS, CommandSpec, FlagSpec, Positionals};
+use super::{CliError, Result, man_pages, usage_error};
 use crate::client::Client;
 use crate::model::{Member, MemberStatus};
 
-/// Where each shell looks for its script, and the script.
-const SCRIPTS: [(&str, &str, &str); 3] = [
+/// For each supported shell: its name, the script's path relative to the installation prefix, and the script.
+const COMPLETION_SCRIPTS: [(&str, &str, &str); 3] = [
     (
         "bash",
         "share/bash-completion/completions/serfling",
@@ -40,37 +41,42 @@ const SCRIPTS: [(&str, &str, &str); 3] = [
     ),
 ];
 
-/// Time that the agent has for the names of its members.
-const PATIENCE: Duration = Duration::from_millis(500);
+const FETCH_MEMBERS_TIMEOUT: Duration = Duration::from_millis(500);
 
+/// Installs the scripts (`-install`), prints the script for a shell, or prints the candidates for a partial command
+/// line.
 pub(super) fn run(arguments: &Arguments) -> Result {
-    if let Some(folder) = arguments.text("install") {
-        return install(Path::new(folder));
+    if let Some(dir) = arguments.non_empty_value("install") {
+        return install(Path::new(dir));
     }
-    let words = arguments.text_words();
+    let words = arguments.positional_strings();
     let Some((shell, line)) = words.split_first() else {
-        return wrong(UsageError::MissingShell);
+        return usage_error(UsageError::MissingShell);
     };
-    let Some((_, _, script)) = SCRIPTS.iter().find(|(name, ..)| name == shell) else {
-        return wrong(UsageError::UnsupportedShell(shell.clone()));
+    let Some((_, _, script)) = COMPLETION_SCRIPTS.iter().find(|(name, ..)| name == shell) else {
+        return usage_error(UsageError::UnsupportedShell(shell.clone()));
     };
+    // The command line starts with the binary name, which is skipped. Without a command line, print the script
+    // itself.
     let Some((_, line)) = line.split_first() else {
         print(script.trim_end());
         return Ok(());
     };
-    let (line, replaced) = match &**shell {
-        "bash" => joined(line),
+    let (line, prefix_len) = match &**shell {
+        "bash" => rejoin_bash_words(line),
         _ => (line.to_vec(), 0),
     };
-    let Some(offers) = offers(&line) else {
+    let Some(candidates) = find_candidates(&line) else {
         return Err(CliError::Said);
     };
-    let typed = line.last().map_or("", |word| word);
-    let offers = offers.iter().filter(|(word, _)| word.starts_with(typed));
-    let lines = offers.map(|(word, about)| match &**shell {
-        "bash" => word.get(replaced..).unwrap_or_default().to_owned(),
-        "zsh" => format!("{}:{about}", word.replace(':', "\\:")),
-        _ => format!("{word}\t{about}"),
+    let current_word = line.last().map_or("", |word| word);
+    let candidates = candidates
+        .iter()
+        .filter(|(word, _)| word.starts_with(current_word));
+    let lines = candidates.map(|(word, description)| match &**shell {
+        "bash" => word.get(prefix_len..).unwrap_or_default().to_owned(),
+        "zsh" => format!("{}:{description}", word.replace(':', "\\:")),
+        _ => format!("{word}\t{description}"),
     });
     let lines: Vec<String> = lines.collect();
     if !lines.is_empty() {
@@ -79,26 +85,25 @@ pub(super) fn run(arguments: &Arguments) -> Result {
     Ok(())
 }
 
-fn install(folder: &Path) -> Result {
-    let scripts = SCRIPTS.map(|(_, path, script)| (path.to_owned(), script.to_owned()));
-    let pages = manual::pages().into_iter();
+/// Writes the completion scripts and man pages below `prefix`.
+fn install(prefix: &Path) -> Result {
+    let scripts = COMPLETION_SCRIPTS.map(|(_, path, script)| (path.to_owned(), script.to_owned()));
+    let pages = man_pages::render_all().into_iter();
     let pages = pages.map(|(name, page)| (format!("share/man/man1/{name}"), page));
-    for (path, text) in scripts.into_iter().chain(pages) {
-        let path = folder.join(path);
-        write_for_all(&path, text.as_bytes())
+    for (path, content) in scripts.into_iter().chain(pages) {
+        let path = prefix.join(path);
+        write_world_readable(&path, content.as_bytes())
             .map_err(|source| CommandError::WriteFile { path, source })?;
     }
-    print(&format!("Installed under {}/share", folder.display()));
+    print(&format!("Installed under {}/share", prefix.display()));
     Ok(())
 }
 
-/// Writes a file that everybody may read, and only its owner may write, whatever the umask is: shells run what is in it.
-fn write_for_all(path: &Path, bytes: &[u8]) -> io::Result<()> {
-    if let Some(folder) = path.parent() {
-        DirBuilder::new()
-            .recursive(true)
-            .mode(0o755)
-            .create(folder)?;
+/// Writes a file with mode 0644 regardless of the umask. Shells execute these files, so only the owner may write
+/// them.
+fn write_world_readable(path: &Path, bytes: &[u8]) -> io::Result<()> {
+    if let Some(dir) = path.parent() {
+        DirBuilder::new().recursive(true).mode(0o755).create(dir)?;
     }
     let mut file = OpenOptions::new()
         .write(true)
@@ -110,137 +115,174 @@ fn write_for_all(path: &Path, bytes: &[u8]) -> io::Result<()> {
     file.write_all(bytes)
 }
 
-/// Joins the words that bash has split at `=` and `:`. Also returns how many bytes of the last one bash leaves as they are.
-fn joined(split: &[String]) -> (Vec<String>, usize) {
+/// Rejoins the words that bash splits at `=` and `:`, so that `-status`, `=`, `al` becomes `-status=al`.
+///
+/// Also returns the length of the last word up to and including its final separator. Bash replaces only the text
+/// after that point, so this prefix must be stripped from each candidate.
+fn rejoin_bash_words(parts: &[String]) -> (Vec<String>, usize) {
     let mut words: Vec<String> = Vec::new();
-    let (mut follows_break, mut kept) = (false, 0);
-    for part in split {
-        let is_break = !part.is_empty() && part.chars().all(|char| matches!(char, '=' | ':'));
-        kept = 0;
+    let (mut follows_separator, mut prefix_len) = (false, 0);
+    for part in parts {
+        let is_separator = !part.is_empty() && part.chars().all(|char| matches!(char, '=' | ':'));
+        prefix_len = 0;
         match words.last_mut() {
-            Some(last) if is_break || follows_break => {
-                kept = last.len() + if is_break { part.len() } else { 0 };
+            Some(last) if is_separator || follows_separator => {
+                prefix_len = last.len() + if is_separator { part.len() } else { 0 };
                 last.push_str(part);
             }
             _ => words.push(part.clone()),
         }
-        follows_break = is_break;
+        follows_separator = is_separator;
     }
-    (words, kept)
+    (words, prefix_len)
 }
 
-/// A word, and what it means.
-type Offer = (String, String);
+/// A completion and its description.
+type Candidate = (String, String);
 
-fn offer(word: &str, about: impl ToString) -> Offer {
-    (word.to_owned(), about.to_string())
+fn new_candidate(word: &str, description: impl ToString) -> Candidate {
+    (word.to_owned(), description.to_string())
 }
 
-/// What may stand in place of the last of these words. `None` means the name of a file.
-fn offers(line: &[String]) -> Option<Vec<Offer>> {
-    let (typed, before) = line.split_last()?;
-    let commands = || COMMANDS.iter().map(|it| offer(it.name, it.summary));
-    let Some((command, before)) = before.split_first() else {
-        let help = offer("help", "Show help for a command");
-        return Some(commands().chain([help]).collect());
+/// Returns the candidates for the last word of `line`, or `None` to let the shell complete a file name.
+fn find_candidates(line: &[String]) -> Option<Vec<Candidate>> {
+    let (current_word, preceding_words) = line.split_last()?;
+    let command_candidates = || {
+        COMMANDS
+            .iter()
+            .map(|spec| new_candidate(spec.name, spec.summary))
+    };
+    let Some((command, preceding_words)) = preceding_words.split_first() else {
+        let help = new_candidate("help", "Show help for a command");
+        return Some(command_candidates().chain([help]).collect());
     };
     if command == "help" {
-        return Some(commands().filter(|_| before.is_empty()).collect());
+        return Some(
+            command_candidates()
+                .filter(|_| preceding_words.is_empty())
+                .collect(),
+        );
     }
     let Some(spec) = COMMANDS.iter().find(|spec| spec.name == command) else {
         return Some(Vec::new());
     };
-    let before: Vec<OsString> = before.iter().map(OsString::from).collect();
-    let Ok(Parsed::Arguments(given)) = parse(spec, &before) else {
-        // The last flag lacks its value.
-        let (flag, before) = before.split_last()?;
-        return match parse(spec, before) {
-            Ok(Parsed::Arguments(given)) => values(spec, flag.to_str()?, &given),
+    let preceding_words: Vec<OsString> = preceding_words.iter().map(OsString::from).collect();
+    let Ok(ParseOutcome::Arguments(arguments)) = parse(spec, &preceding_words) else {
+        // Parsing may have failed because the last flag still lacks its value, as in `-status <TAB>`. In that case,
+        // complete the value.
+        let (flag, preceding_words) = preceding_words.split_last()?;
+        return match parse(spec, preceding_words) {
+            Ok(ParseOutcome::Arguments(arguments)) => {
+                flag_value_candidates(spec, flag.to_str()?, &arguments)
+            }
             _ => Some(Vec::new()),
         };
     };
-    let is_flag =
-        typed.starts_with('-') && given.words.is_empty() && before.iter().all(|word| word != "--");
-    match (typed.split_once('='), spec.words) {
+    let is_flag = current_word.starts_with('-')
+        && arguments.positionals.is_empty()
+        && preceding_words.iter().all(|word| word != "--");
+    match (current_word.split_once('='), spec.positionals) {
         (Some((flag, _)), _) if is_flag => {
-            let values = values(spec, flag, &given)?.into_iter();
-            let values = values.map(|(value, about)| (format!("{flag}={value}"), about));
-            Some(values.collect())
+            let value_candidates = flag_value_candidates(spec, flag, &arguments)?.into_iter();
+            let value_candidates = value_candidates
+                .map(|(value, description)| (format!("{flag}={value}"), description));
+            Some(value_candidates.collect())
         }
         (None, _) if is_flag => {
-            let dash = if typed.starts_with("--") { "-" } else { "" };
+            let extra_dash = if current_word.starts_with("--") {
+                "-"
+            } else {
+                ""
+            };
             let flags = spec.all_flags().map(|flag| {
-                let begun = if flag.is_switch() {
+                let flag_prefix = if flag.is_boolean() {
                     flag.syntax()
                 } else {
                     format!("-{}=", flag.name)
                 };
-                (format!("{dash}{begun}"), in_short(&flag))
+                (format!("{extra_dash}{flag_prefix}"), short_help(&flag))
             });
             Some(flags.collect())
         }
-        (_, Words::Named(words)) => choices(words, spec, &given),
+        (_, Positionals::Named(placeholder)) => {
+            placeholder_candidates(placeholder, spec, &arguments)
+        }
         _ => Some(Vec::new()),
     }
 }
 
-/// A flag's help in a few words: up to where the details begin.
-fn in_short(flag: &FlagSpec) -> String {
+/// Returns a flag's help text up to the first period or semicolon.
+fn short_help(flag: &FlagSpec) -> String {
     let text = flag.help.split(". ").next().unwrap_or_default();
-    fill(text.split("; ").next().unwrap_or_default())
+    expand_binary_name(text.split("; ").next().unwrap_or_default())
 }
 
-/// The values of a flag, which is given with its dashes.
-fn values(spec: &CommandSpec, flag: &str, given: &Arguments) -> Option<Vec<Offer>> {
+/// Returns the candidate values for `flag`, which includes its leading dashes.
+fn flag_value_candidates(
+    spec: &CommandSpec,
+    flag: &str,
+    arguments: &Arguments,
+) -> Option<Vec<Candidate>> {
     let name = flag.trim_start_matches('-');
     let Some(flag) = spec.all_flags().find(|flag| flag.name == name) else {
         return Some(Vec::new());
     };
-    let values = match flag.name {
-        _ if flag.is_switch() => "true|false",
+    let flag_values = match flag.name {
+        _ if flag.is_boolean() => "true|false",
         "status" => "alive|leaving|left|failed",
-        _ => flag.value.trim_end_matches("..."),
+        _ => flag.placeholder.trim_end_matches("..."),
     };
-    choices(values, spec, given)
+    placeholder_candidates(flag_values, spec, arguments)
 }
 
-/// What a placeholder of help stands for.
-fn choices(placeholder: &str, spec: &CommandSpec, given: &Arguments) -> Option<Vec<Offer>> {
+/// Returns the candidates for a help placeholder such as `NODE` or `LEVEL`, or `None` for a path.
+fn placeholder_candidates(
+    placeholder: &str,
+    spec: &CommandSpec,
+    arguments: &Arguments,
+) -> Option<Vec<Candidate>> {
     let placeholder = placeholder.trim_matches(['[', ']']);
-    let words = match placeholder {
+    let choices = match placeholder {
         "PATH" => return None,
         "LEVEL" => "trace|debug|info|warn|err",
         _ if placeholder.starts_with("NODE") => {
-            let names = members(given).into_iter().filter(|member| {
-                // This is for members that do not come back.
+            let members = fetch_members(arguments).into_iter().filter(|member| {
+                // `force-leave` is meant for members that are no longer alive.
                 spec.name != "force-leave" || member.status != MemberStatus::Alive
             });
-            let names = names.filter(|member| is_plain(&member.name));
-            return Some(names.map(|it| offer(&it.name, it.status)).collect());
+            let members = members.filter(|member| is_shell_safe(&member.name));
+            return Some(
+                members
+                    .map(|member| new_candidate(&member.name, member.status))
+                    .collect(),
+            );
         }
         _ if placeholder.contains('|') => placeholder,
         _ => "",
     };
-    let words = words.split('|').filter(|word| !word.is_empty());
-    Some(words.map(|word| offer(word, "")).collect())
+    let choices = choices.split('|').filter(|word| !word.is_empty());
+    Some(choices.map(|word| new_candidate(word, "")).collect())
 }
 
-/// Whether a shell takes this name as it is. Others are not offered, because other nodes choose names.
-fn is_plain(name: &str) -> bool {
+/// Whether a name can be inserted into a command line without quoting. Member names are untrusted input, so a name
+/// that fails this check is never offered as a completion.
+fn is_shell_safe(name: &str) -> bool {
     let is_plain = |char: char| char.is_alphanumeric() || matches!(char, '-' | '_' | '.' | ':');
     !name.starts_with('-') && name.chars().all(is_plain)
 }
 
-/// The members that the agent knows; none if it does not answer soon.
-fn members(given: &Arguments) -> Vec<Member> {
-    let Ok(options) = options(given) else {
+/// Fetches the member list. Returns an empty list on error or after `FETCH_MEMBERS_TIMEOUT`.
+fn fetch_members(arguments: &Arguments) -> Vec<Member> {
+    let Ok(options) = client_options(arguments) else {
         return Vec::new();
     };
-    let (teller, told) = mpsc::channel();
-    // Looking up a host name has no time limit of its own.
+    let (sender, receiver) = mpsc::channel();
+    // Use a thread, because name resolution has no timeout.
     std::thread::spawn(move || {
         let members = Client::connect(&options).and_then(|mut client| client.members());
-        let _ = teller.send(members.unwrap_or_default());
+        let _ = sender.send(members.unwrap_or_default());
     });
-    told.recv_timeout(PATIENCE).unwrap_or_default()
+    receiver
+        .recv_timeout(FETCH_MEMBERS_TIMEOUT)
+        .unwrap_or_default()
 }

@@ -7,12 +7,12 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use super::hints;
-use super::output::some_names;
-use super::texts::{fill, program, with_hint};
+use super::messages::{binary_name, expand_binary_name, with_hint};
+use super::output::summarize_names;
 use crate::agent::config::format_duration;
 use crate::client::ClientError;
 use crate::util::address::AddrError;
-use crate::util::printable::{line, quoted};
+use crate::util::printable::{escape_line, quote_like_go};
 
 /// A command failure. The exit code is 1 unless the variant specifies another.
 #[derive(Debug, thiserror::Error)]
@@ -117,7 +117,7 @@ pub(super) enum CommandError {
     WriteFile { path: PathBuf, source: io::Error },
     #[error("Encoding error: {0}")]
     Json(#[source] serde_json::Error),
-    #[error("Encoding error: Invalid output format {}: use -format=text or -format=json", quoted(.0))]
+    #[error("Encoding error: Invalid output format {}: use -format=text or -format=json", quote_like_go(.0))]
     OutputFormat(String),
     #[error("Error: Invalid tag: '{0}': expected KEY=VALUE")]
     InvalidTag(String),
@@ -129,16 +129,16 @@ pub(super) enum CommandError {
         responded: usize,
         addresses: usize,
     },
-    #[error("Only {found} of {expected} members after {}{}", format_duration(*.timeout), fill(.advice))]
+    #[error("Only {found} of {expected} members after {}{}", format_duration(*.timeout), expand_binary_name(.advice))]
     TooFewMembers {
         found: usize,
         expected: usize,
         timeout: Duration,
         advice: String,
     },
-    #[error("Could not find a coordinate for node {}", quoted(.0))]
+    #[error("Could not find a coordinate for node {}", quote_like_go(.0))]
     NoCoordinate(String),
-    #[error("The coordinates of {} and {} have different dimensions", quoted(.0), quoted(.1))]
+    #[error("The coordinates of {} and {} have different dimensions", quote_like_go(.0), quote_like_go(.1))]
     CoordinateDimensions(String, String),
 
     #[error("Invalid format: {0}: use -format=text or -format=json")]
@@ -170,7 +170,7 @@ pub(super) enum CommandError {
     },
     #[error(
         "Error rotating keys: nothing was changed, because these members have failed and would be locked out: {names}. Wait for them to recover, or remove them with `{} force-leave NODE`.",
-        program()
+        binary_name()
     )]
     RotationWithFailedMembers { names: String },
     #[error("\nError rotating keys: {count} of {nodes} members {verb} the new key")]
@@ -179,7 +179,7 @@ pub(super) enum CommandError {
         nodes: u64,
         verb: &'static str,
     },
-    #[error("{}\nRotation stopped. All members can still communicate. To resume, run the remaining steps: `{} keys -install={key}`, then -use={key}, then -remove=KEY for each old key.{}", .cause.render(), program(), rollback_advice(.key, *.is_in_use))]
+    #[error("{}\nRotation stopped. All members can still communicate. To resume, run the remaining steps: `{} keys -install={key}`, then -use={key}, then -remove=KEY for each old key.{}", .cause.render(), binary_name(), rollback_advice(.key, *.is_in_use))]
     RotationStopped {
         cause: Box<Self>,
         key: String,
@@ -188,7 +188,7 @@ pub(super) enum CommandError {
 
     #[error("Error: {0}")]
     WhyUnsupported(#[source] ClientError),
-    #[error("Error: no member has any record of {}", quoted(.name))]
+    #[error("Error: no member has any record of {}", quote_like_go(.name))]
     NoRecord { name: String, hint: String },
     #[cfg(feature = "dns")]
     #[error(transparent)]
@@ -207,9 +207,9 @@ pub(super) enum CommandError {
 /// A tag filter that selects more nodes than the user probably intends.
 #[derive(Debug, thiserror::Error)]
 pub(super) enum FilterProblem {
-    #[error("the filter for tag '{}' is empty and matches every node; use ^$ to match nodes without the tag", line(.0))]
+    #[error("the filter for tag '{}' is empty and matches every node; use ^$ to match nodes without the tag", escape_line(.0))]
     Empty(String),
-    #[error("only the last filter for tag '{}' applies; combine them into one regular expression", line(.0))]
+    #[error("only the last filter for tag '{}' applies; combine them into one regular expression", escape_line(.0))]
     Repeated(String),
 }
 
@@ -222,14 +222,14 @@ impl CommandError {
     /// What the user can do next, unless the message already says so.
     fn hint(&self) -> Option<String> {
         let hint = match self {
-            Self::Rpc { source, .. } => hints::for_client_error(source)?,
+            Self::Rpc { source, .. } => hints::client_error_hint(source)?,
             Self::Join {
                 message,
                 responded,
                 addresses,
             } => {
                 let count = format!("{responded} of {addresses} responded");
-                return Some(match hints::for_agent_error(message) {
+                return Some(match hints::agent_error_hint(message) {
                     Some(hint) => format!("{count}; {hint}"),
                     None => count,
                 });
@@ -241,7 +241,7 @@ impl CommandError {
             } => {
                 let node_messages = node_messages.iter().map(|(_, message)| message);
                 let mut messages = std::iter::once(message).chain(node_messages);
-                messages.find_map(|message| hints::for_agent_error(message))?
+                messages.find_map(|message| hints::agent_error_hint(message))?
             }
             Self::NoCoordinate(_) => {
                 "check the name with `{program} members`. A new node needs a few seconds to get a coordinate, and has none if disable_coordinates is set"
@@ -267,7 +267,7 @@ impl CommandError {
 }
 
 fn list(names: &[String]) -> String {
-    some_names(names.iter().map(String::as_str))
+    summarize_names(names.iter().map(String::as_str))
 }
 
 /// Once some members use the new key, removing it from the rest would partition the cluster, so no rollback is offered.
@@ -275,6 +275,6 @@ fn rollback_advice(key: &str, is_in_use: bool) -> String {
     if is_in_use {
         String::new()
     } else {
-        format!(" To roll back, run `{} keys -remove={key}`", program())
+        format!(" To roll back, run `{} keys -remove={key}`", binary_name())
     }
 }

@@ -1,5 +1,5 @@
-//! `event` sends a user event; `query` asks the cluster and prints the answers; `monitor` prints the agent's log and events as
-//! they arrive.
+//! The `event`, `query` and `monitor` commands: send a user event, send a query and print the responses, and stream
+//! the agent's log and events.
 
 use std::collections::BTreeSet;
 use std::io::IsTerminal;
@@ -10,99 +10,121 @@ use std::time::Duration;
 
 use super::arguments::Arguments;
 use super::error::{CommandError, FilterProblem};
-use super::output::{Format, is_read, print, print_after, print_error, some_names, to_json};
-use super::printable::{line, quoted};
+use super::output::{
+    Format, is_stdout_open, print, print_error, print_with_escape, summarize_names, to_json,
+};
+use super::printable::{escape_line, quote_like_go};
 use super::rpc::{
-    LOOK_UP, QueryReplies, ask, call_failed, connect, name_and_payload, watch_interrupt,
+    POLL_INTERVAL, QueryReplies, connect, parse_name_and_payload, register_interrupt_flag,
+    rpc_error, run_query,
 };
 use super::{CliError, Result, fail, outcomes, printable};
 use crate::client::{Client, ClientError, QueryReply, StreamEvent, Subscription};
 use crate::model::{Member, QueryRequest, VersionRange};
 
+/// `event`: broadcasts a user event.
 pub(super) fn send_event(arguments: &Arguments) -> Result {
-    let (name, payload) = name_and_payload(arguments, "An event")?;
-    let coalesce = arguments.is_on("coalesce");
+    let (name, payload) = parse_name_and_payload(arguments, "An event")?;
+    let coalesce = arguments.is_enabled("coalesce");
     connect(arguments)?.user_event(&name, &payload.unwrap_or_default(), coalesce)?;
-    let name = line(&name);
+    let name = escape_line(&name);
     print(&format!(
         "Event '{name}' dispatched! Coalescing enabled: {coalesce}"
     ));
     Ok(())
 }
 
+/// `query`: sends a query and prints the acks and responses as they arrive, followed by their totals.
 pub(super) fn query(arguments: &Arguments) -> Result {
-    let Ok(format) = Format::of(arguments) else {
-        let format = arguments.given("format").unwrap_or_default();
+    let Ok(format) = Format::from_arguments(arguments) else {
+        let format = arguments.value("format").unwrap_or_default();
         return fail(CommandError::QueryFormat(format.to_owned()));
     };
-    let request = request(arguments)?;
+    let request = build_query_request(arguments)?;
     let mut client = connect(arguments)?;
     if request.request_outcomes {
         return outcomes::run(&mut client, &request, format);
     }
-    let asked_nobody = asks_nobody(&mut client, &request)?;
-    let show = |line: String| {
+    let all_targets_unknown = are_all_targets_unknown(&mut client, &request)?;
+    let print_if_text = |line: String| {
         if format == Format::Text {
             print(&line);
         }
     };
-    let mut is_first = true;
-    let answers = ask(&mut client, &request, |reply, _| {
+    let mut is_first_callback = true;
+    let replies = run_query(&mut client, &request, |reply, _| {
         match reply {
-            None if std::mem::take(&mut is_first) => {
-                show(format!("Query '{}' dispatched", line(&request.name)));
+            None if std::mem::take(&mut is_first_callback) => {
+                print_if_text(format!("Query '{}' dispatched", escape_line(&request.name)));
             }
             None | Some(QueryReply::Targets { .. } | QueryReply::Done) => {}
-            Some(QueryReply::Ack { from }) => show(format!("Ack from '{}'", line(from))),
+            Some(QueryReply::Ack { from }) => {
+                print_if_text(format!("Ack from '{}'", escape_line(from)))
+            }
             Some(QueryReply::Response { from, payload }) => {
-                let shown = printable::bytes(payload.strip_suffix(b"\n").unwrap_or(payload));
-                show(format!("Response from '{}': {shown}", line(from)));
+                let payload_text =
+                    printable::escape_bytes(payload.strip_suffix(b"\n").unwrap_or(payload));
+                print_if_text(format!(
+                    "Response from '{}': {payload_text}",
+                    escape_line(from)
+                ));
             }
             Some(QueryReply::Outcome { from, outcome }) => {
-                let (from, details) = (line(from), outcomes::details(outcome));
-                print_error(&format!("No response from '{from}': {}", line(&details)));
+                let (from, details) = (escape_line(from), outcomes::format_details(outcome));
+                print_error(&format!(
+                    "No response from '{from}': {}",
+                    escape_line(&details)
+                ));
             }
         }
         ControlFlow::Continue(())
     })?;
-    let (acks, responses) = (&answers.acks, &answers.responses);
+    let (acks, responses) = (&replies.acks, &replies.responses);
     if format == Format::Json {
-        print(&to_json(&answers.to_json())?);
-        return check_reached(&request, &answers, asked_nobody);
+        print(&to_json(&replies.to_json())?);
+        return check_query_delivered(&request, &replies, all_targets_unknown);
     }
-    // If no node answers, none has a handler for the query. If some do, name the others.
-    let is_silent =
-        |name: &&String| !responses.contains_key(*name) && !answers.outcomes.contains_key(*name);
-    let silent = acks.keys().filter(is_silent).map(String::as_str);
-    let silent: Vec<&str> = silent.collect();
-    if !responses.is_empty() && !silent.is_empty() && std::io::stderr().is_terminal() {
-        let names = some_names(silent.into_iter());
+    // On a terminal, list the nodes that acked without responding. This is skipped if no node responded at all,
+    // which just means that the query has no handler.
+    let has_only_acked =
+        |name: &&String| !responses.contains_key(*name) && !replies.outcomes.contains_key(*name);
+    let ack_only_nodes = acks.keys().filter(has_only_acked).map(String::as_str);
+    let ack_only_nodes: Vec<&str> = ack_only_nodes.collect();
+    if !responses.is_empty() && !ack_only_nodes.is_empty() && std::io::stderr().is_terminal() {
+        let names = summarize_names(ack_only_nodes.into_iter());
         print_error(&format!("Acknowledged without a response: {names}"));
     }
     if request.request_ack {
         print(&format!("Total Acks: {}", acks.values().sum::<usize>()));
     }
     print(&format!("Total Responses: {}", responses.len()));
-    check_reached(&request, &answers, asked_nobody)
+    check_query_delivered(&request, &replies, all_targets_unknown)
 }
 
-/// Whether the agent knows none of the members that `-node` names.
-fn asks_nobody(client: &mut Client, request: &QueryRequest) -> Result<bool> {
-    let asked = &request.filter_nodes;
-    if asked.is_empty() {
+/// Whether `-node` was specified and none of its names is a known member.
+fn are_all_targets_unknown(client: &mut Client, request: &QueryRequest) -> Result<bool> {
+    let targets = &request.filter_nodes;
+    if targets.is_empty() {
         return Ok(false);
     }
     let members = client.members()?;
     let is_unknown = |name: &String| members.iter().all(|member| *member.name != **name);
-    Ok(asked.iter().all(is_unknown))
+    Ok(targets.iter().all(is_unknown))
 }
 
-/// Fails if only members were asked that do not exist. For people it also says that none was reached.
-fn check_reached(request: &QueryRequest, answers: &QueryReplies, asked_nobody: bool) -> Result {
-    if !answers.acks.is_empty() || !answers.responses.is_empty() {
+/// Handles a query that received no acks or responses.
+///
+/// This is an error if `-node` named only unknown members. Otherwise the command succeeds, with a warning if acks
+/// were requested and standard error is a terminal.
+fn check_query_delivered(
+    request: &QueryRequest,
+    replies: &QueryReplies,
+    all_targets_unknown: bool,
+) -> Result {
+    if !replies.acks.is_empty() || !replies.responses.is_empty() {
         return Ok(());
     }
-    if asked_nobody {
+    if all_targets_unknown {
         return fail(CommandError::UnknownNodes(request.filter_nodes.clone()));
     }
     if request.request_ack && std::io::stderr().is_terminal() {
@@ -111,18 +133,19 @@ fn check_reached(request: &QueryRequest, answers: &QueryReplies, asked_nobody: b
     Ok(())
 }
 
-/// The query that the arguments describe.
-fn request(arguments: &Arguments) -> Result<QueryRequest> {
-    let filter_tags = arguments.pairs("tag")?;
+/// Builds the query from the command line.
+fn build_query_request(arguments: &Arguments) -> Result<QueryRequest> {
+    let filter_tags = arguments.key_value_pairs("tag")?;
     let timeout = arguments.duration("timeout")?;
-    let (name, payload) = name_and_payload(arguments, "A query")?;
-    let relay_factor = arguments.number("relay-factor").unwrap_or_default();
+    let (name, payload) = parse_name_and_payload(arguments, "A query")?;
+    let relay_factor = arguments.integer("relay-factor").unwrap_or_default();
     let Ok(relay_factor) = u8::try_from(relay_factor) else {
         return fail(CommandError::RelayFactor(relay_factor));
     };
-    let request_outcomes = arguments.is_on("outcomes");
-    if let Some(problem) = widening_filter(&filter_tags) {
-        // Serf accepts such filters, and existing scripts must keep working.
+    let request_outcomes = arguments.is_enabled("outcomes");
+    if let Some(problem) = find_overbroad_filter(&filter_tags) {
+        // Serf accepts such filters and existing scripts must keep working, so this is an error only with
+        // `-outcomes`, which Serf lacks.
         if request_outcomes {
             return fail(problem);
         }
@@ -131,22 +154,23 @@ fn request(arguments: &Arguments) -> Result<QueryRequest> {
     Ok(QueryRequest {
         name,
         payload,
-        filter_nodes: arguments.texts(&["node"]),
+        filter_nodes: arguments.values(&["node"]),
         filter_tags,
-        request_ack: !arguments.is_on("no-ack"),
+        request_ack: !arguments.is_enabled("no-ack"),
         request_outcomes,
         relay_factor,
         timeout: timeout.filter(|timeout| !timeout.is_zero()),
     })
 }
 
-/// Describes the first tag filter that does not narrow the query as its author probably expects.
-fn widening_filter(filters: &[(String, String)]) -> Option<FilterProblem> {
-    let mut seen = BTreeSet::new();
+/// Returns a message about the first tag filter that matches more nodes than the user probably intends: an empty
+/// regular expression, or a second filter for the same tag, which replaces the first.
+fn find_overbroad_filter(filters: &[(String, String)]) -> Option<FilterProblem> {
+    let mut seen_tags = BTreeSet::new();
     filters.iter().find_map(|(tag, regex)| {
         if regex.is_empty() {
             Some(FilterProblem::Empty(tag.clone()))
-        } else if !seen.insert(tag) {
+        } else if !seen_tags.insert(tag) {
             Some(FilterProblem::Repeated(tag.clone()))
         } else {
             None
@@ -154,64 +178,65 @@ fn widening_filter(filters: &[(String, String)]) -> Option<FilterProblem> {
     })
 }
 
+/// `monitor`: prints the agent's log and events until interrupted.
 pub(super) fn monitor(arguments: &Arguments) -> Result {
     let mut client = connect(arguments)?;
     let events = client
         .stream("*")
-        .map_err(call_failed("Error starting stream"))?;
+        .map_err(rpc_error("Error starting stream"))?;
     let log = client
-        .monitor(arguments.text("log-level").unwrap_or("INFO"))
-        .map_err(call_failed("Error starting monitor"))?;
-    let interrupted = watch_interrupt()?;
-    match follow(&mut client, &events, &log, &interrupted) {
+        .monitor(arguments.non_empty_value("log-level").unwrap_or("INFO"))
+        .map_err(rpc_error("Error starting monitor"))?;
+    let interrupted = register_interrupt_flag()?;
+    match print_streams(&mut client, &events, &log, &interrupted) {
         Err(ClientError::Closed) => {
             print(
                 "\nRemote side ended the monitor! This usually means that the\nremote side has exited or crashed.",
             );
             Err(CliError::Said)
         }
-        ended => Ok(ended?),
+        result => Ok(result?),
     }
 }
 
-/// Prints lines and events as they come, until the user interrupts or the output is closed.
-fn follow(
+/// Prints log lines and events as they arrive, until SIGINT or until standard output is closed.
+fn print_streams(
     client: &mut Client,
     events: &Subscription<StreamEvent>,
-    log: &Subscription<String>,
+    log_lines: &Subscription<String>,
     interrupted: &AtomicBool,
 ) -> Result<(), ClientError> {
-    let mut is_written = true;
-    while is_written && is_read() && !interrupted.load(Ordering::Relaxed) {
-        client.wait(Some(LOOK_UP))?;
-        while let Some(line) = client.next(log, Some(Duration::ZERO))? {
-            is_written &= print_after("", &line);
+    let mut writes_succeeded = true;
+    while writes_succeeded && is_stdout_open() && !interrupted.load(Ordering::Relaxed) {
+        client.wait(Some(POLL_INTERVAL))?;
+        while let Some(line) = client.next(log_lines, Some(Duration::ZERO))? {
+            writes_succeeded &= print_with_escape("", &line);
         }
         while let Some(event) = client.next(events, Some(Duration::ZERO))? {
-            let text = format!("Event Info:{}", describe(&event));
-            is_written &= print_after("", &text);
+            let text = format!("Event Info:{}", format_event(&event));
+            writes_succeeded &= print_with_escape("", &text);
         }
     }
     Ok(())
 }
 
-/// The fields of a record in Go's syntax, as Serf prints them.
-fn describe(event: &StreamEvent) -> String {
+/// Formats an event's fields in Go syntax, as Serf prints them.
+fn format_event(event: &StreamEvent) -> String {
     let payload = |payload: &[u8]| match payload {
         [] => "<nil>".to_owned(),
-        _ => format!("[]byte{{{}}}", go_bytes(payload)),
+        _ => format!("[]byte{{{}}}", format_go_bytes(payload)),
     };
     match event {
         StreamEvent::Member(event) => {
-            let members: Vec<String> = event.members.iter().map(go_member).collect();
+            let members: Vec<String> = event.members.iter().map(format_go_member).collect();
             let (kind, members) = (event.kind.as_str(), members.join(", "));
             format!("\n\tEvent: \"{kind}\"\n\tMembers: []interface {{}}{{{members}}}")
         }
         StreamEvent::User(event) => format!(
             "\n\tCoalesce: {}\n\tEvent: \"user\"\n\tLTime: {}\n\tName: {}\n\tPayload: {}",
             event.coalesce,
-            go_number(event.ltime),
-            quoted(&event.name),
+            format_go_number(event.ltime),
+            quote_like_go(&event.name),
             payload(&event.payload)
         ),
         StreamEvent::Query {
@@ -221,15 +246,15 @@ fn describe(event: &StreamEvent) -> String {
             payload: bytes,
         } => format!(
             "\n\tEvent: \"query\"\n\tID: {}\n\tLTime: {}\n\tName: {}\n\tPayload: {}",
-            go_number(*id),
-            go_number(*ltime),
-            quoted(name),
+            format_go_number(*id),
+            format_go_number(*ltime),
+            quote_like_go(name),
             payload(bytes)
         ),
         StreamEvent::Lost { sender, count } => {
             format!(
                 "\n\tCount: {count}\n\tEvent: \"events-lost\"\n\tSender: {}",
-                quoted(sender)
+                quote_like_go(sender)
             )
         }
         StreamEvent::Dropped { count } => {
@@ -238,38 +263,42 @@ fn describe(event: &StreamEvent) -> String {
     }
 }
 
-/// Go decodes a number of one byte as signed, and prints unsigned ones in hexadecimal.
-fn go_number(number: impl Into<u64>) -> String {
+/// Formats a number as Serf's `monitor` does.
+///
+/// Go decodes a MessagePack fixint (below 128) as a signed integer, which prints in decimal. Larger numbers decode
+/// as unsigned integers, which print in hexadecimal.
+fn format_go_number(number: impl Into<u64>) -> String {
     match number.into() {
-        small @ ..128 => small.to_string(),
+        fixint @ ..128 => fixint.to_string(),
         number => format!("{number:#x}"),
     }
 }
 
-fn go_bytes(bytes: &[u8]) -> String {
+fn format_go_bytes(bytes: &[u8]) -> String {
     let bytes = bytes.iter().map(|byte| format!("{byte:#x}"));
     bytes.collect::<Vec<_>>().join(", ")
 }
 
-fn go_member(member: &Member) -> String {
+/// Formats a member as Go's `%#v` prints the generic map that Serf decodes it into.
+fn format_go_member(member: &Member) -> String {
     let addr = match member.addr {
-        IpAddr::V4(addr) => go_bytes(&addr.octets()),
-        IpAddr::V6(addr) => go_bytes(&addr.octets()),
+        IpAddr::V4(addr) => format_go_bytes(&addr.octets()),
+        IpAddr::V6(addr) => format_go_bytes(&addr.octets()),
     };
     let tags = member.tags.iter();
-    let tags = tags.map(|(key, value)| format!("{}:{}", quoted(key), quoted(value)));
+    let tags = tags.map(|(key, value)| format!("{}:{}", quote_like_go(key), quote_like_go(value)));
     let versions = |name: &str, versions: &VersionRange| {
-        let [cur, max, min] = [versions.cur, versions.max, versions.min].map(go_number);
+        let [cur, max, min] = [versions.cur, versions.max, versions.min].map(format_go_number);
         format!("\"{name}Cur\":{cur}, \"{name}Max\":{max}, \"{name}Min\":{min}")
     };
     format!(
         "map[interface {{}}]interface {{}}{{\"Addr\":[]uint8{{{addr}}}, {}, \"Name\":{}, \"Port\":{}, {}, \
          \"Status\":{}, \"Tags\":map[interface {{}}]interface {{}}{{{}}}}}",
         versions("Delegate", &member.delegate),
-        quoted(&member.name),
-        go_number(member.port),
+        quote_like_go(&member.name),
+        format_go_number(member.port),
         versions("Protocol", &member.protocol),
-        quoted(member.status.as_str()),
+        quote_like_go(member.status.as_str()),
         tags.collect::<Vec<_>>().join(", ")
     )
 }
@@ -280,7 +309,7 @@ mod tests {
     use crate::model::{MemberEvent, MemberEventKind, UserEvent};
 
     #[test]
-    fn events_read_as_the_reference_shows_them() {
+    fn event_format_matches_serf_monitor() {
         let event = UserEvent {
             ltime: 200,
             name: "x".into(),
@@ -288,7 +317,7 @@ mod tests {
             coalesce: false,
         };
         assert_eq!(
-            describe(&StreamEvent::User(event)),
+            format_event(&StreamEvent::User(event)),
             "\n\tCoalesce: false\n\tEvent: \"user\"\n\tLTime: 0xc8\n\tName: \"x\"\n\tPayload: []byte{0x68, 0x69}"
         );
         let member = Member::alive("n1", std::net::Ipv4Addr::LOCALHOST.into(), 17946)
@@ -298,7 +327,7 @@ mod tests {
             members: vec![member],
         };
         assert_eq!(
-            describe(&StreamEvent::Member(event)),
+            format_event(&StreamEvent::Member(event)),
             "\n\tEvent: \"member-join\"\n\tMembers: []interface {}{map[interface {}]interface {}{\
              \"Addr\":[]uint8{0x7f, 0x0, 0x0, 0x1}, \"DelegateCur\":5, \"DelegateMax\":5, \"DelegateMin\":2, \
              \"Name\":\"n1\", \"Port\":0x461a, \"ProtocolCur\":2, \"ProtocolMax\":5, \"ProtocolMin\":1, \

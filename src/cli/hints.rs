@@ -11,7 +11,7 @@ use crate::model::AgentErrorKind;
 use crate::util::address::RpcAddr;
 
 /// Returns the hint for an error message that an agent sent.
-pub(super) fn for_agent_error(message: &str) -> Option<&'static str> {
+pub(super) fn agent_error_hint(message: &str) -> Option<&'static str> {
     Some(match AgentErrorKind::parse(message)? {
         AgentErrorKind::HandshakeRequired => return None,
         AgentErrorKind::TooManyClients => {
@@ -63,11 +63,11 @@ pub(super) fn for_agent_error(message: &str) -> Option<&'static str> {
 }
 
 /// Returns the hint for a failed RPC call.
-pub(super) fn for_client_error(error: &ClientError) -> Option<&'static str> {
+pub(super) fn client_error_hint(error: &ClientError) -> Option<&'static str> {
     Some(match error {
-        ClientError::Agent(text) => return for_agent_error(text),
+        ClientError::Agent(message) => return agent_error_hint(message),
         ClientError::Connect { source, .. } | ClientError::Io(source)
-            if is_out_of_descriptors(source) =>
+            if is_fd_limit_error(source) =>
         {
             "raise the file descriptor limit with `ulimit -n`, or use fewer connections (-clients, -idle, -subscribers)"
         }
@@ -99,7 +99,8 @@ pub(super) fn for_client_error(error: &ClientError) -> Option<&'static str> {
     })
 }
 
-fn is_out_of_descriptors(error: &io::Error) -> bool {
+/// Whether the process (`EMFILE`) or the system (`ENFILE`) has run out of file descriptors.
+fn is_fd_limit_error(error: &io::Error) -> bool {
     let errno = error.raw_os_error().map(Errno::from_raw_os_error);
     matches!(errno, Some(Errno::MFILE | Errno::NFILE))
 }

@@ -1,53 +1,66 @@
-//! `info`, `rtt`, `resolve` and `version`: what an agent, the cluster and this program tell about themselves.
+//! The read-only commands `info`, `rtt`, `resolve` and `version`.
 
 use super::arguments::Arguments;
 use super::error::{CommandError, UsageError};
+use super::messages::binary_name;
 use super::output::{Format, print, to_json};
-use super::printable::line;
-use super::rpc::{connect, own_name};
-use super::texts::program;
-use super::{Result, fail, wrong};
+use super::printable::escape_line;
+use super::rpc::{connect, fetch_local_name};
+use super::{Result, fail, usage_error};
 use crate::client::Client;
 use crate::model::{Coordinate, VersionRange};
 
+/// `info`: prints the agent's stats, section by section.
 pub(super) fn info(arguments: &Arguments) -> Result {
-    let format = Format::of(arguments)?;
+    let format = Format::from_arguments(arguments)?;
     let stats = connect(arguments)?.stats()?;
     if format == Format::Json {
         print(&to_json(&stats)?);
         return Ok(());
     }
-    let mut text = String::new();
-    for (section, pairs) in &stats {
-        text.push_str(&format!("{}:\n", line(section)));
-        for (key, value) in pairs {
-            text.push_str(&format!("\t{} = {}\n", line(key), line(value)));
+    let mut output = String::new();
+    for (section, entries) in &stats {
+        output.push_str(&format!("{}:\n", escape_line(section)));
+        for (key, value) in entries {
+            output.push_str(&format!(
+                "\t{} = {}\n",
+                escape_line(key),
+                escape_line(value)
+            ));
         }
     }
-    print(text.trim());
+    print(output.trim());
     Ok(())
 }
 
+/// `rtt`: estimates the round-trip time between two nodes from their network coordinates. The second node defaults
+/// to the local one.
 pub(super) fn rtt(arguments: &Arguments) -> Result {
-    let nodes = arguments.text_words();
-    let (one, other) = match &nodes[..] {
-        [one] => (one, None),
-        [one, other] => (one, Some(other.clone())),
-        _ => return wrong(UsageError::RttArguments),
+    let nodes = arguments.positional_strings();
+    let (source, target) = match &nodes[..] {
+        [source] => (source, None),
+        [source, target] => (source, Some(target.clone())),
+        _ => return usage_error(UsageError::RttArguments),
     };
     let mut client = connect(arguments)?;
-    let other = other.map_or_else(|| own_name(&mut client), Ok)?;
-    let here = coordinate(&mut client, one)?;
-    let there = coordinate(&mut client, &other)?;
-    let Some(distance) = here.distance_to(&there) else {
-        return fail(CommandError::CoordinateDimensions(one.clone(), other));
+    let target = target.map_or_else(|| fetch_local_name(&mut client), Ok)?;
+    let source_coordinate = fetch_coordinate(&mut client, source)?;
+    let target_coordinate = fetch_coordinate(&mut client, &target)?;
+    let Some(distance) = source_coordinate.distance_to(&target_coordinate) else {
+        return fail(CommandError::CoordinateDimensions(source.clone(), target));
     };
-    let (one, other, ms) = (line(one), line(&other), distance.as_secs_f64() * 1000.0);
-    print(&format!("Estimated {one} <-> {other} rtt: {ms:.3} ms"));
+    let (source, target, rtt_ms) = (
+        escape_line(source),
+        escape_line(&target),
+        distance.as_secs_f64() * 1000.0,
+    );
+    print(&format!(
+        "Estimated {source} <-> {target} rtt: {rtt_ms:.3} ms"
+    ));
     Ok(())
 }
 
-fn coordinate(client: &mut Client, node: &str) -> Result<Coordinate> {
+fn fetch_coordinate(client: &mut Client, node: &str) -> Result<Coordinate> {
     let coordinate = client.coordinate(node)?;
     coordinate.ok_or_else(|| CommandError::NoCoordinate(node.to_owned()).into())
 }
@@ -58,7 +71,7 @@ fn coordinate(client: &mut Client, node: &str) -> Result<Coordinate> {
 pub(super) enum ResolveFailure {
     #[error("The agent's DNS server is not enabled")]
     Disabled,
-    #[error("The agent's DNS server only serves names that end in .{}", line(.domain))]
+    #[error("The agent's DNS server only serves names that end in .{}", escape_line(.domain))]
     OutsideDomain { domain: String },
     #[error("The name is ambiguous: several members have names that differ only in case")]
     Ambiguous,
@@ -78,74 +91,84 @@ impl ResolveFailure {
     }
 }
 
+/// `resolve`: prints the members that a name matches on the agent's DNS server. The name is evaluated against the
+/// member list, so no DNS request is sent.
 #[cfg(feature = "dns")]
 pub(super) fn resolve(arguments: &Arguments) -> Result {
-    use crate::dns::name::{self, Place, QueryName};
+    use crate::dns::name::{self, NameTarget, QueryName};
     use crate::model::{Member, MemberStatus};
-    let [name] = &arguments.text_words()[..] else {
-        return wrong(UsageError::ResolveArguments);
+    let [name] = &arguments.positional_strings()[..] else {
+        return usage_error(UsageError::ResolveArguments);
     };
     let mut client = connect(arguments)?;
     let stats = client.stats()?;
-    let stat = |section: &str, key: &str| stats.get(section)?.get(key);
-    let Some(domain) = stat("process", "dns_domain") else {
+    let lookup_stat = |section: &str, key: &str| stats.get(section)?.get(key);
+    let Some(domain) = lookup_stat("process", "dns_domain") else {
         return fail(ResolveFailure::Disabled);
     };
     let name = name.strip_suffix('.').unwrap_or(name).to_ascii_lowercase();
-    let local = stat("agent", "name").map_or("", |local| local);
-    let Some(asked) = QueryName::parse(&name, domain, local) else {
+    let local_name = lookup_stat("agent", "name").map_or("", |local_name| local_name);
+    let Some(query_name) = QueryName::parse(&name, domain, local_name) else {
         return fail(ResolveFailure::OutsideDomain {
             domain: domain.clone(),
         });
     };
     let members = client.members()?;
-    let found = members
+    let matching_members = members
         .iter()
-        .filter(|member| asked.matches(member) == Some(true));
-    let found: Vec<&Member> = found.collect();
-    let is_ambiguous = found.len() > 1 && matches!(asked.place, Place::Node(_));
+        .filter(|member| query_name.matches(member) == Some(true));
+    let matching_members: Vec<&Member> = matching_members.collect();
+    // DNS names are case-insensitive, so one node name can match several members. Their hex-encoded names are
+    // unique.
+    let is_ambiguous =
+        matching_members.len() > 1 && matches!(query_name.target, NameTarget::Node(_));
     let host = if is_ambiguous {
-        name::hex_node_name
+        name::hex_member_dns_name
     } else {
-        name::of_node
+        name::member_dns_name
     };
-    for member in &found {
+    for member in &matching_members {
         let (host, addr, status) = (host(&member.name), member.addr, member.status);
-        let port = asked.port(member).map(|(port, _)| format!("port {port}, "));
+        let port = query_name
+            .port(member)
+            .map(|(port, _)| format!("port {port}, "));
         let port = port.unwrap_or_default();
-        print(&line(&format!("{host}{domain}: {addr}, {port}{status}")));
+        print(&escape_line(&format!(
+            "{host}{domain}: {addr}, {port}{status}"
+        )));
     }
     if is_ambiguous {
         return fail(ResolveFailure::Ambiguous);
     }
-    let mut found = found.iter();
-    if found.any(|member| member.status == MemberStatus::Alive) {
+    let mut matching_members = matching_members.iter();
+    if matching_members.any(|member| member.status == MemberStatus::Alive) {
         return Ok(());
     }
     fail(ResolveFailure::NoLiveMember)
 }
 
-/// Serf's version that this program reports when it is called `serf`. Scripts look for the line `Serf v` with
-/// three numbers after it, as HashiCorp's builds print it; Debian's package calls itself `0.8.2-dev`.
-const SERF_VERSION: &str = "0.8.2";
+/// The version reported when the binary is invoked as `serf`. Scripts match `Serf vX.Y.Z`, as printed by HashiCorp's
+/// builds; Debian's package reports `0.8.2-dev`.
+const EMULATED_SERF_VERSION: &str = "0.8.2";
 
 pub(super) fn version(_: &Arguments) -> Result {
-    show_version();
+    print_version();
     Ok(())
 }
 
-pub(super) fn show_version() {
-    print(&describe(program()));
+pub(super) fn print_version() {
+    print(&version_text(binary_name()));
 }
 
-fn describe(called: &str) -> String {
-    let own = format!("serfling {}", env!("CARGO_PKG_VERSION"));
+/// Formats the version output. When the binary is invoked as `serf`, the first two lines imitate Serf's.
+fn version_text(binary_name: &str) -> String {
+    let serfling_version = format!("serfling {}", env!("CARGO_PKG_VERSION"));
     let VersionRange { max, min, .. } = VersionRange::SERF;
     let protocol = format!("Agent Protocol: {max} (Understands back to: {min})");
-    if called == "serf" {
-        format!("Serf v{SERF_VERSION}\n{protocol}\n{own}")
+    if binary_name == "serf" {
+        format!("Serf v{EMULATED_SERF_VERSION}\n{protocol}\n{serfling_version}")
     } else {
-        format!("{own}\n{protocol}")
+        format!("{serfling_version}\n{protocol}")
     }
 }
 
@@ -154,10 +177,16 @@ mod tests {
     use super::*;
 
     #[test]
-    fn scripts_find_what_they_look_for() {
-        let own = concat!("serfling ", env!("CARGO_PKG_VERSION"));
+    fn version_text_is_serf_compatible_when_invoked_as_serf() {
+        let serfling_version = concat!("serfling ", env!("CARGO_PKG_VERSION"));
         let protocol = "Agent Protocol: 5 (Understands back to: 2)";
-        assert_eq!(describe("serfling"), format!("{own}\n{protocol}"));
-        assert_eq!(describe("serf"), format!("Serf v0.8.2\n{protocol}\n{own}"));
+        assert_eq!(
+            version_text("serfling"),
+            format!("{serfling_version}\n{protocol}")
+        );
+        assert_eq!(
+            version_text("serf"),
+            format!("Serf v0.8.2\n{protocol}\n{serfling_version}")
+        );
     }
 }

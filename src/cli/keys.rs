@@ -5,68 +5,73 @@ use rand::RngExt;
 
 use super::arguments::Arguments;
 use super::error::{CommandError, UsageError};
-use super::output::{columns, print, print_error, some_names, wait_for};
-use super::rpc::{call_failed, connect};
-use super::{CliError, Result, fail, wrong};
+use super::output::{format_columns, print, print_error, summarize_names, wait_with_progress};
+use super::rpc::{connect, rpc_error};
+use super::{CliError, Result, fail, usage_error};
 use crate::client::Client;
 use crate::model::{KeyOperation, KeyReport, MemberStatus};
 use crate::reactor::system_random;
 
 /// Returns the progress, success and failure messages of an operation.
-fn texts(operation: &KeyOperation) -> [String; 3] {
-    let (doing, done) = match operation {
+fn operation_messages(operation: &KeyOperation) -> [String; 3] {
+    let (action, success) = match operation {
         KeyOperation::Install(_) => ("Installing key", "installed key"),
         KeyOperation::Use(_) => ("Changing primary key", "changed primary key"),
         KeyOperation::Remove(_) => ("Removing key", "removed key"),
         KeyOperation::List => {
-            let starting = "Asking all members for installed keys...";
-            let done = "Keys gathered, listing cluster keys...";
-            return [starting, done, "Failed to gather member keys"].map(str::to_owned);
+            let progress = "Asking all members for installed keys...";
+            let success = "Keys gathered, listing cluster keys...";
+            return [progress, success, "Failed to gather member keys"].map(str::to_owned);
         }
     };
     [
-        format!("{doing} on all members..."),
-        format!("Successfully {done}!"),
-        format!("Error {}", doing.to_lowercase()),
+        format!("{action} on all members..."),
+        format!("Successfully {success}!"),
+        format!("Error {}", action.to_lowercase()),
     ]
 }
 
+/// `keys`: lists, installs, activates, removes or rotates encryption keys on all members.
 pub(super) fn run(arguments: &Arguments) -> Result {
-    let key = |flag| arguments.text(flag).map(str::to_owned);
+    let key = |flag| arguments.non_empty_value(flag).map(str::to_owned);
     let operations = [
         key("install").map(KeyOperation::Install),
         key("use").map(KeyOperation::Use),
         key("remove").map(KeyOperation::Remove),
-        arguments.is_on("list").then_some(KeyOperation::List),
+        arguments.is_enabled("list").then_some(KeyOperation::List),
     ];
     let operations: Vec<KeyOperation> = operations.into_iter().flatten().collect();
-    let rotates = arguments.is_on("rotate");
+    let is_rotation = arguments.is_enabled("rotate");
+    // `None` stands for `-rotate`, which consists of several operations.
     let operation = match &operations[..] {
-        [operation] if !rotates => Some(operation),
-        [] if rotates => None,
+        [operation] if !is_rotation => Some(operation),
+        [] if is_rotation => None,
         [] => {
-            return wrong(UsageError::KeysArguments);
+            return usage_error(UsageError::KeysArguments);
         }
         _ => return fail(CommandError::SeveralKeyOperations),
     };
     let mut client = connect(arguments)?;
     let members = client.members()?;
-    let with = |statuses: &[MemberStatus]| {
-        let members = members.iter().filter(|it| statuses.contains(&it.status));
+    let members_with_status = |statuses: &[MemberStatus]| {
+        let members = members
+            .iter()
+            .filter(|member| statuses.contains(&member.status));
         let names: Vec<&str> = members.map(|member| &*member.name).collect();
-        (names.len(), some_names(names.into_iter()))
+        (names.len(), summarize_names(names.into_iter()))
     };
-    let (count, names) = with(&[MemberStatus::Failed]);
+    let (count, names) = members_with_status(&[MemberStatus::Failed]);
     let Some(operation) = operation else {
         if count > 0 {
             return fail(CommandError::RotationWithFailedMembers { names });
         }
         rotate_keys(&mut client)?;
-        // A service also leaves when it is stopped for a reboot, so these members may come back.
-        let (count, away) = with(&[MemberStatus::Leaving, MemberStatus::Left]);
+        // An agent that runs as a service also leaves the cluster when its host reboots, so members that have left
+        // may return.
+        let (count, departed) = members_with_status(&[MemberStatus::Leaving, MemberStatus::Left]);
         if count > 0 {
             print_error(&format!(
-                "Warning: these members have left and need the new key as their encrypt_key to rejoin: {away}"
+                "Warning: these members have left and need the new key as their encrypt_key to rejoin: {departed}"
             ));
         }
         return Ok(());
@@ -76,111 +81,121 @@ pub(super) fn run(arguments: &Arguments) -> Result {
             "Warning: {count} failed members will miss this change: {names}. Repeat it when they recover; they cannot rejoin without the primary key"
         ));
     }
-    let report = carry_out(&mut client, operation)?;
+    let report = execute_operation(&mut client, operation)?;
     if let Some(keys) = &report.keys {
         let rows = keys.iter().map(|(key, count)| {
-            let use_by = match encrypting_with(&report, key) {
+            let primary_note = match primary_key_count(&report, key) {
                 0 => String::new(),
-                users if users == report.responses => "in use".to_owned(),
-                users => format!("in use by {users}"),
+                primary_count if primary_count == report.responses => "in use".to_owned(),
+                primary_count => format!("in use by {primary_count}"),
             };
-            vec![key.clone(), format!("[{count}/{}]", report.nodes), use_by]
+            vec![
+                key.clone(),
+                format!("[{count}/{}]", report.nodes),
+                primary_note,
+            ]
         });
-        print(&format!("\n{}", columns(&rows.collect::<Vec<_>>())));
+        print(&format!("\n{}", format_columns(&rows.collect::<Vec<_>>())));
     }
-    tell_of_restarts(&report);
-    let others = unknown(&report);
-    if *operation == KeyOperation::List && others > 0 && others < report.responses {
+    warn_if_not_persisted(&report);
+    let unknown_count = unknown_persistence_count(&report);
+    if *operation == KeyOperation::List && unknown_count > 0 && unknown_count < report.responses {
         print_error(&format!(
-            "Warning: {others} members do not report whether they have a keyring file"
+            "Warning: {unknown_count} members do not report whether they have a keyring file"
         ));
     }
     Ok(())
 }
 
 /// Counts the nodes that use `key` as their primary key. Serf agents do not report this.
-fn encrypting_with(report: &KeyReport, key: &str) -> u64 {
-    let mut keys = report.primary_keys.iter();
-    keys.find(|(primary, _)| primary == key)
+fn primary_key_count(report: &KeyReport, key: &str) -> u64 {
+    let mut primary_keys = report.primary_keys.iter();
+    primary_keys
+        .find(|(primary, _)| primary == key)
         .map_or(0, |(_, count)| *count)
 }
 
 /// Runs an operation on all members and prints the outcome.
-fn carry_out(client: &mut Client, operation: &KeyOperation) -> Result<KeyReport> {
-    let [starting, done, failed] = texts(operation);
-    print(&format!("==> {starting}"));
+fn execute_operation(client: &mut Client, operation: &KeyOperation) -> Result<KeyReport> {
+    let [progress, success, error_prefix] = operation_messages(operation);
+    print(&format!("==> {progress}"));
     let (report, error) = client
         .begin_keys(operation)
-        .and_then(|pending| wait_for(client, &pending, "Waiting for all members"))
-        .map_err(call_failed(&failed))?;
+        .and_then(|pending| wait_with_progress(client, &pending, "Waiting for all members"))
+        .map_err(rpc_error(&error_prefix))?;
     let Some(error) = error else {
-        print(&format!("==> {done}"));
+        print(&format!("==> {success}"));
         return Ok(report);
     };
     let rows = report.messages.iter();
-    let rows = rows.map(|(node, text)| vec!["failed:".to_owned(), node.clone(), text.clone()]);
+    let rows =
+        rows.map(|(node, message)| vec!["failed:".to_owned(), node.clone(), message.clone()]);
     let rows: Vec<_> = rows.collect();
     if !rows.is_empty() {
-        print_error(&columns(&rows));
+        print_error(&format_columns(&rows));
     }
     fail(CommandError::KeyOperation {
-        context: failed,
+        context: error_prefix,
         message: error,
         node_messages: report.messages,
     })
 }
 
 /// Warns about members that lose key changes when they restart.
-fn tell_of_restarts(report: &KeyReport) {
+fn warn_if_not_persisted(report: &KeyReport) {
     let (names, count) = (&report.not_persisted, report.not_persisted.len());
     if count > 0 {
         print_error(&format!(
             "Warning: {count} of {} members have no keyring file and will revert to their -encrypt key after a restart: {}",
             report.nodes,
-            some_names(names.iter().map(String::as_str))
+            summarize_names(names.iter().map(String::as_str))
         ));
     }
 }
 
 /// Counts the members that do not report whether they have a keyring file, such as Serf agents.
-fn unknown(report: &KeyReport) -> u64 {
-    let told = report.persisted + report.not_persisted.len() as u64;
-    report.responses.saturating_sub(told)
+fn unknown_persistence_count(report: &KeyReport) -> u64 {
+    let reported_count = report.persisted + report.not_persisted.len() as u64;
+    report.responses.saturating_sub(reported_count)
 }
 
-/// Replaces all keys with a new one. Whichever step fails, all members can still communicate.
+/// Replaces all encryption keys with a newly generated one.
+///
+/// The new key is installed everywhere, then made the primary key, and only then are the old keys removed. Each step
+/// is verified before the next one starts, so all members can still communicate if any step fails.
 fn rotate_keys(client: &mut Client) -> Result {
-    let mut report = carry_out(client, &KeyOperation::List)?;
-    let new = generate();
-    print(&format!("==> The new key is {new}"));
-    let old = report.keys.take().into_iter().flatten();
-    let removals = old.map(|(old, _)| KeyOperation::Remove(old));
-    let changes = [
-        KeyOperation::Install(new.clone()),
-        KeyOperation::Use(new.clone()),
+    let mut report = execute_operation(client, &KeyOperation::List)?;
+    let new_key = generate_key();
+    print(&format!("==> The new key is {new_key}"));
+    let old_keys = report.keys.take().into_iter().flatten();
+    let removals = old_keys.map(|(old_keys, _)| KeyOperation::Remove(old_keys));
+    let activation_steps = [
+        KeyOperation::Install(new_key.clone()),
+        KeyOperation::Use(new_key.clone()),
     ];
-    for operation in changes.into_iter().chain(removals) {
-        let is_used = !matches!(operation, KeyOperation::Install(_));
-        let step = carry_out(client, &operation).and_then(|_| check(client, &new, is_used));
-        report = match step {
+    for operation in activation_steps.into_iter().chain(removals) {
+        let expect_primary = !matches!(operation, KeyOperation::Install(_));
+        let step_result = execute_operation(client, &operation)
+            .and_then(|_| verify_key_coverage(client, &new_key, expect_primary));
+        report = match step_result {
             Err(CliError::Failed(cause)) => {
                 return fail(CommandError::RotationStopped {
                     cause: Box::new(cause),
-                    key: new,
-                    is_in_use: is_used,
+                    key: new_key,
+                    is_in_use: expect_primary,
                 });
             }
-            step => step?,
+            step_result => step_result?,
         };
     }
     print("==> All members now use only the new key. Set it as encrypt_key on new members");
-    let names = some_names(report.not_persisted.iter().map(String::as_str));
+    let names = summarize_names(report.not_persisted.iter().map(String::as_str));
     if !names.is_empty() {
         print(&format!(
             "Update encrypt_key on {names}; otherwise they cannot rejoin after a restart"
         ));
     }
-    match unknown(&report) {
+    match unknown_persistence_count(&report) {
         0 => {}
         count => print(&format!(
             "{count} other members do not report whether they have a keyring file; update encrypt_key on those that have none"
@@ -189,30 +204,36 @@ fn rotate_keys(client: &mut Client) -> Result {
     Ok(())
 }
 
-/// Verifies that all members, including any that joined in the meantime, have `key` or use it as their primary key.
-fn check(client: &mut Client, key: &str, in_use: bool) -> Result<KeyReport> {
-    let report = carry_out(client, &KeyOperation::List)?;
-    // Serf agents do not report the primary key to clients.
-    let (count, verb) = if in_use && !report.primary_keys.is_empty() {
-        (encrypting_with(&report, key), "use")
+/// Verifies that all members, including any that joined in the meantime, have `key` installed or, with
+/// `expect_primary`, use it as their primary key.
+fn verify_key_coverage(client: &mut Client, key: &str, expect_primary: bool) -> Result<KeyReport> {
+    let report = execute_operation(client, &KeyOperation::List)?;
+    // Serf agents do not report primary keys. With such an agent, only the key's installation can be verified.
+    let (count, verb) = if expect_primary && !report.primary_keys.is_empty() {
+        (primary_key_count(&report, key), "use")
     } else {
         let mut keys = report.keys.iter().flatten();
-        let known = keys.find(|(known, _)| known == key);
-        (known.map_or(0, |(_, count)| *count), "have")
+        let installed = keys.find(|(installed, _)| installed == key);
+        (installed.map_or(0, |(_, count)| *count), "have")
     };
     if count < report.nodes {
-        let nodes = report.nodes;
-        return fail(CommandError::RotationIncomplete { count, nodes, verb });
+        let node_count = report.nodes;
+        return fail(CommandError::RotationIncomplete {
+            count,
+            nodes: node_count,
+            verb,
+        });
     }
     Ok(report)
 }
 
-fn generate() -> String {
+/// Generates a random 256-bit key, encoded in base64.
+fn generate_key() -> String {
     let key: [u8; 32] = system_random().random();
     base64::engine::general_purpose::STANDARD.encode(key)
 }
 
 pub(super) fn run_keygen(_: &Arguments) -> Result {
-    print(&generate());
+    print(&generate_key());
     Ok(())
 }

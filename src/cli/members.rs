@@ -1,10 +1,11 @@
-//! `members`: lists the members once, whenever the list changes, or when there are enough of them.
+//! `members`: prints the member list once, on every change (`-watch`), or when it reaches a given size (`-wait`).
 //!
-//! `-wait` asks every [`LOOK_UP`]. It also waits for the agent itself, for scripts that have just started one.
+//! `-wait` polls the agent every [`POLL_INTERVAL`]. It also retries the connection, so a script can run it right
+//! after starting the agent.
 //!
-//! `-watch` follows a stream of member events and requests the list after each, so that the agent applies the filters.
-//! On a terminal each list replaces the one before; elsewhere an empty line separates them. Members are ordered by
-//! name, and a list is only printed if it differs from the one before.
+//! `-watch` subscribes to member events and fetches the list again after each event, which leaves the filtering to
+//! the agent. On a terminal, each list replaces the previous one; otherwise lists are separated by a blank line.
+//! Members are sorted by name, and an unchanged list is not printed again.
 
 use std::collections::{BTreeMap, HashMap};
 use std::fmt;
@@ -16,9 +17,10 @@ use serde::Serialize;
 use super::arguments::Arguments;
 use super::error::CommandError;
 use super::output::{
-    Format, Progress, columns, is_read, print, print_after, print_error, to_json, to_json_line,
+    Format, Progress, format_columns, is_stdout_open, print, print_error, print_with_escape,
+    to_json, to_json_line,
 };
-use super::rpc::{LOOK_UP, connect};
+use super::rpc::{POLL_INTERVAL, connect};
 use super::{Result, fail};
 use crate::agent::config::format_duration;
 use crate::agent::handlers::format_tags;
@@ -26,49 +28,52 @@ use crate::client::{Client, Stats};
 use crate::model::{Member, MemberStatus, Tags};
 use crate::util::sort;
 
-/// Moves the cursor to the corner of the screen and clears it.
+/// Moves the cursor to the top left corner and clears the screen.
 const CLEAR_SCREEN: &str = "\x1b[H\x1b[2J";
-pub(super) const STATUSES: [&str; 4] = ["alive", "leaving", "left", "failed"];
+pub(super) const MEMBER_STATUSES: [&str; 4] = ["alive", "leaving", "left", "failed"];
 
-/// The events that change the list.
-const CHANGES: &str = "member-join,member-leave,member-failed,member-update,member-reap";
+const MEMBER_EVENT_FILTER: &str =
+    "member-join,member-leave,member-failed,member-update,member-reap";
 
-/// Since when and why a member has failed, as `stats` tells it.
+/// When and why a member failed, as reported in the agent's stats. The field names appear in the JSON output.
 #[derive(Debug, Clone, Serialize)]
-pub(super) struct Failure {
+pub(super) struct FailureInfo {
     pub(super) failed_seconds: u64,
-    /// The member that reported it; empty if that is unknown.
+    /// The member that reported the failure; empty if unknown.
     failed_from: String,
-    /// The reason, if the agent knows one.
+    /// The cause, if the agent has diagnosed one.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(super) failed_why: Option<String>,
 }
 
-impl Failure {
-    /// Reads the failures of an agent's members by name. Serf's own agents do not tell them.
-    pub(super) fn all(stats: &Stats) -> HashMap<String, Self> {
-        let told = stats.get("failed").into_iter().flatten();
-        let read = |(name, text): (&String, &String)| {
+impl FailureInfo {
+    /// Parses the `failed` section of `stats` into a map keyed by member name. Serf agents do not report this
+    /// section.
+    ///
+    /// Each entry has the form `seconds=N from=NODE`, optionally followed by `why=CAUSE`.
+    pub(super) fn parse_all(stats: &Stats) -> HashMap<String, Self> {
+        let entries = stats.get("failed").into_iter().flatten();
+        let parse_entry = |(name, text): (&String, &String)| {
             let (seconds, rest) = text.strip_prefix("seconds=")?.split_once(" from=")?;
-            let (from, why) = match rest.split_once(" why=") {
-                Some((from, why)) => (from, Some(why.to_owned())),
+            let (from, cause) = match rest.split_once(" why=") {
+                Some((from, cause)) => (from, Some(cause.to_owned())),
                 None => (rest, None),
             };
             let failure = Self {
                 failed_seconds: seconds.parse().ok()?,
                 failed_from: from.to_owned(),
-                failed_why: why,
+                failed_why: cause,
             };
             Some((name.clone(), failure))
         };
-        told.filter_map(read).collect()
+        entries.filter_map(parse_entry).collect()
     }
 }
 
-impl fmt::Display for Failure {
+impl fmt::Display for FailureInfo {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let time = format_duration(Duration::from_secs(self.failed_seconds));
-        write!(f, "Failed for: {time}")?;
+        let elapsed = format_duration(Duration::from_secs(self.failed_seconds));
+        write!(f, "Failed for: {elapsed}")?;
         match &*self.failed_from {
             "" => Ok(()),
             from => write!(f, ", reported by {from}"),
@@ -76,6 +81,7 @@ impl fmt::Display for Failure {
     }
 }
 
+/// A member in the output of `-format=json`: Serf's fields, plus failure details if there are any.
 #[derive(Serialize)]
 struct JsonMember<'a> {
     name: &'a str,
@@ -85,82 +91,91 @@ struct JsonMember<'a> {
     status: &'static str,
     protocol: BTreeMap<&'static str, u8>,
     #[serde(flatten)]
-    failure: Option<&'a Failure>,
+    failure: Option<&'a FailureInfo>,
 }
 
 pub(super) fn run(arguments: &Arguments) -> Result {
-    let mut tags = arguments.pairs("tag")?;
-    if let Some(role) = arguments.text("role") {
+    let mut tags = arguments.key_value_pairs("tag")?;
+    if let Some(role) = arguments.non_empty_value("role") {
         print("Deprecation warning: 'Role' has been replaced with 'Tags'");
         tags.push(("role".to_owned(), role.to_owned()));
     }
-    let listing = Listing {
+    let options = ListOptions {
         tags,
-        status: arguments.text("status").unwrap_or_default(),
-        name: arguments.text("name").unwrap_or_default(),
-        format: Format::of(arguments)?,
-        is_detailed: arguments.is_on("detailed"),
-        is_watched: arguments.is_on("watch"),
+        status: arguments.non_empty_value("status").unwrap_or_default(),
+        name: arguments.non_empty_value("name").unwrap_or_default(),
+        format: Format::from_arguments(arguments)?,
+        is_detailed: arguments.is_enabled("detailed"),
+        is_watching: arguments.is_enabled("watch"),
     };
-    warn_of_status(listing.status);
-    if let Some(count) = arguments.number("wait") {
-        let count = usize::try_from(count).unwrap_or_default();
-        let members = wait(arguments, &listing, count)?;
-        print(&listing.show(&members, &HashMap::new())?);
+    warn_if_unknown_status(options.status);
+    if let Some(min_count) = arguments.integer("wait") {
+        let min_count = usize::try_from(min_count).unwrap_or_default();
+        let members = wait_for_members(arguments, &options, min_count)?;
+        print(&options.render(&members, &HashMap::new())?);
         return Ok(());
     }
-    if listing.is_watched {
-        return watch(arguments, &listing);
+    if options.is_watching {
+        return watch(arguments, &options);
     }
     let mut client = connect(arguments)?;
-    let members = listing.members(&mut client)?;
+    let members = options.members(&mut client)?;
     let mut failures = HashMap::new();
-    let has_failed = members.iter().any(|it| it.status == MemberStatus::Failed);
-    if has_failed && (listing.is_detailed || listing.format == Format::Json) {
-        failures = Failure::all(&client.stats()?);
+    let has_failed_members = members
+        .iter()
+        .any(|member| member.status == MemberStatus::Failed);
+    if has_failed_members && (options.is_detailed || options.format == Format::Json) {
+        failures = FailureInfo::parse_all(&client.stats()?);
     }
-    print(&listing.show(&members, &failures)?);
+    print(&options.render(&members, &failures)?);
     Ok(())
 }
 
-/// Warns of a word that is no status. An expression may match nothing on purpose.
-fn warn_of_status(status: &str) {
-    let is_word = !status.is_empty() && status.chars().all(|char| char.is_ascii_alphanumeric());
-    if is_word && !STATUSES.contains(&status) {
-        let statuses = STATUSES.join(", ");
+/// Warns if the `-status` filter is a plain word that is not a valid status, which is probably a typo. Regular
+/// expressions are not checked, because they may intentionally match nothing.
+fn warn_if_unknown_status(status: &str) {
+    let is_literal = !status.is_empty() && status.chars().all(|char| char.is_ascii_alphanumeric());
+    if is_literal && !MEMBER_STATUSES.contains(&status) {
+        let statuses = MEMBER_STATUSES.join(", ");
         print_error(&format!(
             "Warning: no member has the status {status:?}; valid statuses are {statuses}"
         ));
     }
 }
 
-/// The filters and the form of the list.
-struct Listing<'a> {
+/// The filters and output format of the member list.
+struct ListOptions<'a> {
     tags: Vec<(String, String)>,
     status: &'a str,
     name: &'a str,
     format: Format,
     is_detailed: bool,
-    is_watched: bool,
+    is_watching: bool,
 }
 
-impl Listing<'_> {
+impl ListOptions<'_> {
     fn members(&self, client: &mut Client) -> Result<Vec<Member>> {
         let tags = self.tags.iter().map(|(key, regex)| (&**key, &**regex));
         let tags: Vec<_> = tags.collect();
         Ok(client.members_filtered(&tags, self.status, self.name)?)
     }
 
-    fn show(&self, members: &[Member], failures: &HashMap<String, Failure>) -> Result<String> {
-        let members = members.iter().map(|it| (it, failures.get(&*it.name)));
+    fn render(
+        &self,
+        members: &[Member],
+        failures: &HashMap<String, FailureInfo>,
+    ) -> Result<String> {
+        let members = members
+            .iter()
+            .map(|member| (member, failures.get(&*member.name)));
         if self.format == Format::Text {
             let rows = members.map(|(member, failure)| {
-                let mut row = row(member, self.is_detailed);
-                row.extend(failure.map(Failure::to_string));
+                let mut row = member_row(member, self.is_detailed);
+                row.extend(failure.map(FailureInfo::to_string));
                 row.extend(failure.and_then(|failure| failure.failed_why.clone()));
                 row
             });
-            return Ok(columns(&rows.collect::<Vec<_>>()));
+            return Ok(format_columns(&rows.collect::<Vec<_>>()));
         }
         let members = members.map(|(member, failure)| {
             let versions = member.delegate;
@@ -176,7 +191,7 @@ impl Listing<'_> {
             }
         });
         let members = BTreeMap::from([("members", members.collect::<Vec<_>>())]);
-        if self.is_watched {
+        if self.is_watching {
             to_json_line(&members)
         } else {
             to_json(&members)
@@ -184,56 +199,63 @@ impl Listing<'_> {
     }
 }
 
-/// Waits until there are at least `count` members, and returns them.
-fn wait(arguments: &Arguments, listing: &Listing<'_>, count: usize) -> Result<Vec<Member>> {
+/// Polls until at least `min_count` members match the filters, and returns them. Fails after `-timeout`, which
+/// defaults to 10 seconds.
+fn wait_for_members(
+    arguments: &Arguments,
+    options: &ListOptions<'_>,
+    min_count: usize,
+) -> Result<Vec<Member>> {
     let timeout = arguments.duration("timeout")?;
     let timeout = timeout.unwrap_or(Duration::from_secs(10));
-    let start = Instant::now();
+    let started_at = Instant::now();
     let progress = Progress::new();
-    let mut connected = None;
+    let mut connection = None;
     loop {
-        let is_over = start.elapsed() >= timeout;
-        if connected.is_none() {
-            connected = match connect(arguments) {
-                Err(error) if is_over => return Err(error),
-                attempt => attempt.ok(),
+        let is_expired = started_at.elapsed() >= timeout;
+        if connection.is_none() {
+            connection = match connect(arguments) {
+                Err(error) if is_expired => return Err(error),
+                result => result.ok(),
             };
         }
-        let mut found = 0;
-        if let Some(client) = &mut connected {
-            let members = listing.members(client)?;
-            if members.len() >= count {
+        let mut member_count = 0;
+        if let Some(client) = &mut connection {
+            let members = options.members(client)?;
+            if members.len() >= min_count {
                 return Ok(members);
             }
-            found = members.len();
+            member_count = members.len();
         }
-        if is_over {
-            let advice = connected.as_mut().map(|it| advice_for_missing(it, count));
+        if is_expired {
+            let hint = connection
+                .as_mut()
+                .map(|client| missing_members_hint(client, min_count));
             return fail(CommandError::TooFewMembers {
-                found,
-                expected: count,
+                found: member_count,
+                expected: min_count,
                 timeout,
-                advice: advice.unwrap_or_default(),
+                advice: hint.unwrap_or_default(),
             });
         }
-        progress.show(&format!("{found} of {count} members"));
-        std::thread::sleep(LOOK_UP.min(timeout.saturating_sub(start.elapsed())));
+        progress.show(&format!("{member_count} of {min_count} members"));
+        std::thread::sleep(POLL_INTERVAL.min(timeout.saturating_sub(started_at.elapsed())));
     }
 }
 
-/// What to do if members are missing: the command that says why. `count` is the number that is wanted.
-fn advice_for_missing(client: &mut Client, count: usize) -> String {
+/// Suggests a command that explains why fewer than `min_count` members were found.
+fn missing_members_hint(client: &mut Client, min_count: usize) -> String {
     let members = client.members().unwrap_or_default();
-    let (alive, others): (Vec<_>, Vec<_>) = members
+    let (alive, not_alive): (Vec<_>, Vec<_>) = members
         .iter()
         .partition(|member| member.status == MemberStatus::Alive);
-    match (&alive[..], &others[..]) {
-        _ if alive.len() >= count => {
+    match (&alive[..], &not_alive[..]) {
+        _ if alive.len() >= min_count => {
             ". The other members do not match the filters; see `{program} members`".to_owned()
         }
-        ([own], []) => format!(
+        ([local], []) => format!(
             ". Run `{{program}} why {}` to find out why this node has no peers",
-            own.name
+            local.name
         ),
         (_, []) => {
             ". Run `{program} why` on a missing node to find out why it has not joined".to_owned()
@@ -242,45 +264,53 @@ fn advice_for_missing(client: &mut Client, count: usize) -> String {
     }
 }
 
-/// Prints the list whenever it changes, until the agent ends or the output is closed.
-fn watch(arguments: &Arguments, listing: &Listing<'_>) -> Result {
-    // Events have a connection of their own, so that none has to be kept while the list is on its way.
-    let (mut client, mut events) = (connect(arguments)?, connect(arguments)?);
-    let changes = events.stream(CHANGES)?;
-    let mut shown = None;
+/// Prints the list whenever it changes, until the agent exits or standard output is closed.
+fn watch(arguments: &Arguments, options: &ListOptions<'_>) -> Result {
+    // Use a separate connection for events, so that none need to be buffered while waiting for the list.
+    let (mut client, mut event_client) = (connect(arguments)?, connect(arguments)?);
+    let subscription = event_client.stream(MEMBER_EVENT_FILTER)?;
+    let mut last_output = None;
     loop {
-        let mut members = listing.members(&mut client)?;
+        let mut members = options.members(&mut client)?;
         sort::by(&mut members, |a, b| a.name.cmp(&b.name));
-        let output = listing.show(&members, &HashMap::new())?;
-        if shown.as_ref() != Some(&output) {
-            let before = match listing.format {
+        let output = options.render(&members, &HashMap::new())?;
+        if last_output.as_ref() != Some(&output) {
+            let escape_sequence = match options.format {
                 Format::Text if std::io::stdout().is_terminal() => CLEAR_SCREEN,
-                Format::Text if shown.is_some() => "\n",
+                Format::Text if last_output.is_some() => "\n",
                 _ => "",
             };
-            if !print_after(before, &output) {
+            if !print_with_escape(escape_sequence, &output) {
                 return Ok(());
             }
-            shown = Some(output);
+            last_output = Some(output);
         }
-        while events.next(&changes, Some(LOOK_UP))?.is_none() {
-            if !is_read() {
+        while event_client
+            .next(&subscription, Some(POLL_INTERVAL))?
+            .is_none()
+        {
+            if !is_stdout_open() {
                 return Ok(());
             }
         }
-        // The next list shows the result of all events so far.
-        while events.next(&changes, Some(Duration::ZERO))?.is_some() {}
+        // Drain pending events: the next list reflects all of them.
+        while event_client
+            .next(&subscription, Some(Duration::ZERO))?
+            .is_some()
+        {}
     }
 }
 
-pub(super) fn row(member: &Member, detailed: bool) -> Vec<String> {
+/// Returns the table cells for a member: name, address, status and tags, plus the protocol versions with
+/// `-detailed`.
+pub(super) fn member_row(member: &Member, is_detailed: bool) -> Vec<String> {
     let mut row = vec![
         member.name.to_string(),
         member.socket_addr().to_string(),
         member.status.to_string(),
         format_tags(member),
     ];
-    if detailed {
+    if is_detailed {
         let versions = member.delegate;
         row.push(format!("Protocol Version: {}", versions.cur));
         row.push(format!(

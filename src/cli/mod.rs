@@ -1,12 +1,15 @@
 //! The command-line interface, compatible with Serf's commands, flags, output and exit codes.
 //!
-//! Each command consists of a definition in `commands.txt` and a function. `arguments` parses the command line against the
-//! definition, using Go's flag syntax; `spec`, `manual` and `completions` render the definition for users. Commands print
-//! through `output`, which escapes terminal control characters.
+//! Each command consists of a definition in `commands.txt` and a function that runs it. The `arguments` module
+//! parses the command line against the definition, using Go's flag syntax. The `spec`, `man_pages` and `completions`
+//! modules turn the same definition into help, man pages and shell completions. Commands print through the `output`
+//! module, which escapes terminal control characters.
 //!
-//! Intentional differences from Serf: errors go to standard error, as the last line apart from a hint; `members
-//! -format=json` prints an empty list instead of `null` when no member matches; and tags are sorted by name.
-//! `docs/compatibility.md` has the full list.
+//! Intentional differences from Serf include the following; `docs/compatibility.md` has the full list.
+//!
+//! - Errors go to standard error. The error is the last line, unless a hint follows it.
+//! - `members -format=json` prints an empty list instead of `null` when no member matches.
+//! - Tags are sorted by name.
 
 mod agent;
 mod arguments;
@@ -17,40 +20,39 @@ mod error;
 mod events;
 mod hints;
 mod info;
-mod join_leave;
 mod keys;
-mod manual;
+mod man_pages;
 mod members;
+mod membership;
+mod messages;
 mod outcomes;
 mod output;
 mod reachability;
 mod rpc;
 mod service;
 mod spec;
-mod texts;
 #[cfg(feature = "top")]
 mod top;
 mod why;
 
 #[doc(hidden)]
-pub use spec::{CommandSpec, FlagSpec, Words};
+pub use spec::{CommandSpec, FlagSpec, Positionals};
 
 use std::ffi::OsString;
 use std::process::ExitCode;
 
-use self::arguments::{Arguments, Parsed};
+use self::arguments::{Arguments, ParseOutcome};
 use self::error::{CliError, CommandError, UsageError};
+use self::messages::expand_binary_name;
 use self::output::{print, print_error};
 use self::spec::COMMANDS;
-use self::texts::fill;
-use crate::agent::config::similar;
+use crate::agent::config::similar_names;
 use crate::util::printable;
 
 /// Serf's exit code for an unknown command.
-const UNKNOWN_COMMAND: u8 = 127;
+const UNKNOWN_COMMAND_EXIT_CODE: u8 = 127;
 
-/// Returns a usage error.
-fn wrong<T>(error: impl Into<UsageError>) -> Result<T> {
+fn usage_error<T>(error: impl Into<UsageError>) -> Result<T> {
     Err(CliError::Usage(error.into()))
 }
 
@@ -61,22 +63,24 @@ fn fail<T>(failure: impl Into<CommandError>) -> Result<T> {
 
 type Result<T = (), E = CliError> = std::result::Result<T, E>;
 
-type Run = fn(&Arguments) -> Result;
+type CommandFn = fn(&Arguments) -> Result;
 
-/// Returns a command's function and the prefix for its RPC errors, or `None` if the command is not in this build.
-fn function_of(name: &str) -> Option<(Run, &'static str)> {
-    let function: (Run, &str) = match name {
+/// Returns the function that runs a command and the prefix for the command's RPC errors.
+///
+/// Returns `None` if the command is unknown or its Cargo feature is disabled.
+fn command_entry_point(name: &str) -> Option<(CommandFn, &'static str)> {
+    let entry_point: (CommandFn, &str) = match name {
         "agent" => (agent::run, "Error"),
         #[cfg(feature = "bench")]
         "bench" => (bench::run, "Error"),
         "completions" => (completions::run, "Error"),
         "event" => (events::send_event, "Error sending event"),
-        "force-leave" => (join_leave::force_leave, "Error force leaving"),
+        "force-leave" => (membership::force_leave, "Error force leaving"),
         "info" => (info::info, "Error querying agent"),
-        "join" => (join_leave::join, "Error joining the cluster"),
+        "join" => (membership::join, "Error joining the cluster"),
         "keygen" => (keys::run_keygen, "Error"),
         "keys" => (keys::run, "Error querying agent"),
-        "leave" => (join_leave::leave, "Error leaving"),
+        "leave" => (membership::leave, "Error leaving"),
         "members" => (members::run, "Error retrieving members"),
         "monitor" => (events::monitor, "Error reading from the agent"),
         "query" => (events::query, "Error sending query"),
@@ -84,18 +88,18 @@ fn function_of(name: &str) -> Option<(Run, &'static str)> {
         #[cfg(feature = "dns")]
         "resolve" => (info::resolve, "Error querying agent"),
         "rtt" => (info::rtt, "Error getting coordinates"),
-        "tags" => (join_leave::change_tags, "Error setting tags"),
+        "tags" => (membership::update_tags, "Error setting tags"),
         #[cfg(feature = "top")]
         "top" => (top::run, "Error connecting to Serf agent"),
         "version" => (info::version, "Error"),
         "why" => (why::run, "Error sending query"),
         _ => return None,
     };
-    Some(function)
+    Some(entry_point)
 }
 
-/// Synonyms that users try as commands, with the commands to suggest.
-const OTHER_WORDS: &[(&[&str], &[&str])] = &[
+/// Words that users are likely to try as commands, paired with the real commands to suggest instead.
+const COMMAND_SYNONYMS: &[(&[&str], &[&str])] = &[
     (&["status", "show", "state"], &["members", "info"]),
     (
         &["list", "ls", "nodes", "peers", "ps", "cluster"],
@@ -133,95 +137,110 @@ const OTHER_WORDS: &[(&[&str], &[&str])] = &[
     (&["encrypt", "rotate", "keyring"], &["keys", "keygen"]),
 ];
 
-/// Every command, ordered by name, for tests.
+/// Returns the definition of every command, sorted by name. For tests.
 #[doc(hidden)]
 pub fn commands() -> impl Iterator<Item = &'static CommandSpec> {
     COMMANDS.iter()
 }
 
-/// The definition of the binary itself, for tests.
+/// Returns the top-level definition, which describes the binary instead of a subcommand. For tests.
 #[doc(hidden)]
-pub fn program() -> Option<&'static CommandSpec> {
+pub fn root_command() -> Option<&'static CommandSpec> {
     spec::DEFINITIONS.first()
 }
 
 /// Runs the CLI with the arguments of the current process.
+///
+/// The exit code reports a failure if the output could not be written, even if the command succeeded.
 pub fn main() -> ExitCode {
-    let code = run();
-    match output::unwritten() {
+    let exit_code = run();
+    match output::take_write_error() {
         Some(error) => {
             print_error(&format!("Error: failed to write output: {error}"));
             ExitCode::FAILURE
         }
-        None => code,
+        None => exit_code,
     }
 }
 
+/// Handles the global version and help flags, then dispatches to the command named by the first argument.
 fn run() -> ExitCode {
     let arguments: Vec<OsString> = std::env::args_os().skip(1).collect();
     // Serf accepts these flags anywhere, even among a command's arguments. `completions` is exempt, because its arguments
     // are the command line being completed.
-    let is_version = |argument: &OsString| argument == "-v" || argument == "--version";
-    if arguments.iter().any(is_version) && arguments.iter().all(|word| word != "completions") {
-        info::show_version();
+    let is_version_flag = |argument: &OsString| argument == "-v" || argument == "--version";
+    if arguments.iter().any(is_version_flag)
+        && arguments.iter().all(|argument| argument != "completions")
+    {
+        info::print_version();
         return ExitCode::SUCCESS;
     }
-    let Some((first, rest)) = arguments.split_first() else {
-        print_error(&spec::overview());
-        return ExitCode::from(UNKNOWN_COMMAND);
+    let Some((first_arg, command_args)) = arguments.split_first() else {
+        print_error(&spec::render_overview());
+        return ExitCode::from(UNKNOWN_COMMAND_EXIT_CODE);
     };
     let wants_help = ["-h", "-help", "--help", "help"]
         .iter()
-        .any(|it| first == it);
+        .any(|candidate| first_arg == candidate);
     let Some(name) = (if wants_help {
-        rest.first()
+        command_args.first()
     } else {
-        Some(first)
+        Some(first_arg)
     }) else {
-        print(&spec::overview());
+        print(&spec::render_overview());
         return ExitCode::SUCCESS;
     };
     let name = name.to_string_lossy();
     match COMMANDS.iter().find(|command| command.name == name) {
         Some(command) if wants_help => {
-            print(&spec::page(command));
+            print(&spec::render_help(command));
             ExitCode::SUCCESS
         }
-        Some(command) => run_command(command, rest),
+        Some(command) => run_command(command, command_args),
         None => {
-            let names: Vec<&str> = match OTHER_WORDS
+            let suggested_commands: Vec<&str> = match COMMAND_SYNONYMS
                 .iter()
-                .find(|(words, _)| words.contains(&&*name))
+                .find(|(synonyms, _)| synonyms.contains(&&*name))
             {
-                Some((_, meant)) => meant.to_vec(),
-                None => similar(
+                Some((_, commands)) => commands.to_vec(),
+                None => similar_names(
                     &name,
-                    &COMMANDS.iter().map(|it| it.name).collect::<Vec<_>>(),
+                    &COMMANDS
+                        .iter()
+                        .map(|candidate| candidate.name)
+                        .collect::<Vec<_>>(),
                 ),
             };
-            let advice = texts::did_you_mean(&names, "run `{program} help` for a list of commands");
-            let name = printable::line(&name);
-            print_error(&format!("Unknown command: {name}; {}", fill(&advice)));
-            ExitCode::from(UNKNOWN_COMMAND)
+            let suggestion = messages::did_you_mean(
+                &suggested_commands,
+                "run `{program} help` for a list of commands",
+            );
+            let name = printable::escape_line(&name);
+            print_error(&format!(
+                "Unknown command: {name}; {}",
+                expand_binary_name(&suggestion)
+            ));
+            ExitCode::from(UNKNOWN_COMMAND_EXIT_CODE)
         }
     }
 }
 
+/// Parses the command's arguments, runs the command, and prints any error.
 fn run_command(command: &'static CommandSpec, arguments: &[OsString]) -> ExitCode {
-    let Some((run, what)) = function_of(command.name) else {
-        return ExitCode::from(UNKNOWN_COMMAND);
+    let Some((entry_point, error_prefix)) = command_entry_point(command.name) else {
+        return ExitCode::from(UNKNOWN_COMMAND_EXIT_CODE);
     };
     let result = match arguments::parse(command, arguments) {
-        Ok(Parsed::Help) => {
-            print(&spec::page(command));
+        Ok(ParseOutcome::Help) => {
+            print(&spec::render_help(command));
             return ExitCode::SUCCESS;
         }
-        Ok(Parsed::Arguments(arguments)) => {
-            // The agent writes its warnings to its log instead.
-            for warning in arguments.warnings.iter().filter(|_| !command.is_service()) {
+        Ok(ParseOutcome::Arguments(arguments)) => {
+            // The agent is skipped here because it writes these warnings to its log.
+            for warning in arguments.warnings.iter().filter(|_| !command.is_agent()) {
                 print_error(&format!("Warning: {warning}"));
             }
-            run(&arguments)
+            entry_point(&arguments)
         }
         Err(error) => Err(error),
     };
@@ -231,11 +250,11 @@ fn run_command(command: &'static CommandSpec, arguments: &[OsString]) -> ExitCod
             print_error(&format!(
                 "{}\n{}",
                 spec::usage(command),
-                fill(&error.to_string())
+                expand_binary_name(&error.to_string())
             ));
         }
         Err(CliError::Failed(failure)) => print_error(&failure.render()),
-        Err(CliError::Client(error)) => print_error(&rpc::call_failed(what)(error).render()),
+        Err(CliError::Client(error)) => print_error(&rpc::rpc_error(error_prefix)(error).render()),
         Err(CliError::Said) => {}
         Err(CliError::Code(code)) => return ExitCode::from(code),
     }

@@ -1,7 +1,9 @@
-//! The output of commands.
+//! Terminal output for commands: printing, JSON, tables and the progress line.
 //!
-//! The reader of standard output may close it early, which is normal. Any other failure to write is kept, as on a full disk, and
-//! makes the program fail at its end: see [`unwritten`]. Text from other nodes can't act on the terminal: see [`printable`].
+//! A broken pipe on standard output is not an error, because readers such as `head` close the pipe early. Any other
+//! write error, such as a full disk, is recorded and makes the process exit with a failure; see
+//! [`take_write_error`]. Control characters are escaped with [`printable`], so text from other nodes cannot control
+//! the terminal.
 
 use std::borrow::Cow;
 use std::io::{IsTerminal, Write};
@@ -17,53 +19,64 @@ use super::{Result, fail, printable};
 use crate::client::{Client, ClientError, Pending};
 use crate::util::lossless;
 
-/// Most names listed in a sentence.
-const NAMES_MAX: usize = 16;
+/// Maximum number of names listed in one message.
+const LISTED_NAMES_MAX: usize = 16;
 
-/// Prints one or more lines.
+/// Prints `text` and a newline to standard output.
 pub(super) fn print(text: &str) {
-    print_after("", text);
+    print_with_escape("", text);
 }
 
-/// Why standard output did not take everything.
-static FAILURE: Mutex<Option<std::io::Error>> = Mutex::new(None);
+/// The last write error on standard output, other than a broken pipe.
+static WRITE_ERROR: Mutex<Option<std::io::Error>> = Mutex::new(None);
 
-/// Prints one or more lines after this text, which may act on the terminal. Returns whether that worked: if not, commands that run
-/// without end have to end.
-pub(super) fn print_after(control: &str, text: &str) -> bool {
-    let mut out = std::io::stdout().lock();
-    let line = writeln!(out, "{control}{}", printable::text(text));
-    let error = line.and_then(|()| out.flush()).err();
+/// Prints `escape_sequence` verbatim, followed by the escaped `text` and a newline.
+///
+/// Returns `false` if the write failed, in which case a streaming command must exit.
+pub(super) fn print_with_escape(escape_sequence: &str, text: &str) -> bool {
+    let mut stdout = std::io::stdout().lock();
+    let result = writeln!(
+        stdout,
+        "{escape_sequence}{}",
+        printable::escape_multiline(text)
+    );
+    let error = result.and_then(|()| stdout.flush()).err();
     let is_written = error.is_none();
     if let Some(error) = error.filter(|error| error.kind() != std::io::ErrorKind::BrokenPipe) {
-        *FAILURE.lock().unwrap_or_else(PoisonError::into_inner) = Some(error);
+        *WRITE_ERROR.lock().unwrap_or_else(PoisonError::into_inner) = Some(error);
     }
     is_written
 }
 
-/// The error because of which a part of the output is missing.
-pub(super) fn unwritten() -> Option<std::io::Error> {
-    FAILURE
+/// Returns and clears the error that left the output incomplete, if any.
+pub(super) fn take_write_error() -> Option<std::io::Error> {
+    WRITE_ERROR
         .lock()
         .unwrap_or_else(PoisonError::into_inner)
         .take()
 }
 
-/// Whether standard output is still open at the other end. A command learns of it by writing, but may have nothing to write.
-pub(super) fn is_read() -> bool {
-    let out = std::io::stdout();
-    let mut polled = [PollFd::new(&out, PollFlags::empty())];
-    let looked = poll(&mut polled, Some(&Timespec::default()));
-    let [polled] = polled;
-    looked.is_err() || !polled.revents().intersects(PollFlags::ERR | PollFlags::HUP)
+/// Whether the reader still has standard output open. This lets an idle command detect a closed pipe without
+/// writing.
+pub(super) fn is_stdout_open() -> bool {
+    let stdout = std::io::stdout();
+    // `poll` always reports `ERR` and `HUP`, so no events are requested. The zero timeout makes the call
+    // non-blocking.
+    let mut poll_fds = [PollFd::new(&stdout, PollFlags::empty())];
+    let poll_result = poll(&mut poll_fds, Some(&Timespec::default()));
+    let [poll_fds] = poll_fds;
+    poll_result.is_err()
+        || !poll_fds
+            .revents()
+            .intersects(PollFlags::ERR | PollFlags::HUP)
 }
 
-/// Prints one or more lines on standard error.
+/// Prints `text` and a newline to standard error.
 pub(super) fn print_error(text: &str) {
-    let _ = writeln!(std::io::stderr(), "{}", printable::text(text));
+    let _ = writeln!(std::io::stderr(), "{}", printable::escape_multiline(text));
 }
 
-/// The format of the output.
+/// The output format selected by `-format`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Format {
     Text,
@@ -71,9 +84,9 @@ pub(super) enum Format {
 }
 
 impl Format {
-    /// The format that `-format` selects.
-    pub(super) fn of(arguments: &Arguments) -> Result<Self> {
-        match arguments.given("format") {
+    /// Parses the `-format` flag.
+    pub(super) fn from_arguments(arguments: &Arguments) -> Result<Self> {
+        match arguments.value("format") {
             None | Some("text") => Ok(Self::Text),
             Some("json") => Ok(Self::Json),
             Some(other) => fail(CommandError::OutputFormat(other.to_owned())),
@@ -81,58 +94,68 @@ impl Format {
     }
 }
 
-/// JSON with Go's indentation and escapes.
+/// Serializes `value` as JSON with Go's indentation and escapes.
 pub(super) fn to_json(value: &impl Serialize) -> Result<String> {
     let json = serde_json::to_string_pretty(value);
-    json.map(|json| escaped(&json))
+    json.map(|json| escape_json(&json))
         .map_err(|error| CommandError::Json(error).into())
 }
 
-/// JSON on one line.
+/// Serializes `value` as single-line JSON with Go's escapes.
 pub(super) fn to_json_line(value: &impl Serialize) -> Result<String> {
     let json = serde_json::to_string(value);
-    json.map(|json| escaped(&json))
+    json.map(|json| escape_json(&json))
         .map_err(|error| CommandError::Json(error).into())
 }
 
-/// Escapes the characters that Go escapes for HTML, and those that JSON allows but a terminal would obey. Outside of
-/// texts there are none of them.
-fn escaped(json: &str) -> String {
-    let mut out = String::with_capacity(json.len());
+/// Escapes the characters that Go's JSON encoder escapes for HTML safety, as well as the terminal control characters
+/// that JSON permits unescaped. Bytes that are not valid UTF-8 become U+FFFD.
+///
+/// These characters occur only inside string literals, so the JSON does not need to be parsed.
+fn escape_json(json: &str) -> String {
+    let mut escaped = String::with_capacity(json.len());
     for chunk in lossless::to_bytes(json).utf8_chunks() {
         for char in chunk.valid().chars() {
-            let is_escaped = matches!(char, '<' | '>' | '&' | '\u{2028}' | '\u{2029}')
-                || char != '\n' && printable::is_control(char)
-                // These stand for bytes that are not UTF-8, so they can't be printed as they are.
-                || lossless::byte_of(char).is_some();
-            if is_escaped {
-                let mut units = [0; 2];
-                let units = char.encode_utf16(&mut units).iter();
-                out.extend(units.map(|unit| format!("\\u{unit:04x}")));
+            let needs_escape = matches!(char, '<' | '>' | '&' | '\u{2028}' | '\u{2029}')
+                || char != '\n' && printable::is_terminal_control(char)
+                // The `lossless` encoding reserves these code points for raw bytes, so they cannot be printed
+                // verbatim.
+                || lossless::unescape_char(char).is_some();
+            if needs_escape {
+                let mut utf16_units = [0; 2];
+                let utf16_units = char.encode_utf16(&mut utf16_units).iter();
+                escaped.extend(utf16_units.map(|unit| format!("\\u{unit:04x}")));
             } else {
-                out.push(char);
+                escaped.push(char);
             }
         }
-        out.extend(chunk.invalid().iter().map(|_| "\\ufffd"));
+        escaped.extend(chunk.invalid().iter().map(|_| "\\ufffd"));
     }
-    out
+    escaped
 }
 
-/// The first of these names, and the number of the others.
-pub(super) fn some_names<'a>(names: impl ExactSizeIterator<Item = &'a str>) -> String {
-    let more = names.len().saturating_sub(NAMES_MAX);
-    let named: Vec<_> = names.take(NAMES_MAX).map(printable::line).collect();
-    match more {
-        0 => named.join(", "),
-        more => format!("{} and {more} more", named.join(", ")),
+/// Joins up to `LISTED_NAMES_MAX` names with commas, and abbreviates the rest as "and N more".
+pub(super) fn summarize_names<'a>(names: impl ExactSizeIterator<Item = &'a str>) -> String {
+    let omitted_count = names.len().saturating_sub(LISTED_NAMES_MAX);
+    let listed: Vec<_> = names
+        .take(LISTED_NAMES_MAX)
+        .map(printable::escape_line)
+        .collect();
+    match omitted_count {
+        0 => listed.join(", "),
+        omitted_count => format!("{} and {omitted_count} more", listed.join(", ")),
     }
 }
 
 /// Aligns rows in columns, two spaces apart, without trailing spaces. Each row stays on one line.
-pub(super) fn columns(rows: &[Vec<String>]) -> String {
+pub(super) fn format_columns(rows: &[Vec<String>]) -> String {
     let rows: Vec<Vec<Cow<'_, str>>> = rows
         .iter()
-        .map(|row| row.iter().map(|cell| printable::line(cell)).collect())
+        .map(|row| {
+            row.iter()
+                .map(|cell| printable::escape_line(cell))
+                .collect()
+        })
         .collect();
     let mut widths: Vec<usize> = Vec::new();
     for row in &rows {
@@ -141,48 +164,48 @@ pub(super) fn columns(rows: &[Vec<String>]) -> String {
             *width = (*width).max(cell.chars().count());
         }
     }
-    let line = |row: &Vec<Cow<'_, str>>| {
+    let format_row = |row: &Vec<Cow<'_, str>>| {
         let cells = row
             .iter()
             .zip(&widths)
             .map(|(cell, width)| format!("{cell:<width$}"));
         cells.collect::<Vec<_>>().join("  ").trim_end().to_owned()
     };
-    rows.iter().map(line).collect::<Vec<_>>().join("\n")
+    rows.iter().map(format_row).collect::<Vec<_>>().join("\n")
 }
 
-/// Time between updates of the line.
-const TICK: Duration = Duration::from_millis(500);
+const PROGRESS_INTERVAL: Duration = Duration::from_millis(500);
 /// Moves the cursor to the start of the line and clears it.
-const CLEAR: &str = "\r\x1b[K";
+const CLEAR_LINE: &str = "\r\x1b[K";
 
-/// A line that says what the command is waiting for, and for how long.
+/// A status line on standard error that shows what the command is waiting for and the elapsed time. The line is
+/// erased on drop.
 pub(super) struct Progress {
-    start: Instant,
-    /// Whether standard error is a terminal.
+    started_at: Instant,
+    /// The line is drawn only if standard error is a terminal.
     is_visible: bool,
 }
 
 impl Progress {
     pub(super) fn new() -> Self {
         Self {
-            start: Instant::now(),
+            started_at: Instant::now(),
             is_visible: std::io::stderr().is_terminal(),
         }
     }
 
-    /// Shows the line.
-    pub(super) fn show(&self, what: &str) {
+    /// Redraws the status line.
+    pub(super) fn show(&self, activity: &str) {
         if self.is_visible {
-            let seconds = self.start.elapsed().as_secs();
-            write(&format!("{CLEAR}{what}… {seconds} s"));
+            let seconds = self.started_at.elapsed().as_secs();
+            write_progress(&format!("{CLEAR_LINE}{activity}… {seconds} s"));
         }
     }
 
-    /// Removes the line, so that something else can be printed.
+    /// Erases the status line. Call this before printing other output.
     pub(super) fn clear(&self) {
         if self.is_visible {
-            write(CLEAR);
+            write_progress(CLEAR_LINE);
         }
     }
 }
@@ -193,25 +216,27 @@ impl Drop for Progress {
     }
 }
 
-/// Waits for an answer without a time limit, as Serf does, and shows the progress.
-pub(super) fn wait_for<T>(
+/// Waits for a response while showing a status line. As in Serf, there is no timeout.
+pub(super) fn wait_with_progress<T>(
     client: &mut Client,
     pending: &Pending<T>,
-    what: &str,
+    activity: &str,
 ) -> Result<T, ClientError> {
     let progress = Progress::new();
     loop {
-        progress.show(what);
-        if let Some(answer) = client.next(pending, Some(TICK))? {
-            return Ok(answer);
+        progress.show(activity);
+        if let Some(response) = client.next(pending, Some(PROGRESS_INTERVAL))? {
+            return Ok(response);
         }
     }
 }
 
-/// The progress is optional, so errors do not matter.
-fn write(text: &str) {
-    let mut out = std::io::stderr().lock();
-    let _ = out.write_all(text.as_bytes()).and_then(|()| out.flush());
+/// Writes to standard error. Errors are ignored because the status line is cosmetic.
+fn write_progress(text: &str) {
+    let mut stderr = std::io::stderr().lock();
+    let _ = stderr
+        .write_all(text.as_bytes())
+        .and_then(|()| stderr.flush());
 }
 
 #[cfg(test)]
@@ -221,15 +246,18 @@ mod tests {
     #[test]
     fn json_is_escaped_and_indented_as_in_go() {
         let value = serde_json::json!({"a": [1, "<b>&\"\n"], "z": {}, "y": []});
-        let text = "{\n  \"a\": [\n    1,\n    \"\\u003cb\\u003e\\u0026\\\"\\n\"\n  ],\n  \"y\": [],\n  \"z\": {}\n}";
-        assert_eq!(to_json(&value).unwrap(), text);
+        let expected = "{\n  \"a\": [\n    1,\n    \"\\u003cb\\u003e\\u0026\\\"\\n\"\n  ],\n  \"y\": [],\n  \"z\": {}\n}";
+        assert_eq!(to_json(&value).unwrap(), expected);
     }
 
     #[test]
-    fn json_has_nothing_for_a_terminal() {
+    fn json_escapes_terminal_control_characters() {
         let raw = "\x1b]52;c;aGk=\x07\u{9b}2J\x7f\u{202e}";
         for json in [to_json(&raw).unwrap(), to_json_line(&raw).unwrap()] {
-            assert!(!json.chars().any(printable::is_control), "{json:?}");
+            assert!(
+                !json.chars().any(printable::is_terminal_control),
+                "{json:?}"
+            );
             assert_eq!(serde_json::from_str::<String>(&json).unwrap(), raw);
         }
     }
@@ -237,8 +265,9 @@ mod tests {
     #[test]
     fn columns_are_as_wide_as_their_widest_cell() {
         let rows = [["a", "bb", ""], ["ccc", "d", "e"]].map(|row| row.map(str::to_owned).to_vec());
-        assert_eq!(columns(&rows), "a    bb\nccc  d   e");
-        let forged = [["n1\nn2", "x"], ["n3", "y"]].map(|row| row.map(str::to_owned).to_vec());
-        assert_eq!(columns(&forged), "n1\\nn2  x\nn3      y");
+        assert_eq!(format_columns(&rows), "a    bb\nccc  d   e");
+        let rows_with_newline =
+            [["n1\nn2", "x"], ["n3", "y"]].map(|row| row.map(str::to_owned).to_vec());
+        assert_eq!(format_columns(&rows_with_newline), "n1\\nn2  x\nn3      y");
     }
 }

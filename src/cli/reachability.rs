@@ -1,4 +1,8 @@
 //! `reachability`: checks whether every live member receives a query and can acknowledge it.
+//!
+//! The command sends Serf's internal ping query and compares the acks with the member list. It fails if the number
+//! of acks differs from the number of live members, if two nodes ack under the same name, or if a node reports a
+//! path that works over only one of UDP and TCP.
 
 use std::collections::BTreeSet;
 use std::ops::ControlFlow;
@@ -6,14 +10,14 @@ use std::time::Instant;
 
 use super::arguments::Arguments;
 use super::output::{Progress, print};
-use super::printable::line;
-use super::rpc::{ask, call_failed, connect};
+use super::printable::escape_line;
+use super::rpc::{connect, rpc_error, run_query};
 use super::{CliError, Result};
 use crate::client::QueryReply;
 use crate::model::{MemberStatus, QueryRequest};
 use crate::why::PING_QUERY;
 
-const WHAT_TO_CHECK: &str = "
+const TROUBLESHOOTING_TIPS: &str = "
 Check that:
 * every node can reach every other node at its gossip address and port
 * addresses set with -advertise are routed to the right node
@@ -21,84 +25,96 @@ Check that:
 * firewalls allow both TCP and UDP on the gossip port";
 
 pub(super) fn run(arguments: &Arguments) -> Result {
-    let verbose = arguments.is_on("verbose");
+    let is_verbose = arguments.is_enabled("verbose");
     let mut client = connect(arguments)?;
     let members = client
         .members()
-        .map_err(call_failed("Error getting members"))?;
-    let live = members
+        .map_err(rpc_error("Error getting members"))?;
+    let live_names = members
         .iter()
         .filter(|member| member.status == MemberStatus::Alive);
-    let live: BTreeSet<&str> = live.map(|member| &*member.name).collect();
-    let (total, alive) = (members.len(), live.len());
-    print(&format!("Total members: {total}, live members: {alive}"));
+    let live_names: BTreeSet<&str> = live_names.map(|member| &*member.name).collect();
+    let (total, live_count) = (members.len(), live_names.len());
+    print(&format!(
+        "Total members: {total}, live members: {live_count}"
+    ));
     print("Starting reachability test...");
     let request = QueryRequest {
         name: PING_QUERY.to_owned(),
         request_ack: true,
         ..QueryRequest::default()
     };
-    let start = Instant::now();
-    let mut last = start;
+    let started_at = Instant::now();
+    let mut last_ack_at = started_at;
     let progress = Progress::new();
-    let answers = ask(&mut client, &request, |reply, answers| {
+    let replies = run_query(&mut client, &request, |reply, replies| {
         if let Some(QueryReply::Ack { from }) = reply {
             progress.clear();
-            last = Instant::now();
-            if verbose {
-                print(&format!("\tAck from '{}'", line(from)));
+            last_ack_at = Instant::now();
+            if is_verbose {
+                print(&format!("\tAck from '{}'", escape_line(from)));
             }
-            if answers.acks.get(from).is_some_and(|acks| *acks > 1) {
-                print(&format!("Duplicate response from '{}'", line(from)));
+            if replies
+                .acks
+                .get(from)
+                .is_some_and(|ack_count| *ack_count > 1)
+            {
+                print(&format!("Duplicate response from '{}'", escape_line(from)));
             }
         }
-        let heard = answers.acks.len();
-        progress.show(&format!("{heard} of {alive} live members have responded"));
+        let acked_node_count = replies.acks.len();
+        progress.show(&format!(
+            "{acked_node_count} of {live_count} live members have responded"
+        ));
         ControlFlow::Continue(())
     })?;
     drop(progress);
-    if verbose {
-        let (total, to_last) = (start.elapsed().as_secs_f64(), (last - start).as_secs_f64());
+    if is_verbose {
+        let (total, last_ack_secs) = (
+            started_at.elapsed().as_secs_f64(),
+            (last_ack_at - started_at).as_secs_f64(),
+        );
         print(&format!(
-            "Query time: {total:.2} sec, time to last response: {to_last:.2} sec"
+            "Query time: {total:.2} sec, time to last response: {last_ack_secs:.2} sec"
         ));
     }
-    let acks: usize = answers.acks.values().sum();
-    let has_duplicates = acks > answers.acks.len();
+    let ack_count: usize = replies.acks.values().sum();
+    let has_duplicates = ack_count > replies.acks.len();
     if has_duplicates {
         print("Several nodes have the same name. Give each node a unique name (-node).");
     }
-    let from_whom: BTreeSet<&str> = answers.acks.keys().map(String::as_str).collect();
-    let list = |names: &BTreeSet<&str>, than: &BTreeSet<&str>| {
+    let acked_names: BTreeSet<&str> = replies.acks.keys().map(String::as_str).collect();
+    let print_difference = |names: &BTreeSet<&str>, excluded: &BTreeSet<&str>| {
         names
-            .difference(than)
-            .for_each(|name| print(&format!("\t{}", line(name))));
+            .difference(excluded)
+            .for_each(|name| print(&format!("\t{}", escape_line(name))));
     };
-    if acks > alive {
+    if ack_count > live_count {
         print("Received more acks than live nodes! Acks from non-live nodes:");
-        list(&from_whom, &live);
+        print_difference(&acked_names, &live_names);
         print(&format!(
-            "Some members responded even though they are marked as failed. This can be caused by misconfiguration or packet loss.\n{WHAT_TO_CHECK}"
+            "Some members responded even though they are marked as failed. This can be caused by misconfiguration or packet loss.\n{TROUBLESHOOTING_TIPS}"
         ));
-    } else if acks < alive {
+    } else if ack_count < live_count {
         print("Received less acks than live nodes! Missing acks from:");
-        list(&live, &from_whom);
+        print_difference(&live_names, &acked_names);
         print(&format!(
-            "Either the query did not reach these members, or their acks were lost.\n{WHAT_TO_CHECK}"
+            "Either the query did not reach these members, or their acks were lost.\n{TROUBLESHOOTING_TIPS}"
         ));
     } else {
         print("Successfully contacted all live nodes");
     }
-    if !answers.responses.is_empty() {
+    // A node responds to the ping, in addition to its ack, only to report such a partly blocked path.
+    if !replies.responses.is_empty() {
         print(
             "Some nodes can communicate over only UDP or only TCP. Check firewalls and routers on these paths:",
         );
     }
-    for (from, paths) in &answers.responses {
+    for (from, paths) in &replies.responses {
         let paths = String::from_utf8_lossy(paths);
-        print(&format!("\t{}", line(&format!("{from}: {paths}"))));
+        print(&format!("\t{}", escape_line(&format!("{from}: {paths}"))));
     }
-    if acks == alive && !has_duplicates && answers.responses.is_empty() {
+    if ack_count == live_count && !has_duplicates && replies.responses.is_empty() {
         Ok(())
     } else {
         Err(CliError::Said)

@@ -1,5 +1,5 @@
-//! What all commands that talk to an agent share: flags, connection, queries, and hints after errors, which say what to do next
-//! on a line below Serf's text.
+//! Helpers shared by the commands that use RPC: connecting, running queries, handling signals, and adding hints to
+//! errors.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ffi::{OsStr, OsString};
@@ -13,71 +13,69 @@ use signal_hook::consts::SIGINT;
 
 use super::arguments::Arguments;
 use super::error::{CommandError, UsageError};
-use super::{Result, fail, wrong};
+use super::{Result, fail, usage_error};
 use crate::client::{Client, ClientError, Options, QueryReply};
 use crate::model::{QueryOutcome, QueryRequest};
 use crate::util::lossless;
 use crate::util::secret::Secret;
 use crate::util::sort;
 
-/// Address and auth key of the agent, from the flags or the environment.
-pub(super) fn options(arguments: &Arguments) -> Result<Options> {
-    let variable = |name: &str| std::env::var(name).ok().filter(|text| !text.is_empty());
-    let given = |name: &str| arguments.given(name).map(str::to_owned);
-    let address = given("rpc-addr").or_else(|| variable("SERF_RPC_ADDR"));
+/// Returns the agent's RPC address and auth token, from flags or else from the environment.
+pub(super) fn client_options(arguments: &Arguments) -> Result<Options> {
+    let env_var = |name: &str| std::env::var(name).ok().filter(|value| !value.is_empty());
+    let flag_value = |name: &str| arguments.value(name).map(str::to_owned);
+    let address = flag_value("rpc-addr").or_else(|| env_var("SERF_RPC_ADDR"));
     let address = address.as_deref().unwrap_or("127.0.0.1:7373");
-    let key = given("rpc-auth").or_else(|| variable("SERF_RPC_AUTH"));
-    let key = Secret::from(key.unwrap_or_default());
+    let auth_token = flag_value("rpc-auth").or_else(|| env_var("SERF_RPC_AUTH"));
+    let auth_token = Secret::from(auth_token.unwrap_or_default());
     match address.parse() {
-        Ok(address) => Ok(Options::new(address).auth_key(key.as_str())),
+        Ok(address) => Ok(Options::new(address).auth_key(auth_token.as_str())),
         Err(error) => fail(CommandError::RpcAddress(error)),
     }
 }
 
 /// Connects to the agent that the flags or the environment select.
 pub(super) fn connect(arguments: &Arguments) -> Result<Client> {
-    let client = Client::connect(&options(arguments)?);
-    Ok(client.map_err(call_failed("Error connecting to Serf agent"))?)
+    let client = Client::connect(&client_options(arguments)?);
+    Ok(client.map_err(rpc_error("Error connecting to Serf agent"))?)
 }
 
-/// The nodes that were here before the agent started, and have not come back.
-pub(super) fn missing(client: &mut Client) -> Result<BTreeSet<String>> {
-    let mut stats = client
-        .stats()
-        .map_err(call_failed("Error querying agent"))?;
-    let missing = stats.remove("missing").into_iter().flatten();
-    // The others are suspected by somebody.
-    let missing = missing.filter(|(_, from)| from == "from=");
-    Ok(missing.map(|(name, _)| name).collect())
+/// Returns the nodes that were members before the agent restarted and have not rejoined.
+pub(super) fn fetch_unrejoined_nodes(client: &mut Client) -> Result<BTreeSet<String>> {
+    let mut stats = client.stats().map_err(rpc_error("Error querying agent"))?;
+    let unrejoined_nodes = stats.remove("missing").into_iter().flatten();
+    // The `missing` section also lists suspected members, as `from=NODE` with the node that suspects them. Only
+    // entries with an empty `from` have not rejoined.
+    let unrejoined_nodes = unrejoined_nodes.filter(|(_, details)| details == "from=");
+    Ok(unrejoined_nodes.map(|(name, _)| name).collect())
 }
 
-/// The name of the agent's node.
-pub(super) fn own_name(client: &mut Client) -> Result<String> {
-    let stats = client
-        .stats()
-        .map_err(call_failed("Error querying agent"))?;
+/// Returns the agent's node name.
+pub(super) fn fetch_local_name(client: &mut Client) -> Result<String> {
+    let stats = client.stats().map_err(rpc_error("Error querying agent"))?;
     let name = stats.get("agent").and_then(|agent| agent.get("name"));
     Ok(name.cloned().ok_or(CommandError::MissingNodeName)?)
 }
 
-/// The name, and the payload if there is one. Both may contain any bytes.
+/// Parses the name and optional payload of an event or query. Both may contain any bytes. `subject` starts the error
+/// message for a missing name, as in "An event".
 ///
-/// Flag parsing stops at the name, so a filter after it would become the payload and every node would receive the message.
-/// That is rejected, unless `--` marks the payload as intended.
-pub(super) fn name_and_payload(
+/// Flag parsing stops at the name, so a filter such as `-node=a` after the name would silently become the payload,
+/// and every node would receive the message. Such a payload is rejected unless `--` precedes it.
+pub(super) fn parse_name_and_payload(
     arguments: &Arguments,
-    what: &'static str,
+    subject: &'static str,
 ) -> Result<(String, Option<Vec<u8>>)> {
-    let (name, payload) = match &arguments.words[..] {
-        [] => return wrong(UsageError::MissingName(what)),
+    let (name, payload) = match &arguments.positionals[..] {
+        [] => return usage_error(UsageError::MissingName(subject)),
         [name] => (name, None),
         [name, separator, payload] if separator == "--" => (name, Some(payload)),
         [_, flag, ..] | [_, _, flag, ..] if !arguments.has_separator && is_targeting_flag(flag) => {
-            return wrong(UsageError::FlagAfterName(flag.clone()));
+            return usage_error(UsageError::FlagAfterName(flag.clone()));
         }
         [name, payload] => (name, Some(payload)),
         _ => {
-            return wrong(UsageError::SeveralPayloads);
+            return usage_error(UsageError::SeveralPayloads);
         }
     };
     let name = lossless::from_bytes(name.as_bytes()).into_owned();
@@ -85,48 +83,49 @@ pub(super) fn name_and_payload(
 }
 
 /// Whether an argument looks like `-node`, `-tag` or `-outcomes`, in the singular or the plural.
-fn is_targeting_flag(word: &OsStr) -> bool {
-    let word = word.to_string_lossy().to_ascii_lowercase();
-    let name = word.split('=').next().unwrap_or_default();
-    let bare = name.trim_start_matches('-').trim_end_matches('s');
-    name.starts_with('-') && matches!(bare, "node" | "tag" | "outcome")
+fn is_targeting_flag(arg: &OsStr) -> bool {
+    let arg = arg.to_string_lossy().to_ascii_lowercase();
+    let name = arg.split('=').next().unwrap_or_default();
+    let singular = name.trim_start_matches('-').trim_end_matches('s');
+    name.starts_with('-') && matches!(singular, "node" | "tag" | "outcome")
 }
 
-/// Largest amount of answers that one command keeps, in bytes.
-const BYTES_MAX: usize = 64 * 1024 * 1024;
-/// Memory for an answer in addition to its bytes.
-const OVERHEAD: usize = 96;
-/// How often a command that waits looks for a change, or for an interrupt by the user.
-pub(super) const LOOK_UP: Duration = Duration::from_millis(100);
+/// Memory limit for the replies to one query.
+const REPLY_BYTES_MAX: usize = 64 * 1024 * 1024;
+/// Estimated memory per reply, in addition to its content.
+const REPLY_OVERHEAD_BYTES: usize = 96;
+/// How often a waiting command checks for changes and signals.
+pub(super) const POLL_INTERVAL: Duration = Duration::from_millis(100);
 
-/// A flag that an interrupt by the user sets.
-pub(super) fn watch_interrupt() -> Result<Arc<AtomicBool>> {
-    watch_signals(&[SIGINT])
+/// Returns a flag that is set on SIGINT.
+pub(super) fn register_interrupt_flag() -> Result<Arc<AtomicBool>> {
+    register_signal_flag(&[SIGINT])
 }
 
-/// A flag that these signals set. `timeout` sends each twice, so a second one means nothing else.
-pub(super) fn watch_signals(signals: &[i32]) -> Result<Arc<AtomicBool>> {
-    let arrived = Arc::new(AtomicBool::new(false));
+/// Returns a flag that is set by any of `signals`. A repeated signal does not force an exit, because `timeout(1)`
+/// sends each signal twice.
+pub(super) fn register_signal_flag(signals: &[i32]) -> Result<Arc<AtomicBool>> {
+    let signaled = Arc::new(AtomicBool::new(false));
     for signal in signals {
-        signal_hook::flag::register(*signal, Arc::clone(&arrived))
+        signal_hook::flag::register(*signal, Arc::clone(&signaled))
             .map_err(CommandError::Signals)?;
     }
-    Ok(arrived)
+    Ok(signaled)
 }
 
-/// The answers to a query. They are bounded, so that an agent can't fill the memory.
+/// The replies to a query, bounded by `REPLY_BYTES_MAX` so that an agent cannot exhaust memory.
 #[derive(Debug, Default)]
 pub(super) struct QueryReplies {
-    /// Nodes that have received the query, and how many times they said so.
+    /// The number of acks from each node.
     pub(super) acks: BTreeMap<String, usize>,
-    /// Nodes that have answered, with their answers.
+    /// The response payload from each node.
     pub(super) responses: BTreeMap<String, Vec<u8>>,
     /// The targeted nodes, if outcomes were requested.
     pub(super) targets: Vec<String>,
-    /// The outcomes by node. For a plain query, these are only failures.
+    /// The outcome for each node. Unless outcomes were requested, the agent reports only failures.
     pub(super) outcomes: BTreeMap<String, QueryOutcome>,
-    /// Memory of all of them, in bytes.
-    bytes: usize,
+    /// Estimated memory used by all replies.
+    size_bytes: usize,
 }
 
 impl QueryReplies {
@@ -142,8 +141,9 @@ impl QueryReplies {
         })
     }
 
-    fn add(&mut self, reply: &QueryReply) -> Result {
-        let bytes = match reply {
+    /// Records a reply. Fails once the replies exceed `REPLY_BYTES_MAX` in total.
+    fn record(&mut self, reply: &QueryReply) -> Result {
+        let size_bytes = match reply {
             QueryReply::Done => return Ok(()),
             QueryReply::Targets { nodes } => {
                 self.targets.clone_from(nodes);
@@ -162,38 +162,47 @@ impl QueryReplies {
                 from.len() + payload.len()
             }
         };
-        self.bytes += bytes + OVERHEAD;
-        if self.bytes <= BYTES_MAX {
+        self.size_bytes += size_bytes + REPLY_OVERHEAD_BYTES;
+        if self.size_bytes <= REPLY_BYTES_MAX {
             return Ok(());
         }
-        fail(CommandError::RepliesTooLarge { limit: BYTES_MAX })
+        fail(CommandError::RepliesTooLarge {
+            limit: REPLY_BYTES_MAX,
+        })
     }
 }
 
-/// Sends a query, and collects the answers until it is over, or `handle` has enough. That gets each reply, and `None` when the
-/// query was sent and while there is no reply.
-pub(super) fn ask(
+/// Sends a query and collects its replies until the query completes. Fails on SIGINT.
+///
+/// `on_reply` receives each reply together with all replies so far. It is also called with `None` right after the
+/// query is sent and on each poll timeout, so that it can report progress. Returning `Break` stops the collection
+/// early.
+pub(super) fn run_query(
     client: &mut Client,
     request: &QueryRequest,
-    mut handle: impl FnMut(Option<&QueryReply>, &QueryReplies) -> ControlFlow<()>,
+    mut on_reply: impl FnMut(Option<&QueryReply>, &QueryReplies) -> ControlFlow<()>,
 ) -> Result<QueryReplies> {
-    let interrupted = watch_interrupt()?;
-    let replies = client.query(request)?;
-    let (mut answers, mut reply) = (QueryReplies::default(), None);
+    let interrupted = register_interrupt_flag()?;
+    let subscription = client.query(request)?;
+    let (mut collected_replies, mut reply) = (QueryReplies::default(), None);
     while !interrupted.load(Ordering::Relaxed) {
-        reply.as_ref().map_or(Ok(()), |reply| answers.add(reply))?;
-        if reply == Some(QueryReply::Done) || handle(reply.as_ref(), &answers).is_break() {
-            return Ok(answers);
+        reply
+            .as_ref()
+            .map_or(Ok(()), |reply| collected_replies.record(reply))?;
+        if reply == Some(QueryReply::Done)
+            || on_reply(reply.as_ref(), &collected_replies).is_break()
+        {
+            return Ok(collected_replies);
         }
-        reply = client.next(&replies, Some(LOOK_UP))?;
+        reply = client.next(&subscription, Some(POLL_INTERVAL))?;
     }
     fail(CommandError::Interrupted)
 }
 
-/// Turns an error of a call to the agent into one of the command: `what` failed, with a hint.
-pub(super) fn call_failed(what: &str) -> impl Fn(ClientError) -> CommandError {
+/// Returns a function that converts an RPC error into a command failure with `error_prefix` and a hint.
+pub(super) fn rpc_error(error_prefix: &str) -> impl Fn(ClientError) -> CommandError {
     move |source| CommandError::Rpc {
-        context: what.to_owned(),
+        context: error_prefix.to_owned(),
         source,
     }
 }
@@ -205,20 +214,23 @@ mod tests {
     use super::*;
 
     #[test]
-    fn every_error_of_the_client_says_what_to_do() {
-        let connect = |address: &str, errno: Errno| ClientError::Connect {
+    fn client_errors_have_hints() {
+        let connect_error = |address: &str, errno: Errno| ClientError::Connect {
             address: address.parse().unwrap(),
             source: errno.into(),
         };
-        for (error, part) in [
+        for (error, expected_hint) in [
             (
-                connect("127.0.0.1:1", Errno::CONNREFUSED),
+                connect_error("127.0.0.1:1", Errno::CONNREFUSED),
                 "`serfling agent`",
             ),
-            (connect("unix:/nowhere", Errno::NOENT), "`serfling agent`"),
-            (connect("unix:/x", Errno::ACCESS), "agent's user"),
-            (connect("10.0.0.1:1", Errno::TIMEDOUT), "firewall"),
-            (connect("zz:1", Errno::INVAL), "host:port"),
+            (
+                connect_error("unix:/nowhere", Errno::NOENT),
+                "`serfling agent`",
+            ),
+            (connect_error("unix:/x", Errno::ACCESS), "agent's user"),
+            (connect_error("10.0.0.1:1", Errno::TIMEDOUT), "firewall"),
+            (connect_error("zz:1", Errno::INVAL), "host:port"),
             (ClientError::Timeout, "check its log"),
             (ClientError::Closed, "RPC address"),
             (ClientError::Protocol("x".to_owned()), "RPC address"),
@@ -231,20 +243,20 @@ mod tests {
                 "-rpc-auth",
             ),
         ] {
-            let text = call_failed("Error")(error).render();
-            let (first, hint) = text.split_once("\nHint: ").unwrap();
-            assert!(first.starts_with("Error: "), "{text}");
-            assert!(hint.contains(part), "{text}");
+            let message = rpc_error("Error")(error).render();
+            let (error_line, hint) = message.split_once("\nHint: ").unwrap();
+            assert!(error_line.starts_with("Error: "), "{message}");
+            assert!(hint.contains(expected_hint), "{message}");
         }
     }
 
     #[test]
-    fn unknown_words_of_an_agent_stand_alone() {
-        // The second is about a file of the agent, and says nothing about the connection.
-        for said in ["so", "/etc/tags: No such file or directory"] {
-            let error = ClientError::Agent(said.to_owned());
-            let text = call_failed("Error")(error).render();
-            assert_eq!(text, format!("Error: {said}"));
+    fn unrecognized_agent_error_has_no_hint() {
+        // The second error concerns a file on the agent's host, so a connection hint would mislead.
+        for agent_error in ["so", "/etc/tags: No such file or directory"] {
+            let error = ClientError::Agent(agent_error.to_owned());
+            let message = rpc_error("Error")(error).render();
+            assert_eq!(message, format!("Error: {agent_error}"));
         }
     }
 }

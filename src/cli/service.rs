@@ -1,25 +1,27 @@
-//! `agent -check` by root, for the configuration that the service `serfling` of systemd reads.
+//! Runs `agent -check` in the environment of the `serfling` systemd service when root invokes it.
 //!
-//! The service runs as another user than root, may write to few places and gets copies of secret files. Only systemd knows all that
-//! its unit and the drop-ins of this machine allow. So a copy of the unit runs the check in place of the agent, and this command
-//! prints what that has said.
+//! A check that passes as root proves little, because the service runs as an unprivileged user, has few writable
+//! paths and receives copies of secret files. Only systemd knows exactly what the unit and its drop-ins permit. This
+//! module therefore starts a temporary copy of the unit that runs the check in place of the agent, and prints that
+//! unit's output.
 
 use std::ffi::OsString;
 use std::fs;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
-use super::arguments::{Arguments, Parsed};
+use super::arguments::{Arguments, ParseOutcome};
 use super::error::CommandError;
 use super::output::{print, print_error};
 use super::{CliError, Result};
 
-/// Units in this folder are gone after a reboot. It exists while systemd runs.
-const RUNTIME_UNITS: &str = "/run/systemd/system";
-/// Set for the check that the service runs.
-const MARK: &str = "SERFLING_CHECKED_AS_SERVICE";
-/// What the copy does in another way than the service. An empty value removes the earlier ones.
-const CHANGES: &str = "
+/// The directory for systemd units that do not survive a reboot. It exists only while systemd is running.
+const RUNTIME_UNIT_DIR: &str = "/run/systemd/system";
+/// An environment variable that is set in the temporary unit, so that the check running there does not start yet
+/// another unit.
+const RECURSION_GUARD_ENV: &str = "SERFLING_CHECKED_AS_SERVICE";
+/// Settings that turn the service into a one-shot check. An empty assignment clears earlier values.
+const UNIT_OVERRIDES: &str = "
 Type=oneshot
 Restart=no
 ExecStartPre=
@@ -30,14 +32,22 @@ ExecStopPost=
 TimeoutStartSec=60s
 ";
 
-/// Runs the check as the service would run the agent. `sources` says which configuration some arguments mean. `None` if there is no
-/// service with this one, or this is it. If the service has other arguments, a line says so.
-pub(super) fn check<S: PartialEq>(
+/// Runs the check with the service's user and permissions.
+///
+/// `config_sources` maps a command line to the configuration that it selects. It is used to confirm that the user is
+/// checking the same configuration that the service runs with.
+///
+/// Returns `None` if the caller must run the check itself: the user is not root, there is no such service, this
+/// process is the temporary unit, or the service uses a different configuration. The last case prints a note.
+pub(super) fn check_as_service<S: PartialEq>(
     arguments: &Arguments,
-    sources: impl Fn(&Arguments) -> S,
+    config_sources: impl Fn(&Arguments) -> S,
 ) -> Option<Result> {
     let is_root = rustix::process::geteuid().is_root();
-    if !is_root || std::env::var_os(MARK).is_some() || !Path::new(RUNTIME_UNITS).exists() {
+    if !is_root
+        || std::env::var_os(RECURSION_GUARD_ENV).is_some()
+        || !Path::new(RUNTIME_UNIT_DIR).exists()
+    {
         return None;
     }
     let unit = Command::new("systemctl")
@@ -45,34 +55,41 @@ pub(super) fn check<S: PartialEq>(
         .output()
         .ok()?;
     let unit = String::from_utf8(unit.stdout).ok()?;
-    let start = unit.lines().rev().find_map(|line| {
-        let start = line.strip_prefix("ExecStart=")?;
-        (!start.is_empty()).then_some(start)
+    // Drop-ins come after the unit and override it, so the last non-empty `ExecStart` is the effective one.
+    let exec_start = unit.lines().rev().find_map(|line| {
+        let exec_start = line.strip_prefix("ExecStart=")?;
+        (!exec_start.is_empty()).then_some(exec_start)
     })?;
-    let (program, given) = start.split_once(" agent")?;
-    let words: Vec<OsString> = given.split_whitespace().map(OsString::from).collect();
-    let Ok(Parsed::Arguments(theirs)) = arguments.others(&words) else {
+    let (binary, service_args) = exec_start.split_once(" agent")?;
+    let args: Vec<OsString> = service_args
+        .split_whitespace()
+        .map(OsString::from)
+        .collect();
+    let Ok(ParseOutcome::Arguments(service_arguments)) = arguments.reparse(&args) else {
         return None;
     };
-    if sources(&theirs) != sources(arguments) {
+    if config_sources(&service_arguments) != config_sources(arguments) {
         print(&format!(
-            "Checked as root. To check with the user and permissions of the serfling service, use its flags:{given}"
+            "Checked as root. To check with the user and permissions of the serfling service, use its flags:{service_args}"
         ));
         return None;
     }
-    let copy = Copy::new();
-    let start = format!("ExecStart=\nExecStart={program} agent -check{given}\n");
-    Some(copy.run(&format!("{}{CHANGES}{start}", settings_of(&unit))))
+    let transient_unit = TransientUnit::new();
+    let exec_start = format!("ExecStart=\nExecStart={binary} agent -check{service_args}\n");
+    Some(transient_unit.run(&format!(
+        "{}{UNIT_OVERRIDES}{exec_start}",
+        merge_service_sections(&unit)
+    )))
 }
 
-/// The lines of a unit's section `[Service]`, and of those in its drop-ins.
-fn settings_of(unit: &str) -> String {
+/// Merges the `[Service]` sections of a unit and its drop-ins, without comments.
+fn merge_service_sections(unit: &str) -> String {
     let mut settings = String::from("[Service]\n");
-    let mut is_inside = false;
+    let mut in_service_section = false;
     for line in unit.lines() {
         if line.starts_with('[') {
-            is_inside = line == "[Service]";
-        } else if is_inside && !line.starts_with('#') {
+            in_service_section = line == "[Service]";
+        } else if in_service_section && !line.starts_with('#') {
             settings.push_str(line);
             settings.push('\n');
         }
@@ -80,60 +97,64 @@ fn settings_of(unit: &str) -> String {
     settings
 }
 
-/// A copy of the service's unit, which disappears with this value.
-struct Copy {
+/// A temporary copy of the service's unit, removed on drop.
+struct TransientUnit {
     name: String,
-    unit: PathBuf,
-    /// What the check prints, and its errors.
-    said: [PathBuf; 2],
+    unit_file: PathBuf,
+    /// The files that capture standard output and standard error.
+    output_paths: [PathBuf; 2],
 }
 
-impl Copy {
+impl TransientUnit {
     fn new() -> Self {
         let name = format!("serfling-check-{}", std::process::id());
         Self {
-            unit: Path::new(RUNTIME_UNITS).join(format!("{name}.service")),
-            said: ["out", "errors"].map(|end| format!("/run/{name}.{end}").into()),
+            unit_file: Path::new(RUNTIME_UNIT_DIR).join(format!("{name}.service")),
+            output_paths: ["out", "errors"]
+                .map(|extension| format!("/run/{name}.{extension}").into()),
             name,
         }
     }
 
+    /// Writes the unit file with `settings`, runs the unit to completion, and prints its output.
     fn run(&self, settings: &str) -> Result {
-        let [out, errors] = &self.said;
-        let unit = format!(
-            "{settings}StandardOutput=file:{}\nStandardError=file:{}\nEnvironment={MARK}=1\n",
-            out.display(),
-            errors.display()
+        let [stdout, stderr] = &self.output_paths;
+        let unit_file = format!(
+            "{settings}StandardOutput=file:{}\nStandardError=file:{}\nEnvironment={RECURSION_GUARD_ENV}=1\n",
+            stdout.display(),
+            stderr.display()
         );
-        let started = fs::write(&self.unit, unit).and_then(|()| {
+        let systemctl_output = fs::write(&self.unit_file, unit_file).and_then(|()| {
             Command::new("systemctl")
                 .args(["start", &self.name])
                 .output()
         });
-        let started = started.map_err(CommandError::ServiceCheck)?;
-        let [out, errors] = [out, errors].map(|path| fs::read_to_string(path).unwrap_or_default());
-        let (out, errors) = (out.trim_end(), errors.trim_end());
+        let systemctl_output = systemctl_output.map_err(CommandError::ServiceCheck)?;
+        let [stdout, stderr] =
+            [stdout, stderr].map(|path| fs::read_to_string(path).unwrap_or_default());
+        let (stdout, stderr) = (stdout.trim_end(), stderr.trim_end());
         print("Checked with the user and permissions of the serfling service:");
-        if !out.is_empty() {
-            print(out);
+        if !stdout.is_empty() {
+            print(stdout);
         }
-        if started.status.success() {
+        if systemctl_output.status.success() {
             return Ok(());
         }
-        // Without a word from the check, systemd could not start it, nor can it start the agent.
-        let reason = String::from_utf8_lossy(&started.stderr);
-        print_error(if errors.is_empty() {
-            reason.trim_end()
+        // If the check printed no error, then systemd failed to start the unit and would also fail to start the
+        // agent. Report systemd's error in that case.
+        let systemctl_error = String::from_utf8_lossy(&systemctl_output.stderr);
+        print_error(if stderr.is_empty() {
+            systemctl_error.trim_end()
         } else {
-            errors
+            stderr
         });
         Err(CliError::Said)
     }
 }
 
-impl Drop for Copy {
+impl Drop for TransientUnit {
     fn drop(&mut self) {
-        for path in self.said.iter().chain([&self.unit]) {
+        for path in self.output_paths.iter().chain([&self.unit_file]) {
             let _ = fs::remove_file(path);
         }
         let _ = Command::new("systemctl").arg("daemon-reload").output();
@@ -145,11 +166,11 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_copy_has_the_settings_of_unit_and_drop_ins() {
+    fn service_section_merges_unit_and_drop_ins() {
         let unit = "# /usr/lib/systemd/system/serfling.service\n[Unit]\nAfter=a\n\n[Service]\nUser=x\n# why\nType=notify\n\n\
                     [Install]\nWantedBy=b\n\n# /etc/systemd/system/serfling.service.d/override.conf\n[Service]\nUser=y\n";
         assert_eq!(
-            settings_of(unit),
+            merge_service_sections(unit),
             "[Service]\nUser=x\nType=notify\n\nUser=y\n"
         );
     }

@@ -19,11 +19,11 @@ use self::diagnosis::{Diagnosis, format_summary};
 use self::port_check::{PortState, check_ports};
 use super::arguments::Arguments;
 use super::error::{CommandError, UsageError};
-use super::output::{Format, Progress, print, some_names, to_json};
-use super::rpc::{ask, call_failed, connect, missing, options};
-use super::texts::did_you_mean;
-use super::{CliError, Result, fail, wrong};
-use crate::agent::config::similar;
+use super::messages::did_you_mean;
+use super::output::{Format, Progress, print, summarize_names, to_json};
+use super::rpc::{client_options, connect, fetch_unrejoined_nodes, rpc_error, run_query};
+use super::{CliError, Result, fail, usage_error};
+use crate::agent::config::similar_names;
 use crate::client::{Client, ClientError, QueryReply};
 use crate::gossip::diagnostics::journal::Observation;
 use crate::gossip::diagnostics::rejections::Reason;
@@ -34,17 +34,17 @@ use crate::why::{self, Failures, PING_QUERY, Report};
 const RESPONSE_GRACE_PERIOD: Duration = Duration::from_millis(100);
 
 pub(super) fn run(arguments: &Arguments) -> Result {
-    let names = arguments.text_words();
-    let format = Format::of(arguments)?;
+    let names = arguments.positional_strings();
+    let format = Format::from_arguments(arguments)?;
     let mut client = connect(arguments)?;
     let members = client
         .members()
-        .map_err(call_failed("Error getting members"))?;
-    let is_agent_local = options(arguments)?.address.is_local();
+        .map_err(rpc_error("Error getting members"))?;
+    let is_agent_local = client_options(arguments)?.address.is_local();
     let is_down = match &names[..] {
         [] => diagnose_cluster(&mut client, &members, is_agent_local, format)?,
         [name] => diagnose_member(&mut client, name, &members, is_agent_local, format)?,
-        _ => return wrong(UsageError::WhyArguments),
+        _ => return usage_error(UsageError::WhyArguments),
     };
     if is_down {
         return Err(CliError::Code(2));
@@ -92,7 +92,7 @@ fn diagnose_cluster(
     is_agent_local: bool,
     format: Format,
 ) -> Result<bool> {
-    let mut down = missing(client)?;
+    let mut down = fetch_unrejoined_nodes(client)?;
     let failed = members
         .iter()
         .filter(|member| member.status == MemberStatus::Failed);
@@ -230,7 +230,7 @@ fn query_members(
     let progress = Progress::new();
     let mut arrival_times = BTreeMap::new();
     let mut grace_period_start = None;
-    let replies = ask(client, &request, |reply, replies| {
+    let replies = run_query(client, &request, |reply, replies| {
         if let Some(QueryReply::Response { from, .. }) = reply {
             arrival_times.insert(from.clone(), Instant::now());
         }
@@ -292,9 +292,9 @@ fn unknown_member_error(client: &mut Client, name: &str, members: &[Member]) -> 
     let hint = if sources.is_empty() {
         let names: Vec<&str> = members.iter().map(|member| &*member.name).collect();
         let fallback = "the node never joined or was removed long ago; check its log";
-        did_you_mean(&similar(name, &names), fallback)
+        did_you_mean(&similar_names(name, &names), fallback)
     } else {
-        let sources = some_names(sources.iter().map(String::as_str));
+        let sources = summarize_names(sources.iter().map(String::as_str));
         format!("the node may be one of those that the agent is rejecting: {sources}")
     };
     let name = name.to_owned();

@@ -1,4 +1,8 @@
 //! Framing and demultiplexing of the responses and records received from an agent.
+//!
+//! Bytes from the socket accumulate in a read buffer, which is split into MessagePack objects (frames). A header
+//! frame and its optional body frame form a message, which is queued under its request's sequence number until the
+//! caller asks for it.
 
 use std::collections::{HashMap, VecDeque};
 use std::io::{self, Read, Write};
@@ -17,17 +21,17 @@ use crate::wire::rpc::{Command, ResponseHeader, push_request};
 /// Maximum message size, in bytes. This fits a list of several hundred thousand members.
 const MESSAGE_BYTES_MAX: usize = 64 * 1024 * 1024;
 /// Maximum total size of buffered responses and records, in bytes. Reading stops beyond this limit.
-const WAITING_BYTES_MAX: usize = 64 * 1024 * 1024;
+const BUFFERED_BYTES_MAX: usize = 64 * 1024 * 1024;
 /// Memory overhead of a buffered message, in bytes.
-const WAITING_OVERHEAD: usize = 64;
-/// Maximum capacity retained by an empty inbox, in bytes.
-const INBOX_BYTES_KEPT: usize = 1024 * 1024;
+const MESSAGE_OVERHEAD_BYTES: usize = 64;
+/// Maximum capacity retained by an empty read buffer, in bytes.
+const IDLE_READ_BUFFER_BYTES_MAX: usize = 1024 * 1024;
 /// Size of a single read, in bytes.
-const READ_BYTES: usize = 64 * 1024;
+const READ_CHUNK_BYTES: usize = 64 * 1024;
 /// Minimum read timeout, because the operating system treats zero as no timeout.
-const READ_WAIT_MIN: Duration = Duration::from_millis(1);
+const READ_TIMEOUT_MIN: Duration = Duration::from_millis(1);
 /// How long a call may keep reading after its deadline to drain data that has already arrived.
-const GRACE: Duration = Duration::from_secs(1);
+const READ_GRACE_PERIOD: Duration = Duration::from_secs(1);
 
 /// Whether the response with this error never has a body, regardless of the command.
 pub(crate) fn is_error_without_body(error: &str) -> bool {
@@ -38,11 +42,12 @@ pub(crate) fn is_error_without_body(error: &str) -> bool {
     )
 }
 
-/// Returns the start of the first line if `bytes` looks like a banner or error from a text protocol such as HTTP or SSH.
-fn first_line(bytes: &[u8]) -> Option<&str> {
-    const SHOWN: usize = 60;
+/// Returns the start of the first line if `bytes` looks like a banner or error from a text protocol such as HTTP or
+/// SSH. Quoting it in the error shows users that they connected to the wrong port.
+fn text_protocol_banner(bytes: &[u8]) -> Option<&str> {
+    const BANNER_BYTES_MAX: usize = 60;
     let line = bytes.split(|byte| matches!(byte, b'\r' | b'\n')).next()?;
-    let line = line.get(..line.len().min(SHOWN))?;
+    let line = line.get(..line.len().min(BANNER_BYTES_MAX))?;
     let is_text = line.len() > 3 && line.iter().all(|byte| matches!(byte, b' '..=b'~'));
     str::from_utf8(line).ok().filter(|_| is_text)
 }
@@ -50,6 +55,7 @@ fn first_line(bytes: &[u8]) -> Option<&str> {
 /// A response or a record.
 #[derive(Debug)]
 pub(super) struct Message {
+    /// The error message from the header, or `None` on success.
     pub(super) error: Option<String>,
     /// The encoded body, or empty if there is none. The response to a leave has its fields in the header, which is stored here.
     pub(super) body: Vec<u8>,
@@ -57,25 +63,28 @@ pub(super) struct Message {
 
 impl Message {
     /// Returns the memory used while the message is buffered, in bytes.
-    fn size(&self) -> usize {
-        self.error.as_ref().map_or(0, String::len) + self.body.len() + WAITING_OVERHEAD
+    fn memory_usage(&self) -> usize {
+        self.error.as_ref().map_or(0, String::len) + self.body.len() + MESSAGE_OVERHEAD_BYTES
     }
 }
 
 /// An in-flight request whose response or final record has not been consumed yet.
 #[derive(Debug)]
-pub(super) struct Open {
-    /// The command, until its response arrives.
-    unanswered: Option<Command>,
-    /// Whether the caller is still interested in the response.
-    pub(super) is_wanted: bool,
+pub(super) struct InFlightRequest {
+    /// The request's command, which determines whether the response has a body. `None` once the response has
+    /// arrived.
+    pending_command: Option<Command>,
+    /// Whether the caller still wants the response. Cleared when the call times out, so that a late response is
+    /// discarded.
+    pub(super) is_awaited: bool,
     /// Buffered messages, oldest first.
-    waiting: VecDeque<Message>,
+    messages: VecDeque<Message>,
 }
 
 impl Client {
+    /// Opens the connection without performing the handshake.
     pub(crate) fn open(options: &Options) -> Result<Self> {
-        let socket = Socket::open(options).map_err(|source| ClientError::Connect {
+        let socket = Socket::connect(options).map_err(|source| ClientError::Connect {
             address: options.address.clone(),
             source,
         })?;
@@ -83,26 +92,26 @@ impl Client {
             socket,
             timeout: options.request_timeout,
             next_seq: 0,
-            inbox: Vec::new(),
-            taken: 0,
+            read_buffer: Vec::new(),
+            read_offset: 0,
             scanner: Scanner::new(MESSAGE_BYTES_MAX),
-            header: None,
+            pending_header: None,
             requests: HashMap::new(),
-            waiting_bytes: 0,
+            buffered_bytes: 0,
         })
     }
 
     /// Returns the socket and any bytes read past the last response, for callers that take over the connection.
     #[cfg(feature = "bench")]
     pub(crate) fn into_parts(mut self) -> (Socket, Vec<u8>) {
-        (self.socket, self.inbox.split_off(self.taken))
+        (self.socket, self.read_buffer.split_off(self.read_offset))
     }
 
     /// Sends a request and returns its sequence number.
     pub(super) fn send(&mut self, command: Command, body: Option<&impl Serialize>) -> Result<u64> {
-        let mut request = Vec::new();
-        push_request(&mut request, command, self.next_seq, body);
-        self.send_encoded(command, &request)
+        let mut encoded = Vec::new();
+        push_request(&mut encoded, command, self.next_seq, body);
+        self.send_encoded(command, &encoded)
     }
 
     /// Sends a request that was encoded with the next sequence number.
@@ -112,18 +121,18 @@ impl Client {
         self.next_seq += 1;
         self.socket.set_write_timeout(Some(self.timeout))?;
         self.socket.write_all(request)?;
-        let open = Open {
-            unanswered: Some(command),
-            is_wanted: true,
-            waiting: VecDeque::new(),
+        let open = InFlightRequest {
+            pending_command: Some(command),
+            is_awaited: true,
+            messages: VecDeque::new(),
         };
         self.requests.insert(seq, open);
         Ok(seq)
     }
 
     /// Discards a request's buffered messages, as well as any that arrive later.
-    pub(super) fn forget(&mut self, seq: u64) {
-        while self.take(seq).is_some() {}
+    pub(super) fn discard_request(&mut self, seq: u64) {
+        while self.pop_message(seq).is_some() {}
         self.requests.remove(&seq);
     }
 
@@ -134,7 +143,7 @@ impl Client {
         deadline: Option<Instant>,
     ) -> Result<Option<Message>> {
         while self.requests.contains_key(&seq) {
-            if let Some(message) = self.take(seq) {
+            if let Some(message) = self.pop_message(seq) {
                 return Ok(Some(message));
             }
             if !self.read_message(deadline)? {
@@ -144,9 +153,9 @@ impl Client {
         Ok(None)
     }
 
-    fn take(&mut self, seq: u64) -> Option<Message> {
-        let message = self.requests.get_mut(&seq)?.waiting.pop_front()?;
-        self.waiting_bytes = self.waiting_bytes.saturating_sub(message.size());
+    fn pop_message(&mut self, seq: u64) -> Option<Message> {
+        let message = self.requests.get_mut(&seq)?.messages.pop_front()?;
+        self.buffered_bytes = self.buffered_bytes.saturating_sub(message.memory_usage());
         Some(message)
     }
 
@@ -156,41 +165,43 @@ impl Client {
     /// Returns a [`ClientError`] if reading from the connection fails.
     pub fn wait(&mut self, timeout: Option<Duration>) -> Result<bool> {
         let deadline = timeout.and_then(|timeout| Instant::now().checked_add(timeout));
-        Ok(self.waiting_bytes > 0 || self.read_message(deadline)?)
+        Ok(self.buffered_bytes > 0 || self.read_message(deadline)?)
     }
 
     /// Reads until one message has been dispatched. Returns `false` if the deadline passes first.
     fn read_message(&mut self, deadline: Option<Instant>) -> Result<bool> {
         while !self.dispatch_next_message()? {
-            if !self.fill(deadline)? {
+            if !self.fill_read_buffer(deadline)? {
                 return Ok(false);
             }
         }
         Ok(true)
     }
 
-    /// Moves one message (a header and its body) from the inbox to its request's queue. Returns `false` if no complete message
-    /// is available.
+    /// Moves one message (a header and its body) from the read buffer to its request's queue. Returns `false` if no
+    /// complete message is available.
     fn dispatch_next_message(&mut self) -> Result<bool> {
-        if self.waiting_bytes > WAITING_BYTES_MAX {
-            return Err(ClientError::Backlog(WAITING_BYTES_MAX));
+        if self.buffered_bytes > BUFFERED_BYTES_MAX {
+            return Err(ClientError::Backlog(BUFFERED_BYTES_MAX));
         }
         let mut body = Vec::new();
-        let (seq, error) = match self.header.take() {
+        let (seq, error) = match self.pending_header.take() {
             Some(header) => header,
             None => {
-                let start = self.taken;
+                let header_offset = self.read_offset;
                 let Some(frame) = self.take_frame()? else {
                     return Ok(false);
                 };
                 let header: ResponseHeader<'_> = decode(&frame).map_err(|error| {
-                    let line = first_line(self.inbox.get(start..).unwrap_or_default());
-                    line.map_or(error, |line| ClientError::Protocol(format!("{line:?}")))
+                    let banner = text_protocol_banner(
+                        self.read_buffer.get(header_offset..).unwrap_or_default(),
+                    );
+                    banner.map_or(error, |banner| ClientError::Protocol(format!("{banner:?}")))
                 })?;
                 let error = Some(header.error.into_owned()).filter(|error| !error.is_empty());
                 let seq = header.seq;
                 let request = self.requests.get(&seq);
-                if request.is_some_and(|request| request.unanswered == Some(Command::Leave)) {
+                if request.is_some_and(|request| request.pending_command == Some(Command::Leave)) {
                     body = frame;
                 }
                 (seq, error)
@@ -199,23 +210,23 @@ impl Client {
         // A message that is not the response to a pending request is a record, and records always have a body.
         let request = self.requests.get(&seq);
         let has_body = request
-            .and_then(|request| request.unanswered)
+            .and_then(|request| request.pending_command)
             .is_none_or(|command| {
                 command.response_has_body() && !error.as_deref().is_some_and(is_error_without_body)
             });
         if has_body {
             let Some(frame) = self.take_frame()? else {
-                self.header = Some((seq, error));
+                self.pending_header = Some((seq, error));
                 return Ok(false);
             };
             body = frame;
         }
         if let Some(request) = self.requests.get_mut(&seq) {
-            request.unanswered = None;
-            if request.is_wanted {
+            request.pending_command = None;
+            if request.is_awaited {
                 let message = Message { error, body };
-                self.waiting_bytes += message.size();
-                request.waiting.push_back(message);
+                self.buffered_bytes += message.memory_usage();
+                request.messages.push_back(message);
             } else {
                 self.requests.remove(&seq);
             }
@@ -223,60 +234,64 @@ impl Client {
         Ok(true)
     }
 
-    /// Takes a complete object from the inbox.
+    /// Takes the next complete MessagePack object from the read buffer, or returns `None` if more input is needed.
     fn take_frame(&mut self) -> Result<Option<Vec<u8>>> {
-        let bytes = self.inbox.get(self.taken..).unwrap_or_default();
-        let length = self.scanner.scan(bytes);
-        let length = length.map_err(|error| ClientError::Protocol(error.to_string()))?;
-        let Some(length) = length else {
+        let bytes = self.read_buffer.get(self.read_offset..).unwrap_or_default();
+        let frame_len = self.scanner.scan(bytes);
+        let frame_len = frame_len.map_err(|error| ClientError::Protocol(error.to_string()))?;
+        let Some(frame_len) = frame_len else {
             return Ok(None);
         };
         self.scanner = Scanner::new(MESSAGE_BYTES_MAX);
-        let frame = bytes.get(..length).unwrap_or_default().to_vec();
-        self.taken += frame.len();
+        let frame = bytes.get(..frame_len).unwrap_or_default().to_vec();
+        self.read_offset += frame.len();
         Ok(Some(frame))
     }
 
-    /// Reads once into the inbox. Returns whether data arrived before the deadline.
+    /// Reads once from the socket into the read buffer. Returns whether data arrived before the deadline.
     ///
-    /// Data that is already available is still read after the deadline, but only within [`GRACE`], because an agent might never
-    /// stop sending.
-    fn fill(&mut self, deadline: Option<Instant>) -> Result<bool> {
-        self.inbox.drain(..self.taken);
-        self.taken = 0;
-        if self.inbox.is_empty() {
-            self.inbox.shrink_to(INBOX_BYTES_KEPT);
+    /// Data that is already available is still read after the deadline, but only within [`READ_GRACE_PERIOD`],
+    /// because an agent might never stop sending.
+    fn fill_read_buffer(&mut self, deadline: Option<Instant>) -> Result<bool> {
+        self.read_buffer.drain(..self.read_offset);
+        self.read_offset = 0;
+        if self.read_buffer.is_empty() {
+            self.read_buffer.shrink_to(IDLE_READ_BUFFER_BYTES_MAX);
         }
         loop {
             let now = Instant::now();
-            if deadline.is_some_and(|deadline| now.saturating_duration_since(deadline) > GRACE) {
+            if deadline
+                .is_some_and(|deadline| now.saturating_duration_since(deadline) > READ_GRACE_PERIOD)
+            {
                 return Ok(false);
             }
-            let left = deadline.map(|deadline| deadline.saturating_duration_since(now));
-            let limit = left.map(|left| left.max(READ_WAIT_MIN));
-            self.socket.set_read_timeout(limit)?;
-            let mut buffer = [0; READ_BYTES];
-            let is_over = left.is_some_and(|left| left.is_zero());
-            let end = match self.socket.read(&mut buffer) {
+            let remaining = deadline.map(|deadline| deadline.saturating_duration_since(now));
+            let read_timeout = remaining.map(|remaining| remaining.max(READ_TIMEOUT_MIN));
+            self.socket.set_read_timeout(read_timeout)?;
+            let mut chunk = [0; READ_CHUNK_BYTES];
+            let is_expired = remaining.is_some_and(|remaining| remaining.is_zero());
+            let fatal_error = match self.socket.read(&mut chunk) {
                 Ok(0) => ClientError::Closed,
-                Ok(count) => {
-                    let read = buffer.get(..count).unwrap_or_default();
-                    self.inbox.extend_from_slice(read);
+                Ok(len) => {
+                    let received = chunk.get(..len).unwrap_or_default();
+                    self.read_buffer.extend_from_slice(received);
                     return Ok(true);
                 }
                 Err(error) => match error.kind() {
                     io::ErrorKind::WouldBlock | io::ErrorKind::TimedOut => return Ok(false),
                     // Return on a signal, so that a caller waiting without a timeout can react to it.
-                    io::ErrorKind::Interrupted if left.is_none() || is_over => return Ok(false),
+                    io::ErrorKind::Interrupted if remaining.is_none() || is_expired => {
+                        return Ok(false);
+                    }
                     io::ErrorKind::Interrupted => continue,
                     _ => error.into(),
                 },
             };
             // Let a non-blocking caller drain the buffered messages before it sees the error.
-            return if is_over && self.waiting_bytes > 0 {
+            return if is_expired && self.buffered_bytes > 0 {
                 Ok(false)
             } else {
-                Err(end)
+                Err(fatal_error)
             };
         }
     }

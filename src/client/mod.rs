@@ -48,15 +48,15 @@
 //! A malicious agent cannot exhaust the client's memory. Both individual messages and the total amount buffered have size
 //! limits, and decoded values are not much larger than their encoding.
 
-mod calls;
 mod connection;
 mod reconnect;
 mod record;
+mod requests;
 mod socket;
 
-pub use calls::{Joined, KeyReply, Left, Stats};
 pub use reconnect::{ReconnectingStream, StreamUpdate};
 pub use record::{QueryReply, StreamEvent};
+pub use requests::{JoinOutcome, KeyReply, Left, Stats};
 
 use std::collections::HashMap;
 use std::time::{Duration, Instant};
@@ -65,7 +65,7 @@ use serde::Deserialize;
 
 #[cfg(feature = "bench")]
 pub(crate) use self::connection::is_error_without_body;
-use self::connection::{Message, Open};
+use self::connection::{InFlightRequest, Message};
 #[cfg(feature = "bench")]
 pub(crate) use self::socket::Socket as AgentSocket;
 use self::socket::Socket;
@@ -103,8 +103,8 @@ impl Options {
 
     /// Sets the auth token. An empty string disables authentication.
     #[must_use]
-    pub fn auth_key(mut self, key: &str) -> Self {
-        self.auth_key = (!key.is_empty()).then(|| key.into());
+    pub fn auth_key(mut self, token: &str) -> Self {
+        self.auth_key = (!token.is_empty()).then(|| token.into());
         self
     }
 }
@@ -150,10 +150,11 @@ pub enum ClientError {
 #[derive(Debug)]
 pub struct Pending<T> {
     seq: u64,
-    read: fn(&Message) -> Result<T>,
+    decoder: fn(&Message) -> Result<T>,
+    /// Whether a decoded message completes the request.
     is_last: fn(&T) -> bool,
-    /// Whether a decoded message should be skipped.
-    is_void: fn(&T) -> bool,
+    /// Whether a decoded message is spurious and must not be returned to the caller.
+    should_skip: fn(&T) -> bool,
 }
 
 /// A handle to an accepted request that yields records: a stream, a monitor or a query.
@@ -163,19 +164,21 @@ pub type Subscription<T> = Pending<T>;
 #[derive(Debug)]
 pub struct Client {
     socket: Socket,
-    /// Timeout for responses.
+    /// How long to wait for the response to a request, and for a write to complete.
     timeout: Duration,
     next_seq: u64,
-    inbox: Vec<u8>,
-    /// Number of inbox bytes that have been consumed.
-    taken: usize,
+    /// Bytes received from the socket. Those before `read_offset` have already been consumed.
+    read_buffer: Vec<u8>,
+    /// Offset of the first unconsumed byte in `read_buffer`.
+    read_offset: usize,
+    /// Finds the end of the MessagePack object that starts at `read_offset`.
     scanner: Scanner,
-    /// `Seq` and error of a header whose body has not arrived yet.
-    header: Option<(u64, Option<String>)>,
+    /// Sequence number and error of a header whose body has not arrived yet.
+    pending_header: Option<(u64, Option<String>)>,
     /// In-flight requests and subscriptions, by sequence number.
-    requests: HashMap<u64, Open>,
+    requests: HashMap<u64, InFlightRequest>,
     /// Memory used by all buffered responses and records, in bytes.
-    waiting_bytes: usize,
+    buffered_bytes: usize,
 }
 
 impl Client {
@@ -191,12 +194,13 @@ impl Client {
     ) -> Result<Option<T>> {
         let deadline = timeout.and_then(|timeout| Instant::now().checked_add(timeout));
         while let Some(message) = self.next_message(pending.seq, deadline)? {
-            let next = (pending.read)(&message);
-            if next.as_ref().map_or(true, pending.is_last) {
-                self.forget(pending.seq);
+            let decoded = (pending.decoder)(&message);
+            // An error also completes the request.
+            if decoded.as_ref().map_or(true, pending.is_last) {
+                self.discard_request(pending.seq);
             }
-            if !next.as_ref().is_ok_and(pending.is_void) {
-                return next.map(Some);
+            if !decoded.as_ref().is_ok_and(pending.should_skip) {
+                return decoded.map(Some);
             }
         }
         Ok(None)
@@ -208,11 +212,11 @@ impl Client {
         subscription: &Subscription<T>,
     ) -> impl Iterator<Item = Result<T>> {
         std::iter::from_fn(move || {
-            let next = self.next(subscription, None).transpose();
-            if let Some(Err(_)) = next {
-                self.forget(subscription.seq);
+            let record = self.next(subscription, None).transpose();
+            if let Some(Err(_)) = record {
+                self.discard_request(subscription.seq);
             }
-            next
+            record
         })
     }
 }

@@ -36,14 +36,15 @@ pub struct ReconnectingStream {
     options: Options,
     filter: String,
     connection: Option<(Client, Subscription<StreamEvent>)>,
-    /// The event to return after a `Missed` update.
-    next: Option<StreamEvent>,
+    /// The event that revealed a gap. It is held back so that the `Missed` update is returned first.
+    deferred_event: Option<StreamEvent>,
     /// Lamport time of the last user event.
-    last: Option<u64>,
+    last_ltime: Option<u64>,
     /// Whether no user event has arrived on this connection yet.
-    resumed: bool,
-    /// Whether an agent has accepted the auth token and filter before. If so, later rejections are treated as transient.
-    accepted: bool,
+    awaits_first_user_event: bool,
+    /// Whether an earlier connection succeeded. If so, the auth token and filter are known to be valid, and later
+    /// rejections are treated as transient.
+    has_connected: bool,
 }
 
 impl ReconnectingStream {
@@ -54,10 +55,10 @@ impl ReconnectingStream {
             options: options.clone(),
             filter: filter.to_owned(),
             connection: None,
-            next: None,
-            last: None,
-            resumed: false,
-            accepted: false,
+            deferred_event: None,
+            last_ltime: None,
+            awaits_first_user_event: false,
+            has_connected: false,
         }
     }
 
@@ -74,26 +75,28 @@ impl ReconnectingStream {
     /// Returns [`ClientError::Agent`] if the agent rejects the auth token or the filter, unless they were accepted on an earlier
     /// connection.
     pub fn next_update(&mut self, timeout: Option<Duration>) -> Result<Option<StreamUpdate>> {
-        if let Some(event) = self.next.take() {
+        if let Some(event) = self.deferred_event.take() {
             return Ok(Some(StreamUpdate::Event(event)));
         }
         let deadline = timeout.and_then(|timeout| Instant::now().checked_add(timeout));
         loop {
-            let left = deadline.map(|at| at.saturating_duration_since(Instant::now()));
-            let Some((client, events)) = &mut self.connection else {
-                if self.connect()? {
+            let remaining =
+                deadline.map(|deadline| deadline.saturating_duration_since(Instant::now()));
+            let Some((client, subscription)) = &mut self.connection else {
+                if self.try_connect()? {
                     return Ok(Some(StreamUpdate::Connected));
                 }
-                let pause = left.map_or(RETRY_INTERVAL, |left| left.min(RETRY_INTERVAL));
-                if pause.is_zero() {
+                let retry_delay =
+                    remaining.map_or(RETRY_INTERVAL, |remaining| remaining.min(RETRY_INTERVAL));
+                if retry_delay.is_zero() {
                     return Ok(None);
                 }
-                thread::sleep(pause);
+                thread::sleep(retry_delay);
                 continue;
             };
-            match client.next(events, left) {
-                Ok(Some(event)) => return Ok(Some(self.note(event))),
-                Ok(None) if left == Some(Duration::ZERO) => return Ok(None),
+            match client.next(subscription, remaining) {
+                Ok(Some(event)) => return Ok(Some(self.update_for_event(event))),
+                Ok(None) if remaining == Some(Duration::ZERO) => return Ok(None),
                 // The wait was interrupted by a signal or timed out.
                 Ok(None) => {}
                 Err(error) => {
@@ -104,34 +107,35 @@ impl ReconnectingStream {
         }
     }
 
-    /// Returns the update for `event`, or first reports a gap if events may have been missed.
-    fn note(&mut self, event: StreamEvent) -> StreamUpdate {
-        let StreamEvent::User(user) = &event else {
+    /// Returns the update for `event`. If the first user event after a reconnect skips Lamport times, returns
+    /// `Missed` instead and defers the event to the next call.
+    fn update_for_event(&mut self, event: StreamEvent) -> StreamUpdate {
+        let StreamEvent::User(user_event) = &event else {
             return StreamUpdate::Event(event);
         };
-        let before = user.ltime;
-        let is_first = std::mem::take(&mut self.resumed);
-        match self.last.replace(before) {
-            Some(after) if is_first && before > after + 1 => {
-                self.next = Some(event);
+        let before = user_event.ltime;
+        let is_first_on_connection = std::mem::take(&mut self.awaits_first_user_event);
+        match self.last_ltime.replace(before) {
+            Some(after) if is_first_on_connection && before > after + 1 => {
+                self.deferred_event = Some(event);
                 StreamUpdate::Missed { after, before }
             }
             _ => StreamUpdate::Event(event),
         }
     }
 
-    /// Tries to connect once, and returns whether it succeeded.
-    fn connect(&mut self) -> Result<bool> {
-        let connected = Client::connect(&self.options).and_then(|mut client| {
-            let events = client.stream(&self.filter)?;
-            Ok((client, events))
+    /// Makes one attempt to connect and subscribe, and returns whether the attempt succeeded.
+    fn try_connect(&mut self) -> Result<bool> {
+        let result = Client::connect(&self.options).and_then(|mut client| {
+            let subscription = client.stream(&self.filter)?;
+            Ok((client, subscription))
         });
-        match connected {
-            Err(error @ ClientError::Agent(_)) if !self.accepted => return Err(error),
-            connected => self.connection = connected.ok(),
+        match result {
+            Err(error @ ClientError::Agent(_)) if !self.has_connected => return Err(error),
+            result => self.connection = result.ok(),
         }
-        self.resumed = true;
-        self.accepted |= self.connection.is_some();
+        self.awaits_first_user_event = true;
+        self.has_connected |= self.connection.is_some();
         Ok(self.connection.is_some())
     }
 }
@@ -147,20 +151,20 @@ mod tests {
             &Options::new("127.0.0.1:7373".parse().unwrap()),
             "user:deploy",
         );
-        let mut missed = Vec::new();
-        // Events with other names also consume Lamport times.
-        for (resumed, ltime) in [(true, 3), (false, 9), (true, 10), (false, 15), (true, 20)] {
-            stream.resumed |= resumed;
+        let mut gaps = Vec::new();
+        // Gaps within one connection are normal, because events that the filter excludes also consume Lamport times.
+        for (reconnected, ltime) in [(true, 3), (false, 9), (true, 10), (false, 15), (true, 20)] {
+            stream.awaits_first_user_event |= reconnected;
             let event = StreamEvent::User(UserEvent {
                 ltime,
                 name: "deploy".to_owned(),
                 payload: Vec::new(),
                 coalesce: false,
             });
-            if let StreamUpdate::Missed { after, before } = stream.note(event) {
-                missed.push((after, before));
+            if let StreamUpdate::Missed { after, before } = stream.update_for_event(event) {
+                gaps.push((after, before));
             }
         }
-        assert_eq!(missed, [(15, 20)]);
+        assert_eq!(gaps, [(15, 20)]);
     }
 }

@@ -1,4 +1,4 @@
-//! Decoded subscription records.
+//! The records that subscriptions deliver: [`StreamEvent`] for event streams and [`QueryReply`] for queries.
 
 use serde::Serialize;
 
@@ -29,34 +29,36 @@ pub enum StreamEvent {
         /// Payload of the query.
         payload: Vec<u8>,
     },
-    /// The agent has skipped user events, because no member that it could reach still had them. Serf agents do not report this.
+    /// The agent skipped user events because no reachable member still retained them. Serf agents do not report
+    /// this.
     Lost {
         /// The node that sent the events; empty if it is unknown.
         sender: String,
-        /// An upper bound of the number of events.
+        /// An upper bound on the number of lost events.
         count: u64,
     },
-    /// The agent has dropped records of this stream, because the client read too slowly. The report follows once the client has
-    /// caught up. Serf agents do not report this.
+    /// The agent dropped records from this stream because the client read too slowly. This is delivered once the
+    /// client has caught up. Serf agents do not report this.
     Dropped {
-        /// The number of records.
+        /// The number of dropped records.
         count: u64,
     },
 }
 
 impl StreamEvent {
     pub(super) fn decode(message: &Message) -> Result<Self> {
-        /// The field that all stream records have in common.
+        /// The field that all stream records have in common. It is decoded first to determine the type of the
+        /// record.
         #[derive(serde::Deserialize)]
-        struct Kind<'a> {
+        struct RecordTag<'a> {
             #[serde(rename = "Event", borrow)]
             event: Text<'a>,
         }
-        let bytes = &message.body;
-        let Kind { event } = decode(bytes)?;
+        let body = &message.body;
+        let RecordTag { event } = decode(body)?;
         Ok(match &*event {
             "user" => {
-                let record: UserEventRecord<'_> = decode(bytes)?;
+                let record: UserEventRecord<'_> = decode(body)?;
                 Self::User(UserEvent {
                     ltime: record.ltime,
                     name: record.name.into_owned(),
@@ -65,7 +67,7 @@ impl StreamEvent {
                 })
             }
             "query" => {
-                let record: QueryEventRecord<'_> = decode(bytes)?;
+                let record: QueryEventRecord<'_> = decode(body)?;
                 Self::Query {
                     id: record.id,
                     ltime: record.ltime,
@@ -74,12 +76,12 @@ impl StreamEvent {
                 }
             }
             "events-lost" => {
-                let MissingEventsRecord { count, sender, .. } = decode(bytes)?;
+                let MissingEventsRecord { count, sender, .. } = decode(body)?;
                 let sender = sender.into_owned();
                 Self::Lost { sender, count }
             }
             "events-dropped" => {
-                let MissingEventsRecord { count, .. } = decode(bytes)?;
+                let MissingEventsRecord { count, .. } = decode(body)?;
                 Self::Dropped { count }
             }
             name => {
@@ -87,7 +89,7 @@ impl StreamEvent {
                 let kind = kinds
                     .find(|kind| kind.as_str() == name)
                     .ok_or_else(|| ClientError::Protocol(format!("unknown event type '{name}'")))?;
-                let MemberEventRecord { members, .. } = decode(bytes)?;
+                let MemberEventRecord { members, .. } = decode(body)?;
                 let members = members.into_iter();
                 let members = members.filter_map(|member| member.into_member()).collect();
                 Self::Member(MemberEvent { kind, members })
@@ -118,11 +120,12 @@ pub enum QueryReply {
         /// The names of the nodes, sorted.
         nodes: Vec<String>,
     },
-    /// The outcome on one node. Unless the query requests outcomes, only failures are reported, on a best-effort basis.
+    /// The result of the query on one node. Unless the query requests outcomes, only failures are reported, on a
+    /// best-effort basis.
     Outcome {
         /// The node's name.
         from: String,
-        /// The outcome.
+        /// How the node's handling of the query turned out.
         outcome: QueryOutcome,
     },
     /// The query has completed.
@@ -130,7 +133,7 @@ pub enum QueryReply {
 }
 
 impl QueryReply {
-    /// Returns the name of the node that sent the reply.
+    /// Returns the name of the node that sent the reply, or `None` for replies that describe the whole query.
     pub fn from(&self) -> Option<&str> {
         match self {
             Self::Ack { from } | Self::Response { from, .. } | Self::Outcome { from, .. } => {
@@ -166,8 +169,8 @@ impl QueryReply {
                 Ok(Self::Outcome { from, outcome })
             }
             "done" => Ok(Self::Done),
-            other => Err(ClientError::Protocol(format!(
-                "unknown query record type '{other}'"
+            unknown_type => Err(ClientError::Protocol(format!(
+                "unknown query record type '{unknown_type}'"
             ))),
         }
     }

@@ -13,7 +13,7 @@ use super::Options;
 use crate::util::address::RpcAddr;
 use crate::util::keepalive::connect;
 
-/// A connected, blocking socket.
+/// A connected, blocking socket that hides the difference between TCP and Unix sockets.
 #[derive(Debug)]
 pub(crate) enum Socket {
     Tcp(TcpStream),
@@ -22,32 +22,29 @@ pub(crate) enum Socket {
 }
 
 impl Socket {
-    /// Connects to an agent.
-    pub(super) fn open(options: &Options) -> io::Result<Self> {
+    pub(super) fn connect(options: &Options) -> io::Result<Self> {
         #[cfg(unix)]
         if let RpcAddr::Unix(path) = &options.address {
             return UnixStream::connect(path).map(Self::Unix);
         }
-        let stream = connect(options.address.tcp()?, options.connect_timeout)?;
+        let stream = connect(options.address.require_tcp()?, options.connect_timeout)?;
         stream.set_nodelay(true)?;
         Ok(Self::Tcp(stream))
     }
 
-    /// Sets the timeout for each read.
-    pub(super) fn set_read_timeout(&self, limit: Option<Duration>) -> io::Result<()> {
+    pub(super) fn set_read_timeout(&self, timeout: Option<Duration>) -> io::Result<()> {
         match self {
-            Self::Tcp(stream) => stream.set_read_timeout(limit),
+            Self::Tcp(stream) => stream.set_read_timeout(timeout),
             #[cfg(unix)]
-            Self::Unix(stream) => stream.set_read_timeout(limit),
+            Self::Unix(stream) => stream.set_read_timeout(timeout),
         }
     }
 
-    /// Sets the timeout for each write.
-    pub(super) fn set_write_timeout(&self, limit: Option<Duration>) -> io::Result<()> {
+    pub(super) fn set_write_timeout(&self, timeout: Option<Duration>) -> io::Result<()> {
         match self {
-            Self::Tcp(stream) => stream.set_write_timeout(limit),
+            Self::Tcp(stream) => stream.set_write_timeout(timeout),
             #[cfg(unix)]
-            Self::Unix(stream) => stream.set_write_timeout(limit),
+            Self::Unix(stream) => stream.set_write_timeout(timeout),
         }
     }
 }

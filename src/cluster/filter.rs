@@ -1,4 +1,7 @@
-//! Query filter evaluation, for custom backends that respond on behalf of their members.
+//! Evaluates the node and tag filters of a query against members, for custom backends that respond on behalf of
+//! their members.
+//!
+//! Filters come from clients, so compiling and matching their regular expressions share one work budget.
 
 use crate::model::{ClusterError, Member, QueryRequest};
 use crate::util::expression::{Anchors, Budget, Expression, ExpressionError, Matcher};
@@ -24,8 +27,8 @@ use crate::util::expression::{Anchors, Budget, Expression, ExpressionError, Matc
 /// ```
 #[derive(Debug)]
 pub struct QueryFilter<'a> {
-    nodes: &'a [String],
-    tags: Vec<(&'a str, Expression)>,
+    node_names: &'a [String],
+    tag_patterns: Vec<(&'a str, Expression)>,
     matcher: Matcher,
     budget: Budget,
 }
@@ -34,17 +37,18 @@ impl<'a> QueryFilter<'a> {
     /// Compiles a query's filters.
     ///
     /// # Errors
+    ///
     /// Returns [`ClusterError::InvalidFilter`] if a regular expression is invalid or too large.
     pub fn new(request: &'a QueryRequest) -> Result<Self, ClusterError> {
-        let mut budget = Budget::request();
-        let tags = request.filter_tags.iter().map(|(tag, expression)| {
+        let mut budget = Budget::for_request();
+        let tag_patterns = request.filter_tags.iter().map(|(tag, expression)| {
             let compiled = Expression::compile(expression, Anchors::None, &mut budget);
             Ok::<_, ExpressionError>((&**tag, compiled?))
         });
-        let tags: Result<_, _> = tags.collect();
+        let tag_patterns: Result<_, _> = tag_patterns.collect();
         Ok(Self {
-            nodes: &request.filter_nodes,
-            tags: tags.map_err(invalid)?,
+            node_names: &request.filter_nodes,
+            tag_patterns: tag_patterns.map_err(invalid_filter_error)?,
             matcher: Matcher::default(),
             budget,
         })
@@ -53,23 +57,26 @@ impl<'a> QueryFilter<'a> {
     /// Whether the query applies to `member`.
     ///
     /// # Errors
-    /// Returns [`ClusterError::InvalidFilter`] if matching exceeds the filter's budget, which is about 10 ms for all members
-    /// together.
+    ///
+    /// Returns [`ClusterError::InvalidFilter`] if matching exceeds the filter's budget, which is about 10 ms for all
+    /// members together.
     pub fn matches(&mut self, member: &Member) -> Result<bool, ClusterError> {
         let Self {
-            nodes,
-            tags,
+            node_names,
+            tag_patterns,
             matcher,
             budget,
         } = self;
-        budget.charge_steps(1 + nodes.len()).map_err(invalid)?;
-        if !nodes.is_empty() && !nodes.iter().any(|name| **name == *member.name) {
+        budget
+            .charge_steps(1 + node_names.len())
+            .map_err(invalid_filter_error)?;
+        if !node_names.is_empty() && !node_names.iter().any(|name| **name == *member.name) {
             return Ok(false);
         }
-        for (tag, expression) in tags {
+        for (tag, expression) in tag_patterns {
             let value = member.tags.get(tag).unwrap_or_default();
             let matches = matcher.matches(expression, value, budget);
-            if !matches.map_err(invalid)? {
+            if !matches.map_err(invalid_filter_error)? {
                 return Ok(false);
             }
         }
@@ -77,6 +84,6 @@ impl<'a> QueryFilter<'a> {
     }
 }
 
-fn invalid(error: impl ToString) -> ClusterError {
+fn invalid_filter_error(error: impl ToString) -> ClusterError {
     ClusterError::InvalidFilter(error.to_string())
 }

@@ -1,11 +1,11 @@
-//! Membership bookkeeping for custom backends.
+//! A ready-made member list and output queue, from which applications can build their own cluster backend.
 
 use std::collections::{BTreeMap, VecDeque};
 
 use super::{Output, QueryFilter};
 use crate::model::{
     ClusterError, Event, Member, MemberEvent, MemberEventKind, MemberStatus, NodeName, OperationId,
-    Outcome, QueryId, QueryRequest, UserEvent,
+    OperationOutcome, QueryId, QueryRequest, UserEvent,
 };
 
 /// A member list and output queue that provides the boilerplate for a custom [`Cluster`](super::Cluster) implementation.
@@ -29,12 +29,12 @@ use crate::model::{
 /// ```
 #[derive(Debug)]
 pub struct MemberTable {
-    /// The local node.
+    /// The local node, which is stored apart from `peers` because it cannot be removed.
     local: Member,
-    others: BTreeMap<NodeName, Member>,
+    peers: BTreeMap<NodeName, Member>,
     version: u64,
-    /// Source of Lamport times for events and queries, and of operation IDs.
-    clock: u64,
+    /// The last value of the counter that supplies both operation IDs and the Lamport times of events and queries.
+    last_id: u64,
     outputs: VecDeque<Output>,
 }
 
@@ -43,9 +43,9 @@ impl MemberTable {
     pub const fn new(local: Member) -> Self {
         Self {
             local,
-            others: BTreeMap::new(),
+            peers: BTreeMap::new(),
             version: 0,
-            clock: 0,
+            last_id: 0,
             outputs: VecDeque::new(),
         }
     }
@@ -60,12 +60,12 @@ impl MemberTable {
         let is_local = *self.local.name == *name;
         is_local
             .then_some(&self.local)
-            .or_else(|| self.others.get(name))
+            .or_else(|| self.peers.get(name))
     }
 
     /// Iterates over all members: the local node first, then the rest in name order.
     pub fn iter(&self) -> impl Iterator<Item = &Member> {
-        std::iter::once(&self.local).chain(self.others.values())
+        std::iter::once(&self.local).chain(self.peers.values())
     }
 
     /// Number of members, including the local node.
@@ -74,7 +74,7 @@ impl MemberTable {
         reason = "the table always contains the local node"
     )]
     pub fn len(&self) -> usize {
-        1 + self.others.len()
+        1 + self.peers.len()
     }
 
     /// Number of changes, for [`Cluster::members_version`](super::Cluster::members_version).
@@ -85,28 +85,28 @@ impl MemberTable {
     /// Adds or updates a member, which may be the local node, and emits the corresponding event. Does nothing if the member is
     /// unchanged.
     pub fn put(&mut self, member: Member) {
-        let before = self.get(&member.name);
-        if before == Some(&member) {
+        let existing = self.get(&member.name);
+        if existing == Some(&member) {
             return;
         }
         let kind =
-            MemberEventKind::of_transition(before.map(|before| before.status), member.status);
+            MemberEventKind::of_transition(existing.map(|existing| existing.status), member.status);
         if member.name == self.local.name {
             self.local = member.clone();
         } else {
-            self.others.insert(member.name.clone(), member.clone());
+            self.peers.insert(member.name.clone(), member.clone());
         }
-        self.changed(kind, member);
+        self.record_change(kind, member);
     }
 
     /// Removes a member and emits a `member-reap` event. The local node cannot be removed.
     pub fn remove(&mut self, name: &str) -> Option<Member> {
-        let member = self.others.remove(name)?;
-        self.changed(MemberEventKind::Reap, member.clone());
+        let member = self.peers.remove(name)?;
+        self.record_change(MemberEventKind::Reap, member.clone());
         Some(member)
     }
 
-    fn changed(&mut self, kind: MemberEventKind, member: Member) {
+    fn record_change(&mut self, kind: MemberEventKind, member: Member) {
         self.version += 1;
         let members = vec![member];
         self.emit(Event::Member(MemberEvent { kind, members }));
@@ -119,7 +119,7 @@ impl MemberTable {
 
     /// Emits a user event, for [`Cluster::user_event`](super::Cluster::user_event).
     pub fn emit_user_event(&mut self, name: &str, payload: &[u8], coalesce: bool) {
-        let ltime = self.tick();
+        let ltime = self.next_id();
         self.emit(Event::User(UserEvent {
             ltime,
             name: name.to_owned(),
@@ -128,55 +128,64 @@ impl MemberTable {
         }));
     }
 
-    /// Starts a query and returns the live members that match it, emitting an ack for each if the request asks for acks.
+    /// Starts a query and returns the live members that match it, emitting an ack for each if the request asks for
+    /// acks.
     ///
-    /// Afterward, call [`answer`](Self::answer) at any time for each member that has a response, and finally
+    /// Afterward, call [`respond`](Self::respond) at any time for each member that has a response, and finally
     /// [`end_query`](Self::end_query).
     ///
     /// # Errors
+    ///
     /// Returns [`ClusterError::InvalidFilter`] if a filter is invalid or too expensive.
-    pub fn ask(&mut self, request: &QueryRequest) -> Result<(QueryId, Vec<Member>), ClusterError> {
+    pub fn begin_query(
+        &mut self,
+        request: &QueryRequest,
+    ) -> Result<(QueryId, Vec<Member>), ClusterError> {
         let mut filter = QueryFilter::new(request)?;
-        let mut asked = Vec::new();
+        let mut targets = Vec::new();
         for member in self.iter() {
             if member.status == MemberStatus::Alive && filter.matches(member)? {
-                asked.push(member.clone());
+                targets.push(member.clone());
             }
         }
-        let query = QueryId {
-            ltime: self.tick(),
+        let query_id = QueryId {
+            ltime: self.next_id(),
             id: 0,
         };
         if request.request_ack {
-            let names = asked.iter().map(|member| member.name.to_string());
-            let acks = names.map(|from| Output::QueryAck { query, from });
+            let names = targets.iter().map(|member| member.name.to_string());
+            let acks = names.map(|from| Output::QueryAck {
+                query: query_id,
+                from,
+            });
             self.outputs.extend(acks);
         }
-        Ok((query, asked))
+        Ok((query_id, targets))
     }
 
     /// Emits a member's response to a query.
-    pub fn answer(&mut self, query: QueryId, member: &str, payload: Vec<u8>) {
+    pub fn respond(&mut self, query_id: QueryId, member_name: &str, payload: Vec<u8>) {
         self.outputs.push_back(Output::QueryResponse {
-            query,
-            from: member.to_owned(),
+            query: query_id,
+            from: member_name.to_owned(),
             payload,
         });
     }
 
     /// Completes a query. No further responses may follow.
-    pub fn end_query(&mut self, query: QueryId) {
-        self.outputs.push_back(Output::QueryDone { query });
+    pub fn end_query(&mut self, query_id: QueryId) {
+        self.outputs
+            .push_back(Output::QueryDone { query: query_id });
     }
 
     /// Allocates an ID for [`Cluster::start`](super::Cluster::start). [Complete](Self::end_operation) the operation immediately
     /// or later.
     pub fn begin_operation(&mut self) -> OperationId {
-        OperationId(self.tick())
+        OperationId(self.next_id())
     }
 
     /// Completes an operation.
-    pub fn end_operation(&mut self, operation_id: OperationId, outcome: Outcome) {
+    pub fn end_operation(&mut self, operation_id: OperationId, outcome: OperationOutcome) {
         self.outputs.push_back(Output::Completed {
             operation_id,
             outcome,
@@ -188,41 +197,41 @@ impl MemberTable {
         self.outputs.pop_front()
     }
 
-    const fn tick(&mut self) -> u64 {
-        self.clock += 1;
-        self.clock
+    const fn next_id(&mut self) -> u64 {
+        self.last_id += 1;
+        self.last_id
     }
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::model::LastLook;
+    use crate::model::MemberDiffer;
 
-    fn member(status: MemberStatus) -> Member {
+    fn sensor_with_status(status: MemberStatus) -> Member {
         Member::alive("sensor", [10, 0, 0, 2].into(), 4000).with_status(status)
     }
 
     #[test]
     fn put_and_list_comparison_classify_every_transition_alike() {
         use MemberStatus::{Alive, Failed, Leaving, Left};
-        for before in [None, Some(Alive), Some(Leaving), Some(Left), Some(Failed)] {
+        for existing in [None, Some(Alive), Some(Leaving), Some(Left), Some(Failed)] {
             for after in [Alive, Leaving, Left, Failed] {
                 let mut table =
                     MemberTable::new(Member::alive("gateway", [10, 0, 0, 1].into(), 4000));
-                let mut lists = LastLook::default();
+                let mut lists = MemberDiffer::default();
                 let mut apply = |status| {
-                    table.put(member(status));
+                    table.put(sensor_with_status(status));
                     let emitted = table.poll_output().map(|output| match output {
                         Output::Event(Event::Member(event)) => event.kind,
                         output => panic!("{output:?}"),
                     });
-                    let compared = lists.compare(vec![member(status)]).pop();
+                    let compared = lists.compare(vec![sensor_with_status(status)]).pop();
                     (emitted, compared.map(|(kind, _)| kind))
                 };
-                before.map(&mut apply);
+                existing.map(&mut apply);
                 let (emitted, compared) = apply(after);
-                assert_eq!(emitted, compared, "{before:?} to {after:?}");
+                assert_eq!(emitted, compared, "{existing:?} to {after:?}");
             }
         }
     }
@@ -230,29 +239,38 @@ mod tests {
     #[test]
     fn put_emits_one_event_per_change() {
         let mut members = MemberTable::new(Member::alive("gateway", [10, 0, 0, 1].into(), 4000));
-        let north = member(MemberStatus::Alive).with_tags([("site", "north")].into());
+        let tagged = sensor_with_status(MemberStatus::Alive).with_tags([("site", "north")].into());
         let (alive, left) = (MemberStatus::Alive, MemberStatus::Left);
-        for (change, kind) in [
-            (member(alive), Some(MemberEventKind::Join)),
-            (member(alive), None),
-            (north, Some(MemberEventKind::Update)),
-            (member(MemberStatus::Leaving), Some(MemberEventKind::Update)),
-            (member(left), Some(MemberEventKind::Leave)),
-            (member(alive), Some(MemberEventKind::Join)),
-            (member(MemberStatus::Failed), Some(MemberEventKind::Failed)),
-            (member(alive), Some(MemberEventKind::Join)),
+        for (new_state, expected_kind) in [
+            (sensor_with_status(alive), Some(MemberEventKind::Join)),
+            (sensor_with_status(alive), None),
+            (tagged, Some(MemberEventKind::Update)),
+            (
+                sensor_with_status(MemberStatus::Leaving),
+                Some(MemberEventKind::Update),
+            ),
+            (sensor_with_status(left), Some(MemberEventKind::Leave)),
+            (sensor_with_status(alive), Some(MemberEventKind::Join)),
+            (
+                sensor_with_status(MemberStatus::Failed),
+                Some(MemberEventKind::Failed),
+            ),
+            (sensor_with_status(alive), Some(MemberEventKind::Join)),
         ] {
-            let version = members.version();
-            members.put(change.clone());
-            assert_eq!(members.get("sensor"), Some(&change));
-            let told = members.poll_output().map(|output| match output {
+            let old_version = members.version();
+            members.put(new_state.clone());
+            assert_eq!(members.get("sensor"), Some(&new_state));
+            let emitted_kind = members.poll_output().map(|output| match output {
                 Output::Event(Event::Member(event)) => event.kind,
                 output => panic!("{output:?}"),
             });
-            assert_eq!(told, kind, "{change:?}");
-            assert_eq!(members.version() - version, u64::from(kind.is_some()));
+            assert_eq!(emitted_kind, expected_kind, "{new_state:?}");
+            assert_eq!(
+                members.version() - old_version,
+                u64::from(expected_kind.is_some())
+            );
         }
-        assert_eq!(members.remove("sensor"), Some(member(alive)));
+        assert_eq!(members.remove("sensor"), Some(sensor_with_status(alive)));
         assert_eq!((members.remove("gateway"), members.len()), (None, 1));
     }
 }

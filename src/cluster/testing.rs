@@ -4,7 +4,8 @@ use std::time::{Duration, Instant};
 
 use super::{Cluster, MemberTable, Output};
 use crate::model::{
-    ClusterError, Event, Member, Operation, OperationId, Outcome, QueryEvent, QueryId, QueryRequest,
+    ClusterError, Event, Member, Operation, OperationId, OperationOutcome, QueryEvent, QueryId,
+    QueryRequest,
 };
 
 const QUERY_TIMEOUT: Duration = Duration::from_secs(5);
@@ -63,7 +64,7 @@ impl Cluster for Fleet {
 
     /// All live members receive the query, and the application responds to it.
     fn query(&mut self, now: Instant, request: QueryRequest) -> Result<QueryId, ClusterError> {
-        let (query, asked) = self.members.ask(&request)?;
+        let (query, asked) = self.members.begin_query(&request)?;
         let is_for_local = asked.contains(self.members.local());
         // The `reachability` command only needs acks for its ping.
         if !is_for_local || request.name == "_serf_ping" {
@@ -86,7 +87,7 @@ impl Cluster for Fleet {
         self.queries
             .remove(asked.ok_or(ClusterError::UnknownQuery)?);
         let from = self.members.local().name.to_string();
-        self.members.answer(query, &from, payload.to_vec());
+        self.members.respond(query, &from, payload.to_vec());
         self.members.end_query(query);
         Ok(())
     }
@@ -95,8 +96,8 @@ impl Cluster for Fleet {
     fn start(&mut self, _: Instant, operation: Operation) -> OperationId {
         let operation_id = self.members.begin_operation();
         let outcome = match operation {
-            Operation::Leave => Outcome::Left,
-            _ => Outcome::Done(Err(ClusterError::Other("not in this cluster".into()))),
+            Operation::Leave => OperationOutcome::Left,
+            _ => OperationOutcome::Done(Err(ClusterError::Other("not in this cluster".into()))),
         };
         self.members.end_operation(operation_id, outcome);
         operation_id

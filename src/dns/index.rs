@@ -12,62 +12,68 @@ use crate::model::{Member, MemberStatus, NodeName};
 /// The members that a query might match.
 #[derive(Debug)]
 pub(super) enum Candidates {
-    /// At most one member.
-    One(Option<Member>),
+    /// The index has resolved the name to this member, or to none.
+    AtMostOne(Option<Member>),
+    /// The index cannot resolve the name, so all members must be scanned.
     All,
 }
 
 /// A lazily built index of member names.
 #[derive(Debug, Default)]
-pub(super) struct Index {
+pub(super) struct NameIndex {
     /// The member list version at the time of the last query.
-    version: Option<u64>,
+    members_version: Option<u64>,
     /// Names, keyed by the hash of their lowercase form. An entry is `None` if several members share the hash. The map is empty
     /// until the index is built.
-    by_hash: HashMap<u64, Option<NodeName>>,
+    names_by_hash: HashMap<u64, Option<NodeName>>,
     hasher: RandomState,
     /// Whether any member's name contains a dot. If so, a name without a member may still be the parent of other names.
-    have_dots: bool,
+    has_dotted_names: bool,
 }
 
-impl Index {
+impl NameIndex {
     /// Returns the members that might have this name, ignoring case.
-    pub(super) fn look_up<C: Cluster + ?Sized>(&mut self, name: &str, cluster: &C) -> Candidates {
-        let version = cluster.members_version();
-        if self.version.replace(version) != Some(version) {
-            self.by_hash = HashMap::new();
+    pub(super) fn candidates<C: Cluster + ?Sized>(
+        &mut self,
+        name: &str,
+        cluster: &C,
+    ) -> Candidates {
+        let members_version = cluster.members_version();
+        // The members have changed since the last query, so discard the index and scan instead.
+        if self.members_version.replace(members_version) != Some(members_version) {
+            self.names_by_hash = HashMap::new();
             return Candidates::All;
         }
-        if self.by_hash.is_empty() {
-            self.fill(cluster);
+        if self.names_by_hash.is_empty() {
+            self.rebuild(cluster);
         }
-        let found = self.by_hash.get(&self.hash(name)).map(|name| {
+        let entry = self.names_by_hash.get(&self.hash(name)).map(|name| {
             let name = name.as_ref()?;
             cluster.member(name)
         });
         // If no live member has this name, its subdomains decide whether the name exists, which requires a full scan.
-        let is_it = |member: &Member| {
+        let is_conclusive = |member: &Member| {
             member.name.eq_ignore_ascii_case(name)
-                && (member.status == MemberStatus::Alive || !self.have_dots)
+                && (member.status == MemberStatus::Alive || !self.has_dotted_names)
         };
-        match found {
-            Some(Some(member)) if is_it(&member) => Candidates::One(Some(member)),
-            None if !self.have_dots => Candidates::One(None),
+        match entry {
+            Some(Some(member)) if is_conclusive(&member) => Candidates::AtMostOne(Some(member)),
+            None if !self.has_dotted_names => Candidates::AtMostOne(None),
             _ => Candidates::All,
         }
     }
 
     #[cfg(test)]
-    pub(super) fn has_index(&self) -> bool {
-        !self.by_hash.is_empty()
+    pub(super) fn is_built(&self) -> bool {
+        !self.names_by_hash.is_empty()
     }
 
-    fn fill<C: Cluster + ?Sized>(&mut self, cluster: &C) {
-        self.have_dots = false;
+    fn rebuild<C: Cluster + ?Sized>(&mut self, cluster: &C) {
+        self.has_dotted_names = false;
         cluster.visit_members(&mut |member| {
-            self.have_dots |= member.name.contains('.');
+            self.has_dotted_names |= member.name.contains('.');
             let hash = self.hash(&member.name);
-            self.by_hash
+            self.names_by_hash
                 .entry(hash)
                 .and_modify(|name| *name = None)
                 .or_insert_with(|| Some(member.name.clone()));

@@ -34,8 +34,8 @@ use domain::rdata::{Soa, Srv};
 use rand::rngs::StdRng;
 use rand::seq::SliceRandom;
 
-use self::index::{Candidates, Index};
-use self::name::{Place, QueryName};
+use self::index::{Candidates, NameIndex};
+use self::name::{NameTarget, QueryName};
 use self::request::Request;
 use crate::cluster::Cluster;
 use crate::model::{InvalidField, Member, MemberStatus};
@@ -50,38 +50,38 @@ pub const AMPLIFICATION_MAX: usize = 8;
 /// Maximum length of the domain, in bytes. The rest of a name's 255 bytes is left for the member's name.
 const DOMAIN_BYTES_MAX: usize = 100;
 /// The SOA refresh, retry and expire times. They only matter to secondary servers, and this zone has none.
-const REFRESH: Ttl = Ttl::HOUR;
+const SOA_TIMER_SECS: Ttl = Ttl::HOUR;
 /// Offset of the question's name in a message.
 const QUESTION_OFFSET: usize = size_of::<HeaderSection>();
 
-/// How a message arrived.
+/// The transport and origin of a query, which determine the maximum response size.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Source {
-    /// Over TCP.
-    Stream,
-    /// Over UDP from the local host. Remote senders cannot spoof these addresses.
-    Here,
-    /// Over UDP from another host, with a source address that may be spoofed.
-    Elsewhere,
+pub enum QuerySource {
+    /// A query over TCP, whose source address cannot be spoofed.
+    Tcp,
+    /// A query over UDP from the local host. Remote senders cannot spoof these addresses.
+    LocalUdp,
+    /// A query over UDP from another host, with a source address that may be spoofed.
+    RemoteUdp,
 }
 
 /// An authoritative DNS server for cluster members.
 #[derive(Debug)]
-pub struct Dns {
+pub struct DnsServer {
     domain: String,
     ttl: Ttl,
     rng: StdRng,
-    index: Index,
+    name_index: NameIndex,
 }
 
-impl Dns {
+impl DnsServer {
     /// Creates a server for `domain`. Resolvers may cache responses for `ttl` seconds, and `rng` shuffles the members.
     ///
     /// # Errors
     /// Fails if `domain` is not a valid domain name.
     pub fn new(domain: &str, ttl: u32, rng: StdRng) -> Result<Self, InvalidField> {
         let domain = domain.strip_suffix('.').unwrap_or(domain);
-        if domain.len() > DOMAIN_BYTES_MAX || !name::is_host_name(domain) {
+        if domain.len() > DOMAIN_BYTES_MAX || !name::is_valid_host_name(domain) {
             let reason = format!(
                 "{domain:?} is not a valid domain; use letters, digits, hyphens and dots, up to {DOMAIN_BYTES_MAX} bytes"
             );
@@ -92,80 +92,83 @@ impl Dns {
             domain,
             ttl: Ttl::from_secs(ttl),
             rng,
-            index: Index::default(),
+            name_index: NameIndex::default(),
         })
     }
 
     /// Handles the next length-prefixed message from a TCP client. Returns the number of bytes consumed, or `None` if the
     /// message is incomplete or invalid.
-    pub(crate) fn handle_part<C: Cluster + ?Sized>(
+    pub(crate) fn process_input<C: Cluster + ?Sized>(
         &mut self,
         sessions: &mut Sessions,
         cluster: &C,
         id: SessionId,
         input: &[u8],
     ) -> Option<usize> {
-        let (length, rest) = input.split_first_chunk()?;
-        let message = rest.get(..u16::from_be_bytes(*length).into())?;
-        let Some(answer) = self.answer(message, Source::Stream, cluster) else {
+        let (length_prefix, after_prefix) = input.split_first_chunk()?;
+        let message = after_prefix.get(..u16::from_be_bytes(*length_prefix).into())?;
+        let Some(response) = self.respond(message, QuerySource::Tcp, cluster) else {
             sessions.connections.close(id);
             return None;
         };
         // This cannot fail, because only RPC and HTTP clients count toward the client limit.
-        let _ = sessions.connections.permit(id);
+        let _ = sessions.connections.record_authorized_request(id);
         sessions.connections.append(id, |out| {
-            out.extend((answer.len() as u16).to_be_bytes());
-            out.extend(answer);
+            out.extend((response.len() as u16).to_be_bytes());
+            out.extend(response);
         });
-        Some(length.len() + message.len())
+        Some(length_prefix.len() + message.len())
     }
 
     /// Returns the response to a message, or `None` if the message is not a valid query.
-    pub fn answer<C: Cluster + ?Sized>(
+    pub fn respond<C: Cluster + ?Sized>(
         &mut self,
         message: &[u8],
-        source: Source,
+        source: QuerySource,
         cluster: &C,
     ) -> Option<Vec<u8>> {
         let request = Request::parse(message)?;
-        let bytes_max = request.answer_bytes_max(message.len(), source);
-        Some(self.reply(&request, bytes_max, cluster))
+        let bytes_max = request.response_bytes_max(message.len(), source);
+        Some(self.build_response(&request, bytes_max, cluster))
     }
 
     /// Builds the response, with as many records as fit.
-    fn reply<C: Cluster + ?Sized>(
+    fn build_response<C: Cluster + ?Sized>(
         &mut self,
         request: &Request,
         bytes_max: usize,
         cluster: &C,
     ) -> Vec<u8> {
-        let (mut response, available) = request.begin(bytes_max);
-        let name = request.name();
-        let asked =
+        let (mut response, available) = request.begin_response(bytes_max);
+        let name = request.lowercase_name();
+        let query_name =
             QueryName::parse(&name, &self.domain, &cluster.local().name).ok_or(Rcode::REFUSED);
-        let found = request.check().and(asked).and_then(|asked| {
-            let found = self.find(request, &asked, available, cluster)?;
-            Ok((asked, found))
-        });
-        let (asked, found) = match found {
-            Ok(found) => found,
+        let lookup = request
+            .check_supported()
+            .and(query_name)
+            .and_then(|query_name| {
+                let lookup = self.lookup(request, &query_name, available, cluster)?;
+                Ok((query_name, lookup))
+            });
+        let (query_name, lookup) = match lookup {
+            Ok(lookup) => lookup,
             Err(rcode) => {
                 response.header_mut().set_rcode(rcode);
-                return request.end(response.additional());
+                return request.finish_response(response.additional());
             }
         };
         let header = response.header_mut();
         header.set_aa(true);
-        header.set_tc(found.more);
-        if !found.exists {
+        header.set_tc(lookup.is_truncated);
+        if !lookup.name_exists {
             header.set_rcode(Rcode::NXDOMAIN);
         }
         // The offset and address of each SRV target.
         let mut targets = Vec::new();
-        for (data, addr) in &found.records {
-            if let Some(record) = CompressedRecord::new(QUESTION_OFFSET, self.ttl, data)
+        for (rdata, addr) in &lookup.records {
+            if let Some(record) = CompressedRecord::new(QUESTION_OFFSET, self.ttl, rdata)
                 && response.push(record).is_ok()
-                && let Data::Service(srv) = data
+                && let Data::Srv(srv) = rdata
             {
                 targets.push((
                     response.as_slice().len() - srv.target().len(),
@@ -174,18 +177,18 @@ impl Dns {
             }
         }
         // A negative response is valid without its SOA record, so the record is omitted if it does not fit.
-        let is_negative = found.records.is_empty() && !found.more;
+        let is_negative = lookup.records.is_empty() && !lookup.is_truncated;
         let mut soa = is_negative
             .then(|| {
                 Some((
-                    self.zone(request, &asked)?,
+                    self.zone_name(request, &query_name)?,
                     self.ttl,
-                    self.authority(cluster)?,
+                    self.soa_data(cluster)?,
                 ))
             })
             .flatten();
         let is_requested =
-            |zone: &Name| request.wants(Rtype::SOA) && zone == request.question.qname();
+            |zone: &Name| request.wants_type(Rtype::SOA) && zone == request.question.qname();
         if let Some(soa) = soa.take_if(|(zone, ..)| is_requested(zone)) {
             let _ = response.push(soa);
         }
@@ -202,160 +205,192 @@ impl Dns {
             }
         }
         // The OPT record goes last, because HAProxy ignores any records after it.
-        request.end(response)
+        request.finish_response(response)
     }
 
     /// Collects the requested records of live members, up to `bytes_max` bytes. Returns a response code as the error if this
     /// server is not authoritative for the name.
-    fn find<C: Cluster + ?Sized>(
+    fn lookup<C: Cluster + ?Sized>(
         &mut self,
         request: &Request,
-        asked: &QueryName,
+        query_name: &QueryName,
         bytes_max: usize,
         cluster: &C,
-    ) -> Result<Found, Rcode> {
-        let node = match &asked.place {
-            Place::Node(wanted) => Some(wanted),
+    ) -> Result<LookupResult, Rcode> {
+        let node_pattern = match &query_name.target {
+            NameTarget::Node(pattern) => Some(pattern),
             _ => None,
         };
-        let candidates = match node {
-            Some(wanted) if wanted.is_exact() => Candidates::One(cluster.member(wanted.text())),
-            Some(wanted) => self.index.look_up(wanted.text(), cluster),
+        let candidates = match node_pattern {
+            Some(pattern) if pattern.is_case_sensitive() => {
+                Candidates::AtMostOne(cluster.member(pattern.text()))
+            }
+            Some(pattern) => self.name_index.candidates(pattern.text(), cluster),
             None => Candidates::All,
         };
-        let mut found = Found {
-            exists: matches!(asked.place, Place::Branch | Place::Network(_)),
-            ..Found::default()
+        let mut lookup = LookupResult {
+            name_exists: matches!(
+                query_name.target,
+                NameTarget::EmptyNonTerminal | NameTarget::Network(_)
+            ),
+            ..LookupResult::default()
         };
-        let (mut matching, mut room) = (0, bytes_max);
+        let (mut match_count, mut remaining_bytes) = (0, bytes_max);
         // Deduplicate addresses, because several nodes can run on one host.
-        let mut told = HashSet::new();
-        let mut look = |member: &Member| {
-            if found.more && node.is_none() && (found.has_servers || !asked.names_service()) {
+        let mut seen_addresses = HashSet::new();
+        let mut visit_member = |member: &Member| {
+            // Once the response is full, further members matter only if they could make a node name ambiguous or
+            // have the first service-specific port.
+            if lookup.is_truncated
+                && node_pattern.is_none()
+                && (lookup.has_service_ports || !query_name.has_service())
+            {
                 return;
             }
-            let matched = asked.matches(member);
-            matching += usize::from(matched == Some(true));
-            if matched.is_none() || member.status != MemberStatus::Alive {
+            let name_match = query_name.matches(member);
+            match_count += usize::from(name_match == Some(true));
+            if name_match.is_none() || member.status != MemberStatus::Alive {
                 return;
             }
-            found.exists = true;
-            if matched == Some(false) {
+            lookup.name_exists = true;
+            if name_match == Some(false) {
                 return;
             }
-            match asked.port(member) {
-                Some((_, true)) if !found.has_servers => {
-                    (found.has_servers, found.more, room) = (true, false, bytes_max);
-                    found.records.clear();
+            // Service-specific ports take precedence. The first one discards the records collected so far.
+            match query_name.port(member) {
+                Some((_, true)) if !lookup.has_service_ports => {
+                    (
+                        lookup.has_service_ports,
+                        lookup.is_truncated,
+                        remaining_bytes,
+                    ) = (true, false, bytes_max);
+                    lookup.records.clear();
                 }
-                Some((_, false)) if found.has_servers => return,
+                Some((_, false)) if lookup.has_service_ports => return,
                 _ => {}
             }
-            for data in records(request, asked, member, &self.domain) {
-                if matches!(data, Data::Address(ip) if !told.insert(ip)) {
+            for rdata in member_records(request, query_name, member, &self.domain) {
+                if matches!(rdata, Data::Address(ip) if !seen_addresses.insert(ip)) {
                     continue;
                 }
-                let Some(left) = room.checked_sub(CompressedRecord::wire_len(&data)) else {
-                    found.more = true;
+                let Some(remaining) =
+                    remaining_bytes.checked_sub(CompressedRecord::wire_len(&rdata))
+                else {
+                    lookup.is_truncated = true;
                     break;
                 };
-                room = left;
-                found.records.push((data, member.addr.to_canonical()));
+                remaining_bytes = remaining;
+                lookup.records.push((rdata, member.addr.to_canonical()));
             }
         };
         match candidates {
-            Candidates::One(member) => member.iter().for_each(look),
-            Candidates::All => cluster.visit_members(&mut look),
+            Candidates::AtMostOne(member) => member.iter().for_each(visit_member),
+            Candidates::All => cluster.visit_members(&mut visit_member),
         }
-        if node.is_some() && matching > 1 {
-            (found.records, found.more) = (Vec::new(), false);
+        // Several members' names differ only in case, so the name is ambiguous and gets no records.
+        if node_pattern.is_some() && match_count > 1 {
+            (lookup.records, lookup.is_truncated) = (Vec::new(), false);
         }
-        if let Place::Address(ip) | Place::Network(ip) = asked.place
-            && found.records.is_empty()
+        if let NameTarget::Address(ip) | NameTarget::Network(ip) = query_name.target
+            && lookup.records.is_empty()
             && !request.is_non_recursive()
-            && !name::is_private(ip)
+            && !name::is_private_address(ip)
         {
-            // Another server may know this address.
+            // Refuse the query instead of returning NXDOMAIN, because another server may know this public address.
             return Err(Rcode::REFUSED);
         }
-        found.records.shuffle(&mut self.rng);
-        Ok(found)
+        lookup.records.shuffle(&mut self.rng);
+        Ok(lookup)
     }
 
     /// Returns the zone name for the SOA record.
     ///
     /// The agent does not know which part of the reverse tree was delegated to it, and resolvers ignore an SOA record above the
     /// delegation point. Reverse lookups therefore use the smallest network that encloses the queried name.
-    fn zone(&self, request: &Request, asked: &QueryName) -> Option<Name> {
+    fn zone_name(&self, request: &Request, query_name: &QueryName) -> Option<Name> {
         let labels = labels(request.question.qname());
-        match asked.place {
-            Place::Address(_) => name_from_labels(labels.skip(1)),
-            Place::Network(_) => name_from_labels(labels),
-            _ => full_name("", &self.domain),
+        match query_name.target {
+            NameTarget::Address(_) => name_from_labels(labels.skip(1)),
+            NameTarget::Network(_) => name_from_labels(labels),
+            _ => qualified_name("", &self.domain),
         }
     }
 
     /// Returns the SOA data, which sets the negative caching TTL.
-    fn authority<C: Cluster + ?Sized>(&self, cluster: &C) -> Option<Soa<Name>> {
-        let server = full_name("self.", &self.domain)?;
-        let mailbox = full_name("hostmaster.", &self.domain)?;
+    fn soa_data<C: Cluster + ?Sized>(&self, cluster: &C) -> Option<Soa<Name>> {
+        let server = qualified_name("self.", &self.domain)?;
+        let mailbox = qualified_name("hostmaster.", &self.domain)?;
         let serial = Serial(cluster.members_version() as u32);
         Some(Soa::new(
-            server, mailbox, serial, REFRESH, REFRESH, REFRESH, self.ttl,
+            server,
+            mailbox,
+            serial,
+            SOA_TIMER_SECS,
+            SOA_TIMER_SECS,
+            SOA_TIMER_SECS,
+            self.ttl,
         ))
     }
 }
 
 /// The result of looking up a name.
 #[derive(Debug, Default)]
-struct Found {
-    /// Whether the name exists at all.
-    exists: bool,
+struct LookupResult {
+    /// Whether the name exists, even if it has no records of the requested type. If not, the response is NXDOMAIN.
+    name_exists: bool,
     /// Whether any member has a service-specific port tag. If so, members that have only the generic `port` tag are excluded.
-    has_servers: bool,
+    has_service_ports: bool,
     /// Records, each with the address of its member.
     records: Vec<(Data, IpAddr)>,
     /// Whether the records were truncated. The selection is deterministic, so that a load balancer that does not retry over TCP
     /// sees a stable set of servers.
-    more: bool,
+    is_truncated: bool,
 }
 
 /// Returns a member's records that match the query.
-fn records(request: &Request, asked: &QueryName, member: &Member, domain: &str) -> Vec<Data> {
-    let host = || full_name(&name::of_node(&member.name), domain);
+fn member_records(
+    request: &Request,
+    query_name: &QueryName,
+    member: &Member,
+    domain: &str,
+) -> Vec<Data> {
+    let host_name = || qualified_name(&name::member_dns_name(&member.name), domain);
     let mut records = Vec::new();
-    if matches!(asked.place, Place::Address(_)) {
-        let host = host().filter(|_| request.wants(Rtype::PTR));
-        records.extend(host.map(Data::Pointer));
+    if matches!(query_name.target, NameTarget::Address(_)) {
+        let host_name = host_name().filter(|_| request.wants_type(Rtype::PTR));
+        records.extend(host_name.map(Data::Ptr));
         return records;
     }
-    if request.wants(Rtype::SRV)
-        && let Some((port, _)) = asked.port(member)
-        && let below = asked.below(member).as_deref().and_then(name_from_text)
-        && let Some(target) = below.or_else(host)
+    if request.wants_type(Rtype::SRV)
+        && let Some((port, _)) = query_name.port(member)
+        && let alias = query_name
+            .service_alias(member)
+            .as_deref()
+            .and_then(name_from_text)
+        && let Some(target) = alias.or_else(host_name)
     {
-        records.push(Data::Service(Srv::new(1, 1, port, target)));
+        records.push(Data::Srv(Srv::new(1, 1, port, target)));
     }
-    if asked.service.is_none() {
+    if query_name.service.is_none() {
         let address = Data::Address(member.addr.to_canonical());
-        if request.wants(address.rtype()) {
+        if request.wants_type(address.rtype()) {
             records.push(address);
         }
         // Omit TXT records for tag lookups: a mix of several members' tags is meaningless, and some clients interpret TXT
         // records as settings.
-        if request.wants(Rtype::TXT) && !matches!(asked.place, Place::Tag(..)) {
-            records.extend(member.tags.iter().map(|(key, value)| text(key, value)));
+        if request.wants_type(Rtype::TXT) && !matches!(query_name.target, NameTarget::Tag(..)) {
+            records.extend(member.tags.iter().map(|(key, value)| rdata(key, value)));
         }
     }
     records
 }
 
 /// Builds a name within the domain, or returns `None` if it would be too long.
-fn full_name(inside: &str, domain: &str) -> Option<Name> {
-    name_from_text(&format!("{inside}{domain}"))
+fn qualified_name(prefix: &str, domain: &str) -> Option<Name> {
+    name_from_text(&format!("{prefix}{domain}"))
 }
 
 /// Encodes a tag as a `KEY=VALUE` TXT record (RFC 1464).
-fn text(key: &str, value: &str) -> Data {
+fn rdata(key: &str, value: &str) -> Data {
     Data::text(&[&*lossless::to_bytes(key), b"=", &*lossless::to_bytes(value)].concat())
 }

@@ -12,31 +12,31 @@ use crate::util::lossless;
 use crate::wire::dns::LABEL_BYTES_MAX;
 
 /// Prefix of a hex-encoded name or value.
-const DIGITS: &str = "0x";
+const HEX_PREFIX: &str = "0x";
 /// Separates a member's name from a group name: `db1.node.db.role.tag.serf` is an alias for `db1.node.serf`. Some clients accept
 /// only SRV targets within the domain that they queried.
-const NODE_OF: &str = ".node.";
+const ALIAS_SEPARATOR: &str = ".node.";
 /// Number of bytes per label in a hex-encoded name.
-const BYTES_PER_LABEL: usize = 30;
+const HEX_BYTES_PER_LABEL: usize = 30;
 
 /// A parsed query name.
 #[derive(Debug)]
 pub(crate) struct QueryName {
-    /// `http` for `_http._tcp.`, and empty for `_tcp.` alone.
+    /// The service prefix, if any: `http` for `_http._tcp.`, and empty for `_tcp.` alone.
     pub(crate) service: Option<String>,
-    pub(crate) place: Place,
+    pub(crate) target: NameTarget,
     /// The fully qualified name without the service prefix.
-    name: String,
+    name_without_service: String,
 }
 
 /// What a name refers to, ignoring any service prefix.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(crate) enum Place {
+pub(crate) enum NameTarget {
     /// A name that has subdomains but no member records of its own.
-    Branch,
+    EmptyNonTerminal,
     /// A name that does not exist in the domain.
-    Nothing,
-    All,
+    Nonexistent,
+    AllMembers,
     Node(NamePattern),
     /// A tag name, and the tag's value if the query includes one.
     Tag(NamePattern, Option<NamePattern>),
@@ -49,44 +49,49 @@ pub(crate) enum Place {
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct NamePattern {
     text: String,
-    /// Whether the match is case-sensitive.
-    exact: bool,
+    /// Whether the match is case-sensitive, as it is for hex-encoded names and for `self`.
+    is_case_sensitive: bool,
 }
 
 impl QueryName {
-    /// Parses a lowercase query name. Returns `None` if the name is outside this server's zones. `local` is this node's name.
-    pub(crate) fn parse(name: &str, domain: &str, local: &str) -> Option<Self> {
+    /// Parses a lowercase query name. Returns `None` if the name is outside this server's zones. `local_name` is the
+    /// member that `self` resolves to.
+    pub(crate) fn parse(name: &str, domain: &str, local_name: &str) -> Option<Self> {
         let service = ["_tcp.", "_udp."].iter().find_map(|transport| {
-            let (service, rest) = name.split_once(transport)?;
+            let (service, remainder) = name.split_once(transport)?;
             let is_service =
                 service.is_empty() || service.starts_with('_') && service.ends_with('.');
-            is_service.then(|| (service.trim_matches(['_', '.']).to_owned(), rest))
+            is_service.then(|| (service.trim_matches(['_', '.']).to_owned(), remainder))
         });
-        let (service, name) = service.map_or((None, name), |(service, rest)| (Some(service), rest));
-        let place = match reversed(name) {
-            Some(place) => place,
-            None => Place::parse(name.strip_suffix(domain)?, local)?,
+        let (service, name) = service.map_or((None, name), |(service, remainder)| {
+            (Some(service), remainder)
+        });
+        let target = match parse_reverse_name(name) {
+            Some(target) => target,
+            None => NameTarget::parse(name.strip_suffix(domain)?, local_name)?,
         };
         let name = name.to_owned();
         Some(Self {
             service,
-            place,
-            name,
+            target,
+            name_without_service: name,
         })
     }
 
-    /// Returns `Some(true)` if the name matches `member`, or `Some(false)` if only one of its subdomains does.
+    /// Returns `Some(true)` if the name matches `member`, `Some(false)` if only one of its subdomains does, and
+    /// `None` otherwise. In the second case the name exists but has no records, so the response must not be
+    /// NXDOMAIN.
     pub(crate) fn matches(&self, member: &Member) -> Option<bool> {
-        match &self.place {
-            Place::Branch | Place::Nothing | Place::Network(_) => None,
-            Place::All => Some(true),
-            Place::Address(ip) => (member.addr.to_canonical() == *ip).then_some(true),
-            Place::Node(name) => name.matches(&member.name),
-            Place::Tag(key, value) => {
+        match &self.target {
+            NameTarget::EmptyNonTerminal | NameTarget::Nonexistent | NameTarget::Network(_) => None,
+            NameTarget::AllMembers => Some(true),
+            NameTarget::Address(ip) => (member.addr.to_canonical() == *ip).then_some(true),
+            NameTarget::Node(pattern) => pattern.matches(&member.name),
+            NameTarget::Tag(key, value) => {
                 let tags = member.tags.iter();
-                let values = tags.filter(|(other, _)| key.matches(other) == Some(true));
-                let matched = values.filter_map(|(_, other)| match value {
-                    Some(value) => value.matches(other),
+                let values = tags.filter(|(candidate, _)| key.matches(candidate) == Some(true));
+                let matched = values.filter_map(|(_, candidate)| match value {
+                    Some(value) => value.matches(candidate),
                     None => Some(false),
                 });
                 matched.max()
@@ -95,45 +100,55 @@ impl QueryName {
     }
 
     /// For a service lookup by tag, returns the member's fully qualified alias within the queried domain.
-    pub(crate) fn below(&self, member: &Member) -> Option<String> {
-        let is_group = matches!(self.place, Place::Tag(..)) && !self.name.contains(NODE_OF);
-        let is_group = is_group && self.names_service();
-        is_group.then(|| format!("{}{}", of_node(&member.name), self.name))
+    pub(crate) fn service_alias(&self, member: &Member) -> Option<String> {
+        let is_tag_lookup = matches!(self.target, NameTarget::Tag(..))
+            && !self.name_without_service.contains(ALIAS_SEPARATOR);
+        let is_tag_lookup = is_tag_lookup && self.has_service();
+        is_tag_lookup.then(|| {
+            format!(
+                "{}{}",
+                member_dns_name(&member.name),
+                self.name_without_service
+            )
+        })
     }
 
     /// Whether the name includes a specific service.
-    pub(crate) fn names_service(&self) -> bool {
+    pub(crate) fn has_service(&self) -> bool {
         self.service
             .as_ref()
             .is_some_and(|service| !service.is_empty())
     }
 
-    /// Returns a member's port, and whether it is service-specific.
+    /// Returns the port for a member's SRV record, and whether that port is service-specific.
     ///
-    /// The port comes from the `port_SERVICE` tag, falling back to `port`. A member that has `port_` tags only for other
-    /// services does not provide this service.
+    /// The port comes from the `port_SERVICE` tag, falling back to `port`. A member that has `port_` tags only for
+    /// other services does not provide this service.
     pub(crate) fn port(&self, member: &Member) -> Option<(u16, bool)> {
         let service = self.service.as_ref().filter(|service| !service.is_empty());
-        let own = service.and_then(|service| member.tags.get(&format!("port_{service}")));
+        let service_port = service.and_then(|service| member.tags.get(&format!("port_{service}")));
         let mut tags = member.tags.iter();
-        if service.is_some() && own.is_none() && tags.any(|(key, _)| key.starts_with("port_")) {
+        if service.is_some()
+            && service_port.is_none()
+            && tags.any(|(key, _)| key.starts_with("port_"))
+        {
             return None;
         }
-        let port = own.or_else(|| member.tags.get("port"))?;
+        let port = service_port.or_else(|| member.tags.get("port"))?;
         let port = port.parse().ok().filter(|port| *port != 0)?;
-        Some((port, own.is_some()))
+        Some((port, service_port.is_some()))
     }
 }
 
-impl Place {
+impl NameTarget {
     /// Parses the part of a name before the domain, including the separating dot.
-    fn parse(inside: &str, local: &str) -> Option<Self> {
-        if inside.is_empty() {
-            return Some(Self::Branch);
+    fn parse(prefix: &str, local_name: &str) -> Option<Self> {
+        if prefix.is_empty() {
+            return Some(Self::EmptyNonTerminal);
         }
-        Some(match inside.strip_suffix('.')?.rsplit_once('.') {
+        Some(match prefix.strip_suffix('.')?.rsplit_once('.') {
             Some((name, "node")) => Self::Node(NamePattern::new(name)),
-            Some((tag, "tag")) if let Some((node, _)) = tag.rsplit_once(NODE_OF) => {
+            Some((tag, "tag")) if let Some((node, _)) = tag.rsplit_once(ALIAS_SEPARATOR) => {
                 Self::Node(NamePattern::new(node))
             }
             Some((tag, "tag")) => match tag.rsplit_once('.') {
@@ -142,15 +157,15 @@ impl Place {
                 }
                 None => Self::Tag(NamePattern::new(tag), None),
             },
-            Some(_) => Self::Nothing,
-            None => match inside {
-                "all." => Self::All,
+            Some(_) => Self::Nonexistent,
+            None => match prefix {
+                "all." => Self::AllMembers,
                 "self." => Self::Node(NamePattern {
-                    text: local.to_owned(),
-                    exact: true,
+                    text: local_name.to_owned(),
+                    is_case_sensitive: true,
                 }),
-                "node." | "tag." => Self::Branch,
-                _ => Self::Nothing,
+                "node." | "tag." => Self::EmptyNonTerminal,
+                _ => Self::Nonexistent,
             },
         })
     }
@@ -158,15 +173,18 @@ impl Place {
 
 impl NamePattern {
     fn new(text: &str) -> Self {
-        let joined = text.replace('.', "");
-        match joined.strip_prefix(DIGITS).and_then(decode_hex_digits) {
+        let without_dots = text.replace('.', "");
+        match without_dots
+            .strip_prefix(HEX_PREFIX)
+            .and_then(decode_hex_digits)
+        {
             Some(bytes) => Self {
                 text: lossless::from_bytes(&bytes).into_owned(),
-                exact: true,
+                is_case_sensitive: true,
             },
             None => Self {
                 text: text.to_owned(),
-                exact: false,
+                is_case_sensitive: false,
             },
         }
     }
@@ -176,82 +194,88 @@ impl NamePattern {
     }
 
     /// Whether the match is case-sensitive, in which case at most one member can match.
-    pub(super) const fn is_exact(&self) -> bool {
-        self.exact
+    pub(super) const fn is_case_sensitive(&self) -> bool {
+        self.is_case_sensitive
     }
 
+    /// Returns `Some(true)` if `text` equals the pattern, `Some(false)` if `text` is a subdomain of the pattern, and
+    /// `None` otherwise.
     fn matches(&self, text: &str) -> Option<bool> {
-        if self.exact {
+        if self.is_case_sensitive {
             return (self.text == text).then_some(true);
         }
-        let at = text.len().checked_sub(self.text.len())?;
-        let (before, end) = text.split_at_checked(at)?;
-        let is_below = before.ends_with('.');
-        (end.eq_ignore_ascii_case(&self.text) && (at == 0 || is_below)).then_some(!is_below)
+        let suffix_start = text.len().checked_sub(self.text.len())?;
+        let (prefix, suffix) = text.split_at_checked(suffix_start)?;
+        let is_subdomain = prefix.ends_with('.');
+        (suffix.eq_ignore_ascii_case(&self.text) && (suffix_start == 0 || is_subdomain))
+            .then_some(!is_subdomain)
     }
 }
 
 /// Returns a member's DNS name without the domain.
-pub(crate) fn of_node(name: &str) -> String {
-    if is_host_name(name) && !name.starts_with(DIGITS) {
+pub(crate) fn member_dns_name(name: &str) -> String {
+    if is_valid_host_name(name) && !name.starts_with(HEX_PREFIX) {
         return format!("{name}.node.");
     }
-    hex_node_name(name)
+    hex_member_dns_name(name)
 }
 
 /// Returns a member's unambiguous, hex-encoded DNS name without the domain.
-pub(crate) fn hex_node_name(name: &str) -> String {
+pub(crate) fn hex_member_dns_name(name: &str) -> String {
     let bytes = lossless::to_bytes(name);
-    let digits = |bytes: &[u8]| bytes.iter().map(|byte| format!("{byte:02x}")).collect();
-    let labels: Vec<String> = bytes.chunks(BYTES_PER_LABEL).map(digits).collect();
-    format!("{DIGITS}{}.node.", labels.join("."))
+    let to_hex = |bytes: &[u8]| bytes.iter().map(|byte| format!("{byte:02x}")).collect();
+    let labels: Vec<String> = bytes.chunks(HEX_BYTES_PER_LABEL).map(to_hex).collect();
+    format!("{HEX_PREFIX}{}.node.", labels.join("."))
 }
 
 fn decode_hex_digits(digits: &str) -> Option<Vec<u8>> {
-    let pairs = (0..digits.len()).step_by(2);
-    pairs
-        .map(|at| u8::from_str_radix(digits.get(at..at + 2)?, 16).ok())
+    let offsets = (0..digits.len()).step_by(2);
+    offsets
+        .map(|offset| u8::from_str_radix(digits.get(offset..offset + 2)?, 16).ok())
         .collect()
 }
 
 /// Parses a name in `in-addr.arpa` or `ip6.arpa` as an address or network.
-fn reversed(name: &str) -> Option<Place> {
-    let (labels, radix, whole) = match name.strip_suffix(".in-addr.arpa") {
+fn parse_reverse_name(name: &str) -> Option<NameTarget> {
+    // An IPv4 address has 4 decimal labels and an IPv6 address 32 hexadecimal ones, in reverse order.
+    let (labels, radix, label_count) = match name.strip_suffix(".in-addr.arpa") {
         Some(octets) => (octets, 10, 4),
         None => (name.strip_suffix(".ip6.arpa")?, 16, 32),
     };
-    let numbers = labels.rsplit('.').map(|label| {
-        let digits = if radix == 16 { 1 } else { 3 };
-        let is_plain = label.len() <= digits && label.bytes().all(|byte| byte.is_ascii_hexdigit());
-        u8::from_str_radix(label, radix).ok().filter(|_| is_plain)
+    let components = labels.rsplit('.').map(|label| {
+        let digits_max = if radix == 16 { 1 } else { 3 };
+        let is_valid =
+            label.len() <= digits_max && label.bytes().all(|byte| byte.is_ascii_hexdigit());
+        u8::from_str_radix(label, radix).ok().filter(|_| is_valid)
     });
-    let mut numbers = numbers.collect::<Option<Vec<u8>>>()?;
-    let place = match numbers.len().cmp(&whole) {
-        Ordering::Less => Place::Network,
-        Ordering::Equal => Place::Address,
+    let mut components = components.collect::<Option<Vec<u8>>>()?;
+    let target = match components.len().cmp(&label_count) {
+        Ordering::Less => NameTarget::Network,
+        Ordering::Equal => NameTarget::Address,
         Ordering::Greater => return None,
     };
-    numbers.resize(whole, 0);
-    if let Ok(octets) = <[u8; 4]>::try_from(&*numbers) {
-        return Some(place(octets.into()));
+    components.resize(label_count, 0);
+    if let Ok(octets) = <[u8; 4]>::try_from(&*components) {
+        return Some(target(octets.into()));
     }
-    let bits = numbers
+    let bits = components
         .iter()
         .fold(0, |bits, digit| bits << 4 | u128::from(*digit));
-    Some(place(Ipv6Addr::from_bits(bits).into()))
+    Some(target(Ipv6Addr::from_bits(bits).into()))
 }
 
 /// Whether an address is not globally unique, so that only a local server can resolve it (RFC 6303).
-pub(crate) fn is_private(ip: IpAddr) -> bool {
+pub(crate) fn is_private_address(ip: IpAddr) -> bool {
     match ip {
         IpAddr::V4(ip) => {
-            let [first, second, ..] = ip.octets();
-            // The last range is the shared address space used by carrier-grade NAT and VPNs (RFC 6598).
+            let [first_octet, second_octet, ..] = ip.octets();
+            // The last range is 100.64.0.0/10, the shared address space used by carrier-grade NAT and VPNs (RFC
+            // 6598).
             ip.is_private()
                 || ip.is_loopback()
                 || ip.is_link_local()
                 || ip.is_documentation()
-                || first == 100 && second & 0xc0 == 64
+                || first_octet == 100 && second_octet & 0xc0 == 64
         }
         IpAddr::V6(ip) => {
             let is_documentation = ip.segments()[..2] == [0x2001, 0xdb8];
@@ -264,8 +288,9 @@ pub(crate) fn is_private(ip: IpAddr) -> bool {
 }
 
 /// Whether `name` is a valid hostname. Underscores are also accepted, because many hosts use them.
-pub(crate) fn is_host_name(name: &str) -> bool {
-    let plain = |byte: u8| byte.is_ascii_alphanumeric() || matches!(byte, b'-' | b'_');
-    name.split('.')
-        .all(|label| (1..=LABEL_BYTES_MAX).contains(&label.len()) && label.bytes().all(plain))
+pub(crate) fn is_valid_host_name(name: &str) -> bool {
+    let is_valid_byte = |byte: u8| byte.is_ascii_alphanumeric() || matches!(byte, b'-' | b'_');
+    name.split('.').all(|label| {
+        (1..=LABEL_BYTES_MAX).contains(&label.len()) && label.bytes().all(is_valid_byte)
+    })
 }

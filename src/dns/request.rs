@@ -4,16 +4,16 @@ use domain::base::Header;
 use domain::base::iana::{Class, Opcode, Rcode, Rtype};
 use domain::base::message_builder::{AdditionalBuilder, AnswerBuilder};
 
-use super::{AMPLIFICATION_MAX, PACKET_BYTES_MAX, Source};
+use super::{AMPLIFICATION_MAX, PACKET_BYTES_MAX, QuerySource};
 use crate::util::lossless;
 use crate::wire::dns::{Question, Reader, labels, start_message};
 
 /// Maximum UDP response size for a client without EDNS, in bytes (RFC 1035, section 2.3.4).
-const PLAIN_BYTES_MAX: usize = 512;
+const NON_EDNS_RESPONSE_BYTES_MAX: usize = 512;
 /// Maximum UDP response size for a local client, in bytes. This is the largest possible UDP payload.
-const LOCAL_BYTES_MAX: usize = 65_507;
+const LOCAL_RESPONSE_BYTES_MAX: usize = 65_507;
 /// Size of the OPT record that advertises the UDP payload size (EDNS, RFC 6891), in bytes.
-const OPT_BYTES: usize = 11;
+const OPT_RECORD_BYTES: usize = 11;
 
 /// A query with a single question.
 #[derive(Debug)]
@@ -21,7 +21,7 @@ pub(super) struct Request {
     header: Header,
     pub(super) question: Question,
     /// The client's advertised UDP payload size, if it uses EDNS.
-    bytes_max: Option<u16>,
+    edns_payload_size: Option<u16>,
 }
 
 impl Request {
@@ -32,26 +32,27 @@ impl Request {
         if header.qr() || section.counts().qdcount() != 1 {
             return None;
         }
-        let question = reader.question()?;
-        // In a query, the OPT record directly follows the question.
-        let options = reader
-            .record()
+        let question = reader.read_question()?;
+        // In a query, the OPT record directly follows the question. Its class field holds the client's UDP payload
+        // size.
+        let opt_record = reader
+            .read_record()
             .filter(|record| record.rtype() == Rtype::OPT);
         Some(Self {
             header,
             question,
-            bytes_max: options.map(|options| options.class().to_int()),
+            edns_payload_size: opt_record.map(|opt_record| opt_record.class().to_int()),
         })
     }
 
     /// Returns the queried name in lowercase dotted form.
-    pub(super) fn name(&self) -> String {
+    pub(super) fn lowercase_name(&self) -> String {
         let labels: Vec<&[u8]> = labels(self.question.qname()).collect();
         lossless::from_bytes(&labels.join(&b'.')).to_ascii_lowercase()
     }
 
     /// Checks that the opcode and class are supported, and otherwise returns the response code to send.
-    pub(super) fn check(&self) -> Result<(), Rcode> {
+    pub(super) fn check_supported(&self) -> Result<(), Rcode> {
         match (self.header.opcode(), self.question.qclass()) {
             (Opcode::QUERY, Class::IN | Class::ANY) => Ok(()),
             (Opcode::QUERY, _) => Err(Rcode::REFUSED),
@@ -60,7 +61,7 @@ impl Request {
     }
 
     /// Whether the query requests records of this type.
-    pub(super) fn wants(&self, rtype: Rtype) -> bool {
+    pub(super) fn wants_type(&self, rtype: Rtype) -> bool {
         [rtype, Rtype::ANY].contains(&self.question.qtype())
     }
 
@@ -69,21 +70,26 @@ impl Request {
         !self.header.rd()
     }
 
-    /// Returns the maximum response size for a query of `bytes` bytes.
-    pub(super) fn answer_bytes_max(&self, bytes: usize, source: Source) -> usize {
-        let taken = self.bytes_max.map_or(PLAIN_BYTES_MAX, usize::from);
-        let taken = taken.max(PLAIN_BYTES_MAX);
+    /// Returns the maximum response size for a query of `query_len` bytes.
+    pub(super) fn response_bytes_max(&self, query_len: usize, source: QuerySource) -> usize {
+        let client_limit = self
+            .edns_payload_size
+            .map_or(NON_EDNS_RESPONSE_BYTES_MAX, usize::from);
+        let client_limit = client_limit.max(NON_EDNS_RESPONSE_BYTES_MAX);
         match source {
-            Source::Stream => u16::MAX.into(),
-            Source::Here => taken.min(LOCAL_BYTES_MAX),
-            Source::Elsewhere => taken.min(PACKET_BYTES_MAX).min(bytes * AMPLIFICATION_MAX),
+            QuerySource::Tcp => u16::MAX.into(),
+            QuerySource::LocalUdp => client_limit.min(LOCAL_RESPONSE_BYTES_MAX),
+            QuerySource::RemoteUdp => client_limit
+                .min(PACKET_BYTES_MAX)
+                .min(query_len * AMPLIFICATION_MAX),
         }
     }
 
     /// Starts a response with no records, and also returns the number of bytes that are available for records. Complete the
-    /// response with [`end`](Self::end).
-    pub(super) fn begin(&self, bytes_max: usize) -> (AnswerBuilder<Vec<u8>>, usize) {
-        let bytes_max = bytes_max.saturating_sub(self.bytes_max.map_or(0, |_| OPT_BYTES));
+    /// response with [`finish_response`](Self::finish_response).
+    pub(super) fn begin_response(&self, bytes_max: usize) -> (AnswerBuilder<Vec<u8>>, usize) {
+        let bytes_max =
+            bytes_max.saturating_sub(self.edns_payload_size.map_or(0, |_| OPT_RECORD_BYTES));
         let mut response = start_message(bytes_max);
         let header = response.header_mut();
         header.set_id(self.header.id());
@@ -97,9 +103,9 @@ impl Request {
     }
 
     /// Completes a response. If the client uses EDNS, an OPT record advertises this server's UDP payload size.
-    pub(super) fn end(&self, mut response: AdditionalBuilder<Vec<u8>>) -> Vec<u8> {
-        if self.bytes_max.is_some() {
-            // `begin` has reserved the space, so this cannot fail.
+    pub(super) fn finish_response(&self, mut response: AdditionalBuilder<Vec<u8>>) -> Vec<u8> {
+        if self.edns_payload_size.is_some() {
+            // `begin_response` has reserved the space, so this cannot fail.
             response.clear_push_limit();
             let _ = response.opt(|opt| {
                 opt.set_udp_payload_size(PACKET_BYTES_MAX as u16);

@@ -5,86 +5,102 @@ use rand::rngs::StdRng;
 use simple_dns::rdata::{OPT, RData};
 use simple_dns::{CLASS, Name, Packet, PacketFlag, QTYPE, Question, RCODE, TYPE};
 
-use super::{Dns, Source};
+use super::{DnsServer, QuerySource};
 use crate::cluster::testing::Fleet;
 use crate::model::{Member, MemberStatus, Tags};
 
 fn member(name: &str, addr: &str, tags: &[(&str, &str)]) -> Member {
-    let mut all = Tags::new();
-    tags.iter().for_each(|(key, value)| all.insert(key, value));
-    Member::alive(name, addr.parse().unwrap(), 7946).with_tags(all)
+    let mut tag_map = Tags::new();
+    tags.iter()
+        .for_each(|(key, value)| tag_map.insert(key, value));
+    Member::alive(name, addr.parse().unwrap(), 7946).with_tags(tag_map)
 }
 
-/// A cluster of `n1` and these members.
+/// Returns a cluster of the local node `n1` and the given members.
 fn cluster(members: impl IntoIterator<Item = Member>) -> Fleet {
     let mut cluster = Fleet::new("n1");
     members.into_iter().for_each(|member| cluster.put(member));
     cluster
 }
 
-fn members() -> Fleet {
-    let web1 = [("role", "web"), ("port", "80"), ("port_admin", "8080")];
-    let web2 = [("Role", "WEB"), ("port", "99999")];
+fn sample_cluster() -> Fleet {
+    let web1_tags = [("role", "web"), ("port", "80"), ("port_admin", "8080")];
+    let web2_tags = [("Role", "WEB"), ("port", "99999")];
     cluster([
-        member("web1", "10.0.0.1", &web1),
-        member("Web2.example.com", "10.0.0.2", &web2),
+        member("web1", "10.0.0.1", &web1_tags),
+        member("Web2.example.com", "10.0.0.2", &web2_tags),
         member("six", "fd00::6", &[("role", "db"), ("dc", "eu.west")]),
         member("my node", "10.0.0.4", &[("note", &"x".repeat(300))]),
         member("gone", "10.0.0.5", &[("role", "web")]).with_status(MemberStatus::Failed),
     ])
 }
 
-fn dns() -> Dns {
-    Dns::new("serf.", 1, StdRng::from_seed([7; 32])).unwrap()
+fn new_server() -> DnsServer {
+    DnsServer::new("serf.", 1, StdRng::from_seed([7; 32])).unwrap()
 }
 
-fn question(name: &str, kind: QTYPE) -> Packet<'_> {
+fn query_packet(name: &str, record_type: QTYPE) -> Packet<'_> {
     let mut packet = Packet::new_query(42);
     let name = Name::new_unchecked(name);
     packet
         .questions
-        .push(Question::new(name, kind, CLASS::IN.into(), false));
+        .push(Question::new(name, record_type, CLASS::IN.into(), false));
     packet
 }
 
-fn ask(members: &Fleet, name: &str, kind: TYPE, source: Source) -> Packet<'static> {
-    let message = question(name, kind.into()).build_bytes_vec().unwrap();
-    let answer = dns().answer(&message, source, members).unwrap();
-    let answer: &'static [u8] = answer.leak();
-    let answer = Packet::parse(answer).unwrap();
-    assert_eq!((answer.id(), answer.questions.len()), (42, 1));
+fn send_query(
+    members: &Fleet,
+    name: &str,
+    record_type: TYPE,
+    source: QuerySource,
+) -> Packet<'static> {
+    let message = query_packet(name, record_type.into())
+        .build_bytes_vec()
+        .unwrap();
+    let response = new_server().respond(&message, source, members).unwrap();
+    let response: &'static [u8] = response.leak();
+    let response = Packet::parse(response).unwrap();
+    assert_eq!((response.id(), response.questions.len()), (42, 1));
     assert_eq!(
-        answer.questions[0].qname.to_string(),
+        response.questions[0].qname.to_string(),
         name,
         "case is preserved"
     );
-    answer
+    response
 }
 
-/// Formats a response as the sorted record data, or as the response code if there are no records.
-fn look_up(members: &Fleet, name: &str, kind: TYPE) -> String {
-    let answer = ask(members, name, kind, Source::Stream);
-    let refused = answer.rcode() == RCODE::Refused;
-    let authority = answer
+/// Resolves a name over TCP, and checks the response's SOA record and authoritative flag. Returns the sorted record
+/// data, or the response code if there are no records.
+fn resolve(members: &Fleet, name: &str, record_type: TYPE) -> String {
+    let response = send_query(members, name, record_type, QuerySource::Tcp);
+    let is_refused = response.rcode() == RCODE::Refused;
+    let has_soa = response
         .name_servers
         .iter()
         .any(|record| matches!(record.rdata, RData::SOA(_)));
-    assert_eq!(authority, answer.answers.is_empty() && !refused, "{name}");
-    assert_eq!(answer.has_flags(PacketFlag::AUTHORITATIVE_ANSWER), !refused);
-    if answer.answers.is_empty() {
-        return format!("{:?}", answer.rcode());
+    assert_eq!(
+        has_soa,
+        response.answers.is_empty() && !is_refused,
+        "{name}"
+    );
+    assert_eq!(
+        response.has_flags(PacketFlag::AUTHORITATIVE_ANSWER),
+        !is_refused
+    );
+    if response.answers.is_empty() {
+        return format!("{:?}", response.rcode());
     }
-    let mut shown: Vec<String> = answer
+    let mut records: Vec<String> = response
         .answers
         .iter()
-        .map(|record| shown(&record.rdata))
+        .map(|record| format_rdata(&record.rdata))
         .collect();
-    shown.sort();
-    shown.join(" ")
+    records.sort();
+    records.join(" ")
 }
 
-fn shown(data: &RData<'_>) -> String {
-    match data {
+fn format_rdata(rdata: &RData<'_>) -> String {
+    match rdata {
         RData::A(a) => IpAddr::V4(a.address.into()).to_string(),
         RData::AAAA(a) => IpAddr::V6(a.address.into()).to_string(),
         RData::SRV(service) => format!("{}:{}", service.target, service.port),
@@ -103,8 +119,8 @@ fn shown(data: &RData<'_>) -> String {
 
 #[test]
 fn names_resolve_to_live_members() {
-    let members = members();
-    for (name, kind, expected) in [
+    let members = sample_cluster();
+    for (name, record_type, expected) in [
         ("web1.node.serf", TYPE::A, "10.0.0.1"),
         ("WEB1.Node.SERF", TYPE::A, "10.0.0.1"),
         ("web2.EXAMPLE.com.node.serf", TYPE::A, "10.0.0.2"),
@@ -148,19 +164,24 @@ fn names_resolve_to_live_members() {
         ("1.5.0.0.10.in-addr.arpa", TYPE::PTR, "Refused"),
         ("a.0.0.10.in-addr.arpa", TYPE::PTR, "Refused"),
     ] {
-        assert_eq!(look_up(&members, name, kind), expected, "{name} {kind:?}");
+        assert_eq!(
+            resolve(&members, name, record_type),
+            expected,
+            "{name} {record_type:?}"
+        );
     }
-    let long = look_up(&members, "0x6d79206e6f6465.node.serf", TYPE::TXT);
-    assert_eq!(long, format!("note={}", "x".repeat(300)));
+    let long_txt = resolve(&members, "0x6d79206e6f6465.node.serf", TYPE::TXT);
+    assert_eq!(long_txt, format!("note={}", "x".repeat(300)));
 }
 
 #[test]
 fn reverse_lookups_resolve_only_members() {
-    let members = members();
-    let six = "6.0.0.0.0.0.0.0.0.0.0.0.0.0.0.0.0.0.0.0.0.0.0.0.0.0.0.0.0.0.d.f.ip6.arpa";
-    let seven = six.replacen('6', "7", 1);
+    let members = sample_cluster();
+    let member_ip6_name =
+        "6.0.0.0.0.0.0.0.0.0.0.0.0.0.0.0.0.0.0.0.0.0.0.0.0.0.0.0.0.0.d.f.ip6.arpa";
+    let unknown_ip6_name = member_ip6_name.replacen('6', "7", 1);
     // Resolvers send non-recursive queries to a delegated server, but some forward queries unchanged.
-    for (name, kind, recursion, expected) in [
+    for (name, record_type, is_recursive, expected) in [
         ("1.0.0.10.in-addr.arpa", TYPE::PTR, false, "web1.node.serf"),
         ("1.0.0.10.in-addr.arpa", TYPE::PTR, true, "web1.node.serf"),
         (
@@ -188,18 +209,18 @@ fn reverse_lookups_resolve_only_members() {
             false,
             "NoError 0.10.in-addr.arpa",
         ),
-        (six, TYPE::PTR, true, "six.node.serf"),
+        (member_ip6_name, TYPE::PTR, true, "six.node.serf"),
         (
-            &seven,
+            &unknown_ip6_name,
             TYPE::PTR,
             true,
-            &format!("NameError {}", &seven[2..]),
+            &format!("NameError {}", &unknown_ip6_name[2..]),
         ),
         (
-            &six[4..],
+            &member_ip6_name[4..],
             TYPE::PTR,
             true,
-            &format!("NoError {}", &six[4..]),
+            &format!("NoError {}", &member_ip6_name[4..]),
         ),
         // Public addresses are resolved elsewhere, unless they were delegated to this server.
         ("8.8.8.8.in-addr.arpa", TYPE::PTR, true, "Refused"),
@@ -211,29 +232,38 @@ fn reverse_lookups_resolve_only_members() {
             "NameError 8.8.8.in-addr.arpa",
         ),
     ] {
-        let mut packet = question(name, kind.into());
-        if recursion {
+        let mut packet = query_packet(name, record_type.into());
+        if is_recursive {
             packet.set_flags(PacketFlag::RECURSION_DESIRED);
         }
         let message = packet.build_bytes_vec().unwrap();
-        let answer = dns().answer(&message, Source::Stream, &members).unwrap();
-        let answer = Packet::parse(&answer).unwrap();
-        let records = answer.answers.iter().map(|record| shown(&record.rdata));
-        let zone = answer
+        let response = new_server()
+            .respond(&message, QuerySource::Tcp, &members)
+            .unwrap();
+        let response = Packet::parse(&response).unwrap();
+        let records = response
+            .answers
+            .iter()
+            .map(|record| format_rdata(&record.rdata));
+        let zone = response
             .name_servers
             .iter()
             .map(|record| record.name.to_string());
-        let mut said: Vec<String> = records.chain(zone).collect();
-        if answer.answers.is_empty() {
-            said.insert(0, format!("{:?}", answer.rcode()));
+        let mut actual: Vec<String> = records.chain(zone).collect();
+        if response.answers.is_empty() {
+            actual.insert(0, format!("{:?}", response.rcode()));
         }
-        assert_eq!(said.join(" "), expected, "{name} {kind:?} {recursion}");
+        assert_eq!(
+            actual.join(" "),
+            expected,
+            "{name} {record_type:?} {is_recursive}"
+        );
     }
 }
 
 #[test]
 fn srv_records_take_ports_from_tags() {
-    let members = members();
+    let members = sample_cluster();
     for (name, expected) in [
         ("web.role.tag.serf", "web1.node.serf:80"),
         ("_admin._tcp.web1.node.serf", "web1.node.serf:8080"),
@@ -242,12 +272,15 @@ fn srv_records_take_ports_from_tags() {
         // A tag that is not a valid port is ignored.
         ("Web2.example.com.node.serf", "NoError"),
     ] {
-        assert_eq!(look_up(&members, name, TYPE::SRV), expected, "{name}");
+        assert_eq!(resolve(&members, name, TYPE::SRV), expected, "{name}");
     }
-    let answer = ask(&members, "web1.node.serf", TYPE::SRV, Source::Stream);
-    assert_eq!(shown(&answer.additional_records[0].rdata), "10.0.0.1");
+    let response = send_query(&members, "web1.node.serf", TYPE::SRV, QuerySource::Tcp);
     assert_eq!(
-        look_up(&members, "_http._tcp.web1.node.serf", TYPE::A),
+        format_rdata(&response.additional_records[0].rdata),
+        "10.0.0.1"
+    );
+    assert_eq!(
+        resolve(&members, "_http._tcp.web1.node.serf", TYPE::A),
         "NoError"
     );
 }
@@ -255,25 +288,28 @@ fn srv_records_take_ports_from_tags() {
 /// `etcd -discovery-srv` queries for the TLS service first.
 #[test]
 fn srv_lookup_returns_only_providers_of_the_service() {
-    let etcd = [("port", "80"), ("port_etcd-server", "2380"), ("role", "db")];
-    let (web, none) = ([("port", "80"), ("role", "db")], [("role", "db")]);
+    let etcd_tags = [("port", "80"), ("port_etcd-server", "2380"), ("role", "db")];
+    let (web_tags, portless_tags) = ([("port", "80"), ("role", "db")], [("role", "db")]);
     let mut members = cluster([
-        member("a", "10.0.0.1", &web),
-        member("b", "10.0.0.2", &etcd),
-        member("c", "10.0.0.3", &web),
-        member("d", "10.0.0.4", &none),
+        member("a", "10.0.0.1", &web_tags),
+        member("b", "10.0.0.2", &etcd_tags),
+        member("c", "10.0.0.3", &web_tags),
+        member("d", "10.0.0.4", &portless_tags),
     ]);
-    let ask = |members: &Fleet, name: &str| look_up(members, name, TYPE::SRV);
+    let resolve_srv = |members: &Fleet, name: &str| resolve(members, name, TYPE::SRV);
     assert_eq!(
-        ask(&members, "_etcd-server._tcp.all.serf"),
+        resolve_srv(&members, "_etcd-server._tcp.all.serf"),
         "b.node.serf:2380"
     );
-    let encrypted = "_etcd-server-ssl._tcp.all.serf";
-    assert_eq!(ask(&members, encrypted), "a.node.serf:80 c.node.serf:80");
-    let with_others = [("port", "80"), ("port_admin", "81")];
-    members.put(member("a", "10.0.0.1", &with_others));
-    members.put(member("c", "10.0.0.3", &with_others));
-    assert_eq!(ask(&members, encrypted), "NoError");
+    let tls_service = "_etcd-server-ssl._tcp.all.serf";
+    assert_eq!(
+        resolve_srv(&members, tls_service),
+        "a.node.serf:80 c.node.serf:80"
+    );
+    let other_service_tags = [("port", "80"), ("port_admin", "81")];
+    members.put(member("a", "10.0.0.1", &other_service_tags));
+    members.put(member("c", "10.0.0.3", &other_service_tags));
+    assert_eq!(resolve_srv(&members, tls_service), "NoError");
 }
 
 /// MongoDB drivers reject servers outside the queried domain, and interpret the domain's TXT records as settings.
@@ -284,7 +320,7 @@ fn srv_targets_are_within_queried_domain() {
         member("m1", "10.0.0.1", &tags),
         member("M2.eu", "10.0.0.2", &tags),
     ]);
-    let servers = look_up(&members, "_mongodb._tcp.db.role.tag.serf", TYPE::SRV);
+    let servers = resolve(&members, "_mongodb._tcp.db.role.tag.serf", TYPE::SRV);
     assert_eq!(
         servers,
         "M2.eu.node.db.role.tag.serf:27017 m1.node.db.role.tag.serf:27017"
@@ -294,131 +330,145 @@ fn srv_targets_are_within_queried_domain() {
         ("m2.EU.node.db.role.tag.serf", "10.0.0.2"),
         ("m3.node.db.role.tag.serf", "NameError"),
     ] {
-        assert_eq!(look_up(&members, name, TYPE::A), expected);
+        assert_eq!(resolve(&members, name, TYPE::A), expected);
     }
-    assert_eq!(look_up(&members, "db.role.tag.serf", TYPE::TXT), "NoError");
+    assert_eq!(resolve(&members, "db.role.tag.serf", TYPE::TXT), "NoError");
 }
 
 #[test]
 fn names_differing_only_in_case_require_hex_form() {
-    let mut members = members();
+    let mut members = sample_cluster();
+    // `0x77656231` is `web1` in hex, and `0x57454231` is `WEB1`.
     members.put(member("WEB1", "10.6.6.6", &[]));
-    assert_eq!(look_up(&members, "web1.node.serf", TYPE::A), "NoError");
+    assert_eq!(resolve(&members, "web1.node.serf", TYPE::A), "NoError");
     assert_eq!(
-        look_up(&members, "0x77656231.node.serf", TYPE::A),
+        resolve(&members, "0x77656231.node.serf", TYPE::A),
         "10.0.0.1"
     );
     assert_eq!(
-        look_up(&members, "0x57454231.node.serf", TYPE::A),
+        resolve(&members, "0x57454231.node.serf", TYPE::A),
         "10.6.6.6"
     );
     members.put(member("web1", "10.0.0.1", &[]).with_status(MemberStatus::Failed));
-    assert_eq!(look_up(&members, "web1.node.serf", TYPE::A), "NoError");
+    assert_eq!(resolve(&members, "web1.node.serf", TYPE::A), "NoError");
     // A valid hex name is always decoded, never matched literally.
     members.put(member("0x73697", "10.6.6.6", &[]));
     members.put(member("0x736978", "10.6.6.6", &[]));
     assert_eq!(
-        look_up(&members, "0x736978.node.serf", TYPE::AAAA),
+        resolve(&members, "0x736978.node.serf", TYPE::AAAA),
         "fd00::6"
     );
 }
 
 #[test]
 fn response_is_truncated_to_size_limit() {
-    let many = (0..9000u32).map(|at| {
+    let many_members = (0..9000u32).map(|index| {
         member(
-            &format!("m{at}"),
-            &IpAddr::V4((at + 1).into()).to_string(),
+            &format!("m{index}"),
+            &IpAddr::V4((index + 1).into()).to_string(),
             &[],
         )
     });
-    let members = cluster(many);
-    for (source, taken, bytes_max) in [
-        (Source::Here, None, 512),
-        (Source::Here, Some(8192), 8192),
-        (Source::Elsewhere, Some(65_535), 8 * 37),
-        (Source::Elsewhere, None, 8 * 26),
-        (Source::Elsewhere, Some(4096), 8 * 37),
-        (Source::Stream, None, 65_535),
+    let members = cluster(many_members);
+    // A remote client gets at most 8 times the size of its query, which is 26 bytes, or 37 with EDNS.
+    for (source, edns_size, bytes_max) in [
+        (QuerySource::LocalUdp, None, 512),
+        (QuerySource::LocalUdp, Some(8192), 8192),
+        (QuerySource::RemoteUdp, Some(65_535), 8 * 37),
+        (QuerySource::RemoteUdp, None, 8 * 26),
+        (QuerySource::RemoteUdp, Some(4096), 8 * 37),
+        (QuerySource::Tcp, None, 65_535),
     ] {
-        let mut packet = question("all.serf", TYPE::A.into());
-        *packet.opt_mut() = taken.map(|taken| OPT {
+        let mut packet = query_packet("all.serf", TYPE::A.into());
+        *packet.opt_mut() = edns_size.map(|edns_size| OPT {
             opt_codes: vec![],
-            udp_packet_size: taken,
+            udp_packet_size: edns_size,
             version: 0,
         });
         let message = packet.build_bytes_vec().unwrap();
-        let answer = dns().answer(&message, source, &members).unwrap();
-        assert!(answer.len() <= bytes_max, "{} bytes", answer.len());
+        let response = new_server().respond(&message, source, &members).unwrap();
+        assert!(response.len() <= bytes_max, "{} bytes", response.len());
         assert!(
-            answer.len() > bytes_max / 2,
+            response.len() > bytes_max / 2,
             "{} of {bytes_max} bytes",
-            answer.len()
+            response.len()
         );
-        let answer = Packet::parse(&answer).unwrap();
-        assert!(answer.has_flags(PacketFlag::TRUNCATION));
-        assert_eq!(answer.opt().is_some(), taken.is_some());
+        let response = Packet::parse(&response).unwrap();
+        assert!(response.has_flags(PacketFlag::TRUNCATION));
+        assert_eq!(response.opt().is_some(), edns_size.is_some());
     }
 }
 
 #[test]
 fn truncated_response_has_stable_record_set() {
-    let web = |at: u8| {
+    let web_member = |index: u8| {
         let tags = [("role", "web"), ("port", "80")];
-        member(&format!("web{at}"), &format!("10.0.0.{at}"), &tags)
+        member(&format!("web{index}"), &format!("10.0.0.{index}"), &tags)
     };
-    let members = cluster((0..60).map(web));
-    let mut dns = dns();
-    let mut ask = |taken| {
-        let mut packet = question("_http._tcp.web.role.tag.serf", TYPE::SRV.into());
+    let members = cluster((0..60).map(web_member));
+    let mut dns = new_server();
+    let mut query_srv = |edns_size| {
+        let mut packet = query_packet("_http._tcp.web.role.tag.serf", TYPE::SRV.into());
         *packet.opt_mut() = Some(OPT {
             opt_codes: vec![],
-            udp_packet_size: taken,
+            udp_packet_size: edns_size,
             version: 0,
         });
         let message = packet.build_bytes_vec().unwrap();
-        let answer = dns.answer(&message, Source::Here, &members).unwrap();
-        // The OPT record must be last, because HAProxy ignores any addresses after it.
-        assert_eq!(answer[answer.len() - 11..][..3], [0, 0, 41]);
-        let answer = Packet::parse(&answer).unwrap();
-        let mut servers: Vec<String> = answer
+        let response = dns
+            .respond(&message, QuerySource::LocalUdp, &members)
+            .unwrap();
+        // The OPT record (11 bytes, starting with the root name and type 41) must be last, because HAProxy ignores
+        // any addresses after it.
+        assert_eq!(response[response.len() - 11..][..3], [0, 0, 41]);
+        let response = Packet::parse(&response).unwrap();
+        let mut servers: Vec<String> = response
             .answers
             .iter()
-            .map(|record| shown(&record.rdata))
+            .map(|record| format_rdata(&record.rdata))
             .collect();
-        let order = servers.clone();
+        let response_order = servers.clone();
         servers.sort();
-        (servers, order, answer.additional_records.len())
+        (servers, response_order, response.additional_records.len())
     };
-    for (taken, count) in [(8192, 60), (1232, 24)] {
-        let (first, again) = (ask(taken), ask(taken));
+    for (edns_size, count) in [(8192, 60), (1232, 24)] {
+        let (first, second) = (query_srv(edns_size), query_srv(edns_size));
         assert_eq!(first.0.len(), count);
-        assert_eq!(first.0, again.0);
-        assert_ne!(first.1, again.1, "in random order");
+        assert_eq!(first.0, second.0);
+        assert_ne!(first.1, second.1, "records should be shuffled");
     }
-    assert_eq!(ask(8192).2, 60, "with their addresses");
+    assert_eq!(
+        query_srv(8192).2,
+        60,
+        "each target should have an address record"
+    );
 }
 
 #[test]
 fn name_index_tracks_membership_changes() {
-    let mut members = cluster((0..2000).map(|at| member(&format!("M{at}"), "10.1.1.1", &[])));
-    let mut dns = dns();
-    let mut ask = |members: &Fleet, name: &str| {
-        let message = question(name, TYPE::A.into()).build_bytes_vec().unwrap();
-        let answer = dns.answer(&message, Source::Stream, members).unwrap();
-        let answer = Packet::parse(&answer).unwrap();
-        let found = answer.answers.first();
-        let found = found.map_or_else(|| format!("{:?}", answer.rcode()), |it| shown(&it.rdata));
-        (found, dns.index.has_index())
+    let mut members = cluster((0..2000).map(|index| member(&format!("M{index}"), "10.1.1.1", &[])));
+    let mut dns = new_server();
+    let mut resolve_address = |members: &Fleet, name: &str| {
+        let message = query_packet(name, TYPE::A.into())
+            .build_bytes_vec()
+            .unwrap();
+        let response = dns.respond(&message, QuerySource::Tcp, members).unwrap();
+        let response = Packet::parse(&response).unwrap();
+        let answer = response.answers.first();
+        let answer = answer.map_or_else(
+            || format!("{:?}", response.rcode()),
+            |record| format_rdata(&record.rdata),
+        );
+        (answer, dns.name_index.is_built())
     };
     // The first query scans all members, and the second builds the index.
     for round in 0..4 {
         for (name, expected) in [("m7.node.serf", "10.1.1.1"), ("x.node.serf", "NameError")] {
-            let (found, has_index) = ask(&members, name);
-            assert_eq!(found, expected);
+            let (answer, has_index) = resolve_address(&members, name);
+            assert_eq!(answer, expected);
             assert!(
                 round == 0 || has_index,
-                "all are looked at in round {round}"
+                "the index should be built by round {round}"
             );
         }
     }
@@ -435,74 +485,82 @@ fn name_index_tracks_membership_changes() {
             ("0x4d37.node.serf", "10.1.1.1"),
             ("y.node.serf", "NameError"),
         ] {
-            assert_eq!(ask(&members, name).0, expected, "{name}");
+            assert_eq!(resolve_address(&members, name).0, expected, "{name}");
         }
     }
-    let gone = member("x", "10.1.1.2", &[]).with_status(MemberStatus::Failed);
-    members.put(gone);
+    let failed = member("x", "10.1.1.2", &[]).with_status(MemberStatus::Failed);
+    members.put(failed);
     for _ in 0..3 {
-        assert_eq!(ask(&members, "x.node.serf").0, "NameError");
+        assert_eq!(resolve_address(&members, "x.node.serf").0, "NameError");
     }
 }
 
 #[test]
 fn overlong_query_name_is_ignored() {
-    let members = members();
-    let header = question("", TYPE::A.into()).build_bytes_vec().unwrap();
-    for labels in [127, 128, 32_000] {
-        let name = b"\x01a".repeat(labels);
+    let members = sample_cluster();
+    let header = query_packet("", TYPE::A.into()).build_bytes_vec().unwrap();
+    // 127 one-letter labels fill the maximum name length of 255 bytes.
+    for label_count in [127, 128, 32_000] {
+        let name = b"\x01a".repeat(label_count);
         let message = [&header[..12], &name, &[0, 0, 1, 0, 1]].concat();
-        let answer = dns().answer(&message, Source::Stream, &members);
-        assert_eq!(answer.is_some(), labels <= 127, "{labels}");
+        let response = new_server().respond(&message, QuerySource::Tcp, &members);
+        assert_eq!(response.is_some(), label_count <= 127, "{label_count}");
     }
 }
 
 #[test]
-fn rare_records_are_found_among_many_members() {
-    let mut members = members();
-    for at in 0..9000 {
-        members.put(member(&format!("m{at}"), "10.1.1.1", &[]));
+fn sparse_record_types_are_found_in_large_cluster() {
+    let mut members = sample_cluster();
+    for index in 0..9000 {
+        members.put(member(&format!("m{index}"), "10.1.1.1", &[]));
     }
-    for (kind, count) in [(TYPE::AAAA, 1), (TYPE::SRV, 1), (TYPE::TXT, 8)] {
-        let answer = ask(&members, "all.serf", kind, Source::Here);
-        assert_eq!(answer.answers.len(), count, "{kind:?}");
+    for (record_type, count) in [(TYPE::AAAA, 1), (TYPE::SRV, 1), (TYPE::TXT, 8)] {
+        let response = send_query(&members, "all.serf", record_type, QuerySource::LocalUdp);
+        assert_eq!(response.answers.len(), count, "{record_type:?}");
     }
 }
 
 #[test]
 fn unsupported_dns_requests_are_rejected() {
-    let members = members();
-    let answer = |change: &dyn Fn(&mut Vec<u8>)| {
-        let mut message = question("all.serf", TYPE::A.into())
+    let members = sample_cluster();
+    let response = |mutate: &dyn Fn(&mut Vec<u8>)| {
+        let mut message = query_packet("all.serf", TYPE::A.into())
             .build_bytes_vec()
             .unwrap();
-        change(&mut message);
-        let answer = dns().answer(&message, Source::Stream, &members)?;
-        Some(Packet::parse(&answer).unwrap().rcode())
+        mutate(&mut message);
+        let response = new_server().respond(&message, QuerySource::Tcp, &members)?;
+        Some(Packet::parse(&response).unwrap().rcode())
     };
-    assert_eq!(answer(&|_| {}), Some(RCODE::NoError));
-    assert_eq!(answer(&|message| message[2] |= 0x80), None, "a response");
+    assert_eq!(response(&|_| {}), Some(RCODE::NoError));
+    // Byte 2 of the header holds the response flag (0x80) and the opcode, where 5 means UPDATE.
+    assert_eq!(response(&|message| message[2] |= 0x80), None, "a response");
     assert_eq!(
-        answer(&|message| message[2] |= 5 << 3),
+        response(&|message| message[2] |= 5 << 3),
         Some(RCODE::NotImplemented)
     );
-    let chaos = |message: &mut Vec<u8>| *message.last_mut().unwrap() = 3;
-    assert_eq!(answer(&chaos), Some(RCODE::Refused));
-    assert_eq!(answer(&|message| message.truncate(20)), None);
+    let set_chaos_class = |message: &mut Vec<u8>| *message.last_mut().unwrap() = 3;
+    assert_eq!(response(&set_chaos_class), Some(RCODE::Refused));
+    assert_eq!(response(&|message| message.truncate(20)), None);
     // `simple_dns` cannot parse a question of unknown type, so check the raw response.
-    let mut message = question("all.serf", TYPE::A.into())
+    let mut message = query_packet("all.serf", TYPE::A.into())
         .build_bytes_vec()
         .unwrap();
     message[22..24].copy_from_slice(&[0xfd, 0xe8]);
-    let reply = dns().answer(&message, Source::Stream, &members).unwrap();
+    let raw_response = new_server()
+        .respond(&message, QuerySource::Tcp, &members)
+        .unwrap();
     assert_eq!(
-        (&reply[3..8], &reply[12..message.len()]),
+        (&raw_response[3..8], &raw_response[12..message.len()]),
         (&[0, 0, 1, 0, 0][..], &message[12..])
     );
-    assert_eq!(answer(&|message| message[12] = 0xc0), None, "a pointer");
+    assert_eq!(
+        response(&|message| message[12] = 0xc0),
+        None,
+        "a compression pointer in the question is ignored"
+    );
     for domain in ["", ".", "a..b", "sérf", &"a".repeat(64), &"a.".repeat(60)] {
         assert!(
-            Dns::new(domain, 1, StdRng::from_seed([7; 32])).is_err(),
+            DnsServer::new(domain, 1, StdRng::from_seed([7; 32])).is_err(),
             "{domain}"
         );
     }

@@ -1,4 +1,9 @@
-//! The interface of [`Gossip`] for the delegate: commands and accessors.
+//! The commands and accessors that [`Gossip`] offers to its delegate, the layer that implements Serf on top of the
+//! gossip protocol.
+//!
+//! Two terms recur below. A member is *verified* once it has acked a ping from this node, which shows that it is not
+//! spoofed. A *challenge* is a ping whose sequence number is a random nonce, so that only its real receiver can ack
+//! it.
 
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -7,22 +12,22 @@ use std::time::Instant;
 use zeroize::Zeroizing;
 
 use super::Gossip;
-use super::action::{Exchange, Purpose};
+use super::action::{PushPullKind, StreamPurpose};
 use super::codec::keyring::Keyring;
 use super::codec::message::Message;
 use super::codec::shared_message::SharedMessage;
 use super::diagnostics::journal::{Journal, Observation};
 use super::diagnostics::rejections::Rejections;
-use super::dissemination::{BroadcastOptions, Queue};
+use super::dissemination::{BroadcastKind, BroadcastOptions};
 use super::event::GossipEvent;
-use super::failure_detector::paths::Packets;
-use super::join::JoinFor;
-use super::join::proofs;
-use super::membership::table::{LOCAL, Node};
+use super::failure_detector::paths::UdpPath;
+use super::join::JoinOrigin;
+use super::join::nonce_challenge;
+use super::membership::table::{LOCAL_ID, Node};
 use super::timing::Timing;
-use crate::model::{GossipFigures, Histogram, NodeInfo, NodeName};
+use crate::model::{GossipStats, Histogram, NodeInfo, NodeName};
 
-/// Current resource usage of the gossip layer. An idle node has only a few timers.
+/// Current resource usage of the gossip layer. On an idle node, only `nodes` and `timers` are nonzero.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct GossipGauges {
@@ -43,7 +48,7 @@ pub struct GossipGauges {
     /// Broadcasts in all queues.
     pub broadcasts: usize,
     /// Bytes held for streams and push/pulls.
-    pub held_bytes: usize,
+    pub buffered_bytes: usize,
 }
 
 /// Commands.
@@ -52,30 +57,32 @@ impl Gossip {
     pub fn broadcast(
         &mut self,
         now: Instant,
-        queue: Queue,
+        queue: BroadcastKind,
         message: &[u8],
         options: BroadcastOptions,
     ) {
         self.cx.now = now;
-        if options.direct && queue.is_transient() && self.unidentified() > 0 {
-            // Unidentified members count as Serf agents, which limits the send rate.
-            self.greetings.identify(&mut self.cx, &self.members);
+        if options.direct && queue.is_transient() && self.unidentified_count() > 0 {
+            // Unidentified members are treated as Serf agents, which lowers the send rate, so find out what they
+            // run.
+            self.greeter.identify_members(&mut self.cx, &self.members);
         }
         let message = SharedMessage::user(message);
         self.dissemination
             .broadcast(&mut self.cx, &self.members, queue, message, options);
-        self.perform();
+        self.execute_actions();
     }
 
-    /// Whether the direct send queue has room for another message of this kind.
+    /// Whether the direct send queue has capacity for another message of this kind.
     ///
-    /// The queue never drops a message, so callers must wait or fail while this is false.
-    pub fn has_room(&self, queue: Queue) -> bool {
-        self.dissemination.has_room(&self.cx, &self.members, queue)
+    /// The queue never drops a message, so callers must apply backpressure or fail while this is false.
+    pub fn has_capacity(&self, queue: BroadcastKind) -> bool {
+        self.dissemination
+            .has_capacity(&self.cx, &self.members, queue)
     }
 
     /// Whether every direct broadcast of this kind has been sent to all of its receivers.
-    pub fn is_flushed(&self, queue: Queue) -> bool {
+    pub fn is_flushed(&self, queue: BroadcastKind) -> bool {
         self.dissemination.is_flushed(queue)
     }
 
@@ -83,91 +90,97 @@ impl Gossip {
     ///
     /// The message goes in a packet if it fits, and over a stream if it is too large or the UDP path is unreliable. Streams are
     /// opened only to members, because an untrusted peer can request a response to any address.
-    pub fn send_user(&mut self, now: Instant, to: SocketAddr, name: &str, message: &[u8]) {
+    pub fn send_user_message(&mut self, now: Instant, to: SocketAddr, name: &str, message: &[u8]) {
         self.cx.now = now;
-        let is_large = self.cx.is_large(message);
-        let needs_stream = is_large || self.paths.packets_to(to) != Packets::Arrive;
-        let streamed = needs_stream && self.members.at(name, to).is_some();
-        if streamed {
+        let is_oversized = self.cx.is_oversized(message);
+        let needs_stream = is_oversized || self.paths.udp_path_to(to) != UdpPath::Direct;
+        let use_stream = needs_stream && self.members.find_at(name, to).is_some();
+        if use_stream {
             self.streamed_messages.send(&mut self.cx, message, &[to]);
         }
-        if !is_large || !streamed {
+        // A message that fits is also sent over UDP, even if a stream is used. An oversized one falls back to UDP
+        // only if no stream is allowed.
+        if !is_oversized || !use_stream {
             let message = Zeroizing::new(Message::User(message).to_bytes());
-            self.cx.send_alone(to, &message);
+            self.cx.send_without_rumors(to, &message);
         }
-        self.perform();
+        self.execute_actions();
     }
 
     /// Joins a cluster through the nodes at these addresses, and returns the join's ID. A [`GossipEvent::Joined`] with this ID
     /// follows, unless [`Self::cancel_join`] is called first.
-    pub fn join(&mut self, now: Instant, whose: JoinFor, addresses: &[String]) -> u64 {
+    pub fn join(&mut self, now: Instant, origin: JoinOrigin, addresses: &[String]) -> u64 {
         self.cx.now = now;
         let (cx, members) = (&mut self.cx, &self.members);
-        let join = self.joins.start(cx, members, whose, None, addresses);
-        self.perform();
-        join
+        let join_id = self.joins.start(cx, members, origin, None, addresses);
+        self.execute_actions();
+        join_id
     }
 
     /// Cancels a join and its attempts. No event follows.
-    pub fn cancel_join(&mut self, now: Instant, join: u64) {
+    pub fn cancel_join(&mut self, now: Instant, join_id: u64) {
         self.cx.now = now;
-        self.joins.cancel(&mut self.cx, &self.members, join);
-        self.perform();
+        self.joins.cancel(&mut self.cx, &self.members, join_id);
+        self.execute_actions();
     }
 
-    /// Reconnects to a departed member until it returns or is [forgotten](Self::forget_gone). A member that has `left` is contacted
-    /// only if it is a seed. `answered` states whether the member is verified; `None` takes that from the membership table.
-    pub fn note_gone(
+    /// Starts periodic attempts to reconnect to a departed member, until the member returns or [reconnecting is
+    /// stopped](Self::stop_reconnecting).
+    ///
+    /// A member that left gracefully (`has_left`) is contacted only if it is a seed. If `is_verified` is `None`, the
+    /// membership table decides whether the member counts as verified.
+    pub fn start_reconnecting(
         &mut self,
         now: Instant,
         name: NodeName,
         addr: SocketAddr,
-        left: bool,
-        answered: Option<bool>,
+        has_left: bool,
+        is_verified: Option<bool>,
     ) {
         self.cx.now = now;
         let (cx, members) = (&mut self.cx, &self.members);
-        self.reconnect
-            .handle_departed(cx, members, (name, addr), left, answered);
+        self.reconnector
+            .handle_departed(cx, members, (name, addr), has_left, is_verified);
     }
 
     /// Stops reconnecting to a departed member.
-    pub fn forget_gone(&mut self, name: &NodeName) {
-        self.reconnect.forget(name);
+    pub fn stop_reconnecting(&mut self, name: &NodeName) {
+        self.reconnector.remove(name);
     }
 
-    /// Stops reconnecting to a member that joined or returned at the address `at`.
-    pub fn note_returned(&mut self, now: Instant, name: &NodeName, at: SocketAddr) {
+    /// Stops reconnecting to a member that joined or returned at `addr`.
+    pub fn record_member_alive(&mut self, now: Instant, name: &NodeName, addr: SocketAddr) {
         self.cx.now = now;
         if *name != self.members.name {
-            self.reconnect.handle_alive(&mut self.cx, name, at);
+            self.reconnector.handle_alive(&mut self.cx, name, addr);
         }
     }
 
     /// Stops reconnecting and validating claims, because this node is leaving.
-    pub fn stop_looking(&mut self) {
+    pub fn stop_discovery(&mut self) {
         self.validator.stop(&mut self.cx);
-        self.reconnect.stop();
+        self.reconnector.stop();
     }
 
-    /// Challenges a member from `at` on, regardless of what other nodes claim. [`GossipEvent::Verified`] follows if it answers.
-    pub fn verify(&mut self, at: Instant, name: &str) {
-        if let Some(id) = self.members.set_unanswered(name) {
+    /// Marks a member as unverified and challenges it, regardless of what other nodes claim. The first ping is sent
+    /// at `start`. [`GossipEvent::Verified`] follows if the member acks.
+    pub fn verify_member(&mut self, start: Instant, name: &str) {
+        if let Some(id) = self.members.mark_unverified(name) {
             self.validator
-                .check_liveness(&mut self.cx, &self.members, at, id);
+                .check_liveness(&mut self.cx, &self.members, start, id);
         }
     }
 
-    /// Checks whether the node at this address really has this node's name, from `at` on. If it does,
-    /// [`GossipEvent::Outranked`] follows, and otherwise [`GossipEvent::Unrivalled`].
-    pub fn challenge(&mut self, at: Instant, rival: SocketAddr) {
+    /// Checks, beginning at `start`, whether the node at `rival_addr` really has this node's name. If so,
+    /// [`GossipEvent::NameConflictLost`] follows, and otherwise [`GossipEvent::NameUncontested`].
+    pub fn check_name_conflict(&mut self, start: Instant, rival_addr: SocketAddr) {
         self.validator
-            .check_rival(&mut self.cx, &self.members, at, rival);
+            .check_name_conflict(&mut self.cx, &self.members, start, rival_addr);
     }
 
     /// Marks a node as verified, because it has acked a ping.
-    pub(crate) fn set_answered(&mut self, name: &str) {
-        if let Some(name) = self.members.set_answered(name) {
+    pub(crate) fn mark_verified(&mut self, name: &str) {
+        if let Some(name) = self.members.mark_verified(name) {
             self.cx.emit(GossipEvent::Verified(name));
         }
     }
@@ -175,7 +188,7 @@ impl Gossip {
     /// Adds an observation about a node to the journal.
     pub(crate) fn record(&mut self, now: Instant, name: &str, observation: Observation) {
         self.cx.now = now;
-        self.cx.record(&self.members, name, observation);
+        self.cx.record_in_journal(&self.members, name, observation);
     }
 
     /// Replaces the keyring. The new primary key encrypts all subsequent messages.
@@ -183,41 +196,49 @@ impl Gossip {
         self.cx.envelope.set_keyring(keyring);
     }
 
-    /// Sends a nonce challenge to the node with this name and address, because the delegate suspects that a message was
-    /// replayed. A [`GossipEvent::Proved`] with `number` follows.
-    pub fn prove(&mut self, now: Instant, name: &str, at: SocketAddr, number: u32) {
+    /// Sends a nonce challenge to the node with this name and address, because the delegate suspects that a message
+    /// was replayed. A [`GossipEvent::ChallengeCompleted`] with `challenge_id` follows.
+    pub fn send_nonce_challenge(
+        &mut self,
+        now: Instant,
+        name: &str,
+        addr: SocketAddr,
+        challenge_id: u32,
+    ) {
         self.cx.now = now;
-        proofs::prove_message(&mut self.cx, &self.members, (name, at), number);
-        self.perform();
+        nonce_challenge::challenge_sender(&mut self.cx, &self.members, (name, addr), challenge_id);
+        self.execute_actions();
     }
 
     /// Sends a nonce challenge to a member, followed by a push/pull.
-    pub(crate) fn compare_proven(&mut self, now: Instant, name: &str) {
+    pub(crate) fn push_pull_after_challenge(&mut self, now: Instant, name: &str) {
         self.cx.now = now;
         let (cx, members) = (&mut self.cx, &self.members);
-        if let Some(node) = members.living(name) {
-            let exchange = Exchange::Periodic(node.info.name.clone());
-            let purpose = proofs::prove_first(cx, members, Purpose::Exchange(exchange));
-            cx.open(node.info.socket_addr(), purpose);
+        if let Some(node) = members.live_member(name) {
+            let kind = PushPullKind::Periodic(node.info.name.clone());
+            let purpose =
+                nonce_challenge::wrap_in_challenge(cx, members, StreamPurpose::PushPull(kind));
+            cx.open_stream(node.info.socket_addr(), purpose);
         }
-        self.perform();
+        self.execute_actions();
     }
 
-    /// Sets the payload with which this node answers nonce challenges. `encode` appends it to an empty buffer.
-    pub fn set_presence(&mut self, encode: impl FnOnce(&mut Vec<u8>)) {
-        self.streams.presence.clear();
-        encode(&mut self.streams.presence);
+    /// Sets the payload of this node's responses to nonce challenges. `encode` appends the payload to an empty
+    /// buffer.
+    pub fn set_challenge_payload(&mut self, encode: impl FnOnce(&mut Vec<u8>)) {
+        self.streams.challenge_payload.clear();
+        encode(&mut self.streams.challenge_payload);
     }
 
     /// Sets the payload of this node's acks.
     pub fn set_ack_payload(&mut self, payload: Vec<u8>) {
-        self.responder.payload = payload;
+        self.responder.ack_payload = payload;
     }
 
     /// Sets the delegate's extension records, encoded, for acks to serfling members. The prober receives them in
     /// [`GossipEvent::Acked`]. They share a packet with the ack, so they should stay below 512 bytes.
     pub fn set_ack_records(&mut self, records: &[u8]) {
-        records.clone_into(&mut self.responder.records);
+        records.clone_into(&mut self.responder.ack_records);
     }
 
     /// Sets the delegate's part of the digest. Nodes whose values keep differing start a push/pull, so the value must be equal on
@@ -229,84 +250,88 @@ impl Gossip {
     /// Picks up to `count` random live members that are known to run serfling, verified ones first.
     pub fn pick_serfling_members(&mut self, count: usize) -> Vec<Arc<NodeInfo>> {
         let nodes = &self.members.nodes;
-        let qualifies = |id, node: &Node| id != LOCAL && !node.is_gone() && node.is_serfling();
-        let picked = nodes.pick_known_first(&mut self.cx.rng, count.min(nodes.len()), qualifies);
+        let is_eligible =
+            |id, node: &Node| id != LOCAL_ID && !node.is_departed() && node.is_serfling();
+        let picked =
+            nodes.pick_verified_first(&mut self.cx.rng, count.min(nodes.len()), is_eligible);
         let picked = picked.into_iter().filter_map(|id| nodes.get(id));
         picked.map(|node| Arc::clone(&node.info)).collect()
     }
 
     /// Returns an unpredictable nonce that does not repeat after a virtual machine rollback. Only the receiver of a ping with
     /// this nonce can ack it.
-    pub fn unguessable(&mut self) -> u32 {
-        self.cx.unguessable()
+    pub fn random_nonce(&mut self) -> u32 {
+        self.cx.random_nonce()
     }
 }
 
 /// Accessors.
 impl Gossip {
     /// The address that this node advertises.
-    pub fn advertise(&self) -> SocketAddr {
-        self.members.advertise
+    pub fn advertise_addr(&self) -> SocketAddr {
+        self.members.advertise_addr
     }
 
     /// Number of alive or suspect nodes, including the local node.
-    pub const fn present(&self) -> usize {
-        self.members.peers_active + 1
+    pub const fn live_count(&self) -> usize {
+        self.members.live_peer_count + 1
     }
 
     /// Number of unverified nodes, including those that failed or left.
-    pub const fn unverified(&self) -> usize {
-        self.members.nodes.unverified()
+    pub const fn unverified_count(&self) -> usize {
+        self.members.nodes.unverified_count()
     }
 
     /// Whether a node is verified, that is, has acked a ping from this node.
-    pub fn has_answered(&self, name: &str) -> bool {
-        self.members.has_answered(name)
+    pub fn is_verified(&self, name: &str) -> bool {
+        self.members.is_verified(name)
     }
 
-    /// Whether the live member of this name is known to run serfling. A new member is unknown until its first ping, direct
-    /// ack or push/pull arrives.
+    /// Whether the live member of this name is known to run serfling. A new member's implementation is unknown until
+    /// its first ping, direct ack or push/pull arrives.
     pub fn is_serfling(&self, name: &str) -> bool {
-        self.members.living(name).is_some_and(Node::is_serfling)
+        self.members
+            .live_member(name)
+            .is_some_and(Node::is_serfling)
     }
 
     /// Number of live members that are known to be Serf agents. Takes constant time.
-    pub const fn serf_agents(&self) -> usize {
-        self.members.nodes.serf_agents()
+    pub const fn serf_agent_count(&self) -> usize {
+        self.members.nodes.serf_agent_count()
     }
 
     /// Number of live members that are not known yet to be either Serf agents or serfling nodes. Takes constant time.
-    pub const fn unidentified(&self) -> usize {
-        self.members.nodes.unidentified()
+    pub const fn unidentified_count(&self) -> usize {
+        self.members.nodes.unidentified_count()
     }
 
     /// The member with this name, unless it has failed or left.
-    pub fn living(&self, name: &str) -> Option<Arc<NodeInfo>> {
-        let node = self.members.living(name)?;
+    pub fn live_member(&self, name: &str) -> Option<Arc<NodeInfo>> {
+        let node = self.members.live_member(name)?;
         Some(Arc::clone(&node.info))
     }
 
     /// The departed members that this node tries to reconnect to.
-    pub fn gone(&self) -> impl Iterator<Item = &NodeName> {
-        self.reconnect.targets()
+    pub fn reconnect_targets(&self) -> impl Iterator<Item = &NodeName> {
+        self.reconnector.targets()
     }
 
     /// The last known address of a departed member that this node tries to reconnect to.
-    pub fn sought_at(&self, name: &str) -> Option<SocketAddr> {
-        self.reconnect.target_addr(name)
+    pub fn reconnect_addr(&self, name: &str) -> Option<SocketAddr> {
+        self.reconnector.target_addr(name)
     }
 
     /// The suspected members, each with the names of the nodes that suspect it.
     pub fn suspects(&self) -> impl Iterator<Item = (&str, &[Box<str>])> {
-        self.suspicions.iter().filter_map(|(id, from)| {
+        self.suspicions.iter().filter_map(|(id, accusers)| {
             let node = self.members.get(id)?;
-            Some((&*node.info.name, from))
+            Some((&*node.info.name, accusers))
         })
     }
 
     /// Human-readable descriptions of the partially broken paths from this node.
     pub fn broken_paths(&self) -> impl Iterator<Item = String> + '_ {
-        self.paths.describe()
+        self.paths.describe_broken()
     }
 
     /// The diagnostic history of the members.
@@ -314,20 +339,21 @@ impl Gossip {
         &self.cx.journal
     }
 
-    /// If this node is isolated: since when, and whether pings have arrived since then.
-    pub(crate) fn silence(&self, now: Instant) -> Option<(Instant, bool)> {
-        let patience = self.cx.timing.probe_timeout;
-        self.probes.isolation(now, patience)
+    /// If none of this node's probes are acked, returns when that isolation began and whether pings from other nodes
+    /// have arrived since then.
+    pub(crate) fn isolation_status(&self, now: Instant) -> Option<(Instant, bool)> {
+        let grace_period = self.cx.timing.probe_timeout;
+        self.prober.isolation(now, grace_period)
     }
 
     /// Whether this address is reachable only through indirect probes.
-    pub(crate) fn needs_detour(&self, addr: SocketAddr) -> bool {
-        self.paths.needs_detour(addr)
+    pub(crate) fn is_indirect_only(&self, addr: SocketAddr) -> bool {
+        self.paths.is_indirect_only(addr)
     }
 
     /// Whether packets from this address arrive; `None` unless packets to the address are being lost.
-    pub(crate) fn hears(&self, addr: SocketAddr) -> Option<bool> {
-        self.paths.hears(addr)
+    pub(crate) fn receives_packets_from(&self, addr: SocketAddr) -> Option<bool> {
+        self.paths.receives_packets_from(addr)
     }
 
     /// The encryption keys; `None` if the cluster is not encrypted.
@@ -345,14 +371,14 @@ impl Gossip {
         &self.cx.timing
     }
 
-    /// Counters since the start. Gauges are zero.
-    pub const fn counters(&self) -> &GossipFigures {
+    /// The counters since this node started. The gauge fields of the result are zero; see [`Self::gauges`].
+    pub const fn counters(&self) -> &GossipStats {
         &self.cx.counters
     }
 
     /// Round-trip times of directly acked probes.
     pub const fn probe_round_trips(&self) -> &Histogram {
-        self.probes.round_trips()
+        self.prober.round_trips()
     }
 
     /// Counts of rejected packets and streams, by source and reason.
@@ -366,8 +392,8 @@ impl Gossip {
     }
 
     /// Number of broadcasts in a queue.
-    pub fn queued(&self, queue: Queue) -> usize {
-        self.dissemination.queued(queue)
+    pub fn queue_len(&self, queue: BroadcastKind) -> usize {
+        self.dissemination.queue_len(queue)
     }
 
     /// The memory budget of this node.
@@ -376,27 +402,27 @@ impl Gossip {
     }
 
     /// Bytes held for streams, and for push/pulls that are being merged.
-    pub fn held_bytes(&self) -> usize {
-        self.streams.held() + self.push_pulls.held()
+    pub fn buffered_bytes(&self) -> usize {
+        self.streams.buffered_bytes() + self.push_pulls.buffered_bytes()
     }
 
     /// Bytes written to streams that are still open.
-    pub fn written_bytes(&self) -> usize {
-        self.streams.written()
+    pub fn unsent_bytes(&self) -> usize {
+        self.streams.written_bytes()
     }
 
-    /// Returns the current gauges.
+    /// Returns the current resource usage.
     pub fn gauges(&self) -> GossipGauges {
         GossipGauges {
             nodes: self.members.nodes.len(),
             timers: self.cx.timers.len(),
             streams: self.streams.len(),
-            relays: self.cx.challenges.relays(),
+            relays: self.cx.challenges.relay_count(),
             merges: self.push_pulls.merges.len(),
             joins: self.joins.len(),
-            join_attempts: self.joins.running(),
+            join_attempts: self.joins.running_count(),
             broadcasts: self.dissemination.len(),
-            held_bytes: self.held_bytes(),
+            buffered_bytes: self.buffered_bytes(),
         }
     }
 }

@@ -35,7 +35,7 @@ impl Default for UnverifiedLimits {
     }
 }
 
-/// Configuration of a [`Gossip`](super::Gossip) node. The default is memberlist's for a local network.
+/// Configuration of a [`Gossip`](super::Gossip) node. The default timing is the LAN profile.
 #[derive(Debug, Clone, Default)]
 #[non_exhaustive]
 pub struct GossipConfig {
@@ -50,8 +50,9 @@ pub struct GossipConfig {
     pub seeds: Vec<String>,
     /// Limits on nodes that have never acked a ping from this node.
     pub unverified: UnverifiedLimits,
-    /// The budget from which the limits of streams, queues and tables are derived. Limits that have a field of their own, such as
-    /// `unverified`, do not follow it; [`MemoryBudget`] has a method with a matching value for each.
+    /// The memory budget from which the limits of streams, queues and tables are derived. Limits that have their own
+    /// field, such as `unverified`, are not derived automatically; [`MemoryBudget`] has a method that suggests a
+    /// value for each.
     pub memory: MemoryBudget,
     /// Allowlist of networks (memberlist's `CIDRsAllowed`); empty allows all. Nodes outside these networks cannot become
     /// members, and their traffic is rejected.
@@ -65,14 +66,14 @@ pub struct GossipConfig {
 
 impl GossipConfig {
     /// Validates the local node and the individual fields.
-    pub(crate) fn check(&self, node: &NodeInfo) -> Result<(), InvalidField> {
+    pub(crate) fn validate(&self, node: &NodeInfo) -> Result<(), InvalidField> {
         check_name("node.name", &node.name, NAME_BYTES_MAX)?;
         check_address("node.addr", node.socket_addr())?;
         check_within("node.meta", node.meta().len(), 0..=META_BYTES_MAX)?;
-        check_allowed(&self.allowed_cidrs, node.addr).map_err(|reason| {
+        check_ip_allowed(&self.allowed_cidrs, node.addr).map_err(|reason| {
             InvalidField::new("allowed_cidrs", format!("this node's own address {reason}"))
         })?;
-        self.timing.check()?;
+        self.timing.validate()?;
         let packet_bytes = self.envelope.packet_bytes;
         check_within("envelope.packet_bytes", packet_bytes, PACKET_BYTES_RANGE)?;
         check_room("unverified.count", self.unverified.count)?;
@@ -115,16 +116,16 @@ pub(crate) enum AdmissionError {
 /// Source: hashicorp/memberlist, `config.go` (`IPAllowed`), `state.go` (`aliveNode`), `net.go` (`mergeRemoteState`);
 /// hashicorp/serf, `serf/merge_delegate.go`.
 #[derive(Debug, Clone, Default)]
-pub(crate) struct Admission {
+pub(crate) struct AdmissionControl {
     /// An empty list allows all networks.
     pub(crate) allowed_cidrs: Vec<Cidr>,
     pub(crate) merge_delegate: Option<Arc<dyn MergeDelegate>>,
 }
 
-impl Admission {
+impl AdmissionControl {
     /// Checks that an address is in an allowed network.
     pub(crate) fn check_ip(&self, ip: IpAddr) -> Result<(), AdmissionError> {
-        check_allowed(&self.allowed_cidrs, ip)
+        check_ip_allowed(&self.allowed_cidrs, ip)
     }
 
     /// Consults the merge delegate about a node.
@@ -135,8 +136,8 @@ impl Admission {
     }
 }
 
-/// Checks that an address is in one of the networks, if there are any.
-pub(crate) fn check_allowed(cidrs: &[Cidr], ip: IpAddr) -> Result<(), AdmissionError> {
+/// Checks that `ip` is in one of the networks. An empty list allows every address.
+pub(crate) fn check_ip_allowed(cidrs: &[Cidr], ip: IpAddr) -> Result<(), AdmissionError> {
     if cidrs.is_empty() || cidrs.iter().any(|cidr| cidr.contains(ip)) {
         return Ok(());
     }

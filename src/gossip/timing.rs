@@ -10,16 +10,16 @@ use super::membership::table::NodeId;
 use crate::model::{InvalidField, StreamId, check_within};
 use crate::util::timer_wheel::TimerWheel;
 
-/// Bounds for intervals and timeouts. The timer wheel has millisecond resolution, and a year does not overflow when scaled by
-/// all multipliers.
-pub(crate) const TIME_MIN: Duration = Duration::from_millis(1);
-pub(crate) const TIME_MAX: Duration = Duration::from_secs(365 * 24 * 60 * 60);
+/// Shortest valid interval or timeout. The timer wheel has millisecond resolution.
+pub(crate) const TIMING_DURATION_MIN: Duration = Duration::from_millis(1);
+/// Longest valid interval or timeout. A year does not overflow even when scaled by all multipliers.
+pub(crate) const TIMING_DURATION_MAX: Duration = Duration::from_secs(365 * 24 * 60 * 60);
 /// Upper bound for multipliers, and for the fan-out of gossip rounds and indirect probes.
 const FACTOR_MAX: u32 = 1000;
 /// Valid values of [`Timing::broadcast_rate`].
-const BROADCAST_RATES: RangeInclusive<usize> = 1024..=1024 * 1024 * 1024;
+const BROADCAST_RATE_RANGE: RangeInclusive<usize> = 1024..=1024 * 1024 * 1024;
 
-/// Intervals, timeouts and multipliers of the protocol. Take a profile and change what should differ.
+/// Intervals, timeouts and multipliers of the protocol. Start from a profile and override individual fields.
 ///
 /// | | [`LAN`](Self::LAN) | [`WAN`](Self::WAN) | [`LOCAL`](Self::LOCAL) | [`METERED`](Self::METERED) | [`FAST`](Self::FAST) |
 /// |---|---|---|---|---|---|
@@ -40,17 +40,19 @@ const BROADCAST_RATES: RangeInclusive<usize> = 1024..=1024 * 1024 * 1024;
 #[derive(Debug, Clone, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct Timing {
-    /// Time between probes. Each probes one node.
+    /// Time between probes. Each probe targets one node.
     pub probe_interval: Duration,
     /// Time to wait for an ack before indirect probes start.
     pub probe_timeout: Duration,
     /// Number of nodes that are asked for an indirect probe.
     pub indirect_checks: usize,
-    /// Minimum suspicion timeout, in probe intervals, multiplied by log10 of the cluster size.
+    /// Scales the minimum suspicion timeout, which is `suspicion_mult * max(1, log10(cluster size))` probe
+    /// intervals.
     pub suspicion_mult: u32,
     /// Maximum suspicion timeout, as a multiple of the minimum. It applies until other nodes confirm the suspicion.
     pub suspicion_max_mult: u32,
-    /// Transmissions of each broadcast, multiplied by log10 of the cluster size.
+    /// Scales the number of transmissions of each broadcast, which is `retransmit_mult * ceil(log10(cluster size +
+    /// 1))`.
     pub retransmit_mult: u32,
     /// Time between gossip rounds.
     pub gossip_interval: Duration,
@@ -125,8 +127,9 @@ impl Timing {
         ..Self::LAN
     };
 
-    /// Profile for links that are billed by volume. It trades failure detection time, up to four minutes, for little idle traffic.
-    /// Events are sent as promptly as with [`WAN`](Self::WAN). Also turn off network coordinates, which are most of an ack.
+    /// Profile for links that are billed by volume. It accepts a failure detection time of up to four minutes in
+    /// return for little idle traffic. Events are sent as promptly as with [`WAN`](Self::WAN). To save more, turn
+    /// off network coordinates, which make up most of an ack.
     pub const METERED: Self = Self {
         probe_interval: Duration::from_secs(30),
         probe_timeout: Duration::from_secs(5),
@@ -146,9 +149,9 @@ impl Timing {
         ..Self::LAN
     };
 
-    /// Validates the values.
-    pub(crate) fn check(&self) -> Result<(), InvalidField> {
-        for (field, time) in [
+    /// Checks that every value is in range, and that a probe leaves time for its indirect probes.
+    pub(crate) fn validate(&self) -> Result<(), InvalidField> {
+        for (field, duration) in [
             ("timing.probe_interval", self.probe_interval),
             ("timing.probe_timeout", self.probe_timeout),
             ("timing.gossip_interval", self.gossip_interval),
@@ -156,30 +159,30 @@ impl Timing {
             ("timing.stream_timeout", self.stream_timeout),
             ("timing.reconnect_interval", self.reconnect_interval),
         ] {
-            check_within(field, time, TIME_MIN..=TIME_MAX)?;
+            check_within(field, duration, TIMING_DURATION_MIN..=TIMING_DURATION_MAX)?;
         }
-        let to_the_dead = self.gossip_to_the_dead;
+        let gossip_to_the_dead = self.gossip_to_the_dead;
         check_within(
             "timing.gossip_to_the_dead",
-            to_the_dead,
-            Duration::ZERO..=TIME_MAX,
+            gossip_to_the_dead,
+            Duration::ZERO..=TIMING_DURATION_MAX,
         )?;
-        for (field, mult) in [
+        for (field, multiplier) in [
             ("timing.suspicion_mult", self.suspicion_mult),
             ("timing.suspicion_max_mult", self.suspicion_max_mult),
             ("timing.retransmit_mult", self.retransmit_mult),
             ("timing.awareness_max", self.awareness_max),
         ] {
-            check_within(field, mult, 1..=FACTOR_MAX)?;
+            check_within(field, multiplier, 1..=FACTOR_MAX)?;
         }
-        let nodes_max = FACTOR_MAX as usize;
-        check_within("timing.gossip_nodes", self.gossip_nodes, 1..=nodes_max)?;
+        let fan_out_max = FACTOR_MAX as usize;
+        check_within("timing.gossip_nodes", self.gossip_nodes, 1..=fan_out_max)?;
         let indirect_checks = self.indirect_checks;
-        check_within("timing.indirect_checks", indirect_checks, 0..=nodes_max)?;
+        check_within("timing.indirect_checks", indirect_checks, 0..=fan_out_max)?;
         check_within(
             "timing.broadcast_rate",
             self.broadcast_rate,
-            BROADCAST_RATES,
+            BROADCAST_RATE_RANGE,
         )?;
         if self.probe_timeout >= self.probe_interval {
             let reason = format!(
@@ -191,51 +194,51 @@ impl Timing {
         Ok(())
     }
 
-    /// Minimum suspicion timeout in a cluster of `nodes`.
-    pub fn suspicion_min(&self, nodes: usize) -> Duration {
-        let scale = libm::log10(nodes.max(1) as f64).max(1.0);
+    /// Minimum suspicion timeout for a cluster size.
+    pub fn suspicion_min(&self, cluster_size: usize) -> Duration {
+        let scale = libm::log10(cluster_size.max(1) as f64).max(1.0);
         // Rounded down to thousandths, as in memberlist.
         let thousandths = (scale * 1000.0) as u32;
         self.probe_interval * self.suspicion_mult * thousandths / 1000
     }
 
-    /// Maximum suspicion timeout in a cluster of `nodes`, without confirmations.
-    pub fn suspicion_max(&self, nodes: usize) -> Duration {
-        self.suspicion_min(nodes) * self.suspicion_max_mult
+    /// Maximum suspicion timeout for a cluster size. It applies while there are no confirmations.
+    pub fn suspicion_max(&self, cluster_size: usize) -> Duration {
+        self.suspicion_min(cluster_size) * self.suspicion_max_mult
     }
 
     /// Number of confirmations that reduce the suspicion timeout to its minimum; 0 if the cluster is too small for
     /// them.
-    pub const fn confirmations(&self, nodes: usize) -> u32 {
+    pub const fn expected_confirmations(&self, cluster_size: usize) -> u32 {
         let expected = self.suspicion_mult.saturating_sub(2);
-        if nodes < expected as usize + 2 {
+        if cluster_size < expected as usize + 2 {
             0
         } else {
             expected
         }
     }
 
-    /// Number of transmissions of a broadcast in a cluster of `nodes`.
-    pub fn retransmit_limit(&self, nodes: usize) -> u32 {
-        self.retransmit_mult * log10_ceil(nodes)
+    /// Number of transmissions of a broadcast for a cluster size.
+    pub fn retransmit_limit(&self, cluster_size: usize) -> u32 {
+        self.retransmit_mult * log10_ceil(cluster_size)
     }
 
-    /// Time between push/pulls in a cluster of `nodes`. Above 32 nodes, each doubling adds one interval.
-    pub fn push_pull_interval(&self, nodes: usize) -> Duration {
-        let doublings = nodes.div_ceil(32).next_power_of_two();
-        self.push_pull_interval * (doublings.ilog2() + 1)
+    /// Time between push/pulls for a cluster size. Above 32 nodes, each doubling adds one interval.
+    pub fn push_pull_interval(&self, cluster_size: usize) -> Duration {
+        let size_factor = cluster_size.div_ceil(32).next_power_of_two();
+        self.push_pull_interval * (size_factor.ilog2() + 1)
     }
 }
 
-/// `ceil(log10(nodes + 1))`, without floating point.
-pub fn log10_ceil(nodes: usize) -> u32 {
-    let mut powers = 0;
+/// `ceil(log10(cluster_size + 1))`, without floating point.
+pub fn log10_ceil(cluster_size: usize) -> u32 {
+    let mut digit_count = 0;
     let mut power = 1usize;
-    while power <= nodes {
-        powers += 1;
+    while power <= cluster_size {
+        digit_count += 1;
         power = power.saturating_mul(10);
     }
-    powers
+    digit_count
 }
 
 /// The timers of a node.
@@ -246,22 +249,23 @@ pub(crate) type Timers = TimerWheel<Timer>;
 pub(crate) enum Timer {
     /// Begin the next probe.
     Probe,
-    /// Start indirect probes.
+    /// The direct ping with this nonce has timed out: start the indirect probes and the TCP ping.
     ProbeTimeout(u32),
-    /// End the probe.
+    /// End the probe with this nonce.
     ProbeEnd(u32),
-    /// Begin the next push/pull.
+    /// The next periodic push/pull is due.
     PushPull,
-    /// End a suspicion.
+    /// A suspicion timeout expires.
     Suspicion(NodeId),
-    /// The steps of an address change for Serf agents: claim to be alive at the former address, leave, and rejoin at the new
-    /// address.
-    ClaimFormer,
-    LeaveFormer,
-    ReturnFromFormer,
+    /// First step of an address change for Serf agents: claim to be alive at the former address.
+    ClaimFormerAddr,
+    /// Second step of an address change: leave at the former address.
+    LeaveFormerAddr,
+    /// Last step of an address change: rejoin at the new address.
+    RejoinAtNewAddr,
     /// Deadline of a stream.
     Stream(StreamId),
-    /// Deadline of a name lookup.
+    /// Deadline of the DNS lookup of the join attempt with this ID.
     Resolve(u64),
 }
 
@@ -272,7 +276,7 @@ mod tests {
     #[test]
     fn timing_scales_with_cluster_size_like_memberlist() {
         let lan = Timing::LAN;
-        for (nodes, suspicion, retransmits, push_pull) in [
+        for (cluster_size, suspicion_millis, retransmit_limit, push_pull_secs) in [
             (1, 4_000, 4, 30),
             (3, 4_000, 4, 30),
             (10, 4_000, 8, 30),
@@ -281,17 +285,27 @@ mod tests {
             (1_000, 12_000, 16, 180),
             (10_000, 16_000, 20, 300),
         ] {
-            assert_eq!(lan.suspicion_min(nodes).as_millis(), suspicion, "{nodes}");
-            assert_eq!(lan.retransmit_limit(nodes), retransmits, "{nodes}");
             assert_eq!(
-                lan.push_pull_interval(nodes).as_secs(),
-                push_pull,
-                "{nodes}"
+                lan.suspicion_min(cluster_size).as_millis(),
+                suspicion_millis,
+                "{cluster_size}"
+            );
+            assert_eq!(
+                lan.retransmit_limit(cluster_size),
+                retransmit_limit,
+                "{cluster_size}"
+            );
+            assert_eq!(
+                lan.push_pull_interval(cluster_size).as_secs(),
+                push_pull_secs,
+                "{cluster_size}"
             );
         }
         assert_eq!(lan.suspicion_max(10), Duration::from_secs(24));
     }
 
+    /// Rebuilds each row of the table in the documentation of `Timing` from the profiles' `Debug` output, and looks
+    /// for it in this file.
     #[test]
     fn documented_profiles_match_constants() {
         let profiles = [
@@ -306,8 +320,8 @@ mod tests {
             let text = text.replace(" }", "").replace(": ", ", ");
             text.split(", ").map(str::to_owned).collect::<Vec<_>>()
         });
-        for (at, name) in profiles[0].iter().enumerate().step_by(2) {
-            let values = profiles.each_ref().map(|words| &*words[at + 1]);
+        for (index, name) in profiles[0].iter().enumerate().step_by(2) {
+            let values = profiles.each_ref().map(|tokens| &*tokens[index + 1]);
             let row = format!("/// | `{name}` | {} |", values.join(" | "));
             assert!(include_str!("timing.rs").contains(&row), "{row}");
         }
@@ -315,10 +329,10 @@ mod tests {
 
     #[test]
     fn small_clusters_expect_no_confirmations() {
-        assert_eq!(Timing::LAN.confirmations(3), 0);
-        assert_eq!(Timing::LAN.confirmations(4), 2);
-        assert_eq!(Timing::LOCAL.confirmations(2), 0);
-        assert_eq!(Timing::LOCAL.confirmations(3), 1);
+        assert_eq!(Timing::LAN.expected_confirmations(3), 0);
+        assert_eq!(Timing::LAN.expected_confirmations(4), 2);
+        assert_eq!(Timing::LOCAL.expected_confirmations(2), 0);
+        assert_eq!(Timing::LOCAL.expected_confirmations(3), 1);
     }
 
     #[test]
@@ -328,7 +342,7 @@ mod tests {
                 push_pull_interval: Duration::from_secs(days * 24 * 60 * 60),
                 ..Timing::LAN
             };
-            assert_eq!(timing.check().is_ok(), is_valid, "{days}");
+            assert_eq!(timing.validate().is_ok(), is_valid, "{days}");
         }
     }
 }

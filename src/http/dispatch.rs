@@ -1,4 +1,4 @@
-//! Request handlers for the HTTP endpoints.
+//! Request handlers for the HTTP endpoints, and the mapping from cluster results to HTTP responses.
 
 use std::collections::BTreeMap;
 
@@ -6,154 +6,175 @@ use serde_json::{Value, json};
 
 use super::queries::{self, QueryReplies};
 use super::request::Fields;
-use super::response::{Response, bad, media, push_stream_head};
+use super::response::{Response, bad_request, media_type, push_stream_head};
 use super::router::Endpoint;
-use super::streams::{FILTERS_MAX, Stream};
-use super::view::{Member, MetricsObject, Text, page, with_payload};
-use super::{ActiveResponse, HttpServer, Request, SSE_HEARTBEAT, lists, waits};
+use super::streams::{EventStream, FILTERS_MAX};
+use super::view::{JsonMetrics, LossyStr, MemberView, status_page, with_payload};
+use super::{ActiveResponse, HttpServer, PendingRequest, SSE_HEARTBEAT, blocking, lists};
 use crate::cluster::Cluster;
 use crate::model::{
-    ClusterError, EventFilter, KeyOperation, Operation, Outcome, QueryRequest, Tags,
+    ClusterError, EventFilter, KeyOperation, Operation, OperationOutcome, QueryRequest, Tags,
 };
-use crate::sessions::{Pause, RequestId, SECTIONS, SessionId, Sessions};
+use crate::sessions::{PauseReason, RequestId, STATS_SECTIONS, SessionId, Sessions};
 use crate::util::lossless;
 use crate::util::sort;
 
-/// Length of the encryption key prefix that is shown, in base64 characters.
-const KEY_CHARS_SHOWN: usize = 4;
+/// Number of base64 characters of each encryption key that the keyring endpoint reveals.
+const KEY_PREFIX_CHARS: usize = 4;
 
 impl HttpServer {
     /// Executes a request. Returns the response if it is available immediately. Operations and queries respond on completion,
     /// and lists and streams are sent incrementally.
-    pub(super) fn carry_out<C: Cluster>(
+    pub(super) fn execute<C: Cluster>(
         &mut self,
         sessions: &mut Sessions,
         cluster: &mut C,
         id: SessionId,
-        request: Request,
+        request: PendingRequest,
         body: Vec<u8>,
     ) -> Result<Option<Response>, Response> {
-        let Request { head, route, .. } = request;
+        let PendingRequest { head, route, .. } = request;
         let (argument, parameters) = (route.argument, &route.parameters);
         let session = id;
-        let asker = RequestId { session, seq: 0 };
+        // HTTP has no sequence numbers, because a client has only one request in progress.
+        let requester = RequestId { session, seq: 0 };
         let operation = match route.endpoint {
             Endpoint::Join => {
-                let replay = parameters.is_on("replay")?;
+                let replay = parameters.flag("replay")?;
                 let addresses = vec![argument];
                 Operation::Join { addresses, replay }
             }
             Endpoint::Leave => Operation::Leave,
             Endpoint::Keyring => Operation::Key(KeyOperation::List),
             Endpoint::ForceLeave => {
-                let (node, prune) = (argument, parameters.is_on("prune")?);
+                let (node, prune) = (argument, parameters.flag("prune")?);
                 Operation::ForceLeave { node, prune }
             }
-            Endpoint::Tags => Operation::SetTags(changed_tags(&cluster.local().tags, &body)?),
+            Endpoint::Tags => Operation::SetTags(patch_tags(&cluster.local().tags, &body)?),
             Endpoint::Query => {
-                // Consul's `dc` is ignored, but in a cluster with a tag of that name it reads like a filter.
+                // Consul's `dc` parameter is ignored. Reject it if the cluster has a `dc` tag, because the client
+                // probably means it as a filter.
                 if let (Some(dc), Some(_)) = (parameters.get("dc"), cluster.local().tags.get("dc"))
                 {
-                    return Err(bad(format!("dc is not a filter; use tag=dc={dc}")));
+                    return Err(bad_request(format!("dc is not a filter; use tag=dc={dc}")));
                 }
-                let request = queries::request(argument, body, parameters)?;
+                let request = queries::parse_query(argument, body, parameters)?;
                 // Whether the client wants each response streamed as a server-sent event.
-                let as_they_come = head
+                let is_streaming = head
                     .headers
-                    .all("accept")
-                    .any(|accept| accept.contains(media::EVENTS));
-                self.ask(sessions, cluster, asker, request, as_they_come)?;
+                    .get_all("accept")
+                    .any(|accept| accept.contains(media_type::EVENT_STREAM));
+                self.start_query(sessions, cluster, requester, request, is_streaming)?;
                 return Ok(None);
             }
-            Endpoint::Stream if head.method == "HEAD" => {
-                return Ok(Some(Response::new("200 OK", media::EVENTS, Vec::new())));
+            Endpoint::EventStream if head.method == "HEAD" => {
+                return Ok(Some(Response::new(
+                    "200 OK",
+                    media_type::EVENT_STREAM,
+                    Vec::new(),
+                )));
             }
-            Endpoint::Stream => {
-                let replay = parameters.is_on("replay")?;
-                let next = match head.headers.get("last-event-id") {
-                    Some(last) => self.events.after(last),
-                    None if replay => self.events.oldest(),
-                    None => self.events.next(),
+            Endpoint::EventStream => {
+                let replay = parameters.flag("replay")?;
+                let next_event = match head.headers.get("last-event-id") {
+                    Some(last_event_id) => self.event_log.number_after(last_event_id),
+                    None if replay => self.event_log.oldest_number(),
+                    None => self.event_log.next_number(),
                 };
-                let filters = filters(parameters)?;
-                let once = parameters.is_on("once")?;
-                self.open_stream(sessions, id, Stream::new(filters, next, once));
+                let filters = parse_event_filters(parameters)?;
+                let close_when_idle = parameters.flag("once")?;
+                self.open_stream(
+                    sessions,
+                    id,
+                    EventStream::new(filters, next_event, close_when_idle),
+                );
                 return Ok(None);
             }
-            Endpoint::List(listing) => {
-                let seconds = self.seconds_at(sessions.now());
-                let asked = lists::asked(&head.target, seconds);
-                let version = cluster.members_version();
-                let index = waits::index(self.config.run, listing, version, seconds);
-                let filter = lists::filter(listing, parameters)?;
-                let parts = lists::Parts::new(sessions.now(), listing, parameters, index);
-                if let Some(conversation) = self.conversations.get_mut(&id) {
-                    conversation.doing = ActiveResponse::List(Box::new(parts));
+            Endpoint::List(list_kind) => {
+                let uptime_secs = self.uptime_seconds(sessions.now());
+                let cache_key = lists::cache_key(&head.target, uptime_secs);
+                let members_version = cluster.members_version();
+                let index = blocking::list_index(
+                    self.config.run_id,
+                    list_kind,
+                    members_version,
+                    uptime_secs,
+                );
+                let filter = lists::list_filter(list_kind, parameters)?;
+                let list =
+                    lists::MemberListResponse::new(sessions.now(), list_kind, parameters, index);
+                if let Some(http_session) = self.http_sessions.get_mut(&id) {
+                    http_session.active_response = ActiveResponse::List(Box::new(list));
                 }
-                sessions.begin_list(cluster, asker, &asked, filter);
+                sessions.begin_list(cluster, requester, &cache_key, filter);
                 self.send_list(sessions, cluster, id);
                 return Ok(None);
             }
-            Endpoint::ToPage => {
+            Endpoint::StatusPageRedirect => {
                 let response = Response::empty("302 Found");
-                let location = format!("{}ui/", folder(&head.headers));
+                let location = format!("{}ui/", forwarded_prefix(&head.headers));
                 return Ok(Some(response.with_header("Location", &location)));
             }
-            Endpoint::Page => return Ok(Some(page())),
-            Endpoint::This => return Ok(Some(this(sessions, cluster))),
+            Endpoint::StatusPage => return Ok(Some(status_page())),
+            Endpoint::AgentSelf => return Ok(Some(agent_self_response(sessions, cluster))),
             Endpoint::History => {
-                let at = self.seconds_at(sessions.now());
-                let past = self.history.past(at, sessions, cluster);
-                return Ok(Some(Response::json(&past)));
+                let uptime_secs = self.uptime_seconds(sessions.now());
+                let history = self.stats_history.to_json(uptime_secs, sessions, cluster);
+                return Ok(Some(Response::json(&history)));
             }
-            Endpoint::Metrics => return Ok(Some(prometheus(sessions, cluster))),
-            Endpoint::AgentMetrics => return metrics(sessions, cluster, parameters).map(Some),
+            Endpoint::Metrics => return Ok(Some(prometheus_response(sessions, cluster))),
+            Endpoint::AgentMetrics => {
+                return metrics_response(sessions, cluster, parameters).map(Some);
+            }
             Endpoint::FireEvent => {
                 return fire_event(sessions, cluster, &argument, &body, parameters).map(Some);
             }
         };
-        sessions.start(cluster, asker, operation);
+        sessions.start_operation(cluster, requester, operation);
         Ok(None)
     }
 
-    fn ask<C: Cluster>(
+    fn start_query<C: Cluster>(
         &mut self,
         sessions: &mut Sessions,
         cluster: &mut C,
-        asker: RequestId,
+        requester: RequestId,
         request: QueryRequest,
-        as_they_come: bool,
+        is_streaming: bool,
     ) -> Result<(), Response> {
-        let id = asker.session;
-        let replies = QueryReplies::new(as_they_come, request.request_outcomes);
-        let asked = sessions.ask(cluster, asker, request);
-        asked.map_err(|error| failed(&error))?;
+        let id = requester.session;
+        let replies = QueryReplies::new(is_streaming, request.request_outcomes);
+        let result = sessions.send_query(cluster, requester, request);
+        result.map_err(|error| cluster_error_response(&error))?;
         let connections = &mut sessions.connections;
-        if as_they_come {
-            connections.pause(id, Pause::Query, SSE_HEARTBEAT);
+        if is_streaming {
+            connections.pause(id, PauseReason::Query, SSE_HEARTBEAT);
             connections.append(id, push_stream_head);
         } else {
-            connections.pause(id, Pause::Query, b"");
+            connections.pause(id, PauseReason::Query, b"");
         }
-        if let Some(conversation) = self.conversations.get_mut(&id) {
-            conversation.doing = ActiveResponse::Query(replies);
+        if let Some(http_session) = self.http_sessions.get_mut(&id) {
+            http_session.active_response = ActiveResponse::Query(replies);
         }
         Ok(())
     }
 }
 
 /// Returns the response for a completed operation.
-pub(super) fn response_to(outcome: &Outcome) -> Response {
+pub(super) fn operation_response(outcome: &OperationOutcome) -> Response {
     match outcome {
-        Outcome::Done(Ok(())) | Outcome::Left => Response::empty("200 OK"),
-        Outcome::LeftUnconfirmed { events } => {
+        OperationOutcome::Done(Ok(())) | OperationOutcome::Left => Response::empty("200 OK"),
+        OperationOutcome::LeftUnconfirmed { events } => {
             Response::json(&json!({"UnconfirmedEvents": events}))
         }
         // The counts would be incomplete. One node's message is enough to explain the failure.
-        Outcome::Keys {
+        OperationOutcome::Keys {
             report,
             error:
-                Some(error @ (ClusterError::KeyFailures { .. } | ClusterError::KeyUnanswered { .. })),
+                Some(
+                    error @ (ClusterError::KeyFailures { .. }
+                    | ClusterError::KeyResponsesMissing { .. }),
+                ),
         } => {
             let detail = report
                 .messages
@@ -164,36 +185,40 @@ pub(super) fn response_to(outcome: &Outcome) -> Response {
                 &format!("{error}{}", detail.unwrap_or_default()),
             )
         }
-        Outcome::Keys {
+        OperationOutcome::Keys {
             report,
             error: None,
         } => {
             // Report how many nodes have each key and use it as their primary key. Only a prefix of each key is exposed, which
             // is enough to tell the keys apart.
-            let beginnings = |keys: &[(String, u64)]| -> BTreeMap<String, u64> {
-                let shown = |key: &str| key.chars().take(KEY_CHARS_SHOWN).chain(['…']).collect();
-                sort::collect(keys.iter().map(|(key, nodes)| (shown(key), *nodes)))
+            let counts_by_prefix = |keys: &[(String, u64)]| -> BTreeMap<String, u64> {
+                let key_prefix =
+                    |key: &str| key.chars().take(KEY_PREFIX_CHARS).chain(['…']).collect();
+                sort::collect(
+                    keys.iter()
+                        .map(|(key, node_count)| (key_prefix(key), *node_count)),
+                )
             };
             Response::json(&json!([{
-                "Keys": beginnings(report.keys.as_deref().unwrap_or_default()),
-                "PrimaryKeys": beginnings(&report.primary_keys),
+                "Keys": counts_by_prefix(report.keys.as_deref().unwrap_or_default()),
+                "PrimaryKeys": counts_by_prefix(&report.primary_keys),
                 "NumNodes": report.nodes,
             }]))
         }
-        Outcome::Done(Err(error))
-        | Outcome::Keys {
+        OperationOutcome::Done(Err(error))
+        | OperationOutcome::Keys {
             error: Some(error), ..
-        } => failed(error),
-        Outcome::Joined {
+        } => cluster_error_response(error),
+        OperationOutcome::Joined {
             count: 0,
             failures: Some(failures),
         } => Response::error("502 Bad Gateway", &failures.to_string()),
-        Outcome::Joined { count, .. } => Response::json(&json!({ "Joined": count })),
+        OperationOutcome::Joined { count, .. } => Response::json(&json!({ "Joined": count })),
     }
 }
 
 /// Maps a cluster error to an HTTP error response.
-fn failed(error: &ClusterError) -> Response {
+fn cluster_error_response(error: &ClusterError) -> Response {
     let status = match error {
         ClusterError::EventTooLarge(_)
         | ClusterError::EncodedEventTooLarge(_)
@@ -207,7 +232,7 @@ fn failed(error: &ClusterError) -> Response {
         ClusterError::NoMatchingMember => "404 Not Found",
         ClusterError::RemovalTimedOut
         | ClusterError::UpdateTimedOut
-        | ClusterError::NotEnded(_) => "504 Gateway Timeout",
+        | ClusterError::OperationTimedOut(_) => "504 Gateway Timeout",
         ClusterError::TagsNotWritten(_) => "500 Internal Server Error",
         ClusterError::NotSupported | ClusterError::OutcomesNotSupported => "501 Not Implemented",
         _ => "400 Bad Request",
@@ -215,49 +240,49 @@ fn failed(error: &ClusterError) -> Response {
     Response::error(status, &error.to_string())
 }
 
-fn prometheus<C: Cluster>(sessions: &mut Sessions, cluster: &C) -> Response {
-    Response::new("200 OK", media::METRICS, sessions.metrics(cluster))
+fn prometheus_response<C: Cluster>(sessions: &mut Sessions, cluster: &C) -> Response {
+    Response::new("200 OK", media_type::PROMETHEUS, sessions.metrics(cluster))
 }
 
 /// Returns the metrics in the requested format.
-fn metrics<C: Cluster>(
+fn metrics_response<C: Cluster>(
     sessions: &mut Sessions,
     cluster: &C,
     parameters: &Fields,
 ) -> Result<Response, Response> {
     match parameters.get("format") {
-        Some("prometheus") => Ok(prometheus(sessions, cluster)),
+        Some("prometheus") => Ok(prometheus_response(sessions, cluster)),
         None | Some("json") => {
-            let mut metrics = MetricsObject::default();
+            let mut metrics = JsonMetrics::default();
             sessions.write_metrics(cluster, &mut metrics);
-            Ok(metrics.respond())
+            Ok(metrics.to_response())
         }
-        Some(_) => Err(bad("format must be prometheus or json")),
+        Some(_) => Err(bad_request("format must be prometheus or json")),
     }
 }
 
 /// Describes the local node: its configuration, member entry, coordinate and statistics. A few fields that Consul clients expect
 /// are added to the configuration.
-fn this<C: Cluster>(sessions: &Sessions, cluster: &C) -> Response {
-    let text = sessions.owner.configuration.as_deref();
-    let config = text.and_then(|text| serde_json::from_str(text).ok());
+fn agent_self_response<C: Cluster>(sessions: &Sessions, cluster: &C) -> Response {
+    let config_json = sessions.owner_stats.config_json.as_deref();
+    let config = config_json.and_then(|config_json| serde_json::from_str(config_json).ok());
     let mut config: serde_json::Map<String, Value> = config.unwrap_or_default();
     let mut stats = serde_json::Map::new();
-    for name in SECTIONS {
+    for name in STATS_SECTIONS {
         let mut section = serde_json::Map::new();
-        sessions.show_section(cluster, name, &mut |key, value| {
-            let value = lossless::shown(&value.to_string()).into_owned();
-            section.insert(lossless::shown(key).into_owned(), Value::String(value));
+        sessions.visit_section(cluster, name, &mut |key, value| {
+            let value = lossless::to_display(&value.to_string()).into_owned();
+            section.insert(lossless::to_display(key).into_owned(), Value::String(value));
         });
         stats.insert(name.to_owned(), Value::Object(section));
     }
     let local = cluster.local();
     let coordinate = cluster.coordinate(&local.name);
-    let since = cluster.status_since(&local.name);
-    let member = Member::from(local).with_status_since(sessions.now(), since);
+    let status_since = cluster.status_since(&local.name);
+    let member = MemberView::from(local).with_status_since(sessions.now(), status_since);
     let datacenter = local.tags.get("dc").unwrap_or_default();
-    config.insert("NodeName".to_owned(), json!(Text(&local.name)));
-    config.insert("Datacenter".to_owned(), json!(Text(datacenter)));
+    config.insert("NodeName".to_owned(), json!(LossyStr(&local.name)));
+    config.insert("Datacenter".to_owned(), json!(LossyStr(datacenter)));
     config.insert("Version".to_owned(), json!(env!("CARGO_PKG_VERSION")));
     Response::json(&json!({
         "Config": config,
@@ -274,19 +299,19 @@ fn fire_event<C: Cluster>(
     payload: &[u8],
     parameters: &Fields,
 ) -> Result<Response, Response> {
-    let coalesce = parameters.is_on("coalesce")?;
+    let coalesce = parameters.flag("coalesce")?;
     sessions
         .send_event(cluster, name, payload, coalesce)
-        .map_err(|error| failed(&error))?;
-    let fired = json!({"Name": Text(name), "Coalesce": coalesce});
-    Ok(Response::json(&with_payload(fired, payload)))
+        .map_err(|error| cluster_error_response(&error))?;
+    let event = json!({"Name": LossyStr(name), "Coalesce": coalesce});
+    Ok(Response::json(&with_payload(event, payload)))
 }
 
 /// Applies a JSON merge patch (RFC 7396) to the tags. The patch is an object of strings, in which `null` removes a tag.
-fn changed_tags(tags: &Tags, body: &[u8]) -> Result<Tags, Response> {
+fn patch_tags(tags: &Tags, body: &[u8]) -> Result<Tags, Response> {
     let changes: BTreeMap<String, Option<String>> =
         serde_json::from_slice(body).map_err(|error| {
-            bad(format!(
+            bad_request(format!(
                 "the body must be a JSON object of tags, such as {{\"role\":\"web\",\"old\":null}}: {error}"
             ))
         })?;
@@ -297,20 +322,20 @@ fn changed_tags(tags: &Tags, body: &[u8]) -> Result<Tags, Response> {
             (lossless::from_text(tag), value)
         })
         .collect();
-    let removed = changes.iter().filter(|(_, value)| value.is_none());
-    let set = changes
+    let removed_tags = changes.iter().filter(|(_, value)| value.is_none());
+    let new_tags = changes
         .iter()
         .filter_map(|(tag, value)| Some((&**tag, value.as_deref()?)));
-    Ok(tags.changed(removed.map(|(tag, _)| &**tag), set))
+    Ok(tags.with_changes(removed_tags.map(|(tag, _)| &**tag), new_tags))
 }
 
 /// Parses event filters from repeated parameters (`?event=member-join&event=user:deploy`) or a comma-separated list, as in RPC.
-fn filters(parameters: &Fields) -> Result<Vec<EventFilter>, Response> {
-    let lists: Vec<&str> = parameters.all("event").collect();
-    let filters = EventFilter::parse_list(&lists.join(","));
-    let filters = filters.map_err(|error| bad(error.to_string()))?;
+fn parse_event_filters(parameters: &Fields) -> Result<Vec<EventFilter>, Response> {
+    let filter_lists: Vec<&str> = parameters.get_all("event").collect();
+    let filters = EventFilter::parse_list(&filter_lists.join(","));
+    let filters = filters.map_err(|error| bad_request(error.to_string()))?;
     if filters.len() > FILTERS_MAX {
-        return Err(bad(format!(
+        return Err(bad_request(format!(
             "too many filters; the limit is {FILTERS_MAX} per stream"
         )));
     }
@@ -320,11 +345,12 @@ fn filters(parameters: &Fields) -> Result<Vec<EventFilter>, Response> {
 /// Returns the path prefix under which a reverse proxy serves this server, with a trailing slash, or an empty string if the
 /// proxy does not report one. Without the prefix, a browser that requested `/serf` would resolve a relative redirect outside of
 /// that path.
-fn folder(headers: &Fields) -> String {
+fn forwarded_prefix(headers: &Fields) -> String {
     let prefix = headers.get("x-forwarded-prefix").unwrap_or_default();
-    let is_plain = |char: char| char.is_ascii_alphanumeric() || "/-._~".contains(char);
+    let is_safe =
+        |character: char| character.is_ascii_alphanumeric() || "/-._~".contains(character);
     // A prefix that starts with two slashes would redirect to another host.
-    if prefix.starts_with('/') && !prefix.starts_with("//") && prefix.chars().all(is_plain) {
+    if prefix.starts_with('/') && !prefix.starts_with("//") && prefix.chars().all(is_safe) {
         return format!("{}/", prefix.trim_end_matches('/'));
     }
     String::new()

@@ -1,4 +1,5 @@
-//! Member list responses, which can be several megabytes and are therefore streamed. See [`lists`](crate::sessions::lists).
+//! JSON member lists, coordinate lists and Prometheus scrape targets. These responses can be several megabytes and
+//! are therefore streamed in parts. See [`member_lists`](crate::sessions::member_lists).
 
 use std::collections::BTreeMap;
 use std::io::Write as _;
@@ -8,60 +9,64 @@ use std::time::Instant;
 use serde::Serialize;
 use serde_json::json;
 
-use super::queries::tag_filters;
+use super::queries::parse_tag_filters;
 use super::request::Fields;
-use super::response::{Response, ResponseOptions, bad, push_list_head};
-use super::router::Listing;
-use super::view::{Member, NodeCoordinate, Text};
+use super::response::{Response, ResponseOptions, bad_request, push_list_head};
+use super::router::ListKind;
+use super::view::{LossyStr, MemberView, NodeCoordinate};
 use super::{ActiveResponse, HttpServer, HttpSession};
 use crate::cluster::Cluster;
 use crate::model;
-use crate::sessions::filter::{MemberFilter, port_of};
-use crate::sessions::lists::{ListPart, write_members};
+use crate::sessions::filter::{MemberFilter, service_port};
+use crate::sessions::member_lists::{ListPart, encode_members};
 use crate::sessions::{Connections, SessionId, Sessions};
 use crate::util::lossless;
 use crate::util::sort;
 use crate::wire::rpc::{self as message, MembersFilteredRequest};
 
-impl Listing {
-    /// Whether the list is filtered.
-    pub(super) fn selects(self, parameters: &Fields) -> bool {
-        let is_given = |name: &&str| parameters.get(name).is_some();
-        self != Self::Members || ["name", "status", "tag"].iter().any(is_given)
+impl ListKind {
+    /// Whether the request needs a filter pass over the members. Coordinate and scrape target lists always do.
+    pub(super) fn is_filtered(self, parameters: &Fields) -> bool {
+        let is_present = |name: &&str| parameters.get(name).is_some();
+        self != Self::Members || ["name", "status", "tag"].iter().any(is_present)
     }
 }
 
 /// Returns the cache key for a list. Some lists include elapsed times, so a cached list is shared only within the same second.
-pub(super) fn asked(target: &str, seconds: f64) -> Vec<u8> {
-    format!("{target} {}", seconds as u64).into_bytes()
+pub(super) fn cache_key(target: &str, uptime: f64) -> Vec<u8> {
+    format!("{target} {}", uptime as u64).into_bytes()
 }
 
 /// Returns the member filter for a request, or `None` to list all members.
-pub(super) fn filter(
-    listing: Listing,
+pub(super) fn list_filter(
+    list_kind: ListKind,
     parameters: &Fields,
 ) -> Result<Option<MemberFilter>, Response> {
-    Ok(match listing {
-        Listing::Members if !listing.selects(parameters) => None,
-        Listing::Members => Some(member_filter(parameters, "")?),
-        Listing::Coordinates => Some(MemberFilter::with_coordinate()),
-        // For Prometheus' `http_sd_config`. Members that have left are not scrape targets unless requested.
-        Listing::Targets => {
+    Ok(match list_kind {
+        ListKind::Members if !list_kind.is_filtered(parameters) => None,
+        ListKind::Members => Some(member_filter(parameters, "")?),
+        ListKind::Coordinates => Some(MemberFilter::with_coordinate()),
+        // This list serves Prometheus's `http_sd_config`. Members that have left are not scrape targets, unless
+        // `status` selects them.
+        ListKind::ScrapeTargets => {
             let filter = member_filter(parameters, "alive|leaving|failed")?;
-            Some(filter.and_port(port_tag(parameters)))
+            Some(filter.require_port(port_tag(parameters)))
         }
     })
 }
 
-/// Compiles the parameters `name`, `status` and `tag`, which have the same meaning as the flags of `members`.
+/// Compiles the parameters `name`, `status` and `tag`, which have the same meaning as the flags of the `members`
+/// command.
 fn member_filter(parameters: &Fields, default_status: &str) -> Result<MemberFilter, Response> {
-    let text = message::Text::new;
+    let to_text = message::Text::new;
     let request = MembersFilteredRequest {
-        name: text(parameters.get("name").unwrap_or_default()),
-        status: text(parameters.get("status").unwrap_or(default_status)),
-        tags: tag_filters(parameters, text)?.into_iter().collect(),
+        name: to_text(parameters.get("name").unwrap_or_default()),
+        status: to_text(parameters.get("status").unwrap_or(default_status)),
+        tags: parse_tag_filters(parameters, to_text)?
+            .into_iter()
+            .collect(),
     };
-    MemberFilter::compile(&request).map_err(|error| bad(error.to_string()))
+    MemberFilter::compile(&request).map_err(|error| bad_request(error.to_string()))
 }
 
 /// Returns the name of the tag that holds a target's port.
@@ -72,78 +77,87 @@ fn port_tag(parameters: &Fields) -> &str {
 /// A JSON list that is being sent to a client. A multipart list uses chunked encoding (RFC 9112, section 7.1), unless the
 /// response is delimited by closing the connection.
 #[derive(Debug)]
-pub(super) struct Parts {
-    listing: Listing,
+pub(super) struct MemberListResponse {
+    list_kind: ListKind,
     port_tag: String,
     /// The reference time for reporting how long members have had their status.
-    at: Instant,
-    /// See [`waits`](super::waits).
+    as_of: Instant,
+    /// The `X-Consul-Index` of the list, for blocking queries.
     index: u64,
-    in_chunks: bool,
+    is_chunked: bool,
 }
 
-impl Parts {
-    pub(super) fn new(at: Instant, listing: Listing, parameters: &Fields, index: u64) -> Self {
+impl MemberListResponse {
+    pub(super) fn new(
+        as_of: Instant,
+        list_kind: ListKind,
+        parameters: &Fields,
+        index: u64,
+    ) -> Self {
         Self {
-            listing,
+            list_kind,
             port_tag: port_tag(parameters).to_owned(),
-            at,
+            as_of,
             index,
-            in_chunks: false,
+            is_chunked: false,
         }
     }
 
     /// Encodes one part of the list.
-    fn write(
+    fn encode_part(
         &self,
         cluster: &dyn Cluster,
         members: &[model::Member],
-        from: usize,
+        start: usize,
         out: &mut Vec<u8>,
     ) -> usize {
-        if from == 0 {
+        if start == 0 {
             out.push(b'[');
         }
-        let next = write_members(members, from, out, |at, member, out| {
-            if at > 0 {
+        let next_index = encode_members(members, start, out, |index, member, out| {
+            if index > 0 {
                 out.push(b',');
             }
-            self.push(cluster, member, out);
+            self.encode_member(cluster, member, out);
         });
-        if next == members.len() {
+        if next_index == members.len() {
             out.extend_from_slice(b"]\n");
         }
-        next
+        next_index
     }
 
-    fn push(&self, cluster: &dyn Cluster, member: &model::Member, out: &mut Vec<u8>) {
-        match self.listing {
-            Listing::Members => {
-                let since = cluster.status_since(&member.name);
-                push(out, &Member::from(member).with_status_since(self.at, since));
+    fn encode_member(&self, cluster: &dyn Cluster, member: &model::Member, out: &mut Vec<u8>) {
+        match self.list_kind {
+            ListKind::Members => {
+                let status_since = cluster.status_since(&member.name);
+                push_json(
+                    out,
+                    &MemberView::from(member).with_status_since(self.as_of, status_since),
+                );
             }
-            Listing::Coordinates => {
+            ListKind::Coordinates => {
                 let node = NodeCoordinate {
-                    node: Text(&member.name),
+                    node: LossyStr(&member.name),
                     segment: "",
                     // The coordinate may have been removed since the member was selected.
                     coord: cluster.coordinate(&member.name),
                 };
-                push(out, &node);
+                push_json(out, &node);
             }
-            Listing::Targets => {
-                let port = port_of(member, &self.port_tag).unwrap_or_default();
-                push(out, &target(member, port));
+            ListKind::ScrapeTargets => {
+                let port = service_port(member, &self.port_tag).unwrap_or_default();
+                push_json(out, &scrape_target(member, port));
             }
         }
     }
 
-    /// Queues one part with its HTTP framing.
-    fn send(
+    /// Queues one part of the list, preceded by the response head if it is the first, and framed as an HTTP chunk if
+    /// necessary.
+    fn send_part(
         &mut self,
         connections: &mut Connections,
         id: SessionId,
-        form: ResponseOptions,
+        options: ResponseOptions,
         part: &ListPart,
     ) {
         let ListPart {
@@ -152,27 +166,29 @@ impl Parts {
             is_last,
         } = part;
         if *is_first {
-            let length = is_last.then_some(bytes.len());
-            connections.append(id, |out| push_list_head(out, form, self.index, length));
-            self.in_chunks = form.keep_alive && !is_last;
+            let content_length = is_last.then_some(bytes.len());
+            connections.append(id, |out| {
+                push_list_head(out, options, self.index, content_length)
+            });
+            self.is_chunked = options.keep_alive && !is_last;
         }
-        if !form.head_only {
-            let is_chunk = self.in_chunks && !bytes.is_empty();
+        if !options.omit_body {
+            let is_chunk = self.is_chunked && !bytes.is_empty();
             if is_chunk {
-                let size = bytes.len();
+                let chunk_len = bytes.len();
                 // Writing to a `Vec` cannot fail.
-                let _ = connections.append(id, |out| write!(out, "{size:x}\r\n"));
+                let _ = connections.append(id, |out| write!(out, "{chunk_len:x}\r\n"));
             }
             connections.append_part(id, bytes);
             if is_chunk {
                 connections.append(id, |out| out.extend_from_slice(b"\r\n"));
             }
-            if self.in_chunks && *is_last {
+            if self.is_chunked && *is_last {
                 connections.append(id, |out| out.extend_from_slice(b"0\r\n\r\n"));
             }
         }
-        if !form.keep_alive && (*is_last || form.head_only) {
-            connections.finish(id);
+        if !options.keep_alive && (*is_last || options.omit_body) {
+            connections.close_after_flush(id);
         }
     }
 }
@@ -185,47 +201,56 @@ impl HttpServer {
         cluster: &dyn Cluster,
         id: SessionId,
     ) {
-        let Some(HttpSession { doing, form, .. }) = self.conversations.get_mut(&id) else {
+        let Some(HttpSession {
+            active_response,
+            response_options: options,
+            ..
+        }) = self.http_sessions.get_mut(&id)
+        else {
             return;
         };
-        let ActiveResponse::List(parts) = doing else {
+        let ActiveResponse::List(list) = active_response else {
             return;
         };
-        while let Some(part) = sessions.next_part(cluster, id, |members, from, out| {
-            parts.write(cluster, members, from, out)
+        while let Some(part) = sessions.next_list_part(cluster, id, |members, start, out| {
+            list.encode_part(cluster, members, start, out)
         }) {
             match part {
-                Ok(part) => parts.send(&mut sessions.connections, id, *form, &part),
-                Err(error) => bad(error.to_string()).send(&mut sessions.connections, id, *form),
+                Ok(part) => list.send_part(&mut sessions.connections, id, *options, &part),
+                Err(error) => {
+                    bad_request(error.to_string()).send(&mut sessions.connections, id, *options)
+                }
             }
-            if form.head_only {
-                sessions.lists.leave(sessions.now(), id);
+            if options.omit_body {
+                sessions.member_lists.remove_reader(sessions.now(), id);
             }
         }
-        if sessions.lists.asker(id).is_none() {
-            *doing = ActiveResponse::Nothing;
+        if sessions.member_lists.requester(id).is_none() {
+            *active_response = ActiveResponse::Idle;
         }
     }
 }
 
-fn target(member: &model::Member, port: u16) -> serde_json::Value {
-    let label = |key: &str, value: &str| {
-        let key = key.replace(|char: char| !char.is_ascii_alphanumeric(), "_");
-        let value = lossless::shown(value).into_owned();
+/// Returns a member's entry for Prometheus HTTP service discovery, with its name, status and tags as `__meta_serf_`
+/// labels.
+fn scrape_target(member: &model::Member, port: u16) -> serde_json::Value {
+    let meta_label = |key: &str, value: &str| {
+        let key = key.replace(|character: char| !character.is_ascii_alphanumeric(), "_");
+        let value = lossless::to_display(value).into_owned();
         (format!("__meta_serf_{key}"), value)
     };
     let tags = member.tags.iter();
-    let tags = tags.map(|(key, value)| label(&format!("tag_{key}"), value));
-    let own = [
-        label("name", &member.name),
-        label("status", member.status.as_str()),
+    let tags = tags.map(|(key, value)| meta_label(&format!("tag_{key}"), value));
+    let builtin_labels = [
+        meta_label("name", &member.name),
+        meta_label("status", member.status.as_str()),
     ];
-    let labels: BTreeMap<String, String> = sort::collect(tags.chain(own));
-    let target = SocketAddr::new(member.addr, port);
-    json!({"targets": [target], "labels": labels})
+    let labels: BTreeMap<String, String> = sort::collect(tags.chain(builtin_labels));
+    let address = SocketAddr::new(member.addr, port);
+    json!({"targets": [address], "labels": labels})
 }
 
-fn push(out: &mut Vec<u8>, item: &impl Serialize) {
+fn push_json(out: &mut Vec<u8>, item: &impl Serialize) {
     // Writing to a `Vec` cannot fail.
     let _ = serde_json::to_writer(out, item);
 }

@@ -16,6 +16,7 @@
 //! - Buffered output counts against [`rpc::Config::memory_bytes_max`](crate::rpc::Config). Beyond that limit, clients that are
 //!   not reading are closed.
 
+mod blocking;
 mod dispatch;
 mod history;
 mod lists;
@@ -25,7 +26,6 @@ mod response;
 mod router;
 mod streams;
 mod view;
-mod waits;
 
 use std::collections::HashMap;
 use std::time::Instant;
@@ -33,18 +33,18 @@ use std::time::Instant;
 use log::debug;
 use serde_json::json;
 
-use self::dispatch::response_to;
-use self::history::{EventLog, History, push_event};
-use self::lists::Parts;
+use self::blocking::{BlockingQueries, BlockingQueryParams};
+use self::dispatch::operation_response;
+use self::history::{EventLog, StatsHistory, push_sse_event};
+use self::lists::MemberListResponse;
 use self::queries::QueryReplies;
-use self::request::{Head, Parsed, Parser};
+use self::request::{ParseResult, RequestHead, RequestParser};
 use self::response::{Response, ResponseOptions, push_stream_head};
-use self::router::{Endpoint, Route, route};
-use self::streams::{Stream, Streams};
-use self::waits::{BlockingQueries, Wait};
+use self::router::{Endpoint, Route, resolve_route};
+use self::streams::{EventStream, EventStreams};
 use crate::cluster::{Cluster, Output};
 use crate::model::{Event, InvalidField};
-use crate::sessions::{Pause, QUICK_BYTES_MAX, SessionId, Sessions};
+use crate::sessions::{CHEAP_REQUEST_BYTES_MAX, PauseReason, SessionId, Sessions};
 
 /// A comment line sent periodically on idle streams, so that proxies and routers do not drop the connection.
 const SSE_HEARTBEAT: &[u8] = b":\n\n";
@@ -54,68 +54,72 @@ const SSE_HEARTBEAT: &[u8] = b":\n\n";
 #[non_exhaustive]
 pub struct Config {
     /// Hostnames that browsers may use for this server, in addition to IP addresses and `localhost`.
-    pub host_names: Vec<String>,
+    pub local_host_names: Vec<String>,
     /// Hostnames under which a reverse proxy serves the status page, on any port.
-    pub allowed_names: Vec<String>,
-    /// A number that differs between runs of this node with high probability. It is included in event IDs.
-    pub run: u32,
+    pub proxy_host_names: Vec<String>,
+    /// A number that differs between runs of this node with high probability. It is included in event IDs and
+    /// blocking query indexes, so that values from an earlier run are not mistaken for current ones.
+    pub run_id: u32,
 }
 
 /// A request whose head has been parsed, but which has not been executed yet.
 #[derive(Debug)]
-struct Request {
-    head: Head,
+struct PendingRequest {
+    head: RequestHead,
     route: Route,
     /// The parameters of a blocking query, if this is one.
-    wait: Option<Wait>,
+    blocking: Option<BlockingQueryParams>,
 }
 
-impl Request {
+impl PendingRequest {
     /// Whether the request is expensive regardless of its body, because it uses regular expressions or scans all members.
-    fn may_take_long(&self) -> bool {
+    fn is_expensive(&self) -> bool {
         let parameters = &self.route.parameters;
         match self.route.endpoint {
             Endpoint::Query => parameters
                 .get("tag")
                 .or_else(|| parameters.get("outcomes"))
                 .is_some(),
-            Endpoint::List(listing) => listing.selects(parameters),
-            Endpoint::Metrics | Endpoint::AgentMetrics | Endpoint::This | Endpoint::History => true,
-            _ => self.head.target.len() > QUICK_BYTES_MAX,
+            Endpoint::List(list_kind) => list_kind.is_filtered(parameters),
+            Endpoint::Metrics
+            | Endpoint::AgentMetrics
+            | Endpoint::AgentSelf
+            | Endpoint::History => true,
+            _ => self.head.target.len() > CHEAP_REQUEST_BYTES_MAX,
         }
     }
 }
 
-/// The long-running response that a client is receiving, other than for an operation.
+/// The query, member list or event stream that is currently being sent to a client.
 #[derive(Debug, Default)]
 enum ActiveResponse {
     #[default]
-    Nothing,
+    Idle,
     Query(QueryReplies),
-    List(Box<Parts>),
-    Stream(Stream),
+    List(Box<MemberListResponse>),
+    Stream(EventStream),
 }
 
 /// HTTP-specific state of a client.
 #[derive(Debug, Default)]
 struct HttpSession {
-    parser: Parser,
+    parser: RequestParser,
     /// The request whose body is being received.
-    request: Option<Box<Request>>,
+    pending_request: Option<Box<PendingRequest>>,
     /// How to frame the response to the current request.
-    form: ResponseOptions,
-    doing: ActiveResponse,
+    response_options: ResponseOptions,
+    active_response: ActiveResponse,
 }
 
 /// A sans-I/O HTTP server.
 pub struct HttpServer {
     config: Config,
-    started: Instant,
-    events: EventLog,
-    history: History,
-    conversations: HashMap<SessionId, HttpSession>,
-    streams: Streams,
-    waits: BlockingQueries,
+    started_at: Instant,
+    event_log: EventLog,
+    stats_history: StatsHistory,
+    http_sessions: HashMap<SessionId, HttpSession>,
+    streams: EventStreams,
+    blocking_queries: BlockingQueries,
 }
 
 impl HttpServer {
@@ -125,31 +129,32 @@ impl HttpServer {
     /// Returns the offending field if the configuration is invalid.
     pub fn new(now: Instant, config: Config) -> Result<Self, InvalidField> {
         for (field, names) in [
-            ("host_names", &config.host_names),
-            ("allowed_names", &config.allowed_names),
+            ("host_names", &config.local_host_names),
+            ("allowed_names", &config.proxy_host_names),
         ] {
             if names.iter().any(String::is_empty) {
                 return Err(InvalidField::new(field, "names must not be empty"));
             }
         }
         Ok(Self {
-            events: EventLog::new(config.run),
-            history: History::default(),
+            event_log: EventLog::new(config.run_id),
+            stats_history: StatsHistory::default(),
             config,
-            started: now,
-            conversations: HashMap::new(),
-            streams: Streams::default(),
-            waits: BlockingQueries::default(),
+            started_at: now,
+            http_sessions: HashMap::new(),
+            streams: EventStreams::default(),
+            blocking_queries: BlockingQueries::default(),
         })
     }
 
-    /// Sends the next events if the client has a stream. Returns whether it has one, in which case no further requests are
-    /// processed.
-    pub(crate) fn feed(&mut self, sessions: &mut Sessions, id: SessionId) -> bool {
-        if let Some(conversation) = self.conversations.get_mut(&id)
-            && let ActiveResponse::Stream(stream) = &mut conversation.doing
+    /// Sends the next batch of events if the client has an event stream. Returns `true` in that case, because a
+    /// streaming client can make no further requests.
+    pub(crate) fn feed_stream(&mut self, sessions: &mut Sessions, id: SessionId) -> bool {
+        if let Some(http_session) = self.http_sessions.get_mut(&id)
+            && let ActiveResponse::Stream(stream) = &mut http_session.active_response
         {
-            self.streams.feed(&self.events, sessions, id, stream);
+            self.streams
+                .send_next_batch(&self.event_log, sessions, id, stream);
             return true;
         }
         false
@@ -157,21 +162,24 @@ impl HttpServer {
 
     /// Returns the memory used by a client's partially received request, in bytes.
     pub(crate) fn request_bytes(&self, id: SessionId) -> usize {
-        let conversation = self.conversations.get(&id);
-        conversation.map_or(0, |conversation| conversation.parser.body_bytes())
+        let http_session = self.http_sessions.get(&id);
+        http_session.map_or(0, |http_session| http_session.parser.body_bytes())
     }
 
     /// Removes the state of a disconnected client.
-    pub fn handle_gone(&mut self, sessions: &mut Sessions, id: SessionId) {
-        self.waits.remove(id);
-        let conversation = self.conversations.remove(&id);
-        match conversation.map(|conversation| conversation.doing) {
-            Some(ActiveResponse::Query(answers)) => answers.clear(&mut sessions.connections),
+    pub fn handle_disconnect(&mut self, sessions: &mut Sessions, id: SessionId) {
+        self.blocking_queries.remove(id);
+        let http_session = self.http_sessions.remove(&id);
+        match http_session.map(|http_session| http_session.active_response) {
+            Some(ActiveResponse::Query(replies)) => {
+                replies.release_memory(&mut sessions.connections)
+            }
             Some(ActiveResponse::Stream(_)) => self.streams.close(id),
-            Some(ActiveResponse::Nothing | ActiveResponse::List(_)) | None => {}
+            Some(ActiveResponse::Idle | ActiveResponse::List(_)) | None => {}
         }
-        if self.conversations.is_empty() {
-            self.conversations = HashMap::new();
+        // Release the capacity left over from a large number of clients.
+        if self.http_sessions.is_empty() {
+            self.http_sessions = HashMap::new();
         }
     }
 
@@ -182,46 +190,55 @@ impl HttpServer {
         sessions: &mut Sessions,
         cluster: &C,
     ) {
-        self.history.note(self.seconds_at(now), sessions, cluster);
-        self.waits
+        self.stats_history
+            .sample_if_due(self.uptime_seconds(now), sessions, cluster);
+        self.blocking_queries
             .wake(now, &mut sessions.connections, cluster.members_version());
     }
 
     /// When to call [`handle_timeout`](Self::handle_timeout) next.
     pub(crate) fn poll_timeout(&self) -> Option<Instant> {
-        self.waits.poll_timeout()
+        self.blocking_queries.poll_timeout()
     }
 
-    /// Stores a cluster event for all streams.
+    /// Appends a cluster event to the event log, from which the event streams read it.
     pub fn handle_event(&mut self, now: Instant, event: &Event) {
-        self.events.add(self.seconds_at(now), event);
+        self.event_log.add(self.uptime_seconds(now), event);
     }
 
     /// Stores a report of lost user events for all streams of user events.
-    pub(crate) fn handle_loss(&mut self, now: Instant, sender: &str, count: u64) {
-        self.events.add_loss(self.seconds_at(now), sender, count);
+    pub(crate) fn handle_events_lost(&mut self, now: Instant, sender: &str, count: u64) {
+        self.event_log
+            .add_events_lost(self.uptime_seconds(now), sender, count);
     }
 
-    /// Whether any clients need to be [woken](Self::wake).
-    pub(crate) fn has_news<C: Cluster>(&self, cluster: &C) -> bool {
-        self.streams.has_news(&self.events) || self.waits.has_news(cluster.members_version())
+    /// Whether new events or membership changes are waiting to be passed on to streams or blocking queries.
+    pub(crate) fn has_updates<C: Cluster>(&self, cluster: &C) -> bool {
+        self.streams.has_updates(&self.event_log)
+            || self.blocking_queries.has_updates(cluster.members_version())
     }
 
     /// Schedules the clients affected by events or membership changes since the last call. Call this once per event loop
     /// iteration.
-    pub(crate) fn wake<C: Cluster>(&mut self, now: Instant, sessions: &mut Sessions, cluster: &C) {
-        let version = cluster.members_version();
-        if self.waits.has_news(version) {
-            self.waits.wake(now, &mut sessions.connections, version);
+    pub(crate) fn wake_clients<C: Cluster>(
+        &mut self,
+        now: Instant,
+        sessions: &mut Sessions,
+        cluster: &C,
+    ) {
+        let members_version = cluster.members_version();
+        if self.blocking_queries.has_updates(members_version) {
+            self.blocking_queries
+                .wake(now, &mut sessions.connections, members_version);
         }
-        if !self.streams.has_news(&self.events) {
+        if !self.streams.has_updates(&self.event_log) {
             return;
         }
-        let (first, clients) = self.streams.take_news(&self.events);
-        for id in clients {
-            if let Some(conversation) = self.conversations.get_mut(&id)
-                && let ActiveResponse::Stream(stream) = &mut conversation.doing
-                && stream.wake(first)
+        let (first_new_event, matching_clients) = self.streams.take_updates(&self.event_log);
+        for id in matching_clients {
+            if let Some(http_session) = self.http_sessions.get_mut(&id)
+                && let ActiveResponse::Stream(stream) = &mut http_session.active_response
+                && stream.wake(first_new_event)
             {
                 sessions.connections.set_has_more_output(id, true);
             }
@@ -229,121 +246,137 @@ impl HttpServer {
     }
 
     /// Forwards an operation's result or a query update to the client that is waiting for it.
-    pub(crate) fn handle_reply(&mut self, sessions: &mut Sessions, id: SessionId, reply: &Output) {
-        let conversation = self.conversations.get_mut(&id);
-        let doing = conversation.map(|conversation| &mut conversation.doing);
-        match (reply, doing) {
-            (Output::QueryDone { .. }, Some(doing)) => {
-                if let ActiveResponse::Query(answers) = std::mem::take(doing) {
-                    match answers.finish(&mut sessions.connections, id) {
+    pub(crate) fn handle_output(
+        &mut self,
+        sessions: &mut Sessions,
+        id: SessionId,
+        output: &Output,
+    ) {
+        let http_session = self.http_sessions.get_mut(&id);
+        let active_response = http_session.map(|http_session| &mut http_session.active_response);
+        match (output, active_response) {
+            (Output::QueryDone { .. }, Some(active_response)) => {
+                if let ActiveResponse::Query(replies) = std::mem::take(active_response) {
+                    match replies.finish(&mut sessions.connections, id) {
                         Some(response) => self.respond(sessions, id, &response),
-                        None => sessions.connections.finish(id),
+                        None => sessions.connections.close_after_flush(id),
                     }
                 }
             }
             (Output::Completed { outcome, .. }, _) => {
-                self.respond(sessions, id, &response_to(outcome));
+                self.respond(sessions, id, &operation_response(outcome));
             }
-            (reply, Some(ActiveResponse::Query(replies))) => {
-                return replies.add(&mut sessions.connections, id, reply);
+            (output, Some(ActiveResponse::Query(replies))) => {
+                return replies.handle_output(&mut sessions.connections, id, output);
             }
             _ => return,
         }
         sessions.connections.resume(id);
     }
 
-    /// Parses and handles the next piece of a request. Returns the number of bytes consumed, or `None` if more input is needed
-    /// or the request is deferred.
-    pub(crate) fn handle_part<C: Cluster>(
+    /// Parses and handles the next piece of a request. Returns the number of bytes consumed, or `None` if more input
+    /// is needed or the request is deferred.
+    ///
+    /// Between its head and its body, a request can be deferred for three reasons: a blocking query has nothing new
+    /// to report, a member list lacks memory, or the request is expensive.
+    pub(crate) fn process_input<C: Cluster>(
         &mut self,
         sessions: &mut Sessions,
         cluster: &mut C,
         id: SessionId,
         input: &[u8],
     ) -> Option<usize> {
-        let seconds = self.seconds_at(sessions.now());
-        let conversation = self.conversations.entry(id).or_default();
-        if let Some(request) = &conversation.request
-            && let (Endpoint::List(listing), Some(wait)) = (request.route.endpoint, request.wait)
+        let uptime_secs = self.uptime_seconds(sessions.now());
+        let http_session = self.http_sessions.entry(id).or_default();
+        if let Some(request) = &http_session.pending_request
+            && let (Endpoint::List(list_kind), Some(blocking)) =
+                (request.route.endpoint, request.blocking)
         {
             let version = cluster.members_version();
-            let index = waits::index(self.config.run, listing, version, seconds);
-            let state = (version, index);
+            let index = blocking::list_index(self.config.run_id, list_kind, version, uptime_secs);
+            let version_and_index = (version, index);
             let (now, connections) = (sessions.now(), &mut sessions.connections);
-            if self
-                .waits
-                .must_wait(now, connections, id, (wait, listing), state)
-            {
+            if self.blocking_queries.park_if_unchanged(
+                now,
+                connections,
+                id,
+                (blocking, list_kind),
+                version_and_index,
+            ) {
                 return None;
             }
         }
-        if let Some(request) = &conversation.request
-            && let Endpoint::List(listing) = request.route.endpoint
-            && sessions.must_wait_to_list(
+        if let Some(request) = &http_session.pending_request
+            && let Endpoint::List(list_kind) = request.route.endpoint
+            && sessions.pause_if_list_lacks_memory(
                 cluster,
                 id,
-                &lists::asked(&request.head.target, seconds),
-                listing.selects(&request.route.parameters),
+                &lists::cache_key(&request.head.target, uptime_secs),
+                list_kind.is_filtered(&request.route.parameters),
             )
         {
             return None;
         }
-        if let Some(request) = &conversation.request
-            && (request.may_take_long() || conversation.parser.is_long())
+        if let Some(request) = &http_session.pending_request
+            && (request.is_expensive() || http_session.parser.has_large_body())
             && sessions.defer_to_slow_queue(id)
         {
             return None;
         }
-        let (length, parsed) = match conversation.parser.advance(input) {
-            Ok(advanced) => advanced,
-            Err(refusal) => {
-                self.respond_last(sessions, id, &refusal);
+        let (consumed, parsed) = match http_session.parser.advance(input) {
+            Ok(progress) => progress,
+            Err(rejection) => {
+                self.respond_and_close(sessions, id, &rejection);
                 return None;
             }
         };
         match parsed {
-            Parsed::Incomplete if length == 0 => return None,
-            Parsed::Incomplete => {}
-            Parsed::Head(head) => self.handle_head(sessions, id, *head),
-            Parsed::Body(body) => self.handle_body(sessions, cluster, id, body),
+            ParseResult::Incomplete if consumed == 0 => return None,
+            ParseResult::Incomplete => {}
+            ParseResult::Head(head) => self.handle_head(sessions, id, *head),
+            ParseResult::Body(body) => self.handle_body(sessions, cluster, id, body),
         }
-        Some(length)
+        Some(consumed)
     }
 
     /// Handles a request head. Unauthorized requests are rejected before their body is read.
-    fn handle_head(&mut self, sessions: &mut Sessions, id: SessionId, head: Head) {
-        let Some(conversation) = self.conversations.get_mut(&id) else {
+    fn handle_head(&mut self, sessions: &mut Sessions, id: SessionId, head: RequestHead) {
+        let Some(http_session) = self.http_sessions.get_mut(&id) else {
             return;
         };
-        conversation.form = ResponseOptions {
+        http_session.response_options = ResponseOptions {
             keep_alive: head.keep_alive,
-            head_only: head.method == "HEAD",
+            omit_body: head.method == "HEAD",
         };
-        let route = route(&head.method, &head.target).and_then(|route| {
-            self.config.check(sessions, id, &head, &route)?;
-            route.check_parameters()?;
-            let wait = match route.endpoint {
-                Endpoint::List(_) => Wait::of(sessions.now(), &route.parameters)?,
+        let route = resolve_route(&head.method, &head.target).and_then(|route| {
+            self.config.authorize(sessions, id, &head, &route)?;
+            route.reject_unknown_parameters()?;
+            let blocking = match route.endpoint {
+                Endpoint::List(_) => BlockingQueryParams::parse(sessions.now(), &route.parameters)?,
                 _ => None,
             };
-            Ok((route, wait))
+            Ok((route, blocking))
         });
-        let route = route.inspect_err(|refusal| {
-            debug!(client = id.number(); "agent.http: Rejecting a request: {}", refusal.status);
+        let route = route.inspect_err(|rejection| {
+            debug!(http_session = id.as_u64(); "agent.http: Rejecting a request: {}", rejection.status);
         });
         match route {
-            Ok((route, wait)) => {
+            Ok((route, blocking)) => {
                 if head.expects_continue && head.has_body {
-                    let go_on = b"HTTP/1.1 100 Continue\r\n\r\n";
+                    let continue_response = b"HTTP/1.1 100 Continue\r\n\r\n";
                     sessions
                         .connections
-                        .append(id, |out| out.extend_from_slice(go_on));
+                        .append(id, |out| out.extend_from_slice(continue_response));
                 }
-                conversation.request = Some(Box::new(Request { head, route, wait }));
+                http_session.pending_request = Some(Box::new(PendingRequest {
+                    head,
+                    route,
+                    blocking,
+                }));
             }
             // Close the connection, because the body would otherwise be parsed as the next request, and draining it is not
             // worthwhile.
-            Err(response) if head.has_body => self.respond_last(sessions, id, &response),
+            Err(response) if head.has_body => self.respond_and_close(sessions, id, &response),
             Err(response) => self.respond(sessions, id, &response),
         }
     }
@@ -356,17 +389,19 @@ impl HttpServer {
         id: SessionId,
         body: Vec<u8>,
     ) {
-        let conversation = self.conversations.get_mut(&id);
-        // There is no request if its head was rejected.
-        let Some(request) = conversation.and_then(|conversation| conversation.request.take())
+        let http_session = self.http_sessions.get_mut(&id);
+        // There is no pending request if its head was rejected.
+        let Some(request) =
+            http_session.and_then(|http_session| http_session.pending_request.take())
         else {
             return;
         };
-        if let Some(allowed) = request.route.options {
-            let response = Response::empty("204 No Content").with_header("Allow", allowed);
+        // This is an `OPTIONS` request.
+        if let Some(allowed_methods) = request.route.allowed_methods {
+            let response = Response::empty("204 No Content").with_header("Allow", allowed_methods);
             return self.respond(sessions, id, &response);
         }
-        match self.carry_out(sessions, cluster, id, *request, body) {
+        match self.execute(sessions, cluster, id, *request, body) {
             Ok(Some(response)) | Err(response) => self.respond(sessions, id, &response),
             Ok(None) => {}
         }
@@ -374,40 +409,41 @@ impl HttpServer {
 
     /// Sends a response, and keeps the connection open unless the client asked to close it.
     fn respond(&mut self, sessions: &mut Sessions, id: SessionId, response: &Response) {
-        let Some(conversation) = self.conversations.get(&id) else {
+        let Some(http_session) = self.http_sessions.get(&id) else {
             return;
         };
-        response.send(&mut sessions.connections, id, conversation.form);
+        response.send(&mut sessions.connections, id, http_session.response_options);
     }
 
     /// Sends a response and closes the connection.
-    fn respond_last(&mut self, sessions: &mut Sessions, id: SessionId, response: &Response) {
-        if let Some(conversation) = self.conversations.get_mut(&id) {
-            conversation.form.keep_alive = false;
+    fn respond_and_close(&mut self, sessions: &mut Sessions, id: SessionId, response: &Response) {
+        if let Some(http_session) = self.http_sessions.get_mut(&id) {
+            http_session.response_options.keep_alive = false;
         }
         self.respond(sessions, id, response);
     }
 
-    /// Starts a stream with a `hello` event, from which the client can convert event timestamps to wall-clock time.
-    fn open_stream(&mut self, sessions: &mut Sessions, id: SessionId, stream: Stream) {
-        let at = self.seconds_at(sessions.now());
-        let Some(conversation) = self.conversations.get_mut(&id) else {
+    /// Starts an event stream. The initial `hello` event carries the server's uptime, from which the client can
+    /// convert event timestamps to wall-clock time.
+    fn open_stream(&mut self, sessions: &mut Sessions, id: SessionId, stream: EventStream) {
+        let uptime_secs = self.uptime_seconds(sessions.now());
+        let Some(http_session) = self.http_sessions.get_mut(&id) else {
             return;
         };
-        self.streams.open(&self.events, id, &stream);
-        conversation.doing = ActiveResponse::Stream(stream);
+        self.streams.open(&self.event_log, id, &stream);
+        http_session.active_response = ActiveResponse::Stream(stream);
         let connections = &mut sessions.connections;
-        connections.pause(id, Pause::Stream, SSE_HEARTBEAT);
+        connections.pause(id, PauseReason::Stream, SSE_HEARTBEAT);
         connections.append(id, |out| {
             push_stream_head(out);
-            push_event(out, "hello", &json!({ "At": at }));
+            push_sse_event(out, "hello", &json!({ "At": uptime_secs }));
         });
-        self.feed(sessions, id);
+        self.feed_stream(sessions, id);
     }
 
     /// Returns the seconds since the server started, with millisecond precision.
-    fn seconds_at(&self, now: Instant) -> f64 {
-        let millis = now.saturating_duration_since(self.started).as_millis();
+    fn uptime_seconds(&self, now: Instant) -> f64 {
+        let millis = now.saturating_duration_since(self.started_at).as_millis();
         millis as f64 / 1000.0
     }
 }

@@ -6,16 +6,16 @@ use std::time::Duration;
 
 use serde_json::{Value, json};
 
-use super::history::push_event;
+use super::history::push_sse_event;
 use super::request::Fields;
-use super::response::{List, Response, bad, media};
-use super::view::{Text, with_payload};
+use super::response::{JsonArrayWriter, Response, bad_request, media_type};
+use super::view::{LossyStr, with_payload};
 use crate::cluster::Output;
 use crate::model::QueryRequest;
 use crate::sessions::{Connections, SessionId};
 
 /// The approximate size of a reply without its variable fields, in bytes.
-const REPLY_BYTES: usize = 64;
+const REPLY_OVERHEAD_BYTES: usize = 64;
 /// The maximum timeout of a query or a blocking request.
 const TIMEOUT_MAX: Duration = Duration::from_secs(600);
 
@@ -23,79 +23,87 @@ const TIMEOUT_MAX: Duration = Duration::from_secs(600);
 #[derive(Debug, Default)]
 pub(super) struct QueryReplies {
     /// Whether replies are sent immediately as server-sent events, instead of being collected.
-    streaming: bool,
-    acks: List,
-    responses: List,
-    /// `None` unless the client requested outcomes.
-    outcomes: Option<List>,
+    is_streaming: bool,
+    acks: JsonArrayWriter,
+    responses: JsonArrayWriter,
+    /// The per-node handler outcomes, or `None` if the client did not request them.
+    outcomes: Option<JsonArrayWriter>,
     /// The number of replies that exceeded the memory budget.
-    dropped: u64,
+    dropped_count: u64,
 }
 
 impl QueryReplies {
-    pub(super) fn new(streaming: bool, with_outcomes: bool) -> Self {
+    pub(super) fn new(is_streaming: bool, with_outcomes: bool) -> Self {
         Self {
-            streaming,
-            outcomes: with_outcomes.then(List::default),
+            is_streaming,
+            outcomes: with_outcomes.then(JsonArrayWriter::default),
             ..Self::default()
         }
     }
 
-    /// Streams or collects an output of the query, other than its end.
-    pub(super) fn add(&mut self, connections: &mut Connections, id: SessionId, output: &Output) {
-        let collected = self.bytes();
-        let (kind, list, bytes, reply): (_, _, _, Value) = match output {
+    /// Streams or collects one output of the query. `QueryDone` is handled by `finish` instead.
+    pub(super) fn handle_output(
+        &mut self,
+        connections: &mut Connections,
+        id: SessionId,
+        output: &Output,
+    ) {
+        let collected_bytes = self.buffered_bytes();
+        let (event_type, collection, reply_bytes, reply): (_, _, _, Value) = match output {
             Output::QueryAck { from, .. } => {
-                let ack = json!({"Node": Text(from)});
+                let ack = json!({"Node": LossyStr(from)});
                 ("ack", Some(&mut self.acks), from.len(), ack)
             }
             Output::QueryResponse { from, payload, .. } => {
-                let response = with_payload(json!({"Node": Text(from)}), payload);
-                let bytes = from.len() + payload.len();
-                ("response", Some(&mut self.responses), bytes, response)
+                let response = with_payload(json!({"Node": LossyStr(from)}), payload);
+                let reply_bytes = from.len() + payload.len();
+                ("response", Some(&mut self.responses), reply_bytes, response)
             }
-            Output::QueryTargets { nodes, .. } if self.streaming => {
-                let names: Vec<_> = nodes.iter().map(|node| Text(node)).collect();
-                let bytes = nodes.iter().map(String::len).sum();
-                ("targets", None, bytes, json!({"Nodes": names}))
+            Output::QueryTargets { nodes, .. } if self.is_streaming => {
+                let names: Vec<_> = nodes.iter().map(|node| LossyStr(node)).collect();
+                let reply_bytes = nodes.iter().map(String::len).sum();
+                ("targets", None, reply_bytes, json!({"Nodes": names}))
             }
             Output::QueryOutcome { node, outcome, .. } if self.outcomes.is_some() => {
-                let bytes = node.len() + outcome.reason.len() + outcome.output.len();
-                let row = json!(outcome.row(Text(node)));
-                ("outcome", self.outcomes.as_mut(), bytes, row)
+                let reply_bytes = node.len() + outcome.reason.len() + outcome.output.len();
+                let row = json!(outcome.to_json(LossyStr(node)));
+                ("outcome", self.outcomes.as_mut(), reply_bytes, row)
             }
             _ => return,
         };
-        // Escaping can expand unusual bytes further, but only by a small factor.
-        if !connections.has_room(id, collected, REPLY_BYTES + 2 * bytes) {
-            self.dropped += 1;
-        } else if self.streaming {
-            connections.append(id, |out| push_event(out, kind, &reply));
-        } else if let Some(list) = list {
-            list.push(&reply);
-            connections.count_gathered(collected, self.bytes());
+        // Estimate the encoded size as twice the raw size. JSON escaping can expand unusual bytes further, but only
+        // by a small factor.
+        if !connections.has_capacity(id, collected_bytes, REPLY_OVERHEAD_BYTES + 2 * reply_bytes) {
+            self.dropped_count += 1;
+        } else if self.is_streaming {
+            connections.append(id, |out| push_sse_event(out, event_type, &reply));
+        } else if let Some(collection) = collection {
+            collection.push(&reply);
+            connections.update_buffered_bytes(collected_bytes, self.buffered_bytes());
         }
     }
 
     /// The size of the collected replies, in bytes.
-    fn bytes(&self) -> usize {
-        self.acks.bytes() + self.responses.bytes() + self.outcomes.as_ref().map_or(0, List::bytes)
+    fn buffered_bytes(&self) -> usize {
+        self.acks.byte_len()
+            + self.responses.byte_len()
+            + self.outcomes.as_ref().map_or(0, JsonArrayWriter::byte_len)
     }
 
     /// Returns the memory of the collected replies to the budget.
-    pub(super) fn clear(&self, connections: &mut Connections) {
-        connections.count_gathered(self.bytes(), 0);
+    pub(super) fn release_memory(&self, connections: &mut Connections) {
+        connections.update_buffered_bytes(self.buffered_bytes(), 0);
     }
 
-    /// Ends the query. Returns the response, unless the replies were streamed.
+    /// Completes the query. Returns the response, unless the replies were streamed.
     pub(super) fn finish(self, connections: &mut Connections, id: SessionId) -> Option<Response> {
-        let dropped = self.dropped;
-        if self.streaming {
-            let done = json!({ "Dropped": dropped });
-            connections.append(id, |out| push_event(out, "done", &done));
+        let dropped_count = self.dropped_count;
+        if self.is_streaming {
+            let done = json!({ "Dropped": dropped_count });
+            connections.append(id, |out| push_sse_event(out, "done", &done));
             return None;
         }
-        self.clear(connections);
+        self.release_memory(connections);
         let mut body = b"{\"Acks\":".to_vec();
         body.append(&mut self.acks.finish());
         body.extend_from_slice(b",\"Responses\":");
@@ -104,76 +112,80 @@ impl QueryReplies {
             body.extend_from_slice(b",\"Outcomes\":");
             body.append(&mut outcomes.finish());
         }
-        let _ = writeln!(body, ",\"Dropped\":{dropped}}}");
-        Some(Response::new("200 OK", media::JSON, body))
+        let _ = writeln!(body, ",\"Dropped\":{dropped_count}}}");
+        Some(Response::new("200 OK", media_type::JSON, body))
     }
 }
 
-/// Builds a query from an HTTP request.
-pub(super) fn request(
+/// Builds a cluster query from the path argument, body and parameters of an HTTP request.
+pub(super) fn parse_query(
     name: String,
     payload: Vec<u8>,
     parameters: &Fields,
 ) -> Result<QueryRequest, Response> {
     let relay_factor = parameters.get("relay-factor").map(|text| {
         let factor = text.parse::<u8>();
-        factor.map_err(|_| bad("relay-factor must be between 0 and 255"))
+        factor.map_err(|_| bad_request("relay-factor must be between 0 and 255"))
     });
-    let filter_tags = tag_filters(parameters, str::to_owned)?;
-    // Typically an unset shell variable. Query filters are not anchored, so it would select every node.
+    let filter_tags = parse_tag_filters(parameters, str::to_owned)?;
+    // An empty pattern usually comes from an unset shell variable. Query filters are not anchored, so it would
+    // select every node.
     if let Some((tag, _)) = filter_tags.iter().find(|(_, regex)| regex.is_empty()) {
-        return Err(bad(format!(
+        return Err(bad_request(format!(
             "the filter for tag '{tag}' is empty and would match every node; use ^$ to match nodes without the tag"
         )));
     }
     Ok(QueryRequest {
         name,
         payload: Some(payload),
-        filter_nodes: parameters.all("node").map(str::to_owned).collect(),
+        filter_nodes: parameters.get_all("node").map(str::to_owned).collect(),
         filter_tags,
-        request_ack: parameters.switch("ack")?.unwrap_or(true),
-        request_outcomes: parameters.is_on("outcomes")?,
+        request_ack: parameters.optional_flag("ack")?.unwrap_or(true),
+        request_outcomes: parameters.flag("outcomes")?,
         relay_factor: relay_factor.transpose()?.unwrap_or_default(),
         timeout: parameters
             .get("timeout")
             .filter(|timeout| !timeout.is_empty())
-            .map(|text| duration("timeout", text))
+            .map(|text| parse_duration("timeout", text))
             .transpose()?,
     })
 }
 
-/// Parses the tag filters, converting each tag name and pattern with `part`.
-pub(super) fn tag_filters<'a, T>(
+/// Parses the `tag=NAME=REGEXP` parameters, converting each tag name and pattern with `convert`.
+pub(super) fn parse_tag_filters<'a, T>(
     parameters: &'a Fields,
-    part: impl Fn(&'a str) -> T,
+    convert: impl Fn(&'a str) -> T,
 ) -> Result<Vec<(T, T)>, Response> {
-    let filters = parameters.all("tag").map(|text| {
+    let filters = parameters.get_all("tag").map(|text| {
         text.split_once('=')
             .filter(|(tag, _)| !tag.is_empty())
-            .map(|(tag, expression)| (part(tag), part(expression)))
+            .map(|(tag, pattern)| (convert(tag), convert(pattern)))
     });
     let filters: Option<_> = filters.collect();
-    filters.ok_or_else(|| bad("a tag filter must have the form tag=NAME=REGEXP"))
+    filters.ok_or_else(|| bad_request("a tag filter must have the form tag=NAME=REGEXP"))
 }
 
-/// Parses a duration such as `5s`, `500ms` or `2m`. A bare number is in seconds.
-pub(super) fn duration(name: &str, text: &str) -> Result<Duration, Response> {
-    let digits = text.bytes().take_while(u8::is_ascii_digit).count();
-    let (number, unit) = text.split_at(digits);
-    let millis = match unit {
+/// Parses a duration such as `5s`, `500ms` or `2m`. A bare number is in seconds. Zero and durations above
+/// [`TIMEOUT_MAX`] are rejected.
+pub(super) fn parse_duration(parameter_name: &str, text: &str) -> Result<Duration, Response> {
+    let digit_count = text.bytes().take_while(u8::is_ascii_digit).count();
+    let (number, unit) = text.split_at(digit_count);
+    let unit_millis = match unit {
         "ms" => Some(1),
         "s" | "" => Some(1000),
         "m" => Some(60_000),
         _ => None,
     };
     let number = number.parse::<u64>().ok();
-    let total = number.zip(millis).and_then(|(n, unit)| n.checked_mul(unit));
-    total
+    let total_millis = number
+        .zip(unit_millis)
+        .and_then(|(amount, unit)| amount.checked_mul(unit));
+    total_millis
         .map(Duration::from_millis)
-        .filter(|time| !time.is_zero() && *time <= TIMEOUT_MAX)
+        .filter(|duration| !duration.is_zero() && *duration <= TIMEOUT_MAX)
         .ok_or_else(|| {
-            bad(format!(
-                "{name} must be a duration of at most 10 minutes, such as 5s, 500ms or 2m"
+            bad_request(format!(
+                "{parameter_name} must be a duration of at most 10 minutes, such as 5s, 500ms or 2m"
             ))
         })
 }

@@ -1,4 +1,4 @@
-//! HTTP response serialization.
+//! HTTP/1.1 response serialization: complete responses, and the heads of responses whose body is streamed.
 
 use std::io::Write as _;
 
@@ -10,19 +10,19 @@ use crate::sessions::{Connections, SessionId};
 /// Response options that are determined by the request.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub(super) struct ResponseOptions {
-    /// Whether the connection stays open.
+    /// Whether the connection stays open after the response.
     pub(super) keep_alive: bool,
-    /// Whether to omit the body.
-    pub(super) head_only: bool,
+    /// Whether to omit the body, because the request's method was `HEAD`.
+    pub(super) omit_body: bool,
 }
 
 /// Response media types.
-pub(super) mod media {
+pub(super) mod media_type {
     pub(in crate::http) const JSON: &str = "application/json";
     pub(in crate::http) const HTML: &str = "text/html; charset=utf-8";
-    pub(in crate::http) const EVENTS: &str = "text/event-stream";
+    pub(in crate::http) const EVENT_STREAM: &str = "text/event-stream";
     /// The Prometheus text format.
-    pub(in crate::http) const METRICS: &str = "text/plain; version=0.0.4; charset=utf-8";
+    pub(in crate::http) const PROMETHEUS: &str = "text/plain; version=0.0.4; charset=utf-8";
 }
 
 /// Headers included in every response. They disable caching, MIME sniffing and cross-origin embedding.
@@ -33,18 +33,22 @@ const COMMON_HEADERS: &str = "Cache-Control: no-store\r\nX-Content-Type-Options:
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) struct Response {
     pub(super) status: &'static str,
-    media: &'static str,
+    content_type: &'static str,
     /// Additional headers, each terminated by CRLF.
-    headers: String,
+    extra_headers: String,
     body: Vec<u8>,
 }
 
 impl Response {
-    pub(super) fn new(status: &'static str, media: &'static str, body: impl Into<Vec<u8>>) -> Self {
+    pub(super) fn new(
+        status: &'static str,
+        content_type: &'static str,
+        body: impl Into<Vec<u8>>,
+    ) -> Self {
         Self {
             status,
-            media,
-            headers: String::new(),
+            content_type,
+            extra_headers: String::new(),
             body: body.into(),
         }
     }
@@ -57,7 +61,7 @@ impl Response {
         // All maps have string keys, so serialization cannot fail.
         let mut body = serde_json::to_vec(value).unwrap_or_default();
         body.push(b'\n');
-        Self::new("200 OK", media::JSON, body)
+        Self::new("200 OK", media_type::JSON, body)
     }
 
     /// Creates a JSON error response. `message` should suggest a fix.
@@ -70,31 +74,36 @@ impl Response {
 
     pub(super) fn with_header(mut self, name: &str, value: &str) -> Self {
         for part in [name, ": ", value, "\r\n"] {
-            self.headers.push_str(part);
+            self.extra_headers.push_str(part);
         }
         self
     }
 
     /// Queues the response, and keeps the connection open unless the client asked to close it.
-    pub(super) fn send(&self, connections: &mut Connections, id: SessionId, form: ResponseOptions) {
-        connections.append(id, |out| self.push(out, form));
-        if !form.keep_alive {
-            connections.finish(id);
+    pub(super) fn send(
+        &self,
+        connections: &mut Connections,
+        id: SessionId,
+        options: ResponseOptions,
+    ) {
+        connections.append(id, |out| self.encode(out, options));
+        if !options.keep_alive {
+            connections.close_after_flush(id);
         }
     }
 
     /// Appends the response to `out`, omitting the body for a `HEAD` request.
-    pub(super) fn push(&self, out: &mut Vec<u8>, form: ResponseOptions) {
-        push_head(out, self.status, self.media, &self.headers);
+    pub(super) fn encode(&self, out: &mut Vec<u8>, options: ResponseOptions) {
+        push_head(out, self.status, self.content_type, &self.extra_headers);
         // Writing to a `Vec` cannot fail.
         if self.status != "204 No Content" {
             let _ = write!(out, "Content-Length: {}\r\n", self.body.len());
         }
-        if !form.keep_alive {
+        if !options.keep_alive {
             out.extend_from_slice(b"Connection: close\r\n");
         }
         out.extend_from_slice(b"\r\n");
-        if !form.head_only {
+        if !options.omit_body {
             out.extend_from_slice(&self.body);
         }
     }
@@ -102,10 +111,10 @@ impl Response {
 
 /// A JSON array that is serialized incrementally, because it may have thousands of items. The buffer lacks the closing bracket.
 #[derive(Debug, Default)]
-pub(super) struct List(Vec<u8>);
+pub(super) struct JsonArrayWriter(Vec<u8>);
 
-impl List {
-    pub(super) const fn bytes(&self) -> usize {
+impl JsonArrayWriter {
+    pub(super) const fn byte_len(&self) -> usize {
         self.0.len()
     }
 
@@ -126,30 +135,30 @@ impl List {
 }
 
 /// Appends the status line and common headers, but not the headers that frame the body.
-fn push_head(out: &mut Vec<u8>, status: &str, media: &str, headers: &str) {
-    let _ = write!(out, "HTTP/1.1 {status}\r\n{COMMON_HEADERS}{headers}");
-    if !media.is_empty() {
-        let _ = write!(out, "Content-Type: {media}\r\n");
+fn push_head(out: &mut Vec<u8>, status: &str, content_type: &str, extra_headers: &str) {
+    let _ = write!(out, "HTTP/1.1 {status}\r\n{COMMON_HEADERS}{extra_headers}");
+    if !content_type.is_empty() {
+        let _ = write!(out, "Content-Type: {content_type}\r\n");
     }
 }
 
-/// Appends the head of a JSON list response. Without a `length`, the body is either chunked or delimited by closing the
-/// connection.
+/// Appends the head of a JSON list response. Without a `content_length`, the body is either chunked or delimited by
+/// closing the connection.
 pub(super) fn push_list_head(
     out: &mut Vec<u8>,
-    form: ResponseOptions,
+    options: ResponseOptions,
     index: u64,
-    length: Option<usize>,
+    content_length: Option<usize>,
 ) {
     let index = format!("X-Consul-Index: {index}\r\n");
-    push_head(out, "200 OK", media::JSON, &index);
+    push_head(out, "200 OK", media_type::JSON, &index);
     // Writing to a `Vec` cannot fail.
-    let _ = match length {
-        Some(length) => write!(out, "Content-Length: {length}\r\n"),
-        None if form.keep_alive => write!(out, "Transfer-Encoding: chunked\r\n"),
+    let _ = match content_length {
+        Some(content_length) => write!(out, "Content-Length: {content_length}\r\n"),
+        None if options.keep_alive => write!(out, "Transfer-Encoding: chunked\r\n"),
         None => Ok(()),
     };
-    if !form.keep_alive {
+    if !options.keep_alive {
         out.extend_from_slice(b"Connection: close\r\n");
     }
     out.extend_from_slice(b"\r\n");
@@ -157,13 +166,13 @@ pub(super) fn push_list_head(
 
 /// Appends the head of an event stream, whose body is delimited by closing the connection.
 pub(super) fn push_stream_head(out: &mut Vec<u8>) {
-    // Keeps nginx from buffering the events.
+    // `X-Accel-Buffering` keeps nginx from buffering the events.
     let headers = "X-Accel-Buffering: no\r\nConnection: close\r\n";
-    push_head(out, "200 OK", media::EVENTS, headers);
+    push_head(out, "200 OK", media_type::EVENT_STREAM, headers);
     out.extend_from_slice(b"\r\n");
 }
 
 /// Returns a `400 Bad Request` response.
-pub(super) fn bad(message: impl AsRef<str>) -> Response {
+pub(super) fn bad_request(message: impl AsRef<str>) -> Response {
     Response::error("400 Bad Request", message.as_ref())
 }

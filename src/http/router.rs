@@ -9,23 +9,23 @@ use std::net::IpAddr;
 use percent_encoding::percent_decode;
 
 use super::Config;
-use super::request::{Fields, Head};
-use super::response::{Response, bad};
-use crate::sessions::{KeyCheck, Service, SessionId, Sessions};
-use crate::util::address::AddrParts;
+use super::request::{Fields, RequestHead};
+use super::response::{Response, bad_request};
+use crate::sessions::{AuthResult, Service, SessionId, Sessions};
+use crate::util::address::HostPort;
 use crate::util::lossless;
 
 /// Maximum number of query parameters in a request.
 const PARAMETERS_MAX: usize = 64;
 
 /// Methods allowed on read-only endpoints.
-const GET: &str = "GET, HEAD, OPTIONS";
+const READ_METHODS: &str = "GET, HEAD, OPTIONS";
 /// Methods allowed on endpoints with side effects.
-const PUT: &str = "PUT, POST, OPTIONS";
+const WRITE_METHODS: &str = "PUT, POST, OPTIONS";
 
 /// Parameters that Consul's clients add to any request. They are accepted and ignored. Consul's filter parameters are
 /// deliberately absent, because ignoring a filter would affect more nodes than the client intends.
-const CONSUL_PARAMETERS: &[&str] = &[
+const IGNORED_CONSUL_PARAMETERS: &[&str] = &[
     "cached",
     "consistent",
     "dc",
@@ -46,58 +46,71 @@ const CONSUL_PARAMETERS: &[&str] = &[
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Endpoint {
     /// Redirects to the status page.
-    ToPage,
-    Page,
-    /// The metrics page for Prometheus.
+    StatusPageRedirect,
+    StatusPage,
+    /// The metrics page in the Prometheus text format.
     Metrics,
-    /// The metrics in the requested format.
+    /// The metrics as Consul-style JSON, or in the format that the `format` parameter selects.
     AgentMetrics,
-    List(Listing),
-    This,
+    List(ListKind),
+    AgentSelf,
     History,
     Join,
     Leave,
     ForceLeave,
     Tags,
     FireEvent,
-    Stream,
+    EventStream,
     Keyring,
     Query,
 }
 
 /// An endpoint that lists all or some of the members.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum Listing {
+pub(super) enum ListKind {
     Members,
     Coordinates,
     /// Members that have a port, for Prometheus service discovery.
-    Targets,
+    ScrapeTargets,
 }
 
-/// The routing table. If an API path ends with a slash, the rest of the request path is the endpoint's argument.
+/// The routing table, as `(path, allowed methods, endpoint)`. If a `/v1/` path ends with a slash, the rest of the
+/// request path is the endpoint's argument.
 const ROUTES: [(&str, &str, Endpoint); 18] = [
-    ("/", GET, Endpoint::ToPage),
-    ("/ui", GET, Endpoint::ToPage),
-    ("/ui/", GET, Endpoint::Page),
-    ("/metrics", GET, Endpoint::Metrics),
-    ("/v1/agent/members", GET, Endpoint::List(Listing::Members)),
-    ("/v1/agent/self", GET, Endpoint::This),
-    ("/v1/agent/metrics", GET, Endpoint::AgentMetrics),
-    ("/v1/agent/history", GET, Endpoint::History),
-    ("/v1/agent/join/", PUT, Endpoint::Join),
-    ("/v1/agent/leave", PUT, Endpoint::Leave),
-    ("/v1/agent/force-leave/", PUT, Endpoint::ForceLeave),
-    ("/v1/agent/tags", PUT, Endpoint::Tags),
-    ("/v1/event/fire/", PUT, Endpoint::FireEvent),
-    ("/v1/event/stream", GET, Endpoint::Stream),
+    ("/", READ_METHODS, Endpoint::StatusPageRedirect),
+    ("/ui", READ_METHODS, Endpoint::StatusPageRedirect),
+    ("/ui/", READ_METHODS, Endpoint::StatusPage),
+    ("/metrics", READ_METHODS, Endpoint::Metrics),
+    (
+        "/v1/agent/members",
+        READ_METHODS,
+        Endpoint::List(ListKind::Members),
+    ),
+    ("/v1/agent/self", READ_METHODS, Endpoint::AgentSelf),
+    ("/v1/agent/metrics", READ_METHODS, Endpoint::AgentMetrics),
+    ("/v1/agent/history", READ_METHODS, Endpoint::History),
+    ("/v1/agent/join/", WRITE_METHODS, Endpoint::Join),
+    ("/v1/agent/leave", WRITE_METHODS, Endpoint::Leave),
+    (
+        "/v1/agent/force-leave/",
+        WRITE_METHODS,
+        Endpoint::ForceLeave,
+    ),
+    ("/v1/agent/tags", WRITE_METHODS, Endpoint::Tags),
+    ("/v1/event/fire/", WRITE_METHODS, Endpoint::FireEvent),
+    ("/v1/event/stream", READ_METHODS, Endpoint::EventStream),
     (
         "/v1/coordinate/nodes",
-        GET,
-        Endpoint::List(Listing::Coordinates),
+        READ_METHODS,
+        Endpoint::List(ListKind::Coordinates),
     ),
-    ("/v1/operator/keyring", GET, Endpoint::Keyring),
-    ("/v1/query/", PUT, Endpoint::Query),
-    ("/v1/sd/prometheus", GET, Endpoint::List(Listing::Targets)),
+    ("/v1/operator/keyring", READ_METHODS, Endpoint::Keyring),
+    ("/v1/query/", WRITE_METHODS, Endpoint::Query),
+    (
+        "/v1/sd/prometheus",
+        READ_METHODS,
+        Endpoint::List(ListKind::ScrapeTargets),
+    ),
 ];
 
 /// The endpoint of a request, with its arguments.
@@ -105,15 +118,15 @@ const ROUTES: [(&str, &str, Endpoint); 18] = [
 pub(super) struct Route {
     pub(super) endpoint: Endpoint,
     /// The allowed methods, if this is an `OPTIONS` request.
-    pub(super) options: Option<&'static str>,
+    pub(super) allowed_methods: Option<&'static str>,
     /// The rest of the path: a node, an address or a name. Empty if the endpoint has no argument.
     pub(super) argument: String,
     pub(super) parameters: Fields,
 }
 
 impl Route {
-    /// Rejects unknown parameters on requests that change something, so that a mistyped filter cannot widen a query.
-    pub(super) fn check_parameters(&self) -> Result<(), Response> {
+    /// Rejects unknown parameters on requests with side effects, so that a mistyped filter cannot widen a query.
+    pub(super) fn reject_unknown_parameters(&self) -> Result<(), Response> {
         let supported: &[&str] = match self.endpoint {
             Endpoint::Query => &["ack", "node", "outcomes", "relay-factor", "tag", "timeout"],
             Endpoint::FireEvent => &["coalesce"],
@@ -124,104 +137,117 @@ impl Route {
         };
         let mut names = self.parameters.0.iter().map(|(name, _)| name.as_str());
         let is_unknown =
-            |name: &&str| !supported.contains(name) && !CONSUL_PARAMETERS.contains(name);
+            |name: &&str| !supported.contains(name) && !IGNORED_CONSUL_PARAMETERS.contains(name);
         let Some(name) = names.find(is_unknown) else {
             return Ok(());
         };
-        let advice = match (self.endpoint, supported) {
+        let hint = match (self.endpoint, supported) {
             (Endpoint::FireEvent, _) => {
                 "the only parameter is coalesce. Events go to every node; use /v1/query/ to target some".to_owned()
             }
             (_, []) => "this endpoint has no parameters".to_owned(),
             _ => format!("this endpoint supports {}", supported.join(", ")),
         };
-        Err(bad(format!("unknown parameter '{name}': {advice}")))
+        Err(bad_request(format!("unknown parameter '{name}': {hint}")))
     }
 
     /// Whether this is the status page or a redirect to it. Neither requires authentication, because they reveal nothing about
     /// the cluster.
-    fn is_page(&self) -> bool {
-        matches!(self.endpoint, Endpoint::ToPage | Endpoint::Page)
+    fn is_status_page(&self) -> bool {
+        matches!(
+            self.endpoint,
+            Endpoint::StatusPageRedirect | Endpoint::StatusPage
+        )
     }
 }
 
 impl Fields {
     /// Parses a boolean parameter such as `?prune` or `?prune=true`. Returns `None` if the parameter is absent.
-    pub(super) fn switch(&self, name: &str) -> Result<Option<bool>, Response> {
+    pub(super) fn optional_flag(&self, name: &str) -> Result<Option<bool>, Response> {
         self.get(name)
             .map(|value| match value {
                 "" | "true" | "1" => Ok(true),
                 "false" | "0" => Ok(false),
-                _ => Err(bad(format!("{name} must be true or false"))),
+                _ => Err(bad_request(format!("{name} must be true or false"))),
             })
             .transpose()
     }
 
     /// Parses a boolean parameter that defaults to `false`.
-    pub(super) fn is_on(&self, name: &str) -> Result<bool, Response> {
-        Ok(self.switch(name)?.unwrap_or_default())
+    pub(super) fn flag(&self, name: &str) -> Result<bool, Response> {
+        Ok(self.optional_flag(name)?.unwrap_or_default())
     }
 }
 
-/// Finds the endpoint for a method and a target.
-pub(super) fn route(method: &str, target: &str) -> Result<Route, Response> {
-    let target = without_origin(target);
+/// Finds the endpoint for a request's method and target (its path and query). Fails with the error response to send.
+pub(super) fn resolve_route(method: &str, target: &str) -> Result<Route, Response> {
+    let target = strip_origin(target);
     let (path, query) = target.split_once('?').unwrap_or((target, ""));
     // A proxy that rewrites `/serf` to `/` produces a double slash.
     let path = path
         .strip_prefix('/')
         .filter(|rest| rest.starts_with('/'))
         .unwrap_or(path);
-    let found = ROUTES.into_iter().find_map(|(known, allowed, endpoint)| {
-        let argument = if known.starts_with("/v1/") && known.ends_with('/') {
-            path.strip_prefix(known).filter(|rest| !rest.is_empty())?
-        } else {
-            (path == known).then_some("")?
-        };
-        Some((endpoint, allowed, argument))
-    });
-    let Some((endpoint, allowed, argument)) = found else {
+    let matched_route = ROUTES
+        .into_iter()
+        .find_map(|(candidate, allowed_methods, endpoint)| {
+            let argument = if candidate.starts_with("/v1/") && candidate.ends_with('/') {
+                path.strip_prefix(candidate)
+                    .filter(|rest| !rest.is_empty())?
+            } else {
+                (path == candidate).then_some("")?
+            };
+            Some((endpoint, allowed_methods, argument))
+        });
+    let Some((endpoint, allowed_methods, argument)) = matched_route else {
         let message = "not found; try /v1/agent/members, or /ui/ in a browser";
         return Err(Response::error("404 Not Found", message));
     };
-    if !allowed.split(", ").any(|known| known == method) {
-        let message = format!("method {method} is not allowed; use {allowed}");
-        let refusal = Response::error("405 Method Not Allowed", &message);
-        return Err(refusal.with_header("Allow", allowed));
+    if !allowed_methods
+        .split(", ")
+        .any(|candidate| candidate == method)
+    {
+        let message = format!("method {method} is not allowed; use {allowed_methods}");
+        let rejection = Response::error("405 Method Not Allowed", &message);
+        return Err(rejection.with_header("Allow", allowed_methods));
     }
     Ok(Route {
         endpoint,
-        options: (method == "OPTIONS").then_some(allowed),
-        argument: decode(argument),
-        parameters: parameters(query)?,
+        allowed_methods: (method == "OPTIONS").then_some(allowed_methods),
+        argument: percent_decode_lossless(argument),
+        parameters: parse_parameters(query)?,
     })
 }
 
 /// Strips the origin from an absolute-form target, which proxies may send (RFC 9112, section 3.2.2).
-fn without_origin(target: &str) -> &str {
-    let Some(rest) = target.strip_prefix("http://") else {
+fn strip_origin(target: &str) -> &str {
+    let Some(authority_and_path) = target.strip_prefix("http://") else {
         return target;
     };
-    rest.find('/').and_then(|at| rest.get(at..)).unwrap_or("/")
+    authority_and_path
+        .find('/')
+        .and_then(|path_start| authority_and_path.get(path_start..))
+        .unwrap_or("/")
 }
 
-fn parameters(query: &str) -> Result<Fields, Response> {
+/// Parses a query string into percent-decoded name-value pairs.
+fn parse_parameters(query: &str) -> Result<Fields, Response> {
     let pairs = query.split('&').filter(|pair| !pair.is_empty());
     let pair = |pair: &str| {
         let (name, value) = pair.split_once('=').unwrap_or((pair, ""));
-        let decode = |text: &str| decode(&text.replace('+', " "));
+        let decode = |text: &str| percent_decode_lossless(&text.replace('+', " "));
         (decode(name), decode(value))
     };
     let pairs: Vec<_> = pairs.take(PARAMETERS_MAX + 1).map(pair).collect();
     if pairs.len() > PARAMETERS_MAX {
         let message = format!("too many query parameters; the limit is {PARAMETERS_MAX}");
-        return Err(bad(message));
+        return Err(bad_request(message));
     }
     Ok(Fields(pairs))
 }
 
 /// Percent-decodes a path segment or parameter. Names can contain arbitrary bytes, so invalid UTF-8 is preserved.
-fn decode(text: &str) -> String {
+fn percent_decode_lossless(text: &str) -> String {
     match Cow::from(percent_decode(text.as_bytes())) {
         Cow::Borrowed(bytes) => lossless::from_bytes(bytes).into_owned(),
         Cow::Owned(bytes) => lossless::from_bytes(&bytes).into_owned(),
@@ -242,44 +268,46 @@ fn decode(text: &str) -> String {
 
 impl Config {
     /// Rejects unauthorized requests. An authorized request also admits the client and resets its idle timeout.
-    pub(super) fn check(
+    pub(super) fn authorize(
         &self,
         sessions: &mut Sessions,
         id: SessionId,
-        head: &Head,
+        head: &RequestHead,
         route: &Route,
     ) -> Result<(), Response> {
-        let is_api = sessions.connections.service(id) == Some(Service::Http);
-        if !is_api && route.endpoint != Endpoint::Metrics {
+        let is_api_port = sessions.connections.service(id) == Some(Service::Http);
+        if !is_api_port && route.endpoint != Endpoint::Metrics {
             let message =
                 "not found; this address only serves /metrics, and the HTTP API is on http_addr";
             return Err(Response::error("404 Not Found", message));
         }
-        let needs_key = is_api && sessions.has_auth_key();
-        if !needs_key {
-            self.check_host(head, is_api)?;
+        let requires_auth = is_api_port && sessions.requires_auth();
+        if !requires_auth {
+            self.check_host(head, is_api_port)?;
         }
-        self.check_site(head, route, needs_key)?;
-        if needs_key {
-            if route.is_page() || route.options.is_some() {
+        self.check_cross_site(head, route, requires_auth)?;
+        if requires_auth {
+            if route.is_status_page() || route.allowed_methods.is_some() {
                 return Ok(());
             }
-            check_key(sessions, id, head)?;
+            check_auth_token(sessions, id, head)?;
         }
-        let permitted = sessions.connections.permit(id);
-        permitted.map_err(|error| Response::error("429 Too Many Requests", &error.to_string()))
+        let result = sessions.connections.record_authorized_request(id);
+        result.map_err(|error| Response::error("429 Too Many Requests", &error.to_string()))
     }
 
-    fn check_host(&self, head: &Head, is_api: bool) -> Result<(), Response> {
+    /// Rejects browser requests whose `Host` header is not a known name for this server, which defeats DNS
+    /// rebinding.
+    fn check_host(&self, head: &RequestHead, is_api_port: bool) -> Result<(), Response> {
         let Some(host) = head.headers.get("host") else {
             return Ok(());
         };
-        if !is_browser(head) || self.is_own(host, is_api) {
+        if !is_browser(head) || self.is_local_host(host, is_api_port) {
             return Ok(());
         }
         let message = format!(
             "Unknown host name {host}. In a browser, use the IP address{}",
-            if is_api {
+            if is_api_port {
                 ", add the name to http_allowed_names, or set rpc_auth."
             } else {
                 "."
@@ -290,79 +318,91 @@ impl Config {
 
     /// Whether `host` refers to this machine. Metrics collectors often use a fully qualified name that is not configured here,
     /// so on the metrics port only the first label has to match.
-    fn is_own(&self, host: &str, is_api: bool) -> bool {
+    fn is_local_host(&self, host: &str, is_api_port: bool) -> bool {
         // Clients on a Unix socket may send an arbitrary, unparsable host.
-        let Ok(AddrParts { host, .. }) = AddrParts::parse(host, 0) else {
+        let Ok(HostPort { host, .. }) = HostPort::parse(host, 0) else {
             return false;
         };
         let host = host.trim_end_matches('.');
-        let label = host.split('.').next().filter(|_| !is_api);
-        let is_named = |name: &String| {
+        let first_label = host.split('.').next().filter(|_| !is_api_port);
+        let matches_host = |name: &String| {
             host.eq_ignore_ascii_case(name)
-                || label.is_some_and(|label| label.eq_ignore_ascii_case(name))
+                || first_label.is_some_and(|first_label| first_label.eq_ignore_ascii_case(name))
         };
         host.parse::<IpAddr>().is_ok()
             || host.eq_ignore_ascii_case("localhost")
-            || self.host_names.iter().any(is_named)
-            || self.is_allowed(host)
+            || self.local_host_names.iter().any(matches_host)
+            || self.is_proxy_host(host)
     }
 
-    /// Whether `host` is one of the configured allowed names.
-    fn is_allowed(&self, host: &str) -> bool {
-        let mut names = self.allowed_names.iter();
+    /// Whether `host` is one of the configured reverse proxy hostnames.
+    fn is_proxy_host(&self, host: &str) -> bool {
+        let mut names = self.proxy_host_names.iter();
         names.any(|name| host.eq_ignore_ascii_case(name))
     }
 
     /// Rejects cross-site requests. If an auth token is required, `Origin` is not checked, because other sites do not know the
     /// token.
-    fn check_site(&self, head: &Head, route: &Route, needs_key: bool) -> Result<(), Response> {
-        let follows_link =
-            head.headers.get("sec-fetch-mode") == Some("navigate") && route.is_page();
+    fn check_cross_site(
+        &self,
+        head: &RequestHead,
+        route: &Route,
+        requires_auth: bool,
+    ) -> Result<(), Response> {
+        let is_navigation =
+            head.headers.get("sec-fetch-mode") == Some("navigate") && route.is_status_page();
         match head.headers.get("sec-fetch-site") {
             Some("same-origin") => return Ok(()),
             None | Some("none") => {}
-            Some(_) if follows_link => {}
-            Some(_) => return Err(refused("another site")),
+            Some(_) if is_navigation => {}
+            Some(_) => return Err(cross_origin_error("another site")),
         }
         let Some(origin) = head.headers.get("origin") else {
             // Old browsers send no `Origin` with a form submission.
-            let is_form = head.method == "POST" && is_browser(head) && !needs_key;
-            return if is_form {
-                Err(refused("an unknown origin"))
+            let is_form_submission = head.method == "POST" && is_browser(head) && !requires_auth;
+            return if is_form_submission {
+                Err(cross_origin_error("an unknown origin"))
             } else {
                 Ok(())
             };
         };
         let host = head.headers.get("host").unwrap_or_default();
         let authority = origin.split_once("://").map(|(_, authority)| authority);
-        let is_own = authority.is_some_and(|authority| {
-            let name = AddrParts::parse(authority, 0).map(|parts| self.is_allowed(&parts.host));
-            !host.is_empty() && authority.eq_ignore_ascii_case(host) || name.unwrap_or_default()
+        let is_same_origin = authority.is_some_and(|authority| {
+            let is_allowed_origin =
+                HostPort::parse(authority, 0).map(|parts| self.is_proxy_host(&parts.host));
+            !host.is_empty() && authority.eq_ignore_ascii_case(host)
+                || is_allowed_origin.unwrap_or_default()
         });
-        if is_own || needs_key {
+        if is_same_origin || requires_auth {
             return Ok(());
         }
-        Err(refused(origin))
+        Err(cross_origin_error(origin))
     }
 }
 
-/// Whether the request comes from a browser. Browsers reveal themselves through both of these headers, and a page cannot
-/// suppress both.
-fn is_browser(head: &Head) -> bool {
-    let agent = head.headers.get("user-agent").unwrap_or_default();
-    agent.contains("Mozilla/") || head.headers.get("accept-language").is_some()
+/// Whether the request comes from a browser, judging by `User-Agent` and `Accept-Language`. A page cannot suppress
+/// both headers.
+fn is_browser(head: &RequestHead) -> bool {
+    let user_agent = head.headers.get("user-agent").unwrap_or_default();
+    user_agent.contains("Mozilla/") || head.headers.get("accept-language").is_some()
 }
 
-fn check_key(sessions: &mut Sessions, id: SessionId, head: &Head) -> Result<(), Response> {
-    let message = match &head.token {
+/// Verifies the request's auth token. After too many failures, the connection is also closed.
+fn check_auth_token(
+    sessions: &mut Sessions,
+    id: SessionId,
+    head: &RequestHead,
+) -> Result<(), Response> {
+    let message = match &head.auth_token {
         None => {
             "authentication required; send the auth token (rpc_auth) as \"Authorization: Bearer TOKEN\""
         }
-        Some(token) => match sessions.check_key(id, token.as_str().as_bytes()) {
-            KeyCheck::Right => return Ok(()),
-            KeyCheck::Wrong => "invalid auth token (rpc_auth)",
-            KeyCheck::TooMany => {
-                sessions.connections.finish(id);
+        Some(token) => match sessions.check_auth_token(id, token.as_str().as_bytes()) {
+            AuthResult::Valid => return Ok(()),
+            AuthResult::Invalid => "invalid auth token (rpc_auth)",
+            AuthResult::TooManyAttempts => {
+                sessions.connections.close_after_flush(id);
                 "too many failed authentication attempts"
             }
         },
@@ -372,10 +412,10 @@ fn check_key(sessions: &mut Sessions, id: SessionId, head: &Head) -> Result<(), 
     Err(Response::error("403 Forbidden", message).with_header("WWW-Authenticate", "Bearer"))
 }
 
-/// The answer to another site.
-fn refused(from: &str) -> Response {
+/// Returns the `403 Forbidden` response for a cross-origin request.
+fn cross_origin_error(origin: &str) -> Response {
     let message = format!(
-        "cross-origin request from {from} rejected; if that is a reverse proxy for this agent, add its name to http_allowed_names"
+        "cross-origin request from {origin} rejected; if that is a reverse proxy for this agent, add its name to http_allowed_names"
     );
     Response::error("403 Forbidden", &message)
 }

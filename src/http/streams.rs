@@ -1,74 +1,79 @@
 //! Scheduling and delivery for server-sent event streams.
 //!
-//! A stream is a cursor into the [`EventLog`]. Once per event loop iteration, the streams that match any new event are looked up
-//! by topic, as in RPC, and scheduled. Streams with the same filters and position share one batch of bytes, which is assembled
-//! and stored once. A stalled stream holds only a single batch. When it resumes, it reads the missed events from the log or is
-//! told how many were evicted.
+//! A stream is a cursor into the [`EventLog`]. Once per event loop iteration, the streams that match any new event
+//! are looked up by topic, as in RPC, and scheduled. Streams with the same filters and position share one batch of
+//! bytes, which is assembled and stored once. A stalled stream holds only a single batch. When it resumes, it reads
+//! the missed events from the log or receives a count of those that were evicted.
 
 use std::collections::HashMap;
 use std::sync::Arc;
 
 use super::history::EventLog;
 use crate::model::EventFilter;
-use crate::sessions::{Part, RequestId, SessionId, Sessions, Subscriptions};
+use crate::sessions::{RequestId, SessionId, Sessions, SharedResponsePart, Subscriptions};
 
 /// Maximum number of filters per stream.
 pub(super) const FILTERS_MAX: usize = 64;
 /// Approximate size of a batch of events, in bytes. A stream gets the next batch once it has read the previous one.
-const PIECE_BYTES: usize = 8 * 1024;
+const BATCH_TARGET_BYTES: usize = 8 * 1024;
 /// Maximum number of batches cached for reuse by other streams.
-const PIECES_MAX: usize = 64;
+const CACHED_BATCHES_MAX: usize = 64;
 
-/// A client's position in the log.
+/// A client's event stream: its filters and its position in the event log.
 #[derive(Debug)]
-pub(super) struct Stream {
+pub(super) struct EventStream {
     filters: Arc<[EventFilter]>,
     /// Sequence number of the next event.
-    next: u64,
-    /// Whether the stream has caught up on all events that streams have been woken for.
+    next_event_number: u64,
+    /// Whether the stream has read to the end of the log and is waiting for a matching event.
     is_idle: bool,
-    /// Whether the stream ends once it has caught up, which lets clients poll.
-    once: bool,
+    /// Whether the stream closes once it has caught up, which lets clients poll.
+    close_when_idle: bool,
 }
 
-impl Stream {
-    pub(super) fn new(filters: Vec<EventFilter>, next: u64, once: bool) -> Self {
+impl EventStream {
+    pub(super) fn new(
+        filters: Vec<EventFilter>,
+        next_event_number: u64,
+        close_when_idle: bool,
+    ) -> Self {
         Self {
             filters: filters.into(),
-            next,
+            next_event_number,
             is_idle: false,
-            once,
+            close_when_idle,
         }
     }
 
-    /// Wakes the stream for events starting at `first`. Returns whether it was idle, in which case no earlier events match and
-    /// they are skipped.
-    pub(super) fn wake(&mut self, first: u64) -> bool {
+    /// Wakes the stream because an event at or after `first_new_number` matches its filters. Returns whether the
+    /// stream was idle. An idle stream skips ahead, because it would have been woken earlier if any earlier event
+    /// had matched.
+    pub(super) fn wake(&mut self, first_new_number: u64) -> bool {
         if self.is_idle {
-            self.next = self.next.max(first);
+            self.next_event_number = self.next_event_number.max(first_new_number);
         }
         std::mem::take(&mut self.is_idle)
     }
 }
 
 /// Cache key for a batch: a stream's filters and the sequence number of its next event.
-type Place = (Arc<[EventFilter]>, u64);
+type BatchKey = (Arc<[EventFilter]>, u64);
 
 /// The set of open event streams.
 #[derive(Default)]
-pub(super) struct Streams {
-    topics: Subscriptions,
-    /// Sequence number of the first event that streams have not been woken for.
-    news: u64,
+pub(super) struct EventStreams {
+    subscriptions: Subscriptions,
+    /// Sequence number of the first event that has not yet been matched against the streams' filters.
+    first_new_number: u64,
     /// Batches sent since the last wakeup, each with the sequence number of the following event.
-    pieces: HashMap<Place, (Part, u64)>,
+    batch_cache: HashMap<BatchKey, (SharedResponsePart, u64)>,
 }
 
-impl Streams {
+impl EventStreams {
     /// Adds a client's stream.
-    pub(super) fn open(&mut self, events: &EventLog, id: SessionId, stream: &Stream) {
-        if self.topics.is_empty() {
-            self.news = events.next();
+    pub(super) fn open(&mut self, event_log: &EventLog, id: SessionId, stream: &EventStream) {
+        if self.subscriptions.is_empty() {
+            self.first_new_number = event_log.next_number();
         }
         let subscriber = RequestId {
             session: id,
@@ -76,70 +81,80 @@ impl Streams {
         };
         // This cannot fail, because a client has only one stream and its filter count was already checked.
         let _ = self
-            .topics
+            .subscriptions
             .open(subscriber, stream.filters.to_vec(), FILTERS_MAX);
     }
 
     /// Removes a client's stream.
     pub(super) fn close(&mut self, id: SessionId) {
-        self.topics.remove_client(id);
+        self.subscriptions.remove_client(id);
     }
 
-    /// Whether there are new events that streams have not been woken for.
-    pub(super) fn has_news(&self, events: &EventLog) -> bool {
-        self.news < events.next() && !self.topics.is_empty()
+    /// Whether there are new events that have not yet been matched against the streams' filters.
+    pub(super) fn has_updates(&self, event_log: &EventLog) -> bool {
+        self.first_new_number < event_log.next_number() && !self.subscriptions.is_empty()
     }
 
     /// Returns the sequence number of the first event since the last call, and the clients that match any of the new events.
-    pub(super) fn take_news(&mut self, events: &EventLog) -> (u64, Vec<SessionId>) {
-        let first = std::mem::replace(&mut self.news, events.next());
-        self.pieces.clear();
-        let has_loss = events
-            .topics(first)
+    pub(super) fn take_updates(&mut self, event_log: &EventLog) -> (u64, Vec<SessionId>) {
+        let first_new_number =
+            std::mem::replace(&mut self.first_new_number, event_log.next_number());
+        self.batch_cache.clear();
+        // The topic `User(None)` marks a report of lost user events.
+        let has_lost_events = event_log
+            .topics_from(first_new_number)
             .any(|topic| *topic == EventFilter::User(None));
-        let clients = if first < events.oldest() || has_loss {
-            // The topics of forgotten events are unknown, and so are those of lost ones.
-            self.topics.clients().collect()
+        let clients = if first_new_number < event_log.oldest_number() || has_lost_events {
+            // The topics of evicted or lost events are unknown, so wake every stream.
+            self.subscriptions.clients().collect()
         } else {
-            let streams = self.topics.find_topics(events.topics(first));
+            let streams = self
+                .subscriptions
+                .find_by_topics(event_log.topics_from(first_new_number));
             let streams = streams.into_iter();
             streams.map(|stream| stream.session).collect()
         };
-        (first, clients)
+        (first_new_number, clients)
     }
 
     /// Sends the next batch to a stream, provided that it has read the previous batch.
-    pub(super) fn feed(
+    pub(super) fn send_next_batch(
         &mut self,
-        events: &EventLog,
+        event_log: &EventLog,
         sessions: &mut Sessions,
         id: SessionId,
-        stream: &mut Stream,
+        stream: &mut EventStream,
     ) {
         let connections = &mut sessions.connections;
-        if connections.pending_bytes(id) == 0 && stream.next < events.next() {
-            let place = (Arc::clone(&stream.filters), stream.next);
-            if !self.pieces.contains_key(&place) {
-                if !connections.has_memory_for_part(PIECE_BYTES) {
+        if connections.sendable_bytes(id) == 0 && stream.next_event_number < event_log.next_number()
+        {
+            let key = (Arc::clone(&stream.filters), stream.next_event_number);
+            if !self.batch_cache.contains_key(&key) {
+                if !connections.has_memory_for_part(BATCH_TARGET_BYTES) {
                     return connections.wait_for_memory(id);
                 }
                 let mut bytes = Vec::new();
-                let next = events.read(&stream.filters, stream.next, &mut bytes, PIECE_BYTES);
-                if self.pieces.len() >= PIECES_MAX {
-                    self.pieces.clear();
+                let next_event_number = event_log.read_matching(
+                    &stream.filters,
+                    stream.next_event_number,
+                    &mut bytes,
+                    BATCH_TARGET_BYTES,
+                );
+                if self.batch_cache.len() >= CACHED_BATCHES_MAX {
+                    self.batch_cache.clear();
                 }
-                let piece = (connections.share_part(bytes), next);
-                self.pieces.insert(place.clone(), piece);
+                let batch = (connections.share_part(bytes), next_event_number);
+                self.batch_cache.insert(key.clone(), batch);
             }
-            if let Some((piece, next)) = self.pieces.get(&place) {
-                connections.append_part(id, piece);
-                stream.next = *next;
+            if let Some((batch, next_event_number)) = self.batch_cache.get(&key) {
+                connections.append_part(id, batch);
+                stream.next_event_number = *next_event_number;
             }
         }
-        stream.is_idle = stream.next >= events.next();
+        stream.is_idle = stream.next_event_number >= event_log.next_number();
         connections.set_has_more_output(id, !stream.is_idle);
-        if stream.is_idle && stream.once {
-            connections.finish(id);
+        if stream.is_idle && stream.close_when_idle {
+            connections.close_after_flush(id);
         }
     }
 }

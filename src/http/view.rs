@@ -1,7 +1,7 @@
-//! JSON representations of members, coordinates, events and queries.
+//! JSON representations of members, coordinates, payloads and metrics, and the embedded status page.
 //!
-//! Field names and numeric member statuses match Consul's agent API. As in Consul, payloads are base64-encoded. A payload that
-//! is valid UTF-8 is also included as text for readability.
+//! Field names and numeric member statuses match Consul's agent API. As in Consul, payloads are base64-encoded. A
+//! payload that is valid UTF-8 is also included as text for readability.
 
 use std::collections::BTreeMap;
 use std::time::Instant;
@@ -12,30 +12,31 @@ use serde::ser::SerializeMap as _;
 use serde::{Serialize, Serializer};
 use serde_json::{Value, json};
 
-use super::response::{Response, media};
+use super::response::{Response, media_type};
 use crate::model::{self, Histogram, StatusSince};
 use crate::sessions::{MetricKind, MetricValue, MetricsFormat};
 use crate::util::lossless;
 use crate::util::sort;
 
-/// Serializes a losslessly encoded string, replacing invalid UTF-8 with U+FFFD.
+/// Serializes a name or tag, which may carry arbitrary bytes (see `util::lossless`), replacing invalid UTF-8 with
+/// U+FFFD.
 #[derive(Debug, Clone, Copy)]
-pub(super) struct Text<'a>(pub(super) &'a str);
+pub(super) struct LossyStr<'a>(pub(super) &'a str);
 
-impl Serialize for Text<'_> {
+impl Serialize for LossyStr<'_> {
     fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
-        serializer.serialize_str(&lossless::shown(self.0))
+        serializer.serialize_str(&lossless::to_display(self.0))
     }
 }
 
 /// Tags as a JSON object.
-pub(super) struct Object<'a>(pub(super) &'a model::Tags);
+pub(super) struct TagsView<'a>(pub(super) &'a model::Tags);
 
-impl Serialize for Object<'_> {
+impl Serialize for TagsView<'_> {
     fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
         let mut map = serializer.serialize_map(None)?;
         for (key, value) in self.0.iter() {
-            map.serialize_entry(&Text(key), &Text(value))?;
+            map.serialize_entry(&LossyStr(key), &LossyStr(value))?;
         }
         map.end()
     }
@@ -44,11 +45,11 @@ impl Serialize for Object<'_> {
 /// A member in `/v1/agent/members`.
 #[derive(Serialize)]
 #[serde(rename_all = "PascalCase")]
-pub(super) struct Member<'a> {
-    name: Text<'a>,
+pub(super) struct MemberView<'a> {
+    name: LossyStr<'a>,
     addr: String,
     port: u16,
-    tags: Object<'a>,
+    tags: TagsView<'a>,
     status: u8,
     protocol_min: u8,
     protocol_max: u8,
@@ -62,30 +63,36 @@ pub(super) struct Member<'a> {
     /// The member that reported the status.
     #[serde(skip_serializing_if = "Option::is_none")]
     status_from: Option<String>,
-    /// A human-readable cause.
+    /// A human-readable cause of the status change.
     #[serde(skip_serializing_if = "Option::is_none")]
     status_why: Option<String>,
 }
 
-impl Member<'_> {
+impl MemberView<'_> {
     /// Adds the time, reporter and cause of the member's last status change.
     pub(super) fn with_status_since(mut self, now: Instant, status: Option<StatusSince>) -> Self {
-        if let Some(StatusSince { since, from, why }) = status {
+        if let Some(StatusSince {
+            since,
+            from: reporter,
+            why: cause,
+        }) = status
+        {
             self.status_seconds = Some(now.saturating_duration_since(since).as_secs());
-            self.status_from = from.map(|from| lossless::shown(&from).into_owned());
-            self.status_why = why.map(|why| lossless::shown(&why).into_owned());
+            self.status_from =
+                reporter.map(|reporter| lossless::to_display(&reporter).into_owned());
+            self.status_why = cause.map(|cause| lossless::to_display(&cause).into_owned());
         }
         self
     }
 }
 
-impl<'a> From<&'a model::Member> for Member<'a> {
+impl<'a> From<&'a model::Member> for MemberView<'a> {
     fn from(member: &'a model::Member) -> Self {
         Self {
-            name: Text(&member.name),
+            name: LossyStr(&member.name),
             addr: member.addr.to_string(),
             port: member.port,
-            tags: Object(&member.tags),
+            tags: TagsView(&member.tags),
             // Serf's numeric status values, which Consul also exposes.
             status: member.status as u8,
             protocol_min: member.protocol.min,
@@ -105,12 +112,14 @@ impl<'a> From<&'a model::Member> for Member<'a> {
 #[derive(Serialize)]
 #[serde(rename_all = "PascalCase")]
 pub(super) struct NodeCoordinate<'a> {
-    pub(super) node: Text<'a>,
+    pub(super) node: LossyStr<'a>,
+    /// Consul's network segment, which is always empty here.
     pub(super) segment: &'static str,
     pub(super) coord: Option<&'a model::Coordinate>,
 }
 
-/// Adds the payload of an event, query or response to a JSON object.
+/// Adds the payload of an event, query or response to a JSON object: as base64 in `Payload`, and also in `Text` if
+/// it is valid UTF-8.
 pub(super) fn with_payload(mut object: Value, payload: &[u8]) -> Value {
     object["Payload"] = BASE64.encode(payload).into();
     if let Ok(text) = std::str::from_utf8(payload) {
@@ -121,39 +130,41 @@ pub(super) fn with_payload(mut object: Value, payload: &[u8]) -> Value {
 
 /// Metrics in Consul's JSON format, with one list per metric type.
 #[derive(Default)]
-pub(super) struct MetricsObject {
-    kind: Option<MetricKind>,
+pub(super) struct JsonMetrics {
+    current_kind: Option<MetricKind>,
     gauges: Vec<Value>,
     counters: Vec<Value>,
     samples: Vec<Value>,
 }
 
-impl MetricsFormat for MetricsObject {
-    fn begin(&mut self, _: &str, kind: MetricKind, _: &str) {
-        self.kind = Some(kind);
+impl MetricsFormat for JsonMetrics {
+    fn begin_metric(&mut self, _: &str, kind: MetricKind, _: &str) {
+        self.current_kind = Some(kind);
     }
 
     fn add_sample(&mut self, name: &str, labels: &[(&str, &str)], value: MetricValue) {
-        let (list, key) = match self.kind {
+        let (list, value_field) = match self.current_kind {
             Some(MetricKind::Counter) => (&mut self.counters, "Count"),
             _ => (&mut self.gauges, "Value"),
         };
-        let labels = labels.iter().map(|(label, text)| (*label, Text(text)));
+        let labels = labels
+            .iter()
+            .map(|(label, label_value)| (*label, LossyStr(label_value)));
         let labels: BTreeMap<_, _> = sort::collect(labels);
-        list.push(json!({"Name": name, key: value.as_f64(), "Labels": labels}));
+        list.push(json!({"Name": name, value_field: value.as_f64(), "Labels": labels}));
     }
 
     /// Adds a histogram's count, along with its sum and mean in seconds.
-    fn add_times(&mut self, name: &str, times: &Histogram) {
-        let (count, sum) = (times.count() as f64, times.sum().as_secs_f64());
+    fn add_histogram(&mut self, name: &str, histogram: &Histogram) {
+        let (count, sum) = (histogram.count() as f64, histogram.sum().as_secs_f64());
         let mean = if count > 0.0 { sum / count } else { 0.0 };
         let sample = json!({"Name": name, "Count": count, "Sum": sum, "Mean": mean});
         self.samples.push(sample);
     }
 }
 
-impl MetricsObject {
-    pub(super) fn respond(&self) -> Response {
+impl JsonMetrics {
+    pub(super) fn to_response(&self) -> Response {
         let (gauges, counters) = (&self.gauges, &self.counters);
         Response::json(&json!({"Gauges": gauges, "Counters": counters, "Samples": self.samples}))
     }
@@ -162,20 +173,20 @@ impl MetricsObject {
 // The status page: a single file embedded in the binary, with inline script and style.
 
 /// The status page, which loads no external resources.
-const PAGE: &str = include_str!("ui.html");
+const STATUS_PAGE_HTML: &str = include_str!("ui.html");
 
 /// The Content Security Policy. It allows only the page's own script and style, identified by their SHA-256 hashes, and requests
 /// to this server. If the page changes, a test fails and prints the new hashes.
-const POLICY: &str = concat!(
+const CONTENT_SECURITY_POLICY: &str = concat!(
     "default-src 'none'; ",
     "style-src 'sha256-QtiLeE69MevcV3ImP20ln9bkbns907CBdoy/xJ7FpgE='; ",
     "script-src 'sha256-Rz7A4eaBCYhUD7ggltNp87bDdCJIQRTBjUnm8bUJCKQ='; ",
     "connect-src 'self'; img-src data:; base-uri 'none'; form-action 'none'; frame-ancestors 'none'"
 );
 
-pub(super) fn page() -> Response {
-    Response::new("200 OK", media::HTML, PAGE)
-        .with_header("Content-Security-Policy", POLICY)
+pub(super) fn status_page() -> Response {
+    Response::new("200 OK", media_type::HTML, STATUS_PAGE_HTML)
+        .with_header("Content-Security-Policy", CONTENT_SECURITY_POLICY)
         .with_header("Referrer-Policy", "no-referrer")
 }
 
@@ -190,19 +201,33 @@ mod tests {
     #[test]
     fn csp_hashes_match_inline_script_and_style() {
         for element in ["style", "script"] {
-            let (_, rest) = PAGE.split_once(&format!("<{element}>")).unwrap();
-            let (text, _) = rest.split_once(&format!("</{element}>")).unwrap();
-            let hash = BASE64.encode(Sha256::digest(text));
+            let (_, after_start_tag) = STATUS_PAGE_HTML
+                .split_once(&format!("<{element}>"))
+                .unwrap();
+            let (content, _) = after_start_tag
+                .split_once(&format!("</{element}>"))
+                .unwrap();
+            let hash = BASE64.encode(Sha256::digest(content));
             let expected = format!("{element}-src 'sha256-{hash}';");
-            assert!(POLICY.contains(&expected), "the policy needs {expected}");
+            assert!(
+                CONTENT_SECURITY_POLICY.contains(&expected),
+                "the policy needs {expected}"
+            );
         }
     }
 
     #[test]
     fn status_page_is_small_and_self_contained() {
-        assert!(PAGE.len() <= 60_000, "{} bytes", PAGE.len());
-        for loads in ["src=", "@import", "url(", "https://"] {
-            assert!(!PAGE.contains(loads), "{loads}");
+        assert!(
+            STATUS_PAGE_HTML.len() <= 60_000,
+            "{} bytes",
+            STATUS_PAGE_HTML.len()
+        );
+        for external_reference in ["src=", "@import", "url(", "https://"] {
+            assert!(
+                !STATUS_PAGE_HTML.contains(external_reference),
+                "{external_reference}"
+            );
         }
     }
 }

@@ -1,13 +1,15 @@
 //! Sans-I/O node discovery using multicast DNS (RFC 6762) and DNS-SD (RFC 6763).
 //!
-//! [`Mdns`] queries for other instances of its cluster's service, and responds to queries for the local node. It queries at
-//! startup and then with exponential backoff, up to once per minute. As in hashicorp/mdns, only responses that arrive during a
-//! query round are accepted. [`Mdns::poll_found`] returns the addresses of discovered nodes, including existing members, and the
-//! caller decides which to join.
+//! Each node is an *instance* of its cluster's DNS-SD service. [`Mdns`] queries for the other instances, and
+//! responds to queries for the local node. Discovery runs in *rounds*: a round sends a query and collects the
+//! responses for one second. As in hashicorp/mdns, responses that arrive outside a round are ignored. Rounds start
+//! immediately and back off exponentially to one per minute. [`Mdns::poll_discovered`] returns the addresses of
+//! discovered nodes, including existing members, and the caller decides which to join.
 //!
-//! Any host on the network can send packets, so all work is bounded. A round sends at most two queries. Unicast responses are
-//! rate-limited, and multicast responses are limited to one per second. Excess packets, instances and records are ignored. Only
-//! queries sent to the multicast group get a response, so hosts outside the local network cannot make this node send anything.
+//! Any host on the network can send packets, so all work is bounded. A round sends at most two queries. Unicast
+//! responses are rate-limited, and multicast responses are limited to one per second. Excess packets, instances and
+//! records are ignored. Only queries sent to the multicast group get a response, so hosts outside the local network
+//! cannot make this node send anything.
 //!
 //! Sources: `cmd/serf/command/agent/mdns.go` in hashicorp/serf, and hashicorp/mdns.
 
@@ -24,7 +26,7 @@ use log::{debug, warn};
 use rand::rngs::StdRng;
 use rand::{RngExt, SeedableRng};
 
-use self::message::{Asked, Packet, Query, Records, Service};
+use self::message::{Packet, Query, RecordMask, RequestedRecords, Service};
 use crate::util::backoff::{Backoff, BackoffPolicy};
 use crate::wire::dns::{Name, Record};
 
@@ -35,23 +37,24 @@ pub const GROUP_V4: Ipv4Addr = Ipv4Addr::new(224, 0, 0, 251);
 /// The IPv6 multicast group for multicast DNS.
 pub const GROUP_V6: Ipv6Addr = Ipv6Addr::new(0xff02, 0, 0, 0, 0, 0, 0, 0xfb);
 /// Steady-state interval between rounds (Serf's `mdnsPollInterval`).
-const POLL_INTERVAL: Duration = Duration::from_secs(60);
-/// The time between rounds doubles (RFC 6762, 5.2). Each round also retries the joins that failed.
-const BACKOFF: BackoffPolicy = BackoffPolicy {
+const ROUND_INTERVAL_MAX: Duration = Duration::from_secs(60);
+/// The interval between rounds doubles (RFC 6762, section 5.2). Each round also gives the caller a chance to retry
+/// failed joins.
+const ROUND_BACKOFF: BackoffPolicy = BackoffPolicy {
     multiplier: 2.0,
     jitter: 0.1,
 };
 /// How long responses are accepted after a query (`Timeout` in hashicorp/mdns). Halfway through, a follow-up query requests any
 /// missing addresses. This is also the initial interval between rounds, which doubles after each round.
-const ROUND: Duration = Duration::from_secs(1);
+const ROUND_DURATION: Duration = Duration::from_secs(1);
 /// Discovered nodes are reported once no new node has been found for this long (Serf's `mdnsQuietInterval`).
-const QUIET: Duration = Duration::from_millis(100);
+const QUIET_INTERVAL: Duration = Duration::from_millis(100);
 /// Maximum number of instances tracked per round.
 const INSTANCES_MAX: usize = 1024;
 /// Maximum number of instances in a round's follow-up query.
-const ASKED_MAX: usize = 16;
+const FOLLOW_UP_INSTANCES_MAX: usize = 16;
 /// Maximum number of unicast responses per second.
-const ANSWERS_PER_SECOND: u32 = 64;
+const UNICAST_RESPONSES_PER_SECOND_MAX: u32 = 64;
 /// Minimum interval between multicast responses (RFC 6762, section 6).
 const MULTICAST_RESPONSE_INTERVAL: Duration = Duration::from_secs(1);
 /// Range of the random delay before a multicast response, in milliseconds. The delay avoids collisions between responders (RFC
@@ -60,7 +63,7 @@ const MULTICAST_RESPONSE_DELAY_MS: std::ops::Range<u64> = 20..120;
 /// Maximum packet size, in bytes (RFC 6762, section 17).
 const PACKET_BYTES_MAX: usize = 9000;
 /// Maximum number of queued outgoing packets.
-const TRANSMITS_MAX: usize = 128;
+const QUEUED_TRANSMITS_MAX: usize = 128;
 
 /// An error from starting discovery.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
@@ -77,58 +80,62 @@ pub enum MdnsError {
 ///
 /// # Errors
 /// Returns [`MdnsError::Name`] if the name is not valid as a service name.
-pub fn check_name(cluster: &str) -> Result<(), MdnsError> {
+pub fn validate_cluster_name(cluster: &str) -> Result<(), MdnsError> {
     message::service_name(cluster).map(drop)
 }
 
 /// The socket on which a packet arrived.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Via {
+pub enum SocketKind {
     /// The socket bound to the multicast group.
     Group,
     /// The socket from which this node sends queries.
-    Own,
+    Query,
 }
 
 /// The destination of a packet, and the socket to send it from.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Destination {
     /// To the multicast group, from the query socket.
-    Ask,
+    MulticastQuery,
     /// To the multicast group, from the multicast DNS port.
-    Group,
+    MulticastResponse,
     /// By unicast to a querier, from the multicast DNS port.
-    One(SocketAddr),
+    Unicast(SocketAddr),
 }
 
 /// A packet to send.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Transmit {
-    /// The destination.
+    /// Where to send the packet, and from which socket.
     pub to: Destination,
-    /// The packet.
+    /// The encoded DNS message.
     pub payload: Vec<u8>,
 }
 
-/// The state of a query round.
+/// One round of discovery: a query, an optional follow-up query, and the responses collected so far.
 #[derive(Debug)]
-struct Round {
-    until: Instant,
-    ask_again: Option<Instant>,
+struct QueryRound {
+    /// Responses that arrive after this time are ignored.
+    deadline: Instant,
+    /// When to query again for instances whose address is still unknown. `None` once that has been done.
+    follow_up_at: Option<Instant>,
     /// The instances seen so far, and whether each instance's address is known.
     instances: HashMap<Name, bool>,
-    found: Vec<SocketAddr>,
+    /// Discovered addresses that have not been queued for the caller yet.
+    unreported_addrs: Vec<SocketAddr>,
     /// The addresses found so far, to skip duplicates.
-    places: HashSet<SocketAddr>,
-    quiet: Option<Instant>,
+    seen_addrs: HashSet<SocketAddr>,
+    /// When to report `unreported_addrs`. Each newly resolved instance postpones this.
+    report_deadline: Option<Instant>,
 }
 
-/// A delayed multicast response.
+/// The next multicast response, which is delayed and aggregates the records of all queries received in the meantime.
 #[derive(Debug, Default)]
-struct Pending {
-    records: Records,
-    due: Option<Instant>,
-    sent: Option<Instant>,
+struct MulticastResponse {
+    records: RecordMask,
+    deadline: Option<Instant>,
+    last_sent_at: Option<Instant>,
 }
 
 /// A multicast DNS querier and responder for one node.
@@ -136,15 +143,15 @@ struct Pending {
 pub struct Mdns {
     service: Service,
     rng: StdRng,
-    next_round: Instant,
+    next_round_at: Instant,
     backoff: Backoff,
-    round: Option<Round>,
-    everybody: Pending,
-    /// Start of the current rate limiting window. `answers` counts the unicast responses within the window.
-    second: Instant,
-    answers: u32,
+    round: Option<QueryRound>,
+    multicast_response: MulticastResponse,
+    /// Start of the current one-second rate limiting window for unicast responses.
+    rate_window_start: Instant,
+    unicast_response_count: u32,
     transmits: VecDeque<Transmit>,
-    found: VecDeque<Vec<SocketAddr>>,
+    discovered: VecDeque<Vec<SocketAddr>>,
 }
 
 impl Mdns {
@@ -162,85 +169,100 @@ impl Mdns {
         Ok(Self {
             service: Service::new(cluster, node, addr)?,
             rng: StdRng::from_seed(seed),
-            next_round: now,
-            backoff: Backoff::new(ROUND),
+            next_round_at: now,
+            backoff: Backoff::new(ROUND_DURATION),
             round: None,
-            everybody: Pending::default(),
-            second: now,
-            answers: 0,
+            multicast_response: MulticastResponse::default(),
+            rate_window_start: now,
+            unicast_response_count: 0,
             transmits: VecDeque::new(),
-            found: VecDeque::new(),
+            discovered: VecDeque::new(),
         })
     }
 
-    /// Handles a received packet.
-    pub fn handle_packet(&mut self, now: Instant, via: Via, from: SocketAddr, payload: &[u8]) {
+    /// Handles a packet that arrived on `socket`. Oversized and malformed packets are ignored.
+    pub fn handle_packet(
+        &mut self,
+        now: Instant,
+        socket: SocketKind,
+        from: SocketAddr,
+        payload: &[u8],
+    ) {
         if payload.len() > PACKET_BYTES_MAX {
             return;
         }
         match message::parse(payload) {
             Some(Packet::Response(records)) => self.handle_response(now, &records),
-            Some(Packet::Query(query)) if via == Via::Group => self.handle_query(now, from, &query),
+            Some(Packet::Query(query)) if socket == SocketKind::Group => {
+                self.handle_query(now, from, &query)
+            }
             Some(Packet::Query(_)) => {}
             None => debug!("agent.mdns: {from} sent an invalid packet"),
         }
     }
 
+    /// Responds to a query for the local node's records. A unicast response is queued immediately, whereas a
+    /// multicast response is scheduled for later.
     fn handle_query(&mut self, now: Instant, from: SocketAddr, query: &Query) {
-        let Asked {
-            mut alone,
-            mut everybody,
-        } = self.service.asked(query);
-        let legacy = from.port() != PORT;
-        if legacy {
-            alone |= std::mem::take(&mut everybody);
+        let RequestedRecords {
+            mut unicast,
+            mut multicast,
+        } = self.service.requested_records(query);
+        // A query from any other port comes from a legacy resolver, which can only receive unicast responses (RFC
+        // 6762, section 6.7).
+        let is_legacy = from.port() != PORT;
+        if is_legacy {
+            unicast |= std::mem::take(&mut multicast);
         }
-        if alone != 0 && self.may_answer(now) {
-            let payload = self.service.answer(alone, legacy.then_some(query));
-            self.send(Destination::One(from), payload);
+        if unicast != 0 && self.admit_unicast_response(now) {
+            let payload = self.service.writer(unicast, is_legacy.then_some(query));
+            self.queue_transmit(Destination::Unicast(from), payload);
         }
-        if everybody != 0 {
-            self.everybody.records |= everybody;
+        if multicast != 0 {
+            self.multicast_response.records |= multicast;
             let delay = Duration::from_millis(self.rng.random_range(MULTICAST_RESPONSE_DELAY_MS));
             let earliest = self
-                .everybody
-                .sent
-                .map(|sent| sent + MULTICAST_RESPONSE_INTERVAL);
-            let due = earliest.map_or(now + delay, |earliest| earliest.max(now + delay));
-            self.everybody.due.get_or_insert(due);
+                .multicast_response
+                .last_sent_at
+                .map(|last_sent_at| last_sent_at + MULTICAST_RESPONSE_INTERVAL);
+            let deadline = earliest.map_or(now + delay, |earliest| earliest.max(now + delay));
+            self.multicast_response.deadline.get_or_insert(deadline);
         }
     }
 
     /// Applies the rate limit to a unicast response. Returns whether the response may be sent.
-    fn may_answer(&mut self, now: Instant) -> bool {
-        if now.saturating_duration_since(self.second) >= Duration::from_secs(1) {
-            (self.second, self.answers) = (now, 0);
+    fn admit_unicast_response(&mut self, now: Instant) -> bool {
+        if now.saturating_duration_since(self.rate_window_start) >= Duration::from_secs(1) {
+            (self.rate_window_start, self.unicast_response_count) = (now, 0);
         }
-        if self.answers < ANSWERS_PER_SECOND {
-            self.answers += 1;
+        if self.unicast_response_count < UNICAST_RESPONSES_PER_SECOND_MAX {
+            self.unicast_response_count += 1;
             return true;
         }
-        warn!("agent.mdns: More than {ANSWERS_PER_SECOND} queries per second; ignoring the excess");
+        warn!(
+            "agent.mdns: More than {UNICAST_RESPONSES_PER_SECOND_MAX} queries per second; ignoring the excess"
+        );
         false
     }
 
-    fn handle_response(&mut self, now: Instant, response: &[Record]) {
-        let Some(round) = self.round.as_mut().filter(|round| now < round.until) else {
+    /// Records the instances and addresses in a response, provided that a round is in progress.
+    fn handle_response(&mut self, now: Instant, records: &[Record]) {
+        let Some(round) = self.round.as_mut().filter(|round| now < round.deadline) else {
             return;
         };
-        for (instance, addr) in self.service.hear(response) {
+        for (instance, addr) in self.service.extract_instances(records) {
             if round.instances.len() >= INSTANCES_MAX && !round.instances.contains_key(&instance) {
                 continue;
             }
-            let is_found = round.instances.entry(instance).or_default();
+            let has_address = round.instances.entry(instance).or_default();
             if let Some(addr) = addr
-                && !std::mem::replace(is_found, true)
+                && !std::mem::replace(has_address, true)
             {
                 // Several instances may share an address, which should be joined only once.
-                if round.places.insert(addr) {
-                    round.found.push(addr);
+                if round.seen_addrs.insert(addr) {
+                    round.unreported_addrs.push(addr);
                 }
-                round.quiet = Some(now + QUIET);
+                round.report_deadline = Some(now + QUIET_INTERVAL);
             }
         }
     }
@@ -249,76 +271,98 @@ impl Mdns {
     pub fn poll_timeout(&self) -> Option<Instant> {
         let round = self.round.iter();
         let round = round
-            .flat_map(|round| [round.ask_again, round.quiet])
+            .flat_map(|round| [round.follow_up_at, round.report_deadline])
             .flatten();
         round
-            .chain(self.everybody.due)
-            .chain([self.next_round])
+            .chain(self.multicast_response.deadline)
+            .chain([self.next_round_at])
             .min()
     }
 
     /// Fires the timers that are due.
     pub fn handle_timeout(&mut self, now: Instant) {
-        if self.everybody.due.is_some_and(|due| due <= now) {
-            let records = std::mem::take(&mut self.everybody.records);
-            (self.everybody.due, self.everybody.sent) = (None, Some(now));
-            self.send(Destination::Group, self.service.answer(records, None));
+        if self
+            .multicast_response
+            .deadline
+            .is_some_and(|deadline| deadline <= now)
+        {
+            let records = std::mem::take(&mut self.multicast_response.records);
+            (
+                self.multicast_response.deadline,
+                self.multicast_response.last_sent_at,
+            ) = (None, Some(now));
+            self.queue_transmit(
+                Destination::MulticastResponse,
+                self.service.writer(records, None),
+            );
         }
         let round = self.round.as_mut();
-        if let Some(round) = round.filter(|round| round.ask_again.is_some_and(|at| at <= now)) {
-            round.ask_again = None;
-            self.ask_again();
+        if let Some(round) = round.filter(|round| round.follow_up_at.is_some_and(|at| at <= now)) {
+            round.follow_up_at = None;
+            self.send_follow_up_query();
         }
-        // Report discovered nodes before the next round starts, even if more keep arriving.
-        let next = self.next_round;
-        let is_quiet = |at: Instant| at <= now || next <= now;
+        // Report discovered nodes after a quiet interval, or at the latest before the next round replaces this one.
+        let next_round_at = self.next_round_at;
+        let should_report = |at: Instant| at <= now || next_round_at <= now;
         let round = self.round.as_mut();
-        if let Some(round) = round.filter(|round| round.quiet.is_some_and(is_quiet)) {
-            round.quiet = None;
-            self.found.push_back(std::mem::take(&mut round.found));
+        if let Some(round) = round.filter(|round| round.report_deadline.is_some_and(should_report))
+        {
+            round.report_deadline = None;
+            self.discovered
+                .push_back(std::mem::take(&mut round.unreported_addrs));
         }
-        if self.next_round <= now {
+        if self.next_round_at <= now {
             self.begin_round(now);
         }
     }
 
     fn begin_round(&mut self, now: Instant) {
-        self.send(Destination::Ask, self.service.question());
-        self.round = Some(Round {
-            until: now + ROUND,
-            ask_again: Some(now + ROUND / 2),
+        self.queue_transmit(
+            Destination::MulticastQuery,
+            self.service.build_browse_query(),
+        );
+        self.round = Some(QueryRound {
+            deadline: now + ROUND_DURATION,
+            follow_up_at: Some(now + ROUND_DURATION / 2),
             instances: HashMap::new(),
-            found: Vec::new(),
-            places: HashSet::new(),
-            quiet: None,
+            unreported_addrs: Vec::new(),
+            seen_addrs: HashSet::new(),
+            report_deadline: None,
         });
-        self.next_round = now
+        self.next_round_at = now
             + self
                 .backoff
-                .next_delay(BACKOFF, POLL_INTERVAL, &mut self.rng);
+                .next_delay(ROUND_BACKOFF, ROUND_INTERVAL_MAX, &mut self.rng);
     }
 
-    fn ask_again(&mut self) {
+    /// Queries for the records of instances that were listed without an address.
+    fn send_follow_up_query(&mut self) {
         let Some(round) = &self.round else {
             return;
         };
-        let unknown = round.instances.iter().filter(|(_, found)| !**found);
-        let mut unknown = unknown.map(|(name, _)| name).take(ASKED_MAX).peekable();
-        if unknown.peek().is_some() {
-            let payload = message::questions(unknown, Rtype::ANY);
-            self.send(Destination::Ask, payload);
+        let unresolved = round
+            .instances
+            .iter()
+            .filter(|(_, has_address)| !**has_address);
+        let mut unresolved = unresolved
+            .map(|(name, _)| name)
+            .take(FOLLOW_UP_INSTANCES_MAX)
+            .peekable();
+        if unresolved.peek().is_some() {
+            let payload = message::build_query(unresolved, Rtype::ANY);
+            self.queue_transmit(Destination::MulticastQuery, payload);
         }
     }
 
-    fn send(&mut self, to: Destination, payload: Vec<u8>) {
-        if !payload.is_empty() && self.transmits.len() < TRANSMITS_MAX {
+    fn queue_transmit(&mut self, to: Destination, payload: Vec<u8>) {
+        if !payload.is_empty() && self.transmits.len() < QUEUED_TRANSMITS_MAX {
             self.transmits.push_back(Transmit { to, payload });
         }
     }
 
-    /// Whether [`poll_transmit`](Self::poll_transmit) or [`poll_found`](Self::poll_found) would return something.
-    pub fn is_pending(&self) -> bool {
-        !self.transmits.is_empty() || !self.found.is_empty()
+    /// Whether [`poll_transmit`](Self::poll_transmit) or [`poll_discovered`](Self::poll_discovered) would return something.
+    pub fn has_pending_output(&self) -> bool {
+        !self.transmits.is_empty() || !self.discovered.is_empty()
     }
 
     /// Returns the next packet to send.
@@ -327,7 +371,7 @@ impl Mdns {
     }
 
     /// Returns the next batch of discovered node addresses.
-    pub fn poll_found(&mut self) -> Option<Vec<SocketAddr>> {
-        self.found.pop_front()
+    pub fn poll_discovered(&mut self) -> Option<Vec<SocketAddr>> {
+        self.discovered.pop_front()
     }
 }

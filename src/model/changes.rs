@@ -1,4 +1,4 @@
-//! Diffing of member lists.
+//! Derives member events by comparing successive copies of a member list.
 
 use std::collections::BTreeMap;
 
@@ -11,36 +11,37 @@ use super::member::{Member, MemberStatus, NodeName};
 /// do not need it. The members can come from a cluster, a `Handle` or a client.
 ///
 /// ```
-/// use serfling::model::{LastLook, Member, MemberEventKind};
+/// use serfling::model::{MemberDiffer, Member, MemberEventKind};
 ///
 /// let web = Member::alive("web", [10, 0, 0, 1].into(), 7946);
-/// let mut last = LastLook::default();
+/// let mut last = MemberDiffer::default();
 /// assert_eq!(last.compare(vec![web.clone()]), [(MemberEventKind::Join, web.clone())]);
 /// assert_eq!(last.compare(vec![web.clone()]), []);
 /// assert_eq!(last.compare(vec![]), [(MemberEventKind::Reap, web)]);
 /// ```
 #[derive(Debug, Clone, Default)]
-pub struct LastLook(BTreeMap<NodeName, Member>);
+pub struct MemberDiffer(BTreeMap<NodeName, Member>);
 
-impl LastLook {
+impl MemberDiffer {
     /// Compares `members` with the previous list and stores them for the next call. Returns an event for each member that has
     /// changed. On the first call, every member counts as changed.
     pub fn compare(&mut self, members: Vec<Member>) -> Vec<(MemberEventKind, Member)> {
-        let mut before = std::mem::take(&mut self.0);
+        let mut previous = std::mem::take(&mut self.0);
         let mut changes = Vec::new();
         for member in members {
-            let known = before.remove(&member.name);
-            if known.as_ref() != Some(&member) {
-                let status = known.map(|known| known.status);
+            let old_member = previous.remove(&member.name);
+            if old_member.as_ref() != Some(&member) {
+                let old_status = old_member.map(|old_member| old_member.status);
                 changes.push((
-                    MemberEventKind::of_transition(status, member.status),
+                    MemberEventKind::of_transition(old_status, member.status),
                     member.clone(),
                 ));
             }
             self.0.insert(member.name.clone(), member);
         }
-        let gone = before.into_values();
-        changes.extend(gone.map(|member| (MemberEventKind::Reap, member)));
+        // Members that are still in `previous` are missing from the new list.
+        let removed = previous.into_values();
+        changes.extend(removed.map(|member| (MemberEventKind::Reap, member)));
         changes
     }
 }
@@ -76,8 +77,8 @@ mod tests {
         ]
         .map(member);
         let tagged = alive.clone().with_tags([("role", "web")].into());
-        let mut last = LastLook::default();
-        for (now, kind) in [
+        let mut differ = MemberDiffer::default();
+        for (current, kind) in [
             (Some(&alive), Some(Join)),
             (Some(&alive), None),
             (Some(&tagged), Some(Update)),
@@ -90,9 +91,9 @@ mod tests {
             (None, None),
             (Some(&failed), Some(Failed)),
         ] {
-            let changes = last.compare(now.cloned().into_iter().collect());
+            let changes = differ.compare(current.cloned().into_iter().collect());
             let kinds: Vec<_> = changes.iter().map(|(kind, _)| *kind).collect();
-            assert_eq!(kinds, Vec::from_iter(kind), "{now:?}");
+            assert_eq!(kinds, Vec::from_iter(kind), "{current:?}");
         }
     }
 }

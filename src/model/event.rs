@@ -1,4 +1,8 @@
-//! Cluster events: member events, user events and queries.
+//! The events that a cluster delivers to handlers and event streams, the filters that select them, and query
+//! requests.
+//!
+//! There are three kinds of events. Member events report changes to the member list, user events are broadcasts from
+//! applications, and queries are broadcasts that expect responses.
 
 use std::fmt;
 use std::time::{Duration, Instant};
@@ -7,13 +11,13 @@ use serde::Serialize;
 
 use super::member::Member;
 
-/// An event for streams and event handlers.
+/// An event that a cluster delivers to event streams and handlers.
 #[derive(Debug, Clone, PartialEq, Serialize)]
 #[non_exhaustive]
 pub enum Event {
-    /// Members joined, left, failed or changed.
+    /// A change to the member list: one or more members joined, left, failed, changed or were removed.
     Member(MemberEvent),
-    /// A user event.
+    /// An application-defined event that a node has broadcast to the cluster.
     User(UserEvent),
     /// A query that this node can respond to.
     Query(QueryEvent),
@@ -42,7 +46,7 @@ pub enum MemberEventKind {
     /// The members stopped responding.
     #[serde(rename = "member-failed")]
     Failed,
-    /// The members' tags or addresses changed.
+    /// The members' tags or other metadata changed.
     #[serde(rename = "member-update")]
     Update,
     /// The members were removed from the member list.
@@ -80,7 +84,7 @@ impl fmt::Display for MemberEventKind {
     }
 }
 
-/// Members joined, left, failed or changed.
+/// A change to the member list: one or more members joined, left, failed, changed or were removed.
 #[derive(Debug, Clone, PartialEq, Serialize)]
 pub struct MemberEvent {
     /// The kind of change.
@@ -89,14 +93,14 @@ pub struct MemberEvent {
     pub members: Vec<Member>,
 }
 
-/// A user event.
+/// An application-defined event that a node has broadcast to the cluster.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]
 pub struct UserEvent {
-    /// Lamport time of the event.
+    /// The Lamport time (logical clock) of the event, which orders it relative to other user events.
     pub ltime: u64,
-    /// The name.
+    /// The name that handlers and event streams filter on, such as `deploy`.
     pub name: String,
-    /// The payload.
+    /// Opaque application data, which script handlers receive on standard input.
     pub payload: Vec<u8>,
     /// Whether the event may be coalesced, that is, replaced by a newer event with the same name.
     pub coalesce: bool,
@@ -114,11 +118,11 @@ pub struct QueryId {
 /// A query that this node can respond to.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]
 pub struct QueryEvent {
-    /// Identifies the query.
+    /// The ID to pass when responding to the query.
     pub id: QueryId,
-    /// The name.
+    /// The name that handlers and event streams filter on, such as `deploy`.
     pub name: String,
-    /// The payload.
+    /// Opaque application data, which script handlers receive on standard input.
     pub payload: Vec<u8>,
     /// The deadline for responses.
     #[serde(skip)]
@@ -129,7 +133,7 @@ pub struct QueryEvent {
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct QueryRequest {
-    /// The name.
+    /// The name that handlers and event streams filter on, such as `deploy`.
     pub name: String,
     /// The payload. `None` differs from an empty payload only for the internal ping query.
     pub payload: Option<Vec<u8>>,
@@ -164,14 +168,13 @@ impl QueryRequest {
 
     /// Whether the name is reserved for internal queries between nodes, which clients may not send.
     pub fn has_reserved_name(&self) -> bool {
-        let internal = self.name.strip_prefix(Self::INTERNAL_PREFIX);
-        internal.is_some_and(|name| name != Self::PING)
+        let internal_name = self.name.strip_prefix(Self::INTERNAL_PREFIX);
+        internal_name.is_some_and(|name| name != Self::PING)
     }
 }
 
-// Event filters for streams and event handlers, such as `member-join,user:deploy,query`.
-
-/// A single event filter.
+/// Selects the events that an event stream or handler receives. Filters are usually written as a list, such as
+/// `member-join,user:deploy,query`.
 #[derive(Debug, Clone, PartialEq, Eq, Hash)]
 pub enum EventFilter {
     /// `*`: every event.
@@ -205,15 +208,17 @@ impl fmt::Display for EventFilter {
 }
 
 impl EventFilter {
-    /// Parses a single filter without trimming whitespace. As in Serf, an empty name after the colon matches any name.
+    /// Parses a single filter without trimming whitespace. As in Serf, an empty name after the colon matches any
+    /// name.
     ///
     /// # Errors
+    ///
     /// Returns [`InvalidFilter`] if the filter is unknown.
     pub fn parse(text: &str) -> Result<Self, InvalidFilter> {
-        let (event, name) = text.split_once(':').unwrap_or((text, ""));
+        let (event_type, name) = text.split_once(':').unwrap_or((text, ""));
         let name = Some(name).filter(|name| !name.is_empty()).map(Into::into);
         let mut kinds = MemberEventKind::ALL.into_iter();
-        match event {
+        match event_type {
             "user" => Ok(Self::User(name)),
             "query" => Ok(Self::Query(name)),
             _ if text == "*" => Ok(Self::All),
@@ -227,6 +232,7 @@ impl EventFilter {
     /// Parses a comma-separated list of filters. An empty list is equivalent to `*`.
     ///
     /// # Errors
+    ///
     /// Returns [`InvalidFilter`] for the first unknown filter.
     pub fn parse_list(text: &str) -> Result<Vec<Self>, InvalidFilter> {
         if text.is_empty() {
@@ -267,7 +273,7 @@ mod tests {
                 EventFilter::User(None),
             ]
         );
-        for bad in [
+        for invalid in [
             ",",
             "user,",
             " user",
@@ -275,7 +281,7 @@ mod tests {
             "bogus",
             "user,bogus",
         ] {
-            assert!(EventFilter::parse_list(bad).is_err(), "{bad}");
+            assert!(EventFilter::parse_list(invalid).is_err(), "{invalid}");
         }
     }
 
@@ -287,8 +293,8 @@ mod tests {
             payload: vec![],
             coalesce: false,
         });
-        let passes = |text: &str| EventFilter::parse(text).unwrap().matches(&event);
-        assert!(passes("*") && passes("user") && passes("user:a"));
-        assert!(!passes("user:b") && !passes("query:a") && !passes("member-join"));
+        let matches = |text: &str| EventFilter::parse(text).unwrap().matches(&event);
+        assert!(matches("*") && matches("user") && matches("user:a"));
+        assert!(!matches("user:b") && !matches("query:a") && !matches("member-join"));
     }
 }

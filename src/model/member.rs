@@ -1,7 +1,7 @@
-//! Cluster members.
+//! Cluster members, their statuses, and their network coordinates.
 //!
-//! A [`NodeInfo`] holds what a node advertises about itself. Like its [`NodeName`], it is allocated once and shared by the
-//! gossip layer, the Serf layer and events. A [`Member`] adds the node's status as seen by the cluster.
+//! A [`NodeInfo`] holds what a node advertises about itself. Like its [`NodeName`], it is allocated once and shared
+//! by the gossip layer, the Serf layer and events. A [`Member`] adds the node's status as seen by the cluster.
 
 use std::collections::HashMap;
 use std::fmt;
@@ -20,7 +20,8 @@ use crate::util::msgpack::value::{nil_if_empty, or_zero};
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Hash, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum MemberStatus {
-    /// Only the name is known, because an intent arrived before the member itself.
+    /// The status is unknown. In Serf, this marks a node whose join or leave message arrived before the node itself
+    /// was known.
     #[default]
     None,
     /// The member responds to probes.
@@ -57,7 +58,7 @@ impl fmt::Display for MemberStatus {
     }
 }
 
-/// Protocol versions of a member.
+/// The versions of a protocol that a node supports, and the version that it speaks.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct VersionRange {
     /// Lowest version understood.
@@ -94,13 +95,14 @@ pub struct NodeInfo {
     pub port: u16,
     /// The node's tags.
     pub tags: Tags,
-    /// memberlist protocol versions.
+    /// Supported versions of memberlist, the gossip protocol underneath Serf.
     pub protocol: VersionRange,
-    /// Serf protocol versions.
+    /// Supported versions of the Serf protocol. The name comes from memberlist, which calls the layer above it the
+    /// delegate.
     pub delegate: VersionRange,
     /// The metadata as received, if it differs from the canonical encoding of the tags. This is rare, so the field is
     /// double-boxed to keep it small.
-    other_meta: Option<Box<Box<[u8]>>>,
+    noncanonical_meta: Option<Box<Box<[u8]>>>,
 }
 
 impl NodeInfo {
@@ -121,7 +123,7 @@ impl NodeInfo {
             name,
             addr,
             port,
-            other_meta: other_meta(&tags, meta),
+            noncanonical_meta: noncanonical_meta(&tags, meta),
             tags,
             protocol,
             delegate,
@@ -135,14 +137,14 @@ impl NodeInfo {
 
     /// Returns the encoded tags exactly as they were received.
     pub fn meta(&self) -> &[u8] {
-        match &self.other_meta {
+        match &self.noncanonical_meta {
             Some(meta) => meta,
             None => self.tags.encoded(),
         }
     }
 }
 
-fn other_meta(tags: &Tags, meta: &[u8]) -> Option<Box<Box<[u8]>>> {
+fn noncanonical_meta(tags: &Tags, meta: &[u8]) -> Option<Box<Box<[u8]>>> {
     (tags.encoded() != meta).then(|| Box::new(meta.into()))
 }
 
@@ -168,7 +170,7 @@ pub type NodeName = Arc<str>;
 /// ```
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Member {
-    node: Arc<NodeInfo>,
+    node_info: Arc<NodeInfo>,
     /// The member's status as seen by the cluster.
     pub status: MemberStatus,
 }
@@ -186,23 +188,23 @@ pub struct StatusSince {
 
 impl Member {
     /// Creates a member with the given status.
-    pub const fn new(node: Arc<NodeInfo>, status: MemberStatus) -> Self {
-        Self { node, status }
+    pub const fn new(node_info: Arc<NodeInfo>, status: MemberStatus) -> Self {
+        Self { node_info, status }
     }
 
     /// Creates a live member with no tags and the current protocol versions.
     pub fn alive(name: impl Into<NodeName>, addr: IpAddr, port: u16) -> Self {
         let tags = Tags::new();
-        let node = NodeInfo {
+        let node_info = NodeInfo {
             name: name.into(),
             addr,
             port,
-            other_meta: None,
+            noncanonical_meta: None,
             tags,
             protocol: VersionRange::MEMBERLIST,
             delegate: VersionRange::SERF,
         };
-        Self::new(Arc::new(node), MemberStatus::Alive)
+        Self::new(Arc::new(node_info), MemberStatus::Alive)
     }
 
     /// Returns this member with its status replaced.
@@ -214,17 +216,17 @@ impl Member {
     /// Returns this member with its tags replaced.
     #[must_use]
     pub fn with_tags(mut self, tags: Tags) -> Self {
-        let node = Arc::make_mut(&mut self.node);
-        node.other_meta = other_meta(&tags, &tags.to_meta());
-        node.tags = tags;
+        let node_info = Arc::make_mut(&mut self.node_info);
+        node_info.noncanonical_meta = noncanonical_meta(&tags, &tags.to_meta());
+        node_info.tags = tags;
         self
     }
 
     /// Returns this member with its memberlist and Serf protocol versions replaced.
     #[must_use]
     pub fn with_versions(mut self, protocol: VersionRange, delegate: VersionRange) -> Self {
-        let node = Arc::make_mut(&mut self.node);
-        (node.protocol, node.delegate) = (protocol, delegate);
+        let node_info = Arc::make_mut(&mut self.node_info);
+        (node_info.protocol, node_info.delegate) = (protocol, delegate);
         self
     }
 }
@@ -245,13 +247,12 @@ impl Deref for Member {
     type Target = NodeInfo;
 
     fn deref(&self) -> &NodeInfo {
-        &self.node
+        &self.node_info
     }
 }
 
-// Network coordinates, from which round-trip times are estimated.
-
-/// A Vivaldi coordinate with height, as Serf uses it. Distances are round-trip times in seconds.
+/// A Vivaldi network coordinate with height, as Serf uses it. The distance between two coordinates estimates the
+/// round-trip time between their nodes, in seconds.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 #[serde(rename_all = "PascalCase")]
 pub struct Coordinate {
@@ -294,25 +295,30 @@ impl Coordinate {
         if self.vec.len() != other.vec.len() {
             return None;
         }
-        Duration::try_from_secs_f64(self.seconds_to(other)).ok()
+        Duration::try_from_secs_f64(self.distance_seconds_to(other)).ok()
     }
 
     /// Returns the estimated round-trip time in seconds, without checking dimensionality or range.
-    pub(crate) fn seconds_to(&self, other: &Self) -> f64 {
-        let raw = self.raw_distance_to(other);
-        let adjusted = raw + self.adjustment + other.adjustment;
-        if adjusted > 0.0 { adjusted } else { raw }
+    pub(crate) fn distance_seconds_to(&self, other: &Self) -> f64 {
+        let raw_distance = self.raw_distance_to(other);
+        let adjusted_distance = raw_distance + self.adjustment + other.adjustment;
+        // Adjustments can be negative. Ignore them if they would make the distance zero or negative.
+        if adjusted_distance > 0.0 {
+            adjusted_distance
+        } else {
+            raw_distance
+        }
     }
 
     /// The distance in seconds before adjustments.
     pub(crate) fn raw_distance_to(&self, other: &Self) -> f64 {
-        let squares: f64 = self
+        let sum_of_squares: f64 = self
             .vec
             .iter()
             .zip(&other.vec)
             .map(|(a, b)| (a - b) * (a - b))
             .sum();
-        squares.sqrt() + self.height + other.height
+        sum_of_squares.sqrt() + self.height + other.height
     }
 }
 
@@ -322,28 +328,28 @@ pub struct NodeInfoInterner(Arc<Mutex<HashMap<NodeName, Arc<NodeInfo>>>>);
 
 impl NodeInfoInterner {
     /// Returns the interned copy of `node`. Only the latest info for each name is retained.
-    pub fn share(&self, node: NodeInfo) -> Arc<NodeInfo> {
+    pub fn intern(&self, node_info: NodeInfo) -> Arc<NodeInfo> {
         // A panic cannot leave the map inconsistent, so ignore poisoning.
         let mut nodes = self.0.lock().unwrap_or_else(PoisonError::into_inner);
-        if let Some(known) = nodes.get(&node.name)
-            && **known == node
+        if let Some(existing) = nodes.get(&node_info.name)
+            && **existing == node_info
         {
-            return Arc::clone(known);
+            return Arc::clone(existing);
         }
         if nodes.len() == nodes.capacity() {
-            // Evict unused entries before the map grows.
-            nodes.retain(|_, node| Arc::strong_count(node) > 1);
+            // Before the map has to grow, evict the entries that only the interner still references.
+            nodes.retain(|_, node_info| Arc::strong_count(node_info) > 1);
         }
-        let node = Arc::new(node);
-        nodes.insert(node.name.clone(), Arc::clone(&node));
-        node
+        let node_info = Arc::new(node_info);
+        nodes.insert(node_info.name.clone(), Arc::clone(&node_info));
+        node_info
     }
 
     /// Interns `node` if an interner is given, and otherwise wraps it in a new `Arc`.
-    pub fn share_in(interner: Option<&Self>, node: NodeInfo) -> Arc<NodeInfo> {
+    pub fn intern_or_wrap(interner: Option<&Self>, node_info: NodeInfo) -> Arc<NodeInfo> {
         match interner {
-            Some(interner) => interner.share(node),
-            None => Arc::new(node),
+            Some(interner) => interner.intern(node_info),
+            None => Arc::new(node_info),
         }
     }
 }
@@ -356,29 +362,31 @@ mod tests {
 
     #[test]
     fn distance_counts_heights_and_positive_adjustments() {
-        let here = Coordinate::default();
-        let mut there = Coordinate::default();
-        there.vec[0] = 0.003;
-        there.vec[1] = 0.004;
+        let local = Coordinate::default();
+        let mut remote = Coordinate::default();
+        // Offsets of 3 ms and 4 ms give 5 ms. Each node adds its minimum height of 10 µs.
+        remote.vec[0] = 0.003;
+        remote.vec[1] = 0.004;
         assert_eq!(
-            here.distance_to(&there),
+            local.distance_to(&remote),
             Some(Duration::from_nanos(5_020_000))
         );
-        there.adjustment = 0.001;
+        remote.adjustment = 0.001;
         assert_eq!(
-            here.distance_to(&there),
+            local.distance_to(&remote),
             Some(Duration::from_nanos(6_020_000))
         );
-        there.adjustment = -1.0;
+        // An adjustment that would make the distance negative is ignored.
+        remote.adjustment = -1.0;
         assert_eq!(
-            here.distance_to(&there),
+            local.distance_to(&remote),
             Some(Duration::from_nanos(5_020_000))
         );
-        there.vec.pop();
-        assert_eq!(here.distance_to(&there), None);
+        remote.vec.pop();
+        assert_eq!(local.distance_to(&remote), None);
     }
 
-    fn node(name: &str, meta: &[u8]) -> NodeInfo {
+    fn node_info(name: &str, meta: &[u8]) -> NodeInfo {
         let addr = (Ipv4Addr::LOCALHOST, 7946).into();
         let (protocol, delegate) = (VersionRange::MEMBERLIST, VersionRange::SERF);
         NodeInfo::new(name.into(), addr, meta, protocol, delegate)
@@ -387,25 +395,28 @@ mod tests {
     #[test]
     fn interner_deduplicates_equal_node_info() {
         let interner = NodeInfoInterner::default();
-        let web = interner.share(node("a", b"web"));
+        let web = interner.intern(node_info("a", b"web"));
         assert!(Arc::ptr_eq(
             &web,
-            &interner.clone().share(node("a", b"web"))
+            &interner.clone().intern(node_info("a", b"web"))
         ));
-        let db = interner.share(node("a", b"db"));
+        let db = interner.intern(node_info("a", b"db"));
         assert_eq!(db.tags.get("role"), Some("db"));
         assert_eq!(web.tags.get("role"), Some("web"));
         assert_eq!(interner.0.lock().unwrap().len(), 1);
     }
 
     #[test]
-    fn unused_entries_are_removed() {
+    fn interner_evicts_only_unused_entries() {
         let interner = NodeInfoInterner::default();
-        let held = interner.share(node("held", b"web"));
+        let retained = interner.intern(node_info("held", b"web"));
         for number in 0..10_000 {
-            let _ = interner.share(node(&number.to_string(), b"web"));
+            let _ = interner.intern(node_info(&number.to_string(), b"web"));
         }
         assert!(interner.0.lock().unwrap().len() < 100);
-        assert!(Arc::ptr_eq(&held, &interner.share(node("held", b"web"))));
+        assert!(Arc::ptr_eq(
+            &retained,
+            &interner.intern(node_info("held", b"web"))
+        ));
     }
 }

@@ -1,16 +1,17 @@
 //! Data types shared by all modules: members, events, queries, operations and the network interface.
 //!
-//! These types are plain data, and their behavior depends on neither the clock nor I/O.
+//! These types are plain data, and their behavior depends on neither the clock nor I/O. This file also holds the
+//! helpers that validate configuration structs, each of which reports an [`InvalidField`].
 
 pub(crate) mod agent_error;
 mod changes;
 mod event;
-mod figures;
 mod member;
 mod memory;
 mod network;
 mod operation;
 mod query_outcome;
+mod stats;
 mod tags;
 mod task;
 #[cfg(any(feature = "reactor", feature = "serf"))]
@@ -19,16 +20,11 @@ mod validation;
 mod wrong_port;
 
 pub use agent_error::AgentErrorKind;
-pub use changes::LastLook;
+pub use changes::MemberDiffer;
 pub use event::{
     Event, EventFilter, InvalidFilter, MemberEvent, MemberEventKind, QueryEvent, QueryId,
     QueryRequest, UserEvent,
 };
-#[cfg(feature = "serf")]
-pub(crate) use figures::SerfFigures;
-#[cfg(feature = "reactor")]
-pub(crate) use figures::{Figure, Kind};
-pub use figures::{GossipFigures, HandlerFigures, Histogram, RpcFigures, StatValue, StatVisitor};
 pub use member::{
     Coordinate, Member, MemberStatus, NodeInfo, NodeInfoInterner, NodeName, StatusSince,
     VersionRange,
@@ -39,9 +35,14 @@ pub use network::{
     StreamId,
 };
 pub use operation::{
-    ClusterError, JoinFailures, KeyOperation, KeyReport, Operation, OperationId, Outcome,
+    ClusterError, JoinFailures, KeyOperation, KeyReport, Operation, OperationId, OperationOutcome,
 };
 pub use query_outcome::{OutcomeStatus, QueryOutcome};
+#[cfg(feature = "serf")]
+pub(crate) use stats::SerfStats;
+pub use stats::{GossipStats, HandlerStats, Histogram, RpcStats, StatValue, StatVisitor};
+#[cfg(feature = "reactor")]
+pub(crate) use stats::{StatKind, StatSpec};
 pub use tags::{Tags, TagsError};
 pub use task::{Task, TaskOutput};
 #[cfg(any(feature = "reactor", feature = "serf"))]
@@ -53,4 +54,4 @@ pub(crate) use validation::{check_address, check_delay, check_name, check_within
 #[cfg(any(feature = "reactor", feature = "serf"))]
 pub(crate) use validation::{check_duration, check_room};
 #[cfg(any(feature = "reactor", feature = "serf"))]
-pub(crate) use wrong_port::{NO_HTTP, is_http, no_rpc};
+pub(crate) use wrong_port::{HTTP_WRONG_PORT_RESPONSE, is_http_request, rpc_wrong_port_response};

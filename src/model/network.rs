@@ -1,35 +1,39 @@
-//! The sans-I/O network interface: commands from the cluster and events from the network.
+//! The sans-I/O network interface between a cluster and its network driver, and the address types that go with it.
 //!
-//! The reactor executes the commands on real sockets, and the simulator executes them on simulated sockets.
+//! A cluster never touches a socket. It emits [`NetworkCommand`]s, and receives the results and incoming traffic as
+//! [`NetworkEvent`]s. The driver is either the reactor, which uses real sockets, or the simulator.
 
 use std::fmt;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 use std::str::FromStr;
 
 use super::task::{Task, TaskOutput};
-use crate::util::address::{AddrError, AddrParts};
+use crate::util::address::{AddrError, HostPort};
 
-/// Identifies a byte stream between this node and another.
+/// Identifies a byte stream (a TCP connection) between this node and another.
+///
+/// The cluster numbers outbound streams and the network driver numbers inbound streams. The top bit holds the
+/// direction, so the two sequences cannot collide.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct StreamId(u64);
 
 impl StreamId {
-    const ACCEPTED: u64 = 1 << 63;
+    const INBOUND_BIT: u64 = 1 << 63;
 
-    /// Returns the ID of the `n`th outbound stream. The cluster assigns these numbers.
-    pub const fn opened(n: u64) -> Self {
-        Self(n & !Self::ACCEPTED)
+    /// Returns the ID of the outbound stream with this number. The cluster assigns these numbers.
+    pub const fn outbound(number: u64) -> Self {
+        Self(number & !Self::INBOUND_BIT)
     }
 
     /// Whether another node opened the stream.
     #[must_use]
-    pub const fn is_accepted(self) -> bool {
-        self.0 & Self::ACCEPTED != 0
+    pub const fn is_inbound(self) -> bool {
+        self.0 & Self::INBOUND_BIT != 0
     }
 
-    /// Returns the ID of the `n`th inbound stream. The network driver assigns these numbers.
-    pub const fn accepted(n: u64) -> Self {
-        Self(n | Self::ACCEPTED)
+    /// Returns the ID of the inbound stream with this number. The network driver assigns these numbers.
+    pub const fn inbound(number: u64) -> Self {
+        Self(number | Self::INBOUND_BIT)
     }
 }
 
@@ -38,9 +42,9 @@ impl StreamId {
 pub enum NetworkCommand {
     /// Send one datagram from the gossip port.
     SendPacket {
-        /// The destination.
+        /// The peer's gossip address.
         to: SocketAddr,
-        /// The whole datagram.
+        /// The datagram's contents, exactly as on the wire.
         payload: Vec<u8>,
     },
     /// Resolve a hostname without caching. The result is reported as [`NetworkEvent::Resolved`].
@@ -51,28 +55,28 @@ pub enum NetworkCommand {
         host: String,
     },
     /// Open a byte stream. The result is reported as [`NetworkEvent::Connected`], [`NetworkEvent::Refused`] or
-    /// [`NetworkEvent::Ended`].
+    /// [`NetworkEvent::Closed`].
     Connect {
-        /// The new stream's ID.
+        /// The ID by which later commands and events refer to the new stream.
         stream: StreamId,
-        /// The destination.
+        /// The peer's gossip address.
         to: SocketAddr,
     },
     /// Send bytes on a stream.
     Write {
-        /// The stream.
+        /// The ID from [`NetworkCommand::Connect`] or [`NetworkEvent::Accepted`].
         stream: StreamId,
-        /// The bytes.
+        /// The next bytes of the stream, which need not align with message boundaries.
         bytes: Vec<u8>,
     },
-    /// Close a stream after everything has been sent. [`NetworkEvent::Ended`] follows.
+    /// Close a stream after everything has been sent. [`NetworkEvent::Closed`] follows.
     Close {
-        /// The stream.
+        /// The ID from [`NetworkCommand::Connect`] or [`NetworkEvent::Accepted`].
         stream: StreamId,
     },
     /// Close a stream immediately. Unsent data may be lost, and no further events are reported for the stream.
     Reset {
-        /// The stream.
+        /// The ID from [`NetworkCommand::Connect`] or [`NetworkEvent::Accepted`].
         stream: StreamId,
     },
     /// [Run](Task::run) a task, preferably on another thread, and report the output as [`NetworkEvent::Computed`]. The cluster
@@ -85,52 +89,52 @@ pub enum NetworkCommand {
 pub enum NetworkEvent<'a> {
     /// A datagram arrived at the gossip port.
     Packet {
-        /// The sender.
+        /// The datagram's source address, which can be spoofed.
         from: SocketAddr,
-        /// The whole datagram.
+        /// The datagram's contents, exactly as on the wire.
         payload: &'a [u8],
     },
     /// A datagram could not be sent, for example because the destination is unreachable.
     PacketFailed {
-        /// The destination.
+        /// The peer's gossip address.
         to: SocketAddr,
         /// A human-readable reason.
         error: String,
     },
     /// A hostname lookup completed.
     Resolved {
-        /// The ID from the request.
+        /// The ID from [`NetworkCommand::Resolve`].
         request: u64,
         /// All resolved addresses, of which there is at least one.
         result: Result<Vec<IpAddr>, ResolveError>,
     },
     /// An outbound connection was refused because nothing is listening at the destination. This is the stream's final event.
     Refused {
-        /// The stream.
+        /// The ID from [`NetworkCommand::Connect`] or [`NetworkEvent::Accepted`].
         stream: StreamId,
     },
     /// An outbound stream has connected.
     Connected {
-        /// The stream.
+        /// The ID from [`NetworkCommand::Connect`] or [`NetworkEvent::Accepted`].
         stream: StreamId,
     },
     /// Another node opened a stream to the gossip port.
     Accepted {
-        /// The new stream's ID.
+        /// The ID by which later commands and events refer to the new stream.
         stream: StreamId,
         /// The other node's address.
         from: SocketAddr,
     },
     /// Bytes arrived on a stream.
     Received {
-        /// The stream.
+        /// The ID from [`NetworkCommand::Connect`] or [`NetworkEvent::Accepted`].
         stream: StreamId,
-        /// The bytes.
+        /// The next bytes of the stream, which need not align with message boundaries.
         bytes: &'a [u8],
     },
     /// A stream was closed by the peer, failed, or could not be opened. This is the stream's final event.
-    Ended {
-        /// The stream.
+    Closed {
+        /// The ID from [`NetworkCommand::Connect`] or [`NetworkEvent::Accepted`].
         stream: StreamId,
         /// A human-readable error, or `None` if the stream closed normally.
         error: Option<String>,
@@ -159,14 +163,12 @@ pub enum ResolveError {
     TimedOut,
 }
 
-// Networks in CIDR notation.
-
-/// A network, written as `10.0.0.0/8` or `fd00::/8`.
+/// An IP network in CIDR notation, such as `10.0.0.0/8` or `fd00::/8`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 pub struct Cidr {
     addr: IpAddr,
     /// The prefix length, in bits.
-    prefix: u8,
+    prefix_len: u8,
 }
 
 /// An error from parsing an invalid CIDR network.
@@ -179,12 +181,16 @@ pub struct InvalidCidr(String);
 impl Cidr {
     /// Whether `ip` is in this network. IPv4-mapped IPv6 addresses are treated as IPv4.
     pub fn contains(&self, ip: IpAddr) -> bool {
-        let shared = match (self.addr, ip.to_canonical()) {
-            (IpAddr::V4(own), IpAddr::V4(ip)) => (own.to_bits() ^ ip.to_bits()).leading_zeros(),
-            (IpAddr::V6(own), IpAddr::V6(ip)) => (own.to_bits() ^ ip.to_bits()).leading_zeros(),
+        let common_prefix_len = match (self.addr, ip.to_canonical()) {
+            (IpAddr::V4(network), IpAddr::V4(ip)) => {
+                (network.to_bits() ^ ip.to_bits()).leading_zeros()
+            }
+            (IpAddr::V6(network), IpAddr::V6(ip)) => {
+                (network.to_bits() ^ ip.to_bits()).leading_zeros()
+            }
             _ => return false,
         };
-        shared >= self.prefix.into()
+        common_prefix_len >= self.prefix_len.into()
     }
 }
 
@@ -193,12 +199,13 @@ impl FromStr for Cidr {
 
     fn from_str(text: &str) -> Result<Self, InvalidCidr> {
         let parse = || {
-            let (addr, prefix) = text.split_once('/')?;
+            let (addr, prefix_len) = text.split_once('/')?;
             let addr: IpAddr = addr.parse().ok()?;
-            let prefix: u8 = prefix.parse().ok()?;
-            let bits = if addr.is_ipv4() { 32 } else { 128 };
+            let prefix_len: u8 = prefix_len.parse().ok()?;
+            let address_bits = if addr.is_ipv4() { 32 } else { 128 };
             // Reject IPv4-mapped networks, which would never match any address.
-            (prefix <= bits && addr.to_canonical() == addr).then_some(Self { addr, prefix })
+            (prefix_len <= address_bits && addr.to_canonical() == addr)
+                .then_some(Self { addr, prefix_len })
         };
         parse().ok_or_else(|| InvalidCidr(text.to_owned()))
     }
@@ -206,21 +213,19 @@ impl FromStr for Cidr {
 
 impl fmt::Display for Cidr {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "{}/{}", self.addr, self.prefix)
+        write!(f, "{}/{}", self.addr, self.prefix_len)
     }
 }
 
-// User-supplied addresses of nodes to join.
-
-/// The address of a node: `host`, `host:port`, `[v6]:port` or an IPv6 address without brackets, each with an optional
-/// `name/` in front.
+/// A user-supplied address of a node to join: `host`, `host:port`, `[v6]:port` or an IPv6 address without brackets,
+/// each with an optional `name/` in front.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct JoinAddress {
     /// The node's name, if it was given.
     pub name: Option<String>,
     /// A host name or address, without brackets.
     pub host: String,
-    /// The port, or the default.
+    /// The port, or the default port if the address has none.
     pub port: u16,
 }
 
@@ -233,24 +238,26 @@ pub struct InvalidAddress {
 }
 
 impl InvalidAddress {
-    /// What is wrong with the address.
+    /// Why the address is invalid.
     pub const fn reason(&self) -> &AddrError {
         &self.reason
     }
 }
 
 impl JoinAddress {
-    /// Parses an address.
+    /// Parses an address, using `default_port` if it has no port.
     ///
     /// # Errors
-    /// [`InvalidAddress`] if the input is malformed, the host is missing or the port is 0.
+    ///
+    /// Returns [`InvalidAddress`] if the input is malformed, the host is missing or the port is 0.
     pub fn parse(text: &str, default_port: u16) -> Result<Self, InvalidAddress> {
+        // The slash in a URL such as `http://host` does not separate a node name.
         let (name, address) = match text.split_once('/') {
             Some((name, address)) if !text.contains("://") => (Some(name.to_owned()), address),
             _ => (None, text),
         };
-        let reason = match AddrParts::parse(address, default_port) {
-            Ok(AddrParts { host, port }) if !host.is_empty() && port != 0 => {
+        let reason = match HostPort::parse(address, default_port) {
+            Ok(HostPort { host, port }) if !host.is_empty() && port != 0 => {
                 return Ok(Self { name, host, port });
             }
             Ok(_) => AddrError::Incomplete(text.to_owned()),
@@ -262,7 +269,7 @@ impl JoinAddress {
 
     /// Returns the IP addresses that are known without a DNS lookup. The result is empty for hostnames other than `localhost`,
     /// which always maps to the loopback addresses (RFC 6761).
-    pub fn ips(&self) -> Vec<IpAddr> {
+    pub fn literal_ips(&self) -> Vec<IpAddr> {
         if self.host.eq_ignore_ascii_case("localhost") {
             return vec![Ipv4Addr::LOCALHOST.into(), Ipv6Addr::LOCALHOST.into()];
         }
@@ -329,7 +336,7 @@ mod tests {
                 "{text}"
             );
         }
-        let ips = |text| JoinAddress::parse(text, 7946).unwrap().ips();
+        let ips = |text| JoinAddress::parse(text, 7946).unwrap().literal_ips();
         assert_eq!(ips("localhost"), [ips("127.0.0.1"), ips("::1")].concat());
         assert!(ips("localhost.example").is_empty());
         for text in [

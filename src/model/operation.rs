@@ -1,4 +1,7 @@
-//! Asynchronous cluster operations, their results, and cluster errors.
+//! Asynchronous cluster operations, their results, and the errors that a cluster can return.
+//!
+//! Joins, leaves, tag changes and key operations involve other nodes, so they cannot complete within one call. The
+//! caller starts an [`Operation`] and receives an [`OperationId`], under which the cluster later reports the result.
 
 use std::fmt;
 use std::time::Duration;
@@ -17,26 +20,26 @@ pub struct OperationId(pub u64);
 #[derive(Debug, Clone, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum Operation {
-    /// Join a cluster through the nodes at the given addresses. Completes with [`Outcome::Joined`].
+    /// Join a cluster through the nodes at the given addresses. Completes with [`OperationOutcome::Joined`].
     Join {
         /// The addresses, each as `host`, `host:port` or `name/host:port`.
         addresses: Vec<String>,
         /// Whether to deliver user events from before the join.
         replay: bool,
     },
-    /// Leave the cluster gracefully. Completes with [`Outcome::Left`] or [`Outcome::LeftUnconfirmed`], which also stop the event
+    /// Leave the cluster gracefully. Completes with [`OperationOutcome::Left`] or [`OperationOutcome::LeftUnconfirmed`], which also stop the event
     /// loop.
     Leave,
-    /// Change a failed node's status to left. Completes with [`Outcome::Done`].
+    /// Change a failed node's status to left. Completes with [`OperationOutcome::Done`].
     ForceLeave {
-        /// The node's name.
+        /// Name of the node that is forced to leave.
         node: String,
         /// Whether to also remove the node from the member list.
         prune: bool,
     },
-    /// Replace this node's tags. Completes with [`Outcome::Done`].
+    /// Replace this node's tags. Completes with [`OperationOutcome::Done`].
     SetTags(Tags),
-    /// Change or list the encryption keys of all nodes. Completes with [`Outcome::Keys`].
+    /// Change or list the encryption keys of all nodes. Completes with [`OperationOutcome::Keys`].
     Key(KeyOperation),
 }
 
@@ -55,7 +58,7 @@ pub enum KeyOperation {
 }
 
 impl fmt::Debug for KeyOperation {
-    /// The key is never printed.
+    /// Prints only the variant, so that encryption keys never reach a log.
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(match self {
             Self::Install(_) => "Install",
@@ -69,7 +72,7 @@ impl fmt::Debug for KeyOperation {
 /// The result of an operation.
 #[derive(Debug, Clone, PartialEq, Eq)]
 #[non_exhaustive]
-pub enum Outcome {
+pub enum OperationOutcome {
     /// The operation succeeded or failed, with no further details.
     Done(Result<(), ClusterError>),
     /// This node has left the cluster.
@@ -120,7 +123,7 @@ pub struct KeyReport {
 }
 
 impl fmt::Debug for KeyReport {
-    /// Only the number of keys is printed, never a key.
+    /// Prints the number of keys instead of the keys, so that they never reach a log.
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("KeyReport")
             .field("messages", &self.messages)
@@ -166,7 +169,7 @@ pub enum ClusterError {
     /// The encoded event exceeds the limit.
     #[error("{ENCODED_EVENT_TOO_LARGE} configured limit of {0} bytes after encoding")]
     EncodedEventTooLarge(usize),
-    /// Names with this prefix are reserved for internal queries.
+    /// The query's name starts with `_serf_`, which is reserved for internal queries.
     #[error("Queries cannot contain the '_serf_' prefix")]
     ReservedQueryName,
     /// The query has more filters than the limit allows.
@@ -217,7 +220,7 @@ pub enum ClusterError {
     /// The tags file could not be written, so the tags are unchanged.
     #[error("Error writing tags file: {0}")]
     TagsNotWritten(String),
-    /// The key is not valid base64.
+    /// The encryption key is not valid base64. Holds the offset of the first invalid byte.
     #[error("{INVALID_BASE64} at input byte {0}")]
     InvalidBase64(usize),
     /// The key operation failed on some nodes.
@@ -230,7 +233,7 @@ pub enum ClusterError {
     },
     /// Some nodes did not respond to the key operation.
     #[error("{responses}/{nodes} nodes reported success")]
-    KeyUnanswered {
+    KeyResponsesMissing {
         /// Number of nodes that responded.
         responses: u64,
         /// Number of nodes that were queried.
@@ -247,7 +250,7 @@ pub enum ClusterError {
     UpdateTimedOut,
     /// The cluster did not complete the operation within the time limit.
     #[error("timed out: the operation did not complete within {0:?}")]
-    NotEnded(Duration),
+    OperationTimedOut(Duration),
     /// The cluster's protocol version does not support the request.
     #[error("feature not supported at current protocol version")]
     NotSupported,
@@ -262,12 +265,15 @@ mod tests {
 
     #[test]
     fn join_failure_format_matches_serf() {
-        let one = JoinFailures(vec!["Failed to join 127.0.0.1: x".to_owned()]);
+        let single_failure = JoinFailures(vec!["Failed to join 127.0.0.1: x".to_owned()]);
         assert_eq!(
-            one.to_string(),
+            single_failure.to_string(),
             "1 error occurred:\n\t* Failed to join 127.0.0.1: x\n\n"
         );
-        let two = JoinFailures(vec!["a".to_owned(), "b".to_owned()]);
-        assert_eq!(two.to_string(), "2 errors occurred:\n\t* a\n\t* b\n\n");
+        let two_failures = JoinFailures(vec!["a".to_owned(), "b".to_owned()]);
+        assert_eq!(
+            two_failures.to_string(),
+            "2 errors occurred:\n\t* a\n\t* b\n\n"
+        );
     }
 }

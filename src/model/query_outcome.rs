@@ -1,4 +1,7 @@
 //! The outcome of a query on one node: whether its handler succeeded, and if not, why.
+//!
+//! In Serf, a node whose handler fails is indistinguishable from a node that never received the query. Outcomes are
+//! serfling's extension for telling these cases apart.
 
 #[cfg(any(feature = "cli", feature = "http"))]
 use std::borrow::Cow;
@@ -9,7 +12,7 @@ use serde::Serialize;
 
 /// The classification of a [`QueryOutcome`].
 ///
-/// A node reports the first three itself. The agent that sent the query infers the others.
+/// A node reports `Ok`, `Failed` and `NoHandler` itself. The agent that sent the query infers the other statuses.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 #[non_exhaustive]
 pub enum OutcomeStatus {
@@ -74,13 +77,13 @@ impl fmt::Display for OutcomeStatus {
 #[derive(Debug, Clone, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct QueryOutcome {
-    /// The classification.
+    /// Whether the query succeeded on the node, or how it failed.
     pub status: OutcomeStatus,
     /// The exit status of the handler, if it is a script that exited normally.
     pub exit_code: Option<u8>,
     /// A human-readable explanation, such as `exit status 2`. Empty if the status needs none.
     pub reason: String,
-    /// The end of the handler's output.
+    /// The tail of the handler's output.
     pub output: Vec<u8>,
     /// Whether the beginning of the output is missing.
     pub truncated: bool,
@@ -100,18 +103,18 @@ impl QueryOutcome {
         }
     }
 
-    /// A success.
+    /// Creates a successful outcome without output.
     #[must_use]
     pub fn ok() -> Self {
         Self::new(OutcomeStatus::Ok, "")
     }
 
-    /// A failure. Only the first 128 bytes of `reason` are transmitted.
+    /// Creates a failed outcome. Only the first 128 bytes of `reason` are transmitted.
     pub fn failed(reason: impl Into<String>) -> Self {
         Self::new(OutcomeStatus::Failed, reason)
     }
 
-    /// The outcome on a node that does not handle the query.
+    /// Creates the outcome of a node that has no handler for the query.
     #[must_use]
     pub fn no_handler() -> Self {
         Self::new(OutcomeStatus::NoHandler, "")
@@ -127,21 +130,23 @@ impl QueryOutcome {
     /// Sets the output to the last [`OUTPUT_BYTES_MAX`](Self::OUTPUT_BYTES_MAX) bytes of `output`.
     #[must_use]
     pub fn with_output(mut self, output: &[u8]) -> Self {
-        let mut start = output.len().saturating_sub(Self::OUTPUT_BYTES_MAX);
-        if start > 0 {
+        let mut tail_start = output.len().saturating_sub(Self::OUTPUT_BYTES_MAX);
+        if tail_start > 0 {
             self.truncated = true;
-            // Skip the rest of a UTF-8 sequence that the cut has split.
-            let first = output.iter().skip(start).take(3);
-            start += first.take_while(|byte| **byte & 0xc0 == 0x80).count();
+            // Skip the continuation bytes of a UTF-8 sequence that the truncation has split.
+            let leading_bytes = output.iter().skip(tail_start).take(3);
+            tail_start += leading_bytes
+                .take_while(|byte| **byte & 0xc0 == 0x80)
+                .count();
         }
-        self.output = output.get(start..).unwrap_or_default().to_vec();
+        self.output = output.get(tail_start..).unwrap_or_default().to_vec();
         self
     }
 
-    /// The JSON representation, which the CLI and the HTTP API share.
+    /// Returns the outcome on `node` in the JSON representation that the CLI and the HTTP API share.
     #[cfg(any(feature = "cli", feature = "http"))]
-    pub(crate) fn row<N: Serialize>(&self, node: N) -> OutcomeRow<'_, N> {
-        OutcomeRow {
+    pub(crate) fn to_json<N: Serialize>(&self, node: N) -> OutcomeJson<'_, N> {
+        OutcomeJson {
             node,
             status: self.status.as_str(),
             exit_code: self.exit_code,
@@ -152,11 +157,11 @@ impl QueryOutcome {
     }
 }
 
-/// A [`QueryOutcome`] with its node's name, for JSON.
+/// The JSON representation of a [`QueryOutcome`], together with its node's name.
 #[derive(Debug, Serialize)]
 #[serde(rename_all = "PascalCase")]
 #[cfg(any(feature = "cli", feature = "http"))]
-pub(crate) struct OutcomeRow<'a, N> {
+pub(crate) struct OutcomeJson<'a, N> {
     node: N,
     status: &'static str,
     exit_code: Option<u8>,
@@ -170,13 +175,18 @@ mod tests {
     use super::*;
 
     #[test]
-    fn long_output_keeps_its_end_at_a_character_boundary() {
-        let exact = QueryOutcome::ok().with_output(&[b'x'; QueryOutcome::OUTPUT_BYTES_MAX]);
-        assert!(!exact.truncated);
+    fn long_output_is_truncated_to_its_tail_at_a_char_boundary() {
+        let at_limit = QueryOutcome::ok().with_output(&[b'x'; QueryOutcome::OUTPUT_BYTES_MAX]);
+        assert!(!at_limit.truncated);
         let text = format!("{}!", "é".repeat(1000));
-        let long = QueryOutcome::ok().with_output(text.as_bytes());
-        assert!(long.truncated);
-        assert_eq!(long.output.len(), QueryOutcome::OUTPUT_BYTES_MAX - 1);
-        assert!(String::from_utf8(long.output).unwrap().ends_with("é!"));
+        let over_limit = QueryOutcome::ok().with_output(text.as_bytes());
+        assert!(over_limit.truncated);
+        // The cut falls inside a two-byte character, whose remaining byte is dropped.
+        assert_eq!(over_limit.output.len(), QueryOutcome::OUTPUT_BYTES_MAX - 1);
+        assert!(
+            String::from_utf8(over_limit.output)
+                .unwrap()
+                .ends_with("é!")
+        );
     }
 }

@@ -1,9 +1,11 @@
-//! Member tags, stored in their wire encoding except that strings use the [`lossless`] encoding.
+//! Member tags: the name-value pairs that each node advertises in its gossip metadata.
 //!
-//! A cluster can have thousands of members, each usually with only a few tags. To save memory, the tags are kept in a single
-//! allocation and decoded on each access.
+//! A cluster can have thousands of members, each usually with only a few tags. To save memory, the tags are kept
+//! encoded in a single allocation, and decoded on each access.
 //!
-//! The encoding is a magic byte followed by a legacy MessagePack map. Source: `encodeTags` in `serf/serf.go` of hashicorp/serf.
+//! The encoding is a magic byte followed by a legacy MessagePack map (`encodeTags` in `serf/serf.go` of
+//! hashicorp/serf). The stored form differs from the wire form only for strings that are not valid UTF-8, which are
+//! escaped with the [`lossless`] encoding.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -16,9 +18,9 @@ use crate::util::msgpack::RawWriter;
 use crate::util::msgpack::value::Text;
 
 /// First byte of encoded tags. Very old nodes send only their role, which never starts with this byte.
-const MAGIC: u8 = 255;
-/// The encoding of an empty set of tags.
-const NO_TAGS: [u8; 2] = [MAGIC, 0x80];
+const MAGIC_BYTE: u8 = 255;
+/// The encoding of an empty set of tags. 0x80 is an empty MessagePack map.
+const EMPTY_TAGS_ENCODING: [u8; 2] = [MAGIC_BYTE, 0x80];
 
 /// A node's gossip metadata does not contain valid tags.
 #[derive(Debug, thiserror::Error)]
@@ -40,71 +42,72 @@ impl Tags {
     /// Decodes a node's gossip metadata. Metadata without the magic byte is a bare role, as sent by very old nodes.
     ///
     /// # Errors
+    ///
     /// Returns [`TagsError`] if the metadata is not a map of strings.
     pub fn from_meta(meta: &[u8]) -> Result<Self, TagsError> {
-        let Some((&MAGIC, map)) = meta.split_first() else {
+        let Some((&MAGIC_BYTE, map)) = meta.split_first() else {
             return Ok([("role", lossless::from_bytes(meta))].into_iter().collect());
         };
         let tags: BTreeMap<Text<'_>, Text<'_>> =
             msgpack::decode(map).map_err(|error| TagsError(error.to_string()))?;
         let mut pairs = tags.iter().map(|(key, value)| (&**key, &**value));
-        Ok(Self::pack(&mut pairs))
+        Ok(Self::from_sorted(&mut pairs))
     }
 
     /// Encodes the tags as gossip metadata.
     pub fn to_meta(&self) -> Box<[u8]> {
-        if lossless::is_plain(self.encoded()) {
+        if lossless::is_escape_free(self.encoded()) {
             return self.encoded().into();
         }
         let pairs = self.iter();
-        encode(pairs.map(|(key, value)| (lossless::to_bytes(key), lossless::to_bytes(value))))
+        encode_pairs(pairs.map(|(key, value)| (lossless::to_bytes(key), lossless::to_bytes(value))))
     }
 
     /// Returns the internal encoding, in which strings use the [`lossless`] encoding. This usually equals the gossip metadata.
     pub(super) fn encoded(&self) -> &[u8] {
-        self.0.as_deref().unwrap_or(&NO_TAGS)
+        self.0.as_deref().unwrap_or(&EMPTY_TAGS_ENCODING)
     }
 
     /// The value of the tag `key`.
     pub fn get(&self, key: &str) -> Option<&str> {
         let mut tags = self.iter();
-        tags.find(|(have, _)| *have == key).map(|(_, value)| value)
+        tags.find(|(name, _)| *name == key).map(|(_, value)| value)
     }
 
     /// Returns a copy with the tags in `removed` deleted and the tags in `set` added or overwritten. This takes O(n log n) time,
     /// whereas setting tags one at a time is quadratic.
-    pub fn changed<'a>(
+    pub fn with_changes<'a>(
         &'a self,
         removed: impl IntoIterator<Item = &'a str>,
         set: impl IntoIterator<Item = (&'a str, &'a str)>,
     ) -> Self {
-        // Unlike `collect`, `extend` does not instantiate a sort for every caller.
+        // Use `extend` to keep the binary small: `collect` would instantiate a sorting routine for every caller.
         let mut tags = BTreeMap::new();
         tags.extend(self.iter());
         for key in removed {
             tags.remove(key);
         }
         tags.extend(set);
-        Self::pack(&mut tags.into_iter())
+        Self::from_sorted(&mut tags.into_iter())
     }
 
-    /// Sets a tag. To set many at once, use [`changed`](Self::changed).
+    /// Sets a tag. To set many at once, use [`with_changes`](Self::with_changes).
     pub fn insert(&mut self, key: &str, value: &str) {
-        *self = self.changed([], [(key, value)]);
+        *self = self.with_changes([], [(key, value)]);
     }
 
     /// Removes a tag. Returns whether it existed.
     pub fn remove(&mut self, key: &str) -> bool {
-        let found = self.get(key).is_some();
-        *self = self.changed([key], []);
-        found
+        let existed = self.get(key).is_some();
+        *self = self.with_changes([key], []);
+        existed
     }
 
     /// Iterates over the tags in name order.
     pub fn iter(&self) -> impl ExactSizeIterator<Item = (&str, &str)> {
         let mut map = self.encoded().get(1..).unwrap_or_default();
         let count = rmp::decode::read_map_len(&mut map).unwrap_or(0);
-        (0..count).map(move |_| (take_text(&mut map), take_text(&mut map)))
+        (0..count).map(move |_| (read_str(&mut map), read_str(&mut map)))
     }
 
     /// Number of tags.
@@ -118,13 +121,13 @@ impl Tags {
     }
 
     /// Encodes pairs that are sorted by key and have no duplicates.
-    fn pack<'a>(pairs: &mut dyn ExactSizeIterator<Item = (&'a str, &'a str)>) -> Self {
-        Self((pairs.len() > 0).then(|| encode(pairs)))
+    fn from_sorted<'a>(pairs: &mut dyn ExactSizeIterator<Item = (&'a str, &'a str)>) -> Self {
+        Self((pairs.len() > 0).then(|| encode_pairs(pairs)))
     }
 }
 
-fn encode<T: AsRef<[u8]>>(pairs: impl ExactSizeIterator<Item = (T, T)>) -> Box<[u8]> {
-    let mut out = vec![MAGIC];
+fn encode_pairs<T: AsRef<[u8]>>(pairs: impl ExactSizeIterator<Item = (T, T)>) -> Box<[u8]> {
+    let mut out = vec![MAGIC_BYTE];
     let mut writer = RawWriter(&mut out);
     writer.map(pairs.len());
     for (key, value) in pairs {
@@ -133,10 +136,11 @@ fn encode<T: AsRef<[u8]>>(pairs: impl ExactSizeIterator<Item = (T, T)>) -> Box<[
     out.into()
 }
 
-/// Decodes a string from the front of `encoded` and advances past it.
-fn take_text<'a>(encoded: &mut &'a [u8]) -> &'a str {
-    let all: &'a [u8] = encoded;
-    match rmp::decode::read_str_from_slice(all) {
+/// Decodes a string from the front of `encoded` and advances past it. The input was encoded by this module, so
+/// decoding cannot fail.
+fn read_str<'a>(encoded: &mut &'a [u8]) -> &'a str {
+    let input: &'a [u8] = encoded;
+    match rmp::decode::read_str_from_slice(input) {
         Ok((text, rest)) => {
             *encoded = rest;
             text
@@ -155,7 +159,7 @@ impl<'de> Deserialize<'de> for Tags {
     fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
         let tags = BTreeMap::<String, String>::deserialize(deserializer)?;
         let mut pairs = tags.iter().map(|(key, value)| (&**key, &**value));
-        Ok(Self::pack(&mut pairs))
+        Ok(Self::from_sorted(&mut pairs))
     }
 }
 
@@ -167,12 +171,13 @@ impl fmt::Debug for Tags {
 
 impl<K: AsRef<str> + Ord, V: AsRef<str>> FromIterator<(K, V)> for Tags {
     fn from_iter<I: IntoIterator<Item = (K, V)>>(pairs: I) -> Self {
-        // All key and value types share the one map of `&str` in `changed`.
+        // Convert to `&str` pairs, so that all key and value types share the code of `with_changes`. This keeps the
+        // binary small.
         let pairs: Vec<(K, V)> = pairs.into_iter().collect();
         let pairs = pairs
             .iter()
             .map(|(key, value)| (key.as_ref(), value.as_ref()));
-        Self::new().changed([], pairs)
+        Self::new().with_changes([], pairs)
     }
 }
 
@@ -216,15 +221,15 @@ mod tests {
     #[test]
     fn bulk_tag_changes_are_not_quadratic() {
         let tags: Tags = [("a", "1"), ("b", "2"), ("c", "3")].into_iter().collect();
-        let changed = tags.changed(["b", "x"], [("c", "4"), ("d", "5"), ("c", "6")]);
+        let updated = tags.with_changes(["b", "x"], [("c", "4"), ("d", "5"), ("c", "6")]);
         let expected = [("a", "1"), ("c", "6"), ("d", "5")];
-        assert_eq!(changed.iter().collect::<Vec<_>>(), expected);
-        assert_eq!(tags.changed(["a", "b", "c"], []), Tags::new());
+        assert_eq!(updated.iter().collect::<Vec<_>>(), expected);
+        assert_eq!(tags.with_changes(["a", "b", "c"], []), Tags::new());
         // Setting this many tags one by one would take minutes.
         let keys: Vec<String> = (0..200_000).rev().map(|key| key.to_string()).collect();
         let start = std::time::Instant::now();
-        let many = tags.changed([], keys.iter().map(|key| (&**key, "x")));
-        assert_eq!(many.len(), 200_003);
+        let large_tags = tags.with_changes([], keys.iter().map(|key| (&**key, "x")));
+        assert_eq!(large_tags.len(), 200_003);
         assert!(start.elapsed() < std::time::Duration::from_secs(20));
     }
 
@@ -233,21 +238,25 @@ mod tests {
         let tags: Tags = [("role", "web")].into_iter().collect();
         let meta = tags.to_meta();
         assert_eq!(*meta, *b"\xff\x81\xa4role\xa3web");
-        assert_eq!(Tags::from_meta(&meta).expect("reads"), tags);
-        assert_eq!(Tags::from_meta(b"web").expect("reads"), tags);
+        assert_eq!(Tags::from_meta(&meta).expect("valid metadata"), tags);
+        // Metadata without the magic byte is a bare role.
+        assert_eq!(Tags::from_meta(b"web").expect("valid metadata"), tags);
         assert!(Tags::from_meta(b"\xff\x81\xa4role").is_err());
-        let deep = [&[MAGIC][..], &[0x91; 60_000]].concat();
-        assert!(Tags::from_meta(&deep).is_err());
+        let deeply_nested = [&[MAGIC_BYTE][..], &[0x91; 60_000]].concat();
+        assert!(Tags::from_meta(&deeply_nested).is_err());
         assert_eq!(*Tags::new().to_meta(), *b"\xff\x80");
     }
 
     #[test]
-    fn tags_are_sorted() {
-        let sorted = b"\xff\x82\xa1a\xa11\xa1b\xa12";
-        let tags = Tags::from_meta(sorted).expect("reads");
-        assert_eq!(*tags.to_meta(), *sorted);
-        let swapped = b"\xff\x82\xa1b\xa12\xa1a\xa11";
-        assert_eq!(Tags::from_meta(swapped).expect("reads"), tags);
+    fn decoding_sorts_tags_by_name() {
+        let sorted_meta = b"\xff\x82\xa1a\xa11\xa1b\xa12";
+        let tags = Tags::from_meta(sorted_meta).expect("valid metadata");
+        assert_eq!(*tags.to_meta(), *sorted_meta);
+        let unsorted_meta = b"\xff\x82\xa1b\xa12\xa1a\xa11";
+        assert_eq!(
+            Tags::from_meta(unsorted_meta).expect("valid metadata"),
+            tags
+        );
     }
 
     proptest! {
@@ -255,14 +264,14 @@ mod tests {
         fn arbitrary_tags_round_trip(pairs in proptest::collection::btree_map(".{0,40}", ".{0,300}", 0..20)) {
             let tags: Tags = pairs.iter().collect();
             prop_assert_eq!(tags.len(), pairs.len());
-            let have: Vec<_> = tags.iter().collect();
-            let want: Vec<_> = pairs.iter().map(|(key, value)| (&**key, &**value)).collect();
-            prop_assert_eq!(have, want);
-            prop_assert_eq!(Tags::from_meta(&tags.to_meta()).expect("reads"), tags);
+            let actual: Vec<_> = tags.iter().collect();
+            let expected: Vec<_> = pairs.iter().map(|(key, value)| (&**key, &**value)).collect();
+            prop_assert_eq!(actual, expected);
+            prop_assert_eq!(Tags::from_meta(&tags.to_meta()).expect("valid metadata"), tags);
         }
 
         #[test]
-        fn garbage_never_panics(meta in proptest::collection::vec(any::<u8>(), 0..200)) {
+        fn decoding_arbitrary_metadata_never_panics(meta in proptest::collection::vec(any::<u8>(), 0..200)) {
             if let Ok(tags) = Tags::from_meta(&meta) {
                 prop_assert_eq!(tags.iter().count(), tags.len());
             }

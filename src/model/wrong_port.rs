@@ -1,16 +1,20 @@
-//! Protocol sniffing for clients that connect to the wrong port, and error responses in the client's own protocol.
+//! Helpful errors for clients that connect to the wrong port.
+//!
+//! An agent listens on separate ports for gossip, RPC and HTTP, which are easy to mix up. These functions recognize
+//! a misdirected client from its first bytes (protocol sniffing), and build an error response in the client's own
+//! protocol.
 
 use serde::{Deserialize, Serialize};
 
 use crate::util::msgpack::{self, value::Text};
 
-/// The response to an HTTP request on a port that does not serve HTTP.
-pub(crate) const NO_HTTP: &str = "HTTP/1.1 400 Bad Request\r\nConnection: close\r\nContent-Type: text/plain\r\nContent-Length: 100\r\n\r\n\
+/// The response to an HTTP request on a port that does not serve HTTP. Keep `Content-Length` in sync with the body.
+pub(crate) const HTTP_WRONG_PORT_RESPONSE: &str = "HTTP/1.1 400 Bad Request\r\nConnection: close\r\nContent-Type: text/plain\r\nContent-Length: 100\r\n\r\n\
     This port does not serve HTTP. Use the agent's http_addr (-http-addr), which defaults to port 7374.\n";
 
 /// Whether the bytes start an HTTP request. No message in Serf's protocols starts this way.
-pub(crate) fn is_http(bytes: &[u8]) -> bool {
-    const METHODS: [&[u8]; 8] = [
+pub(crate) fn is_http_request(bytes: &[u8]) -> bool {
+    const REQUEST_PREFIXES: [&[u8]; 8] = [
         b"GET /",
         b"PUT /",
         b"HEAD /",
@@ -21,34 +25,41 @@ pub(crate) fn is_http(bytes: &[u8]) -> bool {
         // The HTTP/2 connection preface.
         b"PRI * ",
     ];
-    METHODS.iter().any(|method| bytes.starts_with(method))
+    REQUEST_PREFIXES
+        .iter()
+        .any(|prefix| bytes.starts_with(prefix))
 }
 
-/// The header of an RPC request.
+/// The header that precedes every RPC request. `seq` must be echoed in the response.
 #[derive(Deserialize)]
 #[serde(rename_all = "PascalCase")]
-struct Request<'a> {
+struct RpcRequestHeader<'a> {
     #[serde(borrow)]
     command: Text<'a>,
     seq: u64,
 }
 
-/// The header of an RPC response.
+/// The header of an RPC response, which alone suffices to report an error.
 #[derive(Serialize)]
 #[serde(rename_all = "PascalCase")]
-struct RpcHeader<'a> {
+struct RpcResponseHeader<'a> {
     error: &'a str,
     seq: u64,
 }
 
-/// If the bytes are an RPC handshake, returns an error response saying that this is the `here` port and RPC is at `rpc`.
-pub(crate) fn no_rpc(bytes: &[u8], here: &str, rpc: &str) -> Option<Vec<u8>> {
-    let request = msgpack::decode::<Request<'_>>(bytes).ok()?;
-    let mut answer = Vec::new();
-    let error = &format!("this is the {here} port; RPC is at {rpc}");
+/// If `bytes` is an RPC handshake, returns an error response that identifies this port as `port_name` and points to
+/// `rpc_addr`.
+pub(crate) fn rpc_wrong_port_response(
+    bytes: &[u8],
+    port_name: &str,
+    rpc_addr: &str,
+) -> Option<Vec<u8>> {
+    let request = msgpack::decode::<RpcRequestHeader<'_>>(bytes).ok()?;
+    let mut response = Vec::new();
+    let error = &format!("this is the {port_name} port; RPC is at {rpc_addr}");
     let seq = request.seq;
-    msgpack::write(&mut answer, &RpcHeader { error, seq }).ok()?;
-    (&*request.command == "handshake").then_some(answer)
+    msgpack::write(&mut response, &RpcResponseHeader { error, seq }).ok()?;
+    (&*request.command == "handshake").then_some(response)
 }
 
 #[cfg(test)]
@@ -57,20 +68,21 @@ mod tests {
 
     #[test]
     fn only_rpc_handshake_gets_wrong_port_error() {
-        let answer = no_rpc(
+        let response = rpc_wrong_port_response(
             b"\x82\xa7Command\xa9handshake\xa3Seq\x07\x81",
             "HTTP",
             "x:1",
         );
-        let text = b"\x82\xa5Error\xd9\x24this is the HTTP port; RPC is at x:1\xa3Seq\x07";
-        assert_eq!(answer.as_deref(), Some(&text[..]));
-        for other in [
+        let expected = b"\x82\xa5Error\xd9\x24this is the HTTP port; RPC is at x:1\xa3Seq\x07";
+        assert_eq!(response.as_deref(), Some(&expected[..]));
+        // Another RPC command, a truncated header, an HTTP request and empty input.
+        for input in [
             &b"\x82\xa7Command\xa5event\xa3Seq\x07"[..],
             b"\x82\xa7Comm",
             b"GET /",
             b"",
         ] {
-            assert_eq!(no_rpc(other, "HTTP", "x:1"), None);
+            assert_eq!(rpc_wrong_port_response(input, "HTTP", "x:1"), None);
         }
     }
 }

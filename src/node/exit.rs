@@ -1,14 +1,15 @@
-//! Exit reasons and termination signals.
+//! The ways in which a node's event loop can finish, and the signals that conventionally request a shutdown.
 
 use std::io;
 
 /// The conventional termination signals, `SIGINT` and `SIGTERM`. Pass them to
 /// [`Server::watch_signals`](super::Server::watch_signals).
-pub const END_SIGNALS: [i32; 2] = [signal_hook::consts::SIGINT, signal_hook::consts::SIGTERM];
+pub const TERMINATION_SIGNALS: [i32; 2] =
+    [signal_hook::consts::SIGINT, signal_hook::consts::SIGTERM];
 
 /// How a node exited after a requested shutdown.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Exit {
+pub enum ExitReason {
     /// The node left the cluster gracefully, at the request of a client, a signal or the application.
     Left,
     /// The node left gracefully, but no other member has confirmed its last user events, so they may be lost.
@@ -27,7 +28,7 @@ pub enum RunError {
     /// Polling for I/O events failed.
     #[error("failed to poll for events: {0}")]
     Poll(#[from] io::Error),
-    /// The node lost a name conflict with another node.
+    /// The node was evicted from the cluster because it lost a name conflict with another node. Holds the reason.
     #[error("{0}")]
     Evicted(String),
 }

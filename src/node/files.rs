@@ -14,38 +14,39 @@ use mio::Waker;
 use rustix::fs::OFlags;
 use zeroize::Zeroizing;
 
-mod place;
 pub(crate) mod regular_file;
 mod replace;
+mod resolve;
 
-use self::place::ResolvedPath;
+pub(crate) use self::regular_file::error_with_path;
 #[cfg(feature = "cli")]
-pub(crate) use self::place::Target;
-pub(crate) use self::regular_file::at;
+pub(crate) use self::replace::check_replaceable;
+pub(crate) use self::replace::{FileAccess, replace};
 #[cfg(feature = "cli")]
-pub(crate) use self::replace::try_replacing;
-pub(crate) use self::replace::{Access, replace};
+pub(crate) use self::resolve::FileIdentity;
+use self::resolve::ResolvedPath;
 
-use super::keeper::FileKeeper;
+use super::persistence::Persistence;
 use crate::model::Tags;
-use crate::reactor::helpers::Helpers;
+use crate::reactor::helpers::HelperPool;
 use crate::serf::{AfterLeave, FileCommand, Serf, SerfConfig, Snapshot, SnapshotCommand};
 use crate::util::lossless;
 
 /// How long shutdown waits for pending writes.
-const FINISH_TIMEOUT: Duration = Duration::from_secs(10);
+const SHUTDOWN_WRITE_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// The node's persistent files.
-pub(crate) struct Files {
-    keyring: PathBuf,
-    tags: PathBuf,
+pub(crate) struct NodeFiles {
+    keyring_path: PathBuf,
+    tags_path: PathBuf,
     /// `None` if there is no snapshot, or while the helper thread owns the file.
     snapshot: Option<SnapshotFile>,
-    /// Each job returns its result, along with the snapshot file if it took ownership of it.
-    disk: Helpers<(Option<SnapshotFile>, io::Result<()>)>,
+    /// Runs writes on a helper thread. Each job returns its result, along with the snapshot file if it took
+    /// ownership of it.
+    disk_worker: HelperPool<(Option<SnapshotFile>, io::Result<()>)>,
 }
 
-impl Files {
+impl NodeFiles {
     /// Sets up the configured files and loads the snapshot into `config`.
     pub(crate) fn open(
         now: Instant,
@@ -54,99 +55,100 @@ impl Files {
     ) -> io::Result<Self> {
         let mut snapshot = None;
         if let Some(path) = &config.snapshot_path {
-            let opened = SnapshotFile::open(now, path, after_leave);
-            let (file, content) = opened.map_err(|error| at(path, &error))?;
+            let open_result = SnapshotFile::open(now, path, after_leave);
+            let (file, content) = open_result.map_err(|error| error_with_path(path, &error))?;
             (snapshot, config.snapshot) = (Some(file), Some(content));
         }
         Ok(Self {
             // The default paths are never used, because the node only writes files that are configured.
-            keyring: config.keyring_file.clone().unwrap_or_default(),
-            tags: config.tags_file.clone().unwrap_or_default(),
+            keyring_path: config.keyring_file.clone().unwrap_or_default(),
+            tags_path: config.tags_file.clone().unwrap_or_default(),
             snapshot,
-            disk: Helpers::new("disk", 1, None),
+            disk_worker: HelperPool::new("disk", 1, None),
         })
     }
 
-    /// Sets the waker that signals when [`carry_out`](Self::carry_out) has work to do. Call this before the first write.
+    /// Sets the waker that signals a completed write to the event loop. Call this before the first write.
     pub(super) fn set_waker(&mut self, waker: Arc<Waker>) {
-        self.disk = Helpers::new("disk", 1, Some(waker));
+        self.disk_worker = HelperPool::new("disk", 1, Some(waker));
     }
 
-    fn start(&mut self, command: FileCommand) {
-        let (path, text) = match command {
+    fn start_write(&mut self, command: FileCommand) {
+        let (path, contents) = match command {
             FileCommand::Snapshot(command) => {
                 if let Some(mut file) = self.snapshot.take() {
-                    self.disk.start(move |thread| {
-                        let result = thread.and_then(|()| file.carry_out(command));
+                    self.disk_worker.start(move |spawn_result| {
+                        let result = spawn_result.and_then(|()| file.execute(command));
                         (Some(file), result)
                     });
                 }
                 return;
             }
-            FileCommand::Keyring(ring) => (self.keyring.clone(), ring.to_json()),
-            FileCommand::Tags(tags) => (self.tags.clone(), to_json(&tags)),
+            FileCommand::Keyring(keyring) => (self.keyring_path.clone(), keyring.to_json()),
+            FileCommand::Tags(tags) => (self.tags_path.clone(), tags_to_json(&tags)),
         };
-        // The contents may include encryption keys.
-        let text = Zeroizing::new(text);
-        self.disk.start(move |thread| {
-            let replaced = thread.and_then(|()| replace(&path, text.as_bytes(), Access::Secret));
-            (None, replaced.map_err(|error| at(&path, &error)))
+        // Wipe the buffer after use, because it may contain encryption keys.
+        let contents = Zeroizing::new(contents);
+        self.disk_worker.start(move |spawn_result| {
+            let result =
+                spawn_result.and_then(|()| replace(&path, contents.as_bytes(), FileAccess::Secret));
+            (None, result.map_err(|error| error_with_path(&path, &error)))
         });
     }
 
     /// Reports the result of a write to the node.
-    fn finish_job(
+    fn complete_write(
         &mut self,
         now: Instant,
         serf: &mut Serf,
         (file, result): (Option<SnapshotFile>, io::Result<()>),
     ) {
         self.snapshot = file.or_else(|| self.snapshot.take());
-        serf.file_written(now, result);
+        serf.handle_file_written(now, result);
     }
 }
 
-impl FileKeeper<Serf> for Files {
-    fn is_pending(&self, serf: &Serf) -> bool {
-        serf.has_file()
+impl Persistence<Serf> for NodeFiles {
+    fn has_pending_write(&self, serf: &Serf) -> bool {
+        serf.has_pending_file_write()
     }
 
-    fn carry_out(&mut self, now: Instant, serf: &mut Serf) -> bool {
-        let mut moved = false;
+    fn drive_writes(&mut self, now: Instant, serf: &mut Serf) -> bool {
+        let mut made_progress = false;
         loop {
-            if let Some(done) = self.disk.poll() {
-                self.finish_job(now, serf, done);
+            if let Some(completed) = self.disk_worker.poll() {
+                self.complete_write(now, serf, completed);
             } else if let Some(command) = serf.poll_file() {
-                self.start(command);
+                self.start_write(command);
             } else {
-                return moved;
+                return made_progress;
             }
-            moved = true;
+            made_progress = true;
         }
     }
 
-    /// Gives up after [`FINISH_TIMEOUT`] if the disk hangs.
-    fn finish(&mut self, now: Instant, serf: &mut Serf) {
-        let deadline = now + FINISH_TIMEOUT;
+    /// Blocks until all writes have completed, or gives up after [`SHUTDOWN_WRITE_TIMEOUT`] if the disk hangs.
+    fn flush_blocking(&mut self, now: Instant, serf: &mut Serf) {
+        let deadline = now + SHUTDOWN_WRITE_TIMEOUT;
         serf.flush_snapshot(now);
-        self.carry_out(now, serf);
-        while self.disk.is_busy() {
-            let Some(done) = self.disk.wait(Some(deadline)) else {
-                let seconds = FINISH_TIMEOUT.as_secs();
+        self.drive_writes(now, serf);
+        while self.disk_worker.is_busy() {
+            let Some(completed) = self.disk_worker.wait(Some(deadline)) else {
+                let seconds = SHUTDOWN_WRITE_TIMEOUT.as_secs();
                 log::error!(
                     "agent: Disk writes did not complete within {seconds}s; saved files may be out of date"
                 );
                 return;
             };
             let now = Instant::now();
-            self.finish_job(now, serf, done);
-            self.carry_out(now, serf);
+            self.complete_write(now, serf, completed);
+            self.drive_writes(now, serf);
         }
     }
 }
 
 /// Maximum bytes read from a snapshot, which is enough for more than 100,000 nodes.
-const READ_BYTES_MAX: u64 = 64 * 1024 * 1024;
+const SNAPSHOT_READ_BYTES_MAX: u64 = 64 * 1024 * 1024;
 
 /// The snapshot file, which executes the commands from [`serf::snapshot`](crate::serf::snapshot).
 ///
@@ -161,15 +163,15 @@ struct SnapshotFile {
 }
 
 impl SnapshotFile {
-    /// Opens or creates the file and reads it. An unwritable file is not fatal: the node starts anyway, and the protocol core
-    /// keeps trying to replace the file.
+    /// Opens or creates the file and reads it. An unwritable file is not fatal: the node starts anyway, and keeps
+    /// trying to replace the file.
     fn open(now: Instant, path: &Path, after_leave: AfterLeave) -> io::Result<(Self, Snapshot)> {
         let (file, mut reader) = match open_locked(path) {
             Ok(file) => (Some(file.try_clone()?), Some(file)),
-            Err(error) if is_refusal(&error) => {
+            Err(error) if is_unwritable(&error) => {
                 log::warn!(
                     "serf: Failed to write the snapshot; this node may be unable to rejoin after a restart: {}",
-                    at(path, &error)
+                    error_with_path(path, &error)
                 );
                 (
                     None,
@@ -180,7 +182,9 @@ impl SnapshotFile {
         };
         let mut content = Vec::new();
         if let Some(reader) = &mut reader {
-            reader.take(READ_BYTES_MAX).read_to_end(&mut content)?;
+            reader
+                .take(SNAPSHOT_READ_BYTES_MAX)
+                .read_to_end(&mut content)?;
         }
         let path = path.to_owned();
         Ok((
@@ -189,25 +193,26 @@ impl SnapshotFile {
         ))
     }
 
-    /// Executes a command from the protocol core.
-    fn carry_out(&mut self, command: SnapshotCommand) -> io::Result<()> {
+    /// Executes an append, replace or sync command from the node's snapshot logic.
+    fn execute(&mut self, command: SnapshotCommand) -> io::Result<()> {
         let result = match command {
-            SnapshotCommand::Append(lines) => {
-                self.current().and_then(|mut file| file.write_all(&lines))
-            }
+            SnapshotCommand::Append(lines) => self
+                .verified_file()
+                .and_then(|mut file| file.write_all(&lines)),
             SnapshotCommand::Replace(lines) => self.replace(&lines),
-            SnapshotCommand::Sync => self.current().and_then(File::sync_all),
+            SnapshotCommand::Sync => self.verified_file().and_then(File::sync_all),
         };
-        result.map_err(|error| at(&self.path, &error))
+        result.map_err(|error| error_with_path(&self.path, &error))
     }
 
     /// Returns the open file, provided that the path still refers to it.
-    fn current(&self) -> io::Result<&File> {
-        let there = fs::metadata(&self.path)?;
+    fn verified_file(&self) -> io::Result<&File> {
+        let path_metadata = fs::metadata(&self.path)?;
         let file = self.file.as_ref();
         let file = file.ok_or_else(|| io::Error::other("an earlier write failed"))?;
-        let open = file.metadata()?;
-        if (open.dev(), open.ino()) == (there.dev(), there.ino()) {
+        let open_metadata = file.metadata()?;
+        if (open_metadata.dev(), open_metadata.ino()) == (path_metadata.dev(), path_metadata.ino())
+        {
             return Ok(file);
         }
         Err(io::Error::other("the file was replaced by another process"))
@@ -218,8 +223,9 @@ impl SnapshotFile {
             // Take the lock first, because another agent may be using the file by now.
             self.file = Some(open_locked(&self.path)?);
         }
-        replace(&self.path, lines, Access::Secret)?;
-        if self.current().is_err() {
+        replace(&self.path, lines, FileAccess::Secret)?;
+        // Replacing by rename creates a new inode, which must be opened and locked again.
+        if self.verified_file().is_err() {
             self.file = Some(open_locked(&self.path)?);
         }
         Ok(())
@@ -229,31 +235,32 @@ impl SnapshotFile {
 /// Opens a snapshot for reading and appending, and locks it.
 fn open_locked(path: &Path) -> io::Result<File> {
     let flags = OFlags::RDWR | OFlags::APPEND | OFlags::CREATE;
-    lock(ResolvedPath::find(path)?.open(flags, Access::Secret.mode())?)
+    try_lock_exclusive(ResolvedPath::resolve(path)?.open(flags, FileAccess::Secret.mode())?)
 }
 
-fn lock(file: File) -> io::Result<File> {
+/// Takes an exclusive advisory lock on the file, and fails if another agent holds it.
+fn try_lock_exclusive(file: File) -> io::Result<File> {
     match file.try_lock() {
         Err(TryLockError::WouldBlock) => Err(io::Error::new(
             ErrorKind::AlreadyExists,
             "in use by another agent; each agent needs its own file",
         )),
-        // Some network file systems do not support locks.
+        // Some network file systems do not support locks, so continue without one.
         Ok(()) | Err(TryLockError::Error(_)) => Ok(file),
     }
 }
 
 /// Checks that no other agent has locked the snapshot at `path`, if the file exists.
 #[cfg(feature = "cli")]
-pub(crate) fn try_locking(path: &Path) -> io::Result<()> {
+pub(crate) fn check_unlocked(path: &Path) -> io::Result<()> {
     match regular_file::open(path, OpenOptions::new().read(true)) {
-        Ok(file) => lock(file).map(drop),
+        Ok(file) => try_lock_exclusive(file).map(drop),
         Err(_) => Ok(()),
     }
 }
 
 /// Whether an error means that writing is not possible or not permitted, even though the path may be correct.
-pub(crate) fn is_refusal(error: &io::Error) -> bool {
+pub(crate) fn is_unwritable(error: &io::Error) -> bool {
     matches!(
         error.kind(),
         ErrorKind::ReadOnlyFilesystem
@@ -264,24 +271,25 @@ pub(crate) fn is_refusal(error: &io::Error) -> bool {
 }
 
 /// Formats tags like Serf's tags file. Invalid UTF-8 is replaced, because JSON cannot represent it.
-fn to_json(tags: &Tags) -> String {
+fn tags_to_json(tags: &Tags) -> String {
     if tags.is_empty() {
         return "{}".to_owned();
     }
-    let pairs = tags
+    let entries = tags
         .iter()
-        .map(|(key, value)| format!("\n  {}: {}", quoted(key), quoted(value)));
-    let pairs = pairs.collect::<Vec<_>>().join(",");
-    format!("{{{pairs}\n}}")
+        .map(|(key, value)| format!("\n  {}: {}", json_string(key), json_string(value)));
+    let entries = entries.collect::<Vec<_>>().join(",");
+    format!("{{{entries}\n}}")
 }
 
-fn quoted(text: &str) -> String {
+/// Quotes and escapes `text` as a JSON string.
+fn json_string(text: &str) -> String {
     let mut quoted = String::from('"');
-    for char in lossless::shown(text).chars() {
-        match char {
-            '"' | '\\' => quoted.extend(['\\', char]),
-            '\0'..' ' => quoted.push_str(&format!("\\u{:04x}", u32::from(char))),
-            _ => quoted.push(char),
+    for character in lossless::to_display(text).chars() {
+        match character {
+            '"' | '\\' => quoted.extend(['\\', character]),
+            '\0'..' ' => quoted.push_str(&format!("\\u{:04x}", u32::from(character))),
+            _ => quoted.push(character),
         }
     }
     quoted + "\""

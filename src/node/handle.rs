@@ -17,18 +17,18 @@ use mio::Waker;
 
 use crate::cluster::Cluster;
 use crate::model::{ClusterError, Operation};
-use crate::util::log_ring::lock;
+use crate::util::log_ring::lock_ignoring_poison;
 
 /// Maximum number of queued jobs.
 pub(super) const JOBS_MAX: usize = 4096;
 
 /// A closure that runs on the event loop thread with access to the cluster.
-type Call<C> = Box<dyn FnOnce(&mut C, Instant) + Send>;
+type JobFn<C> = Box<dyn FnOnce(&mut C, Instant) + Send>;
 
-/// A queued call.
+/// A closure that is waiting in the job queue.
 struct Job<C> {
-    call: Call<C>,
-    /// Whether the call sends an event, and so must wait until the cluster has room for it.
+    closure: JobFn<C>,
+    /// Whether the call sends an event, and so must wait until the cluster has capacity for it.
     sends_event: bool,
 }
 
@@ -38,7 +38,7 @@ struct Job<C> {
 pub enum HandleError {
     /// The job queue is full.
     #[error("the node's queue is full: {JOBS_MAX} jobs are pending; try again later")]
-    Full,
+    QueueFull,
     /// The event loop has stopped.
     #[error("the node has stopped")]
     Stopped,
@@ -51,22 +51,23 @@ pub enum HandleError {
 }
 
 /// Jobs waiting for the event loop.
-struct Queue<C> {
+struct JobQueue<C> {
     jobs: VecDeque<Job<C>>,
-    closed: bool,
+    is_closed: bool,
 }
 
-struct Shared<C> {
-    queue: Mutex<Queue<C>>,
-    stop: AtomicBool,
+/// The state shared by all clones of a [`Handle`] and the event loop.
+struct HandleState<C> {
+    queue: Mutex<JobQueue<C>>,
+    stop_requested: AtomicBool,
     /// Whether a wakeup is pending, in which case further wakeups are skipped.
-    woken: AtomicBool,
+    wakeup_pending: AtomicBool,
     waker: Arc<Waker>,
 }
 
-impl<C> Shared<C> {
+impl<C> HandleState<C> {
     fn wake(&self) {
-        if !self.woken.swap(true, Ordering::AcqRel) {
+        if !self.wakeup_pending.swap(true, Ordering::AcqRel) {
             // This fails only after the event loop has shut down, when no wakeup is needed.
             let _ = self.waker.wake();
         }
@@ -76,7 +77,7 @@ impl<C> Shared<C> {
 /// A thread-safe handle to a node. Clones refer to the same node.
 ///
 /// Each call wakes the event loop, which runs the jobs in submission order during its next iteration.
-pub struct Handle<C>(Arc<Shared<C>>);
+pub struct Handle<C>(Arc<HandleState<C>>);
 
 impl<C> Clone for Handle<C> {
     fn clone(&self) -> Self {
@@ -92,22 +93,23 @@ impl<C> fmt::Debug for Handle<C> {
 
 /// The pending result of a job. Asynchronous code can `.await` it, and synchronous code can call [`wait`](Self::wait).
 #[derive(Debug)]
-pub struct Reply<T>(Arc<Mutex<Slot<T>>>);
+pub struct Reply<T>(Arc<Mutex<ReplySlot<T>>>);
 
-/// State shared between the two halves of a one-shot channel.
+/// The state shared by a [`Reply`] and its [`ReplySender`], which together form a one-shot channel.
 #[derive(Debug)]
-struct Slot<T> {
+struct ReplySlot<T> {
     result: Option<Result<T, HandleError>>,
     /// Wakes the task that awaits the result.
     waker: Option<task::Waker>,
 }
 
 /// The sending half of a [`Reply`]. Dropping it without a result signals that the event loop has stopped.
-struct ReplySender<T>(Arc<Mutex<Slot<T>>>);
+struct ReplySender<T>(Arc<Mutex<ReplySlot<T>>>);
 
 impl<T> ReplySender<T> {
-    fn give(&self, result: Result<T, HandleError>) {
-        let mut slot = lock(&self.0);
+    /// Stores the result and wakes the waiting task. A result that is already stored is kept.
+    fn send(&self, result: Result<T, HandleError>) {
+        let mut slot = lock_ignoring_poison(&self.0);
         slot.result.get_or_insert(result);
         let waker = slot.waker.take();
         drop(slot);
@@ -119,7 +121,7 @@ impl<T> ReplySender<T> {
 
 impl<T> Drop for ReplySender<T> {
     fn drop(&mut self) {
-        self.give(Err(HandleError::Stopped));
+        self.send(Err(HandleError::Stopped));
     }
 }
 
@@ -127,7 +129,7 @@ impl<T> Future for Reply<T> {
     type Output = Result<T, HandleError>;
 
     fn poll(self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<Self::Output> {
-        let mut slot = lock(&self.0);
+        let mut slot = lock_ignoring_poison(&self.0);
         if let Some(result) = slot.result.take() {
             return Poll::Ready(result);
         }
@@ -137,9 +139,9 @@ impl<T> Future for Reply<T> {
 }
 
 /// Wakes a thread that waits for a [`Reply`].
-struct Unpark(Thread);
+struct ThreadWaker(Thread);
 
-impl Wake for Unpark {
+impl Wake for ThreadWaker {
     fn wake(self: Arc<Self>) {
         self.0.unpark();
     }
@@ -164,16 +166,16 @@ impl<T> Reply<T> {
     }
 
     fn wait_until(mut self, deadline: Option<Instant>) -> Result<T, HandleError> {
-        let waker = Arc::new(Unpark(thread::current())).into();
+        let waker = Arc::new(ThreadWaker(thread::current())).into();
         loop {
             if let Poll::Ready(result) = Pin::new(&mut self).poll(&mut Context::from_waker(&waker))
             {
                 return result;
             }
-            match deadline.map(|at| at.saturating_duration_since(Instant::now())) {
+            match deadline.map(|deadline| deadline.saturating_duration_since(Instant::now())) {
                 None => thread::park(),
                 Some(Duration::ZERO) => return Err(HandleError::TimedOut),
-                Some(left) => thread::park_timeout(left),
+                Some(remaining) => thread::park_timeout(remaining),
             }
         }
     }
@@ -181,20 +183,20 @@ impl<T> Reply<T> {
 
 impl<C> Handle<C> {
     pub(super) fn new(waker: Arc<Waker>) -> Self {
-        Self(Arc::new(Shared {
-            queue: Mutex::new(Queue {
+        Self(Arc::new(HandleState {
+            queue: Mutex::new(JobQueue {
                 jobs: VecDeque::new(),
-                closed: false,
+                is_closed: false,
             }),
-            stop: AtomicBool::new(false),
-            woken: AtomicBool::new(false),
+            stop_requested: AtomicBool::new(false),
+            wakeup_pending: AtomicBool::new(false),
             waker,
         }))
     }
 
     /// Stops the event loop. This is idempotent.
     pub fn stop(&self) {
-        self.0.stop.store(true, Ordering::Release);
+        self.0.stop_requested.store(true, Ordering::Release);
         self.0.wake();
     }
 
@@ -202,7 +204,7 @@ impl<C> Handle<C> {
     /// through the reply.
     ///
     /// # Errors
-    /// Returns [`HandleError::Full`] or [`HandleError::Stopped`], in which case `job` is not run.
+    /// Returns [`HandleError::QueueFull`] or [`HandleError::Stopped`], in which case `job` is not run.
     pub fn call<T: Send + 'static>(
         &self,
         job: impl FnOnce(&mut C, Instant) -> T + Send + 'static,
@@ -215,69 +217,73 @@ impl<C> Handle<C> {
         sends_event: bool,
         job: impl FnOnce(&mut C, Instant) -> T + Send + 'static,
     ) -> Result<Reply<T>, HandleError> {
-        let slot = Arc::new(Mutex::new(Slot {
+        let slot = Arc::new(Mutex::new(ReplySlot {
             result: None,
             waker: None,
         }));
-        let answer = ReplySender(Arc::clone(&slot));
+        let reply_sender = ReplySender(Arc::clone(&slot));
         let job = move |cluster: &mut C, now| {
             // After a panic, the cluster remains in whatever state the job left it.
             let result = catch_unwind(AssertUnwindSafe(|| job(cluster, now)));
-            answer.give(result.map_err(|_| HandleError::Panicked));
+            reply_sender.send(result.map_err(|_| HandleError::Panicked));
         };
-        let mut queue = lock(&self.0.queue);
-        if queue.closed {
+        let mut queue = lock_ignoring_poison(&self.0.queue);
+        if queue.is_closed {
             return Err(HandleError::Stopped);
         }
         if queue.jobs.len() >= JOBS_MAX {
-            return Err(HandleError::Full);
+            return Err(HandleError::QueueFull);
         }
-        let call = Box::new(job);
-        queue.jobs.push_back(Job { call, sends_event });
+        let closure = Box::new(job);
+        queue.jobs.push_back(Job {
+            closure,
+            sends_event,
+        });
         drop(queue);
         self.0.wake();
         Ok(Reply(slot))
     }
 
     /// Whether a stop has been requested.
-    pub(super) fn is_stopping(&self) -> bool {
-        self.0.stop.load(Ordering::Acquire)
+    pub(super) fn is_stop_requested(&self) -> bool {
+        self.0.stop_requested.load(Ordering::Acquire)
     }
 
     /// Clears the pending wakeup flag, so that the next job wakes the event loop again.
-    pub(super) fn look(&self) {
-        self.0.woken.store(false, Ordering::Release);
+    pub(super) fn clear_wakeup(&self) {
+        self.0.wakeup_pending.store(false, Ordering::Release);
     }
 
     /// Rejects further jobs and drops the queued jobs.
     pub(super) fn close(&self) {
-        let mut queue = lock(&self.0.queue);
-        queue.closed = true;
-        let dropped = std::mem::take(&mut queue.jobs);
+        let mut queue = lock_ignoring_poison(&self.0.queue);
+        queue.is_closed = true;
+        // Drop the jobs only after releasing the lock, because dropping a job wakes its caller.
+        let jobs = std::mem::take(&mut queue.jobs);
         drop(queue);
-        drop(dropped);
+        drop(jobs);
     }
 }
 
 impl<C: Cluster> Job<C> {
     fn can_run(&self, cluster: &C) -> bool {
-        !self.sends_event || cluster.has_room_for_event()
+        !self.sends_event || cluster.has_event_capacity()
     }
 }
 
 impl<C: Cluster> Handle<C> {
-    /// Removes the next job, unless it has to wait for room in the cluster.
-    pub(super) fn pop(&self, cluster: &C) -> Option<Call<C>> {
-        let jobs = &mut lock(&self.0.queue).jobs;
+    /// Removes the next job, unless it has to wait for capacity in the cluster.
+    pub(super) fn pop_job(&self, cluster: &C) -> Option<JobFn<C>> {
+        let jobs = &mut lock_ignoring_poison(&self.0.queue).jobs;
         if jobs.front().is_some_and(|job| !job.can_run(cluster)) {
             return None;
         }
-        crate::util::queue::pop_and_shrink(jobs).map(|job| job.call)
+        crate::util::queue::pop_and_shrink(jobs).map(|job| job.closure)
     }
 
     /// Whether a job can run now.
-    pub(super) fn has_jobs(&self, cluster: &C) -> bool {
-        let jobs = &lock(&self.0.queue).jobs;
+    pub(super) fn has_runnable_job(&self, cluster: &C) -> bool {
+        let jobs = &lock_ignoring_poison(&self.0.queue).jobs;
         jobs.front().is_some_and(|job| job.can_run(cluster))
     }
 
@@ -294,11 +300,11 @@ impl<C: Cluster> Handle<C> {
 
     /// Sends a user event to every node.
     ///
-    /// While the cluster has [no room](Cluster::has_room_for_event), the event waits in the job queue, and later jobs wait
-    /// behind it. Await the reply to slow down with the cluster.
+    /// While the cluster has [no capacity](Cluster::has_event_capacity), the event waits in the job queue, and later
+    /// jobs wait behind it. Await the reply to apply this backpressure to the caller.
     ///
     /// # Errors
-    /// As for [`call`](Self::call). The reply has the cluster's result.
+    /// Fails like [`call`](Self::call). Errors from the cluster are returned through the reply.
     pub fn user_event(
         &self,
         name: impl Into<String>,

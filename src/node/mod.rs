@@ -6,22 +6,22 @@
 //! with a simulated network and clock.
 //!
 //! One invariant keeps latency low: **the event loop never sleeps on pending work.** After every call that takes `&mut self`,
-//! the owner must call [`poll_network`](Node::poll_network), [`poll_dirty`](crate::rpc::Connections::poll_dirty) and
+//! the owner must call [`poll_network`](Node::poll_network), [`poll_flush`](crate::rpc::Connections::poll_flush) and
 //! [`poll_close`](crate::rpc::Connections::poll_close) until they return `None`, and then sleep no longer than
-//! [`poll_timeout`](Node::poll_timeout) allows. [`unmoved`](Node::unmoved) checks this invariant before each wait and identifies
+//! [`poll_timeout`](Node::poll_timeout) allows. [`find_unpolled_output`](Node::find_unpolled_output) checks this invariant before each wait and identifies
 //! any output that was missed.
 
 mod exit;
 #[cfg(all(unix, feature = "serf"))]
 pub(crate) mod files;
 mod handle;
-mod keeper;
+mod persistence;
 mod server;
 
-pub use exit::{END_SIGNALS, Exit, RunError};
+pub use exit::{ExitReason, RunError, TERMINATION_SIGNALS};
 pub use handle::{Handle, HandleError, Reply};
 #[cfg(feature = "cli")]
-pub(crate) use server::exposure;
+pub(crate) use server::exposure_warning;
 pub use server::{Server, ServerError};
 
 use std::collections::VecDeque;
@@ -32,15 +32,16 @@ use log::{info, warn};
 
 use crate::cluster::{Clock, Cluster, Output};
 #[cfg(feature = "dns")]
-use crate::dns::{self, Dns};
+use crate::dns::{self, DnsServer};
 #[cfg(feature = "http")]
 use crate::http::HttpServer;
 use crate::model::{
-    Event, NetworkCommand, NetworkEvent, NodeName, Outcome, QueryEvent, QueryOutcome, no_rpc,
+    Event, NetworkCommand, NetworkEvent, NodeName, OperationOutcome, QueryEvent, QueryOutcome,
+    rpc_wrong_port_response,
 };
-use crate::rpc::Rpc;
+use crate::rpc::RpcServer;
 use crate::sessions::{
-    Body, Connections, OwnerStats, Peer, RequestId, Service, SessionId, Sessions,
+    Connections, OwnerStats, Peer, RequestId, ResponseBodyKind, Service, SessionId, Sessions,
 };
 use crate::util::address::RpcAddr;
 use crate::util::queue::pop_and_shrink;
@@ -54,36 +55,36 @@ pub const UNPOLLED_EVENTS_MAX: usize = 16 * 1024;
 pub enum NodeEvent {
     /// A cluster event.
     Event(Event),
-    /// An answer to one of the program's queries, the result of one of its operations, a report of lost events, news of the seeds, or the end of the
-    /// node. This is no [`Output::Event`].
+    /// Any cluster output other than [`Output::Event`]: a reply to one of the application's queries, the result of
+    /// one of its operations, a report of lost events, a seed status update, or the node's eviction.
     Output(Output),
     /// This many events were dropped because the application did not poll them in time.
     Dropped(u64),
     /// The node has left the cluster at the request of a client or the application. The event loop is stopping. If events may
-    /// be lost, an output with [`Outcome::LeftUnconfirmed`] comes first.
+    /// be lost, an output with [`OperationOutcome::LeftUnconfirmed`] comes first.
     Left,
     /// One of the watched signals arrived.
     Signal(i32),
     /// A local IP address was added or removed. Reported only after [`watch_addresses`](Server::watch_addresses).
     AddressesChanged,
-    /// An event from a child process, identified by the number in its [`ChildSpec`](crate::reactor::ChildSpec).
+    /// An event from a child process, identified by the ID in its [`ChildSpec`](crate::reactor::ChildSpec).
     #[cfg(unix)]
     Child(u64, crate::reactor::ChildEvent),
     /// A multicast DNS packet arrived.
     #[cfg(feature = "mdns")]
     Multicast {
-        /// The socket that received the packet.
-        via: crate::mdns::Via,
-        /// The sender.
+        /// Whether the packet arrived on the multicast group socket or the query socket.
+        via: crate::mdns::SocketKind,
+        /// The packet's source address.
         from: std::net::SocketAddr,
-        /// The packet.
+        /// The undecoded DNS message.
         payload: Vec<u8>,
     },
 }
 
 impl NodeEvent {
     /// Whether peers or clients can trigger this kind of event without limit. Such events are dropped first on overflow.
-    const fn may_be_dropped(&self) -> bool {
+    const fn is_droppable(&self) -> bool {
         match self {
             Self::Event(_) => true,
             Self::Output(output) => !matches!(
@@ -102,27 +103,29 @@ impl NodeEvent {
 pub struct Node<C> {
     cluster: C,
     pub(crate) sessions: Sessions,
-    pub(crate) rpc: Rpc,
+    pub(crate) rpc: RpcServer,
     #[cfg(feature = "http")]
     http: Option<HttpServer>,
     #[cfg(feature = "dns")]
-    dns: Option<Dns>,
+    dns: Option<DnsServer>,
     /// Events that the application has not polled yet.
-    events: VecDeque<NodeEvent>,
-    /// Whether cluster events are queued too. Many applications do not need them.
-    keeps_events: bool,
-    /// Number of queued events that the application has already had a chance to poll.
-    offered: usize,
+    app_events: VecDeque<NodeEvent>,
+    /// Whether cluster events are queued for the application too. Off by default, because many applications do not
+    /// need them.
+    queues_cluster_events: bool,
+    /// Number of queued events that have been *offered*: they were queued before the last iteration ended, so the
+    /// application has had a chance to poll them. Only newer events keep the event loop awake.
+    offered_event_count: usize,
     /// Number of events dropped since the last `Dropped` event.
-    dropped: u64,
-    /// Whether the node has left.
+    dropped_event_count: u64,
+    /// Whether the node has left the cluster gracefully.
     has_left: bool,
     /// Number of user events that no member had confirmed when the node left.
     unconfirmed_events: u64,
     /// The reason for the node's eviction, if it was evicted.
-    evicted: Option<String>,
+    eviction_reason: Option<String>,
     /// Whether a client requested the leave.
-    left_by_client: bool,
+    leave_requested_by_client: bool,
     /// The RPC address, which is reported to RPC clients that connect to the wrong port.
     pub(crate) rpc_address: Option<RpcAddr>,
 }
@@ -132,27 +135,27 @@ impl<C: Cluster> Node<C> {
     pub fn new(now: Instant, cluster: C, mut sessions: Sessions) -> Self {
         #[cfg(unix)]
         {
-            sessions.owner.resident_bytes = Some(crate::reactor::resident_bytes);
+            sessions.owner_stats.read_resident_bytes = Some(crate::reactor::resident_bytes);
         }
         let mut node = Self {
             cluster,
-            rpc: Rpc::new(Arc::clone(&sessions.log)),
+            rpc: RpcServer::new(Arc::clone(&sessions.log)),
             sessions,
             #[cfg(feature = "http")]
             http: None,
             #[cfg(feature = "dns")]
             dns: None,
-            events: VecDeque::new(),
-            keeps_events: false,
-            offered: 0,
-            dropped: 0,
+            app_events: VecDeque::new(),
+            queues_cluster_events: false,
+            offered_event_count: 0,
+            dropped_event_count: 0,
             has_left: false,
             unconfirmed_events: 0,
-            evicted: None,
-            left_by_client: false,
+            eviction_reason: None,
+            leave_requested_by_client: false,
             rpc_address: None,
         };
-        node.settle(now);
+        node.process_pending(now);
         node
     }
 
@@ -162,7 +165,7 @@ impl<C: Cluster> Node<C> {
         self.sessions.set_clock(clock);
     }
 
-    /// Returns the cluster.
+    /// Returns the cluster backend.
     pub const fn cluster(&self) -> &C {
         &self.cluster
     }
@@ -173,7 +176,7 @@ impl<C: Cluster> Node<C> {
     }
 
     /// Returns the RPC-specific client state.
-    pub const fn rpc(&self) -> &Rpc {
+    pub const fn rpc(&self) -> &RpcServer {
         &self.rpc
     }
 
@@ -185,70 +188,74 @@ impl<C: Cluster> Node<C> {
 
     /// Enables member lookups over DNS.
     #[cfg(feature = "dns")]
-    pub fn set_dns(&mut self, dns: Dns) {
+    pub fn set_dns(&mut self, dns: DnsServer) {
         self.dns = Some(dns);
     }
 
     /// Returns the `stats` values supplied by the application, for modification.
-    pub const fn owner_stats(&mut self) -> &mut OwnerStats {
-        &mut self.sessions.owner
+    pub const fn owner_stats_mut(&mut self) -> &mut OwnerStats {
+        &mut self.sessions.owner_stats
     }
 
     /// Makes [`poll_event`](Self::poll_event) also return cluster events.
     pub fn enable_events(&mut self) {
-        self.keeps_events = true;
+        self.queues_cluster_events = true;
     }
 
     /// Returns the next event for the application.
     pub fn poll_event(&mut self) -> Option<NodeEvent> {
-        if self.dropped > 0 {
-            return Some(NodeEvent::Dropped(std::mem::take(&mut self.dropped)));
+        if self.dropped_event_count > 0 {
+            return Some(NodeEvent::Dropped(std::mem::take(
+                &mut self.dropped_event_count,
+            )));
         }
-        let event = pop_and_shrink(&mut self.events);
-        self.offered = self.offered.min(self.events.len());
+        let event = pop_and_shrink(&mut self.app_events);
+        self.offered_event_count = self.offered_event_count.min(self.app_events.len());
         event
     }
 
-    /// Queues an event for the application.
-    pub fn tell(&mut self, event: NodeEvent) {
+    /// Queues an event for the application. If the queue is full, the oldest droppable event is discarded.
+    pub fn push_event(&mut self, event: NodeEvent) {
         match &event {
             NodeEvent::Left => self.has_left = true,
-            NodeEvent::Output(Output::Evicted { reason }) => self.evicted = Some(reason.clone()),
+            NodeEvent::Output(Output::Evicted { reason }) => {
+                self.eviction_reason = Some(reason.clone())
+            }
             _ => {}
         }
-        if self.events.len() >= UNPOLLED_EVENTS_MAX {
-            let oldest = self.events.iter().position(NodeEvent::may_be_dropped);
-            self.events.remove(oldest.unwrap_or_default());
-            self.offered = self.offered.saturating_sub(1);
-            self.dropped += 1;
+        if self.app_events.len() >= UNPOLLED_EVENTS_MAX {
+            let oldest_droppable = self.app_events.iter().position(NodeEvent::is_droppable);
+            self.app_events.remove(oldest_droppable.unwrap_or_default());
+            self.offered_event_count = self.offered_event_count.saturating_sub(1);
+            self.dropped_event_count += 1;
         }
-        self.events.push_back(event);
+        self.app_events.push_back(event);
     }
 
     /// Records the end of an event loop iteration, after which the application can poll the queued events.
-    fn end_turn(&mut self, took: Duration) {
-        let stats = self.owner_stats();
-        stats.turn_times.add(took);
-        stats.longest_turn = stats.longest_turn.max(took);
-        self.offered = self.events.len();
+    fn finish_iteration(&mut self, elapsed: Duration) {
+        let stats = self.owner_stats_mut();
+        stats.iteration_durations.record(elapsed);
+        stats.longest_iteration = stats.longest_iteration.max(elapsed);
+        self.offered_event_count = self.app_events.len();
     }
 
     /// Whether the node has left the cluster or been evicted, in which case the event loop must stop.
-    pub const fn has_ended(&self) -> bool {
-        self.has_left || self.evicted.is_some()
+    pub const fn has_exited(&self) -> bool {
+        self.has_left || self.eviction_reason.is_some()
     }
 
-    /// Runs `change` on the cluster, then dispatches the resulting outputs to clients and the application.
-    pub fn with_cluster<R>(&mut self, now: Instant, change: impl FnOnce(&mut C) -> R) -> R {
-        let result = change(&mut self.cluster);
-        self.settle(now);
+    /// Runs `f` on the cluster, then dispatches the resulting outputs to clients and the application.
+    pub fn with_cluster<R>(&mut self, now: Instant, f: impl FnOnce(&mut C) -> R) -> R {
+        let result = f(&mut self.cluster);
+        self.process_pending(now);
         result
     }
 
     /// Handles a network event.
     pub fn handle_network(&mut self, now: Instant, event: NetworkEvent<'_>) {
         self.cluster.handle_network(now, event);
-        self.settle(now);
+        self.process_pending(now);
     }
 
     /// Fires the timers that are due.
@@ -260,27 +267,30 @@ impl<C: Cluster> Node<C> {
         if let Some(http) = &mut self.http {
             http.handle_timeout(now, &mut self.sessions, &self.cluster);
         }
-        self.settle(now);
-        let forgotten = self.sessions.end_overdue(&mut self.cluster);
-        if !forgotten.is_empty() {
-            for output in forgotten {
+        self.process_pending(now);
+        let timeout_outputs = self.sessions.expire_overdue(&mut self.cluster);
+        if !timeout_outputs.is_empty() {
+            for output in timeout_outputs {
                 self.route_output(output);
             }
-            self.settle(now);
+            self.process_pending(now);
         }
     }
 
     /// Returns when [`handle_timeout`](Self::handle_timeout) should be called next. The time is already due if work was deferred
     /// to the next event loop iteration.
     pub fn poll_timeout(&self) -> Option<Instant> {
-        let cluster = self.cluster.poll_timeout();
-        let clients = self.sessions.poll_timeout();
-        let rpc = self.rpc.poll_timeout();
+        let cluster_deadline = self.cluster.poll_timeout();
+        let sessions_deadline = self.sessions.poll_timeout();
+        let rpc_deadline = self.rpc.poll_timeout();
         #[cfg(feature = "http")]
         let http = self.http.as_ref().and_then(HttpServer::poll_timeout);
         #[cfg(not(feature = "http"))]
         let http = None;
-        [cluster, clients, rpc, http].into_iter().flatten().min()
+        [cluster_deadline, sessions_deadline, rpc_deadline, http]
+            .into_iter()
+            .flatten()
+            .min()
     }
 
     /// Returns the cluster's next network command.
@@ -288,26 +298,27 @@ impl<C: Cluster> Node<C> {
         self.cluster.poll_network()
     }
 
-    /// Describes an output that should have been polled but is not covered by [`has_work`](Self::has_work). Any result other
+    /// Polls the cluster for an output that should already have been handled and that [`has_work`](Self::has_work)
+    /// does not cover, and describes it. The output is consumed, so use this only in assertions. Any result other
     /// than `None` indicates a bug in the node's driver.
-    pub fn unmoved(&mut self) -> Option<&'static str> {
+    pub fn find_unpolled_output(&mut self) -> Option<&'static str> {
         let output = self.cluster.poll_output();
         let output = output.map(|_| "an output of the cluster");
-        let network = self.cluster.poll_network();
-        output.or_else(|| network.map(|_| "a command for the network"))
+        let network_command = self.cluster.poll_network();
+        output.or_else(|| network_command.map(|_| "a command for the network"))
     }
 
     /// Whether work is pending, in which case the event loop must not sleep.
     pub fn has_work(&self) -> bool {
-        self.has_ready()
-            || self.rpc.has_log()
-            || self.connections().has_unsent()
-            || self.has_unseen_events()
+        self.has_deferred_work()
+            || self.rpc.has_pending_log_lines()
+            || self.connections().needs_flush()
+            || self.has_unoffered_events()
     }
 
     /// Whether there are events that the application has not had a chance to poll.
-    fn has_unseen_events(&self) -> bool {
-        self.events.len() > self.offered
+    fn has_unoffered_events(&self) -> bool {
+        self.app_events.len() > self.offered_event_count
     }
 
     /// Returns the client connections.
@@ -322,69 +333,70 @@ impl<C: Cluster> Node<C> {
 
     /// Registers a new client connection.
     pub fn accept(&mut self, now: Instant, peer: Peer, service: Service) -> SessionId {
-        let accepted = self.connections_mut().accept(now, peer, service);
-        self.settle(now);
-        accepted
+        let id = self.connections_mut().accept(now, peer, service);
+        self.process_pending(now);
+        id
     }
 
-    /// Handles bytes from a client.
-    pub fn handle_bytes(&mut self, now: Instant, id: SessionId, bytes: &[u8]) {
-        self.converse(now, id, bytes);
-        self.settle(now);
+    /// Handles bytes received from a client, executing the requests that they complete.
+    pub fn handle_client_bytes(&mut self, now: Instant, id: SessionId, bytes: &[u8]) {
+        self.process_requests(now, id, bytes);
+        self.process_pending(now);
     }
 
     /// Processes a client's requests one at a time until its time slice expires. Any remaining requests are rescheduled behind
     /// the other clients.
-    fn converse(&mut self, now: Instant, id: SessionId, bytes: &[u8]) {
+    fn process_requests(&mut self, now: Instant, id: SessionId, bytes: &[u8]) {
         let Some(service) = self.connections().service(id) else {
             return;
         };
         if self.redirect_rpc_client(id, service, bytes)
-            || self.continue_sending(now, id, service, bytes)
+            || self.resume_response(now, id, service, bytes)
         {
             return;
         }
         let Some(input) = self.connections_mut().take_input(now, id, bytes) else {
             return;
         };
-        let mut used = 0;
-        let mut share = self.sessions.client_share();
-        while self.connections().may_proceed(id) {
-            let rest = input.get(used..).unwrap_or_default();
-            let Some(length) = self.handle_part(id, service, rest) else {
+        let mut consumed = 0;
+        let mut slice = self.sessions.client_slice();
+        while self.connections().can_execute(id) {
+            let unprocessed = input.get(consumed..).unwrap_or_default();
+            let Some(request_len) = self.process_input(id, service, unprocessed) else {
                 break;
             };
-            used += length;
+            consumed += request_len;
             // Publish the event before handling the next request, so that slow subscribers are detected early in a burst.
-            if std::mem::take(&mut self.sessions.has_new_event) {
-                self.pass_on(now);
+            if std::mem::take(&mut self.sessions.has_undispatched_event) {
+                self.dispatch_outputs(now);
             }
-            self.rpc.follow_up(&mut self.sessions);
-            if share.is_over() {
+            self.rpc.after_request(&mut self.sessions);
+            if slice.is_expired() {
                 self.connections_mut().mark_ready(id);
                 break;
             }
         }
-        let elsewhere = self.request_bytes(id, service);
-        self.connections_mut().keep_rest(id, input, used, elsewhere);
+        let external_bytes = self.request_bytes(id, service);
+        self.connections_mut()
+            .buffer_unprocessed(id, input, consumed, external_bytes);
         self.rpc.enforce_memory_budget(&mut self.sessions);
     }
 
     /// Passes input to the client's protocol. Returns the number of bytes consumed, or `None` if the request is incomplete or
     /// deferred.
-    fn handle_part(&mut self, id: SessionId, service: Service, input: &[u8]) -> Option<usize> {
+    fn process_input(&mut self, id: SessionId, service: Service, input: &[u8]) -> Option<usize> {
         let (sessions, cluster) = (&mut self.sessions, &mut self.cluster);
         match service {
-            Service::Rpc => self.rpc.handle_part(sessions, cluster, id, input),
+            Service::Rpc => self.rpc.process_input(sessions, cluster, id, input),
             #[cfg(feature = "http")]
             Service::Http | Service::Metrics => {
                 let http = self.http.as_mut()?;
-                http.handle_part(sessions, cluster, id, input)
+                http.process_input(sessions, cluster, id, input)
             }
             #[cfg(feature = "dns")]
             Service::Dns => {
                 let dns = self.dns.as_mut()?;
-                dns.handle_part(sessions, cluster, id, input)
+                dns.process_input(sessions, cluster, id, input)
             }
             #[cfg(not(all(feature = "http", feature = "dns")))]
             _ => None,
@@ -394,7 +406,7 @@ impl<C: Cluster> Node<C> {
     /// Continues a client's in-progress list or stream. Returns whether there was one, in which case the client's requests must
     /// wait.
     #[cfg_attr(not(feature = "http"), expect(unused_variables))]
-    fn continue_sending(
+    fn resume_response(
         &mut self,
         now: Instant,
         id: SessionId,
@@ -402,7 +414,7 @@ impl<C: Cluster> Node<C> {
         bytes: &[u8],
     ) -> bool {
         if bytes.is_empty()
-            && let Some(asker) = self.sessions.lists.asker(id)
+            && let Some(requester) = self.sessions.member_lists.requester(id)
         {
             self.connections_mut().now = now;
             #[cfg(feature = "http")]
@@ -412,13 +424,13 @@ impl<C: Cluster> Node<C> {
                 http.send_list(&mut self.sessions, &self.cluster, id);
                 return true;
             }
-            Rpc::send_list(&mut self.sessions, &self.cluster, asker);
+            RpcServer::send_list(&mut self.sessions, &self.cluster, requester);
             return true;
         }
         #[cfg(feature = "http")]
         if service == Service::Http
             && let Some(http) = &mut self.http
-            && http.feed(&mut self.sessions, id)
+            && http.feed_stream(&mut self.sessions, id)
         {
             self.rpc.enforce_memory_budget(&mut self.sessions);
             return true;
@@ -426,7 +438,8 @@ impl<C: Cluster> Node<C> {
         false
     }
 
-    /// Returns the memory used by a client's partially received request outside its inbox, in bytes.
+    /// Returns the bytes of a partially received request that the client's protocol buffers outside the inbox. Only
+    /// HTTP does so.
     #[cfg_attr(not(feature = "http"), expect(unused_variables))]
     fn request_bytes(&self, id: SessionId, service: Service) -> usize {
         #[cfg(feature = "http")]
@@ -440,134 +453,142 @@ impl<C: Cluster> Node<C> {
 
     /// Reports the RPC address to an RPC client that has connected to the wrong port. Returns whether it did.
     fn redirect_rpc_client(&mut self, id: SessionId, service: Service, bytes: &[u8]) -> bool {
-        let here = match service {
+        let service_name = match service {
             Service::Rpc => return false,
             Service::Http => "HTTP",
             Service::Metrics => "metrics",
             Service::Dns => "DNS",
         };
-        if !self.connections().is_new(id) {
+        if !self.connections().awaits_first_request(id) {
             return false;
         }
-        let rpc = self.rpc_address.as_ref().map(ToString::to_string);
-        let rpc = rpc.unwrap_or_else(|| "rpc_addr, which is disabled".to_owned());
-        let Some(answer) = no_rpc(bytes, here, &rpc) else {
+        let rpc_address = self.rpc_address.as_ref().map(ToString::to_string);
+        let rpc_address = rpc_address.unwrap_or_else(|| "rpc_addr, which is disabled".to_owned());
+        let Some(response) = rpc_wrong_port_response(bytes, service_name, &rpc_address) else {
             return false;
         };
         // Leave closing to the client, because Serf's client can miss the response if the server closes first.
         let connections = self.connections_mut();
-        connections.append(id, |out: &mut Vec<u8>| out.extend(answer));
+        connections.append(id, |out: &mut Vec<u8>| out.extend(response));
         true
     }
 
     /// Handles a DNS query packet and returns the response, if any.
     #[cfg(feature = "dns")]
-    pub fn answer_packet(&mut self, source: dns::Source, packet: &[u8]) -> Option<Vec<u8>> {
+    pub fn handle_dns_packet(
+        &mut self,
+        source: dns::QuerySource,
+        packet: &[u8],
+    ) -> Option<Vec<u8>> {
         let dns = self.dns.as_mut()?;
-        dns.answer(packet, source, &self.cluster)
+        dns.respond(packet, source, &self.cluster)
     }
 
     /// Handles end of stream from a client.
     pub fn handle_eof(&mut self, now: Instant, id: SessionId) {
         self.connections_mut().handle_eof(now, id);
-        self.settle(now);
+        self.process_pending(now);
     }
 
     /// Handles a client disconnecting.
-    pub fn handle_gone(&mut self, now: Instant, id: SessionId) {
-        self.connections_mut().handle_gone(id);
-        self.settle(now);
+    pub fn handle_disconnect(&mut self, now: Instant, id: SessionId) {
+        self.connections_mut().handle_disconnect(id);
+        self.process_pending(now);
     }
 
     /// Resumes deferred requests, and returns whether more remain. Call this once per event loop iteration.
-    pub fn handle_ready(&mut self, now: Instant) -> bool {
-        self.continue_requests(now, true)
+    pub fn handle_deferred_requests(&mut self, now: Instant) -> bool {
+        self.resume_requests(now, true)
     }
 
-    /// Like [`handle_ready`](Self::handle_ready), but expensive requests keep waiting unless `may_take_long` is set.
-    pub(crate) fn continue_requests(&mut self, now: Instant, may_take_long: bool) -> bool {
-        self.begin_turn();
+    /// Resumes deferred requests, and returns whether more remain. Expensive requests keep waiting unless
+    /// `allow_expensive` is set.
+    pub(crate) fn resume_requests(&mut self, now: Instant, allow_expensive: bool) -> bool {
+        self.begin_iteration();
         self.rpc.report_drops(&mut self.sessions);
-        Rpc::check_cluster_capacity(&mut self.sessions, &self.cluster);
+        RpcServer::check_cluster_capacity(&mut self.sessions, &self.cluster);
         #[cfg(feature = "http")]
         if let Some(http) = &mut self.http {
-            http.wake(now, &mut self.sessions, &self.cluster);
+            http.wake_clients(now, &mut self.sessions, &self.cluster);
         }
         // Each of these clients has a backlog, so check the time slice after every client.
-        let mut share = self.sessions.clients_share();
-        for _ in 0..self.connections().ready_len() {
+        let mut slice = self.sessions.phase_slice();
+        for _ in 0..self.connections().ready_count() {
             if let Some(id) = self.rpc.poll_ready(&mut self.sessions) {
-                self.converse(now, id, &[]);
+                self.process_requests(now, id, &[]);
             }
-            if share.is_over() {
+            if slice.is_expired() {
                 break;
             }
         }
-        if may_take_long && let Some(mut share) = self.sessions.slow_share() {
-            while let Some(id) = self.sessions.poll_slow() {
-                self.converse(now, id, &[]);
-                if share.is_over() {
+        if allow_expensive && let Some(mut slice) = self.sessions.slow_queue_slice() {
+            while let Some(id) = self.sessions.poll_slow_client() {
+                self.process_requests(now, id, &[]);
+                if slice.is_expired() {
                     break;
                 }
             }
         }
-        self.settle(now);
-        self.begin_turn();
-        self.has_ready()
+        self.process_pending(now);
+        self.begin_iteration();
+        self.has_deferred_work()
     }
 
     /// Resets the per-iteration quotas.
-    const fn begin_turn(&mut self) {
-        self.sessions.begin_turn();
-        self.rpc.begin_turn();
+    const fn begin_iteration(&mut self) {
+        self.sessions.begin_iteration();
+        self.rpc.reset_fan_out_quota();
     }
 
     /// Whether any requests or streams have been deferred to the next event loop iteration.
-    pub fn has_ready(&self) -> bool {
+    pub fn has_deferred_work(&self) -> bool {
         #[cfg(feature = "http")]
         if let Some(http) = &self.http
-            && http.has_news(&self.cluster)
+            && http.has_updates(&self.cluster)
         {
             return true;
         }
-        self.sessions.has_ready()
+        self.sessions.has_queued_requests()
             || self.rpc.has_drops_to_report(&self.sessions)
-            || self.connections().awaits_cluster_capacity() && self.cluster.has_room_for_event()
+            || self.connections().awaits_cluster_capacity() && self.cluster.has_event_capacity()
     }
 
     /// Sends new log lines to monitors.
-    pub fn handle_log(&mut self, now: Instant) {
-        self.rpc.handle_log(&mut self.sessions, now);
+    pub fn forward_log_lines(&mut self, now: Instant) {
+        self.rpc.forward_log_lines(&mut self.sessions, now);
     }
 
-    /// Cleans up disconnected clients and dispatches all of the cluster's outputs.
+    /// Completes the work that any input can trigger: cleans up disconnected clients, dispatches all of the
+    /// cluster's outputs, and flushes batched events and log lines to subscribers.
     #[inline(never)]
-    fn settle(&mut self, now: Instant) {
+    fn process_pending(&mut self, now: Instant) {
         // Many clients can disconnect together, each with an operation to cancel. Any left over are handled in the next
         // iteration.
-        let mut share = self.sessions.clients_share();
-        while let Some(gone) = self.sessions.poll_gone(now, &mut self.cluster) {
-            self.rpc.remove_client(&mut self.sessions, gone);
+        let mut slice = self.sessions.phase_slice();
+        while let Some(id) = self.sessions.poll_disconnected(now, &mut self.cluster) {
+            self.rpc.remove_client(&mut self.sessions, id);
             #[cfg(feature = "http")]
             if let Some(http) = &mut self.http {
-                http.handle_gone(&mut self.sessions, gone);
+                http.handle_disconnect(&mut self.sessions, id);
             }
-            if share.is_over() {
+            if slice.is_expired() {
                 break;
             }
         }
-        self.pass_on(now);
-        self.rpc.flush_burst(&mut self.sessions, None);
-        self.rpc.handle_log(&mut self.sessions, now);
+        self.dispatch_outputs(now);
+        self.rpc.flush_batch(&mut self.sessions, None);
+        self.rpc.forward_log_lines(&mut self.sessions, now);
     }
 
     /// Dispatches the cluster's outputs. Events are published, and everything else goes to the requester.
-    fn pass_on(&mut self, now: Instant) {
+    fn dispatch_outputs(&mut self, now: Instant) {
         self.connections_mut().now = now;
         while let Some(output) = self.cluster.poll_output() {
             match output {
-                Output::Event(event) => self.publish(now, event),
-                Output::EventsLost { sender, count } => self.publish_loss(now, sender, count),
+                Output::Event(event) => self.publish_event(now, event),
+                Output::EventsLost { sender, count } => {
+                    self.publish_events_lost(now, sender, count)
+                }
                 output => self.route_output(output),
             }
         }
@@ -575,36 +596,37 @@ impl<C: Cluster> Node<C> {
 
     /// Routes an output to the client that requested it, or to the application if no client did.
     fn route_output(&mut self, mut output: Output) {
-        log_failed_addresses(&mut output);
-        let asker = self.sessions.asker(&output);
-        if let Some((asker, body)) = asker {
-            self.reply(asker, body, &output);
+        log_and_clear_join_failures(&mut output);
+        let requester = self.sessions.route_output(&output);
+        if let Some((requester, body_kind)) = requester {
+            self.send_to_requester(requester, body_kind, &output);
         }
         match output {
             Output::Completed {
-                outcome: Outcome::Left,
+                outcome: OperationOutcome::Left,
                 ..
             } => {
-                self.left_by_client |= asker.is_some();
-                self.tell(NodeEvent::Left);
+                self.leave_requested_by_client |= requester.is_some();
+                self.push_event(NodeEvent::Left);
             }
             Output::Completed {
-                outcome: Outcome::LeftUnconfirmed { events },
+                outcome: OperationOutcome::LeftUnconfirmed { events: app_events },
                 ..
             } => {
-                self.left_by_client |= asker.is_some();
-                self.unconfirmed_events = events;
-                self.tell(NodeEvent::Output(output));
-                self.tell(NodeEvent::Left);
+                self.leave_requested_by_client |= requester.is_some();
+                self.unconfirmed_events = app_events;
+                self.push_event(NodeEvent::Output(output));
+                self.push_event(NodeEvent::Left);
             }
-            output if asker.is_none() => self.tell(NodeEvent::Output(output)),
+            output if requester.is_none() => self.push_event(NodeEvent::Output(output)),
             // The output was only for the client.
             _ => {}
         }
     }
 
-    /// Publishes an event to clients and the application.
-    fn publish(&mut self, now: Instant, event: Event) {
+    /// Publishes a cluster event to clients and the application. If nobody could respond to a query, reports to its
+    /// sender that there is no handler.
+    fn publish_event(&mut self, now: Instant, event: Event) {
         info!("agent: Received event: {event}");
         self.connections_mut().counters.events += 1;
         self.rpc.publish_event(&mut self.sessions, &event);
@@ -612,8 +634,8 @@ impl<C: Cluster> Node<C> {
         if let Some(http) = &mut self.http {
             http.handle_event(now, &event);
         }
-        if self.keeps_events {
-            self.tell(NodeEvent::Event(event));
+        if self.queues_cluster_events {
+            self.push_event(NodeEvent::Event(event));
         } else if let Event::Query(query) = &event
             && !self.has_responder(query)
         {
@@ -627,36 +649,43 @@ impl<C: Cluster> Node<C> {
         self.sessions.subscriptions.has_responder(&query.name)
     }
 
-    /// Passes a report of lost events on to clients and the program.
+    /// Forwards a report of lost events to clients and the application.
     #[cfg_attr(not(feature = "http"), expect(unused_variables))]
-    pub(crate) fn publish_loss(&mut self, now: Instant, sender: NodeName, count: u64) {
-        self.rpc.publish_loss(&mut self.sessions, &sender, count);
+    pub(crate) fn publish_events_lost(&mut self, now: Instant, sender: NodeName, count: u64) {
+        self.rpc
+            .publish_events_lost(&mut self.sessions, &sender, count);
         #[cfg(feature = "http")]
         if let Some(http) = &mut self.http {
-            http.handle_loss(now, &sender, count);
+            http.handle_events_lost(now, &sender, count);
         }
-        self.tell(NodeEvent::Output(Output::EventsLost { sender, count }));
+        self.push_event(NodeEvent::Output(Output::EventsLost { sender, count }));
     }
 
     /// Sends an output to the requesting client in that client's protocol.
-    fn reply(&mut self, asker: RequestId, body: Body, output: &Output) {
+    fn send_to_requester(
+        &mut self,
+        requester: RequestId,
+        body_kind: ResponseBodyKind,
+        output: &Output,
+    ) {
         #[cfg(feature = "http")]
-        if self.connections().service(asker.session) == Some(Service::Http) {
+        if self.connections().service(requester.session) == Some(Service::Http) {
             if let Some(http) = &mut self.http {
-                http.handle_reply(&mut self.sessions, asker.session, output);
+                http.handle_output(&mut self.sessions, requester.session, output);
                 self.rpc.enforce_memory_budget(&mut self.sessions);
             }
             return;
         }
         self.rpc
-            .handle_reply(&mut self.sessions, asker, body, output);
+            .handle_output(&mut self.sessions, requester, body_kind, output);
     }
 }
 
-/// A join succeeds if it reaches any of its addresses. In that case, the failures are logged instead of returned.
-fn log_failed_addresses(output: &mut Output) {
+/// Logs and removes the per-address failures of a join that reached at least one node, so that the join is reported
+/// as a success.
+fn log_and_clear_join_failures(output: &mut Output) {
     if let Output::Completed {
-        outcome: Outcome::Joined {
+        outcome: OperationOutcome::Joined {
             count: 1..,
             failures,
         },
@@ -677,33 +706,34 @@ mod tests {
 
     #[test]
     fn unpolled_events_are_bounded_and_drops_are_reported() {
-        const TOO_MANY: u64 = 100;
+        const OVERFLOW_COUNT: u64 = 100;
         let now = Instant::now();
         let sessions = Sessions::new(now, Default::default(), Arc::default()).unwrap();
         let mut node = Node::new(now, lone_node(now, lone_config("n1")), sessions);
-        let done = |ltime| {
+        let query_done = |ltime| {
             let query = QueryId { ltime, id: 1 };
             NodeEvent::Output(Output::QueryDone { query })
         };
-        node.tell(NodeEvent::Signal(1));
-        for ltime in 1..UNPOLLED_EVENTS_MAX as u64 + TOO_MANY {
-            node.tell(done(ltime));
+        node.push_event(NodeEvent::Signal(1));
+        for ltime in 1..UNPOLLED_EVENTS_MAX as u64 + OVERFLOW_COUNT {
+            node.push_event(query_done(ltime));
         }
-        assert_eq!(node.poll_event(), Some(NodeEvent::Dropped(TOO_MANY)));
+        assert_eq!(node.poll_event(), Some(NodeEvent::Dropped(OVERFLOW_COUNT)));
         assert_eq!(node.poll_event(), Some(NodeEvent::Signal(1)));
-        let oldest = Some(done(TOO_MANY + 1));
+        let oldest_retained = Some(query_done(OVERFLOW_COUNT + 1));
         assert_eq!(
             node.poll_event(),
-            oldest,
+            oldest_retained,
             "the oldest events are dropped first"
         );
-        let rest = std::iter::from_fn(|| node.poll_event()).count();
-        assert_eq!(rest, UNPOLLED_EVENTS_MAX - 2);
+        let remaining_count = std::iter::from_fn(|| node.poll_event()).count();
+        // The signal and the oldest retained event have already been polled.
+        assert_eq!(remaining_count, UNPOLLED_EVENTS_MAX - 2);
         // The queue has capacity again.
-        node.tell(done(0));
+        node.push_event(query_done(0));
         assert_eq!(
             [node.poll_event(), node.poll_event()],
-            [Some(done(0)), None]
+            [Some(query_done(0)), None]
         );
     }
 }

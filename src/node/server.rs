@@ -1,14 +1,15 @@
 //! The event loop: drives a node over real sockets, using one mio `Poll` on one thread.
 //!
-//! [`Server::run`] runs the event loop until the server stops. An application with its own event loop calls [`Server::turn`]
-//! instead.
+//! [`Server::run`] runs the event loop until the server stops. An application with its own event loop calls
+//! [`Server::turn`] instead.
 //!
-//! Each iteration first handles input: one read from every ready client and stream, incoming packets, and a bounded number of
-//! new connections. Each class of input has its own [time slice](crate::util::work). The iteration then fires timers, resumes
-//! deferred requests, and finally dispatches outputs until none remain.
+//! Each iteration first handles input: one read from every ready client and stream, incoming packets, and a bounded
+//! number of new connections. Each class of input has its own time slice (see `util::time_slice`). The iteration
+//! then fires timers, resumes deferred requests, and finally dispatches outputs until none remain.
 //!
-//! As a result, the responses to a burst of requests go out in a single write, and an iteration takes no longer than the sum of
-//! its time slices. The event loop never sleeps on pending work: if a time slice expired, the next poll uses a zero timeout.
+//! As a result, the responses to a burst of requests go out in a single write, and an iteration takes no longer than
+//! the sum of its time slices. The event loop never sleeps on pending work: if a time slice expired, the next poll
+//! uses a zero timeout.
 
 mod turn;
 
@@ -24,12 +25,12 @@ use mio::{Events, Poll, Token, Waker};
 
 use self::turn::CLOCK;
 #[cfg(all(unix, feature = "serf"))]
-use super::files::Files;
-use super::keeper::FileKeeper;
-use super::{Exit, Handle, Node, NodeEvent, RunError};
+use super::files::NodeFiles;
+use super::persistence::Persistence;
+use super::{ExitReason, Handle, Node, NodeEvent, RunError};
 use crate::cluster::Cluster;
 #[cfg(feature = "dns")]
-use crate::dns::Dns;
+use crate::dns::DnsServer;
 #[cfg(feature = "http")]
 use crate::http::{self, HttpServer};
 #[cfg(feature = "serf")]
@@ -37,13 +38,13 @@ use crate::model::JoinAddress;
 use crate::model::{InvalidField, Operation};
 #[cfg(unix)]
 use crate::reactor::ChildSpec;
-#[cfg(unix)]
-use crate::reactor::children::Children;
-use crate::reactor::clients::ClientSockets;
-use crate::reactor::network::Network;
-use crate::reactor::socket::PacketSocket;
 #[cfg(target_os = "linux")]
-use crate::reactor::watch::AddressWatch;
+use crate::reactor::address_watch::AddressWatch;
+#[cfg(unix)]
+use crate::reactor::children::ChildProcesses;
+use crate::reactor::clients::ClientSockets;
+use crate::reactor::network::NetworkDriver;
+use crate::reactor::socket::PacketSocket;
 use crate::reactor::{GossipPort, ListenError, Listener, Signals};
 #[cfg(feature = "serf")]
 use crate::reactor::{bind, system_random};
@@ -54,29 +55,30 @@ use crate::sessions::{Service, Sessions};
 use crate::util::address::RpcAddr;
 use crate::util::log_ring::LogRing;
 
-const WAKER: Token = Token(0);
-const SIGNALS: Token = Token(1);
-const PACKETS: Token = Token(2);
-const STREAMS: Token = Token(3);
-const ADDRESSES: Token = Token(4);
-const QUESTIONS: Token = Token(5);
-/// Token ranges: clients start here, listeners at 2^28, child pipes at 2^29 and gossip streams at 2^30. Multicast DNS uses the
-/// end of the child pipe range.
-const FIRST_CLIENT: usize = 6;
-const FIRST_LISTENER: usize = 1 << 28;
-const FIRST_CHILD: usize = 1 << 29;
+const WAKER_TOKEN: Token = Token(0);
+const SIGNALS_TOKEN: Token = Token(1);
+const GOSSIP_UDP_TOKEN: Token = Token(2);
+const GOSSIP_TCP_TOKEN: Token = Token(3);
+const ADDRESS_WATCH_TOKEN: Token = Token(4);
+const DNS_UDP_TOKEN: Token = Token(5);
+/// The start of the first range of poll tokens. Clients start here, listeners at 2^28, child pipes at 2^29 and
+/// gossip streams at 2^30. Multicast DNS uses the end of the child pipe range.
+const FIRST_CLIENT_TOKEN: usize = 6;
+const FIRST_LISTENER_TOKEN: usize = 1 << 28;
+const FIRST_CHILD_TOKEN: usize = 1 << 29;
 #[cfg(feature = "mdns")]
-const FIRST_MULTICAST: usize = FIRST_STREAM - crate::reactor::MulticastPort::TOKENS;
-const FIRST_STREAM: usize = 1 << 30;
+const FIRST_MULTICAST_TOKEN: usize =
+    FIRST_STREAM_TOKEN - crate::reactor::MulticastPort::TOKEN_COUNT;
+const FIRST_STREAM_TOKEN: usize = 1 << 30;
 /// Maximum number of readiness events per poll.
-const EVENTS_MAX: usize = 1024;
+const POLL_EVENTS_MAX: usize = 1024;
 /// Size of the shared read buffer, which also limits the bytes read from a client per event loop iteration.
-const SCRATCH_BYTES: usize = 64 * 1024;
+const READ_BUFFER_BYTES: usize = 64 * 1024;
 /// How long clients have to read their remaining output when the server stops.
-const LAST_BYTES_TIMEOUT: Duration = Duration::from_secs(1);
+const SHUTDOWN_FLUSH_TIMEOUT: Duration = Duration::from_secs(1);
 /// How long to wait for a client that requested a leave to close its connection. Serf's CLI can miss the response if the
 /// connection closes immediately after it.
-const PARTING_TIMEOUT: Duration = Duration::from_millis(50);
+const SHUTDOWN_LINGER_TIMEOUT: Duration = Duration::from_millis(50);
 
 /// An error from creating a server.
 #[derive(Debug, thiserror::Error)]
@@ -90,7 +92,7 @@ pub enum ServerError {
     Config(#[from] InvalidField),
     /// The operating system could not create the event loop's resources.
     #[error("failed to set up the event loop: {0}")]
-    Loop(#[from] io::Error),
+    EventLoop(#[from] io::Error),
     /// The gossip port could not be opened.
     #[error("cannot listen for gossip on {addr}: {source}")]
     Gossip {
@@ -113,12 +115,12 @@ pub enum ServerError {
 enum ShutdownState {
     Serving,
     /// No longer accepting clients, and flushing output to the connected clients.
-    Stopping {
-        until: Instant,
+    Flushing {
+        deadline: Instant,
     },
     /// All output has been sent. The remaining clients have until the deadline to close their connections.
-    Parting {
-        until: Instant,
+    Lingering {
+        deadline: Instant,
     },
     Stopped,
 }
@@ -147,31 +149,36 @@ enum ShutdownState {
 /// ```
 pub struct Server<C> {
     poll: Poll,
-    events: Events,
-    /// Whether the last poll filled `events`, in which case more may be pending.
-    more_events: bool,
-    /// Boxed because moving such a large value would use as much stack space, which then stays resident.
+    poll_events: Events,
+    /// Whether the last poll filled the event buffer, in which case more readiness events may be pending.
+    has_more_poll_events: bool,
+    /// The node is boxed because it is large: moving it by value would touch that much stack, and those pages would
+    /// stay resident.
     node: Box<Node<C>>,
-    files: Option<Box<dyn FileKeeper<C>>>,
+    /// Writes the cluster's files, or `None` if the cluster does not persist any state.
+    persistence: Option<Box<dyn Persistence<C>>>,
     log: Arc<LogRing>,
     listeners: Vec<(Listener, Service)>,
-    clients: ClientSockets,
-    network: Network,
+    client_sockets: ClientSockets,
+    network: NetworkDriver,
     #[cfg(unix)]
-    children: Children,
+    children: ChildProcesses,
     #[cfg(feature = "mdns")]
     multicast: Option<crate::reactor::MulticastPort>,
     /// The UDP socket of the DNS server.
-    questions: Option<PacketSocket>,
+    dns_socket: Option<PacketSocket>,
     signals: Option<Signals>,
     #[cfg(target_os = "linux")]
-    addresses: Option<AddressWatch>,
+    address_watch: Option<AddressWatch>,
     waker: Arc<Waker>,
     handle: Handle<C>,
-    /// Whether jobs were served before clients the last time that both waited to send an event.
-    jobs_go_first: bool,
-    scratch: Vec<u8>,
-    life: ShutdownState,
+    /// Whether jobs from a [`Handle`] go before clients when both are waiting to send an event. This alternates, so
+    /// that neither starves.
+    jobs_have_priority: bool,
+    /// The buffer that all socket and pipe reads share.
+    read_buffer: Vec<u8>,
+    shutdown_state: ShutdownState,
+    /// Whether the application is holding off the final shutdown. See [`defer_stop`](Self::defer_stop).
     is_stop_deferred: bool,
 }
 
@@ -186,20 +193,26 @@ impl Server<Serf> {
     ///
     /// # Errors
     /// Returns [`ServerError::Gossip`], [`ServerError::Snapshot`], [`ServerError::Serf`], or any error from [`new`](Self::new).
-    pub fn serf(mut config: SerfConfig, rpc: rpc::Config) -> Result<Self, ServerError> {
+    pub fn serf(mut config: SerfConfig, rpc_config: rpc::Config) -> Result<Self, ServerError> {
         let addr = config.advertise;
-        let failed = |source| ServerError::Gossip { addr, source };
-        let port = GossipPort::bind(addr).map_err(failed)?;
-        config.advertise.set_port(port.local_addr().port());
+        let gossip_error = |source| ServerError::Gossip { addr, source };
+        let gossip_port = GossipPort::bind(addr).map_err(gossip_error)?;
+        config.advertise.set_port(gossip_port.local_addr().port());
         if addr.ip().is_unspecified() {
-            let own = bind::outward_ip(addr.ip()).map_err(failed)?;
-            config.advertise.set_ip(own);
+            let outbound_ip = bind::default_route_ip(addr.ip()).map_err(gossip_error)?;
+            config.advertise.set_ip(outbound_ip);
         }
         for seed in &config.gossip.seeds {
             JoinAddress::parse(seed, config.advertise.port())
                 .map_err(|error| InvalidField::new("seeds", error.reason().to_string()))?;
         }
-        Self::at_port(port, config, AfterLeave::StayAway, rpc, Arc::default())
+        Self::serf_with_port(
+            gossip_port,
+            config,
+            AfterLeave::StayAway,
+            rpc_config,
+            Arc::default(),
+        )
     }
 
     /// Creates a node that gossips on an already bound port and advertises the configured address. The node recovers its state
@@ -207,16 +220,16 @@ impl Server<Serf> {
     ///
     /// # Errors
     /// Returns [`ServerError::Snapshot`], [`ServerError::Serf`], or any error from [`new`](Self::new).
-    pub(crate) fn at_port(
-        port: GossipPort,
+    pub(crate) fn serf_with_port(
+        gossip_port: GossipPort,
         mut config: SerfConfig,
         after_leave: AfterLeave,
-        rpc: rpc::Config,
+        rpc_config: rpc::Config,
         log: Arc<LogRing>,
     ) -> Result<Self, ServerError> {
         let now = Instant::now();
         if !cfg!(unix)
-            && let Some(field) = config.file_field()
+            && let Some(field) = config.first_configured_file_field()
         {
             return Err(
                 InvalidField::new(field, "files are not supported on this platform").into(),
@@ -224,8 +237,8 @@ impl Server<Serf> {
         }
         #[cfg(unix)]
         config
-            .machine_age
-            .get_or_insert_with(crate::reactor::machine_time);
+            .host_uptime
+            .get_or_insert_with(crate::reactor::system_uptime);
         let wall_clock = std::time::UNIX_EPOCH.elapsed().ok();
         config.wall_clock = config.wall_clock.or(wall_clock);
         #[cfg(unix)]
@@ -234,14 +247,14 @@ impl Server<Serf> {
             .get_or_insert(crate::reactor::suspended_time);
         #[cfg(unix)]
         let mut files =
-            Files::open(now, &mut config, after_leave).map_err(ServerError::Snapshot)?;
-        let mut server = Self::new(rpc, Serf::new(now, config, system_random())?, log)?;
+            NodeFiles::open(now, &mut config, after_leave).map_err(ServerError::Snapshot)?;
+        let mut server = Self::new(rpc_config, Serf::new(now, config, system_random())?, log)?;
         #[cfg(unix)]
         {
             files.set_waker(Arc::clone(&server.waker));
-            server.files = Some(Box::new(files));
+            server.persistence = Some(Box::new(files));
         }
-        server.open_gossip_port(port)?;
+        server.open_gossip_port(gossip_port)?;
         Ok(server)
     }
 }
@@ -250,10 +263,10 @@ impl<C: Cluster> Server<C> {
     /// Creates a server for `cluster`, with no listeners. Monitors stream lines from `log`.
     ///
     /// # Errors
-    /// Returns [`ServerError::Loop`] if the event loop cannot be set up, or [`ServerError::Config`] if `config` is invalid.
+    /// Returns [`ServerError::EventLoop`] if the event loop cannot be set up, or [`ServerError::Config`] if `config` is invalid.
     pub fn new(config: rpc::Config, cluster: C, log: Arc<LogRing>) -> Result<Self, ServerError> {
         let poll = Poll::new()?;
-        let waker = Arc::new(Waker::new(poll.registry(), WAKER)?);
+        let waker = Arc::new(Waker::new(poll.registry(), WAKER_TOKEN)?);
         let now = Instant::now();
         let sessions = Sessions::new(now, config, Arc::clone(&log))?;
         let mut node = Box::new(Node::new(now, cluster, sessions));
@@ -263,27 +276,27 @@ impl<C: Cluster> Server<C> {
         log.set_waker(Box::new(move || drop(log_waker.wake())));
         Ok(Self {
             poll,
-            events: Events::with_capacity(EVENTS_MAX),
-            more_events: false,
+            poll_events: Events::with_capacity(POLL_EVENTS_MAX),
+            has_more_poll_events: false,
             node,
-            files: None,
+            persistence: None,
             log,
             listeners: Vec::new(),
-            clients: ClientSockets::new(FIRST_CLIENT),
-            network: Network::new(Arc::clone(&waker), FIRST_STREAM),
+            client_sockets: ClientSockets::new(FIRST_CLIENT_TOKEN),
+            network: NetworkDriver::new(Arc::clone(&waker), FIRST_STREAM_TOKEN),
             #[cfg(unix)]
-            children: Children::new(Arc::clone(&waker), FIRST_CHILD),
+            children: ChildProcesses::new(Arc::clone(&waker), FIRST_CHILD_TOKEN),
             #[cfg(feature = "mdns")]
             multicast: None,
-            questions: None,
+            dns_socket: None,
             signals: None,
             #[cfg(target_os = "linux")]
-            addresses: None,
+            address_watch: None,
             handle: Handle::new(Arc::clone(&waker)),
-            jobs_go_first: false,
+            jobs_have_priority: false,
             waker,
-            scratch: vec![0; SCRATCH_BYTES],
-            life: ShutdownState::Serving,
+            read_buffer: vec![0; READ_BUFFER_BYTES],
+            shutdown_state: ShutdownState::Serving,
             is_stop_deferred: false,
         })
     }
@@ -307,32 +320,36 @@ impl<C: Cluster> Server<C> {
         service: Service,
         address: &RpcAddr,
     ) -> Result<RpcAddr, ServerError> {
-        let token = Token(FIRST_LISTENER + self.listeners.len());
+        let token = Token(FIRST_LISTENER_TOKEN + self.listeners.len());
         let mut listener = Listener::open(address)?;
-        let registered = listener.register(self.poll.registry(), token);
-        registered.map_err(|error| ListenError::new(address.clone(), error))?;
-        let local = listener.local_address();
-        if let Some(warning) = exposure(service, &local, self.node.sessions().has_auth_key()) {
-            let part = if service == Service::Dns {
+        let register_result = listener.register(self.poll.registry(), token);
+        register_result.map_err(|error| ListenError::new(address.clone(), error))?;
+        let local_address = listener.local_address();
+        if let Some(warning) = exposure_warning(
+            service,
+            &local_address,
+            self.node.sessions().requires_auth(),
+        ) {
+            let log_component = if service == Service::Dns {
                 "dns"
             } else {
                 "ipc"
             };
-            warn!("agent.{part}: {warning}");
+            warn!("agent.{log_component}: {warning}");
         }
         #[cfg(feature = "dns")]
         if service == Service::Dns
-            && let RpcAddr::Tcp(bound) = &local
+            && let RpcAddr::Tcp(bound_address) = &local_address
         {
-            let mut questions = PacketSocket::open(bound)?;
-            questions.register(self.poll.registry(), QUESTIONS)?;
-            self.questions = Some(questions);
+            let mut dns_socket = PacketSocket::open(bound_address)?;
+            dns_socket.register(self.poll.registry(), DNS_UDP_TOKEN)?;
+            self.dns_socket = Some(dns_socket);
         }
         if service == Service::Rpc {
-            self.node.rpc_address = Some(local.clone());
+            self.node.rpc_address = Some(local_address.clone());
         }
         self.listeners.push((listener, service));
-        Ok(local)
+        Ok(local_address)
     }
 
     /// Serves the HTTP API on the addresses passed to [`listen_for`](Self::listen_for).
@@ -347,7 +364,7 @@ impl<C: Cluster> Server<C> {
 
     /// Serves member lookups over DNS on the address passed to [`listen_for`](Self::listen_for).
     #[cfg(feature = "dns")]
-    pub fn serve_dns(&mut self, dns: Dns) {
+    pub fn serve_dns(&mut self, dns: DnsServer) {
         self.node.set_dns(dns);
     }
 
@@ -356,7 +373,7 @@ impl<C: Cluster> Server<C> {
     /// # Errors
     /// Fails if the sockets cannot be registered with the poller.
     pub fn open_gossip_port(&mut self, mut port: GossipPort) -> io::Result<()> {
-        port.register(self.poll.registry(), PACKETS, STREAMS)?;
+        port.register(self.poll.registry(), GOSSIP_UDP_TOKEN, GOSSIP_TCP_TOKEN)?;
         self.network.port = Some(port);
         Ok(())
     }
@@ -367,12 +384,12 @@ impl<C: Cluster> Server<C> {
     /// Fails if the sockets cannot be registered with the poller.
     #[cfg(feature = "mdns")]
     pub fn open_multicast(&mut self, mut port: crate::reactor::MulticastPort) -> io::Result<()> {
-        port.register(self.poll.registry(), FIRST_MULTICAST)?;
+        port.register(self.poll.registry(), FIRST_MULTICAST_TOKEN)?;
         self.multicast = Some(port);
         Ok(())
     }
 
-    /// The first TCP address on which the server listens.
+    /// Returns the first TCP address on which the server listens.
     pub fn local_addr(&self) -> Option<SocketAddr> {
         self.listeners
             .iter()
@@ -391,7 +408,7 @@ impl<C: Cluster> Server<C> {
         let mut source = Signals::new(signals)?;
         self.poll
             .registry()
-            .register(&mut source, SIGNALS, mio::Interest::READABLE)?;
+            .register(&mut source, SIGNALS_TOKEN, mio::Interest::READABLE)?;
         self.signals = Some(source);
         Ok(())
     }
@@ -403,7 +420,10 @@ impl<C: Cluster> Server<C> {
     pub fn watch_addresses(&mut self) -> io::Result<()> {
         #[cfg(target_os = "linux")]
         {
-            self.addresses = Some(AddressWatch::open(self.poll.registry(), ADDRESSES)?);
+            self.address_watch = Some(AddressWatch::open(
+                self.poll.registry(),
+                ADDRESS_WATCH_TOKEN,
+            )?);
             Ok(())
         }
         #[cfg(not(target_os = "linux"))]
@@ -435,11 +455,11 @@ impl<C: Cluster> Server<C> {
         &mut self.node
     }
 
-    /// Runs `change` on the cluster. Any resulting output is sent at the start of the next [`turn`](Self::turn), for which
-    /// [`poll_timeout`](Self::poll_timeout) returns zero.
-    pub fn with_cluster<R>(&mut self, change: impl FnOnce(&mut C, Instant) -> R) -> R {
+    /// Runs `f` on the cluster. Any resulting output is sent at the start of the next [`turn`](Self::turn), for
+    /// which [`poll_timeout`](Self::poll_timeout) returns zero.
+    pub fn with_cluster<R>(&mut self, f: impl FnOnce(&mut C, Instant) -> R) -> R {
         let now = Instant::now();
-        self.node.with_cluster(now, |cluster| change(cluster, now))
+        self.node.with_cluster(now, |cluster| f(cluster, now))
     }
 
     /// Makes [`poll_event`](Self::poll_event) also return cluster events.
@@ -458,10 +478,10 @@ impl<C: Cluster> Server<C> {
         self.children.start(self.poll.registry(), spec);
     }
 
-    /// Sends a signal to the process group of the child with the given number.
+    /// Sends a signal to the process group of the child with the given ID.
     #[cfg(unix)]
-    pub fn signal_child(&mut self, number: u64, signal: i32) {
-        self.children.signal(number, signal);
+    pub fn signal_child(&mut self, child_id: u64, signal: i32) {
+        self.children.signal(child_id, signal);
     }
 
     /// Sends a multicast DNS packet.
@@ -480,30 +500,30 @@ impl<C: Cluster> Server<C> {
     /// Starts shutting down: the server stops accepting clients, flushes pending output, and then closes all connections. This
     /// is idempotent.
     pub fn stop(&mut self) {
-        if self.life == ShutdownState::Serving {
+        if self.shutdown_state == ShutdownState::Serving {
             self.listeners.clear();
             let now = Instant::now();
             self.node.with_cluster(now, |cluster| cluster.shutdown(now));
-            self.life = ShutdownState::Stopping {
-                until: now + LAST_BYTES_TIMEOUT,
+            self.shutdown_state = ShutdownState::Flushing {
+                deadline: now + SHUTDOWN_FLUSH_TIMEOUT,
             };
         }
     }
 
-    /// Keeps the loop running after [`stop`](Self::stop) or a leave for as long as this is set, so that the owner can finish its
-    /// own work, such as child processes.
+    /// While set, keeps the event loop running after [`stop`](Self::stop) or a leave, so that the application can
+    /// finish its own work, such as waiting for child processes.
     pub const fn defer_stop(&mut self, is_deferred: bool) {
         self.is_stop_deferred = is_deferred;
     }
 
     /// Whether the server has begun to stop, or has stopped.
     pub fn is_stopping(&self) -> bool {
-        self.life != ShutdownState::Serving
+        self.shutdown_state != ShutdownState::Serving
     }
 
     /// Whether the server has stopped, after which [`turn`](Self::turn) does nothing.
     pub fn is_stopped(&self) -> bool {
-        self.life == ShutdownState::Stopped
+        self.shutdown_state == ShutdownState::Stopped
     }
 
     /// Runs one event loop iteration: completes any pending work, waits up to `timeout` for I/O events, and handles them. A wait
@@ -517,13 +537,13 @@ impl<C: Cluster> Server<C> {
         }
         let now = Instant::now();
         self.drain_outputs(now);
-        self.wait(timeout)?;
+        self.wait_for_events(timeout)?;
         let now = Instant::now();
-        self.take_in(now);
+        self.process_input(now);
         self.drain_outputs(now);
         self.advance_shutdown(now);
-        self.node.end_turn(now.elapsed());
-        match &self.node.evicted {
+        self.node.finish_iteration(now.elapsed());
+        match &self.node.eviction_reason {
             Some(reason) if self.is_stopped() => Err(RunError::Evicted(reason.clone())),
             _ => Ok(()),
         }
@@ -536,15 +556,15 @@ impl<C: Cluster> Server<C> {
     ///
     /// # Errors
     /// Fails like [`turn`](Self::turn).
-    pub fn run(&mut self) -> Result<Exit, RunError> {
-        let mut leaves = false;
+    pub fn run(&mut self) -> Result<ExitReason, RunError> {
+        let mut is_leaving = false;
         while !self.is_stopped() {
             self.turn(None)?;
             while let Some(event) = self.poll_event() {
                 if !matches!(event, NodeEvent::Signal(_)) {
                     continue;
                 }
-                if std::mem::replace(&mut leaves, true) {
+                if std::mem::replace(&mut is_leaving, true) {
                     self.stop();
                 } else {
                     self.leave();
@@ -552,9 +572,11 @@ impl<C: Cluster> Server<C> {
             }
         }
         Ok(match self.node.unconfirmed_events {
-            _ if !self.node.has_left => Exit::Stopped,
-            0 => Exit::Left,
-            events => Exit::LeftUnconfirmed { events },
+            _ if !self.node.has_left => ExitReason::Stopped,
+            0 => ExitReason::Left,
+            poll_events => ExitReason::LeftUnconfirmed {
+                events: poll_events,
+            },
         })
     }
 
@@ -564,38 +586,45 @@ impl<C: Cluster> Server<C> {
         if self.has_work(now) {
             return Some(Duration::ZERO);
         }
-        let stopping = match self.life {
-            ShutdownState::Stopping { .. } if self.is_stop_deferred => None,
-            ShutdownState::Stopping { until } | ShutdownState::Parting { until } => Some(until),
+        let shutdown_deadline = match self.shutdown_state {
+            ShutdownState::Flushing { .. } if self.is_stop_deferred => None,
+            ShutdownState::Flushing { deadline } | ShutdownState::Lingering { deadline } => {
+                Some(deadline)
+            }
             ShutdownState::Serving | ShutdownState::Stopped => None,
         };
-        let rests = self.listeners.iter();
-        let rests = rests.filter_map(|(listener, _)| listener.accept_backoff_deadline());
-        let due = rests
-            .chain(stopping)
+        let backoff_deadlines = self.listeners.iter();
+        let backoff_deadlines =
+            backoff_deadlines.filter_map(|(listener, _)| listener.accept_backoff_deadline());
+        let deadline = backoff_deadlines
+            .chain(shutdown_deadline)
             .chain(self.network.poll_timeout())
             .chain(self.node.poll_timeout());
-        let due = due.min();
-        due.map(|due| due.saturating_duration_since(now))
+        let deadline = deadline.min();
+        deadline.map(|deadline| deadline.saturating_duration_since(now))
     }
 }
 
-/// Returns a warning if listening on `local` exposes a service to other hosts without authentication.
-pub(crate) fn exposure(service: Service, local: &RpcAddr, has_auth_key: bool) -> Option<String> {
-    let name = match service {
-        _ if local.is_local() => return None,
+/// Returns a warning if listening on `local_address` exposes a service to other hosts without authentication.
+pub(crate) fn exposure_warning(
+    service: Service,
+    local_address: &RpcAddr,
+    requires_auth: bool,
+) -> Option<String> {
+    let service_name = match service {
+        _ if local_address.is_local() => return None,
         Service::Dns => {
             return Some(format!(
-                "DNS is listening on {local}; anyone who can connect can read the names, addresses and tags of all members"
+                "DNS is listening on {local_address}; anyone who can connect can read the names, addresses and tags of all members"
             ));
         }
         Service::Rpc => "RPC",
         Service::Http => "HTTP",
         Service::Metrics => return None,
     };
-    (!has_auth_key).then(|| {
+    (!requires_auth).then(|| {
         format!(
-            "{name} is listening on {local} without an auth token and is reachable from other hosts; set rpc_auth"
+            "{service_name} is listening on {local_address} without an auth token and is reachable from other hosts; set rpc_auth"
         )
     })
 }

@@ -2,7 +2,7 @@
 //!
 //! As in Go, a wildcard (`0.0.0.0`, `::` or an empty host) binds an IPv6 socket that also accepts IPv4. If the system lacks IPv6
 //! or dual-stack support, an IPv4 socket is used instead. On a dual-stack socket, IPv4 peers have IPv4-mapped addresses
-//! (`::ffff:10.0.0.1`): [`unmapped`] converts source addresses and [`mapped`] converts destination addresses.
+//! (`::ffff:10.0.0.1`): [`unmap_ipv4`] converts source addresses and [`map_ipv4`] converts destination addresses.
 
 use std::io;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
@@ -14,53 +14,59 @@ use socket2::{Domain, Socket, Type};
 use crate::util::address::RpcAddr;
 
 /// Listen backlog, equal to Linux's default limit.
-const BACKLOG: i32 = 4096;
+const LISTEN_BACKLOG: i32 = 4096;
 
 /// Binds a TCP listener to `addr`.
-pub(crate) fn tcp_listener(addr: SocketAddr) -> io::Result<TcpListener> {
+pub(crate) fn bind_tcp_listener(addr: SocketAddr) -> io::Result<TcpListener> {
     let socket = bind(addr, Type::STREAM)?;
-    socket.listen(BACKLOG)?;
+    socket.listen(LISTEN_BACKLOG)?;
     Ok(TcpListener::from_std(socket.into()))
 }
 
 /// Binds a UDP socket to `addr`.
-pub(crate) fn udp_socket(addr: SocketAddr) -> io::Result<UdpSocket> {
+pub(crate) fn bind_udp_socket(addr: SocketAddr) -> io::Result<UdpSocket> {
     let socket = bind(addr, Type::DGRAM)?;
     Ok(UdpSocket::from_std(socket.into()))
 }
 
-/// Returns the source address of the default route, in the same address family as `any`.
+/// Returns the source address of the default route, in the same address family as `wildcard`.
 #[cfg(feature = "serf")]
-pub(crate) fn outward_ip(any: IpAddr) -> io::Result<IpAddr> {
+pub(crate) fn default_route_ip(wildcard: IpAddr) -> io::Result<IpAddr> {
     // These addresses are reserved for documentation, so only a default route matches them.
-    let far = match any {
+    let probe_destination = match wildcard {
         IpAddr::V4(_) => [192, 0, 2, 1].into(),
         IpAddr::V6(_) => [0x2001, 0xdb8, 0, 0, 0, 0, 0, 1].into(),
     };
-    source_ip(any, far)
+    source_ip(wildcard, probe_destination)
 }
 
 /// Returns the source address that the host uses to reach `to`. Connecting a UDP socket sends no packets.
 #[cfg(feature = "serf")]
-pub(crate) fn source_ip(any: IpAddr, to: IpAddr) -> io::Result<IpAddr> {
-    let socket = std::net::UdpSocket::bind((any, 0))?;
+pub(crate) fn source_ip(wildcard: IpAddr, to: IpAddr) -> io::Result<IpAddr> {
+    let socket = std::net::UdpSocket::bind((wildcard, 0))?;
+    // The port does not affect routing. Port 9 is the discard service.
     socket.connect((to, 9))?;
     socket.local_addr().map(|addr| addr.ip())
 }
 
-fn bind(addr: SocketAddr, kind: Type) -> io::Result<Socket> {
-    let canonical = unmapped(addr);
+/// Binds a socket to `addr`. A wildcard is bound dual-stack, falling back to IPv4 if the system lacks IPv6.
+fn bind(addr: SocketAddr, socket_type: Type) -> io::Result<Socket> {
+    let canonical = unmap_ipv4(addr);
     if !canonical.ip().is_unspecified() {
         // A link-local address needs its zone, which only the original address preserves.
-        let exact = if canonical.is_ipv4() { canonical } else { addr };
-        return bind_exactly(exact, kind, None);
+        let exact_addr = if canonical.is_ipv4() { canonical } else { addr };
+        return bind_exact(exact_addr, socket_type, None);
     }
     let port = addr.port();
-    match bind_exactly((Ipv6Addr::UNSPECIFIED, port).into(), kind, Some(false)) {
+    match bind_exact(
+        (Ipv6Addr::UNSPECIFIED, port).into(),
+        socket_type,
+        Some(false),
+    ) {
         Err(error) if lacks_ipv6(&error) => {
-            bind_exactly((Ipv4Addr::UNSPECIFIED, port).into(), kind, None)
+            bind_exact((Ipv4Addr::UNSPECIFIED, port).into(), socket_type, None)
         }
-        bound => bound,
+        result => result,
     }
 }
 
@@ -78,15 +84,15 @@ fn lacks_ipv6(error: &io::Error) -> bool {
     )
 }
 
-fn bind_exactly(addr: SocketAddr, kind: Type, ipv6_only: Option<bool>) -> io::Result<Socket> {
-    let socket = Socket::new(Domain::for_address(addr), kind, None)?;
+fn bind_exact(addr: SocketAddr, socket_type: Type, ipv6_only: Option<bool>) -> io::Result<Socket> {
+    let socket = Socket::new(Domain::for_address(addr), socket_type, None)?;
     socket.set_nonblocking(true)?;
-    if let Some(only) = ipv6_only {
-        socket.set_only_v6(only)?;
+    if let Some(only_v6) = ipv6_only {
+        socket.set_only_v6(only_v6)?;
     }
     // Allow a restarted agent to bind while old connections linger in TIME_WAIT. Windows allows this by default, and there
     // `SO_REUSEADDR` would let two agents share a port.
-    if cfg!(unix) && kind == Type::STREAM {
+    if cfg!(unix) && socket_type == Type::STREAM {
         socket.set_reuse_address(true)?;
     }
     socket.bind(&addr.into())?;
@@ -94,16 +100,16 @@ fn bind_exactly(addr: SocketAddr, kind: Type, ipv6_only: Option<bool>) -> io::Re
 }
 
 /// Returns the bound address in the requested address family, which hides the IPv6 address of a dual-stack wildcard.
-pub(crate) fn bound_as(asked: SocketAddr, bound: SocketAddr) -> SocketAddr {
-    if unmapped(asked).ip().is_unspecified() {
-        SocketAddr::new(asked.ip().to_canonical(), bound.port())
+pub(crate) fn reported_address(requested: SocketAddr, bound: SocketAddr) -> SocketAddr {
+    if unmap_ipv4(requested).ip().is_unspecified() {
+        SocketAddr::new(requested.ip().to_canonical(), bound.port())
     } else {
         bound
     }
 }
 
 /// Converts an IPv4-mapped IPv6 address to plain IPv4.
-pub(crate) fn unmapped(addr: SocketAddr) -> SocketAddr {
+pub(crate) fn unmap_ipv4(addr: SocketAddr) -> SocketAddr {
     match addr.ip().to_canonical() {
         IpAddr::V4(ip) => (ip, addr.port()).into(),
         IpAddr::V6(_) => addr,
@@ -111,7 +117,7 @@ pub(crate) fn unmapped(addr: SocketAddr) -> SocketAddr {
 }
 
 /// Converts an IPv4 address to its IPv4-mapped form, for use with an IPv6 socket.
-pub(crate) fn mapped(addr: SocketAddr) -> SocketAddr {
+pub(crate) fn map_ipv4(addr: SocketAddr) -> SocketAddr {
     match addr {
         SocketAddr::V4(v4) => (v4.ip().to_ipv6_mapped(), v4.port()).into(),
         SocketAddr::V6(_) => addr,
@@ -139,24 +145,30 @@ pub(crate) fn with_zone(addr: SocketAddr, zone: u32) -> SocketAddr {
 
 /// Maximum number of local addresses listed in an error message.
 #[cfg(feature = "cli")]
-const NAMED_MAX: usize = 16;
+const LISTED_ADDRESSES_MAX: usize = 16;
 /// By default, only root may bind ports below this number.
-const PRIVILEGED_BELOW: u16 = 1024;
+const FIRST_UNPRIVILEGED_PORT: u16 = 1024;
 
 /// Explains a failure to bind the gossip port, including whether UDP, TCP or both are affected.
 #[cfg(feature = "cli")]
-pub(crate) fn cause_for_both(addr: SocketAddr, error: &io::Error) -> String {
-    let taken = match (udp_socket(addr).is_err(), tcp_listener(addr).is_err()) {
+pub(crate) fn explain_gossip_bind_error(addr: SocketAddr, error: &io::Error) -> String {
+    let port_kind = match (
+        bind_udp_socket(addr).is_err(),
+        bind_tcp_listener(addr).is_err(),
+    ) {
         (true, false) => "UDP port",
         (false, true) => "TCP port",
         _ => "UDP and TCP port",
     };
-    cause_for(addr.port(), taken, error)
+    explain_with_port_kind(addr.port(), port_kind, error)
 }
 
 /// An error from binding a server's listening address.
 #[derive(Debug, thiserror::Error)]
-#[error("cannot listen on {address}: {}", cause_at(address, source))]
+#[error(
+    "cannot listen on {address}: {}",
+    explain_listen_error(address, source)
+)]
 pub struct ListenError {
     address: RpcAddr,
     source: io::Error,
@@ -168,57 +180,61 @@ impl ListenError {
     }
 }
 
-fn cause_at(address: &RpcAddr, error: &io::Error) -> String {
+fn explain_listen_error(address: &RpcAddr, error: &io::Error) -> String {
     match address {
-        RpcAddr::Tcp(address) => cause(address.port, error),
-        RpcAddr::Unix(_) => words(error),
+        RpcAddr::Tcp(address) => explain_bind_error(address.port, error),
+        RpcAddr::Unix(_) => os_error_message(error),
     }
 }
 
 /// Explains a bind failure: the OS error, followed by a hint on how to fix it.
-pub(crate) fn cause(port: u16, error: &io::Error) -> String {
-    cause_for(port, "port", error)
+pub(crate) fn explain_bind_error(port: u16, error: &io::Error) -> String {
+    explain_with_port_kind(port, "port", error)
 }
 
-/// Like `cause`, with `taken` describing the port that may be in use.
-fn cause_for(port: u16, taken: &str, error: &io::Error) -> String {
-    let more = match error.raw_os_error().map(Errno::from_raw_os_error) {
+/// Like `explain_bind_error`, with `port_kind` describing the port that may be in use, such as "UDP port".
+fn explain_with_port_kind(port: u16, port_kind: &str, error: &io::Error) -> String {
+    let hint = match error.raw_os_error().map(Errno::from_raw_os_error) {
         Some(Errno::ADDRINUSE) => {
-            format!("another process is using that {taken} (find it with `ss -lntup`)")
+            format!("another process is using that {port_kind} (find it with `ss -lntup`)")
         }
-        Some(Errno::ACCESS) if port < PRIVILEGED_BELOW => {
+        Some(Errno::ACCESS) if port < FIRST_UNPRIVILEGED_PORT => {
             "ports below 1024 require root or the CAP_NET_BIND_SERVICE capability".to_owned()
         }
         #[cfg(feature = "cli")]
-        Some(Errno::ADDRNOTAVAIL) => format!("this host has {}", local_addresses()),
+        Some(Errno::ADDRNOTAVAIL) => format!("this host has {}", describe_local_addresses()),
         Some(Errno::AFNOSUPPORT) => "this system does not support that IP version".to_owned(),
-        _ => return words(error),
+        _ => return os_error_message(error),
     };
-    format!("{}: {more}", words(error))
+    format!("{}: {hint}", os_error_message(error))
 }
 
 /// Formats an OS error as Serf does: in lowercase and without the error number.
-pub(crate) fn words(error: &io::Error) -> String {
-    let text = error.to_string();
-    let text = text.split(" (os error").next().unwrap_or(&text);
-    let mut chars = text.chars();
-    let first = chars.next().into_iter().flat_map(char::to_lowercase);
-    first.chain(chars).collect()
+pub(crate) fn os_error_message(error: &io::Error) -> String {
+    let message = error.to_string();
+    let message = message.split(" (os error").next().unwrap_or(&message);
+    let mut chars = message.chars();
+    let lowercase_initial = chars.next().into_iter().flat_map(char::to_lowercase);
+    lowercase_initial.chain(chars).collect()
 }
 
 /// Lists the local addresses and their interfaces for an error message.
 #[cfg(feature = "cli")]
-pub(crate) fn local_addresses() -> String {
-    let all = match if_addrs::get_if_addrs() {
-        Ok(all) => all,
+pub(crate) fn describe_local_addresses() -> String {
+    let interfaces = match if_addrs::get_if_addrs() {
+        Ok(interfaces) => interfaces,
         Err(error) => return format!("addresses that cannot be listed ({error})"),
     };
-    let named =
+    let describe =
         |interface: &if_addrs::Interface| format!("{} on {}", interface.ip(), interface.name);
-    let texts: Vec<String> = all.iter().map(named).take(NAMED_MAX).collect();
-    match &*texts {
+    let descriptions: Vec<String> = interfaces
+        .iter()
+        .map(describe)
+        .take(LISTED_ADDRESSES_MAX)
+        .collect();
+    match &*descriptions {
         [] => "no address".to_owned(),
-        texts => texts.join(", "),
+        descriptions => descriptions.join(", "),
     }
 }
 
@@ -233,62 +249,68 @@ mod tests {
     #[test]
     fn wildcard_binds_dual_stack() {
         for wildcard in ["0.0.0.0:0", "[::]:0", "[::ffff:0.0.0.0]:0"] {
-            let listener = tcp_listener(addr(wildcard)).unwrap();
+            let listener = bind_tcp_listener(addr(wildcard)).unwrap();
             let port = listener.local_addr().unwrap().port();
-            let packets = udp_socket(([0, 0, 0, 0], port).into()).unwrap();
-            assert_eq!(packets.local_addr().unwrap().port(), port);
+            let udp = bind_udp_socket(([0, 0, 0, 0], port).into()).unwrap();
+            assert_eq!(udp.local_addr().unwrap().port(), port);
             std::net::TcpStream::connect(("127.0.0.1", port)).unwrap();
             let (_, from) = listener.accept().unwrap();
-            assert_eq!(unmapped(from).ip(), addr("127.0.0.1:1").ip());
-            let v6 = std::net::TcpStream::connect(("::1", port));
+            assert_eq!(unmap_ipv4(from).ip(), addr("127.0.0.1:1").ip());
+            let ipv6_result = std::net::TcpStream::connect(("::1", port));
             // Skip this check on hosts without IPv6.
             if std::net::TcpListener::bind("[::1]:0").is_ok() {
-                v6.unwrap();
+                ipv6_result.unwrap();
             }
         }
     }
 
     #[test]
     fn port_in_use_does_not_fall_back_to_ipv4() {
-        let taken = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
-        let port = taken.local_addr().unwrap().port();
-        let error = tcp_listener(([0, 0, 0, 0], port).into()).unwrap_err();
+        let occupant = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
+        let port = occupant.local_addr().unwrap().port();
+        let error = bind_tcp_listener(([0, 0, 0, 0], port).into()).unwrap_err();
         assert_eq!(error.kind(), io::ErrorKind::AddrInUse);
-        let lacks = |errno: Errno| lacks_ipv6(&errno.into());
-        assert!(!lacks(Errno::ADDRINUSE) && !lacks(Errno::ACCESS));
-        assert!(lacks(Errno::AFNOSUPPORT) && lacks(Errno::ADDRNOTAVAIL));
+        let means_no_ipv6 = |errno: Errno| lacks_ipv6(&errno.into());
+        assert!(!means_no_ipv6(Errno::ADDRINUSE) && !means_no_ipv6(Errno::ACCESS));
+        assert!(means_no_ipv6(Errno::AFNOSUPPORT) && means_no_ipv6(Errno::ADDRNOTAVAIL));
     }
 
     #[test]
     fn bound_address_keeps_requested_family() {
-        let listener = tcp_listener(addr("[::ffff:127.0.0.1]:0")).unwrap();
+        let listener = bind_tcp_listener(addr("[::ffff:127.0.0.1]:0")).unwrap();
         assert!(listener.local_addr().unwrap().is_ipv4());
         let bound = addr("[::]:7");
-        assert_eq!(bound_as(addr("0.0.0.0:0"), bound), addr("0.0.0.0:7"));
-        assert_eq!(bound_as(addr("[::]:0"), bound), bound);
-        assert_eq!(bound_as(addr("[::1]:0"), addr("[::1]:9")), addr("[::1]:9"));
-        let mapped_addr = mapped(addr("10.0.0.1:5"));
+        assert_eq!(
+            reported_address(addr("0.0.0.0:0"), bound),
+            addr("0.0.0.0:7")
+        );
+        assert_eq!(reported_address(addr("[::]:0"), bound), bound);
+        assert_eq!(
+            reported_address(addr("[::1]:0"), addr("[::1]:9")),
+            addr("[::1]:9")
+        );
+        let mapped_addr = map_ipv4(addr("10.0.0.1:5"));
         assert_eq!(mapped_addr, addr("[::ffff:10.0.0.1]:5"));
-        assert_eq!(unmapped(mapped_addr), addr("10.0.0.1:5"));
-        assert_eq!(mapped(addr("[fd00::1]:5")), addr("[fd00::1]:5"));
+        assert_eq!(unmap_ipv4(mapped_addr), addr("10.0.0.1:5"));
+        assert_eq!(map_ipv4(addr("[fd00::1]:5")), addr("[fd00::1]:5"));
     }
 
     #[test]
     fn bind_errors_include_hints() {
-        let said = |port, errno: Errno| cause(port, &errno.into());
-        let taken = said(7946, Errno::ADDRINUSE);
+        let explain = |port, errno: Errno| explain_bind_error(port, &errno.into());
+        let in_use_message = explain(7946, Errno::ADDRINUSE);
         assert!(
-            taken.starts_with("address already in use: another process"),
-            "{taken}"
+            in_use_message.starts_with("address already in use: another process"),
+            "{in_use_message}"
         );
-        assert!(said(80, Errno::ACCESS).contains("root"));
-        assert_eq!(said(7946, Errno::ACCESS), "permission denied");
-        let missing = said(7946, Errno::ADDRNOTAVAIL);
+        assert!(explain(80, Errno::ACCESS).contains("root"));
+        assert_eq!(explain(7946, Errno::ACCESS), "permission denied");
+        let not_available_message = explain(7946, Errno::ADDRNOTAVAIL);
         assert!(
-            missing.contains("this host has 127.0.0.1 on lo"),
-            "{missing}"
+            not_available_message.contains("this host has 127.0.0.1 on lo"),
+            "{not_available_message}"
         );
-        assert!(said(1, Errno::AFNOSUPPORT).ends_with("IP version"));
-        assert_eq!(said(1, Errno::NOMEM), "cannot allocate memory");
+        assert!(explain(1, Errno::AFNOSUPPORT).ends_with("IP version"));
+        assert_eq!(explain(1, Errno::NOMEM), "cannot allocate memory");
     }
 }

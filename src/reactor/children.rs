@@ -2,7 +2,7 @@
 //!
 //! A child's output is read in bounded chunks from one pipe, or two if standard error is separate. Input is written as fast as
 //! the child consumes it. The child's descendants inherit the output pipe, so the pipe is drained until the last writer closes
-//! it and no background job is killed by `SIGPIPE`. If exited children leave more than [`process::leftovers_max`] pipes open,
+//! it and no background job is killed by `SIGPIPE`. If exited children leave more than [`process::orphan_pipes_max`] pipes open,
 //! the oldest child's pipes are handed off to a separate process.
 //!
 //! Children are spawned on a helper thread, because spawning blocks while the shell is loaded from disk.
@@ -26,18 +26,18 @@ use mio::{Interest, Registry, Token, Waker};
 use rustix::process::{Pid, Signal, WaitOptions, kill_process_group};
 use slab::Slab;
 
-use super::helpers::Helpers;
+use super::helpers::HelperPool;
 use super::process;
-use super::socket::{Progress, once};
+use super::socket::{IoOutcome, try_io};
 use crate::util::lossless;
 
 /// Maximum bytes read from all children per event loop iteration. Pipes are served round-robin, one read at a time.
-const READ_BYTES_PER_TURN: usize = 256 * 1024;
+const ITERATION_READ_BYTES_MAX: usize = 256 * 1024;
 
 /// How long shutdown waits for pending spawns, which may be blocked on the disk.
-const LAST_START_TIMEOUT: Duration = Duration::from_secs(1);
+const SHUTDOWN_SPAWN_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// Each child has a token for its input and two for its outputs.
+/// Number of poll tokens per child: one each for standard input, standard output and standard error, in that order.
 const TOKENS_PER_CHILD: usize = 3;
 
 /// An event from a child process.
@@ -45,16 +45,16 @@ const TOKENS_PER_CHILD: usize = 3;
 #[non_exhaustive]
 pub enum ChildEvent {
     /// Data from the child's standard output.
-    Output(Vec<u8>),
+    Stdout(Vec<u8>),
     /// Data from the child's standard error, if captured separately.
-    Errors(Vec<u8>),
+    Stderr(Vec<u8>),
     /// The child exited, either successfully or with the given error. Its descendants may still produce output.
     Exited(Result<(), ChildError>),
     /// The child has exited and all writers have closed its output. This is the final event.
     Closed,
 }
 
-/// Why a child process failed. The first two messages match Serf's log.
+/// Why a child process failed. The messages for an exit status and a signal match Serf's log.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
 pub enum ChildError {
@@ -76,49 +76,49 @@ pub enum ChildError {
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct ChildSpec {
     /// Identifies the child in later calls. Must be unique among running children.
-    pub number: u64,
+    pub id: u64,
     /// The command to pass to `/bin/sh -c`.
     pub script: Arc<str>,
     /// Variables to add to the inherited environment. Non-UTF-8 bytes use the same lossless encoding as member names.
     pub environment: Vec<(String, String)>,
     /// Variables to remove from the inherited environment.
-    pub hidden: &'static [&'static str],
+    pub removed_env: &'static [&'static str],
     /// Data for the child's standard input.
-    pub input: Vec<u8>,
+    pub stdin: Vec<u8>,
     /// Whether to capture standard error separately. Otherwise both streams share a pipe, which preserves their relative order.
-    pub errors_apart: bool,
+    pub separate_stderr: bool,
 }
 
 #[derive(Debug)]
-enum Process {
+enum ProcessState {
     /// The spawn is in progress. Holds a signal to deliver once the process exists.
     Starting(Option<i32>),
-    Runs(Child),
-    Ended,
+    Running(Child),
+    Exited,
 }
 
 #[derive(Debug)]
-struct Running {
-    number: u64,
-    process: Process,
-    input: Option<Sender>,
-    unwritten: Vec<u8>,
+struct ChildEntry {
+    id: u64,
+    process: ProcessState,
+    stdin: Option<Sender>,
+    pending_stdin: Vec<u8>,
     /// Standard output and, if separate, standard error. An entry is `None` once all writers have closed the pipe.
-    outputs: [Option<Receiver>; 2],
+    output_pipes: [Option<Receiver>; 2],
 }
 
-impl Running {
-    const fn has_ended(&self) -> bool {
-        matches!(self.process, Process::Ended)
+impl ChildEntry {
+    const fn has_exited(&self) -> bool {
+        matches!(self.process, ProcessState::Exited)
     }
 
     /// Writes pending input until the pipe would block, and closes the pipe once everything is written.
-    fn write(&mut self) {
-        while let Some(input) = &mut self.input {
-            match once(|| input.write(&self.unwritten)) {
-                Progress::Bytes(count @ 1..) => drop(self.unwritten.drain(..count)),
-                Progress::Blocked => break,
-                _ => self.input = None,
+    fn write_input(&mut self) {
+        while let Some(stdin) = &mut self.stdin {
+            match try_io(|| stdin.write(&self.pending_stdin)) {
+                IoOutcome::Transferred(count @ 1..) => drop(self.pending_stdin.drain(..count)),
+                IoOutcome::WouldBlock => break,
+                _ => self.stdin = None,
             }
         }
     }
@@ -126,96 +126,99 @@ impl Running {
     /// Signals the child's process group. If the child is still being spawned, the signal is deferred.
     fn signal(&mut self, signal: i32) {
         match &mut self.process {
-            Process::Starting(waiting) => *waiting = Some(signal),
-            Process::Runs(process) => {
+            ProcessState::Starting(deferred) => *deferred = Some(signal),
+            ProcessState::Running(process) => {
                 if let Some(signal) = Signal::from_named_raw(signal) {
                     // This fails harmlessly if the process has already exited.
                     let _ = kill_process_group(Pid::from_child(process), signal);
                 }
             }
-            Process::Ended => {}
+            ProcessState::Exited => {}
         }
     }
 }
 
 /// The set of children that are still running or whose output is still open.
-pub(crate) struct Children {
+pub(crate) struct ChildProcesses {
     first_token: usize,
-    /// A child's tokens start at its index times [`TOKENS_PER_CHILD`]. Stale events are not a concern: an index is reused only
-    /// after the current iteration's readiness events have been handled, and closed pipes produce no events.
-    running: Slab<Running>,
-    /// Spawns processes sequentially. Each result carries the child's index.
-    starter: Helpers<(usize, io::Result<Child>)>,
-    /// Pairs of child index and output index that may be readable.
-    readable: VecDeque<(usize, usize)>,
+    /// The children, by slot. A child's poll tokens start at its slot times [`TOKENS_PER_CHILD`]. Stale events are
+    /// not a concern: a slot is reused only after the current iteration's readiness events have been handled, and
+    /// closed pipes produce no events.
+    children: Slab<ChildEntry>,
+    /// Spawns processes sequentially on a helper thread. Each result carries the child's slot.
+    spawner: HelperPool<(usize, io::Result<Child>)>,
+    /// The output pipes that may be readable, as `(child slot, output index)`. Index 0 is standard output and 1 is
+    /// standard error.
+    readable_pipes: VecDeque<(usize, usize)>,
     events: VecDeque<(u64, ChildEvent)>,
     /// The `cat` processes that drain handed-off pipes.
-    readers: Vec<Child>,
-    /// Whether orphans are reparented to this process.
-    adopts: bool,
+    drainers: Vec<Child>,
+    /// Whether orphaned processes are reparented to this process, because it is PID 1.
+    adopts_orphans: bool,
     /// Processes reaped while a spawn was in progress. One of them may be the child being spawned.
-    unclaimed: Vec<(Pid, ExitStatus)>,
+    unclaimed_exits: Vec<(Pid, ExitStatus)>,
 }
 
-impl Children {
+impl ChildProcesses {
     pub(crate) fn new(waker: Arc<Waker>, first_token: usize) -> Self {
         Self {
             first_token,
-            running: Slab::new(),
-            starter: Helpers::new("starter", 1, Some(waker)),
-            readable: VecDeque::new(),
+            children: Slab::new(),
+            spawner: HelperPool::new("starter", 1, Some(waker)),
+            readable_pipes: VecDeque::new(),
             events: VecDeque::new(),
-            readers: Vec::new(),
-            adopts: std::process::id() == 1,
-            unclaimed: Vec::new(),
+            drainers: Vec::new(),
+            adopts_orphans: std::process::id() == 1,
+            unclaimed_exits: Vec::new(),
         }
     }
 
     pub(crate) fn has_work(&self) -> bool {
-        !self.readable.is_empty() || !self.events.is_empty()
+        !self.readable_pipes.is_empty() || !self.events.is_empty()
     }
 
     pub(crate) fn poll_event(&mut self) -> Option<(u64, ChildEvent)> {
         self.events.pop_front()
     }
 
-    /// Starts a child.
+    /// Starts a child. A failure to start is reported through its events.
     pub(crate) fn start(&mut self, registry: &Registry, spec: ChildSpec) {
-        let number = spec.number;
+        let child_id = spec.id;
         if let Err(error) = self.try_start(registry, spec) {
-            self.fail(number, &error);
+            self.report_spawn_failure(child_id, &error);
         }
     }
 
-    fn fail(&mut self, number: u64, error: &io::Error) {
-        let failed = ChildEvent::Exited(Err(ChildError::Spawn(error.to_string())));
-        let events = [failed, ChildEvent::Closed];
-        self.events.extend(events.map(|event| (number, event)));
+    fn report_spawn_failure(&mut self, child_id: u64, error: &io::Error) {
+        let exit_event = ChildEvent::Exited(Err(ChildError::Spawn(error.to_string())));
+        let events = [exit_event, ChildEvent::Closed];
+        self.events.extend(events.map(|event| (child_id, event)));
     }
 
     /// Collects the results of completed spawns. Call this when the event loop's waker fires.
-    pub(crate) fn take_started(&mut self, registry: &Registry) {
-        let mut has_started = false;
-        while let Some((slot, started)) = self.starter.poll() {
-            has_started = true;
-            let Some(child) = self.running.get_mut(slot) else {
+    pub(crate) fn collect_spawned(&mut self, registry: &Registry) {
+        let mut any_spawned = false;
+        while let Some((slot, result)) = self.spawner.poll() {
+            any_spawned = true;
+            let Some(child) = self.children.get_mut(slot) else {
                 continue;
             };
-            match started {
+            match result {
                 Ok(process) => {
-                    let waiting = std::mem::replace(&mut child.process, Process::Runs(process));
-                    if let Process::Starting(Some(signal)) = waiting {
+                    let previous =
+                        std::mem::replace(&mut child.process, ProcessState::Running(process));
+                    if let ProcessState::Starting(Some(signal)) = previous {
                         child.signal(signal);
                     }
-                    self.write(slot);
+                    self.write_input(slot);
                 }
                 Err(error) => {
-                    let number = self.running.remove(slot).number;
-                    self.fail(number, &error);
+                    let child_id = self.children.remove(slot).id;
+                    self.report_spawn_failure(child_id, &error);
                 }
             }
         }
-        if has_started {
+        if any_spawned {
             // The new children may have exited already.
             self.reap(registry);
         }
@@ -224,124 +227,131 @@ impl Children {
     fn try_start(&mut self, registry: &Registry, spec: ChildSpec) -> io::Result<()> {
         let mut command = Command::new("/bin/sh");
         command.arg("-c").arg(&*spec.script);
-        for hidden in spec.hidden {
-            command.env_remove(hidden);
+        for name in spec.removed_env {
+            command.env_remove(name);
         }
         for (key, value) in &spec.environment {
             command.env(key, OsStr::from_bytes(&lossless::to_bytes(value)));
         }
-        let (mut ours_in, theirs_in) = pipe::new()?;
+        let (mut stdin_writer, child_stdin) = pipe::new()?;
         // Child processes expect blocking pipes.
-        theirs_in.set_nonblocking(false)?;
-        let (theirs_out, ours_out) = output_pipe()?;
-        let (theirs_errors, ours_errors) = if spec.errors_apart {
-            let (theirs, ours) = output_pipe()?;
-            (theirs, Some(ours))
+        child_stdin.set_nonblocking(false)?;
+        let (child_stdout, stdout_reader) = output_pipe()?;
+        let (child_stderr, stderr_reader) = if spec.separate_stderr {
+            let (child_end, parent_end) = output_pipe()?;
+            (child_end, Some(parent_end))
         } else {
-            (theirs_out.try_clone()?, None)
+            (child_stdout.try_clone()?, None)
         };
         command
-            .stdin(Stdio::from(OwnedFd::from(theirs_in)))
-            .stderr(Stdio::from(theirs_errors))
-            .stdout(Stdio::from(theirs_out))
+            .stdin(Stdio::from(OwnedFd::from(child_stdin)))
+            .stderr(Stdio::from(child_stderr))
+            .stdout(Stdio::from(child_stdout))
             .process_group(0);
-        let place = self.running.vacant_entry();
-        let slot = place.key();
+        let entry = self.children.vacant_entry();
+        let slot = entry.key();
         let token = self.first_token + TOKENS_PER_CHILD * slot;
-        let mut outputs = [Some(ours_out), ours_errors];
-        let mut registered = registry.register(&mut ours_in, Token(token), Interest::WRITABLE);
-        for (at, output) in outputs.iter_mut().enumerate() {
+        let mut outputs = [Some(stdout_reader), stderr_reader];
+        let mut register_result =
+            registry.register(&mut stdin_writer, Token(token), Interest::WRITABLE);
+        for (index, output) in outputs.iter_mut().enumerate() {
             if let Some(output) = output {
-                let readable = Interest::READABLE;
-                registered = registered
-                    .and_then(|()| registry.register(output, Token(token + 1 + at), readable));
+                let interest = Interest::READABLE;
+                register_result = register_result
+                    .and_then(|()| registry.register(output, Token(token + 1 + index), interest));
             }
         }
-        if let Err(error) = registered {
+        if let Err(error) = register_result {
             log::error!("agent: Failed to watch the pipes of an event handler: {error}");
         }
-        place.insert(Running {
-            number: spec.number,
-            process: Process::Starting(None),
-            input: Some(ours_in),
-            unwritten: spec.input,
-            outputs,
+        entry.insert(ChildEntry {
+            id: spec.id,
+            process: ProcessState::Starting(None),
+            stdin: Some(stdin_writer),
+            pending_stdin: spec.stdin,
+            output_pipes: outputs,
         });
         // Dropping `command` at the end of the job closes our copies of the child's pipe ends.
-        self.starter
-            .start(move |thread| (slot, thread.and_then(|()| process::spawn(&mut command))));
+        self.spawner.start(move |spawn_result| {
+            (
+                slot,
+                spawn_result.and_then(|()| process::spawn(&mut command)),
+            )
+        });
         Ok(())
     }
 
     /// Sends a signal to a child's process group.
-    pub(crate) fn signal(&mut self, number: u64, signal: i32) {
-        let mut children = self.running.iter_mut().map(|(_, child)| child);
-        if let Some(child) = children.find(|child| child.number == number) {
+    pub(crate) fn signal(&mut self, child_id: u64, signal: i32) {
+        let mut children = self.children.iter_mut().map(|(_, child)| child);
+        if let Some(child) = children.find(|child| child.id == child_id) {
             child.signal(signal);
         }
     }
 
-    pub(crate) fn note_ready(&mut self, token: Token, event: &Event) {
+    pub(crate) fn handle_readiness(&mut self, token: Token, event: &Event) {
         let offset = token.0.saturating_sub(self.first_token);
         let slot = offset / TOKENS_PER_CHILD;
+        // A child's first token belongs to its standard input, and the others to its output pipes.
         match (offset % TOKENS_PER_CHILD).checked_sub(1) {
-            Some(output) => self.note_readable(slot, output),
+            Some(output_index) => self.mark_readable(slot, output_index),
             None if event.is_write_closed() || event.is_error() => {
                 // The child closed its input without reading it all, which is not an error.
-                if let Some(child) = self.running.get_mut(slot) {
-                    child.input = None;
+                if let Some(child) = self.children.get_mut(slot) {
+                    child.stdin = None;
                 }
             }
-            None => self.write(slot),
+            None => self.write_input(slot),
         }
     }
 
-    fn note_readable(&mut self, slot: usize, output: usize) {
-        if !self.readable.contains(&(slot, output)) {
-            self.readable.push_back((slot, output));
+    fn mark_readable(&mut self, slot: usize, output_index: usize) {
+        if !self.readable_pipes.contains(&(slot, output_index)) {
+            self.readable_pipes.push_back((slot, output_index));
         }
     }
 
     /// Writes pending input to a child. Input is withheld until the spawn completes, because the child's resource limits are not
     /// set before then.
-    fn write(&mut self, slot: usize) {
-        let is_there = |child: &&mut Running| !matches!(child.process, Process::Starting(_));
-        if let Some(child) = self.running.get_mut(slot).filter(is_there) {
-            child.write();
+    fn write_input(&mut self, slot: usize) {
+        let is_spawned =
+            |child: &&mut ChildEntry| !matches!(child.process, ProcessState::Starting(_));
+        if let Some(child) = self.children.get_mut(slot).filter(is_spawned) {
+            child.write_input();
         }
     }
 
     /// Reads from the pipes that may have output available.
     pub(crate) fn read(&mut self, scratch: &mut [u8]) {
-        let mut left = READ_BYTES_PER_TURN;
-        while left > 0
-            && let Some((slot, output)) = self.readable.pop_front()
+        let mut remaining = ITERATION_READ_BYTES_MAX;
+        while remaining > 0
+            && let Some((slot, output_index)) = self.readable_pipes.pop_front()
         {
-            if let Some(count) = self.read_some(slot, output, scratch) {
-                left = left.saturating_sub(count);
-                self.note_readable(slot, output);
+            if let Some(read_len) = self.read_pipe(slot, output_index, scratch) {
+                remaining = remaining.saturating_sub(read_len);
+                self.mark_readable(slot, output_index);
             }
         }
     }
 
     /// Reads once from a pipe. Returns the number of bytes read, or `None` if no data is available.
-    fn read_some(&mut self, slot: usize, output: usize, scratch: &mut [u8]) -> Option<usize> {
-        let child = self.running.get_mut(slot)?;
-        let place = child.outputs.get_mut(output)?;
-        let pipe = place.as_mut()?;
-        match once(|| pipe.read(scratch)) {
-            Progress::Bytes(count @ 1..) => {
-                let bytes = scratch.get(..count).unwrap_or_default().to_vec();
-                let event = match output {
-                    0 => ChildEvent::Output(bytes),
-                    _ => ChildEvent::Errors(bytes),
+    fn read_pipe(&mut self, slot: usize, output_index: usize, scratch: &mut [u8]) -> Option<usize> {
+        let child = self.children.get_mut(slot)?;
+        let entry = child.output_pipes.get_mut(output_index)?;
+        let pipe = entry.as_mut()?;
+        match try_io(|| pipe.read(scratch)) {
+            IoOutcome::Transferred(read_len @ 1..) => {
+                let bytes = scratch.get(..read_len).unwrap_or_default().to_vec();
+                let event = match output_index {
+                    0 => ChildEvent::Stdout(bytes),
+                    _ => ChildEvent::Stderr(bytes),
                 };
-                self.events.push_back((child.number, event));
-                return Some(count);
+                self.events.push_back((child.id, event));
+                return Some(read_len);
             }
-            Progress::Blocked => {}
+            IoOutcome::WouldBlock => {}
             _ => {
-                *place = None;
+                *entry = None;
                 self.remove_if_finished(slot);
             }
         }
@@ -350,43 +360,44 @@ impl Children {
 
     /// Removes the child if it has exited and its output is closed.
     fn remove_if_finished(&mut self, slot: usize) {
-        let is_over =
-            |child: &Running| child.has_ended() && child.outputs.iter().all(Option::is_none);
-        if self.running.get(slot).is_some_and(is_over) {
-            let child = self.running.remove(slot);
-            self.events.push_back((child.number, ChildEvent::Closed));
+        let is_finished = |child: &ChildEntry| {
+            child.has_exited() && child.output_pipes.iter().all(Option::is_none)
+        };
+        if self.children.get(slot).is_some_and(is_finished) {
+            let child = self.children.remove(slot);
+            self.events.push_back((child.id, ChildEvent::Closed));
         }
     }
 
     /// Reaps exited children. Call this on `SIGCHLD`.
     pub(crate) fn reap(&mut self, registry: &Registry) {
-        let mut ended = Vec::new();
-        if self.adopts {
-            ended = self.reap_all_processes();
+        let mut exited = Vec::new();
+        if self.adopts_orphans {
+            exited = self.reap_all_processes();
         } else {
-            for (slot, child) in &mut self.running {
-                let Process::Runs(process) = &mut child.process else {
+            for (slot, child) in &mut self.children {
+                let ProcessState::Running(process) = &mut child.process else {
                     continue;
                 };
                 match process.try_wait() {
                     Ok(None) => {}
-                    Ok(Some(status)) => ended.push((slot, describe(status))),
-                    Err(error) => ended.push((slot, Err(ChildError::Wait(error.to_string())))),
+                    Ok(Some(status)) => exited.push((slot, exit_result(status))),
+                    Err(error) => exited.push((slot, Err(ChildError::Wait(error.to_string())))),
                 }
             }
         }
-        self.readers
-            .retain_mut(|reader| matches!(reader.try_wait(), Ok(None)));
-        for (slot, result) in ended {
-            if let Some(child) = self.running.get_mut(slot) {
-                child.process = Process::Ended;
-                child.input = None;
-                child.unwritten = Vec::new();
+        self.drainers
+            .retain_mut(|drainer| matches!(drainer.try_wait(), Ok(None)));
+        for (slot, result) in exited {
+            if let Some(child) = self.children.get_mut(slot) {
+                child.process = ProcessState::Exited;
+                child.stdin = None;
+                child.pending_stdin = Vec::new();
                 self.events
-                    .push_back((child.number, ChildEvent::Exited(result)));
+                    .push_back((child.id, ChildEvent::Exited(result)));
             }
             self.remove_if_finished(slot);
-            self.limit_leftovers(registry);
+            self.limit_orphan_pipes(registry);
         }
     }
 
@@ -394,66 +405,69 @@ impl Children {
     fn reap_all_processes(&mut self) -> Vec<(usize, Result<(), ChildError>)> {
         while let Ok(Some((pid, status))) = rustix::process::wait(WaitOptions::NOHANG) {
             let status = ExitStatus::from_raw(status.as_raw());
-            self.unclaimed.push((pid, status));
+            self.unclaimed_exits.push((pid, status));
         }
-        let mut ended = Vec::new();
-        let running = &self.running;
-        self.unclaimed.retain(|(pid, status)| {
-            let is_it = |child: &Running| {
-                matches!(&child.process, Process::Runs(process) if Pid::from_child(process) == *pid)
+        let mut exited = Vec::new();
+        let children = &self.children;
+        self.unclaimed_exits.retain(|(pid, status)| {
+            let has_pid = |child: &ChildEntry| {
+                matches!(&child.process, ProcessState::Running(process) if Pid::from_child(process) == *pid)
             };
-            let own = running.iter().find(|(_, child)| is_it(child));
-            ended.extend(own.map(|(slot, _)| (slot, describe(*status))));
-            own.is_none()
+            let matching_child = children.iter().find(|(_, child)| has_pid(child));
+            exited.extend(matching_child.map(|(slot, _)| (slot, exit_result(*status))));
+            matching_child.is_none()
         });
-        if !self.starter.is_busy() {
-            self.unclaimed = Vec::new();
+        if !self.spawner.is_busy() {
+            self.unclaimed_exits = Vec::new();
         }
-        ended
+        exited
     }
 
     /// Hands the oldest exited child's pipes off to `cat` if exited children have left too many pipes open.
-    fn limit_leftovers(&mut self, registry: &Registry) {
-        let ended = || {
-            let all = self.running.iter();
-            all.filter(|(_, child)| child.has_ended())
+    fn limit_orphan_pipes(&mut self, registry: &Registry) {
+        let exited_children = || {
+            let children = self.children.iter();
+            children.filter(|(_, child)| child.has_exited())
         };
-        let open = ended().flat_map(|(_, child)| child.outputs.iter().flatten());
-        if open.count() <= process::leftovers_max() {
+        let open_pipes =
+            exited_children().flat_map(|(_, child)| child.output_pipes.iter().flatten());
+        if open_pipes.count() <= process::orphan_pipes_max() {
             return;
         }
-        let Some((slot, _)) = ended().min_by_key(|(_, child)| child.number) else {
+        let Some((slot, _)) = exited_children().min_by_key(|(_, child)| child.id) else {
             return;
         };
-        let child = self.running.remove(slot);
-        if self.readers.is_empty() {
+        let child = self.children.remove(slot);
+        if self.drainers.is_empty() {
             log::warn!(
                 "agent: Too many background processes of event handlers are holding output pipes open; draining the excess with 'cat'"
             );
         }
-        for mut pipe in child.outputs.into_iter().flatten() {
+        for mut pipe in child.output_pipes.into_iter().flatten() {
             // `cat` keeps the pipe open, so closing our file descriptor would not remove it from the poller.
             let _ = registry.deregister(&mut pipe);
             match spawn_pipe_drainer(pipe) {
-                Ok(reader) => self.readers.push(reader),
+                Ok(drainer) => self.drainers.push(drainer),
                 Err(error) => log::error!(
                     "agent: Failed to start 'cat'; a background process may be killed by SIGPIPE: {error}"
                 ),
             }
         }
-        self.events.push_back((child.number, ChildEvent::Closed));
+        self.events.push_back((child.id, ChildEvent::Closed));
     }
 }
 
-impl Drop for Children {
+impl Drop for ChildProcesses {
     /// Completes pending spawns and hands off all output pipes, so that children which outlive this process can keep writing.
     fn drop(&mut self) {
         // Children that are still being spawned will find their input in the pipe.
-        self.running.iter_mut().for_each(|(_, child)| child.write());
-        let deadline = Instant::now() + LAST_START_TIMEOUT;
-        while self.starter.is_busy() && self.starter.wait(Some(deadline)).is_some() {}
-        let children = self.running.drain();
-        for output in children.flat_map(|child| child.outputs).flatten() {
+        self.children
+            .iter_mut()
+            .for_each(|(_, child)| child.write_input());
+        let deadline = Instant::now() + SHUTDOWN_SPAWN_TIMEOUT;
+        while self.spawner.is_busy() && self.spawner.wait(Some(deadline)).is_some() {}
+        let children = self.children.drain();
+        for output in children.flat_map(|child| child.output_pipes).flatten() {
             let _ = spawn_pipe_drainer(output);
         }
     }
@@ -472,15 +486,15 @@ fn spawn_pipe_drainer(pipe: Receiver) -> io::Result<Child> {
     process::spawn(&mut command)
 }
 
-/// Creates an output pipe. Returns the child's blocking end and our non-blocking end.
+/// Creates an output pipe. Returns the child's blocking end and the parent's non-blocking end.
 fn output_pipe() -> io::Result<(OwnedFd, Receiver)> {
-    let (theirs, ours) = pipe::new()?;
-    theirs.set_nonblocking(false)?;
-    Ok((theirs.into(), ours))
+    let (child_end, parent_end) = pipe::new()?;
+    child_end.set_nonblocking(false)?;
+    Ok((child_end.into(), parent_end))
 }
 
-/// Describes an exit status using Serf's wording.
-fn describe(status: ExitStatus) -> Result<(), ChildError> {
+/// Converts an exit status to a result whose error uses Serf's wording.
+fn exit_result(status: ExitStatus) -> Result<(), ChildError> {
     if status.success() {
         return Ok(());
     }

@@ -11,50 +11,53 @@ use std::collections::VecDeque;
 use log::debug;
 use mio::{Registry, Token};
 
-use super::socket::{Progress, SHORT_IO_MEANS_BLOCKED, Socket};
-use crate::sessions::{Connections, Flushed, GatherBuffer, SessionId};
+use super::socket::{IoOutcome, SHORT_IO_MEANS_BLOCKED, StreamSocket};
+use crate::sessions::{Connections, FlushAction, GatherBuffer, SessionId};
 
 /// Maximum bytes written to one client before moving on to the next.
-const WRITE_BYTES_PER_TURN: usize = 1024 * 1024;
+const CLIENT_WRITE_BYTES_MAX: usize = 1024 * 1024;
 
 /// Maximum bytes written to all clients per event loop iteration.
-const WRITE_BYTES_FOR_ALL: usize = 4 * 1024 * 1024;
+const ITERATION_WRITE_BYTES_MAX: usize = 4 * 1024 * 1024;
 /// Maximum number of clients written to per event loop iteration. The same limit applies to closing clients.
-const WRITTEN_TO_PER_TURN: usize = 256;
+const ITERATION_CLIENTS_MAX: usize = 256;
 
 #[derive(Debug)]
-struct Client {
-    socket: Socket,
+struct ClientSocket {
+    socket: StreamSocket,
     id: SessionId,
     /// Whether the socket may be readable.
-    readable: bool,
+    is_readable: bool,
     /// Whether the peer has closed its side, in which case the socket is read until end of stream, even after a short read.
-    ended: bool,
+    is_read_closed: bool,
     /// Whether the socket may be writable.
-    writable: bool,
+    is_writable: bool,
     /// Whether the client is in the read queue.
-    queued: bool,
+    is_in_read_queue: bool,
 }
 
 /// The sockets of all connected clients.
 #[derive(Debug)]
 pub(crate) struct ClientSockets {
     /// Clients, indexed by session slot.
-    clients: Vec<Option<Client>>,
-    /// The first client's token.
+    clients: Vec<Option<ClientSocket>>,
+    /// The poll token of slot 0. A client's token is this value plus its slot.
     first_token: usize,
     /// Clients that may be readable.
-    readable: VecDeque<SessionId>,
-    /// How many clients at the front of `readable` belong to the current pass.
-    left_in_pass: usize,
+    read_queue: VecDeque<SessionId>,
+    /// Number of clients at the front of `read_queue` that belong to the current pass. A pass reads once from each
+    /// client that was readable when it began, and can span several iterations.
+    pass_remaining_count: usize,
     /// Clients with output left over from an earlier write.
-    unwritten: VecDeque<SessionId>,
+    write_queue: VecDeque<SessionId>,
     /// Scratch buffer for coalescing output into a single write.
-    gathered: GatherBuffer,
-    /// Remaining quotas of bytes, clients and closes for the current event loop iteration.
-    bytes_left: usize,
-    clients_left: usize,
-    closings_left: usize,
+    gather_buffer: GatherBuffer,
+    /// Number of bytes that may still be written in the current event loop iteration.
+    byte_quota: usize,
+    /// Number of clients that may still be written to in the current iteration.
+    client_quota: usize,
+    /// Number of clients that may still be closed in the current iteration.
+    close_quota: usize,
 }
 
 impl ClientSockets {
@@ -62,13 +65,13 @@ impl ClientSockets {
         Self {
             clients: Vec::new(),
             first_token,
-            readable: VecDeque::new(),
-            left_in_pass: 0,
-            unwritten: VecDeque::new(),
-            gathered: GatherBuffer::default(),
-            bytes_left: 0,
-            clients_left: 0,
-            closings_left: 0,
+            read_queue: VecDeque::new(),
+            pass_remaining_count: 0,
+            write_queue: VecDeque::new(),
+            gather_buffer: GatherBuffer::default(),
+            byte_quota: 0,
+            client_quota: 0,
+            close_quota: 0,
         }
     }
 
@@ -76,7 +79,7 @@ impl ClientSockets {
     pub(crate) fn add(
         &mut self,
         registry: &Registry,
-        mut socket: Socket,
+        mut socket: StreamSocket,
         id: SessionId,
     ) -> std::io::Result<()> {
         let slot = id.slot();
@@ -84,22 +87,22 @@ impl ClientSockets {
         if self.clients.len() <= slot {
             self.clients.resize_with(slot + 1, || None);
         }
-        let client = Client {
+        let client = ClientSocket {
             socket,
             id,
-            readable: false,
-            ended: false,
-            writable: true,
-            queued: false,
+            is_readable: false,
+            is_read_closed: false,
+            is_writable: true,
+            is_in_read_queue: false,
         };
-        if let Some(place) = self.clients.get_mut(slot) {
-            *place = Some(client);
+        if let Some(entry) = self.clients.get_mut(slot) {
+            *entry = Some(client);
         }
         Ok(())
     }
 
     /// Records a readiness event for the client with the given token.
-    pub(crate) fn note_ready(
+    pub(crate) fn handle_readiness(
         &mut self,
         connections: &Connections,
         token: Token,
@@ -109,209 +112,216 @@ impl ClientSockets {
         let Some(client) = self.clients.get_mut(slot).and_then(Option::as_mut) else {
             return;
         };
-        if event.is_writable() && !client.writable {
-            client.writable = true;
-            if connections.pending_bytes(client.id) > 0 {
-                self.unwritten.push_back(client.id);
+        if event.is_writable() && !client.is_writable {
+            client.is_writable = true;
+            if connections.sendable_bytes(client.id) > 0 {
+                self.write_queue.push_back(client.id);
             }
         }
         if event.is_readable() || event.is_read_closed() || event.is_error() {
-            client.readable = true;
-            client.ended |= event.is_read_closed() || event.is_error();
-            if !client.queued {
-                client.queued = true;
-                self.readable.push_back(client.id);
+            client.is_readable = true;
+            client.is_read_closed |= event.is_read_closed() || event.is_error();
+            if !client.is_in_read_queue {
+                client.is_in_read_queue = true;
+                self.read_queue.push_back(client.id);
             }
         }
     }
 
     /// Whether work is pending that does not depend on a new readiness event.
     pub(crate) fn has_work(&self) -> bool {
-        !self.readable.is_empty() || !self.unwritten.is_empty()
+        !self.read_queue.is_empty() || !self.write_queue.is_empty()
     }
 
-    fn get(&mut self, id: SessionId) -> Option<&mut Client> {
+    fn get_mut(&mut self, id: SessionId) -> Option<&mut ClientSocket> {
         self.clients
             .get_mut(id.slot())
             .and_then(Option::as_mut)
             .filter(|client| client.id == id)
     }
 
-    /// Number of clients left in the current pass over the readable clients. Starts the next pass if the last one is complete.
-    pub(crate) fn continue_pass(&mut self) -> usize {
-        if self.left_in_pass == 0 {
-            self.left_in_pass = self.readable.len();
+    /// Returns the number of clients left in the current pass over the readable clients. Starts the next pass if the
+    /// previous pass is complete.
+    pub(crate) fn begin_or_continue_read_pass(&mut self) -> usize {
+        if self.pass_remaining_count == 0 {
+            self.pass_remaining_count = self.read_queue.len();
         }
-        self.left_in_pass
+        self.pass_remaining_count
     }
 
     /// Whether every client that was readable when the pass began has been read once.
-    pub(crate) const fn is_pass_complete(&self) -> bool {
-        self.left_in_pass == 0
+    pub(crate) const fn is_read_pass_complete(&self) -> bool {
+        self.pass_remaining_count == 0
     }
 
     /// Reads once from the next client in the read queue. Returns the received bytes, which are empty at end of stream.
-    pub(crate) fn read<'a>(
+    pub(crate) fn read_next<'a>(
         &mut self,
         connections: &mut Connections,
         scratch: &'a mut [u8],
     ) -> Option<(SessionId, &'a [u8])> {
-        self.left_in_pass = self.left_in_pass.saturating_sub(1);
-        let id = self.readable.pop_front()?;
-        let client = self.get(id)?;
-        client.queued = false;
+        self.pass_remaining_count = self.pass_remaining_count.saturating_sub(1);
+        let id = self.read_queue.pop_front()?;
+        let client = self.get_mut(id)?;
+        client.is_in_read_queue = false;
         if !connections.wants_read(id) {
             return None;
         }
         match client.socket.read(scratch) {
-            Progress::Bytes(count) => {
+            IoOutcome::Transferred(read_len) => {
                 // A short read means that the socket is drained, unless the end of the stream is still to be read.
-                let is_part = count < scratch.len() && SHORT_IO_MEANS_BLOCKED;
-                client.readable = !is_part || client.ended;
-                if client.readable {
-                    client.queued = true;
-                    self.readable.push_back(id);
+                let is_drained = read_len < scratch.len() && SHORT_IO_MEANS_BLOCKED;
+                client.is_readable = !is_drained || client.is_read_closed;
+                if client.is_readable {
+                    client.is_in_read_queue = true;
+                    self.read_queue.push_back(id);
                 }
-                Some((id, scratch.get(..count)?))
+                Some((id, scratch.get(..read_len)?))
             }
-            Progress::Ended => {
-                client.readable = false;
+            IoOutcome::Eof => {
+                client.is_readable = false;
                 Some((id, &[]))
             }
-            Progress::Blocked => {
-                client.readable = false;
+            IoOutcome::WouldBlock => {
+                client.is_readable = false;
                 None
             }
-            Progress::Broken(error) => {
-                self.handle_broken(connections, id, &error);
+            IoOutcome::Failed(error) => {
+                self.handle_io_error(connections, id, &error);
                 None
             }
         }
     }
 
     /// Resets the write quotas and resumes incomplete writes. Call this once per event loop iteration.
-    pub(crate) fn write_rest(&mut self, connections: &mut Connections) {
-        (self.bytes_left, self.clients_left) = (WRITE_BYTES_FOR_ALL / 2, WRITTEN_TO_PER_TURN / 2);
-        self.closings_left = WRITTEN_TO_PER_TURN;
-        for _ in 0..self.unwritten.len() {
-            if self.may_write()
-                && let Some(id) = self.unwritten.pop_front()
+    pub(crate) fn resume_writes(&mut self, connections: &mut Connections) {
+        (self.byte_quota, self.client_quota) =
+            (ITERATION_WRITE_BYTES_MAX / 2, ITERATION_CLIENTS_MAX / 2);
+        self.close_quota = ITERATION_CLIENTS_MAX;
+        for _ in 0..self.write_queue.len() {
+            if self.has_write_quota()
+                && let Some(id) = self.write_queue.pop_front()
             {
-                self.flush(connections, id);
+                self.flush_client(connections, id);
             }
         }
-        // The other half of each quota is reserved for new data.
-        self.bytes_left += WRITE_BYTES_FOR_ALL / 2;
-        self.clients_left += WRITTEN_TO_PER_TURN / 2;
+        // Leftover writes may use only half of each quota. The other half is reserved for new output.
+        self.byte_quota += ITERATION_WRITE_BYTES_MAX / 2;
+        self.client_quota += ITERATION_CLIENTS_MAX / 2;
     }
 
-    const fn may_write(&self) -> bool {
-        self.bytes_left > 0 && self.clients_left > 0
+    const fn has_write_quota(&self) -> bool {
+        self.byte_quota > 0 && self.client_quota > 0
     }
 
     /// Writes new output and closes finished clients, within this iteration's quotas. Returns whether any progress was made.
-    pub(crate) fn write(&mut self, connections: &mut Connections) -> bool {
-        let mut moved = false;
-        while self.may_write()
-            && let Some(id) = connections.poll_dirty()
+    pub(crate) fn flush_and_close_clients(&mut self, connections: &mut Connections) -> bool {
+        let mut made_progress = false;
+        while self.has_write_quota()
+            && let Some(id) = connections.poll_flush()
         {
-            moved = true;
-            self.flush(connections, id);
+            made_progress = true;
+            self.flush_client(connections, id);
         }
-        while self.closings_left > 0 && self.close_one(connections) {
-            moved = true;
-            self.closings_left -= 1;
+        while self.close_quota > 0 && self.close_next(connections) {
+            made_progress = true;
+            self.close_quota -= 1;
         }
-        moved
+        made_progress
     }
 
     /// Closes the next client whose session has requested it. Returns `false` if there is none.
-    pub(crate) fn close_one(&mut self, connections: &mut Connections) -> bool {
-        let next = connections.poll_close();
-        if let Some(id) = next {
+    pub(crate) fn close_next(&mut self, connections: &mut Connections) -> bool {
+        let next_id = connections.poll_close();
+        if let Some(id) = next_id {
             self.close(connections, id);
         }
-        next.is_some()
+        next_id.is_some()
     }
 
     /// Closes all clients.
     pub(crate) fn close_all(&mut self, connections: &mut Connections) {
         for client in std::mem::take(&mut self.clients).into_iter().flatten() {
-            connections.handle_gone(client.id);
+            connections.handle_disconnect(client.id);
         }
     }
 
-    fn flush(&mut self, connections: &mut Connections, id: SessionId) {
-        let mut budget = WRITE_BYTES_PER_TURN;
-        self.clients_left = self.clients_left.saturating_sub(1);
+    /// Writes a client's output until the outbox is empty, the socket would block, or [`CLIENT_WRITE_BYTES_MAX`] is
+    /// reached.
+    fn flush_client(&mut self, connections: &mut Connections, id: SessionId) {
+        let mut remaining_bytes = CLIENT_WRITE_BYTES_MAX;
+        self.client_quota = self.client_quota.saturating_sub(1);
         loop {
-            if connections.pending_bytes(id) == 0 {
+            if connections.sendable_bytes(id) == 0 {
                 break;
             }
             let client = self.clients.get_mut(id.slot()).and_then(Option::as_mut);
             let Some(client) = client.filter(|client| client.id == id) else {
                 return;
             };
-            if !client.writable {
+            if !client.is_writable {
                 return;
             }
-            if budget == 0 {
-                self.unwritten.push_back(id);
+            if remaining_bytes == 0 {
+                self.write_queue.push_back(id);
                 return;
             }
-            let pending = connections.pending(id, &mut self.gathered);
-            let chunk = pending.get(..budget.min(pending.len())).unwrap_or_default();
+            let pending = connections.next_write_bytes(id, &mut self.gather_buffer);
+            let chunk = pending
+                .get(..remaining_bytes.min(pending.len()))
+                .unwrap_or_default();
             match client.socket.write(chunk) {
-                Progress::Bytes(count) => {
-                    budget -= count.min(budget);
-                    self.bytes_left = self.bytes_left.saturating_sub(count);
+                IoOutcome::Transferred(written_len) => {
+                    remaining_bytes -= written_len.min(remaining_bytes);
+                    self.byte_quota = self.byte_quota.saturating_sub(written_len);
                     // A short write means that the send buffer is full.
-                    client.writable = count == chunk.len() || !SHORT_IO_MEANS_BLOCKED;
-                    connections.handle_sent(id, count);
+                    client.is_writable = written_len == chunk.len() || !SHORT_IO_MEANS_BLOCKED;
+                    connections.handle_sent(id, written_len);
                 }
-                Progress::Blocked => client.writable = false,
-                Progress::Ended => return,
-                Progress::Broken(error) => return self.handle_broken(connections, id, &error),
+                IoOutcome::WouldBlock => client.is_writable = false,
+                IoOutcome::Eof => return,
+                IoOutcome::Failed(error) => return self.handle_io_error(connections, id, &error),
             }
         }
         match connections.handle_flushed(id) {
-            Flushed::Keep => {}
-            Flushed::EndOurSide => {
-                if let Some(client) = self.get(id) {
-                    client.socket.end();
+            FlushAction::KeepOpen => {}
+            FlushAction::ShutdownWrite => {
+                if let Some(client) = self.get_mut(id) {
+                    client.socket.shutdown_write();
                 }
             }
-            Flushed::Close => return self.close(connections, id),
+            FlushAction::Close => return self.close(connections, id),
         }
-        // Reading may have been paused by backpressure from the outbox.
-        if let Some(client) = self.get(id)
-            && client.readable
-            && !client.queued
+        // Resume reading, which backpressure from the outbox may have paused.
+        if let Some(client) = self.get_mut(id)
+            && client.is_readable
+            && !client.is_in_read_queue
             && connections.wants_read(id)
         {
-            client.queued = true;
-            self.readable.push_back(id);
+            client.is_in_read_queue = true;
+            self.read_queue.push_back(id);
         }
     }
 
-    /// Logs only at debug level, because a reset is a normal way for a connection to close. Windows reports one on every close.
-    fn handle_broken(
+    /// Closes a client after an I/O error. Logs only at debug level, because a reset is a normal way for a
+    /// connection to close. Windows reports a reset on every close.
+    fn handle_io_error(
         &mut self,
         connections: &mut Connections,
         id: SessionId,
         error: &std::io::Error,
     ) {
-        debug!(client = id.number(); "agent.ipc: Connection closed: {error}");
+        debug!(client = id.as_u64(); "agent.ipc: Connection closed: {error}");
         self.close(connections, id);
     }
 
-    /// Closes a client's socket and ends its session.
+    /// Closes a client's socket and removes its session.
     fn close(&mut self, connections: &mut Connections, id: SessionId) {
-        if self.get(id).is_some()
-            && let Some(place) = self.clients.get_mut(id.slot())
+        if self.get_mut(id).is_some()
+            && let Some(entry) = self.clients.get_mut(id.slot())
         {
             // Closing the file descriptor also deregisters it from the poller.
-            *place = None;
+            *entry = None;
         }
         while let Some(None) = self.clients.last() {
             self.clients.pop();
@@ -319,6 +329,6 @@ impl ClientSockets {
         if self.clients.is_empty() {
             self.clients = Vec::new();
         }
-        connections.handle_gone(id);
+        connections.handle_disconnect(id);
     }
 }

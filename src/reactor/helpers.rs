@@ -20,14 +20,14 @@ use crate::model::ResolveError;
 type Job<T> = Box<dyn FnOnce(io::Result<()>) -> T + Send>;
 
 /// Runs one kind of blocking job with bounded concurrency.
-pub(crate) struct Helpers<T> {
+pub(crate) struct HelperPool<T> {
     /// Name given to the spawned threads.
     name: &'static str,
     /// Wakes the event loop when a job completes.
     waker: Option<Arc<Waker>>,
     threads_max: usize,
-    running: usize,
-    waiting: VecDeque<Job<T>>,
+    running_count: usize,
+    queued_jobs: VecDeque<Job<T>>,
     results: Arc<Results<T>>,
 }
 
@@ -58,14 +58,14 @@ impl<T> Results<T> {
     }
 }
 
-impl<T: Send + 'static> Helpers<T> {
+impl<T: Send + 'static> HelperPool<T> {
     pub(crate) fn new(name: &'static str, threads_max: usize, waker: Option<Arc<Waker>>) -> Self {
         Self {
             name,
             waker,
             threads_max,
-            running: 0,
-            waiting: VecDeque::new(),
+            running_count: 0,
+            queued_jobs: VecDeque::new(),
             results: Arc::new(Results {
                 queue: Mutex::default(),
                 pushed: Condvar::new(),
@@ -75,13 +75,13 @@ impl<T: Send + 'static> Helpers<T> {
 
     /// Starts a job, or queues it if the concurrency limit has been reached.
     pub(crate) fn start(&mut self, job: impl FnOnce(io::Result<()>) -> T + Send + 'static) {
-        self.waiting.push_back(Box::new(job));
-        self.start_waiting();
+        self.queued_jobs.push_back(Box::new(job));
+        self.start_queued();
     }
 
     /// Whether any job's result has yet to be collected.
     pub(crate) const fn is_busy(&self) -> bool {
-        self.running > 0
+        self.running_count > 0
     }
 
     /// Returns the next result without blocking. After a wakeup, call this until it returns `None`.
@@ -89,34 +89,34 @@ impl<T: Send + 'static> Helpers<T> {
         self.wait(None)
     }
 
-    /// Returns the next result, blocking until `deadline` if one is given.
+    /// Returns the next result, blocking until `deadline` at most. Without a deadline, this does not block.
     pub(crate) fn wait(&mut self, deadline: Option<Instant>) -> Option<T> {
         // This runs on every iteration and there are usually no jobs, so avoid taking the lock.
         if !self.is_busy() {
             return None;
         }
-        let timeout = deadline.map_or(Duration::ZERO, |at| {
-            at.saturating_duration_since(Instant::now())
+        let timeout = deadline.map_or(Duration::ZERO, |deadline| {
+            deadline.saturating_duration_since(Instant::now())
         });
         let result = self.results.pop(timeout)?;
-        self.running -= 1;
-        self.start_waiting();
+        self.running_count -= 1;
+        self.start_queued();
         Some(result)
     }
 
-    fn start_waiting(&mut self) {
-        while self.running < self.threads_max
-            && let Some(job) = self.waiting.pop_front()
+    fn start_queued(&mut self) {
+        while self.running_count < self.threads_max
+            && let Some(job) = self.queued_jobs.pop_front()
         {
-            self.running += 1;
+            self.running_count += 1;
             self.spawn(job);
         }
     }
 
     fn spawn(&self, job: Job<T>) {
-        let (results, waker) = (Arc::clone(&self.results), self.waker.clone());
+        let (result_sender, waker) = (Arc::clone(&self.results), self.waker.clone());
         let task = move |thread| {
-            results.push(job(thread));
+            result_sender.push(job(thread));
             // This fails only after the event loop has shut down, when nobody needs the result.
             let _ = waker.map(|waker| waker.wake());
         };
@@ -128,31 +128,31 @@ impl<T: Send + 'static> Helpers<T> {
 fn run_on_thread(name: &str, job: Job<()>) {
     // Send the job only after the thread has started, because a failed spawn drops its closure.
     let (sender, receiver) = channel::<Job<()>>();
-    let thread = thread::Builder::new().name(name.to_owned());
-    match thread.spawn(move || receiver.recv().map(|job| job(Ok(())))) {
+    let spawn_result = thread::Builder::new().name(name.to_owned());
+    match spawn_result.spawn(move || receiver.recv().map(|job| job(Ok(())))) {
         Ok(_) => drop(sender.send(job)),
         Err(error) => job(Err(error)),
     }
 }
 
 /// Resolves hostnames. Each result is tagged with its request ID.
-pub(crate) type Resolver = Helpers<(u64, Result<Vec<IpAddr>, ResolveError>)>;
+pub(crate) type Resolver = HelperPool<(u64, Result<Vec<IpAddr>, ResolveError>)>;
 
 /// Maximum number of concurrent lookups.
-const LOOKUPS_MAX: usize = 4;
+const CONCURRENT_LOOKUPS_MAX: usize = 4;
 
 impl Resolver {
-    pub(crate) fn resolver(waker: Arc<Waker>) -> Self {
-        Self::new("resolver", LOOKUPS_MAX, Some(waker))
+    pub(crate) fn new_resolver(waker: Arc<Waker>) -> Self {
+        Self::new("resolver", CONCURRENT_LOOKUPS_MAX, Some(waker))
     }
 
     /// Starts resolving a hostname.
-    pub(crate) fn look_up(&mut self, request: u64, host: String) {
-        self.start(move |thread| {
-            let found = thread.and_then(|()| (&*host, 0).to_socket_addrs());
-            let result = match found {
-                Ok(found) => {
-                    let mut addresses: Vec<IpAddr> = found.map(|address| address.ip()).collect();
+    pub(crate) fn resolve(&mut self, request_id: u64, host: String) {
+        self.start(move |spawn_result| {
+            let resolved = spawn_result.and_then(|()| (&*host, 0).to_socket_addrs());
+            let result = match resolved {
+                Ok(resolved) => {
+                    let mut addresses: Vec<IpAddr> = resolved.map(|address| address.ip()).collect();
                     addresses.dedup();
                     if addresses.is_empty() {
                         Err(ResolveError::NoSuchHost(host))
@@ -165,7 +165,7 @@ impl Resolver {
                     message: error.to_string(),
                 }),
             };
-            (request, result)
+            (request_id, result)
         });
     }
 }
@@ -176,28 +176,29 @@ mod tests {
 
     #[test]
     fn jobs_run_on_threads_with_bounded_concurrency() {
-        let mut helpers = Helpers::new("helper", 2, None);
-        let (allow, allowed) = channel::<()>();
-        let allowed = Arc::new(Mutex::new(allowed));
-        for number in 0..3 {
-            let allowed = Arc::clone(&allowed);
-            helpers.start(move |thread| {
-                allowed.lock().unwrap().recv().unwrap();
+        let mut pool = HelperPool::new("helper", 2, None);
+        // Each job blocks until the test sends one message through this gate.
+        let (release, gate) = channel::<()>();
+        let gate = Arc::new(Mutex::new(gate));
+        for job_index in 0..3 {
+            let gate = Arc::clone(&gate);
+            pool.start(move |spawn_result| {
+                gate.lock().unwrap().recv().unwrap();
                 let name = thread::current().name().map(str::to_owned);
-                (number, name.unwrap(), thread.is_ok())
+                (job_index, name.unwrap(), spawn_result.is_ok())
             });
         }
-        assert_eq!((helpers.running, helpers.waiting.len()), (2, 1));
-        assert!(helpers.poll().is_none());
+        assert_eq!((pool.running_count, pool.queued_jobs.len()), (2, 1));
+        assert!(pool.poll().is_none());
         let deadline = Some(Instant::now() + Duration::from_secs(60));
-        let mut numbers = Vec::new();
+        let mut job_indexes = Vec::new();
         for _ in 0..3 {
-            allow.send(()).unwrap();
-            let (number, name, had_thread) = helpers.wait(deadline).unwrap();
-            assert_eq!((&*name, had_thread), ("helper", true));
-            numbers.push(number);
+            release.send(()).unwrap();
+            let (job_index, name, was_spawned) = pool.wait(deadline).unwrap();
+            assert_eq!((&*name, was_spawned), ("helper", true));
+            job_indexes.push(job_index);
         }
-        numbers.sort_unstable();
-        assert_eq!((numbers, helpers.is_busy()), (vec![0, 1, 2], false));
+        job_indexes.sort_unstable();
+        assert_eq!((job_indexes, pool.is_busy()), (vec![0, 1, 2], false));
     }
 }

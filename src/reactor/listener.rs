@@ -24,12 +24,12 @@ use mio::{Interest, Registry, Token};
 use rustix::fs::Mode;
 
 use super::bind::{self, ListenError};
-use super::socket::Socket;
+use super::socket::StreamSocket;
 use crate::sessions::Peer;
-use crate::util::address::{AddrParts, RpcAddr};
-use crate::util::keepalive::keep_alive;
+use crate::util::address::{HostPort, RpcAddr};
+use crate::util::keepalive::enable_keepalive;
 
-/// Backoff after a failed `accept`.
+/// How long to stop accepting after `accept` fails.
 const ACCEPT_BACKOFF: Duration = Duration::from_millis(250);
 /// Minimum interval between log messages about failed accepts.
 const ACCEPT_ERROR_LOG_INTERVAL: Duration = Duration::from_secs(10);
@@ -39,7 +39,7 @@ const ACCEPT_ERROR_LOG_INTERVAL: Duration = Duration::from_secs(10);
 const UNIX_SOCKET_MODE: Mode = Mode::RUSR.union(Mode::WUSR);
 
 #[derive(Debug)]
-enum Kind {
+enum ListenerKind {
     Tcp {
         listener: TcpListener,
         addr: SocketAddr,
@@ -48,60 +48,60 @@ enum Kind {
     Unix {
         listener: UnixListener,
         path: PathBuf,
-        /// Number of connections accepted so far.
-        accepted: u64,
+        /// Number of connections accepted so far, which is used to number the otherwise anonymous peers.
+        accepted_count: u64,
     },
 }
 
 /// A listening socket.
 #[derive(Debug)]
 pub(crate) struct Listener {
-    kind: Kind,
+    kind: ListenerKind,
     /// Whether connections may be pending.
-    ready: bool,
-    resting_until: Option<Instant>,
-    told_at: Option<Instant>,
+    is_ready: bool,
+    backoff_until: Option<Instant>,
+    last_error_logged_at: Option<Instant>,
 }
 
 impl Listener {
     /// Binds a listener to `address`. The caller must then [register](Self::register) it.
     pub(crate) fn open(address: &RpcAddr) -> Result<Self, ListenError> {
-        let failed = |source| ListenError::new(address.clone(), source);
+        let listen_error = |source| ListenError::new(address.clone(), source);
         #[cfg(unix)]
         if let RpcAddr::Unix(path) = address {
-            let kind = Kind::Unix {
-                listener: bind_unix(path).map_err(failed)?,
+            let kind = ListenerKind::Unix {
+                listener: bind_unix(path).map_err(listen_error)?,
                 path: path.clone(),
-                accepted: 0,
+                accepted_count: 0,
             };
             return Ok(Self::new(kind));
         }
         // Hostnames are resolved only here, during startup, when blocking is harmless.
-        let found = address.tcp().and_then(AddrParts::resolve);
-        found.and_then(Self::bind).map_err(failed)
+        let resolved = address.require_tcp().and_then(HostPort::resolve);
+        resolved.and_then(Self::bind).map_err(listen_error)
     }
 
     /// Binds a TCP listener to `addr`.
     pub(super) fn bind(addr: SocketAddr) -> io::Result<Self> {
-        let listener = bind::tcp_listener(addr)?;
-        let addr = bind::bound_as(addr, listener.local_addr()?);
-        Ok(Self::new(Kind::Tcp { listener, addr }))
+        let listener = bind::bind_tcp_listener(addr)?;
+        let addr = bind::reported_address(addr, listener.local_addr()?);
+        Ok(Self::new(ListenerKind::Tcp { listener, addr }))
     }
 
-    const fn new(kind: Kind) -> Self {
+    const fn new(kind: ListenerKind) -> Self {
         Self {
             kind,
-            ready: true,
-            resting_until: None,
-            told_at: None,
+            is_ready: true,
+            backoff_until: None,
+            last_error_logged_at: None,
         }
     }
 
     pub(crate) fn register(&mut self, registry: &Registry, token: Token) -> io::Result<()> {
         let listener: &mut dyn Source = match &mut self.kind {
-            Kind::Tcp { listener, .. } => listener,
+            ListenerKind::Tcp { listener, .. } => listener,
             #[cfg(unix)]
-            Kind::Unix { listener, .. } => listener,
+            ListenerKind::Unix { listener, .. } => listener,
         };
         registry.register(listener, token, Interest::READABLE)
     }
@@ -109,50 +109,53 @@ impl Listener {
     /// Returns the bound address, including the assigned port. A wildcard is reported in the requested address family.
     pub(crate) fn local_address(&self) -> RpcAddr {
         match &self.kind {
-            Kind::Tcp { addr, .. } => (*addr).into(),
+            ListenerKind::Tcp { addr, .. } => (*addr).into(),
             #[cfg(unix)]
-            Kind::Unix { path, .. } => RpcAddr::Unix(path.clone()),
+            ListenerKind::Unix { path, .. } => RpcAddr::Unix(path.clone()),
         }
     }
 
     /// Returns the bound TCP address, or `None` for a Unix socket.
     pub(crate) fn socket_address(&self) -> Option<SocketAddr> {
         match &self.kind {
-            Kind::Tcp { addr, .. } => Some(*addr),
+            ListenerKind::Tcp { addr, .. } => Some(*addr),
             #[cfg(unix)]
-            Kind::Unix { .. } => None,
+            ListenerKind::Unix { .. } => None,
         }
     }
 
     /// Records that connections are pending.
-    pub(crate) fn note_ready(&mut self) {
-        self.ready = true;
+    pub(crate) fn mark_ready(&mut self) {
+        self.is_ready = true;
     }
 
-    /// Whether to call [`accept`](Self::accept) now.
-    pub(crate) fn may_accept(&self, now: Instant) -> bool {
-        self.ready && self.resting_until.is_none_or(|until| until <= now)
+    /// Whether connections may be pending and no backoff is in effect, so that [`accept`](Self::accept) should be
+    /// called.
+    pub(crate) fn can_accept(&self, now: Instant) -> bool {
+        self.is_ready && self.backoff_until.is_none_or(|until| until <= now)
     }
 
     /// Returns when the current backoff expires, if there is one.
     pub(crate) fn accept_backoff_deadline(&self) -> Option<Instant> {
-        self.resting_until
+        self.backoff_until
     }
 
     /// Accepts the next pending connection, if any.
-    pub(crate) fn accept(&mut self, now: Instant) -> Option<(Socket, Peer)> {
-        self.resting_until = None;
+    pub(crate) fn accept(&mut self, now: Instant) -> Option<(StreamSocket, Peer)> {
+        self.backoff_until = None;
         loop {
             let accepted = match &mut self.kind {
-                Kind::Tcp { listener, .. } => listener.accept().map(|(stream, from)| {
+                ListenerKind::Tcp { listener, .. } => listener.accept().map(|(stream, from)| {
                     // Responses are written whole, so Nagle's algorithm would only add latency.
                     let _ = stream.set_nodelay(true);
-                    keep_alive(&stream);
-                    (stream.into(), Peer::Tcp(bind::unmapped(from)))
+                    enable_keepalive(&stream);
+                    (stream.into(), Peer::Tcp(bind::unmap_ipv4(from)))
                 }),
                 #[cfg(unix)]
-                Kind::Unix {
-                    listener, accepted, ..
+                ListenerKind::Unix {
+                    listener,
+                    accepted_count: accepted,
+                    ..
                 } => listener.accept().map(|(stream, _)| {
                     *accepted += 1;
                     (stream.into(), Peer::Unix(*accepted))
@@ -162,7 +165,7 @@ impl Listener {
                 Ok(accepted) => return Some(accepted),
                 Err(error) => match error.kind() {
                     io::ErrorKind::WouldBlock => {
-                        self.ready = false;
+                        self.is_ready = false;
                         return None;
                     }
                     io::ErrorKind::Interrupted => {}
@@ -170,9 +173,9 @@ impl Listener {
                     io::ErrorKind::ConnectionAborted | io::ErrorKind::ConnectionReset => {}
                     _ => {
                         if self.start_accept_backoff(now) {
-                            let at = self.local_address();
+                            let address = self.local_address();
                             error!(
-                                "agent: Failed to accept a connection at {at}: {error}; will retry"
+                                "agent: Failed to accept a connection at {address}: {error}; will retry"
                             );
                         }
                         return None;
@@ -182,23 +185,23 @@ impl Listener {
         }
     }
 
-    /// Starts a backoff period. Returns whether the caller should log the cause.
+    /// Starts a backoff period. Returns whether the caller should log the cause, which is rate-limited.
     pub(super) fn start_accept_backoff(&mut self, now: Instant) -> bool {
-        self.resting_until = Some(now + ACCEPT_BACKOFF);
-        let tells = self
-            .told_at
-            .is_none_or(|told| now.duration_since(told) >= ACCEPT_ERROR_LOG_INTERVAL);
-        if tells {
-            self.told_at = Some(now);
+        self.backoff_until = Some(now + ACCEPT_BACKOFF);
+        let should_log = self
+            .last_error_logged_at
+            .is_none_or(|logged_at| now.duration_since(logged_at) >= ACCEPT_ERROR_LOG_INTERVAL);
+        if should_log {
+            self.last_error_logged_at = Some(now);
         }
-        tells
+        should_log
     }
 }
 
 #[cfg(unix)]
 impl Drop for Listener {
     fn drop(&mut self) {
-        if let Kind::Unix { path, .. } = &self.kind
+        if let ListenerKind::Unix { path, .. } = &self.kind
             && let Err(error) = std::fs::remove_file(path)
         {
             warn!(
@@ -212,16 +215,16 @@ impl Drop for Listener {
 #[cfg(unix)]
 fn bind_unix(path: &Path) -> io::Result<UnixListener> {
     // Remove only a stale socket. If another process is listening, the file stays and the bind fails.
-    let probe = std::os::unix::net::UnixStream::connect;
+    let connect = std::os::unix::net::UnixStream::connect;
     let is_refused = |error: io::Error| error.kind() == io::ErrorKind::ConnectionRefused;
-    if is_socket(path) && probe(path).is_err_and(is_refused) {
+    if is_socket(path) && connect(path).is_err_and(is_refused) {
         std::fs::remove_file(path)?;
     }
     // Change the umask around the bind, so that the socket never exists with looser permissions.
-    let mask = rustix::process::umask(UNIX_SOCKET_MODE.complement());
-    let bound = UnixListener::bind(path);
-    rustix::process::umask(mask);
-    bound
+    let previous_umask = rustix::process::umask(UNIX_SOCKET_MODE.complement());
+    let bind_result = UnixListener::bind(path);
+    rustix::process::umask(previous_umask);
+    bind_result
 }
 
 #[cfg(unix)]

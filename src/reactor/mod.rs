@@ -13,6 +13,8 @@ compile_error!(
     "the agent requires Unix; on other platforms, set default-features = false and enable client, serf and reactor"
 );
 
+#[cfg(target_os = "linux")]
+pub(crate) mod address_watch;
 pub(crate) mod bind;
 #[cfg(unix)]
 pub(crate) mod children;
@@ -24,8 +26,6 @@ pub(crate) mod multicast;
 pub(crate) mod network;
 pub(crate) mod process;
 pub(crate) mod socket;
-#[cfg(target_os = "linux")]
-pub(crate) mod watch;
 #[cfg(not(unix))]
 mod windows;
 
@@ -40,7 +40,7 @@ pub use process::descriptor_limit;
 #[cfg(all(unix, feature = "serf"))]
 pub(crate) use process::suspended_time;
 #[cfg(unix)]
-pub use process::{machine_time, processor_time, raise_descriptor_limit, resident_bytes};
+pub use process::{cpu_time, raise_descriptor_limit, resident_bytes, system_uptime};
 #[cfg(unix)]
 pub(crate) use signal_hook_mio::v1_0::Signals;
 #[cfg(not(unix))]

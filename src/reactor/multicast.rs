@@ -13,14 +13,14 @@ use mio::{Registry, Token};
 use socket2::{Domain, Protocol, Socket, Type};
 
 use super::socket::PacketSocket;
-use crate::mdns::{Destination, GROUP_V4, GROUP_V6, PORT, Transmit, Via};
+use crate::mdns::{Destination, GROUP_V4, GROUP_V6, PORT, SocketKind, Transmit};
 
 /// Hop limit for outgoing packets. Receivers may ignore packets with a lower limit as coming from another network (RFC 6762,
 /// section 11).
-const HOPS: u32 = 255;
+const HOP_LIMIT: u32 = 255;
 /// Maximum packets read per event loop iteration. A packet with the maximum number and length of names takes about 0.4 ms to
 /// process.
-pub(crate) const PACKETS_PER_TURN: usize = 16;
+pub(crate) const ITERATION_PACKETS_MAX: usize = 16;
 
 /// The network interface that multicast DNS uses.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -30,24 +30,24 @@ pub struct MulticastInterface {
     /// The interface index assigned by the operating system.
     pub index: u32,
     /// The interface's IPv4 address.
-    pub v4: Option<Ipv4Addr>,
+    pub ipv4_addr: Option<Ipv4Addr>,
     /// Whether to use IPv6.
-    pub v6: bool,
+    pub use_ipv6: bool,
 }
 
 /// A group socket or a query socket.
 #[derive(Debug)]
-struct Port {
+struct MdnsSocket {
     socket: PacketSocket,
-    via: Via,
+    kind: SocketKind,
     group: SocketAddr,
-    /// Whether the last query was sent successfully.
-    works: bool,
+    /// Whether the last query was sent successfully. Only changes are logged.
+    last_send_succeeded: bool,
 }
 
 /// The set of sockets used for multicast DNS.
 #[derive(Debug)]
-pub struct MulticastPort(Vec<Port>);
+pub struct MulticastPort(Vec<MdnsSocket>);
 
 impl MulticastPort {
     /// Opens the multicast DNS sockets on an interface.
@@ -55,68 +55,84 @@ impl MulticastPort {
     /// # Errors
     /// Fails if none of the interface's address families can be used.
     pub fn open(interface: &MulticastInterface) -> io::Result<Self> {
-        let v4 = interface.v4.map(open_v4);
-        let v6 = interface.v6.then(|| open_v6(interface.index));
-        let mut ports = Vec::new();
-        let mut failed = None;
+        let v4 = interface.ipv4_addr.map(open_v4);
+        let v6 = interface.use_ipv6.then(|| open_v6(interface.index));
+        let mut sockets = Vec::new();
+        let mut last_error = None;
         for (version, opened) in [("IPv4", v4), ("IPv6", v6)] {
             match opened {
-                Some(Ok(both)) => ports.extend(both),
+                Some(Ok(pair)) => sockets.extend(pair),
                 Some(Err(error)) => {
                     log::warn!(
                         "agent.mdns: {version} multicast is unavailable on {}: {error}",
                         interface.name
                     );
-                    failed = Some(error);
+                    last_error = Some(error);
                 }
                 None => {}
             }
         }
-        if ports.is_empty() {
-            return Err(failed.unwrap_or_else(|| io::ErrorKind::AddrNotAvailable.into()));
+        if sockets.is_empty() {
+            return Err(last_error.unwrap_or_else(|| io::ErrorKind::AddrNotAvailable.into()));
         }
-        Ok(Self(ports))
+        Ok(Self(sockets))
     }
 
-    /// Number of poll tokens required.
-    pub(crate) const TOKENS: usize = 4;
+    /// Number of poll tokens required: two sockets for each of the two address families.
+    pub(crate) const TOKEN_COUNT: usize = 4;
 
     pub(crate) fn register(&mut self, registry: &Registry, first_token: usize) -> io::Result<()> {
-        for (at, port) in self.0.iter_mut().enumerate() {
-            port.socket.register(registry, Token(first_token + at))?;
+        for (index, mdns_socket) in self.0.iter_mut().enumerate() {
+            mdns_socket
+                .socket
+                .register(registry, Token(first_token + index))?;
         }
         Ok(())
     }
 
-    /// Records a readiness event. `token` is relative to the first token.
-    pub(crate) fn note_ready(&mut self, registry: &Registry, token: usize, event: &Event) {
-        if let Some(port) = self.0.get_mut(token) {
-            port.socket.note_ready(registry, event);
+    /// Records a readiness event. `socket_index` is the event's token minus the first token.
+    pub(crate) fn handle_readiness(
+        &mut self,
+        registry: &Registry,
+        socket_index: usize,
+        event: &Event,
+    ) {
+        if let Some(mdns_socket) = self.0.get_mut(socket_index) {
+            mdns_socket.socket.handle_readiness(registry, event);
         }
     }
 
     pub(crate) fn has_packets(&self) -> bool {
-        self.0.iter().any(|port| port.socket.has_packets())
+        self.0
+            .iter()
+            .any(|mdns_socket| mdns_socket.socket.has_packets())
     }
 
     /// Receives the next packet into `buffer`. Returns its length, the receiving socket and the source address.
-    pub(crate) fn receive(&mut self, buffer: &mut [u8]) -> Option<(usize, Via, SocketAddr)> {
-        self.0.iter_mut().find_map(|port| {
-            let (length, from) = port.socket.receive(buffer)?;
-            Some((length, port.via, from))
+    pub(crate) fn receive(&mut self, buffer: &mut [u8]) -> Option<(usize, SocketKind, SocketAddr)> {
+        self.0.iter_mut().find_map(|mdns_socket| {
+            let (len, from) = mdns_socket.socket.receive(buffer)?;
+            Some((len, mdns_socket.kind, from))
         })
     }
 
-    /// Sends a packet.
+    /// Sends a packet through each socket that suits its destination. A response that cannot be sent is treated as
+    /// packet loss.
     pub(crate) fn send(&mut self, registry: &Registry, transmit: &Transmit) {
-        for port in &mut self.0 {
-            match (transmit.to, port.via) {
-                (Destination::Ask, Via::Own) => port.ask(registry, &transmit.payload),
-                (Destination::Group, Via::Group) => {
-                    let _ = port.socket.send(registry, port.group, &transmit.payload);
+        for mdns_socket in &mut self.0 {
+            match (transmit.to, mdns_socket.kind) {
+                (Destination::MulticastQuery, SocketKind::Query) => {
+                    mdns_socket.send_query(registry, &transmit.payload)
                 }
-                (Destination::One(to), Via::Group) if port.group.is_ipv4() == to.is_ipv4() => {
-                    let _ = port.socket.send(registry, to, &transmit.payload);
+                (Destination::MulticastResponse, SocketKind::Group) => {
+                    let _ = mdns_socket
+                        .socket
+                        .send(registry, mdns_socket.group, &transmit.payload);
+                }
+                (Destination::Unicast(to), SocketKind::Group)
+                    if mdns_socket.group.is_ipv4() == to.is_ipv4() =>
+                {
+                    let _ = mdns_socket.socket.send(registry, to, &transmit.payload);
                 }
                 _ => {}
             }
@@ -124,31 +140,31 @@ impl MulticastPort {
     }
 }
 
-impl Port {
+impl MdnsSocket {
     /// Sends a query, and logs when sending starts to fail or recovers.
-    fn ask(&mut self, registry: &Registry, payload: &[u8]) {
-        let sent = self.socket.send(registry, self.group, payload);
-        match &sent {
-            Ok(()) if !self.works => {
+    fn send_query(&mut self, registry: &Registry, payload: &[u8]) {
+        let send_result = self.socket.send(registry, self.group, payload);
+        match &send_result {
+            Ok(()) if !self.last_send_succeeded => {
                 log::info!("agent.mdns: Sending queries to {} works again", self.group)
             }
-            Err(error) if self.works => log::warn!(
+            Err(error) if self.last_send_succeeded => log::warn!(
                 "agent.mdns: Failed to send a query to {}: {error}",
                 self.group
             ),
             _ => {}
         }
-        self.works = sent.is_ok();
+        self.last_send_succeeded = send_result.is_ok();
     }
 }
 
-fn open_v4(addr: Ipv4Addr) -> io::Result<[Port; 2]> {
+fn open_v4(addr: Ipv4Addr) -> io::Result<[MdnsSocket; 2]> {
     let group = SocketAddr::from((GROUP_V4, PORT));
-    let set_up = |socket: &Socket| {
+    let configure = |socket: &Socket| {
         socket.set_multicast_if_v4(&addr)?;
-        socket.set_multicast_ttl_v4(HOPS)
+        socket.set_multicast_ttl_v4(HOP_LIMIT)
     };
-    open(group, Ipv4Addr::UNSPECIFIED.into(), set_up, |socket| {
+    open(group, Ipv4Addr::UNSPECIFIED.into(), configure, |socket| {
         // Without this, Linux delivers packets for groups that other sockets have joined on other interfaces.
         #[cfg(any(target_os = "linux", target_os = "android"))]
         socket.set_multicast_all_v4(false)?;
@@ -156,40 +172,47 @@ fn open_v4(addr: Ipv4Addr) -> io::Result<[Port; 2]> {
     })
 }
 
-fn open_v6(index: u32) -> io::Result<[Port; 2]> {
-    let group = SocketAddr::V6(SocketAddrV6::new(GROUP_V6, PORT, 0, index));
-    let set_up = |socket: &Socket| {
+fn open_v6(interface_index: u32) -> io::Result<[MdnsSocket; 2]> {
+    let group = SocketAddr::V6(SocketAddrV6::new(GROUP_V6, PORT, 0, interface_index));
+    let configure = |socket: &Socket| {
         socket.set_only_v6(true)?;
-        socket.set_multicast_if_v6(index)?;
-        socket.set_multicast_hops_v6(HOPS)
+        socket.set_multicast_if_v6(interface_index)?;
+        socket.set_multicast_hops_v6(HOP_LIMIT)
     };
-    open(group, Ipv6Addr::UNSPECIFIED.into(), set_up, |socket| {
-        socket.join_multicast_v6(&GROUP_V6, index)
+    open(group, Ipv6Addr::UNSPECIFIED.into(), configure, |socket| {
+        socket.join_multicast_v6(&GROUP_V6, interface_index)
     })
 }
 
 /// Opens the group socket and joins the group, then opens a query socket on an ephemeral port.
 fn open(
     group: SocketAddr,
-    any: IpAddr,
-    set_up: impl Fn(&Socket) -> io::Result<()>,
-    join: impl Fn(&Socket) -> io::Result<()>,
-) -> io::Result<[Port; 2]> {
-    let open = |bind: SocketAddr, via| {
-        let socket = Socket::new(Domain::for_address(bind), Type::DGRAM, Some(Protocol::UDP))?;
+    wildcard: IpAddr,
+    configure: impl Fn(&Socket) -> io::Result<()>,
+    join_group: impl Fn(&Socket) -> io::Result<()>,
+) -> io::Result<[MdnsSocket; 2]> {
+    let open = |bind_addr: SocketAddr, via| {
+        let socket = Socket::new(
+            Domain::for_address(bind_addr),
+            Type::DGRAM,
+            Some(Protocol::UDP),
+        )?;
         socket.set_nonblocking(true)?;
-        socket.set_reuse_address(bind == group)?;
-        set_up(&socket)?;
-        socket.bind(&bind.into())?;
-        if via == Via::Group {
-            join(&socket)?;
+        socket.set_reuse_address(bind_addr == group)?;
+        configure(&socket)?;
+        socket.bind(&bind_addr.into())?;
+        if via == SocketKind::Group {
+            join_group(&socket)?;
         }
-        Ok::<_, io::Error>(Port {
+        Ok::<_, io::Error>(MdnsSocket {
             socket: PacketSocket::new(UdpSocket::from_std(socket.into()))?,
-            via,
+            kind: via,
             group,
-            works: true,
+            last_send_succeeded: true,
         })
     };
-    Ok([open(group, Via::Group)?, open((any, 0).into(), Via::Own)?])
+    Ok([
+        open(group, SocketKind::Group)?,
+        open((wildcard, 0).into(), SocketKind::Query)?,
+    ])
 }

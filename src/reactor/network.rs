@@ -1,7 +1,7 @@
 //! The cluster's network driver: executes network commands and feeds network events back to the cluster.
 //!
 //! The driver owns the gossip port's sockets and the streams to other nodes. Work per event loop iteration is bounded: each
-//! stream gets one read, and datagrams and streams each have a time slice ([`TimeSlice`](crate::util::work::TimeSlice)). Unread
+//! stream gets one read, and datagrams and streams each have a time slice ([`TimeSlice`](crate::util::time_slice::TimeSlice)). Unread
 //! datagrams stay in the socket's receive buffer.
 //!
 //! A node bound to a link-local IPv6 address (`fe80::1%eth0`) reaches its peers through the same interface. The gossip protocol
@@ -16,73 +16,77 @@ use std::time::Instant;
 use mio::net::TcpStream;
 use mio::{Registry, Token, Waker};
 
-use super::helpers::{Helpers, Resolver};
+use super::helpers::{HelperPool, Resolver};
 use super::listener::Listener;
-use super::socket::{PacketSocket, Progress, Socket};
+use super::socket::{IoOutcome, PacketSocket, StreamSocket};
 use super::{bind, process};
 use crate::model::{NetworkCommand, NetworkEvent, StreamId, TaskOutput};
 use crate::sessions::Peer;
-use crate::util::work::{Clock, TURN_SLICE};
+use crate::util::time_slice::{Clock, ITERATION_SLICE};
 
 /// Maximum bytes written to a stream per event loop iteration. In a large cluster, the push/pull state can be several megabytes.
-const WRITTEN_PER_TURN: usize = 256 * 1024;
+const STREAM_WRITE_BYTES_MAX: usize = 256 * 1024;
 
 /// Callback that receives network events.
-pub(crate) type Sink<'a> = &'a mut dyn FnMut(NetworkEvent<'_>);
+pub(crate) type NetworkSink<'a> = &'a mut dyn FnMut(NetworkEvent<'_>);
 
-/// A stream to another node.
+/// A TCP connection to another node, as used for push/pull state exchange.
 #[derive(Debug)]
-struct Stream {
+struct PeerStream {
     token: usize,
-    socket: Socket,
-    connected: bool,
+    socket: StreamSocket,
+    is_connected: bool,
     /// Whether the poller has reported the socket as writable, meaning that the connection attempt has succeeded or failed.
-    writable: bool,
-    closing: bool,
+    is_writable: bool,
+    /// Whether the cluster has asked to close the stream once the pending output is written.
+    is_closing: bool,
     /// Whether the stream is in the ready queue.
-    queued: bool,
-    outgoing: VecDeque<u8>,
+    is_in_ready_queue: bool,
+    send_buffer: VecDeque<u8>,
 }
 
 /// Executes a cluster's network commands.
-pub(crate) struct Network {
+pub(crate) struct NetworkDriver {
     pub(crate) port: Option<GossipPort>,
     resolver: Resolver,
     /// Runs the cluster's CPU-bound tasks.
-    worker: Helpers<TaskOutput>,
+    worker: HelperPool<TaskOutput>,
     first_token: usize,
-    streams: HashMap<StreamId, Stream>,
-    /// Maps poll tokens to streams. Tokens are not reused until 2^31 streams have been opened.
-    tokens: HashMap<usize, StreamId>,
-    next_token: usize,
+    streams: HashMap<StreamId, PeerStream>,
+    /// Maps poll tokens to streams. Each stream gets a fresh token, so a stale readiness event never reaches a newer
+    /// stream.
+    streams_by_token: HashMap<usize, StreamId>,
+    next_token_offset: usize,
     /// Streams that may be readable or writable.
-    ready: VecDeque<StreamId>,
+    ready_queue: VecDeque<StreamId>,
 }
 
-impl Network {
+impl NetworkDriver {
     pub(crate) fn new(waker: Arc<Waker>, first_token: usize) -> Self {
         Self {
             port: None,
-            resolver: Resolver::resolver(Arc::clone(&waker)),
-            worker: Helpers::new("worker", 1, Some(waker)),
+            resolver: Resolver::new_resolver(Arc::clone(&waker)),
+            worker: HelperPool::new("worker", 1, Some(waker)),
             first_token,
             streams: HashMap::new(),
-            tokens: HashMap::new(),
-            next_token: 0,
-            ready: VecDeque::new(),
+            streams_by_token: HashMap::new(),
+            next_token_offset: 0,
+            ready_queue: VecDeque::new(),
         }
     }
 
     /// Whether work is pending that does not depend on a new readiness event.
     pub(crate) fn has_work(&self, now: Instant) -> bool {
-        let accepts = |port: &GossipPort| port.listener.may_accept(now);
-        !self.ready.is_empty() || self.has_packets() || self.port.as_ref().is_some_and(accepts)
+        let can_accept = |port: &GossipPort| port.listener.can_accept(now);
+        !self.ready_queue.is_empty()
+            || self.has_packets()
+            || self.port.as_ref().is_some_and(can_accept)
     }
 
     /// Whether the UDP socket may be readable.
     pub(crate) fn has_packets(&self) -> bool {
         let port = self.port.as_ref();
-        port.is_some_and(|port| port.packets.has_packets())
+        port.is_some_and(|port| port.udp.has_packets())
     }
 
     /// Returns when the listener's backoff expires, if there is one.
@@ -96,17 +100,17 @@ impl Network {
         now: Instant,
         clock: Clock,
         registry: &Registry,
-        sink: Sink<'_>,
+        sink: NetworkSink<'_>,
     ) {
-        let mut share = clock.share(TURN_SLICE);
-        while !share.is_over() {
+        let mut slice = clock.slice(ITERATION_SLICE);
+        while !slice.is_expired() {
             let port = self.port.as_mut();
-            let port = port.filter(|port| port.listener.may_accept(now));
+            let port = port.filter(|port| port.listener.can_accept(now));
             let Some((socket, from)) = port.and_then(|port| port.accept(now)) else {
                 return;
             };
-            let id = StreamId::accepted(self.next_token as u64);
-            match self.add(registry, id, socket, true) {
+            let id = StreamId::inbound(self.next_token_offset as u64);
+            match self.add_stream(registry, id, socket, true) {
                 Ok(()) => {
                     let from = bind::with_zone(from, 0);
                     sink(NetworkEvent::Accepted { stream: id, from });
@@ -119,25 +123,25 @@ impl Network {
     }
 
     /// Reads packets for at most one time slice.
-    pub(crate) fn read_packets(&mut self, clock: Clock, sink: Sink<'_>, scratch: &mut [u8]) {
+    pub(crate) fn read_packets(&mut self, clock: Clock, sink: NetworkSink<'_>, scratch: &mut [u8]) {
         if !self.has_packets() {
             return;
         }
-        let mut share = clock.share(TURN_SLICE).begun();
+        let mut slice = clock.slice(ITERATION_SLICE).started();
         while let Some(port) = &mut self.port
-            && let Some((length, from)) = port.packets.receive(scratch)
+            && let Some((len, from)) = port.udp.receive(scratch)
         {
-            let payload = scratch.get(..length).unwrap_or_default();
+            let payload = scratch.get(..len).unwrap_or_default();
             let from = bind::with_zone(from, 0);
             sink(NetworkEvent::Packet { from, payload });
-            if share.is_over() {
+            if slice.is_expired() {
                 return;
             }
         }
     }
 
     /// Delivers completed name lookups and tasks to the cluster.
-    pub(crate) fn take_completed(&mut self, sink: Sink<'_>) {
+    pub(crate) fn take_completed(&mut self, sink: NetworkSink<'_>) {
         while let Some((request, result)) = self.resolver.poll() {
             sink(NetworkEvent::Resolved { request, result });
         }
@@ -147,152 +151,162 @@ impl Network {
     }
 
     /// Executes a network command from the cluster.
-    pub(crate) fn carry_out(
+    pub(crate) fn execute(
         &mut self,
         registry: &Registry,
         command: NetworkCommand,
-        sink: Sink<'_>,
+        sink: NetworkSink<'_>,
     ) {
         match command {
-            NetworkCommand::Resolve { request, host } => self.resolver.look_up(request, host),
+            NetworkCommand::Resolve { request, host } => self.resolver.resolve(request, host),
             // If no thread can be spawned, the task runs on the event loop, because a stall is better than a failed state sync.
             NetworkCommand::Compute(task) => self.worker.start(move |_| task.run()),
             NetworkCommand::Connect { stream, to } => {
                 let zone = self.port.as_ref().map_or(0, GossipPort::zone);
-                let connected = TcpStream::connect(bind::with_zone(to, zone))
-                    .and_then(|socket| self.add(registry, stream, socket.into(), false));
-                if let Err(error) = connected {
-                    self.end(sink, stream, Some(&error));
+                let result = TcpStream::connect(bind::with_zone(to, zone))
+                    .and_then(|socket| self.add_stream(registry, stream, socket.into(), false));
+                if let Err(error) = result {
+                    self.close_stream(sink, stream, Some(&error));
                 }
             }
-            NetworkCommand::Write { stream, bytes } => self.change(sink, stream, |stream| {
-                if stream.outgoing.is_empty() {
-                    stream.outgoing = bytes.into();
+            NetworkCommand::Write { stream, bytes } => self.update_stream(sink, stream, |stream| {
+                if stream.send_buffer.is_empty() {
+                    stream.send_buffer = bytes.into();
                 } else {
-                    stream.outgoing.extend(bytes);
+                    stream.send_buffer.extend(bytes);
                 }
             }),
             NetworkCommand::Close { stream } => {
-                self.change(sink, stream, |stream| stream.closing = true);
+                self.update_stream(sink, stream, |stream| stream.is_closing = true);
             }
             NetworkCommand::Reset { stream } => {
-                self.remove(stream);
+                self.remove_stream(stream);
             }
             NetworkCommand::SendPacket { to, payload } => {
-                let sent = match &mut self.port {
+                let send_result = match &mut self.port {
                     Some(port) => {
                         let to = bind::with_zone(to, port.zone());
-                        port.packets.send(registry, to, &payload)
+                        port.udp.send(registry, to, &payload)
                     }
                     None => Err(io::ErrorKind::NotConnected.into()),
                 };
-                if let Err(error) = sent {
-                    let error = bind::words(&error);
+                if let Err(error) = send_result {
+                    let error = bind::os_error_message(&error);
                     sink(NetworkEvent::PacketFailed { to, error });
                 }
             }
         }
     }
 
-    /// Applies `change` to a stream, then writes its pending output.
-    fn change(&mut self, sink: Sink<'_>, id: StreamId, change: impl FnOnce(&mut Stream)) {
+    /// Applies `update` to a stream, then writes its pending output.
+    fn update_stream(
+        &mut self,
+        sink: NetworkSink<'_>,
+        id: StreamId,
+        update: impl FnOnce(&mut PeerStream),
+    ) {
         if let Some(stream) = self.streams.get_mut(&id) {
-            change(stream);
+            update(stream);
             self.write(sink, id);
         }
     }
 
-    fn add(
+    fn add_stream(
         &mut self,
         registry: &Registry,
         id: StreamId,
-        mut socket: Socket,
-        connected: bool,
+        mut socket: StreamSocket,
+        is_connected: bool,
     ) -> io::Result<()> {
-        let token = self.first_token + self.next_token;
+        let token = self.first_token + self.next_token_offset;
         socket.register(registry, Token(token))?;
-        self.next_token += 1;
-        let stream = Stream {
+        self.next_token_offset += 1;
+        let stream = PeerStream {
             token,
             socket,
-            connected,
-            writable: connected,
-            closing: false,
-            queued: false,
-            outgoing: VecDeque::new(),
+            is_connected,
+            is_writable: is_connected,
+            is_closing: false,
+            is_in_ready_queue: false,
+            send_buffer: VecDeque::new(),
         };
         self.streams.insert(id, stream);
-        self.tokens.insert(token, id);
+        self.streams_by_token.insert(token, id);
         Ok(())
     }
 
     /// Records a readiness event for the stream with the given token.
-    pub(crate) fn note_ready(&mut self, token: Token, event: &mio::event::Event) {
-        if let Some(&id) = self.tokens.get(&token.0) {
+    pub(crate) fn handle_readiness(&mut self, token: Token, event: &mio::event::Event) {
+        if let Some(&id) = self.streams_by_token.get(&token.0) {
             let Some(stream) = self.streams.get_mut(&id) else {
                 return;
             };
-            stream.writable |= event.is_writable();
+            stream.is_writable |= event.is_writable();
             // Windows reports writability again after every read that would block, so ignore it unless there is something to
             // write.
-            let is_news = event.is_readable() || event.is_read_closed() || event.is_error();
-            if is_news || !stream.connected || !stream.outgoing.is_empty() {
-                self.enqueue(id);
+            let is_readable = event.is_readable() || event.is_read_closed() || event.is_error();
+            if is_readable || !stream.is_connected || !stream.send_buffer.is_empty() {
+                self.mark_ready(id);
             }
         }
     }
 
-    /// Whether a stream is connected. Notifies the cluster when a connection attempt succeeds or fails.
-    fn is_connected(&mut self, sink: Sink<'_>, id: StreamId) -> bool {
+    /// Returns whether a stream is connected. Notifies the cluster when a connection attempt succeeds or fails.
+    fn poll_connected(&mut self, sink: NetworkSink<'_>, id: StreamId) -> bool {
         let Some(stream) = self.streams.get_mut(&id) else {
             return false;
         };
-        if stream.connected {
+        if stream.is_connected {
             return true;
         }
         match stream.socket.take_error() {
-            Ok(()) if stream.writable => {
-                stream.connected = true;
+            Ok(()) if stream.is_writable => {
+                stream.is_connected = true;
                 sink(NetworkEvent::Connected { stream: id });
                 true
             }
             Ok(()) => false,
             Err(error) => {
-                self.end(sink, id, Some(&error));
+                self.close_stream(sink, id, Some(&error));
                 false
             }
         }
     }
 
-    fn enqueue(&mut self, id: StreamId) {
+    fn mark_ready(&mut self, id: StreamId) {
         if let Some(stream) = self.streams.get_mut(&id)
-            && !std::mem::replace(&mut stream.queued, true)
+            && !std::mem::replace(&mut stream.is_in_ready_queue, true)
         {
-            self.ready.push_back(id);
+            self.ready_queue.push_back(id);
         }
     }
 
     /// Writes to and reads from each ready stream once, for at most one time slice.
-    pub(crate) fn serve(&mut self, clock: Clock, sink: Sink<'_>, scratch: &mut [u8]) {
-        if self.ready.is_empty() {
+    pub(crate) fn serve_streams(
+        &mut self,
+        clock: Clock,
+        sink: NetworkSink<'_>,
+        scratch: &mut [u8],
+    ) {
+        if self.ready_queue.is_empty() {
             return;
         }
-        let mut share = clock.share(TURN_SLICE).begun();
-        for _ in 0..self.ready.len() {
-            if let Some(id) = self.ready.pop_front() {
-                self.serve_one(sink, scratch, id);
+        let mut slice = clock.slice(ITERATION_SLICE).started();
+        for _ in 0..self.ready_queue.len() {
+            if let Some(id) = self.ready_queue.pop_front() {
+                self.serve_stream(sink, scratch, id);
             }
-            if share.is_over() {
+            if slice.is_expired() {
                 return;
             }
         }
     }
 
-    fn serve_one(&mut self, sink: Sink<'_>, scratch: &mut [u8], id: StreamId) {
+    fn serve_stream(&mut self, sink: NetworkSink<'_>, scratch: &mut [u8], id: StreamId) {
         if let Some(stream) = self.streams.get_mut(&id) {
-            stream.queued = false;
+            stream.is_in_ready_queue = false;
         }
-        if !self.is_connected(sink, id) {
+        if !self.poll_connected(sink, id) {
             return;
         }
         self.write(sink, id);
@@ -300,56 +314,58 @@ impl Network {
             return;
         };
         match stream.socket.read(scratch) {
-            Progress::Bytes(count) => {
+            IoOutcome::Transferred(count) => {
                 let bytes = scratch.get(..count).unwrap_or_default();
                 sink(NetworkEvent::Received { stream: id, bytes });
-                self.enqueue(id);
+                self.mark_ready(id);
             }
-            Progress::Blocked => {}
-            Progress::Ended => self.end(sink, id, None),
-            Progress::Broken(error) => self.end(sink, id, Some(&error)),
+            IoOutcome::WouldBlock => {}
+            IoOutcome::Eof => self.close_stream(sink, id, None),
+            IoOutcome::Failed(error) => self.close_stream(sink, id, Some(&error)),
         }
     }
 
     /// Writes pending output until the socket would block or the per-iteration limit is reached.
-    fn write(&mut self, sink: Sink<'_>, id: StreamId) {
+    fn write(&mut self, sink: NetworkSink<'_>, id: StreamId) {
         let Some(stream) = self.streams.get_mut(&id) else {
             return;
         };
-        let mut left = WRITTEN_PER_TURN;
-        while stream.connected && !stream.outgoing.is_empty() {
-            if left == 0 {
-                return self.enqueue(id);
+        let mut remaining = STREAM_WRITE_BYTES_MAX;
+        while stream.is_connected && !stream.send_buffer.is_empty() {
+            if remaining == 0 {
+                return self.mark_ready(id);
             }
-            let (front, _) = stream.outgoing.as_slices();
-            match stream.socket.write(front.get(..left).unwrap_or(front)) {
-                Progress::Bytes(count) => {
-                    left -= count;
-                    stream.outgoing.drain(..count);
+            let (front, _) = stream.send_buffer.as_slices();
+            match stream.socket.write(front.get(..remaining).unwrap_or(front)) {
+                IoOutcome::Transferred(count) => {
+                    remaining -= count;
+                    stream.send_buffer.drain(..count);
                 }
-                Progress::Blocked | Progress::Ended => return,
-                Progress::Broken(error) => return self.end(sink, id, Some(&error)),
+                IoOutcome::WouldBlock | IoOutcome::Eof => return,
+                IoOutcome::Failed(error) => return self.close_stream(sink, id, Some(&error)),
             }
         }
-        if stream.closing && (stream.outgoing.is_empty() || !stream.connected) {
-            self.end(sink, id, None);
+        if stream.is_closing && (stream.send_buffer.is_empty() || !stream.is_connected) {
+            self.close_stream(sink, id, None);
         }
     }
 
-    fn end(&mut self, sink: Sink<'_>, stream: StreamId, error: Option<&io::Error>) {
-        self.remove(stream);
-        let is_refusal = |error: &io::Error| error.kind() == io::ErrorKind::ConnectionRefused;
-        if error.is_some_and(is_refusal) {
+    /// Removes a stream and notifies the cluster that it was closed, failed or was refused.
+    fn close_stream(&mut self, sink: NetworkSink<'_>, stream: StreamId, error: Option<&io::Error>) {
+        self.remove_stream(stream);
+        let is_connection_refused =
+            |error: &io::Error| error.kind() == io::ErrorKind::ConnectionRefused;
+        if error.is_some_and(is_connection_refused) {
             sink(NetworkEvent::Refused { stream });
         } else {
-            let error = error.map(bind::words);
-            sink(NetworkEvent::Ended { stream, error });
+            let error = error.map(bind::os_error_message);
+            sink(NetworkEvent::Closed { stream, error });
         }
     }
 
-    fn remove(&mut self, id: StreamId) {
+    fn remove_stream(&mut self, id: StreamId) {
         if let Some(stream) = self.streams.remove(&id) {
-            self.tokens.remove(&stream.token);
+            self.streams_by_token.remove(&stream.token);
         }
     }
 }
@@ -357,12 +373,12 @@ impl Network {
 /// Requested size of the UDP receive buffer, in bytes (memberlist's `udpRecvBufSize`).
 const RECEIVE_BUFFER_BYTES: usize = 2 * 1024 * 1024;
 /// Number of attempts to find a port that is free for both TCP and UDP.
-const BIND_ATTEMPTS: usize = 10;
+const BIND_ATTEMPTS_MAX: usize = 10;
 
 /// A UDP socket and a TCP listener bound to the same address.
 #[derive(Debug)]
 pub struct GossipPort {
-    pub(crate) packets: PacketSocket,
+    pub(crate) udp: PacketSocket,
     pub(crate) listener: Listener,
     addr: SocketAddr,
 }
@@ -373,12 +389,16 @@ impl GossipPort {
     /// # Errors
     /// Fails if the address is in use or is not a local address.
     pub fn bind(addr: SocketAddr) -> io::Result<Self> {
-        let mut left = if addr.port() == 0 { BIND_ATTEMPTS } else { 1 };
+        let mut attempts_left = if addr.port() == 0 {
+            BIND_ATTEMPTS_MAX
+        } else {
+            1
+        };
         loop {
-            left -= 1;
+            attempts_left -= 1;
             match Self::bind_once(addr) {
-                Err(error) if left > 0 && error.kind() == io::ErrorKind::AddrInUse => {}
-                bound => return bound,
+                Err(error) if attempts_left > 0 && error.kind() == io::ErrorKind::AddrInUse => {}
+                result => return result,
             }
         }
     }
@@ -386,10 +406,10 @@ impl GossipPort {
     fn bind_once(addr: SocketAddr) -> io::Result<Self> {
         let listener = Listener::bind(addr)?;
         let addr = listener.socket_address().unwrap_or(addr);
-        let packets = PacketSocket::bind(addr)?;
-        packets.request_recv_buffer(RECEIVE_BUFFER_BYTES);
+        let udp = PacketSocket::bind(addr)?;
+        udp.request_recv_buffer(RECEIVE_BUFFER_BYTES);
         Ok(Self {
-            packets,
+            udp,
             listener,
             addr,
         })
@@ -400,7 +420,7 @@ impl GossipPort {
         self.addr
     }
 
-    /// Returns the zone to use for link-local addresses.
+    /// Returns the IPv6 zone (interface index) to use for link-local addresses, or 0 if there is none.
     fn zone(&self) -> u32 {
         bind::zone(self.addr)
     }
@@ -408,20 +428,21 @@ impl GossipPort {
     pub(crate) fn register(
         &mut self,
         registry: &Registry,
-        packets: Token,
-        listener: Token,
+        udp_token: Token,
+        listener_token: Token,
     ) -> io::Result<()> {
-        self.packets.register(registry, packets)?;
-        self.listener.register(registry, listener)
+        self.udp.register(registry, udp_token)?;
+        self.listener.register(registry, listener_token)
     }
 
     /// Accepts the next inbound stream from another node.
-    pub(crate) fn accept(&mut self, now: Instant) -> Option<(Socket, SocketAddr)> {
+    pub(crate) fn accept(&mut self, now: Instant) -> Option<(StreamSocket, SocketAddr)> {
         let (socket, Peer::Tcp(from)) = self.listener.accept(now)? else {
             return None;
         };
-        // Keep the last file descriptors for files and event handlers, which would fail without them. The peer will retry.
-        if process::is_last(&socket) {
+        // Reject the stream to keep the last file descriptors for files and event handlers, which would fail without
+        // them. The peer will retry.
+        if process::is_reserved_descriptor(&socket) {
             if self.listener.start_accept_backoff(now) {
                 log::error!(
                     "memberlist: Closing a TCP connection: the remaining file descriptors are reserved for files and event handlers"

@@ -11,11 +11,9 @@
 #[cfg(all(unix, feature = "serf"))]
 pub(crate) use unix::suspended_time;
 #[cfg(unix)]
-pub use unix::{
-    descriptor_limit, machine_time, processor_time, raise_descriptor_limit, resident_bytes,
-};
+pub use unix::{cpu_time, descriptor_limit, raise_descriptor_limit, resident_bytes, system_uptime};
 #[cfg(unix)]
-pub(super) use unix::{is_last, spawn};
+pub(super) use unix::{is_reserved_descriptor, spawn};
 
 /// Returns `None`, because this platform has no file descriptor limit.
 #[cfg(not(unix))]
@@ -25,35 +23,37 @@ pub const fn descriptor_limit() -> Option<u64> {
 
 /// Whether a new socket uses a file descriptor that is off limits to inbound streams. Always `false` on this platform.
 #[cfg(not(unix))]
-pub(super) const fn is_last(_: &super::socket::Socket) -> bool {
+pub(super) const fn is_reserved_descriptor(_: &super::socket::StreamSocket) -> bool {
     false
 }
 
-/// Number of reserved file descriptors: a quarter of `limit`, capped at 128.
-fn reserve(limit: u64) -> u64 {
+/// Number of file descriptors reserved for gossip streams, files and event handlers: a quarter of `limit`, capped at
+/// 128.
+fn reserved_descriptor_count(limit: u64) -> u64 {
     (limit / 4).min(128)
 }
 
-/// Number of file descriptors allowed for the open pipes of exited children: an eighth of `limit`, capped at 1024.
-fn leftovers(limit: u64) -> u64 {
+/// Number of file descriptors allowed for *orphan pipes*: an eighth of `limit`, capped at 1024. An orphan pipe is
+/// the output pipe of an exited child that one of its background processes still holds open.
+fn orphan_pipe_descriptor_count(limit: u64) -> u64 {
     (limit / 8).min(1024)
 }
 
-/// Maximum number of pipes of exited children that this process drains itself.
-pub(super) fn leftovers_max() -> usize {
+/// Maximum number of orphan pipes that this process drains itself.
+pub(super) fn orphan_pipes_max() -> usize {
     let limit = descriptor_limit().unwrap_or(u64::MAX);
-    usize::try_from(leftovers(limit)).unwrap_or(usize::MAX)
+    usize::try_from(orphan_pipe_descriptor_count(limit)).unwrap_or(usize::MAX)
 }
 
 /// Maximum number of clients under the current file descriptor limit.
 pub(crate) fn clients_max() -> usize {
-    let clients = descriptor_limit().map_or(u64::MAX, |limit| {
+    let client_count = descriptor_limit().map_or(u64::MAX, |limit| {
         // The event loop, listeners, log and metrics collectors use up to 24 file descriptors. Always allow at least four
         // clients.
-        let kept = 24 + reserve(limit) + leftovers(limit);
-        limit.saturating_sub(kept).max(4)
+        let reserved = 24 + reserved_descriptor_count(limit) + orphan_pipe_descriptor_count(limit);
+        limit.saturating_sub(reserved).max(4)
     });
-    usize::try_from(clients).unwrap_or(usize::MAX)
+    usize::try_from(client_count).unwrap_or(usize::MAX)
 }
 
 #[cfg(unix)]
@@ -67,27 +67,27 @@ mod unix {
     use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
     use rustix::time::{ClockId, clock_gettime};
 
-    use super::reserve;
+    use super::reserved_descriptor_count;
 
     /// The process's original limits, set only if they were raised.
-    static GIVEN: OnceLock<Rlimit> = OnceLock::new();
+    static ORIGINAL_LIMITS: OnceLock<Rlimit> = OnceLock::new();
 
     /// Raises the soft file descriptor limit to the hard limit. Children spawned later get the original limit.
     ///
     /// # Errors
     /// Returns the OS error, in which case the limit is unchanged.
     pub fn raise_descriptor_limit() -> io::Result<()> {
-        let given = getrlimit(Resource::Nofile);
-        if given.current == given.maximum {
+        let original = getrlimit(Resource::Nofile);
+        if original.current == original.maximum {
             return Ok(());
         }
         let raised = Rlimit {
-            current: given.maximum,
-            maximum: given.maximum,
+            current: original.maximum,
+            maximum: original.maximum,
         };
         setrlimit(Resource::Nofile, raised)?;
         // Only the first call stores a value, which preserves the original limits.
-        let _ = GIVEN.set(given);
+        let _ = ORIGINAL_LIMITS.set(original);
         Ok(())
     }
 
@@ -97,25 +97,26 @@ mod unix {
     }
 
     /// Whether a new file descriptor falls in the last quarter of the reserve, which is off limits to inbound streams.
-    pub(in crate::reactor) fn is_last(descriptor: &impl AsFd) -> bool {
-        let number = u64::try_from(descriptor.as_fd().as_raw_fd()).unwrap_or(0);
-        descriptor_limit().is_some_and(|limit| number >= limit - reserve(limit) / 4)
+    pub(in crate::reactor) fn is_reserved_descriptor(descriptor: &impl AsFd) -> bool {
+        let fd_number = u64::try_from(descriptor.as_fd().as_raw_fd()).unwrap_or(0);
+        descriptor_limit()
+            .is_some_and(|limit| fd_number >= limit - reserved_descriptor_count(limit) / 4)
     }
 
     /// Spawns a child. On Linux, also restores the original file descriptor limits for the child.
     pub(in crate::reactor) fn spawn(command: &mut Command) -> std::io::Result<Child> {
         let child = command.spawn()?;
         #[cfg(target_os = "linux")]
-        if let Some(given) = GIVEN.get() {
+        if let Some(original) = ORIGINAL_LIMITS.get() {
             let pid = rustix::process::Pid::from_child(&child);
             // The child is already running but has not received any input yet. If it has already exited, this fails harmlessly.
-            let _ = rustix::process::prlimit(Some(pid), Resource::Nofile, *given);
+            let _ = rustix::process::prlimit(Some(pid), Resource::Nofile, *original);
         }
         Ok(child)
     }
 
     /// Returns the CPU time used by all threads of this process, or `None` on NetBSD, where `rustix` lacks the clock.
-    pub fn processor_time() -> Option<Duration> {
+    pub fn cpu_time() -> Option<Duration> {
         #[cfg(not(target_os = "netbsd"))]
         return Duration::try_from(clock_gettime(ClockId::ProcessCPUTime)).ok();
         #[cfg(target_os = "netbsd")]
@@ -123,7 +124,7 @@ mod unix {
     }
 
     /// Returns the time since boot. On Linux, this includes time spent suspended.
-    pub fn machine_time() -> Duration {
+    pub fn system_uptime() -> Duration {
         #[cfg(target_os = "linux")]
         let clock = ClockId::Boottime;
         #[cfg(not(target_os = "linux"))]
@@ -131,20 +132,21 @@ mod unix {
         Duration::try_from(clock_gettime(clock)).unwrap_or_default()
     }
 
-    /// For how long the machine has been suspended since it started. It is zero on systems other than Linux.
+    /// Returns the total time that the system has spent suspended since boot. This is zero on systems other than
+    /// Linux.
     #[cfg(feature = "serf")]
     pub(crate) fn suspended_time() -> Duration {
-        // Reading the other clock first means that a delay between the two readings cannot look like a suspend.
-        let total = machine_time();
-        let awake = Duration::try_from(clock_gettime(ClockId::Monotonic));
-        total.saturating_sub(awake.unwrap_or(total))
+        // Read the boot clock first, so that a delay between the two readings cannot be mistaken for a suspend.
+        let since_boot = system_uptime();
+        let time_awake = Duration::try_from(clock_gettime(ClockId::Monotonic));
+        since_boot.saturating_sub(time_awake.unwrap_or(since_boot))
     }
 
     /// Returns the resident set size in bytes, or `None` on systems without Linux's `/proc`.
     pub fn resident_bytes() -> Option<usize> {
-        let text = std::fs::read_to_string("/proc/self/statm").ok()?;
-        let pages: usize = text.split(' ').nth(1)?.parse().ok()?;
-        Some(pages * rustix::param::page_size())
+        let statm = std::fs::read_to_string("/proc/self/statm").ok()?;
+        let resident_pages: usize = statm.split(' ').nth(1)?.parse().ok()?;
+        Some(resident_pages * rustix::param::page_size())
     }
 }
 
@@ -155,10 +157,16 @@ mod tests {
     #[test]
     fn descriptor_reserve_is_a_capped_quarter() {
         for limit in [0, 1, 3, 16, 64, 1024, 65_536, u64::MAX] {
-            let kept = reserve(limit);
-            assert!(kept <= limit / 4 && kept <= 128);
-            assert!(limit < 4 || kept > 0);
+            let reserved = reserved_descriptor_count(limit);
+            assert!(reserved <= limit / 4 && reserved <= 128);
+            assert!(limit < 4 || reserved > 0);
         }
-        assert_eq!((reserve(64), reserve(1024)), (16, 128));
+        assert_eq!(
+            (
+                reserved_descriptor_count(64),
+                reserved_descriptor_count(1024)
+            ),
+            (16, 128)
+        );
     }
 }

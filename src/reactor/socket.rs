@@ -17,35 +17,36 @@ use super::bind;
 #[cfg(any(feature = "cli", feature = "dns"))]
 use super::bind::ListenError;
 #[cfg(any(feature = "cli", feature = "dns"))]
-use crate::util::address::{AddrParts, RpcAddr};
+use crate::util::address::{HostPort, RpcAddr};
 
-/// Whether a short read or write guarantees a new readiness event. On Unix it does, which saves the system call that would
-/// return `WouldBlock`. On Windows, mio rearms the socket only after such a call.
+/// Whether a read or write that transfers fewer bytes than requested implies that the next call would block, so that
+/// a new readiness event is guaranteed. On Unix it does, which saves the system call that would return `WouldBlock`.
+/// On Windows, mio rearms the socket only after such a call.
 pub(crate) const SHORT_IO_MEANS_BLOCKED: bool = cfg!(unix);
 
-/// A connected byte stream.
+/// A connected TCP or Unix stream socket.
 #[derive(Debug)]
-pub(crate) enum Socket {
+pub(crate) enum StreamSocket {
     Tcp(TcpStream),
     #[cfg(unix)]
     Unix(UnixStream),
 }
 
-impl From<TcpStream> for Socket {
+impl From<TcpStream> for StreamSocket {
     fn from(stream: TcpStream) -> Self {
         Self::Tcp(stream)
     }
 }
 
 #[cfg(unix)]
-impl From<UnixStream> for Socket {
+impl From<UnixStream> for StreamSocket {
     fn from(stream: UnixStream) -> Self {
         Self::Unix(stream)
     }
 }
 
 #[cfg(unix)]
-impl AsFd for Socket {
+impl AsFd for StreamSocket {
     fn as_fd(&self) -> BorrowedFd<'_> {
         match self {
             Self::Tcp(stream) => stream.as_fd(),
@@ -56,18 +57,18 @@ impl AsFd for Socket {
 
 /// The result of a read or write.
 #[derive(Debug)]
-pub(crate) enum Progress {
+pub(crate) enum IoOutcome {
     /// This many bytes were transferred.
-    Bytes(usize),
+    Transferred(usize),
     /// The peer has closed its side.
-    Ended,
+    Eof,
     /// The operation would block. A readiness event will signal when to retry.
-    Blocked,
+    WouldBlock,
     /// The connection is broken.
-    Broken(io::Error),
+    Failed(io::Error),
 }
 
-impl Socket {
+impl StreamSocket {
     /// Registers the socket with the poller under `token`.
     pub(crate) fn register(&mut self, registry: &Registry, token: Token) -> io::Result<()> {
         let interest = Interest::READABLE | Interest::WRITABLE;
@@ -98,20 +99,20 @@ impl Socket {
         error?.map_or(Ok(()), Err)
     }
 
-    pub(crate) fn read(&mut self, buffer: &mut [u8]) -> Progress {
-        let read = once(|| match self {
+    pub(crate) fn read(&mut self, buffer: &mut [u8]) -> IoOutcome {
+        let outcome = try_io(|| match self {
             Self::Tcp(stream) => stream.read(buffer),
             #[cfg(unix)]
             Self::Unix(stream) => stream.read(buffer),
         });
-        match read {
-            Progress::Bytes(0) => Progress::Ended,
-            progress => progress,
+        match outcome {
+            IoOutcome::Transferred(0) => IoOutcome::Eof,
+            outcome => outcome,
         }
     }
 
-    pub(crate) fn write(&mut self, bytes: &[u8]) -> Progress {
-        once(|| match self {
+    pub(crate) fn write(&mut self, bytes: &[u8]) -> IoOutcome {
+        try_io(|| match self {
             Self::Tcp(stream) => stream.write(bytes),
             #[cfg(unix)]
             Self::Unix(stream) => stream.write(bytes),
@@ -119,7 +120,7 @@ impl Socket {
     }
 
     /// Shuts down the write half. The peer sees end of stream after the remaining data.
-    pub(crate) fn end(&self) {
+    pub(crate) fn shutdown_write(&self) {
         // This fails harmlessly if the connection is already closed.
         let _ = match self {
             Self::Tcp(stream) => stream.shutdown(Shutdown::Write),
@@ -130,57 +131,59 @@ impl Socket {
 }
 
 /// Performs one read or write, retrying if interrupted by a signal.
-pub(super) fn once(mut operation: impl FnMut() -> io::Result<usize>) -> Progress {
+pub(super) fn try_io(mut operation: impl FnMut() -> io::Result<usize>) -> IoOutcome {
     loop {
         match operation() {
-            Ok(count) => return Progress::Bytes(count),
+            Ok(count) => return IoOutcome::Transferred(count),
             Err(error) if error.kind() == io::ErrorKind::Interrupted => {}
-            Err(error) if error.kind() == io::ErrorKind::WouldBlock => return Progress::Blocked,
-            Err(error) => return Progress::Broken(error),
+            Err(error) if error.kind() == io::ErrorKind::WouldBlock => {
+                return IoOutcome::WouldBlock;
+            }
+            Err(error) => return IoOutcome::Failed(error),
         }
     }
 }
 
-/// Largest number of packets that wait to be sent. A direct send goes to as many members in a burst, and the system's
-/// buffer has room again only when the network card has sent.
-const UNSENT_MAX: usize = 1024;
+/// Maximum number of packets waiting to be sent. A direct send can go to this many members in one burst, faster than
+/// the network interface drains the kernel's send buffer.
+const SEND_QUEUE_PACKETS_MAX: usize = 1024;
 
-/// A UDP socket.
+/// A non-blocking UDP socket with a bounded queue for packets that cannot be sent immediately.
 #[derive(Debug)]
 pub(crate) struct PacketSocket {
     socket: UdpSocket,
     token: Token,
     /// The IP address that the socket is bound to.
-    local: IpAddr,
+    local_ip: IpAddr,
     /// Whether the socket may be readable.
-    ready: bool,
+    is_readable: bool,
     /// Packets waiting for space in the send buffer. Write interest is registered only while this queue is nonempty, because
     /// otherwise every transmitted packet would wake the event loop.
-    unsent: VecDeque<(SocketAddr, Vec<u8>)>,
+    send_queue: VecDeque<(SocketAddr, Vec<u8>)>,
 }
 
 impl PacketSocket {
     /// Binds a socket. A wildcard covers IPv4 and IPv6.
     pub(crate) fn bind(addr: SocketAddr) -> io::Result<Self> {
-        Self::new(bind::udp_socket(addr)?)
+        Self::new(bind::bind_udp_socket(addr)?)
     }
 
     /// Wraps a bound socket.
     pub(super) fn new(socket: UdpSocket) -> io::Result<Self> {
         Ok(Self {
-            local: socket.local_addr()?.ip(),
+            local_ip: socket.local_addr()?.ip(),
             socket,
             token: Token(0),
-            ready: false,
-            unsent: VecDeque::new(),
+            is_readable: false,
+            send_queue: VecDeque::new(),
         })
     }
 
-    /// Binds a socket for a server.
+    /// Resolves a configured listen address and binds a socket to it.
     #[cfg(any(feature = "cli", feature = "dns"))]
-    pub(crate) fn open(address: &AddrParts) -> Result<Self, ListenError> {
-        let bound = address.resolve().and_then(Self::bind);
-        bound.map_err(|source| ListenError::new(RpcAddr::Tcp(address.clone()), source))
+    pub(crate) fn open(address: &HostPort) -> Result<Self, ListenError> {
+        let bind_result = address.resolve().and_then(Self::bind);
+        bind_result.map_err(|source| ListenError::new(RpcAddr::Tcp(address.clone()), source))
     }
 
     /// Requests a receive buffer size. The kernel may grant less, in which case bursts cause more packet loss.
@@ -194,36 +197,36 @@ impl PacketSocket {
     }
 
     /// Handles a readiness event, flushing queued packets if the socket is writable.
-    pub(crate) fn note_ready(&mut self, registry: &Registry, event: &Event) {
-        self.ready |= event.is_readable() || event.is_error();
-        if event.is_writable() && !self.unsent.is_empty() {
-            self.send_unsent(registry);
+    pub(crate) fn handle_readiness(&mut self, registry: &Registry, event: &Event) {
+        self.is_readable |= event.is_readable() || event.is_error();
+        if event.is_writable() && !self.send_queue.is_empty() {
+            self.flush_send_queue(registry);
         }
     }
 
     /// Whether the socket may be readable.
     pub(crate) const fn has_packets(&self) -> bool {
-        self.ready
+        self.is_readable
     }
 
     /// Whether `from` is known to be local. Only loopback addresses and the socket's bound address are recognized.
     #[cfg(feature = "dns")]
-    pub(crate) fn is_own(&self, from: IpAddr) -> bool {
-        from.is_loopback() || from == self.local
+    pub(crate) fn is_local_address(&self, from: IpAddr) -> bool {
+        from.is_loopback() || from == self.local_ip
     }
 
     /// Receives the next packet into `buffer`, and returns its length and source address.
     pub(crate) fn receive(&mut self, buffer: &mut [u8]) -> Option<(usize, SocketAddr)> {
         // Receive errors refer to previously sent packets, and each is reported only once, so skip past them.
-        const ERRORS_MAX: usize = 64;
-        for _ in 0..ERRORS_MAX {
-            if !self.ready {
+        const SKIPPED_ERRORS_MAX: usize = 64;
+        for _ in 0..SKIPPED_ERRORS_MAX {
+            if !self.is_readable {
                 break;
             }
             match self.socket.recv_from(buffer) {
-                Ok((length, from)) => return Some((length, bind::unmapped(from))),
+                Ok((len, from)) => return Some((len, bind::unmap_ipv4(from))),
                 Err(error) if error.kind() == io::ErrorKind::WouldBlock => {
-                    self.ready = false;
+                    self.is_readable = false;
                     return None;
                 }
                 Err(_) => {}
@@ -232,7 +235,7 @@ impl PacketSocket {
         None
     }
 
-    /// Sends a packet, or queues it if the socket would block.
+    /// Sends a packet, or queues it if the socket would block. Fails with `WouldBlock` if the queue is full too.
     pub(crate) fn send(
         &mut self,
         registry: &Registry,
@@ -240,38 +243,38 @@ impl PacketSocket {
         packet: &[u8],
     ) -> io::Result<()> {
         // An IPv6 socket requires IPv4 destinations in mapped form.
-        let to = if self.local.is_ipv6() {
-            bind::mapped(to)
+        let to = if self.local_ip.is_ipv6() {
+            bind::map_ipv4(to)
         } else {
             to
         };
-        if self.unsent.is_empty() {
+        if self.send_queue.is_empty() {
             match self.socket.send_to(packet, to) {
                 Err(error) if error.kind() == io::ErrorKind::WouldBlock => {}
-                sent => return sent.map(drop),
+                result => return result.map(drop),
             }
         }
-        self.send_later(registry, to, packet)
+        self.enqueue(registry, to, packet)
     }
 
-    fn send_later(&mut self, registry: &Registry, to: SocketAddr, packet: &[u8]) -> io::Result<()> {
-        if self.unsent.len() >= UNSENT_MAX {
+    fn enqueue(&mut self, registry: &Registry, to: SocketAddr, packet: &[u8]) -> io::Result<()> {
+        if self.send_queue.len() >= SEND_QUEUE_PACKETS_MAX {
             return Err(io::ErrorKind::WouldBlock.into());
         }
-        if self.unsent.is_empty() {
+        if self.send_queue.is_empty() {
             let interest = Interest::READABLE | Interest::WRITABLE;
             registry.reregister(&mut self.socket, self.token, interest)?;
         }
-        self.unsent.push_back((to, packet.to_vec()));
+        self.send_queue.push_back((to, packet.to_vec()));
         Ok(())
     }
 
-    fn send_unsent(&mut self, registry: &Registry) {
-        while let Some((to, packet)) = self.unsent.front() {
+    fn flush_send_queue(&mut self, registry: &Registry) {
+        while let Some((to, packet)) = self.send_queue.front() {
             match self.socket.send_to(packet, *to) {
                 Err(error) if error.kind() == io::ErrorKind::WouldBlock => return,
                 // A failed send is treated as ordinary packet loss.
-                Ok(_) | Err(_) => drop(self.unsent.pop_front()),
+                Ok(_) | Err(_) => drop(self.send_queue.pop_front()),
             }
         }
         // A failure here only causes spurious wakeups.
@@ -287,12 +290,12 @@ mod tests {
 
     use super::*;
 
-    /// Waits for one readiness event and passes it to the socket.
-    fn turn(poll: &mut Poll, socket: &mut PacketSocket, timeout: Duration) -> bool {
+    /// Waits for one readiness event and passes it to the socket. Returns whether an event arrived in time.
+    fn poll_once(poll: &mut Poll, socket: &mut PacketSocket, timeout: Duration) -> bool {
         let mut events = Events::with_capacity(1);
         poll.poll(&mut events, Some(timeout)).unwrap();
         let event = events.iter().next();
-        event.inspect(|event| socket.note_ready(poll.registry(), event));
+        event.inspect(|event| socket.handle_readiness(poll.registry(), event));
         event.is_some()
     }
 
@@ -308,22 +311,22 @@ mod tests {
         socket.register(poll.registry(), Token(7)).unwrap();
 
         // Loopback sends never block, so queue the first packet directly to simulate a full send buffer.
-        socket.send_later(poll.registry(), to, &[0]).unwrap();
-        for number in 1..10 {
-            socket.send(poll.registry(), to, &[number]).unwrap();
+        socket.enqueue(poll.registry(), to, &[0]).unwrap();
+        for packet_number in 1..10 {
+            socket.send(poll.registry(), to, &[packet_number]).unwrap();
         }
-        assert_eq!(socket.unsent.len(), 10);
-        assert!(turn(&mut poll, &mut socket, Duration::from_secs(10)));
-        assert!(socket.unsent.is_empty());
+        assert_eq!(socket.send_queue.len(), 10);
+        assert!(poll_once(&mut poll, &mut socket, Duration::from_secs(10)));
+        assert!(socket.send_queue.is_empty());
         socket.send(poll.registry(), to, &[10]).unwrap();
-        for number in 0..=10 {
+        for packet_number in 0..=10 {
             let mut buffer = [0; 2];
             assert_eq!(receiver.recv(&mut buffer).unwrap(), 1);
-            assert_eq!(buffer[0], number);
+            assert_eq!(buffer[0], packet_number);
         }
         // Transmitted packets do not wake the event loop.
-        let wait = Duration::from_millis(20);
-        assert!(!turn(&mut poll, &mut socket, wait));
+        let timeout = Duration::from_millis(20);
+        assert!(!poll_once(&mut poll, &mut socket, timeout));
     }
 
     #[test]
@@ -332,11 +335,11 @@ mod tests {
         let mut socket = PacketSocket::bind("127.0.0.1:0".parse().unwrap()).unwrap();
         socket.register(poll.registry(), Token(7)).unwrap();
         let to = socket.socket.local_addr().unwrap();
-        for _ in 0..UNSENT_MAX {
-            socket.send_later(poll.registry(), to, b"x").unwrap();
+        for _ in 0..SEND_QUEUE_PACKETS_MAX {
+            socket.enqueue(poll.registry(), to, b"x").unwrap();
         }
-        let refused = socket.send(poll.registry(), to, b"x").unwrap_err();
-        assert_eq!(refused.kind(), io::ErrorKind::WouldBlock);
-        assert_eq!(socket.unsent.len(), UNSENT_MAX);
+        let error = socket.send(poll.registry(), to, b"x").unwrap_err();
+        assert_eq!(error.kind(), io::ErrorKind::WouldBlock);
+        assert_eq!(socket.send_queue.len(), SEND_QUEUE_PACKETS_MAX);
     }
 }

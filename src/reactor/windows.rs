@@ -12,7 +12,7 @@ use mio::{Interest, Registry, Token};
 use signal_hook::consts::SIGINT;
 
 /// Sockets to notify on Ctrl-C, one per event loop. The handler is installed when the first socket is added.
-static LOOPS: Mutex<Vec<std::net::UdpSocket>> = Mutex::new(Vec::new());
+static WAKEUP_SOCKETS: Mutex<Vec<std::net::UdpSocket>> = Mutex::new(Vec::new());
 
 /// Reports Ctrl-C as `SIGINT`. Windows has no other external signals.
 #[derive(Debug)]
@@ -22,16 +22,18 @@ impl Signals {
     pub(crate) fn new(signals: &[i32]) -> io::Result<Self> {
         let receiver = std::net::UdpSocket::bind("127.0.0.1:0")?;
         let sender = std::net::UdpSocket::bind("127.0.0.1:0")?;
-        // Connecting filters out packets from other senders.
+        // Connect the two sockets to each other, so that packets from any other sender are filtered out.
         receiver.connect(sender.local_addr()?)?;
         sender.connect(receiver.local_addr()?)?;
         receiver.set_nonblocking(true)?;
         if signals.contains(&SIGINT) {
-            let mut loops = LOOPS.lock().unwrap_or_else(PoisonError::into_inner);
-            if loops.is_empty() {
-                ctrlc::set_handler(tell).map_err(io::Error::other)?;
+            let mut sockets = WAKEUP_SOCKETS
+                .lock()
+                .unwrap_or_else(PoisonError::into_inner);
+            if sockets.is_empty() {
+                ctrlc::set_handler(notify_event_loops).map_err(io::Error::other)?;
             }
-            loops.push(sender);
+            sockets.push(sender);
         }
         Ok(Self(UdpSocket::from_std(receiver)))
     }
@@ -43,8 +45,11 @@ impl Signals {
 }
 
 /// Notifies all event loops. Runs on the Ctrl-C handler thread.
-fn tell() {
-    for socket in &*LOOPS.lock().unwrap_or_else(PoisonError::into_inner) {
+fn notify_event_loops() {
+    for socket in &*WAKEUP_SOCKETS
+        .lock()
+        .unwrap_or_else(PoisonError::into_inner)
+    {
         // This fails harmlessly if the event loop has shut down.
         let _ = socket.send(&[0]);
     }

@@ -9,35 +9,38 @@ use std::time::Duration;
 use log::warn;
 use rmp_serde::decode::Error;
 
-use super::Rpc;
-use super::requests::{Progress, decode, is_long};
+use super::RpcServer;
+use super::requests::{ExecutionStatus, decode_frame, is_large_request};
 use crate::cluster::Cluster;
 use crate::model;
 use crate::model::agent_error::{
     AUTH_INVALID, AUTH_REQUIRED, HANDSHAKE_REQUIRED, UNKNOWN_LOG_LEVEL, UNSUPPORTED_COMMAND,
 };
 use crate::model::{
-    ClusterError, EventFilter, KeyOperation, KeyReport, Operation, Outcome, StatValue,
+    ClusterError, EventFilter, KeyOperation, KeyReport, Operation, OperationOutcome, StatValue,
 };
 use crate::sessions::subscriptions::StreamError;
-use crate::sessions::{Access, Body, Expect, KeyCheck, RequestId, SECTIONS, SessionId, Sessions};
-use crate::util::log_ring::level_of;
+use crate::sessions::{
+    AuthResult, AuthState, ExpectedFrame, RequestId, ResponseBodyKind, STATS_SECTIONS, SessionId,
+    Sessions,
+};
+use crate::util::log_ring::parse_level;
 use crate::util::sort;
 use crate::wire::encode::{push_error_header, push_header};
 use crate::wire::rpc::{
     AuthRequest, Command, CoordinateRequest, CoordinateResponse, EventRequest, ForceLeaveRequest,
     HandshakeRequest, JoinRequest, JoinResponse, KeyRequest, KeyResponse, KeyringsInfo,
-    LeaveResponseHeader, MonitorRequest, PROTOCOL_VERSION, Pairs, QueryRequest, RequestHeader,
-    RespondRequest, StopRequest, StreamRequest, TagsRequest, Text, push,
+    LeaveResponseHeader, MonitorRequest, PROTOCOL_VERSION, QueryRequest, RequestHeader,
+    RespondRequest, StopRequest, StreamRequest, TagsRequest, Text, TextMap, push_value,
 };
 
-const OUTCOMES_NEED_EXTENDED: &str = "Outcomes requires Extended: true in the handshake";
+const OUTCOMES_NEED_EXTENDED_MESSAGE: &str = "Outcomes requires Extended: true in the handshake";
 /// Typical size of a `stats` response, in bytes.
-const STATS_BYTES: usize = 4096;
+const STATS_CAPACITY_HINT: usize = 4096;
 /// The MessagePack marker of a string of up to 31 bytes, whose low bits hold the length.
-const FIXSTR: u8 = 0xa0;
+const FIXSTR_MARKER: u8 = 0xa0;
 
-impl Rpc {
+impl RpcServer {
     /// Handles a request header, and executes the request if the command takes no body.
     pub(super) fn handle_header<C: Cluster>(
         &mut self,
@@ -50,271 +53,350 @@ impl Rpc {
             return;
         };
         let (seq, peer) = (header.seq, session.peer);
-        let asker = RequestId { session: id, seq };
+        let requester = RequestId { session: id, seq };
         let command = Command::from_name(&header.command);
-        match session.access {
-            Access::AwaitHandshake if command != Some(Command::Handshake) => {
-                return Self::end_with(sessions, asker, HANDSHAKE_REQUIRED);
+        match session.auth_state {
+            AuthState::AwaitingHandshake if command != Some(Command::Handshake) => {
+                return Self::respond_and_close(sessions, requester, HANDSHAKE_REQUIRED);
             }
-            Access::AwaitAuth if !matches!(command, Some(Command::Auth | Command::Handshake)) => {
-                warn!(client = id.number(); "agent.ipc: Client sending commands before auth: {peer}");
+            AuthState::AwaitingAuth
+                if !matches!(command, Some(Command::Auth | Command::Handshake)) =>
+            {
+                warn!(client = id.as_u64(); "agent.ipc: Client sending commands before auth: {peer}");
                 if command.is_some_and(Command::request_has_body) {
-                    session.expect = Expect::SkippedBody;
+                    session.expected_frame = ExpectedFrame::SkippedBody;
                 }
-                return Self::answer(sessions, asker, Err(AUTH_REQUIRED));
+                return Self::respond_result(sessions, requester, Err(AUTH_REQUIRED));
             }
-            Access::AwaitHandshake | Access::AwaitAuth | Access::Granted => {}
+            AuthState::AwaitingHandshake | AuthState::AwaitingAuth | AuthState::Authenticated => {}
         }
         let Some(command) = command else {
             let name = &*header.command;
-            warn!(client = id.number(); "agent.ipc: Closing client {peer}: command '{name}' not recognized");
-            return Self::end_with(sessions, asker, UNSUPPORTED_COMMAND);
+            warn!(client = id.as_u64(); "agent.ipc: Closing client {peer}: command '{name}' not recognized");
+            return Self::respond_and_close(sessions, requester, UNSUPPORTED_COMMAND);
         };
         if command.request_has_body() {
-            session.expect = Expect::Body { command, seq };
+            session.expected_frame = ExpectedFrame::Body { command, seq };
         }
         sessions.connections.counters.requests += 1;
         if command != Command::Stats {
-            self.stats = None;
+            self.cached_stats = None;
         }
         if command.request_has_body() {
             return;
         }
-        if command == Command::Members && Self::send_cached_list(sessions, cluster, asker, &[]) {
+        if command == Command::Members && Self::send_cached_list(sessions, cluster, requester, &[])
+        {
             return;
         }
+        // The header has been consumed, so a deferred request is retried later as one with an empty body.
         if self.must_defer_request(sessions, cluster, id, command, &[]) {
             if let Some(session) = sessions.connections.get_mut(id) {
-                session.expect = Expect::Body { command, seq };
+                session.expected_frame = ExpectedFrame::Body { command, seq };
             }
             return;
         }
         // This cannot fail, because there is no body to decode.
-        let _ = self.carry_out(sessions, cluster, asker, command, &[]);
+        let _ = self.execute(sessions, cluster, requester, command, &[]);
     }
 
-    /// Decodes and executes a request, unless it is deferred to the slow queue.
-    pub(super) fn carry_out<C: Cluster>(
+    /// Decodes and executes a request, unless it is deferred to the slow queue. Fails if the body is malformed.
+    pub(super) fn execute<C: Cluster>(
         &mut self,
         sessions: &mut Sessions,
         cluster: &mut C,
-        asker: RequestId,
+        requester: RequestId,
         command: Command,
         body: &[u8],
-    ) -> Result<Progress, Error> {
-        let key = |operation: fn(String) -> KeyOperation| {
-            let key = decode(body).map(|KeyRequest { key }| key.into_owned());
-            key.map(|key| Operation::Key(operation(key)))
+    ) -> Result<ExecutionStatus, Error> {
+        let decode_key_operation = |operation: fn(String) -> KeyOperation| {
+            let decode_key_operation = decode_frame(body).map(
+                |KeyRequest {
+                     key: decode_key_operation,
+                 }| decode_key_operation.into_owned(),
+            );
+            decode_key_operation
+                .map(|decode_key_operation| Operation::Key(operation(decode_key_operation)))
         };
         match command {
-            Command::Handshake => Self::handshake(sessions, asker, &decode(body)?),
+            Command::Handshake => Self::handle_handshake(sessions, requester, &decode_frame(body)?),
             Command::Auth => {
-                let AuthRequest { auth_key } = decode(body)?;
-                match sessions.check_key(asker.session, auth_key.0) {
-                    KeyCheck::Right => Self::grant(sessions, asker),
-                    KeyCheck::Wrong => Self::answer(sessions, asker, Err(AUTH_INVALID)),
-                    KeyCheck::TooMany => Self::end_with(sessions, asker, AUTH_INVALID),
+                let AuthRequest { auth_key } = decode_frame(body)?;
+                match sessions.check_auth_token(requester.session, auth_key.0) {
+                    AuthResult::Valid => Self::admit_client(sessions, requester),
+                    AuthResult::Invalid => {
+                        Self::respond_result(sessions, requester, Err(AUTH_INVALID))
+                    }
+                    AuthResult::TooManyAttempts => {
+                        Self::respond_and_close(sessions, requester, AUTH_INVALID)
+                    }
                 }
             }
-            Command::Members => Self::list_members(sessions, cluster, asker, body, None),
+            Command::Members => Self::list_members(sessions, cluster, requester, body, None),
             Command::MembersFiltered => {
-                Self::list_members(sessions, cluster, asker, body, Some(&decode(body)?));
+                Self::list_members(
+                    sessions,
+                    cluster,
+                    requester,
+                    body,
+                    Some(&decode_frame(body)?),
+                );
             }
-            Command::Stream => self.stream(sessions, asker, &decode(body)?),
-            Command::Monitor => self.monitor(sessions, asker, &decode(body)?),
+            Command::Stream => self.handle_stream(sessions, requester, &decode_frame(body)?),
+            Command::Monitor => self.handle_monitor(sessions, requester, &decode_frame(body)?),
             Command::Stop => {
-                let StopRequest { stop } = decode(body)?;
-                self.stop(sessions, RequestId { seq: stop, ..asker });
-                Self::answer::<&str>(sessions, asker, Ok(()));
+                let StopRequest { stop } = decode_frame(body)?;
+                self.stop_subscription(
+                    sessions,
+                    RequestId {
+                        seq: stop,
+                        ..requester
+                    },
+                );
+                Self::respond_result::<&str>(sessions, requester, Ok(()));
             }
-            Command::Stats => self.show_stats(sessions, cluster, asker),
+            Command::Stats => self.handle_stats(sessions, cluster, requester),
             Command::GetCoordinate => {
-                let CoordinateRequest { node } = decode(body)?;
+                let CoordinateRequest { node } = decode_frame(body)?;
                 let body = CoordinateResponse::from(cluster.coordinate(&node));
-                sessions.connections.respond(asker, |out| push(out, &body));
+                sessions
+                    .connections
+                    .respond(requester, |out| push_value(out, &body));
             }
             Command::Event => {
-                let request: EventRequest<'_> = decode(body)?;
+                let request: EventRequest<'_> = decode_frame(body)?;
                 let (payload, coalesce) = (request.payload.bytes(), request.coalesce);
                 let result = sessions.send_event(cluster, &request.name, payload, coalesce);
-                Self::answer(sessions, asker, result);
+                Self::respond_result(sessions, requester, result);
             }
             Command::Query => {
-                let request: QueryRequest<'_> = decode(body)?;
-                let session = sessions.connections.get(asker.session);
-                if request.outcomes && !session.is_some_and(|session| session.is_extended) {
-                    Self::answer(sessions, asker, Err(OUTCOMES_NEED_EXTENDED));
-                    return Ok(Progress::Done);
+                let request: QueryRequest<'_> = decode_frame(body)?;
+                let session = sessions.connections.get(requester.session);
+                if request.outcomes && !session.is_some_and(|session| session.supports_extensions) {
+                    Self::respond_result(sessions, requester, Err(OUTCOMES_NEED_EXTENDED_MESSAGE));
+                    return Ok(ExecutionStatus::Completed);
                 }
-                // A large request has already been through the slow queue before being decoded.
+                // Tag filters and outcomes make a query expensive, so it goes through the slow queue. A large
+                // request has already done so before being decoded.
                 if (request.outcomes || !request.filter_tags.is_empty())
-                    && !is_long(body)
-                    && sessions.defer_to_slow_queue(asker.session)
+                    && !is_large_request(body)
+                    && sessions.defer_to_slow_queue(requester.session)
                 {
-                    return Ok(Progress::Waits);
+                    return Ok(ExecutionStatus::Deferred);
                 }
-                let result = sessions.ask(cluster, asker, to_query(request));
-                Self::answer(sessions, asker, result);
+                let result = sessions.send_query(cluster, requester, to_query_request(request));
+                Self::respond_result(sessions, requester, result);
             }
             Command::Respond => {
-                let RespondRequest { id, payload } = decode(body)?;
+                let RespondRequest { id, payload } = decode_frame(body)?;
                 let now = sessions.connections.now;
-                let result = match sessions.queries.received(now, asker.session, id) {
+                let result = match sessions.queries.lookup_received(now, requester.session, id) {
                     Some(query) => cluster.respond(now, query, payload.bytes()),
                     None => Err(ClusterError::UnknownQuery),
                 };
-                Self::answer(sessions, asker, result);
+                Self::respond_result(sessions, requester, result);
             }
             Command::ForceLeave => {
-                let ForceLeaveRequest { node, prune } = decode(body)?;
+                let ForceLeaveRequest { node, prune } = decode_frame(body)?;
                 let node = node.into_owned();
-                sessions.start(cluster, asker, Operation::ForceLeave { node, prune });
+                sessions.start_operation(cluster, requester, Operation::ForceLeave { node, prune });
             }
             Command::Join => {
-                let JoinRequest { existing, replay } = decode(body)?;
+                let JoinRequest { existing, replay } = decode_frame(body)?;
                 let addresses = existing.into_iter().map(Text::into_owned).collect();
-                sessions.start(cluster, asker, Operation::Join { addresses, replay });
+                sessions.start_operation(cluster, requester, Operation::Join { addresses, replay });
             }
-            Command::Leave => sessions.start(cluster, asker, Operation::Leave),
-            Command::InstallKey => sessions.start(cluster, asker, key(KeyOperation::Install)?),
-            Command::UseKey => sessions.start(cluster, asker, key(KeyOperation::Use)?),
-            Command::RemoveKey => sessions.start(cluster, asker, key(KeyOperation::Remove)?),
-            Command::ListKeys => sessions.start(cluster, asker, Operation::Key(KeyOperation::List)),
+            Command::Leave => sessions.start_operation(cluster, requester, Operation::Leave),
+            Command::InstallKey => sessions.start_operation(
+                cluster,
+                requester,
+                decode_key_operation(KeyOperation::Install)?,
+            ),
+            Command::UseKey => sessions.start_operation(
+                cluster,
+                requester,
+                decode_key_operation(KeyOperation::Use)?,
+            ),
+            Command::RemoveKey => sessions.start_operation(
+                cluster,
+                requester,
+                decode_key_operation(KeyOperation::Remove)?,
+            ),
+            Command::ListKeys => {
+                sessions.start_operation(cluster, requester, Operation::Key(KeyOperation::List))
+            }
             Command::Tags => {
-                let tags = changed_tags(cluster, &decode(body)?);
-                sessions.start(cluster, asker, Operation::SetTags(tags));
+                let tags = updated_tags(cluster, &decode_frame(body)?);
+                sessions.start_operation(cluster, requester, Operation::SetTags(tags));
             }
         }
-        Ok(Progress::Done)
+        Ok(ExecutionStatus::Completed)
     }
 
     /// Responds with an error and closes the connection.
-    fn end_with(sessions: &mut Sessions, asker: RequestId, error: impl fmt::Display) {
-        sessions.connections.respond_error(asker, error);
-        sessions.connections.finish(asker.session);
+    fn respond_and_close(sessions: &mut Sessions, requester: RequestId, error: impl fmt::Display) {
+        sessions.connections.respond_error(requester, error);
+        sessions.connections.close_after_flush(requester.session);
     }
 
     /// Sends a success or error response without a body.
-    fn answer<E: fmt::Display>(sessions: &mut Sessions, asker: RequestId, result: Result<(), E>) {
+    fn respond_result<E: fmt::Display>(
+        sessions: &mut Sessions,
+        requester: RequestId,
+        result: Result<(), E>,
+    ) {
         match result {
-            Ok(()) => sessions.connections.respond(asker, |_| {}),
-            Err(error) => sessions.connections.respond_error(asker, error),
+            Ok(()) => sessions.connections.respond(requester, |_| {}),
+            Err(error) => sessions.connections.respond_error(requester, error),
         }
     }
 
-    fn handshake(sessions: &mut Sessions, asker: RequestId, request: &HandshakeRequest) {
-        let Some(session) = sessions.connections.get_mut(asker.session) else {
+    /// Checks the protocol version, then admits the client, or waits for `auth` if an auth token is configured.
+    fn handle_handshake(sessions: &mut Sessions, requester: RequestId, request: &HandshakeRequest) {
+        let Some(session) = sessions.connections.get_mut(requester.session) else {
             return;
         };
-        session.is_extended = request.extended;
+        session.supports_extensions = request.extended;
         if request.version != PROTOCOL_VERSION {
-            Self::answer(sessions, asker, Err("Unsupported IPC version"));
-        } else if session.access != Access::AwaitHandshake {
-            Self::answer(sessions, asker, Err("Handshake already performed"));
+            Self::respond_result(sessions, requester, Err("Unsupported IPC version"));
+        } else if session.auth_state != AuthState::AwaitingHandshake {
+            Self::respond_result(sessions, requester, Err("Handshake already performed"));
         } else if sessions.config.auth_key.is_some() {
-            session.access = Access::AwaitAuth;
-            Self::answer::<&str>(sessions, asker, Ok(()));
+            session.auth_state = AuthState::AwaitingAuth;
+            Self::respond_result::<&str>(sessions, requester, Ok(()));
         } else {
-            Self::grant(sessions, asker);
+            Self::admit_client(sessions, requester);
         }
     }
 
     /// Grants access to all commands, unless the client limit has been reached. This is idempotent.
-    fn grant(sessions: &mut Sessions, asker: RequestId) {
-        match sessions.connections.grant(asker.session) {
-            Ok(()) => Self::answer::<&str>(sessions, asker, Ok(())),
-            Err(error) => Self::end_with(sessions, asker, error),
+    fn admit_client(sessions: &mut Sessions, requester: RequestId) {
+        match sessions.connections.mark_authenticated(requester.session) {
+            Ok(()) => Self::respond_result::<&str>(sessions, requester, Ok(())),
+            Err(error) => Self::respond_and_close(sessions, requester, error),
         }
     }
 
-    /// Responds from the member list cache if it holds a single-part response. Returns whether it did.
+    /// Responds from the member list cache if it holds the complete response as a single part. Returns whether a
+    /// response was sent.
     pub(super) fn send_cached_list<C: Cluster>(
         sessions: &mut Sessions,
         cluster: &C,
-        asker: RequestId,
-        asked: &[u8],
+        requester: RequestId,
+        cache_key: &[u8],
     ) -> bool {
-        let Some(answer) = sessions.lists.answers.whole(cluster, asked) else {
+        let Some(cached) = sessions
+            .member_lists
+            .cache
+            .get_single_part(cluster, cache_key)
+        else {
             return false;
         };
         sessions
             .connections
-            .respond(asker, |out| out.extend_from_slice(answer));
+            .respond(requester, |out| out.extend_from_slice(cached));
         true
     }
 
-    fn show_stats<C: Cluster>(&mut self, sessions: &mut Sessions, cluster: &C, asker: RequestId) {
+    fn handle_stats<C: Cluster>(
+        &mut self,
+        sessions: &mut Sessions,
+        cluster: &C,
+        requester: RequestId,
+    ) {
         let now = sessions.now();
         // Consecutive `stats` requests within one event loop iteration share a response.
-        let known = self.stats.take().filter(|(moment, _)| *moment == now);
-        let (_, body) = known.unwrap_or_else(|| (now, encode_stats(sessions, cluster)));
+        let cached = self
+            .cached_stats
+            .take()
+            .filter(|(cached_at, _)| *cached_at == now);
+        let (_, body) = cached.unwrap_or_else(|| (now, encode_stats(sessions, cluster)));
         sessions
             .connections
-            .respond(asker, |out| out.extend_from_slice(&body));
-        self.stats = Some((now, body));
+            .respond(requester, |out| out.extend_from_slice(&body));
+        self.cached_stats = Some((now, body));
     }
 
-    fn stream(&mut self, sessions: &mut Sessions, asker: RequestId, request: &StreamRequest<'_>) {
+    fn handle_stream(
+        &mut self,
+        sessions: &mut Sessions,
+        requester: RequestId,
+        request: &StreamRequest<'_>,
+    ) {
         let filters = &*request.r#type;
         // Check the count before parsing, so that an arbitrarily long list is cheap to reject.
-        let limit = sessions.config.filters_max;
-        if filters.split(',').nth(limit).is_some() {
-            return Self::answer(sessions, asker, Err(StreamError::TooManyFilters { limit }));
+        let filters_max = sessions.config.filters_max;
+        if filters.split(',').nth(filters_max).is_some() {
+            return Self::respond_result(
+                sessions,
+                requester,
+                Err(StreamError::TooManyFilters { limit: filters_max }),
+            );
         }
         let Ok(filters) = EventFilter::parse_list(filters) else {
-            return Self::answer(sessions, asker, Err("Invalid event filter"));
+            return Self::respond_result(sessions, requester, Err("Invalid event filter"));
         };
-        self.end_burst(sessions);
-        let opened = sessions.subscriptions.open(asker, filters, limit);
-        Self::answer(sessions, asker, opened);
+        self.reset_batch(sessions);
+        let result = sessions.subscriptions.open(requester, filters, filters_max);
+        Self::respond_result(sessions, requester, result);
     }
 
-    fn monitor(&mut self, sessions: &mut Sessions, asker: RequestId, request: &MonitorRequest<'_>) {
-        let Some(level) = level_of(&request.log_level) else {
+    fn handle_monitor(
+        &mut self,
+        sessions: &mut Sessions,
+        requester: RequestId,
+        request: &MonitorRequest<'_>,
+    ) {
+        let Some(level) = parse_level(&request.log_level) else {
             let level = request.log_level.to_uppercase();
-            return Self::answer(
+            return Self::respond_result(
                 sessions,
-                asker,
+                requester,
                 Err(format_args!("{UNKNOWN_LOG_LEVEL}: {level}")),
             );
         };
-        if self.monitors.seq_of(asker.session).is_some() {
-            return Self::answer(sessions, asker, Err("Monitor already exists"));
+        if self.monitors.monitor_seq(requester.session).is_some() {
+            return Self::respond_result(sessions, requester, Err("Monitor already exists"));
         }
-        Self::answer::<&str>(sessions, asker, Ok(()));
-        self.open_monitor(sessions, asker, level);
+        Self::respond_result::<&str>(sessions, requester, Ok(()));
+        self.open_monitor(sessions, requester, level);
     }
 }
 
 /// Encodes the body of a `stats` response.
 fn encode_stats<C: Cluster>(sessions: &Sessions, cluster: &C) -> Vec<u8> {
-    let mut out = Vec::with_capacity(STATS_BYTES);
+    let mut out = Vec::with_capacity(STATS_CAPACITY_HINT);
     // Here and below, writing to a `Vec` cannot fail.
-    let _ = rmp::encode::write_map_len(&mut out, SECTIONS.len() as u32);
-    for name in SECTIONS {
-        push_str(&mut out, name);
+    let _ = rmp::encode::write_map_len(&mut out, STATS_SECTIONS.len() as u32);
+    for section in STATS_SECTIONS {
+        push_msgpack_str(&mut out, section);
         // The entry count is not known yet. Reserve a one-byte header, which is enough for most sections.
-        let (header_at, mut count) = (out.len(), 0);
+        let (header_offset, mut entry_count) = (out.len(), 0);
         out.push(0);
-        sessions.show_section(cluster, name, &mut |key, value| {
-            count += 1;
-            push_str(&mut out, key);
+        sessions.visit_section(cluster, section, &mut |key, value| {
+            entry_count += 1;
+            push_msgpack_str(&mut out, key);
             match value {
-                // Most counters are zero.
+                // Fast path for single digits, because most counters are zero.
                 StatValue::Count(digit @ 0..10) => {
-                    out.extend_from_slice(&[FIXSTR | 1, b'0' + digit as u8]);
+                    out.extend_from_slice(&[FIXSTR_MARKER | 1, b'0' + digit as u8]);
                 }
-                StatValue::Count(count) => push_str(&mut out, itoa::Buffer::new().format(count)),
-                StatValue::Flag(flag) => push_str(&mut out, if flag { "true" } else { "false" }),
-                StatValue::Text(text) => push_str(&mut out, text),
+                StatValue::Count(entry_count) => {
+                    push_msgpack_str(&mut out, itoa::Buffer::new().format(entry_count))
+                }
+                StatValue::Flag(flag) => {
+                    push_msgpack_str(&mut out, if flag { "true" } else { "false" })
+                }
+                StatValue::Text(text) => push_msgpack_str(&mut out, text),
             }
         });
-        if count < 16 {
-            out[header_at] = rmp::Marker::FixMap(count as u8).to_u8();
+        // A MessagePack fixmap holds up to 15 entries. Larger maps need a longer header.
+        if entry_count < 16 {
+            out[header_offset] = rmp::Marker::FixMap(entry_count as u8).to_u8();
         } else {
             let mut header = Vec::new();
-            let _ = rmp::encode::write_map_len(&mut header, count);
-            out.splice(header_at..=header_at, header);
+            let _ = rmp::encode::write_map_len(&mut header, entry_count);
+            out.splice(header_offset..=header_offset, header);
         }
     }
     out
@@ -322,9 +404,9 @@ fn encode_stats<C: Cluster>(sessions: &Sessions, cluster: &C) -> Vec<u8> {
 
 /// Appends a MessagePack string. `stats` contains about 300 short strings, for which rmp's generic writer is several times
 /// slower.
-fn push_str(out: &mut Vec<u8>, text: &str) {
+fn push_msgpack_str(out: &mut Vec<u8>, text: &str) {
     if text.len() < 32 {
-        out.push(FIXSTR | text.len() as u8);
+        out.push(FIXSTR_MARKER | text.len() as u8);
         out.extend_from_slice(text.as_bytes());
     } else {
         let _ = rmp::encode::write_str(out, text);
@@ -332,14 +414,14 @@ fn push_str(out: &mut Vec<u8>, text: &str) {
 }
 
 /// Returns the local node's tags with the requested changes applied. A tag that is both set and deleted ends up set.
-fn changed_tags<C: Cluster>(cluster: &C, request: &TagsRequest<'_>) -> model::Tags {
-    let deleted = request.delete_tags.iter().map(|tag| &**tag);
-    let set = request.tags.iter();
-    let set = set.map(|(tag, value)| (&**tag, &**value));
-    cluster.local().tags.changed(deleted, set)
+fn updated_tags<C: Cluster>(cluster: &C, request: &TagsRequest<'_>) -> model::Tags {
+    let deleted_tags = request.delete_tags.iter().map(|tag| &**tag);
+    let new_tags = request.tags.iter();
+    let new_tags = new_tags.map(|(tag, value)| (&**tag, &**value));
+    cluster.local().tags.with_changes(deleted_tags, new_tags)
 }
 
-fn to_query(request: QueryRequest<'_>) -> model::QueryRequest {
+fn to_query_request(request: QueryRequest<'_>) -> model::QueryRequest {
     let nodes = request.filter_nodes.into_iter();
     let tags = request.filter_tags.into_iter();
     model::QueryRequest {
@@ -362,69 +444,75 @@ fn to_query(request: QueryRequest<'_>) -> model::QueryRequest {
     }
 }
 
-impl Rpc {
+impl RpcServer {
     /// Sends the response for a completed operation.
-    pub(super) fn end_operation(
+    pub(super) fn respond_to_operation(
         sessions: &mut Sessions,
-        asker: RequestId,
-        body: Body,
-        outcome: &Outcome,
+        requester: RequestId,
+        body_kind: ResponseBodyKind,
+        outcome: &OperationOutcome,
     ) {
-        let RequestId { session: id, seq } = asker;
+        let RequestId { session: id, seq } = requester;
         let error = match outcome {
-            Outcome::Done(Ok(())) | Outcome::Left | Outcome::LeftUnconfirmed { .. } => None,
-            Outcome::Done(Err(error)) => Some(error.to_string()),
-            Outcome::Joined { failures, .. } => failures.as_ref().map(ToString::to_string),
-            Outcome::Keys { error, .. } => error.as_ref().map(ToString::to_string),
+            OperationOutcome::Done(Ok(()))
+            | OperationOutcome::Left
+            | OperationOutcome::LeftUnconfirmed { .. } => None,
+            OperationOutcome::Done(Err(error)) => Some(error.to_string()),
+            OperationOutcome::Joined { failures, .. } => failures.as_ref().map(ToString::to_string),
+            OperationOutcome::Keys { error, .. } => error.as_ref().map(ToString::to_string),
         };
         let session = sessions.connections.get(id);
-        let is_extended = session.is_some_and(|session| session.is_extended);
+        let supports_extensions = session.is_some_and(|session| session.supports_extensions);
         sessions.connections.append(id, |out| {
             match (error, outcome) {
                 (Some(error), _) => push_error_header(out, seq, &error),
                 // Not an error, because the node has left, and scripts that stop an agent must not fail.
-                (None, &Outcome::LeftUnconfirmed { events }) if is_extended => {
+                (None, &OperationOutcome::LeftUnconfirmed { events }) if supports_extensions => {
                     let header = LeaveResponseHeader {
                         error: Text::default(),
                         seq,
                         unconfirmed_events: events,
                     };
-                    push(out, &header);
+                    push_value(out, &header);
                 }
                 (None, _) => push_header(out, seq),
             }
-            match (body, outcome) {
-                (Body::None, _) => {}
-                (Body::Join, Outcome::Joined { count, .. }) => {
-                    let num = i32::try_from(*count).unwrap_or(i32::MAX);
-                    push(out, &JoinResponse { num });
+            match (body_kind, outcome) {
+                (ResponseBodyKind::None, _) => {}
+                (ResponseBodyKind::Join, OperationOutcome::Joined { count, .. }) => {
+                    let joined_count = i32::try_from(*count).unwrap_or(i32::MAX);
+                    push_value(out, &JoinResponse { num: joined_count });
                 }
-                (Body::Join, _) => push(out, &JoinResponse::default()),
-                (Body::Keys, Outcome::Keys { report, .. }) => {
-                    push(out, &key_response(report, is_extended));
+                (ResponseBodyKind::Join, _) => push_value(out, &JoinResponse::default()),
+                (ResponseBodyKind::Keys, OperationOutcome::Keys { report, .. }) => {
+                    push_value(out, &key_response(report, supports_extensions));
                 }
-                (Body::Keys, _) => push(out, &KeyResponse::default()),
+                (ResponseBodyKind::Keys, _) => push_value(out, &KeyResponse::default()),
             }
         });
         sessions.connections.resume(id);
     }
 }
 
-fn key_response(report: &KeyReport, is_extended: bool) -> KeyResponse<'_> {
-    fn counts(keys: &[(String, u64)]) -> Pairs<'_, u64> {
+/// Builds the response to a keyring command. Only clients that support extensions get the details on primary keys
+/// and persistence.
+fn key_response(report: &KeyReport, supports_extensions: bool) -> KeyResponse<'_> {
+    fn key_counts(keys: &[(String, u64)]) -> TextMap<'_, u64> {
         let keys = keys.iter();
         sort::collect(keys.map(|(key, count)| (Text::new(key), *count)))
     }
     let messages = report.messages.iter();
     let not_persisted = report.not_persisted.iter();
     KeyResponse {
-        keys: report.keys.as_deref().map(counts),
-        rings: is_extended.then(|| KeyringsInfo {
-            primary: counts(&report.primary_keys),
+        keys: report.keys.as_deref().map(key_counts),
+        rings: supports_extensions.then(|| KeyringsInfo {
+            primary: key_counts(&report.primary_keys),
             persisted: report.persisted,
             not_persisted: not_persisted.map(|name| Text::new(name)).collect(),
         }),
-        messages: sort::collect(messages.map(|(node, text)| (Text::new(node), Text::new(text)))),
+        messages: sort::collect(
+            messages.map(|(node, message)| (Text::new(node), Text::new(message))),
+        ),
         num_err: report.errors,
         num_nodes: report.nodes,
         num_resp: report.responses,

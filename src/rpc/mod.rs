@@ -1,12 +1,16 @@
 //! A sans-I/O server for Serf's RPC protocol.
 //!
-//! A request consists of a MessagePack map (the header), followed for most commands by a second map (the body). Responses have
-//! the same structure. There are no length prefixes, so `util::msgpack::frame` finds the end of each object. The message types
-//! for both directions are in `wire::rpc`, shared with `client`.
+//! A request consists of a MessagePack map (the header), followed for most commands by a second map (the body).
+//! Responses have the same structure. There are no length prefixes, so `util::msgpack::frame` finds the end of each
+//! object. The message types for both directions are in `wire::rpc`, shared with `client`.
 //!
-//! [`Sessions`] owns the clients and their output buffers. [`Rpc`] holds the protocol-specific state for event streams, monitors
-//! and the pacing of query responses. [`Node`](crate::node::Node) ties the two together for each request and forwards the
-//! cluster's outputs.
+//! Besides responses, the server pushes *records* to clients: the events of a `stream`, the log lines of a
+//! `monitor`, and the acks and responses of a `query`. Each record carries the sequence number (`Seq`) of the
+//! request that subscribed to it.
+//!
+//! [`Sessions`] owns the clients and their output buffers. [`RpcServer`] holds the protocol-specific state for event
+//! streams, monitors and the pacing of query responses. [`Node`](crate::node::Node) ties the two together for each
+//! request and forwards the cluster's outputs.
 //!
 //! ```text
 //! requests  commands  members   parse and execute requests
@@ -30,91 +34,96 @@ mod requests;
 mod streams;
 
 pub use crate::sessions::{
-    Config, Connections, FAILED_AUTHS_MAX, Flushed, GatherBuffer, OUTBOX_HIGH_WATER_BYTES,
-    Overflow, OwnerStats, Peer, ProcessFigures, Service, SessionId, Sessions,
+    Config, Connections, FAILED_AUTHS_MAX, FlushAction, GatherBuffer, OUTBOX_HIGH_WATER_BYTES,
+    OverflowPolicy, OwnerStats, Peer, ProcessStatsFn, Service, SessionId, Sessions,
 };
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Instant;
 
-use self::monitors::{LINES_WAITING_MAX, Monitors};
-use self::pacing::Pacing;
-use self::streams::Burst;
+use self::monitors::{Monitors, PENDING_LINES_MAX};
+use self::pacing::Pacer;
+use self::streams::EventBatch;
 use crate::cluster::Output;
-use crate::sessions::{Body, RequestId};
+use crate::sessions::{RequestId, ResponseBodyKind};
 use crate::util::log_ring::LogRing;
 use crate::wire::rpc::{Bytes, OutcomeInfo, QueryRecord, Text};
 
-/// RPC-specific client state.
-pub struct Rpc {
+/// The RPC protocol core: executes requests and fans out records to the subscribed clients in [`Sessions`].
+pub struct RpcServer {
     monitors: Monitors,
-    pacing: Pacing,
-    burst: Burst,
-    /// Number of dropped events that streams of extended clients have not been told about yet.
-    unreported: BTreeMap<RequestId, u64>,
-    /// Bytes of records queued during this event loop iteration.
-    fanned_out: usize,
+    pacer: Pacer,
+    event_batch: EventBatch,
+    /// Per-stream count of dropped events that have not been reported yet. Only clients that support extensions
+    /// receive such reports.
+    unreported_drops: BTreeMap<RequestId, u64>,
+    /// Bytes of records queued for all subscribers during this event loop iteration. The *fan-out quota* limits this
+    /// amount.
+    fan_out_bytes: usize,
     /// Scratch buffer for encoding records.
-    body: Vec<u8>,
-    /// The cached `stats` response and its timestamp. Any other command invalidates the cache.
-    stats: Option<(Instant, Vec<u8>)>,
+    record_buf: Vec<u8>,
+    /// The cached `stats` response and the time at which it was encoded. Any other command invalidates the cache.
+    cached_stats: Option<(Instant, Vec<u8>)>,
 }
 
-impl Rpc {
+impl RpcServer {
     /// Creates the initial state. Monitors stream lines from `log`.
     pub(crate) fn new(log: Arc<LogRing>) -> Self {
         Self {
             monitors: Monitors::new(log),
-            pacing: Pacing::default(),
-            burst: Burst::default(),
-            unreported: BTreeMap::new(),
-            fanned_out: 0,
-            body: Vec::new(),
-            stats: None,
+            pacer: Pacer::default(),
+            event_batch: EventBatch::default(),
+            unreported_drops: BTreeMap::new(),
+            fan_out_bytes: 0,
+            record_buf: Vec::new(),
+            cached_stats: None,
         }
     }
 
     /// Resets the fan-out quota. Call this before and after the phase of an event loop iteration that resumes deferred requests.
-    pub(crate) const fn begin_turn(&mut self) {
-        self.fanned_out = 0;
+    pub(crate) const fn reset_fan_out_quota(&mut self) {
+        self.fan_out_bytes = 0;
     }
 
-    /// Returns the next client to resume in this event loop iteration.
+    /// Returns the next client to resume in this event loop iteration, or `None` if none is ready or the fan-out
+    /// quota is used up.
     pub(crate) fn poll_ready(&mut self, sessions: &mut Sessions) -> Option<SessionId> {
-        // The client at the head of the queue goes first in the next iteration.
+        // Leave the queue untouched, so that the client at its head goes first in the next iteration.
         if self.fan_out_quota_reached() {
             return None;
         }
-        sessions.connections.next_ready()
+        sessions.connections.pop_ready()
     }
 
-    /// Runs after each request of any protocol. Enforces the memory budget, and forwards log lines before the ring can overwrite
-    /// them.
+    /// Runs after each request of any protocol. Enforces the memory budget, and forwards log lines to monitors
+    /// before the log's ring buffer can overwrite them.
     #[inline]
-    pub(crate) fn follow_up(&mut self, sessions: &mut Sessions) {
+    pub(crate) fn after_request(&mut self, sessions: &mut Sessions) {
         self.enforce_memory_budget(sessions);
-        self.show_log(sessions, LINES_WAITING_MAX);
+        self.flush_log(sessions, PENDING_LINES_MAX);
     }
 
     /// Forwards an operation's result or a query update to the client that is waiting for it.
-    pub(crate) fn handle_reply(
+    pub(crate) fn handle_output(
         &mut self,
         sessions: &mut Sessions,
-        asker: RequestId,
-        body: Body,
+        requester: RequestId,
+        body_kind: ResponseBodyKind,
         output: &Output,
     ) {
         if let Output::Completed { outcome, .. } = output {
-            return Self::end_operation(sessions, asker, body, outcome);
+            return Self::respond_to_operation(sessions, requester, body_kind, outcome);
         }
-        let session = sessions.connections.get(asker.session);
-        let is_extended = session.is_some_and(|session| session.is_extended);
+        let session = sessions.connections.get(requester.session);
+        let supports_extensions = session.is_some_and(|session| session.supports_extensions);
         let mut record = QueryRecord::default();
-        let (kind, from, payload) = match output {
+        let (record_type, from, payload) = match output {
             Output::QueryAck { from, .. } => ("ack", &**from, &[][..]),
             Output::QueryResponse { from, payload, .. } => ("response", &**from, &**payload),
-            Output::QueryTargets { .. } | Output::QueryOutcome { .. } if !is_extended => return,
+            Output::QueryTargets { .. } | Output::QueryOutcome { .. } if !supports_extensions => {
+                return;
+            }
             Output::QueryTargets { nodes, .. } => {
                 record.targets = nodes.iter().map(|node| Text::new(node)).collect();
                 ("targets", "", &[][..])
@@ -132,9 +141,9 @@ impl Rpc {
         };
         record.from = Text::new(from);
         record.payload = Bytes(payload);
-        record.r#type = Text::new(kind);
-        let is_end = matches!(output, Output::QueryDone { .. });
-        self.answer_query(sessions, asker, &record, is_end);
+        record.r#type = Text::new(record_type);
+        let is_done = matches!(output, Output::QueryDone { .. });
+        self.send_query_record(sessions, requester, &record, is_done);
     }
 }
 

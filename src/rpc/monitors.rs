@@ -1,20 +1,24 @@
 //! The `monitor` command, which streams this node's log to clients.
+//!
+//! Log lines are collected in a ring buffer. A new monitor first receives the buffered lines, then each new line at
+//! or below its verbosity level.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::sync::Arc;
 use std::time::Instant;
 
-use super::Rpc;
+use super::RpcServer;
 use crate::sessions::{RequestId, SessionId, Sessions};
-use crate::util::log_ring::{Level, Line, LogRing};
-use crate::wire::rpc::{LogRecord, Text, push};
+use crate::util::log_ring::{Level, LogLine, LogRing};
+use crate::wire::rpc::{LogRecord, Text, push_value};
 
-/// Number of pending log lines that triggers an early flush to monitors. Must be below the ring's capacity.
-pub(super) const LINES_WAITING_MAX: u64 = 256;
+/// Number of pending log lines that triggers an early flush to monitors. Must be below the capacity of the log's
+/// ring buffer.
+pub(super) const PENDING_LINES_MAX: u64 = 256;
 
-impl Rpc {
+impl RpcServer {
     /// Records whether a client has a monitor, for statistics.
-    pub(super) fn note_monitor(
+    pub(super) fn set_has_monitor(
         &mut self,
         sessions: &mut Sessions,
         id: SessionId,
@@ -23,29 +27,32 @@ impl Rpc {
         if let Some(session) = sessions.connections.get_mut(id) {
             session.has_monitor = has_monitor;
         }
-        self.note_monitors(sessions);
+        self.update_monitor_gauge(sessions);
     }
 
-    pub(super) fn note_monitors(&mut self, sessions: &mut Sessions) {
+    pub(super) fn update_monitor_gauge(&mut self, sessions: &mut Sessions) {
         sessions.connections.counters.monitors = self.monitors.len() as u64;
     }
 
     /// Whether any log lines have yet to be sent to monitors.
-    pub fn has_log(&self) -> bool {
-        self.monitors.new_lines() > 0
+    pub fn has_pending_log_lines(&self) -> bool {
+        self.monitors.pending_line_count() > 0
     }
 
     /// Sends new log lines to monitors.
-    pub fn handle_log(&mut self, sessions: &mut Sessions, now: Instant) {
+    pub fn forward_log_lines(&mut self, sessions: &mut Sessions, now: Instant) {
         sessions.connections.now = now;
-        self.show_log(sessions, 1);
+        self.flush_log(sessions, 1);
     }
 
-    /// Sends pending log lines to monitors if there are at least `least` of them.
-    pub(super) fn show_log(&mut self, sessions: &mut Sessions, least: u64) {
-        if self.monitors.new_lines() >= least {
-            let lines = self.monitors.log.since(self.monitors.next);
-            self.show_lines(sessions, &lines);
+    /// Sends pending log lines to monitors if there are at least `min_lines` of them.
+    pub(super) fn flush_log(&mut self, sessions: &mut Sessions, min_lines: u64) {
+        if self.monitors.pending_line_count() >= min_lines {
+            let lines = self
+                .monitors
+                .log
+                .lines_since(self.monitors.next_line_number);
+            self.send_lines(sessions, &lines);
         }
     }
 
@@ -54,131 +61,135 @@ impl Rpc {
         &mut self,
         sessions: &mut Sessions,
         subscriber: RequestId,
-        level: Level,
+        max_level: Level,
     ) {
-        let mut lines = self.monitors.log.since(0);
+        let mut lines = self.monitors.log.lines_since(0);
         // Replay only the lines that existing monitors have seen. The remaining lines go to all monitors below.
-        lines.retain(|line| line.number < self.monitors.next);
-        self.monitors.add(subscriber, level);
-        self.note_monitor(sessions, subscriber.session, true);
+        lines.retain(|line| line.seq < self.monitors.next_line_number);
+        self.monitors.add(subscriber, max_level);
+        self.set_has_monitor(sessions, subscriber.session, true);
         for line in lines {
-            if line.level <= level && line.about != Some(subscriber.session.number()) {
+            if line.level <= max_level && line.client_id != Some(subscriber.session.as_u64()) {
                 let log = Text::new(&line.text);
-                self.publish(sessions, &[subscriber], |out| push(out, &LogRecord { log }));
+                self.publish_record(sessions, &[subscriber], |out| {
+                    push_value(out, &LogRecord { log })
+                });
             }
         }
-        self.show_log(sessions, 1);
+        self.flush_log(sessions, 1);
     }
 
     /// Sends lines to the matching monitors, batching consecutive lines that have the same audience.
-    fn show_lines(&mut self, sessions: &mut Sessions, lines: &[Line]) {
-        // Earlier events must be sent first.
-        self.flush_burst(sessions, None);
-        let (mut audience, mut receivers) = (None, Vec::new());
+    fn send_lines(&mut self, sessions: &mut Sessions, lines: &[LogLine]) {
+        // Flush batched events first, so that records stay in order.
+        self.flush_batch(sessions, None);
+        let (mut audience, mut recipients) = (None, Vec::new());
         for line in lines {
-            self.monitors.next = line.number + 1;
-            let next = Some(self.monitors.audience(line));
-            if next != audience {
-                self.deliver(sessions, &receivers, None);
-                receivers = self.monitors.receivers(line);
-                audience = next;
+            self.monitors.next_line_number = line.seq + 1;
+            let line_audience = Some(self.monitors.audience_key(line));
+            if line_audience != audience {
+                self.deliver_stored_records(sessions, &recipients, None);
+                recipients = self.monitors.recipients(line);
+                audience = line_audience;
             }
-            if !receivers.is_empty() {
+            if !recipients.is_empty() {
                 let log = Text::new(&line.text);
-                self.body.clear();
-                push(&mut self.body, &LogRecord { log });
-                self.store(sessions, receivers.len(), None);
+                self.record_buf.clear();
+                push_value(&mut self.record_buf, &LogRecord { log });
+                self.store_record(sessions, recipients.len(), None);
             }
         }
-        self.deliver(sessions, &receivers, None);
+        self.deliver_stored_records(sessions, &recipients, None);
     }
 }
 
-/// Clients that receive the log.
+/// The clients that are monitoring the log, indexed by client and by log level.
 pub(super) struct Monitors {
     log: Arc<LogRing>,
-    /// `Seq` and level of each monitor, keyed by the client number that log lines use.
-    clients: HashMap<u64, (u64, Level)>,
+    /// The `Seq` and log level of each monitor, keyed by the numeric session ID, which is how log lines identify a
+    /// client.
+    by_client: HashMap<u64, (u64, Level)>,
     by_level: BTreeMap<Level, BTreeSet<RequestId>>,
     /// Sequence number of the next line to send.
-    next: u64,
+    next_line_number: u64,
 }
 
 impl Monitors {
     pub(super) fn new(log: Arc<LogRing>) -> Self {
         Self {
             log,
-            clients: HashMap::new(),
+            by_client: HashMap::new(),
             by_level: BTreeMap::new(),
-            next: 0,
+            next_line_number: 0,
         }
     }
 
     pub(super) fn len(&self) -> usize {
-        self.clients.len()
+        self.by_client.len()
     }
 
-    /// Seq of a client's monitor.
-    pub(super) fn seq_of(&self, client: SessionId) -> Option<u64> {
-        let monitor = self.clients.get(&client.number());
+    /// Returns the `Seq` of the request that opened a client's monitor, if the client has one.
+    pub(super) fn monitor_seq(&self, client: SessionId) -> Option<u64> {
+        let monitor = self.by_client.get(&client.as_u64());
         monitor.map(|(seq, _)| *seq)
     }
 
     /// Adds a monitor. The client must not already have one.
     fn add(&mut self, subscriber: RequestId, level: Level) {
         let monitor = (subscriber.seq, level);
-        self.clients.insert(subscriber.session.number(), monitor);
+        self.by_client.insert(subscriber.session.as_u64(), monitor);
         self.by_level.entry(level).or_default().insert(subscriber);
-        self.note_levels();
+        self.update_log_level();
     }
 
     pub(super) fn remove_client(&mut self, session: SessionId) {
-        let Some((seq, level)) = self.clients.remove(&session.number()) else {
+        let Some((seq, level)) = self.by_client.remove(&session.as_u64()) else {
             return;
         };
         if let Some(monitors) = self.by_level.get_mut(&level) {
             monitors.remove(&RequestId { session, seq });
             if monitors.is_empty() {
                 self.by_level.remove(&level);
-                self.note_levels();
+                self.update_log_level();
             }
         }
-        if self.clients.is_empty() {
+        if self.by_client.is_empty() {
             // Release the capacity left over from a large number of monitors.
-            self.clients = HashMap::new();
+            self.by_client = HashMap::new();
         }
     }
 
-    fn note_levels(&self) {
-        let highest = self.by_level.keys().next_back();
-        self.log.follow(highest.copied());
+    /// Sets the level that the log ring captures to that of the most verbose monitor.
+    fn update_log_level(&self) {
+        let most_verbose = self.by_level.keys().next_back();
+        self.log.set_monitor_level(most_verbose.copied());
     }
 
     /// Number of lines that have yet to be sent to monitors.
-    fn new_lines(&self) -> u64 {
-        if self.clients.is_empty() {
+    fn pending_line_count(&self) -> u64 {
+        if self.by_client.is_empty() {
             0
         } else {
-            self.log.next_number() - self.next
+            self.log.next_seq() - self.next_line_number
         }
     }
 
-    /// Returns a key that determines a line's receivers: the least verbose monitor level that includes the line, and the
-    /// monitoring client that the line is about.
-    fn audience(&self, line: &Line) -> (Option<Level>, Option<u64>) {
-        let levels = self.by_level.range(line.level..).next();
-        let about = line
-            .about
-            .filter(|client| self.clients.contains_key(client));
-        (levels.map(|(level, _)| *level), about)
+    /// Returns a key that is equal for lines with the same recipients. It consists of the least verbose monitor
+    /// level that includes the line, and the monitoring client that the line is about, which is excluded.
+    fn audience_key(&self, line: &LogLine) -> (Option<Level>, Option<u64>) {
+        let lowest_level = self.by_level.range(line.level..).next();
+        let subject_client = line
+            .client_id
+            .filter(|client| self.by_client.contains_key(client));
+        (lowest_level.map(|(level, _)| *level), subject_client)
     }
 
     /// Returns the monitors that should receive a line.
-    fn receivers(&self, line: &Line) -> Vec<RequestId> {
+    fn recipients(&self, line: &LogLine) -> Vec<RequestId> {
         let monitors = self.by_level.range(line.level..);
         let monitors = monitors.flat_map(|(_, monitors)| monitors).copied();
         // Avoid a feedback loop: sending a line to a client may log another line about that client.
-        let monitors = monitors.filter(|monitor| line.about != Some(monitor.session.number()));
+        let monitors = monitors.filter(|monitor| line.client_id != Some(monitor.session.as_u64()));
         monitors.collect()
     }
 }

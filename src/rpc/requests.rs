@@ -1,21 +1,23 @@
-//! Request framing and decoding.
+//! Splits a client's input into frames, decodes them and decides when each request may run.
+//!
+//! A frame is one MessagePack value: either the header or the body of a request.
 
 use log::error;
 use rmp_serde::decode::Error;
 use serde::Deserialize;
 
-use super::Rpc;
+use super::RpcServer;
 use super::wrong_protocol::WrongProtocol;
 use crate::cluster::Cluster;
-use crate::sessions::{Expect, QUICK_BYTES_MAX, RequestId, SessionId, Sessions};
+use crate::sessions::{CHEAP_REQUEST_BYTES_MAX, ExpectedFrame, RequestId, SessionId, Sessions};
 use crate::util::msgpack;
 use crate::wire::rpc::{Command, RequestHeader};
 
-impl Rpc {
+impl RpcServer {
     /// Handles the request at the start of `input`, or just its header or body if only that is available. Returns the number of
     /// bytes consumed, or `None` if the input is incomplete or the client has to wait.
     #[inline]
-    pub(crate) fn handle_part<C: Cluster>(
+    pub(crate) fn process_input<C: Cluster>(
         &mut self,
         sessions: &mut Sessions,
         cluster: &mut C,
@@ -23,112 +25,116 @@ impl Rpc {
         input: &[u8],
     ) -> Option<usize> {
         let session = sessions.connections.get_mut(id)?;
-        if session.expect != Expect::Header || session.scanner.is_some() {
-            return self.handle_object(sessions, cluster, id, input);
+        if session.expected_frame != ExpectedFrame::Header || session.scanner.is_some() {
+            return self.handle_frame(sessions, cluster, id, input);
         }
-        let Some((header, length)) = RequestHeader::read_usual(input) else {
-            return self.handle_object(sessions, cluster, id, input);
+        // Fast path: a header in the canonical encoding is decoded without scanning for its end first.
+        let Some((header, header_len)) = RequestHeader::decode_canonical(input) else {
+            return self.handle_frame(sessions, cluster, id, input);
         };
         self.handle_header(sessions, cluster, id, &header);
-        let body = input.get(length..).filter(|body| !body.is_empty());
+        let body = input.get(header_len..).filter(|body| !body.is_empty());
         let expects_body = sessions.connections.get(id).is_some_and(
-            |session| matches!(session.expect, Expect::Body { command, .. } if command.request_has_body()),
+            |session| matches!(session.expected_frame, ExpectedFrame::Body { command, .. } if command.request_has_body()),
         );
         let body = body.filter(|_| expects_body);
-        let taken = body.and_then(|body| self.handle_object(sessions, cluster, id, body));
-        Some(length + taken.unwrap_or_default())
+        let body_len = body.and_then(|body| self.handle_frame(sessions, cluster, id, body));
+        Some(header_len + body_len.unwrap_or_default())
     }
 
     /// Handles the header or body at the start of `input`.
-    fn handle_object<C: Cluster>(
+    fn handle_frame<C: Cluster>(
         &mut self,
         sessions: &mut Sessions,
         cluster: &mut C,
         id: SessionId,
         input: &[u8],
     ) -> Option<usize> {
-        let expected = sessions.connections.get(id)?.expect;
-        let part = match expected {
-            Expect::Header => "header",
-            Expect::SkippedBody | Expect::Body { .. } => "body",
+        let expected_frame = sessions.connections.get(id)?.expected_frame;
+        let frame_kind = match expected_frame {
+            ExpectedFrame::Header => "header",
+            ExpectedFrame::SkippedBody | ExpectedFrame::Body { .. } => "body",
         };
-        let length = match expected {
-            // A deferred request without a body.
-            Expect::Body { command, .. } if !command.request_has_body() => Ok(Some(0)),
+        let frame_len = match expected_frame {
+            // This is a deferred request without a body, so its frame is empty.
+            ExpectedFrame::Body { command, .. } if !command.request_has_body() => Ok(Some(0)),
             _ => sessions.connections.next_frame(id, input),
         };
-        let length = match length {
-            Ok(length) => length?,
+        let frame_len = match frame_len {
+            Ok(frame_len) => frame_len?,
             Err(error) => {
-                Self::refuse(
+                Self::close_with_protocol_error(
                     sessions,
                     id,
-                    format_args!("failed to decode request {part}: {error}"),
+                    format_args!("failed to decode request {frame_kind}: {error}"),
                 );
                 return None;
             }
         };
-        let object = input.get(..length)?;
-        if let Expect::Body { command, seq } = expected {
-            let asker = RequestId { session: id, seq };
+        let frame = input.get(..frame_len)?;
+        if let ExpectedFrame::Body { command, seq } = expected_frame {
+            let requester = RequestId { session: id, seq };
             if command == Command::MembersFiltered
-                && Self::send_cached_list(sessions, cluster, asker, object)
+                && Self::send_cached_list(sessions, cluster, requester, frame)
             {
-                sessions.connections.get_mut(id)?.expect = Expect::Header;
-                return Some(length);
+                sessions.connections.get_mut(id)?.expected_frame = ExpectedFrame::Header;
+                return Some(frame_len);
             }
-            if self.must_defer_request(sessions, cluster, id, command, object)
-                || (command == Command::MembersFiltered || is_long(object))
+            if self.must_defer_request(sessions, cluster, id, command, frame)
+                || (command == Command::MembersFiltered || is_large_request(frame))
                     && sessions.defer_to_slow_queue(id)
             {
                 return None;
             }
         }
-        sessions.connections.get_mut(id)?.expect = Expect::Header;
-        let handled = match expected {
-            Expect::Body { command, seq } => {
-                let asker = RequestId { session: id, seq };
-                let done = self.carry_out(sessions, cluster, asker, command, object);
-                if matches!(done, Ok(Progress::Waits)) {
-                    sessions.connections.get_mut(id)?.expect = expected;
+        sessions.connections.get_mut(id)?.expected_frame = ExpectedFrame::Header;
+        let result = match expected_frame {
+            ExpectedFrame::Body { command, seq } => {
+                let requester = RequestId { session: id, seq };
+                let status = self.execute(sessions, cluster, requester, command, frame);
+                if matches!(status, Ok(ExecutionStatus::Deferred)) {
+                    sessions.connections.get_mut(id)?.expected_frame = expected_frame;
                     return None;
                 }
-                done.map(drop)
+                status.map(drop)
             }
-            Expect::Header | Expect::SkippedBody => {
-                decode(object).map(|header: RequestHeader<'_>| {
-                    // A client that sees the error early may send its next request instead of the body.
-                    if expected == Expect::Header || !header.command.is_empty() {
+            ExpectedFrame::Header | ExpectedFrame::SkippedBody => {
+                decode_frame(frame).map(|header: RequestHeader<'_>| {
+                    // A client that has already seen the error response may omit the skipped body and send its next
+                    // header. Only a header has a command.
+                    if expected_frame == ExpectedFrame::Header || !header.command.is_empty() {
                         self.handle_header(sessions, cluster, id, &header);
                     }
                 })
             }
         };
-        if let Err(error) = handled {
-            match WrongProtocol::detect(input).filter(|_| expected == Expect::Header) {
+        if let Err(error) = result {
+            match WrongProtocol::detect(input).filter(|_| expected_frame == ExpectedFrame::Header) {
                 Some(protocol) => {
-                    if let Some(response) = protocol.response() {
-                        let write = |out: &mut Vec<u8>| out.extend_from_slice(response.as_bytes());
-                        sessions.connections.append(id, write);
+                    if let Some(response) = protocol.error_response() {
+                        let write_response =
+                            |out: &mut Vec<u8>| out.extend_from_slice(response.as_bytes());
+                        sessions.connections.append(id, write_response);
                     }
-                    // The line starts like Serf's, which log monitors match.
-                    Self::refuse(
+                    // Keep Serf's prefix for this log line, because log monitoring tools match on it.
+                    Self::close_with_protocol_error(
                         sessions,
                         id,
                         format_args!("failed to decode request header: {protocol}"),
                     );
                 }
-                None => Self::refuse(
+                None => Self::close_with_protocol_error(
                     sessions,
                     id,
-                    format_args!("failed to decode request {part}: {error}"),
+                    format_args!("failed to decode request {frame_kind}: {error}"),
                 ),
             }
         }
-        Some(length)
+        Some(frame_len)
     }
 
-    /// Whether a request must be deferred because of backpressure or the memory budget.
+    /// Whether a request must be deferred because of backpressure or the memory budget. If so, the client is paused
+    /// or rescheduled, and the request is retried later.
     pub(super) fn must_defer_request<C: Cluster>(
         &mut self,
         sessions: &mut Sessions,
@@ -141,44 +147,48 @@ impl Rpc {
             Command::Event => {
                 sessions
                     .connections
-                    .set_cluster_has_capacity(cluster.has_room_for_event());
-                self.must_wait(sessions, id)
+                    .set_cluster_has_capacity(cluster.has_event_capacity());
+                self.must_defer_event(sessions, id)
             }
             Command::Members | Command::MembersFiltered => {
-                let selects = command == Command::MembersFiltered;
-                sessions.must_wait_to_list(cluster, id, body, selects)
+                let is_filtered = command == Command::MembersFiltered;
+                sessions.pause_if_list_lacks_memory(cluster, id, body, is_filtered)
             }
             _ => false,
         }
     }
 
     /// Disconnects a client because of a protocol error.
-    fn refuse(sessions: &mut Sessions, id: SessionId, why: std::fmt::Arguments<'_>) {
+    fn close_with_protocol_error(
+        sessions: &mut Sessions,
+        id: SessionId,
+        message: std::fmt::Arguments<'_>,
+    ) {
         if let Some(session) = sessions.connections.get(id) {
             let peer = session.peer;
-            error!(client = id.number(); "agent.ipc: {why}; closing client {peer}");
+            error!(client = id.as_u64(); "agent.ipc: {message}; closing client {peer}");
             sessions.connections.counters.bad_requests += 1;
-            sessions.connections.finish(id);
+            sessions.connections.close_after_flush(id);
         }
     }
 }
 
 /// The result of attempting to execute a request.
-pub(super) enum Progress {
-    Done,
+pub(super) enum ExecutionStatus {
+    Completed,
     /// The request is expensive and was deferred behind all clients' cheap requests.
-    Waits,
+    Deferred,
 }
 
 /// Whether a request is large enough to be treated as expensive.
-pub(super) const fn is_long(body: &[u8]) -> bool {
-    body.len() > QUICK_BYTES_MAX
+pub(super) const fn is_large_request(body: &[u8]) -> bool {
+    body.len() > CHEAP_REQUEST_BYTES_MAX
 }
 
-/// Decodes a complete object. Nil decodes as an object with all fields at their defaults.
-pub(super) fn decode<'a, T: Deserialize<'a> + Default>(object: &'a [u8]) -> Result<T, Error> {
-    match object {
+/// Decodes a complete frame. A MessagePack nil (`0xc0`) decodes as a value with all fields at their defaults.
+pub(super) fn decode_frame<'a, T: Deserialize<'a> + Default>(frame: &'a [u8]) -> Result<T, Error> {
+    match frame {
         [0xc0] => Ok(T::default()),
-        _ => msgpack::decode(object),
+        _ => msgpack::decode(frame),
     }
 }

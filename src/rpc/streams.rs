@@ -1,79 +1,81 @@
-//! Fan-out of records, mainly stream events, to subscribed clients.
+//! Fan-out of records (stream events, log lines and query replies) to subscribed clients.
 //!
-//! [`Connections`](crate::sessions::Connections) stores each record once, and the subscribers' outboxes reference it. A record
-//! that does not fit in an outbox is dropped and counted. Drops are logged with rate limiting, but never to the affected
-//! client's own monitor.
+//! [`Connections`](crate::sessions::Connections) stores each record once, and the subscribers' outboxes reference
+//! it. A record that does not fit in an outbox is dropped and counted. Drops are logged with rate limiting, but
+//! never to the affected client's own monitor.
 //!
-//! The total size of all queued output is bounded: see [`Rpc::enforce_memory_budget`].
+//! The total size of all queued output is bounded: see [`RpcServer::enforce_memory_budget`].
 
 use log::warn;
 
-use super::Rpc;
+use super::RpcServer;
 use crate::cluster::Cluster;
 use crate::model::{Event, QueryEvent};
-use crate::sessions::{OUTBOX_HIGH_WATER_BYTES, Overflow, RequestId, SessionId, Sessions};
-use crate::wire::encode::{header_bytes, push_member_event, push_query, push_user_event};
-use crate::wire::rpc::{MissingEventsRecord, Text, push};
+use crate::sessions::{OUTBOX_HIGH_WATER_BYTES, OverflowPolicy, RequestId, SessionId, Sessions};
+use crate::wire::encode::{header_len, push_member_event, push_query_event, push_user_event};
+use crate::wire::rpc::{MissingEventsRecord, Text, push_value};
 
-/// Maximum bytes of records queued per event loop iteration. With thousands of subscribers, copying a burst of events could
-/// otherwise stall the event loop.
+/// The fan-out quota: the maximum bytes of records queued per event loop iteration, summed over all subscribers.
+/// With thousands of subscribers, copying a burst of events could otherwise stall the event loop.
 const FAN_OUT_BYTES_MAX: usize = 4 * 1024 * 1024;
 /// A batch is flushed at this size even if more events follow, so that slow subscribers are detected early.
-const BURST_BYTES_MAX: usize = 64 * 1024;
+const BATCH_BYTES_MAX: usize = 64 * 1024;
 
 /// A batch of consecutive user events with the same name, along with the matching streams. Batching makes the per-event cost
 /// independent of the number of streams, because the per-stream cost is paid once per batch.
 #[derive(Debug, Default)]
-pub(super) struct Burst {
+pub(super) struct EventBatch {
     /// The event name that `subscribers` was computed for, or `None` if it must be recomputed, as after a stream is opened or
     /// closed.
-    name: Option<String>,
+    event_name: Option<String>,
     subscribers: Vec<RequestId>,
     /// Total length of the batched records, in bytes.
     bytes: usize,
 }
 
-fn push_missing(out: &mut Vec<u8>, event: &str, sender: &str, count: u64) {
-    let (event, sender) = (Text(event.into()), Text(sender.into()));
-    push(
+/// Appends a record that tells a subscriber how many events it will never receive.
+fn push_missing_events_record(out: &mut Vec<u8>, event_type: &str, sender: &str, count: u64) {
+    let (event_type, sender) = (Text(event_type.into()), Text(sender.into()));
+    push_value(
         out,
         &MissingEventsRecord {
             count,
-            event,
+            event: event_type,
             sender,
         },
     );
 }
 
-/// Whether a client has read so much that another record is certain to fit.
+/// Whether a client has drained its outbox far enough that another record is certain to fit.
 fn has_caught_up(sessions: &Sessions, stream: RequestId) -> bool {
     let limit = OUTBOX_HIGH_WATER_BYTES.min(sessions.config.outbox_bytes_max / 2);
     let session = sessions.connections.get(stream.session);
     session.is_none_or(|session| session.outbox.len() < limit)
 }
 
-impl Rpc {
+impl RpcServer {
     /// Stops the stream or monitor with the given `Seq`, if there is one. No further records are queued for it.
-    pub(super) fn stop(&mut self, sessions: &mut Sessions, stopped: RequestId) {
-        self.end_burst(sessions);
-        if self.monitors.seq_of(stopped.session) == Some(stopped.seq) {
-            self.monitors.remove_client(stopped.session);
-            self.note_monitor(sessions, stopped.session, false);
+    pub(super) fn stop_subscription(&mut self, sessions: &mut Sessions, subscription: RequestId) {
+        self.reset_batch(sessions);
+        if self.monitors.monitor_seq(subscription.session) == Some(subscription.seq) {
+            self.monitors.remove_client(subscription.session);
+            self.set_has_monitor(sessions, subscription.session, false);
         }
-        sessions.subscriptions.close(stopped);
-        self.unreported.remove(&stopped);
+        sessions.subscriptions.close(subscription);
+        self.unreported_drops.remove(&subscription);
     }
 
     /// Removes all subscriptions of a disconnected client.
     pub(crate) fn remove_client(&mut self, sessions: &mut Sessions, id: SessionId) {
-        if sessions.subscriptions.count_of(id) > 0 {
-            self.end_burst(sessions);
+        if sessions.subscriptions.stream_count_for(id) > 0 {
+            self.reset_batch(sessions);
         }
         sessions.subscriptions.remove_client(id);
-        self.unreported.retain(|stream, _| stream.session != id);
+        self.unreported_drops
+            .retain(|stream, _| stream.session != id);
         self.monitors.remove_client(id);
         self.drop_paced_records(sessions, id);
-        self.note_monitors(sessions);
+        self.update_monitor_gauge(sessions);
     }
 
     /// Resumes publishers if the cluster has regained capacity. Call this once per event loop iteration.
@@ -81,14 +83,18 @@ impl Rpc {
         if sessions.connections.awaits_cluster_capacity() {
             sessions
                 .connections
-                .set_cluster_has_capacity(cluster.has_room_for_event());
+                .set_cluster_has_capacity(cluster.has_event_capacity());
         }
     }
 
-    /// Whether a client's next event must wait, because a subscriber is behind, the cluster is at capacity, or this iteration's
-    /// fan-out quota is used up.
-    pub(super) fn must_wait(&mut self, sessions: &mut Sessions, publisher: SessionId) -> bool {
-        if sessions.connections.must_wait(publisher) {
+    /// Whether a client's next event must wait, because a subscriber is lagging, the cluster is at capacity, or this
+    /// iteration's fan-out quota is used up. If so, the client is paused or rescheduled.
+    pub(super) fn must_defer_event(
+        &mut self,
+        sessions: &mut Sessions,
+        publisher: SessionId,
+    ) -> bool {
+        if sessions.connections.apply_backpressure(publisher) {
             return true;
         }
         let must_wait = self.fan_out_quota_reached();
@@ -100,175 +106,203 @@ impl Rpc {
 
     /// Whether this iteration's fan-out quota is used up.
     pub(super) const fn fan_out_quota_reached(&self) -> bool {
-        self.fanned_out >= FAN_OUT_BYTES_MAX
+        self.fan_out_bytes >= FAN_OUT_BYTES_MAX
     }
 
     /// Publishes an event to the matching streams. User events are batched until a different event arrives or
-    /// [`flush_burst`](Self::flush_burst) is called.
+    /// [`flush_batch`](Self::flush_batch) is called.
     pub(crate) fn publish_event(&mut self, sessions: &mut Sessions, event: &Event) {
         if sessions.subscriptions.is_empty() {
             return;
         }
-        let name = match event {
+        let user_event_name = match event {
             Event::User(event) => Some(&event.name),
             Event::Member(_) | Event::Query(_) => None,
         };
-        if name.is_none() || self.burst.name.as_ref() != name {
-            self.flush_burst(sessions, None);
-            self.burst.name = name.cloned();
+        if user_event_name.is_none() || self.event_batch.event_name.as_ref() != user_event_name {
+            self.flush_batch(sessions, None);
+            self.event_batch.event_name = user_event_name.cloned();
             sessions
                 .subscriptions
-                .find(event, &mut self.burst.subscribers);
+                .find_by_event(event, &mut self.event_batch.subscribers);
         }
-        if self.burst.subscribers.is_empty() {
+        if self.event_batch.subscribers.is_empty() {
             return;
         }
-        self.body.clear();
+        self.record_buf.clear();
         match event {
-            Event::User(event) => push_user_event(&mut self.body, event),
-            Event::Member(event) => push_member_event(&mut self.body, event),
+            Event::User(event) => push_user_event(&mut self.record_buf, event),
+            Event::Member(event) => push_member_event(&mut self.record_buf, event),
             Event::Query(event) => {
-                let id_at = push_query(&mut self.body, event);
-                self.store(sessions, self.burst.subscribers.len(), Some(id_at));
-                return self.flush_burst(sessions, Some(event));
+                let query_id_offset = push_query_event(&mut self.record_buf, event);
+                self.store_record(
+                    sessions,
+                    self.event_batch.subscribers.len(),
+                    Some(query_id_offset),
+                );
+                return self.flush_batch(sessions, Some(event));
             }
         }
-        self.store(sessions, self.burst.subscribers.len(), None);
-        if name.is_none() || self.burst.bytes >= BURST_BYTES_MAX {
-            self.flush_burst(sessions, None);
+        self.store_record(sessions, self.event_batch.subscribers.len(), None);
+        if user_event_name.is_none() || self.event_batch.bytes >= BATCH_BYTES_MAX {
+            self.flush_batch(sessions, None);
         }
     }
 
-    /// Tells the extended clients that follow user events that this node has skipped some.
-    pub(crate) fn publish_loss(&mut self, sessions: &mut Sessions, sender: &str, count: u64) {
-        let is_extended = |stream: &RequestId| {
+    /// Reports that this node missed `count` user events from `sender`. The report goes to the user event streams of
+    /// clients that support extensions.
+    pub(crate) fn publish_events_lost(
+        &mut self,
+        sessions: &mut Sessions,
+        sender: &str,
+        count: u64,
+    ) {
+        let supports_extensions = |stream: &RequestId| {
             let session = sessions.connections.get(stream.session);
-            session.is_some_and(|session| session.is_extended)
+            session.is_some_and(|session| session.supports_extensions)
         };
         let mut streams = sessions.subscriptions.find_user_streams();
-        streams.retain(is_extended);
+        streams.retain(supports_extensions);
         if !streams.is_empty() {
-            self.publish(sessions, &streams, |out| {
-                push_missing(out, "events-lost", sender, count)
+            self.publish_record(sessions, &streams, |out| {
+                push_missing_events_record(out, "events-lost", sender, count)
             });
         }
     }
 
-    /// Whether a stream whose events were dropped has caught up, and can be told.
+    /// Whether a stream with unreported drops has caught up, so that the report can be sent.
     pub(crate) fn has_drops_to_report(&self, sessions: &Sessions) -> bool {
-        self.unreported
+        self.unreported_drops
             .keys()
             .any(|stream| has_caught_up(sessions, *stream))
     }
 
-    /// Tells the streams that have caught up how many of their events were dropped.
+    /// Sends an `events-dropped` record to each stream with unreported drops that has caught up.
     pub(crate) fn report_drops(&mut self, sessions: &mut Sessions) {
-        let due = self
-            .unreported
+        let caught_up = self
+            .unreported_drops
             .extract_if(.., |stream, _| has_caught_up(sessions, *stream));
-        for (stream, count) in due.collect::<Vec<_>>() {
-            self.publish(sessions, &[stream], |out| {
-                push_missing(out, "events-dropped", "", count)
+        for (stream, count) in caught_up.collect::<Vec<_>>() {
+            self.publish_record(sessions, &[stream], |out| {
+                push_missing_events_record(out, "events-dropped", "", count)
             });
         }
     }
 
-    /// Stores the encoded record and charges its fan-out to the quota. For a query, `query_id_at` is the offset of the query ID,
-    /// which differs between clients.
-    pub(super) fn store(
+    /// Adds the record in `record_buf` to the shared record log, and counts one copy per subscriber toward the
+    /// fan-out quota. For a query, `query_id_offset` locates the query ID, which differs between clients.
+    pub(super) fn store_record(
         &mut self,
         sessions: &mut Sessions,
-        subscribers: usize,
-        query_id_at: Option<usize>,
+        subscriber_count: usize,
+        query_id_offset: Option<usize>,
     ) {
-        sessions.connections.add_record(&self.body, query_id_at);
-        self.burst.bytes += self.body.len();
-        self.fanned_out += subscribers * (header_bytes(0) + self.body.len());
+        sessions
+            .connections
+            .add_record(&self.record_buf, query_id_offset);
+        self.event_batch.bytes += self.record_buf.len();
+        self.fan_out_bytes += subscriber_count * (header_len(0) + self.record_buf.len());
     }
 
     /// Queues the current batch for its streams. A query always forms a batch of its own.
-    pub(crate) fn flush_burst(&mut self, sessions: &mut Sessions, query: Option<&QueryEvent>) {
-        if sessions.connections.undelivered() > 0 {
-            let subscribers = std::mem::take(&mut self.burst.subscribers);
-            self.deliver(sessions, &subscribers, query);
-            self.burst.subscribers = subscribers;
+    pub(crate) fn flush_batch(&mut self, sessions: &mut Sessions, query: Option<&QueryEvent>) {
+        if sessions.connections.undelivered_count() > 0 {
+            let subscribers = std::mem::take(&mut self.event_batch.subscribers);
+            self.deliver_stored_records(sessions, &subscribers, query);
+            self.event_batch.subscribers = subscribers;
         }
     }
 
     /// Flushes and resets the current batch. Call this before opening or closing a stream, so that events go to the streams that
     /// were open when they arrived.
-    pub(super) fn end_burst(&mut self, sessions: &mut Sessions) {
-        self.flush_burst(sessions, None);
-        self.burst = Burst::default();
+    pub(super) fn reset_batch(&mut self, sessions: &mut Sessions) {
+        self.flush_batch(sessions, None);
+        self.event_batch = EventBatch::default();
     }
 
     /// Publishes a record to `subscribers`, with the body that `encode` appends.
-    pub(super) fn publish(
+    pub(super) fn publish_record(
         &mut self,
         sessions: &mut Sessions,
         subscribers: &[RequestId],
         encode: impl FnOnce(&mut Vec<u8>),
     ) {
-        // Earlier events must be sent first.
-        self.flush_burst(sessions, None);
-        self.body.clear();
-        encode(&mut self.body);
-        self.store(sessions, subscribers.len(), None);
-        self.deliver(sessions, subscribers, None);
+        // Flush batched events first, so that records stay in order.
+        self.flush_batch(sessions, None);
+        self.record_buf.clear();
+        encode(&mut self.record_buf);
+        self.store_record(sessions, subscribers.len(), None);
+        self.deliver_stored_records(sessions, subscribers, None);
     }
 
-    /// Queues the stored records for each subscriber, as far as its outbox allows.
-    pub(super) fn deliver(
+    /// Queues the stored records for each subscriber. Records that do not fit in a subscriber's outbox are counted
+    /// as dropped.
+    pub(super) fn deliver_stored_records(
         &mut self,
         sessions: &mut Sessions,
         subscribers: &[RequestId],
         query: Option<&QueryEvent>,
     ) {
-        let count = sessions.connections.undelivered();
-        self.burst.bytes = 0;
-        for to in subscribers {
+        let record_count = sessions.connections.undelivered_count();
+        self.event_batch.bytes = 0;
+        for subscriber in subscribers {
             let now = sessions.connections.now;
-            let id = query.map(|event| sessions.queries.deliver(now, to.session, event));
-            let Some(queued) = sessions.connections.deliver(*to, id) else {
+            let query_id = query.map(|event| {
+                sessions
+                    .queries
+                    .register_delivery(now, subscriber.session, event)
+            });
+            let Some(queued_count) = sessions.connections.deliver_records(*subscriber, query_id)
+            else {
                 continue;
             };
-            sessions.connections.counters.records += u64::from(queued);
-            if queued < count {
-                self.count_lost(sessions, *to, (count - queued).into());
+            sessions.connections.counters.records += u64::from(queued_count);
+            if queued_count < record_count {
+                self.record_drops(sessions, *subscriber, (record_count - queued_count).into());
             }
         }
-        sessions.connections.end_delivery();
+        sessions.connections.finish_delivery();
         self.enforce_memory_budget(sessions);
     }
 
     /// Counts and logs records dropped for a client, and applies the overflow policy.
-    pub(super) fn count_lost(&mut self, sessions: &mut Sessions, to: RequestId, count: u64) {
-        let id = to.session;
+    pub(super) fn record_drops(
+        &mut self,
+        sessions: &mut Sessions,
+        subscriber: RequestId,
+        dropped_count: u64,
+    ) {
+        let id = subscriber.session;
         let Some(session) = sessions.connections.get_mut(id) else {
             return;
         };
-        session.lost += count;
-        let (peer, lost, is_extended) = (session.peer, session.lost, session.is_extended);
-        sessions.connections.counters.dropped += count;
-        if sessions.subscriptions.has(to) {
-            sessions.connections.counters.dropped_events += count;
-            if is_extended {
-                *self.unreported.entry(to).or_default() += count;
+        session.dropped_record_count += dropped_count;
+        let (peer, total_dropped, supports_extensions) = (
+            session.peer,
+            session.dropped_record_count,
+            session.supports_extensions,
+        );
+        sessions.connections.counters.dropped += dropped_count;
+        if sessions.subscriptions.contains(subscriber) {
+            sessions.connections.counters.dropped_events += dropped_count;
+            if supports_extensions {
+                *self.unreported_drops.entry(subscriber).or_default() += dropped_count;
             }
-        } else if self.monitors.seq_of(id) == Some(to.seq) {
-            sessions.connections.counters.dropped_lines += count;
+        } else if self.monitors.monitor_seq(id) == Some(subscriber.seq) {
+            sessions.connections.counters.dropped_lines += dropped_count;
         } else {
-            sessions.connections.counters.dropped_responses += count;
+            sessions.connections.counters.dropped_responses += dropped_count;
         }
+        // The two counts are equal only for a client's first drop, so the client is closed only once.
         match sessions.config.overflow {
-            Overflow::Disconnect if lost == count => {
-                warn!(client = id.number(); "agent.ipc: Closing client {peer}: the client is not reading and its queue is full");
+            OverflowPolicy::Disconnect if total_dropped == dropped_count => {
+                warn!(client = id.as_u64(); "agent.ipc: Closing client {peer}: the client is not reading and its queue is full");
                 sessions.connections.close(id);
             }
-            Overflow::Drop => {
-                warn!(client = id.number(); "agent.ipc: Dropping records to {peer}: its queue is full, {lost} dropped so far");
+            OverflowPolicy::Drop => {
+                warn!(client = id.as_u64(); "agent.ipc: Dropping records to {peer}: its queue is full, {total_dropped} dropped so far");
             }
-            Overflow::Disconnect => {}
+            OverflowPolicy::Disconnect => {}
         }
     }
 
@@ -281,23 +315,25 @@ impl Rpc {
     ///
     /// [`memory_bytes_max`]: crate::sessions::Config::memory_bytes_max
     pub(crate) fn enforce_memory_budget(&mut self, sessions: &mut Sessions) {
-        let most = sessions.config.memory_bytes_max;
-        if sessions.connections.memory().total() <= most {
+        let budget = sessions.config.memory_bytes_max;
+        if sessions.connections.memory().total() <= budget {
             return;
         }
         // Free an extra eighth of the budget to amortize the scan over all clients.
-        let enough = most - most / 8;
+        let target_bytes = budget - budget / 8;
         sessions
             .connections
-            .close_stalled(|memory| memory.total() <= enough);
-        if sessions.connections.memory().total() <= most {
+            .close_stalled(|memory| memory.total() <= target_bytes);
+        if sessions.connections.memory().total() <= budget {
             return;
         }
         // Only queued records can be evicted, so flush the current batch first.
-        self.flush_burst(sessions, None);
-        for (from, count) in sessions.connections.make_room(enough, most / 4) {
-            self.count_lost(sessions, from, count.into());
-            sessions.connections.handle_lost(from.session);
+        self.flush_batch(sessions, None);
+        for (subscriber, count) in sessions.connections.evict_records(target_bytes, budget / 4) {
+            self.record_drops(sessions, subscriber, count.into());
+            sessions
+                .connections
+                .handle_records_evicted(subscriber.session);
         }
     }
 }

@@ -1,6 +1,7 @@
-//! Recognizes other protocols on the RPC port, so that the log says more than a MessagePack decoding error would.
+//! Detects other protocols on the RPC port, so that the log explains the misconfiguration instead of showing a
+//! MessagePack decoding error.
 
-use crate::model::{NO_HTTP, is_http};
+use crate::model::{HTTP_WRONG_PORT_RESPONSE, is_http_request};
 
 /// What a client sent instead of an RPC request header.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
@@ -16,31 +17,32 @@ pub(super) enum WrongProtocol {
     #[error("received gossip on the RPC port; other nodes must join the gossip address (bind)")]
     Gossip,
     #[error("received plain text on the RPC port, which speaks MessagePack")]
-    Text,
+    PlainText,
 }
 
 impl WrongProtocol {
     /// Identifies the protocol of bytes that failed to decode as a request header.
     pub(super) fn detect(bytes: &[u8]) -> Option<Self> {
         Some(match bytes {
-            _ if is_http(bytes) => Self::Http,
+            _ if is_http_request(bytes) => Self::Http,
             [b'{' | b'[', ..] => Self::Json,
             [0x16, 0x03, ..] => Self::Tls,
-            // memberlist's message types: push/pull and compressed (followed by a map), encrypted, and labeled.
+            // memberlist's message types: push/pull (6) and compressed (9), each followed by a map; encrypted (10);
+            // labeled (244).
             [6 | 9, 0x80..=0x8f, ..] | [10, 0, ..] | [244, _, ..] => Self::Gossip,
-            [b'\n' | b'\r' | b' '..=b'~', ..] => Self::Text,
+            [b'\n' | b'\r' | b' '..=b'~', ..] => Self::PlainText,
             _ => return None,
         })
     }
 
-    /// An error response that the client can read, if there is one in its protocol.
-    pub(super) const fn response(self) -> Option<&'static str> {
+    /// Returns an error response in the client's protocol, if it supports one.
+    pub(super) const fn error_response(self) -> Option<&'static str> {
         match self {
-            Self::Http => Some(NO_HTTP),
+            Self::Http => Some(HTTP_WRONG_PORT_RESPONSE),
             Self::Json => Some(
                 "{\"Error\":\"This port speaks MessagePack RPC, not JSON. The JSON API is served on the agent's http_addr.\"}\n",
             ),
-            Self::Tls | Self::Gossip | Self::Text => None,
+            Self::Tls | Self::Gossip | Self::PlainText => None,
         }
     }
 }

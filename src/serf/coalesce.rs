@@ -1,15 +1,18 @@
-//! Coalesces bursts of events, so that streams and handlers get each change once.
+//! Coalesces (debounces) bursts of events, so that event streams and handlers see each change once.
 //!
-//! Member events are coalesced by member, and user events by name if they allow it. A window closes when no event has
-//! come for the quiescent period, or when the full period is over; then its events are emitted, user events in Lamport
-//! order. Other events pass without delay.
+//! Member events are coalesced by member, and user events by name if their coalesce flag is set. Each of the two
+//! kinds is collected in its own *window*, which opens with the first event. A window closes when no event has
+//! arrived for the quiescent period, or when the full period has elapsed. Its events are then emitted, user events
+//! in Lamport order. All other events pass through without delay.
 //!
-//! No member event hides another: a member that joins and changes its tags within a window causes `member-join` and then
-//! `member-update`. Only a change that is undone within the window is suppressed, such as a one-second failure. The table in
-//! the tests has every pair. Events about different addresses of one member are never merged: a join at a new address first
-//! flushes the window, so handlers see the departure from the old address before the arrival.
+//! Coalescing never hides one kind of member event behind another: a member that joins and changes its tags within a
+//! window causes `member-join` and then `member-update`. Only a change that is undone within the window is
+//! suppressed, such as a one-second failure. The table in the tests covers every pair of events.
 //!
-//! Source: hashicorp/serf, `serf/coalesce*.go`. Serf emits only the latest event of each member.
+//! Events about different addresses of one member are never merged. A join at a new address first flushes the
+//! window, so that handlers see the departure from the old address before the join.
+//!
+//! Source: hashicorp/serf, `serf/coalesce*.go`. Unlike this module, Serf emits only the latest event of each member.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::time::{Duration, Instant};
@@ -22,46 +25,50 @@ use crate::name_map::NameMap;
 use crate::util::sort;
 
 /// Both windows close early once this many members have pending changes.
-const MEMBERS_MAX: usize = 1024;
+const PENDING_MEMBERS_MAX: usize = 1024;
 /// Both windows close early once this many bytes of user events have arrived.
-const USERS_BYTES_MAX: usize = 1024 * 1024;
+const USER_EVENT_BYTES_MAX: usize = 1024 * 1024;
 
 /// The deadlines of a coalescing window.
 #[derive(Debug, Clone, Copy)]
-struct Window {
+struct CoalescingWindow {
     period: Duration,
-    quiescent: Duration,
-    /// The end of the full period, and the end of the quiescent period.
-    ends: Option<(Instant, Instant)>,
+    quiescent_period: Duration,
+    /// The end of the full period and the end of the quiescent period, or `None` while the window is closed.
+    deadlines: Option<(Instant, Instant)>,
 }
 
-impl Window {
+impl CoalescingWindow {
+    /// Opens the window if it is closed, and restarts the quiescent period.
     fn extend(&mut self, now: Instant) {
-        let latest = self.ends.map_or(now + self.period, |(latest, _)| latest);
-        self.ends = Some((latest, now + self.quiescent));
+        let period_deadline = self
+            .deadlines
+            .map_or(now + self.period, |(period_deadline, _)| period_deadline);
+        self.deadlines = Some((period_deadline, now + self.quiescent_period));
     }
 
-    fn end(&self) -> Option<Instant> {
-        self.ends.map(|(latest, quiet)| latest.min(quiet))
+    fn deadline(&self) -> Option<Instant> {
+        self.deadlines
+            .map(|(period_deadline, quiescent_deadline)| period_deadline.min(quiescent_deadline))
     }
 
-    /// Closes the window regardless of the time.
-    const fn end_now(&mut self, now: Instant) {
-        self.ends = Some((now, now));
+    /// Makes the window expire at `now`, regardless of its deadlines.
+    const fn expire(&mut self, now: Instant) {
+        self.deadlines = Some((now, now));
     }
 
     /// Closes the window if it has expired. Returns whether the window was closed.
-    fn close(&mut self, now: Instant) -> bool {
-        let over = self.end().is_some_and(|end| end <= now);
-        if over {
-            self.ends = None;
+    fn close_if_expired(&mut self, now: Instant) -> bool {
+        let is_expired = self.deadline().is_some_and(|deadline| deadline <= now);
+        if is_expired {
+            self.deadlines = None;
         }
-        over
+        is_expired
     }
 }
 
 /// The order in which a member's events are emitted.
-const ORDER: [MemberEventKind; MemberEventKind::ALL.len()] = [
+const EMIT_ORDER: [MemberEventKind; MemberEventKind::ALL.len()] = [
     MemberEventKind::Join,
     MemberEventKind::Update,
     MemberEventKind::Failed,
@@ -71,20 +78,21 @@ const ORDER: [MemberEventKind; MemberEventKind::ALL.len()] = [
 
 /// What happened to a member while the window was open.
 #[derive(Debug)]
-struct Changes {
+struct MemberChanges {
     /// The member as of its first event.
     first: Member,
     /// The member as of its latest event.
     latest: Member,
     joined: bool,
     updated: bool,
-    /// This flag and the next two cover only the events since the latest join.
+    /// Whether the member has failed since its latest join. Like `left` and `reaped`, this flag is cleared by a
+    /// join.
     failed: bool,
     left: bool,
     reaped: bool,
 }
 
-impl Changes {
+impl MemberChanges {
     fn new(first: Member) -> Self {
         Self {
             latest: first.clone(),
@@ -97,7 +105,7 @@ impl Changes {
         }
     }
 
-    fn add(&mut self, kind: MemberEventKind, member: Member) {
+    fn record(&mut self, kind: MemberEventKind, member: Member) {
         self.latest = member;
         match kind {
             MemberEventKind::Join => {
@@ -112,7 +120,7 @@ impl Changes {
     }
 
     /// The member's final state in the window: `Join` if it is present, or the kind of its departure.
-    const fn result(&self) -> MemberEventKind {
+    const fn final_state(&self) -> MemberEventKind {
         match self {
             Self { reaped: true, .. } => MemberEventKind::Reap,
             Self { left: true, .. } => MemberEventKind::Leave,
@@ -122,10 +130,10 @@ impl Changes {
     }
 
     /// The member, with the status that matches an event of this kind.
-    fn member_at(&self, kind: MemberEventKind) -> Member {
+    fn member_for_event(&self, kind: MemberEventKind) -> Member {
         let member = self.latest.clone();
         match kind {
-            _ if kind == self.result() => member,
+            _ if kind == self.final_state() => member,
             MemberEventKind::Join | MemberEventKind::Update => {
                 member.with_status(MemberStatus::Alive)
             }
@@ -136,44 +144,46 @@ impl Changes {
         }
     }
 
-    /// Whether to emit an event of this kind, if `reported` is the [result](Self::result) so far.
-    fn should_emit(&self, kind: MemberEventKind, reported: Option<MemberEventKind>) -> bool {
+    /// Whether to emit an event of this kind for the member. `reported_state` is the member's [final
+    /// state](Self::final_state) in the last window that included it, or `None` if consumers do not know the member.
+    fn should_emit(&self, kind: MemberEventKind, reported_state: Option<MemberEventKind>) -> bool {
         use MemberEventKind::{Failed, Join, Leave, Reap, Update};
 
-        let (is_present, was_present) = (self.result() == Join, reported == Some(Join));
-        // The member joined and was removed before any client heard of it.
-        if reported.is_none() && self.reaped {
+        let (is_present, was_present) = (self.final_state() == Join, reported_state == Some(Join));
+        // The member joined and was reaped before any event about it was emitted.
+        if reported_state.is_none() && self.reaped {
             return false;
         }
-        let joins = self.joined && !was_present && (is_present || reported.is_none());
+        // Suppress the join of a known member that was already present, or that has departed again.
+        let emits_join = self.joined && !was_present && (is_present || reported_state.is_none());
         match kind {
-            Join => joins,
-            // A member may rejoin with different tags.
+            Join => emits_join,
+            // A rejoin is suppressed, but still counts as an update if the member came back with different tags.
             Update => {
                 let is_changed = self.updated || self.joined && *self.first != *self.latest;
-                is_changed && was_present || self.updated && joins
+                is_changed && was_present || self.updated && emits_join
             }
-            Failed => self.failed && reported != Some(Failed),
-            Leave => self.left && reported != Some(Leave),
+            Failed => self.failed && reported_state != Some(Failed),
+            Leave => self.left && reported_state != Some(Leave),
             Reap => self.reaped,
         }
     }
 }
 
-/// Coalesces bursts of events.
+/// Buffers member events and user events briefly, and merges each burst into fewer events.
 #[derive(Debug)]
 pub struct Coalescer {
-    member_window: Window,
+    member_window: CoalescingWindow,
     /// What happened to each member since the window opened.
-    members: BTreeMap<NodeName, Changes>,
-    /// The kind of the last emitted event for each member, not counting updates.
-    reported: NameMap<MemberEventKind>,
-    user_window: Window,
-    /// The latest events by name: all that share the highest Lamport time.
-    users: BTreeMap<String, Vec<UserEvent>>,
+    pending_members: BTreeMap<NodeName, MemberChanges>,
+    /// Each member's state as last reported to consumers: `Join` if present, or the kind of its departure.
+    reported_states: NameMap<MemberEventKind>,
+    user_window: CoalescingWindow,
+    /// For each event name, the events with the highest Lamport time.
+    pending_user_events: BTreeMap<String, Vec<UserEvent>>,
     /// Bytes received since the window of user events opened.
-    users_bytes: usize,
-    ready: VecDeque<Event>,
+    user_event_bytes: usize,
+    ready_events: VecDeque<Event>,
 }
 
 impl Default for Coalescer {
@@ -184,43 +194,43 @@ impl Default for Coalescer {
 }
 
 impl Coalescer {
-    /// Creates a coalescer whose windows close after `period`, or once no event has arrived for `quiescent`. If either duration
-    /// is zero, every event is emitted immediately.
-    pub fn new(period: Duration, quiescent: Duration) -> Self {
-        let window = Window {
+    /// Creates a coalescer whose windows close after `period`, or once no event has arrived for `quiescent_period`.
+    /// If either duration is zero, every event is emitted immediately.
+    pub fn new(period: Duration, quiescent_period: Duration) -> Self {
+        let window = CoalescingWindow {
             period,
-            quiescent,
-            ends: None,
+            quiescent_period,
+            deadlines: None,
         };
         Self {
             member_window: window,
-            members: BTreeMap::new(),
-            reported: NameMap::default(),
+            pending_members: BTreeMap::new(),
+            reported_states: NameMap::default(),
             user_window: window,
-            users: BTreeMap::new(),
-            users_bytes: 0,
-            ready: VecDeque::new(),
+            pending_user_events: BTreeMap::new(),
+            user_event_bytes: 0,
+            ready_events: VecDeque::new(),
         }
     }
 
     /// Sets separate periods for user events.
     #[must_use]
-    pub const fn with_user_periods(mut self, period: Duration, quiescent: Duration) -> Self {
+    pub const fn with_user_periods(mut self, period: Duration, quiescent_period: Duration) -> Self {
         self.user_window.period = period;
-        self.user_window.quiescent = quiescent;
+        self.user_window.quiescent_period = quiescent_period;
         self
     }
 
     /// Checks that no period can overflow an `Instant`.
-    pub(crate) fn check(&self) -> Result<(), InvalidField> {
+    pub(crate) fn validate(&self) -> Result<(), InvalidField> {
         for window in [self.member_window, self.user_window] {
             check_delay("coalescer.period", window.period)?;
-            check_delay("coalescer.quiescent", window.quiescent)?;
+            check_delay("coalescer.quiescent", window.quiescent_period)?;
         }
         Ok(())
     }
 
-    /// Adds an event.
+    /// Adds an event to its window, or makes it available from `poll` immediately if it cannot be coalesced.
     pub fn handle_event(&mut self, now: Instant, event: Event) {
         // A window that has already expired must not include this event.
         self.handle_timeout(now);
@@ -228,56 +238,68 @@ impl Coalescer {
             Event::Member(event) => {
                 self.member_window.extend(now);
                 for member in event.members {
-                    let pending = self.members.get(&member.name);
-                    if pending.is_some_and(|it| it.latest.socket_addr() != member.socket_addr()) {
-                        self.emit_members();
+                    let pending = self.pending_members.get(&member.name);
+                    if pending
+                        .is_some_and(|changes| changes.latest.socket_addr() != member.socket_addr())
+                    {
+                        self.flush_members();
                     }
-                    let changes = self.members.entry(member.name.clone());
-                    let changes = changes.or_insert_with(|| Changes::new(member.clone()));
-                    changes.add(event.kind, member);
+                    let changes = self.pending_members.entry(member.name.clone());
+                    let changes = changes.or_insert_with(|| MemberChanges::new(member.clone()));
+                    changes.record(event.kind, member);
                 }
             }
             Event::User(event) if event.coalesce => {
                 self.user_window.extend(now);
-                self.users_bytes += size_of::<UserEvent>() + event.name.len() + event.payload.len();
-                let newest = self.users.entry(event.name.clone()).or_default();
-                match newest.first().map_or(0, |have| have.ltime) {
+                self.user_event_bytes +=
+                    size_of::<UserEvent>() + event.name.len() + event.payload.len();
+                let newest = self
+                    .pending_user_events
+                    .entry(event.name.clone())
+                    .or_default();
+                // A newer event supersedes older ones with the same name. Concurrent events are all kept.
+                match newest.first().map_or(0, |newest_event| newest_event.ltime) {
                     ltime if ltime < event.ltime => *newest = vec![event],
                     ltime if ltime == event.ltime => newest.push(event),
                     _ => {}
                 }
             }
-            other => self.ready.push_back(other),
+            other => self.ready_events.push_back(other),
         }
-        if self.members.len() >= MEMBERS_MAX || self.users_bytes >= USERS_BYTES_MAX {
-            self.end_now(now);
+        if self.pending_members.len() >= PENDING_MEMBERS_MAX
+            || self.user_event_bytes >= USER_EVENT_BYTES_MAX
+        {
+            self.flush(now);
         }
     }
 
-    /// Closes all windows regardless of the time.
-    pub fn end_now(&mut self, now: Instant) {
-        self.member_window.end_now(now);
-        self.user_window.end_now(now);
+    /// Closes both windows immediately.
+    pub fn flush(&mut self, now: Instant) {
+        self.member_window.expire(now);
+        self.user_window.expire(now);
         self.handle_timeout(now);
     }
 
     /// Closes the windows that have expired.
     pub fn handle_timeout(&mut self, now: Instant) {
-        if self.member_window.close(now) {
-            self.emit_members();
+        if self.member_window.close_if_expired(now) {
+            self.flush_members();
         }
-        if self.user_window.close(now) {
-            self.users_bytes = 0;
-            let events = std::mem::take(&mut self.users).into_values().flatten();
+        if self.user_window.close_if_expired(now) {
+            self.user_event_bytes = 0;
+            let events = std::mem::take(&mut self.pending_user_events)
+                .into_values()
+                .flatten();
             let mut events: Vec<UserEvent> = events.collect();
             sort::by_key(&mut events, |event| event.ltime);
-            self.ready.extend(events.into_iter().map(Event::User));
+            self.ready_events
+                .extend(events.into_iter().map(Event::User));
         }
     }
 
     /// When to call [`handle_timeout`](Self::handle_timeout) next.
     pub fn poll_timeout(&self) -> Option<Instant> {
-        [self.member_window.end(), self.user_window.end()]
+        [self.member_window.deadline(), self.user_window.deadline()]
             .into_iter()
             .flatten()
             .min()
@@ -285,26 +307,26 @@ impl Coalescer {
 
     /// Returns the next event to emit.
     pub fn poll(&mut self) -> Option<Event> {
-        self.ready.pop_front()
+        self.ready_events.pop_front()
     }
 
     /// Emits one event per kind, with all members that it applies to.
-    fn emit_members(&mut self) {
-        let mut by_kind = ORDER.map(|kind| (kind, Vec::new()));
-        for (name, changes) in std::mem::take(&mut self.members) {
-            let reported = match changes.result() {
-                MemberEventKind::Reap => self.reported.remove(&name),
-                result => self.reported.insert(&name, result),
+    fn flush_members(&mut self) {
+        let mut members_by_kind = EMIT_ORDER.map(|kind| (kind, Vec::new()));
+        for (name, changes) in std::mem::take(&mut self.pending_members) {
+            let reported_state = match changes.final_state() {
+                MemberEventKind::Reap => self.reported_states.remove(&name),
+                final_state => self.reported_states.insert(&name, final_state),
             };
-            for (kind, members) in &mut by_kind {
-                if changes.should_emit(*kind, reported) {
-                    members.push(changes.member_at(*kind));
+            for (kind, members) in &mut members_by_kind {
+                if changes.should_emit(*kind, reported_state) {
+                    members.push(changes.member_for_event(*kind));
                 }
             }
         }
-        for (kind, members) in by_kind {
+        for (kind, members) in members_by_kind {
             if !members.is_empty() {
-                self.ready
+                self.ready_events
                     .push_back(Event::Member(MemberEvent { kind, members }));
             }
         }
@@ -320,12 +342,12 @@ mod tests {
     const PERIOD: Duration = Duration::from_secs(3);
     const QUIESCENT_PERIOD: Duration = Duration::from_secs(1);
 
-    fn member(kind: MemberEventKind, name: &str) -> Event {
+    fn member_event(kind: MemberEventKind, name: &str) -> Event {
         let members = vec![Member::alive(name, Ipv4Addr::LOCALHOST.into(), 1)];
         Event::Member(MemberEvent { kind, members })
     }
 
-    fn user(ltime: u64, name: &str, coalesce: bool) -> Event {
+    fn user_event(ltime: u64, name: &str, coalesce: bool) -> Event {
         Event::User(UserEvent {
             ltime,
             name: name.into(),
@@ -334,47 +356,51 @@ mod tests {
         })
     }
 
-    fn told(coalescer: &mut Coalescer) -> Vec<String> {
-        let names = |event: Event| match event {
+    /// Drains the ready events, each formatted as "kind members" or "name ltime".
+    fn drain_formatted(coalescer: &mut Coalescer) -> Vec<String> {
+        let formatted = |event: Event| match event {
             Event::Member(event) => {
-                let names: Vec<_> = event.members.iter().map(|member| &*member.name).collect();
-                format!("{} {}", event.kind.as_str(), names.join(","))
+                let formatted: Vec<_> = event.members.iter().map(|member| &*member.name).collect();
+                format!("{} {}", event.kind.as_str(), formatted.join(","))
             }
             Event::User(event) => format!("{} {}", event.name, event.ltime),
             Event::Query(event) => event.name,
         };
-        std::iter::from_fn(|| coalescer.poll()).map(names).collect()
+        std::iter::from_fn(|| coalescer.poll())
+            .map(formatted)
+            .collect()
     }
 
     #[test]
-    fn coalesced_events_are_bounded() {
+    fn windows_close_early_at_size_limits() {
         let start = Instant::now();
         let mut coalescer = Coalescer::default();
-        for number in 0..MEMBERS_MAX {
-            let joined = member(MemberEventKind::Join, &number.to_string());
-            coalescer.handle_event(start, joined);
+        for number in 0..PENDING_MEMBERS_MAX {
+            let join_event = member_event(MemberEventKind::Join, &number.to_string());
+            coalescer.handle_event(start, join_event);
         }
-        let told = std::iter::from_fn(|| coalescer.poll());
-        let members = told.map(|event| match event {
+        let emitted = std::iter::from_fn(|| coalescer.poll());
+        let member_counts = emitted.map(|event| match event {
             Event::Member(event) => event.members.len(),
             other => panic!("{other:?}"),
         });
-        assert_eq!(members.collect::<Vec<_>>(), [MEMBERS_MAX]);
-        for number in 0..MEMBERS_MAX {
-            let reaped = member(MemberEventKind::Reap, &number.to_string());
-            coalescer.handle_event(start, reaped);
+        assert_eq!(member_counts.collect::<Vec<_>>(), [PENDING_MEMBERS_MAX]);
+        for number in 0..PENDING_MEMBERS_MAX {
+            let reap_event = member_event(MemberEventKind::Reap, &number.to_string());
+            coalescer.handle_event(start, reap_event);
         }
-        assert!(coalescer.reported.is_empty());
+        assert!(coalescer.reported_states.is_empty());
         coalescer.poll();
         for number in 0..1000u32 {
-            let mut event = user(7, "large", true);
+            let mut event = user_event(7, "large", true);
             if let Event::User(event) = &mut event {
                 event.payload = vec![0; 10_000];
                 event.payload[..4].copy_from_slice(&number.to_be_bytes());
             }
             coalescer.handle_event(start, event);
-            assert!(coalescer.users_bytes < USERS_BYTES_MAX);
+            assert!(coalescer.user_event_bytes < USER_EVENT_BYTES_MAX);
         }
+        // A window holds about 100 of these events, so all but the last window have been flushed.
         assert!(std::iter::from_fn(|| coalescer.poll()).count() > 800);
     }
 
@@ -383,7 +409,7 @@ mod tests {
     fn no_member_event_hides_another() {
         use MemberEventKind::{Failed, Join, Leave, Reap, Update};
         let start = Instant::now();
-        for (known, events, expected) in [
+        for (previous, events, expected) in [
             // Previously unknown.
             (None, [Join, Join], &[Join][..]),
             (None, [Join, Update], &[Join, Update]),
@@ -417,17 +443,25 @@ mod tests {
             (Some(Leave), [Reap, Join], &[Join]),
         ] {
             let mut coalescer = Coalescer::default();
-            for kind in known.map(|known| [Join, known]).into_iter().flatten() {
-                coalescer.handle_event(start, member(kind, "a"));
-                coalescer.end_now(start);
+            for kind in previous
+                .map(|previous| [Join, previous])
+                .into_iter()
+                .flatten()
+            {
+                coalescer.handle_event(start, member_event(kind, "a"));
+                coalescer.flush(start);
             }
-            told(&mut coalescer);
+            drain_formatted(&mut coalescer);
             for kind in events {
-                coalescer.handle_event(start, member(kind, "a"));
+                coalescer.handle_event(start, member_event(kind, "a"));
             }
-            coalescer.end_now(start);
+            coalescer.flush(start);
             let expected: Vec<_> = expected.iter().map(|kind| format!("{kind} a")).collect();
-            assert_eq!(told(&mut coalescer), expected, "{known:?}, then {events:?}");
+            assert_eq!(
+                drain_formatted(&mut coalescer),
+                expected,
+                "{previous:?}, then {events:?}"
+            );
         }
     }
 
@@ -435,21 +469,21 @@ mod tests {
     fn rejoin_with_different_tags_emits_update() {
         let start = Instant::now();
         let mut coalescer = Coalescer::default();
-        coalescer.handle_event(start, member(MemberEventKind::Join, "a"));
-        coalescer.end_now(start);
-        assert_eq!(told(&mut coalescer), ["member-join a"]);
-        coalescer.handle_event(start, member(MemberEventKind::Failed, "a"));
+        coalescer.handle_event(start, member_event(MemberEventKind::Join, "a"));
+        coalescer.flush(start);
+        assert_eq!(drain_formatted(&mut coalescer), ["member-join a"]);
+        coalescer.handle_event(start, member_event(MemberEventKind::Failed, "a"));
         let tags = [("role", "db")].into_iter().collect();
-        let back = Member::alive("a", Ipv4Addr::LOCALHOST.into(), 1).with_tags(tags);
+        let rejoined = Member::alive("a", Ipv4Addr::LOCALHOST.into(), 1).with_tags(tags);
         coalescer.handle_event(
             start,
             Event::Member(MemberEvent {
                 kind: MemberEventKind::Join,
-                members: vec![back],
+                members: vec![rejoined],
             }),
         );
-        coalescer.end_now(start);
-        assert_eq!(told(&mut coalescer), ["member-update a"]);
+        coalescer.flush(start);
+        assert_eq!(drain_formatted(&mut coalescer), ["member-update a"]);
     }
 
     #[test]
@@ -468,7 +502,7 @@ mod tests {
             for (kind, port) in &expected {
                 coalescer.handle_event(start, event(*kind, *port));
                 if *kind == Join {
-                    coalescer.end_now(start);
+                    coalescer.flush(start);
                 }
             }
             let emitted = std::iter::from_fn(|| coalescer.poll()).map(|event| match event {
@@ -489,13 +523,13 @@ mod tests {
             (MemberEventKind::Failed, "a"),
             (MemberEventKind::Join, "c"),
         ] {
-            coalescer.handle_event(start, member(kind, name));
+            coalescer.handle_event(start, member_event(kind, name));
         }
-        assert_eq!(told(&mut coalescer), Vec::<String>::new());
+        assert_eq!(drain_formatted(&mut coalescer), Vec::<String>::new());
         assert_eq!(coalescer.poll_timeout(), Some(start + QUIESCENT_PERIOD));
         coalescer.handle_timeout(start + QUIESCENT_PERIOD);
         assert_eq!(
-            told(&mut coalescer),
+            drain_formatted(&mut coalescer),
             ["member-join a,b,c", "member-failed a"]
         );
         assert_eq!(coalescer.poll_timeout(), None);
@@ -505,18 +539,21 @@ mod tests {
     fn failure_and_rejoin_in_one_window_emit_nothing() {
         let start = Instant::now();
         let mut coalescer = Coalescer::default();
-        coalescer.handle_event(start, member(MemberEventKind::Join, "a"));
+        coalescer.handle_event(start, member_event(MemberEventKind::Join, "a"));
         coalescer.handle_timeout(start + PERIOD);
-        assert_eq!(told(&mut coalescer), ["member-join a"]);
-        coalescer.handle_event(start + PERIOD, member(MemberEventKind::Failed, "a"));
-        coalescer.handle_event(start + PERIOD, member(MemberEventKind::Join, "a"));
+        assert_eq!(drain_formatted(&mut coalescer), ["member-join a"]);
+        coalescer.handle_event(start + PERIOD, member_event(MemberEventKind::Failed, "a"));
+        coalescer.handle_event(start + PERIOD, member_event(MemberEventKind::Join, "a"));
         coalescer.handle_timeout(start + PERIOD * 2);
-        assert_eq!(told(&mut coalescer), Vec::<String>::new());
+        assert_eq!(drain_formatted(&mut coalescer), Vec::<String>::new());
         // Updates are emitted every time, and once each.
         for round in 2..4 {
-            coalescer.handle_event(start + PERIOD * round, member(MemberEventKind::Update, "a"));
+            coalescer.handle_event(
+                start + PERIOD * round,
+                member_event(MemberEventKind::Update, "a"),
+            );
             coalescer.handle_timeout(start + PERIOD * (round + 1));
-            assert_eq!(told(&mut coalescer), ["member-update a"]);
+            assert_eq!(drain_formatted(&mut coalescer), ["member-update a"]);
         }
     }
 
@@ -525,33 +562,33 @@ mod tests {
         let start = Instant::now();
         let mut coalescer = Coalescer::default();
         for event in [
-            user(1, "x", true),
-            user(3, "x", true),
-            user(2, "x", true),
-            user(3, "x", true),
-            user(4, "stop", true),
-            user(5, "start", true),
-            user(9, "y", false),
+            user_event(1, "x", true),
+            user_event(3, "x", true),
+            user_event(2, "x", true),
+            user_event(3, "x", true),
+            user_event(4, "stop", true),
+            user_event(5, "start", true),
+            user_event(9, "y", false),
         ] {
             coalescer.handle_event(start, event);
         }
-        assert_eq!(told(&mut coalescer), ["y 9"]);
+        assert_eq!(drain_formatted(&mut coalescer), ["y 9"]);
         coalescer.handle_timeout(start + QUIESCENT_PERIOD);
         let expected = ["x 3", "x 3", "stop 4", "start 5"];
-        assert_eq!(told(&mut coalescer), expected);
+        assert_eq!(drain_formatted(&mut coalescer), expected);
     }
 
     #[test]
     fn window_closes_after_period_despite_new_events() {
         let start = Instant::now();
         let mut coalescer = Coalescer::default();
-        for tenth in 0..30 {
-            let now = start + Duration::from_millis(tenth * 100);
-            coalescer.handle_event(now, user(tenth, "x", true));
+        for tick in 0..30 {
+            let now = start + Duration::from_millis(tick * 100);
+            coalescer.handle_event(now, user_event(tick, "x", true));
             coalescer.handle_timeout(now);
         }
-        assert_eq!(told(&mut coalescer), Vec::<String>::new());
+        assert_eq!(drain_formatted(&mut coalescer), Vec::<String>::new());
         coalescer.handle_timeout(start + PERIOD);
-        assert_eq!(told(&mut coalescer), ["x 29"]);
+        assert_eq!(drain_formatted(&mut coalescer), ["x 29"]);
     }
 }

@@ -1,19 +1,22 @@
 //! Name conflict resolution: when two nodes use the same name, the cluster votes on which node keeps it.
 //!
-//! The node that the majority knows stays, and the other node leaves. Source: hashicorp/serf, `serf/serf.go`
-//! (`handleNodeConflict`, `resolveNodeConflict`) and `serf/internal_query.go` (`handleConflict`).
+//! A node that detects a *rival*, another node with its name, queries all members for the address that they
+//! associate with the name. The node that the majority knows stays, and the other node leaves. Source:
+//! hashicorp/serf, `serf/serf.go` (`handleNodeConflict`, `resolveNodeConflict`) and `serf/internal_query.go`
+//! (`handleConflict`).
 //!
 //! In Serf, a few spoofed packets can evict a node. Four rules prevent that here:
 //!
-//! - Only live, verified members can vote, once each, and only from their own address.
-//! - A member votes only for a node that it has verified at the known address, and pings the node first if necessary.
-//! - A node leaves only if a majority of all eligible voters knows the rival. A node that has just started does not count
-//!   members from which no packets arrive, so in a hub-and-spoke network the hub decides.
-//! - The loser leaves only after the winner has acked a ping. Otherwise a node that restarts at a new address would lose to its
-//!   previous run.
+//! - Only live members that are verified (have acked a ping) can vote, once each, and only from their own address.
+//! - A member votes only for a node that it has verified at the known address, and pings the node first if
+//!   necessary.
+//! - A node leaves only if a majority of all eligible voters knows the rival. A node that has just started does not
+//!   count members from which no packets arrive, so in a hub-and-spoke network the hub decides.
+//! - The loser leaves only after the winner has acked a ping. Otherwise a node that restarts at a new address would
+//!   lose to its previous run.
 //!
-//! A joining node reports that it has found its cluster only once its name is undisputed, because applications then make
-//! decisions based on member names.
+//! This module also tracks cluster discovery. A joining node reports that it has found its cluster only once its
+//! name is undisputed, because applications then make decisions based on member names.
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
@@ -31,232 +34,258 @@ use crate::model::{ClusterError, MemberStatus, NodeName, QueryId, QueryRequest};
 use crate::util::lossless;
 
 /// Nodes older than this no longer count as just started, and are considered equally old in a name conflict.
-const AGE_MAX: Duration = Duration::from_secs(30);
-/// Extra delay for the node with the lower address. Exceeds the time needed to notice that the rival has exited.
+const STARTUP_PERIOD: Duration = Duration::from_secs(30);
+/// Tie-breaker when there are no voters: the node with the lower address waits this much longer before it pings its
+/// rival. By then, the rival has lost and exited.
 const LOWER_ADDRESS_DELAY: Duration = Duration::from_secs(3);
 /// Maximum number of voting rounds per conflict.
-const VOTES_MAX: u8 = 5;
-/// Maximum number of votes that this node defers until the candidate is verified.
+const VOTING_ROUNDS_MAX: u8 = 5;
+/// Maximum number of votes that this node defers until it has verified the node in question.
 const DEFERRED_VOTES_MAX: usize = 16;
 
-/// Progress of the search for the cluster.
+/// Progress in finding the cluster after startup.
 #[derive(Debug, Default, PartialEq, Eq)]
-enum Search {
-    /// The cluster was found, or there was none to look for.
+enum DiscoveryState {
+    /// The cluster was found, or the node has no seeds or previous peers to contact.
     #[default]
-    Over,
-    Looking,
-    /// A peer's state has been merged. A responding seed takes precedence in the report.
-    Met,
-    /// This seed or member has responded, but another node may own the local name.
-    Disputed(NodeName),
+    Complete,
+    Searching,
+    /// A peer's state has been merged. That peer is reported as the contact, unless a seed responds first.
+    StateMerged,
+    /// This seed or member has responded. It is reported once no other node claims the local name.
+    AwaitingNameCheck(NodeName),
 }
 
-/// The responses in a voting round.
+/// The vote count of one voting round.
 #[derive(Debug, Default, Clone, Copy)]
-struct Tally {
-    answers: u32,
+struct VoteTally {
+    total: u32,
     /// Number of votes for the local node.
-    ours: u32,
+    for_local: u32,
 }
 
-impl Tally {
-    /// Whether the local node has lost, given the number of eligible `voters`.
-    const fn is_lost(self, voters: u32) -> bool {
-        !self.is_won() && self.answers - self.ours > voters / 2
+impl VoteTally {
+    /// Whether the local node has lost: more than half of the `voter_count` eligible voters have responded without
+    /// voting for it.
+    const fn is_lost(self, voter_count: u32) -> bool {
+        !self.is_won() && self.total - self.for_local > voter_count / 2
     }
 
+    /// Whether more than half of the responses are for the local node.
     const fn is_won(self) -> bool {
-        self.ours > self.answers / 2
+        self.for_local > self.total / 2
     }
 }
 
 /// The state of the current voting round.
 #[derive(Debug, Default)]
-enum Vote {
+enum VoteState {
     #[default]
-    None,
-    /// Responses are being counted, along with the votes for each other address.
-    Open(Tally, BTreeMap<SocketAddr, u32>),
-    /// The vote is lost, and the winner is being challenged.
-    Lost(Tally),
+    Idle,
+    /// Responses are being counted. The map holds the votes for each rival address.
+    Open(VoteTally, BTreeMap<SocketAddr, u32>),
+    /// The local node has lost, and is pinging the winner to check that the winner is still running.
+    Lost(VoteTally),
 }
 
-/// Resolves conflicts over the local node's name.
+/// Resolves conflicts over the local node's name, and votes in the conflicts of other nodes.
 #[derive(Debug, Default)]
 pub(super) struct NameConflict {
-    search: Search,
-    vote: Vote,
+    discovery: DiscoveryState,
+    vote: VoteState,
     /// Number of voting rounds in the current conflict.
-    votes: u8,
+    round_count: u8,
     /// Address of the latest node seen with the local node's name.
-    rival: Option<SocketAddr>,
+    rival_addr: Option<SocketAddr>,
     /// Conflict queries whose responses are deferred until the named node is verified.
-    owed: Vec<(NodeName, QueryId)>,
+    deferred_votes: Vec<(NodeName, QueryId)>,
 }
 
-/// The search for the cluster.
+/// Cluster discovery.
 impl NameConflict {
-    /// `looks` is set if the node has seeds, or members from a snapshot.
-    pub(super) fn new(looks: bool) -> Self {
-        let search = if looks { Search::Looking } else { Search::Over };
+    /// Creates the initial state. `has_contacts` is set if the node has seeds, or members from a snapshot.
+    pub(super) fn new(has_contacts: bool) -> Self {
+        let discovery = if has_contacts {
+            DiscoveryState::Searching
+        } else {
+            DiscoveryState::Complete
+        };
         Self {
-            search,
+            discovery,
             ..Self::default()
         }
     }
 
     /// Whether the node has found its cluster and its name is undisputed.
     pub(super) fn has_found_cluster(&self) -> bool {
-        self.search == Search::Over
+        self.discovery == DiscoveryState::Complete
     }
 
     /// Handles a response from a seed. The seed is reported once, and only after any conflict over the local name is resolved.
-    pub(super) fn handle_found(&mut self, cx: &mut Context, members: &Members, seed: NodeName) {
-        if !matches!(self.search, Search::Looking | Search::Met) {
+    pub(super) fn handle_seed_response(
+        &mut self,
+        cx: &mut Context,
+        members: &Members,
+        seed: NodeName,
+    ) {
+        if !matches!(
+            self.discovery,
+            DiscoveryState::Searching | DiscoveryState::StateMerged
+        ) {
             return;
         }
-        self.search = Search::Disputed(seed);
-        if self.rival.is_some() {
-            // There may have been no voters until now.
-            self.settle(cx, members);
+        self.discovery = DiscoveryState::AwaitingNameCheck(seed);
+        if self.rival_addr.is_some() {
+            // A conflict that was detected earlier may have had no voters, so vote now.
+            self.start_resolution(cx, members);
         } else {
-            self.end_search(cx);
+            self.finish_discovery(cx);
         }
     }
 
-    /// Records that a peer's state has been merged. A node with a snapshot may have no seeds, and peers may contact this node
-    /// first.
-    pub(super) fn handle_merged(&mut self) {
-        if self.search == Search::Looking {
-            self.search = Search::Met;
+    /// Records that a peer's state has been merged. This also counts as finding the cluster, because a node with a
+    /// snapshot may have no seeds, and peers may contact this node first.
+    pub(super) fn handle_state_merged(&mut self) {
+        if self.discovery == DiscoveryState::Searching {
+            self.discovery = DiscoveryState::StateMerged;
         }
     }
 
-    /// Advances the search once a merged state has produced a live member. Call this after handling all gossip events.
-    pub(super) fn handle_members(&mut self, cx: &mut Context, members: &Members) {
-        if self.search == Search::Met
-            && let Some(member) = members.list.company()
+    /// Advances discovery once a merged state has produced a live member. Call this after handling all gossip
+    /// events.
+    pub(super) fn advance_discovery(&mut self, cx: &mut Context, members: &Members) {
+        if self.discovery == DiscoveryState::StateMerged
+            && let Some(member) = members.list.any_live_peer()
         {
             let name = member.name.clone();
-            self.handle_found(cx, members, name);
+            self.handle_seed_response(cx, members, name);
         }
     }
 
     /// Reports the seed that responded, now that the name is undisputed.
-    fn end_search(&mut self, cx: &mut Context) {
-        self.rival = None;
-        if let Search::Disputed(seed) = &mut self.search {
+    fn finish_discovery(&mut self, cx: &mut Context) {
+        self.rival_addr = None;
+        if let DiscoveryState::AwaitingNameCheck(seed) = &mut self.discovery {
             let seed = seed.clone();
             cx.outputs.push(Output::SeedAnswered { seed });
-            self.search = Search::Over;
+            self.discovery = DiscoveryState::Complete;
         }
     }
 }
 
 /// Conflicts over the local name.
 impl NameConflict {
-    /// Handles two nodes with the same name.
+    /// Handles the gossip layer's report that two addresses claim `name`. Starts the resolution if the name is the
+    /// local node's.
     pub(super) fn handle_conflict(
         &mut self,
         cx: &mut Context,
         members: &Members,
         name: &str,
-        (existing, other): (SocketAddr, SocketAddr),
+        (existing_addr, other_addr): (SocketAddr, SocketAddr),
     ) {
         if name != cx.config.name {
-            warn!("serf: Name conflict for '{name}' both {existing} and {other} are claiming");
+            warn!(
+                "serf: Name conflict for '{name}' both {existing_addr} and {other_addr} are claiming"
+            );
             return;
         }
-        let resolve = cx.config.resolve_conflicts;
+        let resolution_enabled = cx.config.resolve_conflicts;
         error!(
-            "serf: Node name conflicts with another node at {other}. Names must be unique! (Resolution enabled: {resolve})"
+            "serf: Node name conflicts with another node at {other_addr}. Names must be unique! (Resolution enabled: {resolution_enabled})"
         );
-        if resolve {
-            self.rival = Some(other);
-            self.settle(cx, members);
+        if resolution_enabled {
+            self.rival_addr = Some(other_addr);
+            self.start_resolution(cx, members);
         }
     }
 
-    /// Starts a vote on the local name.
+    /// Starts resolving the conflict with the current rival, by a vote if there are other live members.
     ///
-    /// Without voters, the older node wins: each node waits for as long as it has been running, and then challenges the rival.
-    /// If both have just started, the node with the higher address challenges first.
-    fn settle(&mut self, cx: &mut Context, members: &Members) {
-        let Some(rival) = self.rival else {
+    /// Without voters, the older node wins: each node waits for as long as it has been running, up to
+    /// `STARTUP_PERIOD`, then pings its rival and leaves if the rival acks. Between equally old nodes, the one with
+    /// the higher address pings first, and so loses.
+    fn start_resolution(&mut self, cx: &mut Context, members: &Members) {
+        let Some(rival_addr) = self.rival_addr else {
             return;
         };
-        if !members.list.has_company() {
-            let age = cx.age();
-            let lower = cx.gossip.advertise() < rival;
-            let wait = age.min(AGE_MAX)
-                + if lower {
+        if !members.list.has_live_peer() {
+            let uptime = cx.uptime();
+            let has_lower_address = cx.gossip.advertise_addr() < rival_addr;
+            let delay = uptime.min(STARTUP_PERIOD)
+                + if has_lower_address {
                     LOWER_ADDRESS_DELAY
                 } else {
                     Duration::ZERO
                 };
-            cx.gossip.challenge(cx.now + wait, rival);
-        } else if matches!(self.vote, Vote::None) {
-            self.votes = 0;
+            cx.gossip.check_name_conflict(cx.now + delay, rival_addr);
+        } else if matches!(self.vote, VoteState::Idle) {
+            self.round_count = 0;
             start_vote(cx);
         }
     }
 
     /// Handles an ack from the rival. This node is evicted if it has lost the vote, or if there are no voters.
-    pub(super) fn handle_outranked(
+    pub(super) fn handle_rival_ack(
         &mut self,
         cx: &mut Context,
         members: &Members,
-        rival: SocketAddr,
+        rival_addr: SocketAddr,
     ) {
         let name = &cx.config.name;
-        let reason = if let Vote::Lost(Tally { answers, ours }) = self.vote {
-            warn!("serf: minority in name conflict resolution, quiting [{ours} / {answers}]");
+        let reason = if let VoteState::Lost(VoteTally { total, for_local }) = self.vote {
+            warn!("serf: minority in name conflict resolution, quiting [{for_local} / {total}]");
             format!(
-                "another node at {rival} has the name '{name}' ({ours} of {answers} votes were for this node)"
+                "another node at {rival_addr} has the name '{name}' ({for_local} of {total} votes were for this node)"
             )
-        } else if members.list.has_company() {
-            self.rival = Some(rival);
-            return self.settle(cx, members);
+        } else if members.list.has_live_peer() {
+            self.rival_addr = Some(rival_addr);
+            return self.start_resolution(cx, members);
         } else {
-            format!("another node at {rival} has the name '{name}' and was there first")
+            format!("another node at {rival_addr} has the name '{name}' and was there first")
         };
         cx.outputs.push(Output::Evicted { reason });
     }
 
-    /// Handles a rival that does not ack. The cause may be packet loss, so another vote follows.
-    pub(super) fn handle_unrivalled(&mut self, cx: &mut Context) {
-        if matches!(self.vote, Vote::Lost(_)) {
+    /// Handles a rival that has won the vote but does not ack. The cause may be packet loss, so another vote
+    /// follows.
+    pub(super) fn handle_rival_timeout(&mut self, cx: &mut Context) {
+        if matches!(self.vote, VoteState::Lost(_)) {
             info!(
                 "serf: The winner of the name conflict resolution is not responding; keeping the name"
             );
-            self.vote = Vote::None;
-            self.vote_again(cx);
+            self.vote = VoteState::Idle;
+            self.retry_vote(cx);
         }
     }
 
     /// Handles the result of sending the conflict query.
-    pub(super) fn handle_asked(&mut self, cx: &mut Context, asked: Result<(), ClusterError>) {
-        match asked {
+    pub(super) fn handle_query_started(
+        &mut self,
+        cx: &mut Context,
+        result: Result<(), ClusterError>,
+    ) {
+        match result {
             Ok(()) => {
-                self.vote = Vote::Open(Tally::default(), BTreeMap::new());
-                self.votes += 1;
+                self.vote = VoteState::Open(VoteTally::default(), BTreeMap::new());
+                self.round_count += 1;
             }
             Err(error) => {
                 error!("serf: Failed to start name resolution query: {error}");
-                self.end_search(cx);
+                self.finish_discovery(cx);
             }
         }
     }
 
+    /// Counts a response to the conflict query.
     pub(super) fn handle_vote(&mut self, cx: &Context, payload: &[u8]) {
         match ConflictResponse::decode(payload) {
             Ok(response) => {
-                if let Vote::Open(tally, others) = &mut self.vote {
-                    tally.answers += 1;
+                if let VoteState::Open(tally, rival_votes) = &mut self.vote {
+                    tally.total += 1;
                     match response.addr {
-                        Some(addr) if addr == cx.gossip.advertise() => tally.ours += 1,
-                        Some(addr) => *others.entry(addr).or_default() += 1,
+                        Some(addr) if addr == cx.gossip.advertise_addr() => tally.for_local += 1,
+                        Some(addr) => *rival_votes.entry(addr).or_default() += 1,
                         None => {}
                     }
                 }
@@ -265,67 +294,71 @@ impl NameConflict {
         }
     }
 
-    /// Handles the end of the vote on this node's name.
-    pub(super) fn handle_end(&mut self, cx: &mut Context, members: &MemberList) {
-        let Vote::Open(tally, others) = std::mem::take(&mut self.vote) else {
+    /// Evaluates a voting round once its query has finished. If the vote is lost, pings the winner; if it is won,
+    /// keeps the name; otherwise votes again.
+    pub(super) fn handle_query_finished(&mut self, cx: &mut Context, members: &MemberList) {
+        let VoteState::Open(tally, rival_votes) = std::mem::take(&mut self.vote) else {
             return;
         };
-        let winner = others.into_iter().max_by_key(|(_, votes)| *votes);
-        let winner = winner.map(|(addr, _)| addr).or(self.rival);
-        let is_new = cx.age() < AGE_MAX;
+        let winner = rival_votes
+            .into_iter()
+            .max_by_key(|(_, vote_count)| *vote_count);
+        let winner = winner.map(|(addr, _)| addr).or(self.rival_addr);
+        let is_starting = cx.uptime() < STARTUP_PERIOD;
         let voters = members.iter().filter(|member| {
             // Failed members count too, because a forged message may have declared them dead.
             member.status != MemberStatus::Left
                 && *member.name != *cx.config.name
-                && cx.gossip.has_answered(&member.name)
-                && !(is_new && cx.gossip.hears(member.socket_addr()) == Some(false))
+                && cx.gossip.is_verified(&member.name)
+                && !(is_starting
+                    && cx.gossip.receives_packets_from(member.socket_addr()) == Some(false))
         });
         let voters = voters.count() as u32;
         if let Some(winner) = winner.filter(|_| tally.is_lost(voters)) {
-            self.vote = Vote::Lost(tally);
-            return cx.gossip.challenge(cx.now, winner);
+            self.vote = VoteState::Lost(tally);
+            return cx.gossip.check_name_conflict(cx.now, winner);
         }
-        let Tally { answers, ours } = tally;
+        let VoteTally { total, for_local } = tally;
         info!(
-            "serf: {ours} of {answers} votes in name conflict resolution are for this node ({voters} eligible voters); keeping the name"
+            "serf: {for_local} of {total} votes in name conflict resolution are for this node ({voters} eligible voters); keeping the name"
         );
         if tally.is_won() {
-            self.end_search(cx);
+            self.finish_discovery(cx);
         } else {
-            // A new node does not know all voters yet.
-            self.vote_again(cx);
+            // The result is inconclusive, which is common for a new node that does not know all voters yet.
+            self.retry_vote(cx);
         }
     }
 
-    /// Repeats an inconclusive vote, up to `VOTES_MAX` rounds.
-    fn vote_again(&mut self, cx: &mut Context) {
-        if self.votes < VOTES_MAX {
+    /// Repeats an inconclusive vote, up to `VOTING_ROUNDS_MAX` rounds.
+    fn retry_vote(&mut self, cx: &mut Context) {
+        if self.round_count < VOTING_ROUNDS_MAX {
             start_vote(cx);
         } else {
-            self.end_search(cx);
+            self.finish_discovery(cx);
         }
     }
 }
 
-/// Asks all members which address they know for this node's name.
+/// Queries all members for the address that they associate with this node's name.
 fn start_vote(cx: &mut Context) {
     let request = QueryRequest {
         name: format!("{INTERNAL_PREFIX}conflict"),
         payload: Some(lossless::to_bytes(&cx.config.name).into_owned()),
         ..QueryRequest::default()
     };
-    cx.act(Action::Ask(request, QueryOrigin::Conflict));
+    cx.queue_action(Action::StartQuery(request, QueryOrigin::NameConflict));
 }
 
 /// Votes on the names of other nodes.
 impl NameConflict {
-    /// Responds to a conflict query with the member known under the queried name, unless that is the local name. Returns whether
-    /// a response is sent, now or later.
-    pub(super) fn answer(
+    /// Votes in another node's conflict, by responding with the member that this node knows under the queried name.
+    /// The two rivals themselves do not vote. Returns whether a response is sent, now or later.
+    pub(super) fn handle_conflict_query(
         &mut self,
         cx: &mut Context,
         members: &MemberList,
-        query: QueryId,
+        query_id: QueryId,
         payload: &[u8],
     ) -> bool {
         let name = &*lossless::from_bytes(payload);
@@ -333,16 +366,16 @@ impl NameConflict {
             return false;
         }
         debug!("serf: Got conflict resolution query for '{name}'");
-        if cx.gossip.has_answered(name) {
-            vote(cx, members, query, name);
-        } else if cx.gossip.living(name).is_some() {
+        if cx.gossip.is_verified(name) {
+            cast_vote(cx, members, query_id, name);
+        } else if cx.gossip.live_member(name).is_some() {
             // The node may be spoofed, so the vote waits until the node is verified.
-            if self.owed.len() == DEFERRED_VOTES_MAX {
-                let (_, oldest) = self.owed.remove(0);
-                cx.act(Action::Drop(oldest));
+            if self.deferred_votes.len() == DEFERRED_VOTES_MAX {
+                let (_, oldest_query_id) = self.deferred_votes.remove(0);
+                cx.queue_action(Action::DiscardQuery(oldest_query_id));
             }
-            self.owed.push((name.into(), query));
-            cx.gossip.verify(cx.now, name);
+            self.deferred_votes.push((name.into(), query_id));
+            cx.gossip.verify_member(cx.now, name);
         } else {
             return false;
         }
@@ -350,18 +383,25 @@ impl NameConflict {
     }
 
     /// Responds to the conflict queries that were waiting for `name` to be verified.
-    pub(super) fn cast_votes(&mut self, cx: &mut Context, members: &MemberList, name: &str) {
-        let due = self.owed.extract_if(.., |(other, _)| **other == *name);
-        for (_, query) in due {
-            vote(cx, members, query, name);
+    pub(super) fn cast_deferred_votes(
+        &mut self,
+        cx: &mut Context,
+        members: &MemberList,
+        name: &str,
+    ) {
+        let ready_votes = self
+            .deferred_votes
+            .extract_if(.., |(candidate, _)| **candidate == *name);
+        for (_, query_id) in ready_votes {
+            cast_vote(cx, members, query_id, name);
         }
     }
 }
 
-fn vote(cx: &mut Context, members: &MemberList, query: QueryId, name: &str) {
+fn cast_vote(cx: &mut Context, members: &MemberList, query_id: QueryId, name: &str) {
     let mut response = Vec::new();
     ConflictResponse::encode(members.get(name), &mut response);
-    cx.act(Action::Respond(query, response.into()));
+    cx.queue_action(Action::Respond(query_id, response.into()));
 }
 
 #[cfg(test)]
@@ -370,7 +410,7 @@ mod tests {
 
     #[test]
     fn eviction_requires_majority_of_eligible_voters() {
-        let tally = |answers, ours| Tally { answers, ours };
+        let tally = |total, for_local| VoteTally { total, for_local };
         assert!(tally(4, 1).is_lost(5));
         // The rival has most of the responses, but no majority of the eligible voters.
         assert!(!tally(4, 1).is_lost(6));

@@ -6,7 +6,7 @@ use std::net::IpAddr;
 use std::time::{Duration, Instant};
 
 use super::context::{Action, Context};
-use super::member_list::{Cause, MemberList};
+use super::member_list::{EventCause, MemberList};
 use super::message::QueryResponseMessage;
 use crate::gossip::diagnostics::journal::{Entry, Observation};
 use crate::gossip::diagnostics::rejections::{Reason, Rejection};
@@ -29,7 +29,7 @@ pub(super) fn record_member_event(
     members: &MemberList,
     kind: MemberEventKind,
     name: &str,
-    cause: Cause,
+    cause: EventCause,
 ) {
     let observation = match (kind, cause) {
         (MemberEventKind::Join, _) if cx.gossip.journal().has_departed(name) => {
@@ -39,8 +39,10 @@ pub(super) fn record_member_event(
             let accuser = members.status_since(name).and_then(|status| status.from);
             Observation::Failed(accuser.map(|accuser| (&*accuser).into()))
         }
-        (MemberEventKind::Leave, Cause::Itself) => Observation::Left,
-        (MemberEventKind::Leave | MemberEventKind::Reap, Cause::Forced) => Observation::Removed,
+        (MemberEventKind::Leave, EventCause::Observed) => Observation::Left,
+        (MemberEventKind::Leave | MemberEventKind::Reap, EventCause::Forced) => {
+            Observation::Removed
+        }
         _ => return,
     };
     cx.gossip.record(cx.now, name, observation);
@@ -83,7 +85,7 @@ pub(super) fn respond_to_ping(
     let Some(response) = response else {
         return false;
     };
-    cx.act(Action::Respond(query, response.into()));
+    cx.queue_action(Action::Respond(query, response.into()));
     true
 }
 
@@ -91,13 +93,13 @@ pub(super) fn respond_to_ping(
 fn encode_summary(cx: &Context, members: &MemberList, max_len: usize) -> Vec<u8> {
     let local = members.local_name();
     let mut subjects: Vec<&NodeName> = members
-        .with_status(MemberStatus::Failed)
+        .iter_with_status(MemberStatus::Failed)
         .map(|member| &member.name)
-        .chain(members.missing(cx.gossip.gone()))
+        .chain(members.filter_non_members(cx.gossip.reconnect_targets()))
         .collect();
     // Each node starts at a different offset, so that the responses together cover a long list.
     let rank = members
-        .with_status(MemberStatus::Alive)
+        .iter_with_status(MemberStatus::Alive)
         .position(|member| member.name == *local);
     let offset = rank.unwrap_or_default() * (max_len / SUMMARY_ENTRY_BYTES);
     let offset = offset.checked_rem(subjects.len()).unwrap_or_default();
@@ -109,7 +111,7 @@ fn encode_summary(cx: &Context, members: &MemberList, max_len: usize) -> Vec<u8>
             entry.observation.is_problem() && age(cx.now, entry.last_at) <= INCIDENT_WINDOW
         })
     };
-    let alive = members.with_status(MemberStatus::Alive);
+    let alive = members.iter_with_status(MemberStatus::Alive);
     subjects.extend(
         alive
             .map(|member| &member.name)
@@ -127,7 +129,7 @@ fn build_report(cx: &Context, members: &MemberList, subject: &str) -> Report {
     let member = members.get(subject);
     let status = member.map_or(MemberStatus::None, |member| member.status);
     let addr = member.map_or_else(
-        || cx.gossip.sought_at(subject),
+        || cx.gossip.reconnect_addr(subject),
         |member| Some(member.socket_addr()),
     );
     let is_local = *subject == *cx.config.name;
@@ -137,7 +139,7 @@ fn build_report(cx: &Context, members: &MemberList, subject: &str) -> Report {
         // Without trouble with the subject, only the current state matters.
         None => journal
             .degraded_count_around(cx.now, subject)
-            .max(members.failed),
+            .max(members.failed_count),
     };
     let agent = agent_state(cx, members);
 
@@ -160,7 +162,8 @@ fn build_report(cx: &Context, members: &MemberList, subject: &str) -> Report {
         addr,
         peer_count: saturate(peer_count(members).saturating_sub(is_peer.into())),
         degraded_peer_count: saturate(degraded_peer_count),
-        receives_from_subject: member.and_then(|member| cx.gossip.hears(member.socket_addr())),
+        receives_from_subject: member
+            .and_then(|member| cx.gossip.receives_packets_from(member.socket_addr())),
         failures,
         agent,
         records,
@@ -168,25 +171,30 @@ fn build_report(cx: &Context, members: &MemberList, subject: &str) -> Report {
 }
 
 fn agent_state(cx: &Context, members: &MemberList) -> AgentState {
-    let uptime = age(cx.now, cx.started);
+    let uptime = age(cx.now, cx.started_at);
     let peer_count = peer_count(members);
     // Counting takes linear time, and the number matters only to a node that has not rejoined anyone.
     let missing_count = match peer_count {
-        0 => members.missing(cx.gossip.gone()).count(),
+        0 => members
+            .filter_non_members(cx.gossip.reconnect_targets())
+            .count(),
         _ => 0,
     };
     let stall = cx.gossip.journal().entries(&cx.config.name).rfind(
         |entry| matches!(entry.observation, Observation::Stalled(millis) if millis >= LONG_STALL),
     );
     // In a cluster of two, it is impossible to tell which node is isolated.
-    let isolation = cx.gossip.silence(cx.now).filter(|_| peer_count > 1);
+    let isolation = cx
+        .gossip
+        .isolation_status(cx.now)
+        .filter(|_| peer_count > 1);
     AgentState {
         uptime,
-        host_uptime: (cx.config.machine_age)
+        host_uptime: (cx.config.host_uptime)
             .map(|at_start| millis(at_start).saturating_add(uptime)),
         last_run: cx.last_run,
-        live_count: saturate(peer_count.saturating_sub(members.failed)),
-        lost_count: saturate(members.failed + missing_count),
+        live_count: saturate(peer_count.saturating_sub(members.failed_count)),
+        lost_count: saturate(members.failed_count + missing_count),
         stall: stall.map(|entry| to_record(cx.now, entry)),
         isolation: isolation.map(|(since, receives_pings)| Isolation {
             age: age(cx.now, since),
@@ -197,12 +205,12 @@ fn agent_state(cx: &Context, members: &MemberList) -> AgentState {
 
 /// Number of other members that have not left.
 fn peer_count(members: &MemberList) -> usize {
-    members.count().saturating_sub(members.left + 1)
+    members.count().saturating_sub(members.left_count + 1)
 }
 
 fn has_live_member_at(members: &MemberList, ip: IpAddr) -> bool {
     members
-        .with_status(MemberStatus::Alive)
+        .iter_with_status(MemberStatus::Alive)
         .any(|member: &Member| member.addr == ip)
 }
 
@@ -252,7 +260,7 @@ fn sort_by_importance(records: &mut [Record]) {
 /// The space available for the response payload, in bytes.
 fn max_payload_len(cx: &Context, query: QueryId) -> usize {
     let empty = QueryResponseMessage::new(&cx.config.name, query, 0, &[]);
-    let overhead = empty.encoded_bytes() + RESPONSE_OVERHEAD_BYTES;
+    let overhead = empty.encoded_len() + RESPONSE_OVERHEAD_BYTES;
     cx.config.query_response_bytes_max.saturating_sub(overhead)
 }
 

@@ -1,7 +1,8 @@
-//! File writes for the owner to perform: the snapshot, the keyring and the tags.
+//! Schedules the writes to the snapshot, keyring and tags files.
 //!
-//! Only one write is in flight at a time. Changes that arrive in the meantime are batched into the next write (group commit), so
-//! any number of concurrent changes causes only two writes.
+//! The Serf node does no I/O itself. Its owner, usually the event loop, polls a [`FileCommand`], performs the write,
+//! and reports the result. Only one write is in flight at a time. Changes that arrive in the meantime are batched
+//! into the next write (group commit), so a burst of concurrent changes to a file causes only two writes.
 
 use std::io;
 use std::time::Instant;
@@ -14,10 +15,10 @@ use crate::gossip::codec::keyring::Keyring;
 use crate::gossip::codec::message::META_BYTES_MAX;
 use crate::model::{ClusterError, OperationId, QueryId, Tags};
 
-/// A file write for the owner to perform. Report the result to [`Serf::file_written`](super::Serf::file_written).
+/// A file write for the node's owner to perform. Pass the result to `Serf::handle_file_written`.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum FileCommand {
-    /// Change the snapshot.
+    /// Update the snapshot file.
     Snapshot(SnapshotCommand),
     /// Replace the content of the keyring file, in the form of [`Keyring::to_json`].
     Keyring(Keyring),
@@ -26,46 +27,48 @@ pub enum FileCommand {
 }
 
 /// Maximum number of pending tag changes, and separately of pending keyring changes.
-const WAITING_MAX: usize = 128;
-/// The error message when that limit is reached.
-pub(super) const TOO_MANY_WAIT: &str = "too many disk writes are pending";
+const PENDING_CHANGES_MAX: usize = 128;
+/// The error message for a change that exceeds `PENDING_CHANGES_MAX`.
+pub(super) const TOO_MANY_PENDING_WRITES: &str = "too many disk writes are pending";
 
 /// Pending file writes, and the operations and queries that wait for them.
 #[derive(Debug, Default)]
 pub(super) struct Files {
     pub(super) snapshot: Option<Snapshot>,
-    /// Key queries to answer once the keyring is written.
-    answers: Vec<(QueryId, NodeKeyResponse)>,
-    /// Pending tag operations, with the tags before and after each. The difference is applied, because concurrent operations may
-    /// change other tags.
-    tags: Vec<(OperationId, Tags, Tags)>,
-    /// The write in flight.
-    writing: Option<Writing>,
-    /// Whether the last keyring write failed. `snapshot_failed` tracks the same for the snapshot.
-    keyring_failed: bool,
-    snapshot_failed: bool,
-    /// Whether the snapshot comes next, so that the other files can't starve it.
-    snapshot_first: bool,
+    /// Responses to key queries, which are sent once the keyring has been written.
+    pending_key_responses: Vec<(QueryId, NodeKeyResponse)>,
+    /// Tag operations that await a write, each with the tags before and after the change. Only the difference is
+    /// applied, so that concurrent operations on different tags do not overwrite each other.
+    pending_tag_changes: Vec<(OperationId, Tags, Tags)>,
+    /// The write that the owner has polled, but whose result it has not reported yet.
+    in_flight: Option<InFlightWrite>,
+    /// Whether the last keyring write failed, which leaves the file out of date.
+    keyring_write_failed: bool,
+    /// Whether the last snapshot write failed, so that the recovery can be logged.
+    snapshot_write_failed: bool,
+    /// Whether the snapshot has priority for the next write. Set after each keyring or tags write, so that those
+    /// files cannot starve the snapshot.
+    is_snapshot_next: bool,
 }
 
 /// A write in flight, with the requests that wait for it.
 #[derive(Debug)]
-pub(super) enum Writing {
+pub(super) enum InFlightWrite {
     Snapshot,
-    /// Key queries to answer.
+    /// The responses to send once the keyring is written.
     Keyring(Vec<(QueryId, NodeKeyResponse)>),
     /// The new tags, and the operations to resume once the tags are written.
     Tags(Tags, Vec<OperationId>),
 }
 
 /// Applies the difference between `before` and `after` to `tags`.
-fn retagged(tags: &Tags, before: &Tags, after: &Tags) -> Tags {
-    let removed = before.iter().map(|(key, _)| key);
-    let removed = removed.filter(|key| after.get(key).is_none());
-    let set = after.iter();
-    tags.changed(
-        removed,
-        set.filter(|(key, value)| before.get(key) != Some(*value)),
+fn apply_tag_diff(tags: &Tags, before: &Tags, after: &Tags) -> Tags {
+    let removed_names = before.iter().map(|(name, _)| name);
+    let removed_names = removed_names.filter(|name| after.get(name).is_none());
+    let new_entries = after.iter();
+    tags.with_changes(
+        removed_names,
+        new_entries.filter(|(name, value)| before.get(name) != Some(*value)),
     )
 }
 
@@ -75,12 +78,12 @@ pub(super) fn tags_fit(tags: &Tags, protocol: u8) -> bool {
 }
 
 /// Fails an operation because the tags are too large.
-pub(super) fn refuse_tags(cx: &mut Context, operation_id: OperationId) {
+pub(super) fn reject_oversized_tags(cx: &mut Context, operation_id: OperationId) {
     let error = ClusterError::TagsTooLarge(META_BYTES_MAX);
     cx.outputs.fail(operation_id, error);
 }
 
-fn keyring_failure(error: &str) -> String {
+fn keyring_error_message(error: &str) -> String {
     format!("Failed to write keyring file: {error}")
 }
 
@@ -92,78 +95,80 @@ impl Files {
         }
     }
 
-    /// Schedules a keyring write, after which `query` is answered.
-    pub(super) fn write_keyring(&mut self, query: QueryId, answer: NodeKeyResponse) {
-        self.answers.push((query, answer));
+    /// Schedules a keyring write, after which `response` is sent for `query`.
+    pub(super) fn schedule_keyring_write(&mut self, query_id: QueryId, response: NodeKeyResponse) {
+        self.pending_key_responses.push((query_id, response));
     }
 
     /// Whether the keyring file is stale because the last write failed.
-    pub(super) const fn lacks_keys(&self) -> bool {
-        self.keyring_failed
+    pub(super) const fn is_keyring_stale(&self) -> bool {
+        self.keyring_write_failed
     }
 
     /// Schedules a write for an operation's tag change. Returns `false` if too many changes are pending.
-    pub(super) fn write_tags(
+    pub(super) fn schedule_tags_write(
         &mut self,
         operation_id: OperationId,
         before: Tags,
         after: Tags,
     ) -> bool {
-        let has_room = self.tags.len() < WAITING_MAX;
-        if has_room {
-            self.tags.push((operation_id, before, after));
+        let has_capacity = self.pending_tag_changes.len() < PENDING_CHANGES_MAX;
+        if has_capacity {
+            self.pending_tag_changes.push((operation_id, before, after));
         }
-        has_room
+        has_capacity
     }
 
     /// Takes the write in flight, with the requests that wait for it.
-    pub(super) const fn end_writing(&mut self) -> Option<Writing> {
-        self.writing.take()
+    pub(super) const fn take_in_flight(&mut self) -> Option<InFlightWrite> {
+        self.in_flight.take()
     }
 
-    /// Handles the result of a keyring write. Returns the responses to send.
-    pub(super) fn keyring_written(
+    /// Handles the result of a keyring write. Returns the responses to send, which are turned into errors if the
+    /// write failed.
+    pub(super) fn handle_keyring_written(
         &mut self,
-        mut answers: Vec<(QueryId, NodeKeyResponse)>,
+        mut key_responses: Vec<(QueryId, NodeKeyResponse)>,
         result: io::Result<()>,
     ) -> Vec<(QueryId, NodeKeyResponse)> {
         let failure = result
             .err()
-            .map(|error| keyring_failure(&error.to_string()));
-        self.keyring_failed = failure.is_some();
+            .map(|error| keyring_error_message(&error.to_string()));
+        self.keyring_write_failed = failure.is_some();
         if let Some(failure) = &failure {
             log::error!("serf: {failure}");
-            for (_, answer) in &mut answers {
-                (answer.result, answer.message) = (false, failure.clone());
+            for (_, response) in &mut key_responses {
+                (response.result, response.message) = (false, failure.clone());
             }
         }
-        answers
+        key_responses
     }
 
     /// Number of operations and responses that wait for a write.
-    pub(super) fn waiting(&self) -> usize {
-        let written = match &self.writing {
-            Some(Writing::Keyring(answers)) => answers.len(),
-            Some(Writing::Tags(_, operation_ids)) => operation_ids.len(),
-            Some(Writing::Snapshot) | None => 0,
+    pub(super) fn waiter_count(&self) -> usize {
+        let in_flight_count = match &self.in_flight {
+            Some(InFlightWrite::Keyring(key_responses)) => key_responses.len(),
+            Some(InFlightWrite::Tags(_, operation_ids)) => operation_ids.len(),
+            Some(InFlightWrite::Snapshot) | None => 0,
         };
-        self.answers.len() + self.tags.len() + written
+        self.pending_key_responses.len() + self.pending_tag_changes.len() + in_flight_count
     }
 
     /// Number of keyring and tag writes that have not been polled yet.
-    pub(super) fn unpolled(&self) -> usize {
-        usize::from(!self.answers.is_empty()) + usize::from(!self.tags.is_empty())
+    pub(super) fn unpolled_count(&self) -> usize {
+        usize::from(!self.pending_key_responses.is_empty())
+            + usize::from(!self.pending_tag_changes.is_empty())
     }
 
     /// Returns an error message if too many keyring changes are pending.
-    pub(super) fn keyring_refusal(&self) -> Option<String> {
-        let full = self.answers.len() >= WAITING_MAX;
-        full.then(|| keyring_failure(TOO_MANY_WAIT))
+    pub(super) fn keyring_backlog_error(&self) -> Option<String> {
+        let is_full = self.pending_key_responses.len() >= PENDING_CHANGES_MAX;
+        is_full.then(|| keyring_error_message(TOO_MANY_PENDING_WRITES))
     }
 
     /// Handles the result of a snapshot write.
-    pub(super) fn snapshot_written(&mut self, now: Instant, result: &io::Result<()>) {
-        let failed_before = std::mem::replace(&mut self.snapshot_failed, result.is_err());
+    pub(super) fn handle_snapshot_written(&mut self, now: Instant, result: &io::Result<()>) {
+        let failed_before = std::mem::replace(&mut self.snapshot_write_failed, result.is_err());
         if let Err(error) = result {
             log::error!("serf: Failed to update snapshot: {error}");
             if let Some(snapshot) = &mut self.snapshot {
@@ -182,66 +187,66 @@ impl Files {
 
     /// Returns the next write, unless a write is in flight.
     pub(super) fn poll(&mut self, cx: &mut Context) -> Option<FileCommand> {
-        if self.writing.is_some() {
+        if self.in_flight.is_some() {
             return None;
         }
-        if self.snapshot_first
+        if self.is_snapshot_next
             && let Some(command) = self.poll_snapshot()
         {
             return Some(command);
         }
         let command = self.poll_keyring(cx).or_else(|| self.poll_tags(cx));
-        self.snapshot_first = command.is_some();
+        self.is_snapshot_next = command.is_some();
         command.or_else(|| self.poll_snapshot())
     }
 
-    /// Whether [`poll`](Self::poll) would return a change.
-    pub(super) fn has_command(&self) -> bool {
+    /// Whether [`poll`](Self::poll) would return a write.
+    pub(super) fn has_pending_write(&self) -> bool {
         let snapshot = self.snapshot.as_ref();
-        self.writing.is_none()
-            && (self.unpolled() > 0 || snapshot.is_some_and(Snapshot::has_command))
+        self.in_flight.is_none()
+            && (self.unpolled_count() > 0 || snapshot.is_some_and(Snapshot::has_command))
     }
 
     fn poll_keyring(&mut self, cx: &Context) -> Option<FileCommand> {
-        let ring = cx.gossip.keyring()?;
-        let answers = std::mem::take(&mut self.answers);
-        (!answers.is_empty()).then(|| {
-            self.writing = Some(Writing::Keyring(answers));
-            FileCommand::Keyring(ring.clone())
+        let keyring = cx.gossip.keyring()?;
+        let key_responses = std::mem::take(&mut self.pending_key_responses);
+        (!key_responses.is_empty()).then(|| {
+            self.in_flight = Some(InFlightWrite::Keyring(key_responses));
+            FileCommand::Keyring(keyring.clone())
         })
     }
 
-    /// Applies pending tag changes for one time slice and returns the write. A change that would exceed the size limit fails,
-    /// and the remaining changes wait for the next write.
+    /// Applies pending tag changes for one time slice, and returns a write of the resulting tags. A change that
+    /// would exceed the size limit fails. Changes that are left when the slice ends wait for the next write.
     fn poll_tags(&mut self, cx: &mut Context) -> Option<FileCommand> {
         let mut tags = cx.config.tags.clone();
         let mut operation_ids = Vec::new();
-        let mut share = cx.share();
-        let mut waiting = std::mem::take(&mut self.tags).into_iter();
-        for (operation_id, before, after) in waiting.by_ref() {
-            let changed = retagged(&tags, &before, &after);
-            if tags_fit(&changed, cx.config.protocol) {
-                tags = changed;
+        let mut slice = cx.time_slice();
+        let mut pending = std::mem::take(&mut self.pending_tag_changes).into_iter();
+        for (operation_id, before, after) in pending.by_ref() {
+            let new_tags = apply_tag_diff(&tags, &before, &after);
+            if tags_fit(&new_tags, cx.config.protocol) {
+                tags = new_tags;
                 operation_ids.push(operation_id);
             } else {
-                refuse_tags(cx, operation_id);
+                reject_oversized_tags(cx, operation_id);
             }
-            if share.is_over() && !operation_ids.is_empty() {
+            if slice.is_expired() && !operation_ids.is_empty() {
                 break;
             }
         }
-        self.tags = waiting.collect();
+        self.pending_tag_changes = pending.collect();
         if operation_ids.is_empty() {
             return None;
         }
-        self.writing = Some(Writing::Tags(tags.clone(), operation_ids));
+        self.in_flight = Some(InFlightWrite::Tags(tags.clone(), operation_ids));
         Some(FileCommand::Tags(tags))
     }
 
     fn poll_snapshot(&mut self) -> Option<FileCommand> {
-        self.snapshot_first = false;
+        self.is_snapshot_next = false;
         let command = self.snapshot.as_mut()?.poll_command()?;
-        self.writing = Some(Writing::Snapshot);
+        self.in_flight = Some(InFlightWrite::Snapshot);
         Some(FileCommand::Snapshot(command))
     }
 }

@@ -1,11 +1,12 @@
-//! Encryption key management: cluster-wide key operations, and key queries against the local keyring.
+//! Encryption key management: cluster-wide key operations, and their execution against the local keyring.
 //!
-//! Each operation is an internal query whose responses [`KeyManager`] collects. Operations run one at a time, because concurrent
-//! operations could leave the cluster without a common key.
+//! A key operation (install, use, remove or list) is sent to all nodes as an internal *key query*, whose responses
+//! [`KeyManager`] collects into a report. Operations run one at a time, because concurrent operations could leave
+//! the cluster without a common key.
 //!
-//! Reinstalling or removing a key can expose the cluster or lock nodes out, and an attacker can capture a key query and replay
-//! it after all nodes have restarted. This node therefore changes its keyring only after the requester has answered a nonce
-//! challenge.
+//! Reinstalling or removing a key can expose the cluster or lock nodes out, and an attacker can capture a key query
+//! and replay it after all nodes have restarted. To prevent this replay attack, a node changes its keyring only
+//! after the requester has confirmed the query by responding to a nonce challenge.
 //!
 //! Source: hashicorp/serf, `serf/keymanager.go` and `serf/internal_query.go`.
 
@@ -15,47 +16,49 @@ use std::net::SocketAddr;
 use log::{error, info, warn};
 use zeroize::Zeroizing;
 
+use super::challenge_payload::ChallengePayload;
 use super::context::{Action, Context, QueryOrigin};
 use super::files::Files;
 use super::member_list::MemberList;
-use super::members::some_names;
+use super::members::format_name_list;
 use super::message::{
     DecodeError, NodeKeyRequest, NodeKeyResponse, QueryMessage, QueryResponseMessage,
 };
-use super::presence::Presence;
 use super::queries::INTERNAL_PREFIX;
 use crate::gossip::KeyringError;
 use crate::gossip::codec::keyring::{Key, Keyring, decode_base64};
 use crate::model::agent_error::{NO_KEYRING_TO_LIST, NO_KEYRING_TO_MODIFY};
 use crate::model::{
-    ClusterError, KeyOperation, KeyReport, MemberStatus, NodeName, OperationId, Outcome, QueryId,
-    QueryRequest,
+    ClusterError, KeyOperation, KeyReport, MemberStatus, NodeName, OperationId, OperationOutcome,
+    QueryId, QueryRequest,
 };
 
 /// Maximum number of unresponsive nodes that a report lists by name.
-const SILENT_MAX: usize = 1024;
+const UNRESPONSIVE_NAMES_MAX: usize = 1024;
 /// Maximum length of a node's message in a report, in bytes.
 const MESSAGE_BYTES_MAX: usize = 1024;
 /// Maximum number of distinct keys in a report.
-const KEYS_SEEN_MAX: usize = 1024;
+const DISTINCT_KEYS_MAX: usize = 1024;
 /// Encoded size of a key request, excluding the key (upper bound, in bytes).
-const REQUEST_BYTES: usize = 32;
+const REQUEST_OVERHEAD_BYTES: usize = 32;
 /// Length of the longest key, 32 bytes, in base64.
-const KEY_TEXT_MAX: usize = 44;
-const NO_ANSWER: &str = "no response before the timeout";
-/// Maximum number of remote operations that await a challenge response.
-const UNCONFIRMED_MAX: usize = 64;
-/// Challenge attempts per operation. The requester may be receiving challenges from many nodes concurrently.
-const TRIES_MAX: u32 = 3;
+const KEY_BASE64_LEN_MAX: usize = 44;
+const NO_RESPONSE_MESSAGE: &str = "no response before the timeout";
+/// Maximum number of received key queries that await confirmation. The oldest is dropped beyond this limit.
+const UNCONFIRMED_QUERIES_MAX: usize = 64;
+/// Maximum number of challenges per key query. Retries are needed because all nodes challenge the requester
+/// concurrently, which may cause packet loss.
+const CHALLENGE_ATTEMPTS_MAX: u32 = 3;
 
-/// Counts a node that has this key. Strings of an impossible length are ignored.
-fn count_key(counts: &mut Vec<(String, u64)>, key: String) {
-    if !(1..=KEY_TEXT_MAX).contains(&key.len()) {
+/// Increments the number of nodes that have `key`. `counts` is sorted by key. Responses are untrusted, so strings
+/// that cannot be a base64 key, and keys beyond `DISTINCT_KEYS_MAX`, are ignored.
+fn increment_key_count(counts: &mut Vec<(String, u64)>, key: String) {
+    if !(1..=KEY_BASE64_LEN_MAX).contains(&key.len()) {
         return;
     }
-    match counts.binary_search_by(|(known, _)| known.cmp(&key)) {
-        Ok(at) => counts[at].1 += 1,
-        Err(at) if counts.len() < KEYS_SEEN_MAX => counts.insert(at, (key, 1)),
+    match counts.binary_search_by(|(existing, _)| existing.cmp(&key)) {
+        Ok(index) => counts[index].1 += 1,
+        Err(index) if counts.len() < DISTINCT_KEYS_MAX => counts.insert(index, (key, 1)),
         Err(_) => {}
     }
 }
@@ -66,37 +69,37 @@ pub(super) struct KeyManager {
     /// The running operation and the responses so far.
     running: Option<(OperationId, KeyReport)>,
     /// The query of the running operation.
-    query: Option<QueryId>,
-    waiting: VecDeque<(OperationId, KeyOperation)>,
-    /// Remote operations that await a challenge response, oldest first.
-    doubted: VecDeque<UnconfirmedKeyOp>,
+    running_query_id: Option<QueryId>,
+    queued: VecDeque<(OperationId, KeyOperation)>,
+    /// Received key queries that await confirmation by their requester, oldest first.
+    unconfirmed: VecDeque<UnconfirmedKeyQuery>,
 }
 
-/// A remote key operation whose requester has not answered the nonce challenge yet.
+/// A key query from another node, which is deferred until the requester responds to a nonce challenge.
 #[derive(Debug)]
-pub(super) struct UnconfirmedKeyOp {
-    pub(super) query: QueryId,
+pub(super) struct UnconfirmedKeyQuery {
+    pub(super) query_id: QueryId,
     pub(super) name: String,
     pub(super) payload: Zeroizing<Vec<u8>>,
-    pub(super) takes_remarks: bool,
-    asker: (String, SocketAddr),
+    pub(super) supports_extensions: bool,
+    requester: (String, SocketAddr),
     /// Number of challenges sent.
-    tries: u32,
+    challenge_count: u32,
 }
 
 /// Adds a node's response to a report.
-fn add_answer(report: &mut KeyReport, from: &str, payload: &[u8]) {
-    let (failed, kept, mut message) = match NodeKeyResponse::decode(payload) {
+fn record_response(report: &mut KeyReport, from: &str, payload: &[u8]) {
+    let (has_failed, persisted, mut message) = match NodeKeyResponse::decode(payload) {
         Ok(response) => {
             if let Some(keys) = &mut report.keys {
                 for key in response.keys {
-                    count_key(keys, key);
+                    increment_key_count(keys, key);
                 }
-                count_key(&mut report.primary_keys, response.primary_key);
+                increment_key_count(&mut report.primary_keys, response.primary_key);
             }
-            (!response.result, response.kept, response.message)
+            (!response.result, response.persisted, response.message)
         }
-        Err(DecodeError::Type(kind)) => (
+        Err(DecodeError::UnexpectedType(kind)) => (
             true,
             None,
             format!("Invalid key query response type: {kind}"),
@@ -109,14 +112,14 @@ fn add_answer(report: &mut KeyReport, from: &str, payload: &[u8]) {
     };
     message.truncate(message.floor_char_boundary(MESSAGE_BYTES_MAX));
     report.responses += 1;
-    report.errors += u64::from(failed);
-    match kept.filter(|_| !failed) {
+    report.errors += u64::from(has_failed);
+    match persisted.filter(|_| !has_failed) {
         Some(true) => report.persisted += 1,
         Some(false) => report.not_persisted.push(from.to_owned()),
         None => {}
     }
-    if failed || !message.is_empty() {
-        if !failed {
+    if has_failed || !message.is_empty() {
+        if !has_failed {
             warn!("serf: {message}");
         }
         report.messages.push((from.to_owned(), message));
@@ -142,15 +145,15 @@ enum KeyQueryError {
 /// Applies a key query to `ring`, which is `None` if encryption is disabled. `name` excludes the internal prefix. Returns the
 /// new keyring if it changed.
 fn apply_key_query(
-    ring: Option<&Keyring>,
+    keyring: Option<&Keyring>,
     name: &str,
     payload: &[u8],
     response: &mut NodeKeyResponse,
 ) -> Result<Option<Keyring>, KeyQueryError> {
     let request = NodeKeyRequest::decode(payload)?;
-    let list = name == "list-keys";
-    let Some(ring) = ring else {
-        let error = if list {
+    let is_list = name == "list-keys";
+    let Some(keyring) = keyring else {
+        let error = if is_list {
             KeyQueryError::NothingToList
         } else {
             KeyQueryError::NothingToModify
@@ -159,31 +162,31 @@ fn apply_key_query(
         return Err(error);
     };
     response.result = true;
-    if list {
-        response.keys = ring.keys().iter().map(Key::to_base64).collect();
+    if is_list {
+        response.keys = keyring.keys().iter().map(Key::to_base64).collect();
         response.primary_key = response.keys.first().cloned().unwrap_or_default();
         return Ok(None);
     }
-    let mut changed = ring.clone();
+    let mut new_keyring = keyring.clone();
     let (operation, result) = match name {
         "install-key" => {
             let key = Key::new(request.key);
-            ("install key", key.and_then(|key| changed.install(key)))
+            ("install key", key.and_then(|key| new_keyring.install(key)))
         }
-        "use-key" => ("change primary key", changed.make_primary(request.key)),
-        _ => ("remove key", changed.remove(request.key)),
+        "use-key" => ("change primary key", new_keyring.make_primary(request.key)),
+        _ => ("remove key", new_keyring.remove(request.key)),
     };
     if let Err(source) = result {
         (response.result, response.message) = (false, source.to_string());
         return Err(KeyQueryError::Keyring { operation, source });
     }
-    Ok((changed != *ring).then_some(changed))
+    Ok((new_keyring != *keyring).then_some(new_keyring))
 }
 
 impl KeyManager {
-    /// Number of operations.
+    /// Number of running, queued and unconfirmed operations.
     pub(super) fn len(&self) -> usize {
-        usize::from(self.running.is_some()) + self.waiting.len() + self.doubted.len()
+        usize::from(self.running.is_some()) + self.queued.len() + self.unconfirmed.len()
     }
 
     /// Queues an operation, and starts it if no operation is running.
@@ -193,169 +196,181 @@ impl KeyManager {
         operation_id: OperationId,
         operation: KeyOperation,
     ) {
-        self.waiting.push_back((operation_id, operation));
-        self.start_next(cx);
+        self.queued.push_back((operation_id, operation));
+        self.start_next_operation(cx);
     }
 
     /// Cancels an operation that has not started.
     pub(super) fn cancel(&mut self, operation_id: OperationId) {
-        self.waiting.retain(|(waiting, _)| *waiting != operation_id);
+        self.queued.retain(|(id, _)| *id != operation_id);
     }
 
     /// Starts the next operation unless an operation is running.
-    fn start_next(&mut self, cx: &mut Context) {
+    fn start_next_operation(&mut self, cx: &mut Context) {
         while self.running.is_none()
-            && let Some((operation_id, operation)) = self.waiting.pop_front()
+            && let Some((operation_id, operation)) = self.queued.pop_front()
         {
             let report = KeyReport {
-                nodes: cx.gossip.present() as u64,
-                // Only this operation reports keys.
+                nodes: cx.gossip.live_count() as u64,
+                // Only a list operation reports keys.
                 keys: (operation == KeyOperation::List).then(Vec::new),
                 ..KeyReport::default()
             };
-            match request(operation) {
+            match build_key_query(operation) {
                 Ok(request) => {
                     self.running = Some((operation_id, report));
-                    cx.act(Action::Ask(request, QueryOrigin::KeyManager));
+                    cx.queue_action(Action::StartQuery(request, QueryOrigin::KeyManager));
                 }
-                Err(error) => fail(cx, operation_id, error),
+                Err(error) => fail_operation(cx, operation_id, error),
             }
         }
     }
 
     /// Records the query that was sent for the running operation.
-    pub(super) const fn handle_asked(&mut self, query: QueryId) {
-        self.query = Some(query);
+    pub(super) const fn handle_query_started(&mut self, query_id: QueryId) {
+        self.running_query_id = Some(query_id);
     }
 
     /// The query ID of the running operation.
-    pub(super) fn query(&self) -> Option<u32> {
-        let query = self.running.as_ref().and(self.query)?;
-        Some(query.id)
+    pub(super) fn running_query_id(&self) -> Option<u32> {
+        let running_query_id = self.running.as_ref().and(self.running_query_id)?;
+        Some(running_query_id.id)
     }
 
-    /// Defers a remote operation and sends a nonce challenge to the requester.
-    pub(super) fn doubt(
+    /// Defers a key query from another node, and sends a nonce challenge that asks the requester to confirm the
+    /// query.
+    pub(super) fn challenge_requester(
         &mut self,
         cx: &mut Context,
         query: &QueryMessage<'_>,
         name: &str,
-        takes_remarks: bool,
+        supports_extensions: bool,
     ) {
-        if self.doubted.len() >= UNCONFIRMED_MAX {
-            self.doubted.pop_front();
+        if self.unconfirmed.len() >= UNCONFIRMED_QUERIES_MAX {
+            self.unconfirmed.pop_front();
         }
-        let asker = query.source_node.clone().into_owned();
-        let at = SocketAddr::new(query.addr, query.port);
-        cx.gossip.prove(cx.now, &asker, at, query.id);
-        self.doubted.push_back(UnconfirmedKeyOp {
-            query: query.query(),
+        let requester = query.source_node.clone().into_owned();
+        let addr = SocketAddr::new(query.addr, query.port);
+        cx.gossip
+            .send_nonce_challenge(cx.now, &requester, addr, query.id);
+        self.unconfirmed.push_back(UnconfirmedKeyQuery {
+            query_id: query.query_id(),
             name: name.to_owned(),
             payload: Zeroizing::new(query.payload.to_vec()),
-            takes_remarks,
-            asker: (asker, at),
-            tries: 1,
+            supports_extensions,
+            requester: (requester, addr),
+            challenge_count: 1,
         });
     }
 
-    /// Handles the result of a nonce challenge. Returns the deferred operation if the requester confirmed it.
-    pub(super) fn handle_proved(
+    /// Handles the result of a nonce challenge, and retries the challenge if there was no response. Returns the
+    /// deferred query if the requester confirmed it.
+    pub(super) fn handle_challenge_result(
         &mut self,
         cx: &mut Context,
-        number: u32,
-        speaks: bool,
-        presence: Option<&Presence<'_>>,
-    ) -> Option<UnconfirmedKeyOp> {
-        let is_its = |doubted: &UnconfirmedKeyOp| doubted.query.id == number;
-        let mut doubted = self.doubted.remove(self.doubted.iter().position(is_its)?)?;
-        let (asker, at) = &doubted.asker;
-        if !speaks && doubted.tries < TRIES_MAX {
-            doubted.tries += 1;
-            cx.gossip.prove(cx.now, asker, *at, number);
-            self.doubted.push_back(doubted);
+        query_id: u32,
+        has_responded: bool,
+        challenge_payload: Option<&ChallengePayload<'_>>,
+    ) -> Option<UnconfirmedKeyQuery> {
+        let is_match = |unconfirmed: &UnconfirmedKeyQuery| unconfirmed.query_id.id == query_id;
+        let mut unconfirmed = self
+            .unconfirmed
+            .remove(self.unconfirmed.iter().position(is_match)?)?;
+        let (requester, addr) = &unconfirmed.requester;
+        if !has_responded && unconfirmed.challenge_count < CHALLENGE_ATTEMPTS_MAX {
+            unconfirmed.challenge_count += 1;
+            cx.gossip
+                .send_nonce_challenge(cx.now, requester, *addr, query_id);
+            self.unconfirmed.push_back(unconfirmed);
             return None;
         }
-        let asks = match presence {
-            Some(presence) => presence.key_query == Some(number),
-            // Serf agents do not report their running operation. Accept that only for queries without extensions.
-            None => speaks && !doubted.takes_remarks,
+        let is_confirmed = match challenge_payload {
+            Some(challenge_payload) => challenge_payload.key_query_id == Some(query_id),
+            // Serf agents do not report which operation they are running, so any response has to count as a
+            // confirmation. This weaker check is allowed only for a query without extensions, since a query with
+            // extensions came from a serfling node.
+            None => has_responded && !unconfirmed.supports_extensions,
         };
-        if !asks {
-            let name = &doubted.name;
+        if !is_confirmed {
+            let name = &unconfirmed.name;
             warn!(
-                "serf: Ignoring a {name} query that {asker} {at} did not confirm; it may have been replayed"
+                "serf: Ignoring a {name} query that {requester} {addr} did not confirm; it may have been replayed"
             );
-            cx.act(Action::Drop(doubted.query));
+            cx.queue_action(Action::DiscardQuery(unconfirmed.query_id));
         }
-        asks.then_some(doubted)
+        is_confirmed.then_some(unconfirmed)
     }
 
     /// Fails the running operation because its query could not be sent.
-    pub(super) fn handle_error(&mut self, cx: &mut Context, error: ClusterError) {
+    pub(super) fn handle_query_send_error(&mut self, cx: &mut Context, error: ClusterError) {
         if let Some((operation_id, _)) = self.running.take() {
-            fail(cx, operation_id, error);
+            fail_operation(cx, operation_id, error);
         }
-        self.start_next(cx);
+        self.start_next_operation(cx);
     }
 
     /// Handles a response to the running operation. Returns whether all nodes have responded.
-    pub(super) fn handle_answer(&mut self, from: &str, payload: &[u8]) -> bool {
+    pub(super) fn handle_response(&mut self, from: &str, payload: &[u8]) -> bool {
         let Some((_, report)) = &mut self.running else {
             return false;
         };
-        add_answer(report, from, payload);
+        record_response(report, from, payload);
         report.responses == report.nodes
     }
 
-    /// Handles the end of the running operation's query.
-    pub(super) fn handle_end(
+    /// Completes the running operation because its query has finished, and logs the members that did not respond.
+    pub(super) fn handle_query_finished(
         &mut self,
         cx: &mut Context,
         members: &MemberList,
-        has_answered: impl Fn(&str) -> bool,
+        has_responded: impl Fn(&str) -> bool,
     ) {
-        let silent = members.iter().filter(|member| {
+        let unresponsive = members.iter().filter(|member| {
             matches!(member.status, MemberStatus::Alive | MemberStatus::Leaving)
-                && !has_answered(&member.name)
+                && !has_responded(&member.name)
         });
-        let names = silent.map(|member| member.name.clone());
-        let silent: Vec<_> = names.take(SILENT_MAX).collect();
-        if !silent.is_empty() {
-            let names = some_names(silent.iter().map(|name| &**name));
+        let names = unresponsive.map(|member| member.name.clone());
+        let unresponsive: Vec<_> = names.take(UNRESPONSIVE_NAMES_MAX).collect();
+        if !unresponsive.is_empty() {
+            let names = format_name_list(unresponsive.iter().map(|name| &**name));
             warn!(
                 "serf: No response to a key query from {names}; they may be missing a key that other members use"
             );
         }
-        self.end(cx, silent);
+        self.complete_running(cx, unresponsive);
     }
 
-    /// Completes the running operation and starts the next. `silent` lists the nodes that did not respond in time.
-    pub(super) fn end(&mut self, cx: &mut Context, silent: Vec<NodeName>) {
+    /// Completes the running operation and starts the next. `unresponsive` lists the nodes that did not respond in
+    /// time.
+    pub(super) fn complete_running(&mut self, cx: &mut Context, unresponsive: Vec<NodeName>) {
         if let Some((operation_id, mut report)) = self.running.take() {
-            let no_answer = |name: NodeName| (name.to_string(), NO_ANSWER.to_owned());
-            report.messages.extend(silent.into_iter().map(no_answer));
+            let no_response = |name: NodeName| (name.to_string(), NO_RESPONSE_MESSAGE.to_owned());
+            report
+                .messages
+                .extend(unresponsive.into_iter().map(no_response));
             let (nodes, responses, failed) = (report.nodes, report.responses, report.errors);
             let error = if failed > 0 {
                 Some(ClusterError::KeyFailures { failed, nodes })
             } else {
-                (responses != nodes).then_some(ClusterError::KeyUnanswered { responses, nodes })
+                (responses != nodes)
+                    .then_some(ClusterError::KeyResponsesMissing { responses, nodes })
             };
-            let outcome = Outcome::Keys { report, error };
+            let outcome = OperationOutcome::Keys { report, error };
             cx.outputs.complete(operation_id, outcome);
         }
-        self.start_next(cx);
+        self.start_next_operation(cx);
     }
 }
 
-fn fail(cx: &mut Context, operation_id: OperationId, error: ClusterError) {
+fn fail_operation(cx: &mut Context, operation_id: OperationId, error: ClusterError) {
     let report = KeyReport::default();
     let error = Some(error);
-    let outcome = Outcome::Keys { report, error };
+    let outcome = OperationOutcome::Keys { report, error };
     cx.outputs.complete(operation_id, outcome);
 }
 
 /// Builds the query for an operation.
-fn request(operation: KeyOperation) -> Result<QueryRequest, ClusterError> {
+fn build_key_query(operation: KeyOperation) -> Result<QueryRequest, ClusterError> {
     let (name, key) = match operation {
         KeyOperation::Install(key) => ("install-key", key),
         KeyOperation::Use(key) => ("use-key", key),
@@ -364,7 +379,7 @@ fn request(operation: KeyOperation) -> Result<QueryRequest, ClusterError> {
     };
     let key = decode_base64(&Zeroizing::new(key)).map(Zeroizing::new);
     let key = key.map_err(|error| ClusterError::InvalidBase64(error.0))?;
-    let mut payload = Vec::with_capacity(REQUEST_BYTES + key.len());
+    let mut payload = Vec::with_capacity(REQUEST_OVERHEAD_BYTES + key.len());
     NodeKeyRequest { key: &key }.encode(&mut payload);
     Ok(QueryRequest {
         name: format!("{INTERNAL_PREFIX}{name}"),
@@ -374,59 +389,64 @@ fn request(operation: KeyOperation) -> Result<QueryRequest, ClusterError> {
 }
 
 /// Executes a local or remote key query. The response is sent immediately, or after the keyring file has been written.
-pub(super) fn act_on_key_query(
+pub(super) fn execute_key_query(
     cx: &mut Context,
     files: &mut Files,
-    (query, name): (QueryId, &str),
+    (query_id, name): (QueryId, &str),
     payload: &[u8],
-    takes_remarks: bool,
+    supports_extensions: bool,
 ) {
-    let ring = cx.gossip.keyring();
-    if ring.is_some() {
+    let keyring = cx.gossip.keyring();
+    if keyring.is_some() {
         info!("serf: Received {name} query");
     }
     let mut response = NodeKeyResponse::default();
-    let changed = apply_key_query(ring, name, payload, &mut response);
-    let changed = changed.unwrap_or_else(|error| {
+    let new_keyring = apply_key_query(keyring, name, payload, &mut response);
+    let new_keyring = new_keyring.unwrap_or_else(|error| {
         error!("serf: {error}");
         None
     });
-    let kept = cx.config.keyring_file.is_some();
-    response.kept = (response.result && takes_remarks).then_some(kept);
+    let has_keyring_file = cx.config.keyring_file.is_some();
+    response.persisted = (response.result && supports_extensions).then_some(has_keyring_file);
     // If the last write failed, repeating the query writes the file again.
-    let is_new = changed.is_some() || files.lacks_keys();
-    let writes = response.result && name != "list-keys" && kept && is_new;
-    if writes && let Some(failure) = files.keyring_refusal() {
+    let is_dirty = new_keyring.is_some() || files.is_keyring_stale();
+    let needs_write = response.result && name != "list-keys" && has_keyring_file && is_dirty;
+    if needs_write && let Some(failure) = files.keyring_backlog_error() {
         error!("serf: {failure}");
         response.result = false;
         response.message = failure;
     } else {
-        if let Some(ring) = changed {
-            cx.gossip.set_keyring(ring);
+        if let Some(keyring) = new_keyring {
+            cx.gossip.set_keyring(keyring);
         }
-        if writes {
-            return files.write_keyring(query, response);
+        if needs_write {
+            return files.schedule_keyring_write(query_id, response);
         }
     }
-    answer_key_query(cx, query, response);
+    respond_to_key_query(cx, query_id, response);
 }
 
-/// Responds to a key query. An oversized key list is truncated, and the response says so.
-pub(super) fn answer_key_query(cx: &mut Context, query: QueryId, mut response: NodeKeyResponse) {
-    let count = response.keys.len();
+/// Responds to a key query. If the response exceeds the size limit, keys are dropped from the list until it fits,
+/// and the response's message reports the truncation.
+pub(super) fn respond_to_key_query(
+    cx: &mut Context,
+    query_id: QueryId,
+    mut response: NodeKeyResponse,
+) {
+    let total_key_count = response.keys.len();
     loop {
         let mut payload = Zeroizing::new(Vec::new());
         response.encode(&mut payload);
-        let answer = QueryResponseMessage::new(&cx.config.name, query, 0, &payload);
-        let length = answer.encoded_bytes();
-        if length > cx.config.query_response_bytes_max && response.keys.pop().is_some() {
+        let message = QueryResponseMessage::new(&cx.config.name, query_id, 0, &payload);
+        let encoded_len = message.encoded_len();
+        if encoded_len > cx.config.query_response_bytes_max && response.keys.pop().is_some() {
             response.message = format!(
-                "truncated key list response, showing first {} of {count} keys",
+                "truncated key list response, showing first {} of {total_key_count} keys",
                 response.keys.len()
             );
             continue;
         }
-        return cx.act(Action::Respond(query, payload));
+        return cx.queue_action(Action::Respond(query_id, payload));
     }
 }
 
@@ -434,26 +454,26 @@ pub(super) fn answer_key_query(cx: &mut Context, query: QueryId, mut response: N
 mod tests {
     use super::*;
 
-    type Applied = (NodeKeyResponse, Result<Option<Keyring>, KeyQueryError>);
+    type ApplyResult = (NodeKeyResponse, Result<Option<Keyring>, KeyQueryError>);
 
-    fn apply(ring: Option<&Keyring>, name: &str, key: &[u8]) -> Applied {
+    fn apply(keyring: Option<&Keyring>, name: &str, key: &[u8]) -> ApplyResult {
         let mut payload = Vec::new();
         NodeKeyRequest { key }.encode(&mut payload);
         let mut response = NodeKeyResponse::default();
-        let changed = apply_key_query(ring, name, &payload, &mut response);
-        (response, changed)
+        let result = apply_key_query(keyring, name, &payload, &mut response);
+        (response, result)
     }
 
     #[test]
-    fn errors_name_the_failed_operation() {
-        let ring = Keyring::new(Key::new(&[1; 16]).unwrap());
-        for (name, key, shown) in [
+    fn error_message_starts_with_failed_operation() {
+        let keyring = Keyring::new(Key::new(&[1; 16]).unwrap());
+        for (name, key, expected_prefix) in [
             ("install-key", &[2; 5][..], "Failed to install key: "),
             ("use-key", &[2; 16], "Failed to change primary key: "),
             ("remove-key", &[1; 16], "Failed to remove key: "),
         ] {
-            let error = apply(Some(&ring), name, key).1.unwrap_err();
-            assert!(error.to_string().starts_with(shown), "{name}");
+            let error = apply(Some(&keyring), name, key).1.unwrap_err();
+            assert!(error.to_string().starts_with(expected_prefix), "{name}");
         }
     }
 
@@ -463,6 +483,7 @@ mod tests {
         let (installed, _) = apply(None, "install-key", &[1; 16]);
         assert_eq!(installed.message, NO_KEYRING_TO_MODIFY);
         let mut response = NodeKeyResponse::default();
+        // A malformed request leaves the response empty. 0xc1 is never valid in MessagePack.
         assert!(apply_key_query(None, "list-keys", b"\x07\xc1", &mut response).is_err());
         assert_eq!(response, NodeKeyResponse::default());
     }

@@ -1,73 +1,80 @@
 //! The member list: the gossip layer's view of the nodes, combined with their join and leave intents.
 //!
-//! Gossip detects whether a node is alive. Intents, ordered by the member Lamport clock, distinguish a graceful leave from a
-//! failure (`handleNode…` in `serf/serf.go`). Failed and left members are kept for a day by default, so that failed members can
-//! be reconnected and leaves can propagate. After that, they are reaped.
+//! Gossip detects only whether a node is alive. To distinguish a graceful leave from a failure, nodes also broadcast
+//! *intents*: announcements that a node is joining or leaving, ordered by the member Lamport clock (`handleNode…` in
+//! Serf's `serf/serf.go`). A node *refutes* a false leave intent about itself with a later join intent.
+//!
+//! Failed and left members are kept for a day by default, so that failed members can be reconnected and leaves can
+//! propagate. After that, they are *reaped* (removed). An operator can remove a member sooner by *pruning* it with
+//! `force-leave -prune`.
 //!
 //! Differences from Serf:
 //!
-//! - A live member that missed a leave intent about itself, and so could not refute it, does not stay in the leaving state
-//!   forever.
-//! - Pruning a leaving member takes effect after a delay, without blocking. A live member is removed immediately, because
-//!   operators remove a node first and shut it down afterwards.
-//! - A pruned member leaves a tombstone, so that nodes that missed the prune cannot resurrect the member. The node is readmitted
-//!   only after it sends a join intent or acks a ping. A node that was pruned while running acks pings anyway, so it must first
-//!   restart, rejoin, fail or leave.
+//! - A live member that missed a leave intent about itself, and so could not refute it, does not stay in the leaving
+//!   state forever.
+//! - Pruning a leaving member takes effect after a delay, without blocking. A live member is removed immediately,
+//!   because operators remove a node first and shut it down afterwards.
+//! - A pruned member leaves a tombstone, so that nodes that missed the prune cannot resurrect the member. The node
+//!   is readmitted only after it sends a join intent or acks a ping. A node that was pruned while running acks pings
+//!   anyway, so it must first restart, rejoin, fail or leave.
 //!
-//! Invariants: the local node is always a member; a node is either a member or has a [`BufferedIntent`], never both; every change that is
-//! visible to clients increments the version.
+//! Invariants: the local node is always a member. A node is either a member or has a [`BufferedIntent`], never both.
+//! Every change that is visible to clients increments the version.
 
 use std::collections::{BTreeMap, HashMap, VecDeque};
 use std::hash::{BuildHasher, RandomState};
 use std::net::{IpAddr, SocketAddr};
 use std::time::{Duration, Instant};
 
-use crate::gossip::NEWS_PER_TURN;
+use crate::gossip::MEMBER_EVENTS_PER_ITERATION_MAX;
 use crate::model::{Member, MemberEvent, MemberEventKind, MemberStatus, NodeName, StatusSince};
 use crate::util::queue;
 
 use super::config::SerfConfig;
-use super::events::LamportClock;
+use super::lamport::LamportClock;
 use super::message::Intent;
 
 /// How long this node stays up after it has left, so that the broadcast can propagate (Serf's
 /// `LeavePropagateDelay`).
 pub(super) const LEAVE_PROPAGATE_DELAY: Duration = Duration::from_secs(1);
-/// Time after which a leaving member that is still alive reverts to the alive status without a refutation. Longer than a leave
-/// takes.
-const LEAVE_MAX: Duration = Duration::from_secs(60);
-/// Maximum number of traces in a small cluster. A larger cluster allows twice the number of members.
-const TRACES_MIN: usize = 16 * 1024;
-/// Serf agents refute their own removal. For this long after a prune, an intent without the joining flag may be such a
-/// refutation.
-const REFUTES_WITHIN: Duration = Duration::from_secs(5);
+/// Time after which a leaving member that is still alive reverts to the alive status without a refutation. A real
+/// leave completes well within this time.
+const LEAVING_DURATION_MAX: Duration = Duration::from_secs(60);
+/// Capacity for buffered intents and tombstones in a small cluster. A larger cluster allows twice the number of
+/// members.
+const INTENT_CAPACITY_MIN: usize = 16 * 1024;
+/// Serf agents refute their own removal by broadcasting a join intent. For this long after a prune, a join intent
+/// that is not flagged as a new join (`Intent::Stay`) is assumed to be such a refutation, and does not readmit the
+/// node.
+const REFUTATION_WINDOW: Duration = Duration::from_secs(5);
 /// How long an intent about a non-member is kept.
 const INTENT_LIFETIME: Duration = Duration::from_secs(5 * 60);
 
-/// How to react to an intent.
+/// What the caller must do after the member list has handled an intent.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum IntentReaction {
     /// Ignore the intent, which is a duplicate or stale.
     Ignore,
     /// Rebroadcast the intent.
-    PassOn,
-    /// Broadcast a join intent, because this node was claimed to be leaving.
+    Rebroadcast,
+    /// Broadcast a join intent to refute the claim that this node is leaving.
     Refute,
-    /// Rebroadcast the intent, which prunes the local node although it is running.
-    Removed,
+    /// Rebroadcast the intent and warn the operator: the local node was pruned although it is running.
+    LocalPruned,
 }
 
 /// The cause of a member event.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Cause {
-    /// The node itself, or a timeout.
-    Itself,
-    /// A force-leave.
+pub enum EventCause {
+    /// A change in the node's own state, or an expired timeout.
+    Observed,
+    /// A leave or prune intent for the member, such as an operator's `force-leave`.
     Forced,
     /// The member changed its address without an outage.
-    Moved,
+    AddressChange,
 }
 
+/// A member, with the bookkeeping that clients do not see.
 #[derive(Debug)]
 struct MemberState {
     member: Member,
@@ -83,22 +90,24 @@ struct MemberState {
 #[derive(Debug)]
 struct Departure {
     status: StatusSince,
-    /// When the member was pruned. A leaving member gets a grace period before removal.
-    pruned: Option<Instant>,
+    /// When the member was pruned, if it was. A leaving member is removed only after a grace period from this time.
+    pruned_at: Option<Instant>,
 }
 
 impl MemberState {
-    fn pruned(&self) -> Option<Instant> {
-        self.departure.as_ref()?.pruned
+    fn pruned_at(&self) -> Option<Instant> {
+        self.departure.as_ref()?.pruned_at
     }
 
     /// Time since the member started leaving, left or failed.
-    fn absent_for(&self, now: Instant) -> Duration {
-        let since = self.departure.as_ref().map(|it| it.status.since);
+    fn time_since_departure(&self, now: Instant) -> Duration {
+        let since = self
+            .departure
+            .as_ref()
+            .map(|departure| departure.status.since);
         since.map_or(Duration::ZERO, |since| now.saturating_duration_since(since))
     }
 
-    /// Marks the member as alive.
     fn set_alive(&mut self, now: Instant) {
         self.member.status = MemberStatus::Alive;
         self.alive_since = now;
@@ -106,139 +115,144 @@ impl MemberState {
     }
 
     /// Records that the member is leaving, has left or has failed, as reported by the node `from`.
-    fn set_absent(&mut self, since: Instant, from: Option<NodeName>) {
+    fn set_departure(&mut self, since: Instant, from: Option<NodeName>) {
         let status = StatusSince {
             since,
             from,
             why: None,
         };
-        let pruned = self.pruned();
-        self.departure = Some(Box::new(Departure { status, pruned }));
+        let pruned_at = self.pruned_at();
+        self.departure = Some(Box::new(Departure { status, pruned_at }));
     }
 }
 
-/// The latest intent or the tombstone of a non-member.
+/// The latest intent about a node that is not a member. An entry of kind `Intent::Prune` is a tombstone.
 ///
-/// Intents are broadcast separately and can overtake alive messages. Buffering the latest intent per node gives a member that
-/// appears later the right status and Lamport time, and keeps duplicate intents from being rebroadcast (`recentIntents` in
-/// `serf/serf.go`).
+/// Intents are broadcast separately and can overtake alive messages. Buffering the latest intent per node gives a
+/// member that appears later the right status and Lamport time, and keeps duplicate intents from being rebroadcast
+/// (`recentIntents` in `serf/serf.go`).
 #[derive(Debug, Clone, Copy)]
 struct BufferedIntent {
-    last: Intent,
+    kind: Intent,
     /// The Lamport time of the prune, if the node was running then and has not failed or left since.
-    pruned_alive: Option<u64>,
+    pruned_alive_ltime: Option<u64>,
     ltime: u64,
-    since: Instant,
+    recorded_at: Instant,
 }
 
 impl BufferedIntent {
-    const fn new(since: Instant, last: Intent, ltime: u64) -> Self {
+    const fn new(recorded_at: Instant, kind: Intent, ltime: u64) -> Self {
         Self {
-            last,
-            pruned_alive: None,
+            kind,
+            pruned_alive_ltime: None,
             ltime,
-            since,
+            recorded_at,
         }
     }
 
-    /// Whether an intent from the node may still be a refutation of the prune.
-    fn may_refute(&self, now: Instant) -> bool {
-        self.pruned_alive.is_some() && now < self.since + REFUTES_WITHIN
+    /// Whether the node was pruned while running, and so recently that its next join intent may be only a
+    /// refutation.
+    fn may_be_refuting_prune(&self, now: Instant) -> bool {
+        self.pruned_alive_ltime.is_some() && now < self.recorded_at + REFUTATION_WINDOW
     }
 }
 
-/// The member list.
+/// All known members, plus buffered intents and tombstones for non-members.
 #[derive(Debug)]
 pub struct MemberList {
-    local: NodeName,
-    /// The local node as configured.
-    initial: Member,
+    local_name: NodeName,
+    /// The local node as it was at startup. Serves only as a fallback, so that `local` cannot panic.
+    initial_local_member: Member,
     /// Whether the local node is leaving. If not, it refutes leave intents about itself.
-    pub leaves: bool,
+    pub is_leaving: bool,
     members: BTreeMap<NodeName, MemberState>,
-    /// Keyed by name hash, because spoofed names can be long.
-    traces: HashMap<u64, BufferedIntent>,
-    /// [`TRACES_MIN`], or less under a small memory budget.
-    traces_min: usize,
+    /// The latest intent or tombstone of each non-member. Keyed by name hash, because spoofed names can be long.
+    buffered_intents: HashMap<u64, BufferedIntent>,
+    /// [`INTENT_CAPACITY_MIN`], or less under a small memory budget.
+    intent_capacity_min: usize,
     hasher: RandomState,
-    /// The member Lamport clock.
+    /// The Lamport clock that orders intents.
     pub clock: LamportClock,
     /// Number of failed members.
-    pub failed: usize,
+    pub failed_count: usize,
     /// Number of left members.
-    pub left: usize,
+    pub left_count: usize,
     /// Incremented by every change that is visible to clients.
     pub version: u64,
-    events: VecDeque<(MemberEvent, Cause)>,
+    events: VecDeque<(MemberEvent, EventCause)>,
 }
 
 impl MemberList {
     /// Creates a list that contains only the local node.
-    pub fn new(now: Instant, local: Member) -> Self {
+    pub fn new(now: Instant, local_member: Member) -> Self {
         let mut member_list = Self {
-            local: local.name.clone(),
-            initial: local.clone(),
-            leaves: false,
+            local_name: local_member.name.clone(),
+            initial_local_member: local_member.clone(),
+            is_leaving: false,
             members: BTreeMap::new(),
-            traces: HashMap::new(),
-            traces_min: TRACES_MIN,
+            buffered_intents: HashMap::new(),
+            intent_capacity_min: INTENT_CAPACITY_MIN,
             hasher: RandomState::new(),
             clock: LamportClock::default(),
-            failed: 0,
-            left: 0,
+            failed_count: 0,
+            left_count: 0,
             version: 0,
             events: VecDeque::new(),
         };
-        member_list.add(now, local, 0, false);
+        member_list.insert_member(now, local_member, 0, false);
         member_list
     }
 
-    /// The local node.
+    /// The local node's entry in the list.
     pub fn local(&self) -> &Member {
         // The local node is always a member.
-        self.get(&self.local).unwrap_or(&self.initial)
+        self.get(&self.local_name)
+            .unwrap_or(&self.initial_local_member)
     }
 
-    /// The local node's name.
+    /// The local node's name, which never changes.
     pub const fn local_name(&self) -> &NodeName {
-        &self.local
+        &self.local_name
     }
 
-    /// The member of this name.
+    /// Looks up a member of any status by name.
     pub fn get(&self, name: &str) -> Option<&Member> {
         self.members.get(name).map(|state| &state.member)
     }
 
     /// Whether `name` is a remote member that is alive at this address.
-    pub fn has_living_at(&self, name: &str, addr: IpAddr) -> bool {
+    pub fn has_live_peer_at(&self, name: &str, addr: IpAddr) -> bool {
         let addr = addr.to_canonical();
-        let there = |member: &Member| member.status == MemberStatus::Alive && member.addr == addr;
-        *name != *self.local && self.get(name).is_some_and(there)
+        let is_match =
+            |member: &Member| member.status == MemberStatus::Alive && member.addr == addr;
+        *name != *self.local_name && self.get(name).is_some_and(is_match)
     }
 
     /// Whether a member of any status has this name and address.
-    pub fn has_at(&self, name: &str, addr: SocketAddr) -> bool {
+    pub fn has_member_at(&self, name: &str, addr: SocketAddr) -> bool {
         self.get(name)
             .is_some_and(|member| member.socket_addr() == addr)
     }
 
-    /// Number of tombstones.
-    pub fn tombstones(&self) -> usize {
-        let traces = self.traces.values();
-        traces.filter(|trace| trace.last == Intent::Prune).count()
+    /// Number of pruned nodes that still have a tombstone.
+    pub fn tombstone_count(&self) -> usize {
+        let intents = self.buffered_intents.values();
+        intents
+            .filter(|buffered| buffered.kind == Intent::Prune)
+            .count()
     }
 
     /// Number of non-members with a buffered intent or a tombstone.
-    pub fn traces(&self) -> usize {
-        self.traces.len()
+    pub fn buffered_intent_count(&self) -> usize {
+        self.buffered_intents.len()
     }
 
-    /// Filters the reconnect targets in `sought` down to the nodes that have not been members since this node started.
-    pub fn missing<'a>(
+    /// Filters `reconnect_targets` down to the nodes that have not been members since this node started.
+    pub fn filter_non_members<'a>(
         &'a self,
-        sought: impl Iterator<Item = &'a NodeName>,
+        reconnect_targets: impl Iterator<Item = &'a NodeName>,
     ) -> impl Iterator<Item = &'a NodeName> {
-        sought.filter(|name| !self.members.contains_key(*name))
+        reconnect_targets.filter(|name| !self.members.contains_key(*name))
     }
 
     /// All members, sorted by name.
@@ -247,17 +261,17 @@ impl MemberList {
     }
 
     /// The members with this status.
-    pub fn with_status(&self, status: MemberStatus) -> impl Iterator<Item = &Member> {
+    pub fn iter_with_status(&self, status: MemberStatus) -> impl Iterator<Item = &Member> {
         self.iter().filter(move |member| member.status == status)
     }
 
-    /// All members with the Lamport times of their statuses.
-    pub fn statuses(&self) -> impl Iterator<Item = (&Member, u64)> {
+    /// All members, each with the Lamport time of the last intent that was applied to it.
+    pub fn iter_with_status_ltimes(&self) -> impl Iterator<Item = (&Member, u64)> {
         let states = self.members.values();
         states.map(|state| (&state.member, state.status_ltime))
     }
 
-    /// The Lamport time of a member's status.
+    /// The Lamport time of the last intent that was applied to a member.
     pub fn status_ltime(&self, name: &str) -> Option<u64> {
         Some(self.members.get(name)?.status_ltime)
     }
@@ -268,74 +282,84 @@ impl MemberList {
     }
 
     /// Number of members that are neither failed nor left.
-    pub fn present(&self) -> usize {
-        self.count() - self.failed - self.left
+    pub fn active_count(&self) -> usize {
+        self.count() - self.failed_count - self.left_count
     }
 
     /// Whether any remote member is alive.
-    pub fn has_company(&self) -> bool {
-        self.company().is_some()
+    pub fn has_live_peer(&self) -> bool {
+        self.any_live_peer().is_some()
     }
 
     /// Any remote member that is alive.
-    pub fn company(&self) -> Option<&Member> {
-        let mut alive = self.with_status(MemberStatus::Alive);
-        alive.find(|member| *member.name != *self.local)
+    pub fn any_live_peer(&self) -> Option<&Member> {
+        let mut alive = self.iter_with_status(MemberStatus::Alive);
+        alive.find(|member| *member.name != *self.local_name)
     }
 
     /// Returns the next member event and its cause.
-    pub fn poll_event(&mut self) -> Option<(MemberEvent, Cause)> {
+    pub fn poll_event(&mut self) -> Option<(MemberEvent, EventCause)> {
         queue::pop_and_shrink(&mut self.events)
     }
 
-    fn key(&self, name: &str) -> u64 {
+    fn name_hash(&self, name: &str) -> u64 {
         self.hasher.hash_one(name)
     }
 
-    fn is_pruned(&self, name: &str) -> bool {
-        let trace = self.traces.get(&self.key(name));
-        trace.is_some_and(|trace| trace.last == Intent::Prune)
+    fn has_tombstone(&self, name: &str) -> bool {
+        let buffered = self.buffered_intents.get(&self.name_hash(name));
+        buffered.is_some_and(|buffered| buffered.kind == Intent::Prune)
     }
 
     /// Whether the named node was pruned while running, and has not failed or left since.
     pub fn was_pruned_alive(&self, name: &str) -> bool {
-        let trace = self.traces.get(&self.key(name));
-        trace.is_some_and(|trace| trace.pruned_alive.is_some())
+        let buffered = self.buffered_intents.get(&self.name_hash(name));
+        buffered.is_some_and(|buffered| buffered.pruned_alive_ltime.is_some())
     }
 
     /// Whether the named node was pruned recently enough to still be refuting the prune.
-    pub fn may_refute(&self, now: Instant, name: &str) -> bool {
-        let trace = self.traces.get(&self.key(name));
-        trace.is_some_and(|trace| trace.may_refute(now))
+    pub fn may_be_refuting_prune(&self, now: Instant, name: &str) -> bool {
+        let buffered = self.buffered_intents.get(&self.name_hash(name));
+        buffered.is_some_and(|buffered| buffered.may_be_refuting_prune(now))
     }
 
     /// Records that a pruned node has failed or left, so that a later ack readmits it.
-    fn end_run(&mut self, name: &str) {
-        let key = self.key(name);
-        if let Some(trace) = self.traces.get_mut(&key) {
-            trace.pruned_alive = None;
+    fn mark_pruned_node_departed(&mut self, name: &str) {
+        let key = self.name_hash(name);
+        if let Some(buffered) = self.buffered_intents.get_mut(&key) {
+            buffered.pruned_alive_ltime = None;
         }
     }
 
-    /// Handles a node that joined or returned. Returns `false` if a tombstone keeps the node out.
+    /// Handles a node that joined or returned. Returns `false` if the node is rejected because of its tombstone.
     pub fn handle_alive(&mut self, now: Instant, node: Member) -> bool {
-        if self.is_pruned(&node.name) {
+        if self.has_tombstone(&node.name) {
             return false;
         }
         if let Some(state) = self.members.get_mut(&node.name) {
-            let before = state.member.status;
+            let old_status = state.member.status;
             state.member = node;
             state.set_alive(now);
             let member = state.member.clone();
-            self.emit(MemberEventKind::Join, member, Some(before), Cause::Itself);
+            self.record_change(
+                MemberEventKind::Join,
+                member,
+                Some(old_status),
+                EventCause::Observed,
+            );
             return true;
         }
-        match self.traces.remove(&self.key(&node.name)) {
-            Some(trace) if trace.last == Intent::Leave => {
-                let leaving = node.with_status(MemberStatus::Leaving);
-                self.add(now, leaving, trace.ltime, true);
+        match self.buffered_intents.remove(&self.name_hash(&node.name)) {
+            Some(buffered) if buffered.kind == Intent::Leave => {
+                let leaving_member = node.with_status(MemberStatus::Leaving);
+                self.insert_member(now, leaving_member, buffered.ltime, true);
             }
-            trace => self.add(now, node, trace.map_or(0, |trace| trace.ltime), false),
+            buffered => self.insert_member(
+                now,
+                node,
+                buffered.map_or(0, |buffered| buffered.ltime),
+                false,
+            ),
         }
         true
     }
@@ -349,24 +373,45 @@ impl MemberList {
             return;
         };
         let status = state.member.status;
-        let former = std::mem::replace(&mut state.member, node.with_status(status));
+        let previous = std::mem::replace(&mut state.member, node.with_status(status));
         let member = state.member.clone();
-        if former.socket_addr() == member.socket_addr() {
-            return self.emit(MemberEventKind::Update, member, Some(status), Cause::Itself);
+        if previous.socket_addr() == member.socket_addr() {
+            return self.record_change(
+                MemberEventKind::Update,
+                member,
+                Some(status),
+                EventCause::Observed,
+            );
         }
-        let former = former.with_status(MemberStatus::Failed);
-        self.emit(MemberEventKind::Failed, former, Some(status), Cause::Moved);
-        let before = Some(MemberStatus::Failed);
-        self.emit(MemberEventKind::Join, member, before, Cause::Moved);
+        let previous = previous.with_status(MemberStatus::Failed);
+        self.record_change(
+            MemberEventKind::Failed,
+            previous,
+            Some(status),
+            EventCause::AddressChange,
+        );
+        let old_status = Some(MemberStatus::Failed);
+        self.record_change(
+            MemberEventKind::Join,
+            member,
+            old_status,
+            EventCause::AddressChange,
+        );
     }
 
     /// Handles a node that has left or failed, as reported by the node `from`.
-    pub fn handle_gone(&mut self, now: Instant, name: &str, left: bool, from: Option<NodeName>) {
+    pub fn handle_departure(
+        &mut self,
+        now: Instant,
+        name: &str,
+        has_left: bool,
+        from: Option<NodeName>,
+    ) {
         let Some(state) = self.members.get_mut(name) else {
-            return self.end_run(name);
+            return self.mark_pruned_node_departed(name);
         };
-        let before = state.member.status;
-        let (status, kind) = match (before, left) {
+        let old_status = state.member.status;
+        let (status, kind) = match (old_status, has_left) {
             (MemberStatus::Leaving, _) | (MemberStatus::Alive, true) => {
                 (MemberStatus::Left, MemberEventKind::Leave)
             }
@@ -374,44 +419,46 @@ impl MemberList {
             (MemberStatus::None | MemberStatus::Left | MemberStatus::Failed, _) => return,
         };
         state.member.status = status;
-        state.set_absent(now, from);
+        state.set_departure(now, from);
         let member = state.member.clone();
-        self.emit(kind, member, Some(before), Cause::Itself);
+        self.record_change(kind, member, Some(old_status), EventCause::Observed);
     }
 
-    /// When a member entered its status, and which node reported that. The caller fills in the cause.
+    /// When a member entered its current status, and which node reported the change. The `why` field is left for the
+    /// caller to fill in.
     pub fn status_since(&self, name: &str) -> Option<StatusSince> {
         let state = self.members.get(name)?;
         let departure = state.departure.as_ref();
-        let alive = || StatusSince {
+        let alive_status = || StatusSince {
             since: state.alive_since,
             from: None,
             why: None,
         };
-        Some(departure.map_or_else(alive, |departure| departure.status.clone()))
+        Some(departure.map_or_else(alive_status, |departure| departure.status.clone()))
     }
 
     /// Removes a node that the gossip layer has evicted.
-    pub fn forget(&mut self, name: &str) {
-        if *name != *self.local {
-            self.erase(name, Cause::Itself);
-            self.end_run(name);
+    pub fn evict(&mut self, name: &str) {
+        if *name != *self.local_name {
+            self.remove_member(name, EventCause::Observed);
+            self.mark_pruned_node_departed(name);
         }
     }
 
     /// Clears the tombstone of a node that has acked a ping, unless the node has been running since the prune. Returns whether a
     /// tombstone was cleared.
     pub fn remove_tombstone(&mut self, name: &str) -> bool {
-        let is_back = self.is_pruned(name) && !self.was_pruned_alive(name);
-        let key = self.key(name);
-        if is_back && let Some(trace) = self.traces.get_mut(&key) {
+        let has_returned = self.has_tombstone(name) && !self.was_pruned_alive(name);
+        let key = self.name_hash(name);
+        if has_returned && let Some(buffered) = self.buffered_intents.get_mut(&key) {
             // Keep the Lamport time, because copies of the prune may still arrive from other nodes.
-            trace.last = Intent::Join;
+            buffered.kind = Intent::Join;
         }
-        is_back
+        has_returned
     }
 
-    /// Handles an intent that a node sent, or that a force-leave sent on its behalf.
+    /// Applies a join or leave intent about the node `name`, unless the intent is stale. The sender is either that
+    /// node, or another node that is forcing it to leave.
     pub fn handle_intent(
         &mut self,
         now: Instant,
@@ -419,153 +466,168 @@ impl MemberList {
         ltime: u64,
         intent: Intent,
     ) -> IntentReaction {
-        if !self.clock.believes(ltime) {
+        if !self.clock.is_plausible(ltime) {
             return IntentReaction::Ignore;
         }
         self.clock.witness(ltime);
-        let local = *name == *self.local;
+        let is_local = *name == *self.local_name;
         let Some(state) = self.members.get_mut(name) else {
-            return self.note_intent(now, name, intent, ltime);
+            return self.buffer_intent(now, name, intent, ltime);
         };
-        let refutes = local && intent == Intent::Leave && !self.leaves;
+        let must_refute = is_local && intent == Intent::Leave && !self.is_leaving;
         // On a tie, a join beats a leave. A node's own leave is always later than its join, so a tied leave comes from another
         // node. Breaking ties by arrival order would make nodes disagree.
-        let stays = matches!(intent, Intent::Join | Intent::Stay);
-        let wins = refutes || stays && state.member.status == MemberStatus::Leaving;
-        if ltime < state.status_ltime || ltime == state.status_ltime && !wins {
+        let is_join = matches!(intent, Intent::Join | Intent::Stay);
+        let wins_tie = must_refute || is_join && state.member.status == MemberStatus::Leaving;
+        if ltime < state.status_ltime || ltime == state.status_ltime && !wins_tie {
             return IntentReaction::Ignore;
         }
-        if refutes {
+        if must_refute {
             return IntentReaction::Refute;
         }
         // Stored even if the status does not change; otherwise two leave intents with different times would circulate
         // forever.
         state.status_ltime = ltime;
-        if local && intent == Intent::Prune && !self.leaves {
-            return IntentReaction::Removed;
+        if is_local && intent == Intent::Prune && !self.is_leaving {
+            return IntentReaction::LocalPruned;
         }
         match (intent, state.member.status) {
-            // The member is being pruned, and this intent may be only a refutation.
-            (Intent::Stay, MemberStatus::Leaving) if state.pruned().is_some() => {}
+            // A refutation does not cancel a pending prune; only a new join does.
+            (Intent::Stay, MemberStatus::Leaving) if state.pruned_at().is_some() => {}
             (Intent::Join | Intent::Stay, MemberStatus::Leaving) => {
                 state.set_alive(now);
                 self.version += 1;
             }
-            (Intent::Prune, MemberStatus::Alive) if !local => {}
+            // A live member skips the leaving status, so that it is pruned immediately below.
+            (Intent::Prune, MemberStatus::Alive) if !is_local => {}
             (Intent::Leave | Intent::Prune, MemberStatus::Alive) => {
                 state.member.status = MemberStatus::Leaving;
-                state.set_absent(now, None);
+                state.set_departure(now, None);
                 self.version += 1;
             }
-            (Intent::Leave | Intent::Prune, before @ MemberStatus::Failed) => {
+            (Intent::Leave | Intent::Prune, old_status @ MemberStatus::Failed) => {
                 state.member.status = MemberStatus::Left;
                 let member = state.member.clone();
-                self.emit(MemberEventKind::Leave, member, Some(before), Cause::Forced);
+                self.record_change(
+                    MemberEventKind::Leave,
+                    member,
+                    Some(old_status),
+                    EventCause::Forced,
+                );
             }
             _ => {}
         }
-        if intent == Intent::Prune && !local {
+        if intent == Intent::Prune && !is_local {
             self.prune(now, name);
         }
-        IntentReaction::PassOn
+        IntentReaction::Rebroadcast
     }
 
-    fn erase(&mut self, name: &str, cause: Cause) -> Option<MemberState> {
+    fn remove_member(&mut self, name: &str, cause: EventCause) -> Option<MemberState> {
         let state = self.members.remove(name)?;
-        let before = Some(state.member.status);
-        self.emit(MemberEventKind::Reap, state.member.clone(), before, cause);
+        let old_status = Some(state.member.status);
+        self.record_change(
+            MemberEventKind::Reap,
+            state.member.clone(),
+            old_status,
+            cause,
+        );
         Some(state)
     }
 
     /// Buffers an intent about a non-member. If the buffer is full, the intent is ignored, because rebroadcasting an intent
     /// without remembering it would make it circulate forever.
-    fn note_intent(
+    fn buffer_intent(
         &mut self,
         now: Instant,
         name: &str,
         intent: Intent,
         ltime: u64,
     ) -> IntentReaction {
-        let key = self.key(name);
-        let has_room = self.has_room();
-        let known = self.traces.get(&key);
-        let is_known = |known: &BufferedIntent| {
-            if let (Intent::Join, Some(pruned)) = (intent, known.pruned_alive) {
-                // Compare with the prune itself, because a possible refutation may have a later time and arrive first.
-                return ltime < pruned;
+        let key = self.name_hash(name);
+        let has_capacity = self.has_intent_capacity();
+        let existing = self.buffered_intents.get(&key);
+        let is_stale = |existing: &BufferedIntent| {
+            if let (Intent::Join, Some(prune_ltime)) = (intent, existing.pruned_alive_ltime) {
+                // A new join only has to be as recent as the prune. The tombstone's `ltime` may be later, because a
+                // refutation that arrived first has advanced it.
+                return ltime < prune_ltime;
             }
-            // As for members, a join wins a tie. A tombstone may carry the time of a refutation, whose duplicates must not win.
-            let wins = match intent {
-                Intent::Join => known.last != Intent::Join,
-                Intent::Stay => known.last == Intent::Leave,
+            // As with members, a join wins a tie against a leave. `Stay` does not win against a tombstone: the
+            // tombstone may carry the time of that very refutation, so a duplicate would clear it.
+            let wins_tie = match intent {
+                Intent::Join => existing.kind != Intent::Join,
+                Intent::Stay => existing.kind == Intent::Leave,
                 Intent::Leave | Intent::Prune => false,
             };
-            ltime < known.ltime || ltime == known.ltime && !wins
+            ltime < existing.ltime || ltime == existing.ltime && !wins_tie
         };
-        if known.map_or(!has_room, is_known) {
+        if existing.map_or(!has_capacity, is_stale) {
             return IntentReaction::Ignore;
         }
-        let trace = match (intent, known) {
-            (Intent::Stay, Some(known)) if known.may_refute(now) => {
-                BufferedIntent { ltime, ..*known }
+        // A refutation of the prune advances the tombstone's time, but does not readmit the node.
+        let buffered = match (intent, existing) {
+            (Intent::Stay, Some(existing)) if existing.may_be_refuting_prune(now) => {
+                BufferedIntent { ltime, ..*existing }
             }
-            // A tombstone remains a tombstone.
-            (Intent::Leave | Intent::Prune, Some(known)) if known.last == Intent::Prune => {
+            // A later leave or prune renews a tombstone instead of replacing it.
+            (Intent::Leave | Intent::Prune, Some(existing)) if existing.kind == Intent::Prune => {
                 BufferedIntent {
                     ltime,
-                    since: now,
-                    pruned_alive: known.pruned_alive.map(|_| ltime),
-                    ..*known
+                    recorded_at: now,
+                    pruned_alive_ltime: existing.pruned_alive_ltime.map(|_| ltime),
+                    ..*existing
                 }
             }
             (Intent::Join | Intent::Stay, _) => {
-                let known = known.map_or(0, |known| known.ltime);
-                BufferedIntent::new(now, Intent::Join, ltime.max(known))
+                let existing = existing.map_or(0, |existing| existing.ltime);
+                BufferedIntent::new(now, Intent::Join, ltime.max(existing))
             }
             _ => BufferedIntent::new(now, Intent::Leave, ltime),
         };
-        self.traces.insert(key, trace);
-        IntentReaction::PassOn
+        self.buffered_intents.insert(key, buffered);
+        IntentReaction::Rebroadcast
     }
 
-    /// Lowers the limit of remembered intents and tombstones to `entries`.
-    pub fn limit_traces(&mut self, entries: usize) {
-        self.traces_min = entries.min(TRACES_MIN);
+    /// Lowers the base capacity for buffered intents and tombstones to `entries_max`, to fit a small memory budget.
+    pub fn set_intent_capacity(&mut self, entries_max: usize) {
+        self.intent_capacity_min = entries_max.min(INTENT_CAPACITY_MIN);
     }
 
-    fn has_room(&self) -> bool {
-        self.traces.len() < self.traces_min.max(2 * self.members.len())
+    fn has_intent_capacity(&self) -> bool {
+        self.buffered_intents.len() < self.intent_capacity_min.max(2 * self.members.len())
     }
 
-    fn add(&mut self, now: Instant, member: Member, status_ltime: u64, leaves: bool) {
+    fn insert_member(&mut self, now: Instant, member: Member, status_ltime: u64, is_leaving: bool) {
         let mut state = MemberState {
             member: member.clone(),
             status_ltime,
             alive_since: now,
             departure: None,
         };
-        if leaves {
-            state.set_absent(now, None);
+        if is_leaving {
+            state.set_departure(now, None);
         }
         self.members.insert(member.name.clone(), state);
-        self.emit(MemberEventKind::Join, member, None, Cause::Itself);
+        self.record_change(MemberEventKind::Join, member, None, EventCause::Observed);
     }
 
-    /// Emits a member event and updates the counts. `before` is the member's previous status.
-    fn emit(
+    /// Queues a member event, and updates the version and the failed and left counts. `old_status` is `None` for a
+    /// new member.
+    fn record_change(
         &mut self,
         kind: MemberEventKind,
         member: Member,
-        before: Option<MemberStatus>,
-        cause: Cause,
+        old_status: Option<MemberStatus>,
+        cause: EventCause,
     ) {
-        let after = (kind != MemberEventKind::Reap).then_some(member.status);
+        let new_status = (kind != MemberEventKind::Reap).then_some(member.status);
         for (status, count) in [
-            (MemberStatus::Failed, &mut self.failed),
-            (MemberStatus::Left, &mut self.left),
+            (MemberStatus::Failed, &mut self.failed_count),
+            (MemberStatus::Left, &mut self.left_count),
         ] {
-            *count += usize::from(after == Some(status));
-            *count -= usize::from(before == Some(status));
+            *count += usize::from(new_status == Some(status));
+            *count -= usize::from(old_status == Some(status));
         }
         self.version += 1;
         let members = vec![member];
@@ -573,59 +635,74 @@ impl MemberList {
             .push_back((MemberEvent { kind, members }, cause));
     }
 
-    /// Reaps members whose timeout has elapsed, and removes expired traces. Call this periodically. Returns `true` if more
-    /// members may be due, in which case call it again in the next event loop iteration.
+    /// Reaps members whose timeout has elapsed, and removes expired intents and tombstones. Call this periodically.
+    /// Returns `true` if more members may have expired, in which case call it again in the next event loop
+    /// iteration.
     pub fn reap(&mut self, now: Instant, config: &SerfConfig) -> bool {
-        let (failed, left) = (config.reconnect_timeout, config.tombstone_timeout);
-        let leaving = config.broadcast_timeout + LEAVE_PROPAGATE_DELAY;
-        let timeouts = config.reconnect_timeout_override.as_deref();
-        let is_over = |state: &MemberState, usual| {
+        let (failed_timeout, left_timeout) = (config.reconnect_timeout, config.tombstone_timeout);
+        let prune_delay = config.broadcast_timeout + LEAVE_PROPAGATE_DELAY;
+        let timeout_override = config.reconnect_timeout_override.as_deref();
+        let is_expired = |state: &MemberState, default_timeout| {
             let member = &state.member;
-            let timeout = timeouts.map_or(usual, |own| own.reconnect_timeout(member, usual));
-            state.absent_for(now) > timeout
+            let timeout = timeout_override.map_or(default_timeout, |overrides| {
+                overrides.reconnect_timeout(member, default_timeout)
+            });
+            state.time_since_departure(now) > timeout
         };
-        let mut due = Vec::new();
-        let is_away = |state: &MemberState| state.member.status != MemberStatus::Alive;
-        let others = self.members.iter_mut();
-        for (name, state) in others.filter(|(name, state)| is_away(state) && **name != self.local) {
-            let pruned = state.pruned().is_some_and(|since| since + leaving <= now);
-            let is_due = match state.member.status {
-                MemberStatus::Failed => is_over(state, failed),
-                MemberStatus::Left => pruned || is_over(state, left),
+        let mut expired_members = Vec::new();
+        let is_not_alive = |state: &MemberState| state.member.status != MemberStatus::Alive;
+        let entries = self.members.iter_mut();
+        for (name, state) in
+            entries.filter(|(name, state)| is_not_alive(state) && **name != self.local_name)
+        {
+            let is_pruned = state
+                .pruned_at()
+                .is_some_and(|pruned_at| pruned_at + prune_delay <= now);
+            let should_reap = match state.member.status {
+                MemberStatus::Failed => is_expired(state, failed_timeout),
+                MemberStatus::Left => is_pruned || is_expired(state, left_timeout),
                 MemberStatus::Leaving => {
-                    // The member is still alive long after its leave intent.
-                    if state.pruned().is_none() && state.absent_for(now) >= LEAVE_MAX {
+                    // The member is still alive long after the leave intent, so it evidently missed the intent and
+                    // is not leaving.
+                    if state.pruned_at().is_none()
+                        && state.time_since_departure(now) >= LEAVING_DURATION_MAX
+                    {
                         state.set_alive(now);
                         self.version += 1;
                     }
-                    pruned
+                    is_pruned
                 }
                 MemberStatus::Alive | MemberStatus::None => false,
             };
-            if is_due {
-                due.push((name.clone(), state.pruned().is_some()));
-                if due.len() == NEWS_PER_TURN {
+            if should_reap {
+                expired_members.push((name.clone(), state.pruned_at().is_some()));
+                if expired_members.len() == MEMBER_EVENTS_PER_ITERATION_MAX {
                     break;
                 }
             }
         }
-        let more = due.len() == NEWS_PER_TURN;
-        for (name, pruned) in due {
-            if pruned {
+        let has_more = expired_members.len() == MEMBER_EVENTS_PER_ITERATION_MAX;
+        for (name, is_pruned) in expired_members {
+            if is_pruned {
                 self.remove_pruned(now, &name);
             } else {
-                self.erase(&name, Cause::Itself);
+                self.remove_member(&name, EventCause::Observed);
             }
         }
-        self.traces.retain(|_, trace| {
-            let pruned = trace.last == Intent::Prune;
-            let lifetime = if pruned { left } else { INTENT_LIFETIME };
-            now.saturating_duration_since(trace.since) <= lifetime
+        self.buffered_intents.retain(|_, buffered| {
+            let is_pruned = buffered.kind == Intent::Prune;
+            let lifetime = if is_pruned {
+                left_timeout
+            } else {
+                INTENT_LIFETIME
+            };
+            now.saturating_duration_since(buffered.recorded_at) <= lifetime
         });
-        if self.traces.len() < self.traces.capacity() / 4 {
-            self.traces.shrink_to_fit();
+        // Release the memory that a burst of intents has left allocated.
+        if self.buffered_intents.len() < self.buffered_intents.capacity() / 4 {
+            self.buffered_intents.shrink_to_fit();
         }
-        more
+        has_more
     }
 
     /// Prunes a member: after a delay if it is leaving, and otherwise immediately.
@@ -636,23 +713,24 @@ impl MemberList {
         if state.member.status != MemberStatus::Leaving {
             self.remove_pruned(now, name);
         } else if let Some(departure) = &mut state.departure {
-            departure.pruned = Some(now);
+            departure.pruned_at = Some(now);
         }
     }
 
     /// Removes a pruned member, and leaves a tombstone so that other nodes cannot resurrect it.
     fn remove_pruned(&mut self, now: Instant, name: &str) {
-        let Some(state) = self.erase(name, Cause::Forced) else {
+        let Some(state) = self.remove_member(name, EventCause::Forced) else {
             return;
         };
-        if self.has_room() {
+        if self.has_intent_capacity() {
             let status = state.member.status;
             let is_alive = matches!(status, MemberStatus::Alive | MemberStatus::Leaving);
             let tombstone = BufferedIntent {
-                pruned_alive: is_alive.then_some(state.status_ltime),
+                pruned_alive_ltime: is_alive.then_some(state.status_ltime),
                 ..BufferedIntent::new(now, Intent::Prune, state.status_ltime)
             };
-            self.traces.insert(self.key(name), tombstone);
+            self.buffered_intents
+                .insert(self.name_hash(name), tombstone);
         }
     }
 }

@@ -1,7 +1,12 @@
 //! Applies membership changes and join and leave intents to the [`MemberList`], and acts on the resulting events.
 //!
-//! [`Members`] logs each event and keeps gossip's reconnect targets up to date: failed members, and nodes from the snapshot that have
-//! not rejoined ("missing" nodes).
+//! [`Members`] logs each member event, and tells the gossip layer which nodes to keep reconnecting to. These
+//! reconnect targets are the departed members and the *missing peers*: nodes that the snapshot lists from the
+//! previous run, but that have not rejoined.
+//!
+//! Terms: an *intent* is a broadcast that announces a node's join or leave. A departed member is *reaped* (removed
+//! from the list) after a timeout, or *pruned* earlier by `force-leave -prune`, which leaves a tombstone that keeps
+//! the node out.
 
 use std::borrow::Cow;
 use std::sync::Arc;
@@ -11,59 +16,60 @@ use log::{debug, info, warn};
 
 use super::context::{Action, Context, Timer};
 use super::diagnostics;
-use super::member_list::{Cause, IntentReaction, MemberList};
+use super::member_list::{EventCause, IntentReaction, MemberList};
 use super::message::{Intent, JoinMessage};
 use crate::model::{Member, MemberEvent, MemberEventKind, MemberStatus, NodeInfo, NodeName};
 
 /// Time between checks for members to reap.
 pub(super) const REAP_INTERVAL: Duration = Duration::from_secs(15);
 /// Delay between batches when many members are reaped, which lets other work run.
-const REAP_NEXT: Duration = Duration::from_millis(1);
+const REAP_BATCH_INTERVAL: Duration = Duration::from_millis(1);
 /// A pruned member that may still be alive is pinged after this delay, which is long enough for a graceful leave.
-const LEAVE_TAKES: Duration = Duration::from_secs(10);
-/// Fewest failed members that count as an outage. In a cluster of two, a single failure is already half.
-const OUTAGE_MIN: usize = 2;
+const PRUNE_VERIFY_DELAY: Duration = Duration::from_secs(10);
+/// Minimum number of failed members that counts as an outage. In a cluster of two, a single failure is already half.
+const OUTAGE_FAILURES_MIN: usize = 2;
 
 /// Nodes from the snapshot that have not rejoined after this time are logged.
-pub(super) const MISSING_AFTER: Duration = Duration::from_secs(10);
+pub(super) const MISSING_LOG_DELAY: Duration = Duration::from_secs(10);
 
 /// The member list, and the side effects of its changes.
 pub(super) struct Members {
     pub(super) list: MemberList,
-    /// Whether an outage of most members has been logged.
-    outage: bool,
+    /// Whether the start of an outage has been logged, but not its end.
+    in_outage: bool,
 }
 
 impl Members {
-    /// Wraps the member list of a node that has just started.
     pub(super) const fn new(list: MemberList) -> Self {
         Self {
             list,
-            outage: false,
+            in_outage: false,
         }
     }
 
-    /// Whether most members have failed.
-    pub(super) const fn outage(&self) -> bool {
-        self.outage
+    /// Whether an outage is in progress. An outage starts when half of the members have failed, and ends when fewer
+    /// than a third are still failed.
+    pub(super) const fn in_outage(&self) -> bool {
+        self.in_outage
     }
 
     /// Handles a node that joined or returned.
     pub(super) fn handle_alive(&mut self, cx: &mut Context, node: Arc<NodeInfo>) {
         let name = node.name.clone();
-        if node.socket_addr() == cx.gossip.advertise() && self.list.get(&name).is_none() {
+        if node.socket_addr() == cx.gossip.advertise_addr() && self.list.get(&name).is_none() {
             warn!(
                 "serf: {name} advertises the same address as this node ({}); give each node its own address or interface (-advertise=ADDRESS, -iface=NAME)",
                 node.socket_addr()
             );
         }
-        if !self.list.handle_alive(cx.now, alive(node)) {
+        if !self.list.handle_alive(cx.now, alive_member(node)) {
             debug!("serf: {name} was removed, but other nodes report it as alive; probing it");
-            cx.gossip.verify(cx.now, &name);
+            cx.gossip.verify_member(cx.now, &name);
         }
     }
 
-    /// Handles the first ack from a node.
+    /// Handles the first ack from a node, which shows that the node is really running. A pruned node that has
+    /// returned is readmitted.
     pub(super) fn handle_verified(&mut self, cx: &Context, name: &str) {
         if self.list.remove_tombstone(name) {
             self.readmit(cx, name);
@@ -73,54 +79,60 @@ impl Members {
     /// Readmits a pruned node if the gossip layer considers it alive.
     fn readmit(&mut self, cx: &Context, name: &str) {
         if self.list.get(name).is_none()
-            && let Some(node) = cx.gossip.living(name)
+            && let Some(node) = cx.gossip.live_member(name)
         {
-            self.list.handle_alive(cx.now, alive(node));
+            self.list.handle_alive(cx.now, alive_member(node));
         }
     }
 
     /// Removes members whose reconnect or tombstone timeout has expired.
     pub(super) fn reap(&mut self, cx: &mut Context) {
-        let more = self.list.reap(cx.now, &cx.config);
-        let wait = if more { REAP_NEXT } else { REAP_INTERVAL };
-        cx.timers.insert(cx.now + wait, Timer::Reap);
-        self.forget_missing(cx);
+        let has_more = self.list.reap(cx.now, &cx.config);
+        let delay = if has_more {
+            REAP_BATCH_INTERVAL
+        } else {
+            REAP_INTERVAL
+        };
+        cx.timers.insert(cx.now + delay, Timer::Reap);
+        self.reap_missing_peers(cx);
     }
 
     /// Returns the next member event, after logging it and updating the reconnect targets.
     pub(super) fn poll_event(&mut self, cx: &mut Context) -> Option<MemberEvent> {
         let (event, cause) = self.list.poll_event()?;
         for member in &event.members {
-            // The departure that reports an address change is not a failure to diagnose or to reconnect from.
-            if cause != Cause::Moved {
+            // Record the event for failure diagnosis. An address change is reported as a failure, but needs neither
+            // a diagnosis nor a reconnect.
+            if cause != EventCause::AddressChange {
                 diagnostics::record_member_event(cx, &self.list, event.kind, &member.name, cause);
             }
             self.log_event(cx, event.kind, member, cause);
-            if (event.kind, cause) != (MemberEventKind::Failed, Cause::Moved) {
+            if (event.kind, cause) != (MemberEventKind::Failed, EventCause::AddressChange) {
                 update_reconnect_targets(cx, event.kind, member);
             }
             if event.kind == MemberEventKind::Reap
-                && cause == Cause::Forced
+                && cause == EventCause::Forced
                 && !self.list.was_pruned_alive(&member.name)
             {
-                // The member may be alive and have missed the leave intent.
-                cx.gossip.verify(cx.now + LEAVE_TAKES, &member.name);
+                // The pruned member may be alive and have missed the intent. An ack to this ping would readmit it.
+                cx.gossip
+                    .verify_member(cx.now + PRUNE_VERIFY_DELAY, &member.name);
             }
         }
-        self.watch_for_outage();
+        self.update_outage_state();
         Some(event)
     }
 
-    fn log_event(&self, cx: &Context, kind: MemberEventKind, node: &NodeInfo, cause: Cause) {
+    fn log_event(&self, cx: &Context, kind: MemberEventKind, node: &NodeInfo, cause: EventCause) {
         let NodeInfo { name, addr, .. } = node;
         match kind {
-            MemberEventKind::Leave if cause == Cause::Forced => {
+            MemberEventKind::Leave if cause == EventCause::Forced => {
                 info!("serf: EventMemberLeave (forced): {name} {addr}");
             }
-            MemberEventKind::Reap if cause == Cause::Forced => {
+            MemberEventKind::Reap if cause == EventCause::Forced => {
                 info!("serf: EventMemberReap (forced): {name} {addr}");
             }
-            MemberEventKind::Failed if cause == Cause::Moved => {
+            MemberEventKind::Failed if cause == EventCause::AddressChange => {
                 info!("serf: EventMemberFailed: {name} {addr}");
             }
             MemberEventKind::Join => info!("serf: EventMemberJoin: {name} {addr}"),
@@ -137,26 +149,27 @@ impl Members {
         }
     }
 
-    /// Logs when half of the cluster has failed, and again when most of the cluster has recovered.
-    fn watch_for_outage(&mut self) {
-        let (failed, present) = (self.list.failed, self.list.present());
-        let is_outage = if self.outage {
-            2 * failed >= present
+    /// Logs the start and the end of an outage. The two thresholds differ (hysteresis), so that a flapping member
+    /// does not flood the log.
+    fn update_outage_state(&mut self) {
+        let (failed_count, active_count) = (self.list.failed_count, self.list.active_count());
+        let is_outage = if self.in_outage {
+            2 * failed_count >= active_count
         } else {
-            failed >= OUTAGE_MIN && failed >= present
+            failed_count >= OUTAGE_FAILURES_MIN && failed_count >= active_count
         };
-        if is_outage == self.outage {
+        if is_outage == self.in_outage {
             return;
         }
-        self.outage = is_outage;
+        self.in_outage = is_outage;
         if is_outage {
             warn!(
-                "serf: {failed} of {} members have failed: if they are still running, check this node's network",
-                failed + present
+                "serf: {failed_count} of {} members have failed: if they are still running, check this node's network",
+                failed_count + active_count
             );
         } else {
             info!(
-                "serf: Most failed members have recovered or been removed; {failed} are still failed"
+                "serf: Most failed members have recovered or been removed; {failed_count} are still failed"
             );
         }
     }
@@ -165,18 +178,18 @@ impl Members {
     pub(super) fn handle_intent(
         &mut self,
         cx: &mut Context,
-        node: &str,
+        node_name: &str,
         ltime: u64,
         intent: Intent,
     ) -> bool {
-        match self.list.handle_intent(cx.now, node, ltime, intent) {
+        match self.list.handle_intent(cx.now, node_name, ltime, intent) {
             IntentReaction::Ignore => return false,
-            IntentReaction::PassOn if matches!(intent, Intent::Join | Intent::Stay) => {
-                self.readmit(cx, node);
-                diagnostics::record_join_intent(cx, &self.list, node);
+            IntentReaction::Rebroadcast if matches!(intent, Intent::Join | Intent::Stay) => {
+                self.readmit(cx, node_name);
+                diagnostics::record_join_intent(cx, &self.list, node_name);
             }
-            IntentReaction::PassOn => self.remove_missing(cx, node),
-            IntentReaction::Removed => warn!(
+            IntentReaction::Rebroadcast => self.remove_missing_peer(cx, node_name),
+            IntentReaction::LocalPruned => warn!(
                 "serf: This node was removed from the cluster (force-leave -prune) but is still running; stop it or join again"
             ),
             IntentReaction::Refute => {
@@ -188,107 +201,113 @@ impl Members {
         true
     }
 
-    /// Handles a node that a peer's state lists as left.
-    pub(super) fn handle_left(&mut self, cx: &mut Context, node: &str, ltime: u64) {
-        let status = self.list.get(node).map(|member| member.status);
+    /// Handles a node that a peer's push/pull state lists as left. `ltime` is the Lamport time of that status at the
+    /// peer.
+    pub(super) fn merge_left_status(&mut self, cx: &mut Context, node_name: &str, ltime: u64) {
+        let status = self.list.get(node_name).map(|member| member.status);
         let ltime = match status {
-            // The node has rejoined, which gossip will tell the peer too. The claim is not rebroadcast, so the live node could
-            // not refute it.
-            Some(MemberStatus::Alive) if node != cx.config.name => return,
+            // The node has rejoined, which the peer will learn through gossip. Ignore the peer's claim: claims from
+            // a push/pull are not rebroadcast, so the live node would never get the chance to refute it.
+            Some(MemberStatus::Alive) if node_name != cx.config.name => return,
             // The status already matches. Incrementing the time would make it grow with every push/pull.
             Some(MemberStatus::Left | MemberStatus::Leaving) => ltime,
-            // Later than the current status, so that it takes effect.
+            // Use a time later than that of the current status, so that the leave takes effect.
             _ => ltime.saturating_add(1),
         };
-        self.handle_intent(cx, node, ltime, Intent::Leave);
+        self.handle_intent(cx, node_name, ltime, Intent::Leave);
     }
 
-    /// Broadcasts a join intent. `joins` distinguishes an actual join from a refutation of a leave.
-    pub(super) fn broadcast_join_intent(&mut self, cx: &mut Context, joins: bool) {
+    /// Applies and broadcasts a join intent for the local node. `is_new_join` is false if the intent only refutes a
+    /// leave intent about this node.
+    pub(super) fn broadcast_join_intent(&mut self, cx: &mut Context, is_new_join: bool) {
         let name = self.list.local_name().clone();
         let join = JoinMessage {
-            joins,
+            is_new_join,
             ltime: self.list.clock.time(),
             node: Cow::Borrowed(&name),
         };
         self.handle_intent(cx, &name, join.ltime, join.intent());
         let mut message = Vec::new();
         join.encode(&mut message);
-        cx.act(Action::Announce(message));
+        cx.queue_action(Action::BroadcastJoin(message));
     }
 
     /// Nodes from the snapshot that have not rejoined.
-    pub(super) fn missing<'a>(&'a self, cx: &'a Context) -> impl Iterator<Item = &'a NodeName> {
-        self.list.missing(cx.gossip.gone())
+    pub(super) fn missing_peers<'a>(
+        &'a self,
+        cx: &'a Context,
+    ) -> impl Iterator<Item = &'a NodeName> {
+        self.list.filter_non_members(cx.gossip.reconnect_targets())
     }
 
     /// Stops reconnecting to a missing node that has left or was removed, and drops it from the snapshot.
-    fn remove_missing(&self, cx: &mut Context, node: &str) {
-        if self.list.get(node).is_none() && cx.gossip.sought_at(node).is_some() {
-            info!("serf: {node} was removed before it rejoined");
-            let name: NodeName = node.into();
-            cx.gossip.forget_gone(&name);
-            cx.act(Action::ForgetNode(name));
+    fn remove_missing_peer(&self, cx: &mut Context, node_name: &str) {
+        if self.list.get(node_name).is_none() && cx.gossip.reconnect_addr(node_name).is_some() {
+            info!("serf: {node_name} was removed before it rejoined");
+            let name: NodeName = node_name.into();
+            cx.gossip.stop_reconnecting(&name);
+            cx.queue_action(Action::RemoveFromSnapshot(name));
         }
     }
 
-    /// Logs which of the `count` nodes from the snapshot have not rejoined.
-    pub(super) fn log_missing(&self, cx: &Context, count: usize) {
-        let missing = self.missing(cx).count();
-        if missing > 0 {
+    /// Logs which of the `snapshot_peer_count` nodes from the snapshot have not rejoined.
+    pub(super) fn log_missing_peers(&self, cx: &Context, snapshot_peer_count: usize) {
+        let missing_count = self.missing_peers(cx).count();
+        if missing_count > 0 {
             warn!(
-                "serf: {missing} of {count} previously known nodes have not rejoined: {}; trying to reconnect",
-                some_names(self.missing(cx).map(|name| &**name))
+                "serf: {missing_count} of {snapshot_peer_count} previously known nodes have not rejoined: {}; trying to reconnect",
+                format_name_list(self.missing_peers(cx).map(|name| &**name))
             );
         }
     }
 
     /// Drops the nodes from the snapshot that have not rejoined within `reconnect_timeout`.
-    fn forget_missing(&self, cx: &mut Context) {
-        if cx.started + cx.config.reconnect_timeout <= cx.now {
-            let missing: Vec<_> = self.missing(cx).cloned().collect();
+    fn reap_missing_peers(&self, cx: &mut Context) {
+        if cx.started_at + cx.config.reconnect_timeout <= cx.now {
+            let missing: Vec<_> = self.missing_peers(cx).cloned().collect();
             for name in missing {
-                cx.gossip.forget_gone(&name);
-                cx.act(Action::ForgetNode(name));
+                cx.gossip.stop_reconnecting(&name);
+                cx.queue_action(Action::RemoveFromSnapshot(name));
             }
         }
     }
 }
 
 /// Converts a gossip node to an alive member.
-pub(super) const fn alive(node: Arc<NodeInfo>) -> Member {
+pub(super) const fn alive_member(node: Arc<NodeInfo>) -> Member {
     Member::new(node, MemberStatus::Alive)
 }
 
-/// Updates gossip's reconnect targets for a member event.
+/// Makes the gossip layer start reconnecting to a member that has departed, and stop when it rejoins or is reaped.
 fn update_reconnect_targets(cx: &mut Context, kind: MemberEventKind, member: &Member) {
     let now = cx.now;
     let name = member.name.clone();
     let addr = member.socket_addr();
     match kind {
-        MemberEventKind::Join => cx.gossip.note_returned(now, &name, addr),
+        MemberEventKind::Join => cx.gossip.record_member_alive(now, &name, addr),
         MemberEventKind::Leave | MemberEventKind::Failed => {
-            let left = kind == MemberEventKind::Leave;
-            cx.gossip.note_gone(now, name, addr, left, None);
+            let has_left = kind == MemberEventKind::Leave;
+            cx.gossip
+                .start_reconnecting(now, name, addr, has_left, None);
         }
-        MemberEventKind::Reap => cx.gossip.forget_gone(&name),
+        MemberEventKind::Reap => cx.gossip.stop_reconnecting(&name),
         MemberEventKind::Update => {}
     }
 }
 
 /// Maximum number of names in a log line.
-const NAMES_MAX: usize = 8;
+const LOGGED_NAMES_MAX: usize = 8;
 
-/// Lists a few names, with the number of those omitted.
-pub(super) fn some_names<'a>(names: impl Iterator<Item = &'a str>) -> String {
+/// Formats the first few names for a log line, followed by the number of omitted names.
+pub(super) fn format_name_list<'a>(names: impl Iterator<Item = &'a str>) -> String {
     let mut names: Vec<_> = names.collect();
-    let more = names.len().saturating_sub(NAMES_MAX);
-    names.truncate(NAMES_MAX);
-    let shown = names.join(", ");
-    if more == 0 {
-        shown
+    let omitted_count = names.len().saturating_sub(LOGGED_NAMES_MAX);
+    names.truncate(LOGGED_NAMES_MAX);
+    let list = names.join(", ");
+    if omitted_count == 0 {
+        list
     } else {
-        format!("{shown} and {more} more")
+        format!("{list} and {omitted_count} more")
     }
 }
 
@@ -299,10 +318,14 @@ mod tests {
     #[test]
     fn long_name_list_is_abbreviated() {
         let names: Vec<String> = (0..10).map(|number| format!("n{number}")).collect();
-        let shown = |count: usize| some_names(names.iter().take(count).map(String::as_str));
-        assert_eq!(shown(0), "");
-        assert_eq!(shown(2), "n0, n1");
-        assert_eq!(shown(8), "n0, n1, n2, n3, n4, n5, n6, n7");
-        assert_eq!(shown(10), "n0, n1, n2, n3, n4, n5, n6, n7 and 2 more");
+        let format_first =
+            |count: usize| format_name_list(names.iter().take(count).map(String::as_str));
+        assert_eq!(format_first(0), "");
+        assert_eq!(format_first(2), "n0, n1");
+        assert_eq!(format_first(8), "n0, n1, n2, n3, n4, n5, n6, n7");
+        assert_eq!(
+            format_first(10),
+            "n0, n1, n2, n3, n4, n5, n6, n7 and 2 more"
+        );
     }
 }

@@ -1,14 +1,16 @@
-//! Serf's messages, which gossip transports as user messages: a type byte, followed by a MsgPack map in the old format.
+//! Wire format of Serf's messages, which the gossip layer transports as opaque user messages.
 //!
-//! Encoding matches Serf: fields in alphabetical order, text and bytes both as raw. Decoding is liberal:
-//! fields in any order, unknown ones skipped, missing ones and nil as zero.
+//! A message is a type byte followed by a map in the legacy MessagePack format, which has a single "raw" type for
+//! strings and bytes. Encoding matches Serf, including the alphabetical order of fields. Decoding is liberal: fields
+//! may be in any order, unknown fields are skipped, and missing or nil fields are zero. serfling adds its own
+//! *extension records* under the map key `X`, which Serf agents skip as an unknown field.
 //!
 //! Source: hashicorp/serf, `serf/messages.go`, `serf/internal_query.go` and `serf/serf.go` (`encodeTags`).
 
 mod internal;
 mod outcome;
+mod push_pull_state;
 pub(super) mod records;
-mod sync;
 #[cfg(test)]
 mod tests;
 
@@ -24,13 +26,13 @@ use crate::gossip::codec::extension::Extensions;
 use crate::gossip::codec::message::NAME_BYTES_MAX;
 use crate::model::{QueryId, UserEvent};
 use crate::util::lossless;
-use crate::util::msgpack::frame::{Scanner, item_head, split_text};
+use crate::util::msgpack::frame::{Scanner, parse_item_header, split_text};
 use crate::util::msgpack::value::{Bytes, Payload, Text, or_zero};
 use crate::util::msgpack::{self, RawWriter};
 
 pub use internal::{ConflictResponse, NodeKeyRequest, NodeKeyResponse};
-pub use outcome::Reporting;
-pub use sync::{PushPullMessage, StateItem, StateReader, Times};
+pub use outcome::OutcomeReporting;
+pub use push_pull_state::{LamportTimes, PushPullMessage, StateItem, StateReader};
 
 /// Maximum number of filters in a query: one for node names, plus one per tag of a node with the most tags possible.
 pub const FILTERS_MAX: usize = 128;
@@ -38,26 +40,29 @@ pub const FILTERS_MAX: usize = 128;
 /// A top-level message between nodes. The other message types are query payloads or part of a push/pull.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Message<'a> {
-    /// An intent to leave, or a force-leave.
+    /// Announces that a node is leaving gracefully, or that an operator has forced it to leave.
     Leave(LeaveMessage<'a>),
-    /// An intent to join, which also refutes a leave.
+    /// Announces that a node has joined. A node also sends this to refute a false leave message about itself.
     Join(JoinMessage<'a>),
-    /// A user event.
+    /// An application-defined event that is broadcast to all nodes.
     UserEvent(UserEventMessage<'a>),
-    /// A query.
+    /// A request that is broadcast to all nodes, to which the matching nodes reply directly.
     Query(QueryMessage<'a>),
-    /// A query response or ack.
+    /// A node's reply to a query: a response, an ack or an outcome.
     QueryResponse(QueryResponseMessage<'a>),
-    /// A message to forward to another node.
+    /// A query reply that the receiver forwards to the querying node, for redundancy.
     Relay(RelayMessage<'a>),
 }
 
 impl<'a> Message<'a> {
-    /// Decodes a message, including its type byte, and validates all nested data, because Serf agents would read past the end of
-    /// truncated data.
+    /// Decodes a message, including its type byte.
+    ///
+    /// Nested data, such as filters and relayed messages, is validated too. A valid message is passed on, and Serf
+    /// agents would read past the end of truncated data.
     ///
     /// # Errors
-    /// [`DecodeError`].
+    ///
+    /// Returns [`DecodeError`] if the type is unknown, or if the message or any nested data is malformed.
     pub fn decode(bytes: &'a [u8]) -> Result<Self, DecodeError> {
         Ok(match *bytes.first().ok_or(DecodeError::Empty)? {
             LeaveMessage::TYPE => Self::Leave(LeaveMessage::decode(bytes)?),
@@ -65,19 +70,20 @@ impl<'a> Message<'a> {
             UserEventMessage::TYPE => Self::UserEvent(UserEventMessage::decode(bytes)?),
             QueryMessage::TYPE => {
                 let query = QueryMessage::decode(bytes)?;
-                query.check()?;
+                query.validate()?;
                 Self::Query(query)
             }
             QueryResponseMessage::TYPE => Self::QueryResponse(QueryResponseMessage::decode(bytes)?),
             RelayMessage::TYPE => {
                 let relay = RelayMessage::decode(bytes)?;
+                // Reject nested relays, which also bounds the recursion below.
                 if relay.message.first() == Some(&RelayMessage::TYPE) {
-                    return Err(DecodeError::Type(RelayMessage::TYPE));
+                    return Err(DecodeError::UnexpectedType(RelayMessage::TYPE));
                 }
                 Self::decode(relay.message)?;
                 Self::Relay(relay)
             }
-            kind => return Err(DecodeError::Type(kind)),
+            kind => return Err(DecodeError::UnexpectedType(kind)),
         })
     }
 }
@@ -87,7 +93,7 @@ pub const FLAG_ACK: u32 = 1;
 /// Flag of a query that must not be rebroadcast.
 pub const FLAG_NO_BROADCAST: u32 = 2;
 
-/// Why a message can't be decoded.
+/// An error from decoding a message.
 #[derive(Debug, thiserror::Error)]
 pub enum DecodeError {
     /// The message is empty.
@@ -95,26 +101,26 @@ pub enum DecodeError {
     Empty,
     /// The type is not expected here.
     #[error("unexpected message type {0}")]
-    Type(u8),
-    /// The body is not MsgPack, or has fields of the wrong type.
+    UnexpectedType(u8),
+    /// The body is not MessagePack, or has fields of the wrong type.
     #[error("malformed message: {0}")]
     Malformed(#[from] rmp_serde::decode::Error),
     /// A node filter is not a list of names.
     #[error("malformed list of names")]
-    Names,
+    MalformedNodeFilter,
     /// The header of a relayed message is invalid or incomplete.
     #[error("malformed relay header")]
-    RelayHeader,
+    MalformedRelayHeader,
     /// The state in a push/pull is invalid or incomplete.
     #[error("malformed remote state")]
-    State,
+    MalformedState,
 }
 
-/// The body, if the type byte is the expected one.
-fn body(bytes: &[u8], expected: u8) -> Result<&[u8], DecodeError> {
-    let (&kind, body) = bytes.split_first().ok_or(DecodeError::Empty)?;
-    if kind != expected {
-        return Err(DecodeError::Type(kind));
+/// Checks the type byte and returns the body that follows it.
+fn message_body(bytes: &[u8], expected_type: u8) -> Result<&[u8], DecodeError> {
+    let (&message_type, body) = bytes.split_first().ok_or(DecodeError::Empty)?;
+    if message_type != expected_type {
+        return Err(DecodeError::UnexpectedType(message_type));
     }
     Ok(body)
 }
@@ -132,11 +138,13 @@ macro_rules! messages {
                 msgpack::write_raw(out, self);
             }
 
-            /// Decodes the message, type byte included.
+            /// Decodes the message, including its type byte.
             ///
-            /// # Errors [`DecodeError`].
+            /// # Errors
+            ///
+            /// Returns [`DecodeError`] if the type byte does not match or the body is malformed.
             pub fn decode(bytes: &'a [u8]) -> Result<Self, DecodeError> {
-                Ok(msgpack::decode(body(bytes, Self::TYPE)?)?)
+                Ok(msgpack::decode(message_body(bytes, Self::TYPE)?)?)
             }
         }
     )*};
@@ -150,14 +158,19 @@ messages! {
     QueryResponseMessage<'a>: 5;
 }
 
-fn text<'de: 'a, 'a, D: Deserializer<'de>>(deserializer: D) -> Result<Cow<'a, str>, D::Error> {
+/// Decodes a MessagePack string that may not be valid UTF-8, borrowing it if possible.
+fn deserialize_text<'de: 'a, 'a, D: Deserializer<'de>>(
+    deserializer: D,
+) -> Result<Cow<'a, str>, D::Error> {
     Text::deserialize(deserializer).map(|text| text.0)
 }
 
 /// Decodes a node name and enforces its length limit.
-fn node_name<'de: 'a, 'a, D: Deserializer<'de>>(deserializer: D) -> Result<Cow<'a, str>, D::Error> {
-    let name = text(deserializer)?;
-    let length = lossless::bytes_len(&name);
+fn deserialize_node_name<'de: 'a, 'a, D: Deserializer<'de>>(
+    deserializer: D,
+) -> Result<Cow<'a, str>, D::Error> {
+    let name = deserialize_text(deserializer)?;
+    let length = lossless::decoded_len(&name);
     if length > NAME_BYTES_MAX {
         let error =
             format_args!("a node name of {length} bytes exceeds the limit of {NAME_BYTES_MAX}");
@@ -175,8 +188,8 @@ mod payload {
     pub(super) use super::or_zero as deserialize;
     use super::{Bytes, Serialize as _, Serializer};
 
-    pub(super) fn serialize<S: Serializer>(bytes: &[u8], to: S) -> Result<S::Ok, S::Error> {
-        Bytes(bytes).serialize(to)
+    pub(super) fn serialize<S: Serializer>(bytes: &[u8], serializer: S) -> Result<S::Ok, S::Error> {
+        Bytes(bytes).serialize(serializer)
     }
 }
 
@@ -185,15 +198,20 @@ mod ip {
     use super::{Deserializer, IpAddr, Serializer, or_zero};
     use serde::de::Error as _;
 
-    pub(super) fn serialize<S: Serializer>(addr: &IpAddr, to: S) -> Result<S::Ok, S::Error> {
+    pub(super) fn serialize<S: Serializer>(
+        addr: &IpAddr,
+        serializer: S,
+    ) -> Result<S::Ok, S::Error> {
         match addr {
-            IpAddr::V4(addr) => to.serialize_bytes(&addr.octets()),
-            IpAddr::V6(addr) => to.serialize_bytes(&addr.octets()),
+            IpAddr::V4(addr) => serializer.serialize_bytes(&addr.octets()),
+            IpAddr::V6(addr) => serializer.serialize_bytes(&addr.octets()),
         }
     }
 
-    pub(super) fn deserialize<'de, D: Deserializer<'de>>(from: D) -> Result<IpAddr, D::Error> {
-        let bytes: &[u8] = or_zero(from)?;
+    pub(super) fn deserialize<'de, D: Deserializer<'de>>(
+        deserializer: D,
+    ) -> Result<IpAddr, D::Error> {
+        let bytes: &[u8] = or_zero(deserializer)?;
         if let Ok(octets) = <[u8; 4]>::try_from(bytes) {
             Ok(octets.into())
         } else if let Ok(octets) = <[u8; 16]>::try_from(bytes) {
@@ -206,15 +224,15 @@ mod ip {
     }
 }
 
-/// An intent to join, which also refutes a leave.
+/// Announces that a node has joined. A node also sends this to refute a false leave message about itself.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct JoinMessage<'a> {
-    /// Time of the member Lamport clock.
+    /// Lamport time on the member clock, which orders the intents about a node.
     #[serde(rename = "LTime", deserialize_with = "or_zero")]
     pub ltime: u64,
-    /// Name of the node.
-    #[serde(rename = "Node", borrow, deserialize_with = "node_name")]
+    /// Name of the node that the intent is about.
+    #[serde(rename = "Node", borrow, deserialize_with = "deserialize_node_name")]
     pub node: Cow<'a, str>,
     /// Whether the node is joining now, rather than refuting a leave. An extension record, which Serf agents never send.
     #[serde(
@@ -222,29 +240,31 @@ pub struct JoinMessage<'a> {
         with = "joining",
         skip_serializing_if = "std::ops::Not::not"
     )]
-    pub joins: bool,
+    pub is_new_join: bool,
 }
 
-/// The extension records of a [`JoinMessage`].
+/// Serde adapter that encodes `JoinMessage::is_new_join` as an extension record with an empty value.
 mod joining {
     use serde::{Deserialize, Deserializer, Serializer};
 
     use crate::gossip::codec::extension::{Extensions, RecordType};
 
-    pub(super) fn serialize<S: Serializer>(_: &bool, to: S) -> Result<S::Ok, S::Error> {
-        to.serialize_bytes(&[RecordType::Joining.into(), 0])
+    pub(super) fn serialize<S: Serializer>(_: &bool, serializer: S) -> Result<S::Ok, S::Error> {
+        serializer.serialize_bytes(&[RecordType::Joining.into(), 0])
     }
 
-    pub(super) fn deserialize<'de, D: Deserializer<'de>>(from: D) -> Result<bool, D::Error> {
-        let extensions = Extensions::deserialize(from)?;
+    pub(super) fn deserialize<'de, D: Deserializer<'de>>(
+        deserializer: D,
+    ) -> Result<bool, D::Error> {
+        let extensions = Extensions::deserialize(deserializer)?;
         Ok(extensions.get(RecordType::Joining).is_some())
     }
 }
 
 impl JoinMessage<'_> {
-    /// The intent.
+    /// The membership change that this message requests.
     pub const fn intent(&self) -> Intent {
-        if self.joins {
+        if self.is_new_join {
             Intent::Join
         } else {
             Intent::Stay
@@ -252,36 +272,37 @@ impl JoinMessage<'_> {
     }
 }
 
-/// The requested membership change in a join or leave message.
+/// The membership change that a join or leave message announces.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Intent {
-    /// Join the cluster.
+    /// Join the cluster. Only serfling nodes mark a join explicitly.
     Join,
     /// Remain a member: either a join or a refutation of a leave. Serf agents do not distinguish the two.
     Stay,
     /// Leave the cluster.
     Leave,
-    /// Leave and be removed from the member list. For a non-member, this marks a tombstone.
+    /// Leave and be removed from the member list, as requested by `force-leave -prune`. Also marks the tombstone of
+    /// a removed member.
     Prune,
 }
 
-/// An intent to leave, or a force-leave.
+/// Announces that a node is leaving gracefully, or that an operator has forced it to leave.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct LeaveMessage<'a> {
-    /// Time of the member Lamport clock.
+    /// Lamport time on the member clock, which orders the intents about a node.
     #[serde(rename = "LTime", deserialize_with = "or_zero")]
     pub ltime: u64,
-    /// Name of the node.
-    #[serde(rename = "Node", borrow, deserialize_with = "node_name")]
+    /// Name of the node that the intent is about.
+    #[serde(rename = "Node", borrow, deserialize_with = "deserialize_node_name")]
     pub node: Cow<'a, str>,
-    /// Whether to remove the member as well.
+    /// Whether to also remove the member from the member list, instead of keeping it as left.
     #[serde(rename = "Prune", deserialize_with = "or_zero")]
     pub prune: bool,
 }
 
 impl LeaveMessage<'_> {
-    /// The intent.
+    /// The membership change that this message requests.
     pub const fn intent(&self) -> Intent {
         if self.prune {
             Intent::Prune
@@ -291,23 +312,23 @@ impl LeaveMessage<'_> {
     }
 }
 
-/// A user event.
+/// An application-defined event that is broadcast to all nodes.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Deserialize)]
 #[serde(default)]
 pub struct UserEventMessage<'a> {
-    /// Whether newer events with this name may replace it.
+    /// Whether a newer event with the same name may replace this event.
     #[serde(rename = "CC", deserialize_with = "or_zero")]
     pub coalesce: bool,
     /// Lamport time of the event.
     #[serde(rename = "LTime", deserialize_with = "or_zero")]
     pub ltime: u64,
-    /// Name of the event.
-    #[serde(rename = "Name", borrow, deserialize_with = "text")]
+    /// The name that handlers and event streams filter on.
+    #[serde(rename = "Name", borrow, deserialize_with = "deserialize_text")]
     pub name: Cow<'a, str>,
-    /// Payload of the event.
+    /// Opaque application data.
     #[serde(rename = "Payload", borrow, deserialize_with = "payload::deserialize")]
     pub payload: &'a [u8],
-    /// Extension records, among them the event's ID.
+    /// serfling's extension records, which include the event's ID. Absent in events from Serf agents.
     #[serde(rename = "X", borrow)]
     pub extensions: Extensions<'a>,
 }
@@ -317,8 +338,8 @@ impl<'a> UserEventMessage<'a> {
     pub const TYPE: u8 = 3;
 
     /// Length of name and payload in bytes.
-    pub(super) fn length(&self) -> usize {
-        lossless::bytes_len(&self.name) + self.payload.len()
+    pub(super) fn content_len(&self) -> usize {
+        lossless::decoded_len(&self.name) + self.payload.len()
     }
 
     /// Appends the message, including its type byte. Hand-written for speed, because a node may send thousands of events per
@@ -327,28 +348,32 @@ impl<'a> UserEventMessage<'a> {
         out.push(Self::TYPE);
         let mut writer = RawWriter(out);
         writer
-            .map(4 + self.extensions.map_entries())
-            .word("CC")
+            .map(4 + self.extensions.map_entry_count())
+            .static_str("CC")
             .bool(self.coalesce);
-        writer.word("LTime").uint(self.ltime);
-        writer.word("Name").text(&self.name);
-        writer.word("Payload").bytes_or_nil(self.payload);
+        writer.static_str("LTime").uint(self.ltime);
+        writer.static_str("Name").text(&self.name);
+        writer.static_str("Payload").bytes_or_nil(self.payload);
         self.extensions.write(&mut writer);
     }
 
-    /// Adds extension records to an event that [`encode`](Self::encode) has written without any into an empty buffer.
+    /// Appends extension records to an encoded event. `encoded` must contain only the output of
+    /// [`encode`](Self::encode) for an event without extensions.
     pub(super) fn append_extensions(encoded: &mut Vec<u8>, extensions: Extensions<'_>) {
         if let Some(map_header) = encoded.get_mut(1) {
-            *map_header += extensions.map_entries() as u8;
+            // The byte after the type is a fixmap header, whose low bits hold the number of entries.
+            *map_header += extensions.map_entry_count() as u8;
         }
         extensions.write(&mut RawWriter(encoded));
     }
 
-    /// Decodes the message, type byte included.
+    /// Decodes the message, including its type byte.
     ///
-    /// # Errors [`DecodeError`].
+    /// # Errors
+    ///
+    /// Returns [`DecodeError`] if the type byte does not match or the body is malformed.
     pub fn decode(bytes: &'a [u8]) -> Result<Self, DecodeError> {
-        Ok(msgpack::decode(body(bytes, Self::TYPE)?)?)
+        Ok(msgpack::decode(message_body(bytes, Self::TYPE)?)?)
     }
 }
 
@@ -363,16 +388,16 @@ impl From<&UserEventMessage<'_>> for UserEvent {
     }
 }
 
-/// A query.
+/// A request that is broadcast to all nodes, to which the matching nodes reply directly.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct QueryMessage<'a> {
-    /// The address for responses.
+    /// The IP address to which replies are sent.
     #[serde(rename = "Addr", with = "ip")]
     pub addr: IpAddr,
     /// Encoded [`Filter`]s.
     #[serde(rename = "Filters", borrow, default, with = "filters")]
     pub filters: Vec<&'a [u8]>,
-    /// [`FLAG_ACK`] and [`FLAG_NO_BROADCAST`].
+    /// A combination of [`FLAG_ACK`] and [`FLAG_NO_BROADCAST`].
     #[serde(rename = "Flags", default, deserialize_with = "or_zero")]
     pub flags: u32,
     /// Distinguishes queries with the same Lamport time.
@@ -381,23 +406,33 @@ pub struct QueryMessage<'a> {
     /// Lamport time of the query.
     #[serde(rename = "LTime", default, deserialize_with = "or_zero")]
     pub ltime: u64,
-    /// Name of the query.
-    #[serde(rename = "Name", borrow, default, deserialize_with = "text")]
+    /// The name that handlers filter on. Internal queries start with `_serf_`.
+    #[serde(
+        rename = "Name",
+        borrow,
+        default,
+        deserialize_with = "deserialize_text"
+    )]
     pub name: Cow<'a, str>,
-    /// Payload of the query.
+    /// Opaque data for the handlers.
     #[serde(rename = "Payload", borrow, default, with = "payload")]
     pub payload: &'a [u8],
-    /// The port for responses.
+    /// The port to which replies are sent.
     #[serde(rename = "Port", default, deserialize_with = "or_zero")]
     pub port: u16,
     /// Number of other nodes that relay each response.
     #[serde(rename = "RelayFactor", default, deserialize_with = "or_zero")]
     pub relay_factor: u8,
     /// Name of the querying node.
-    #[serde(rename = "SourceNode", borrow, default, deserialize_with = "node_name")]
+    #[serde(
+        rename = "SourceNode",
+        borrow,
+        default,
+        deserialize_with = "deserialize_node_name"
+    )]
     pub source_node: Cow<'a, str>,
-    /// Timeout in nanoseconds.
-    #[serde(rename = "Timeout", default, deserialize_with = "nanoseconds")]
+    /// How long the querying node waits for replies, in nanoseconds.
+    #[serde(rename = "Timeout", default, deserialize_with = "deserialize_duration")]
     pub timeout: u64,
     /// Present if the sender is a serfling agent. See [`reporting`](Self::reporting).
     #[serde(rename = "X", borrow, default, skip_serializing_if = "is_absent")]
@@ -410,9 +445,9 @@ mod filters {
 
     use super::{Bytes, Deserializer, FILTERS_MAX, Payload, Serializer, fmt};
 
-    struct Filters;
+    struct FiltersVisitor;
 
-    impl<'de> Visitor<'de> for Filters {
+    impl<'de> Visitor<'de> for FiltersVisitor {
         type Value = Vec<&'de [u8]>;
 
         fn expecting(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
@@ -436,28 +471,31 @@ mod filters {
     }
 
     pub(super) fn deserialize<'de, D: Deserializer<'de>>(
-        from: D,
+        deserializer: D,
     ) -> Result<Vec<&'de [u8]>, D::Error> {
-        from.deserialize_any(Filters)
+        deserializer.deserialize_any(FiltersVisitor)
     }
 
-    pub(super) fn serialize<S: Serializer>(filters: &[&[u8]], to: S) -> Result<S::Ok, S::Error> {
+    pub(super) fn serialize<S: Serializer>(
+        filters: &[&[u8]],
+        serializer: S,
+    ) -> Result<S::Ok, S::Error> {
         if filters.is_empty() {
-            return to.serialize_unit();
+            return serializer.serialize_unit();
         }
-        to.collect_seq(filters.iter().map(|filter| Payload::from(*filter)))
+        serializer.collect_seq(filters.iter().map(|filter| Payload::from(*filter)))
     }
 }
 
 /// Decodes a Go duration, which is a signed number of nanoseconds. Negative values become 0.
-fn nanoseconds<'de, D: Deserializer<'de>>(deserializer: D) -> Result<u64, D::Error> {
-    let signed: i64 = or_zero(deserializer)?;
-    Ok(u64::try_from(signed).unwrap_or(0))
+fn deserialize_duration<'de, D: Deserializer<'de>>(deserializer: D) -> Result<u64, D::Error> {
+    let nanos: i64 = or_zero(deserializer)?;
+    Ok(u64::try_from(nanos).unwrap_or(0))
 }
 
 impl QueryMessage<'_> {
-    /// The query's identifier.
-    pub const fn query(&self) -> QueryId {
+    /// The cluster-wide identifier of the query, which combines its Lamport time and ID.
+    pub const fn query_id(&self) -> QueryId {
         QueryId {
             ltime: self.ltime,
             id: self.id,
@@ -465,7 +503,7 @@ impl QueryMessage<'_> {
     }
 
     /// Checks the filters, and the payload of a query that must contain a key.
-    fn check(&self) -> Result<(), DecodeError> {
+    fn validate(&self) -> Result<(), DecodeError> {
         for filter in &self.filters {
             Filter::decode(filter)?;
         }
@@ -476,7 +514,7 @@ impl QueryMessage<'_> {
     }
 }
 
-/// A query response or ack.
+/// A node's reply to a query: a response, an ack or an outcome.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct QueryResponseMessage<'a> {
@@ -484,7 +522,7 @@ pub struct QueryResponseMessage<'a> {
     #[serde(rename = "Flags", deserialize_with = "or_zero")]
     pub flags: u32,
     /// Name of the responding node.
-    #[serde(rename = "From", borrow, deserialize_with = "node_name")]
+    #[serde(rename = "From", borrow, deserialize_with = "deserialize_node_name")]
     pub from: Cow<'a, str>,
     /// ID of the query.
     #[serde(rename = "ID", deserialize_with = "or_zero")]
@@ -513,8 +551,8 @@ impl<'a> QueryResponseMessage<'a> {
         }
     }
 
-    /// The query that this message answers.
-    pub const fn query(&self) -> QueryId {
+    /// The ID of the query that this message replies to.
+    pub const fn query_id(&self) -> QueryId {
         QueryId {
             ltime: self.ltime,
             id: self.id,
@@ -522,7 +560,7 @@ impl<'a> QueryResponseMessage<'a> {
     }
 
     /// Length of the encoded message in bytes.
-    pub fn encoded_bytes(&self) -> usize {
+    pub fn encoded_len(&self) -> usize {
         // The payload may contain an encryption key.
         let mut encoded = Zeroizing::new(Vec::new());
         self.encode(&mut encoded);
@@ -544,37 +582,43 @@ pub enum Filter<'a> {
 #[serde(default)]
 pub struct TagFilter<'a> {
     /// A regular expression, not anchored.
-    #[serde(rename = "Expr", borrow, deserialize_with = "text")]
+    #[serde(rename = "Expr", borrow, deserialize_with = "deserialize_text")]
     pub expression: Cow<'a, str>,
     /// The tag name.
-    #[serde(rename = "Tag", borrow, deserialize_with = "text")]
+    #[serde(rename = "Tag", borrow, deserialize_with = "deserialize_text")]
     pub tag: Cow<'a, str>,
 }
 
 impl<'a> Filter<'a> {
     /// Decodes a filter.
     ///
-    /// # Errors [`DecodeError`].
+    /// # Errors
+    ///
+    /// Returns [`DecodeError`] if the filter has an unknown type or is malformed.
     pub fn decode(bytes: &'a [u8]) -> Result<Self, DecodeError> {
+        // The type bytes are those of Serf: 0 for a node filter, and 1 for a tag filter.
         let (&kind, body) = bytes.split_first().ok_or(DecodeError::Empty)?;
         match kind {
-            0 => names(body).map(Self::Nodes).ok_or(DecodeError::Names),
+            0 => decode_name_list(body)
+                .map(Self::Nodes)
+                .ok_or(DecodeError::MalformedNodeFilter),
             1 => Ok(Self::Tag(msgpack::decode(body)?)),
-            _ => Err(DecodeError::Type(kind)),
+            _ => Err(DecodeError::UnexpectedType(kind)),
         }
     }
 }
 
-/// Reads an array of strings, or nil.
-fn names(list: &[u8]) -> Option<Vec<&[u8]>> {
-    let &marker = list.first()?;
+/// Decodes an array of strings without copying them. Nil counts as an empty array.
+fn decode_name_list(bytes: &[u8]) -> Option<Vec<&[u8]>> {
+    let &marker = bytes.first()?;
+    // These are the markers for fixarray, array 16, array 32 and nil.
     if !matches!(marker, 0x90..=0x9f | 0xdc | 0xdd | 0xc0) {
         return None;
     }
-    let head = item_head(list)?;
+    let header = parse_item_header(bytes)?;
     let mut names = Vec::new();
-    let mut rest = list.get(head.skip..)?;
-    for _ in 0..head.items {
+    let mut rest = bytes.get(header.len..)?;
+    for _ in 0..header.child_count {
         let name;
         (name, rest) = split_text(rest)?;
         names.push(name);
@@ -598,32 +642,39 @@ pub fn encode_tag_filter(tag: &str, expression: &str) -> Vec<u8> {
     out
 }
 
-/// A message to forward to another node.
+/// A query reply that the receiver forwards to the querying node, for redundancy.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct RelayMessage<'a> {
     /// The destination address.
     pub to: SocketAddr,
     /// The destination node's name.
-    pub name: Cow<'a, str>,
-    /// The message, type byte included.
+    pub to_name: Cow<'a, str>,
+    /// The message to forward, including its type byte.
     pub message: &'a [u8],
 }
 
+/// The destination of a relayed message, which precedes that message on the wire.
 #[derive(Serialize, Deserialize)]
 struct RelayHeader<'a> {
     #[serde(rename = "DestAddr")]
     addr: RelayAddress,
-    #[serde(rename = "DestName", borrow, default, deserialize_with = "text")]
+    #[serde(
+        rename = "DestName",
+        borrow,
+        default,
+        deserialize_with = "deserialize_text"
+    )]
     name: Cow<'a, str>,
 }
 
+/// The encoding of Go's `net.UDPAddr`.
 #[derive(Serialize, Deserialize)]
 struct RelayAddress {
     #[serde(rename = "IP", with = "ip")]
     ip: IpAddr,
     #[serde(rename = "Port", default, deserialize_with = "or_zero")]
     port: u16,
-    /// Always empty.
+    /// The IPv6 zone, which is always sent empty and ignored on receipt.
     #[serde(rename = "Zone", skip_deserializing)]
     zone: &'static str,
 }
@@ -632,7 +683,7 @@ impl<'a> RelayMessage<'a> {
     /// The type byte.
     pub const TYPE: u8 = 9;
 
-    /// Appends the message.
+    /// Appends the type byte, the header with the destination, and the message to forward.
     pub fn encode(&self, out: &mut Vec<u8>) {
         out.push(Self::TYPE);
         let addr = RelayAddress {
@@ -640,25 +691,41 @@ impl<'a> RelayMessage<'a> {
             port: self.to.port(),
             zone: "",
         };
-        let name = Cow::Borrowed(&*self.name);
-        msgpack::write_raw(out, &RelayHeader { addr, name });
+        let to_name = Cow::Borrowed(&*self.to_name);
+        msgpack::write_raw(
+            out,
+            &RelayHeader {
+                addr,
+                name: to_name,
+            },
+        );
         out.extend_from_slice(self.message);
     }
 
-    /// Decodes the message, type byte included.
+    /// Decodes the message, including its type byte.
     ///
-    /// # Errors [`DecodeError`].
+    /// # Errors
+    ///
+    /// Returns [`DecodeError`] if the type byte does not match or the body is malformed.
     pub fn decode(bytes: &'a [u8]) -> Result<Self, DecodeError> {
-        let body = body(bytes, Self::TYPE)?;
+        let body = message_body(bytes, Self::TYPE)?;
+        // The header has no length prefix, so scan it to find where the inner message starts.
         let Ok(Some(length)) = Scanner::new(body.len()).scan(body) else {
-            return Err(DecodeError::RelayHeader);
+            return Err(DecodeError::MalformedRelayHeader);
         };
         let (header, message) = body.split_at_checked(length).ok_or(DecodeError::Empty)?;
-        let RelayHeader { addr, name } = msgpack::decode(header)?;
+        let RelayHeader {
+            addr,
+            name: to_name,
+        } = msgpack::decode(header)?;
         if message.is_empty() {
             return Err(DecodeError::Empty);
         }
         let to = SocketAddr::new(addr.ip, addr.port);
-        Ok(Self { to, name, message })
+        Ok(Self {
+            to,
+            to_name,
+            message,
+        })
     }
 }

@@ -1,7 +1,10 @@
-//! Operations that involve the cluster: join, leave, force-leave and tag changes.
+//! Tracks the client operations that must wait for the cluster: join, leave, force-leave and tag changes.
 //!
-//! An operation that broadcasts a message completes when the broadcast reaches its retransmit limit, or after a timeout that
-//! scales with the cluster size. Source: hashicorp/serf, `serf/serf.go` (`Join`, `Leave`, `forceLeave`, `SetTags`).
+//! An operation that broadcasts a message is parked as a `PendingStep` under the broadcast's token. It resumes when
+//! the broadcast reaches its retransmit limit, or after a timeout that scales with the cluster size. A graceful
+//! leave is a sequence of such steps.
+//!
+//! Source: hashicorp/serf, `serf/serf.go` (`Join`, `Leave`, `forceLeave`, `SetTags`).
 
 use std::borrow::Cow;
 use std::collections::HashMap;
@@ -12,19 +15,19 @@ use log::warn;
 use super::config::encode_meta;
 use super::context::{Context, Timer};
 use super::delivery::Handover;
-use super::files::{Files, TOO_MANY_WAIT, refuse_tags, tags_fit};
+use super::files::{Files, TOO_MANY_PENDING_WRITES, reject_oversized_tags, tags_fit};
 use super::member_list::LEAVE_PROPAGATE_DELAY;
 use super::members::Members;
 use super::message::LeaveMessage;
 use crate::gossip::diagnostics::journal::Observation;
 use crate::gossip::dissemination::{BroadcastOptions, BroadcastToken};
-use crate::gossip::{JoinFor, Queue};
-use crate::model::{ClusterError, JoinFailures, MemberStatus, OperationId, Outcome, Tags};
+use crate::gossip::{BroadcastKind, JoinOrigin};
+use crate::model::{ClusterError, JoinFailures, MemberStatus, OperationId, OperationOutcome, Tags};
 use crate::util::timer_wheel::TimerKey;
 
-/// The local node's leave state.
+/// How far the local node's graceful leave has progressed.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
-enum Leave {
+enum LeaveState {
     #[default]
     Alive,
     Leaving,
@@ -33,19 +36,21 @@ enum Leave {
 
 /// The step that an operation is waiting for. A graceful leave passes through the first five variants in order.
 #[derive(Debug)]
-enum WaitingOperation {
-    /// Sending the accepted events. The leave intent follows.
-    Flush(OperationId),
-    /// Broadcasting the leave intent. The gossip-level leave follows.
+enum PendingStep {
+    /// Sending the user events that this node has accepted from clients but not sent yet.
+    FlushEvents(OperationId),
+    /// Broadcasting the leave intent, which tells other members that the coming departure is not a failure.
     LeaveIntent(OperationId),
-    /// Broadcasting the gossip-level leave.
-    Leave(OperationId),
-    /// Waiting for the leave to propagate.
-    Left(OperationId),
-    /// Waiting for another member to confirm this node's last events.
+    /// Broadcasting the gossip layer's own leave message, which removes this node from the live members.
+    GossipLeave(OperationId),
+    /// Staying up for `LEAVE_PROPAGATE_DELAY`, so that the leave can reach all members.
+    Propagation(OperationId),
+    /// Waiting for another member to confirm that it has this node's last user events. Skipped if one already has.
     Handover(OperationId),
-    /// Broadcasting on behalf of these operations, which fail with this error on a timeout.
-    Done(Vec<OperationId>, ClusterError),
+    /// Broadcasting a force-leave or a tag change. If the broadcast times out, the operations fail with the given
+    /// error.
+    /// #61f7
+    Broadcast(Vec<OperationId>, ClusterError),
 }
 
 /// The operations in progress.
@@ -53,224 +58,232 @@ enum WaitingOperation {
 pub(super) struct Operations {
     /// Joins by gossip join ID, each with the waiting operation and its replay flag.
     joins: HashMap<u64, (OperationId, bool)>,
-    /// Whether no join intent is outstanding. A node that restarts from a snapshot owes one, even if a peer makes contact first.
-    announced: bool,
+    /// Whether this node's join intent has been broadcast, or none is needed. A node that restarts from a snapshot
+    /// must broadcast one, even if a peer makes contact first.
+    is_join_announced: bool,
     /// Whether the latest join began without any peer, and no peer's state has been merged since.
-    awaits_cluster: bool,
-    leave: Leave,
-    /// Identifies the first step of a leave while it waits for the accepted events to be sent.
-    flush: Option<BroadcastToken>,
+    is_awaiting_cluster: bool,
+    leave_state: LeaveState,
+    /// The token of the `FlushEvents` step, while a leave is waiting in that step.
+    flush_token: Option<BroadcastToken>,
     /// While this node is leaving: how far other members have confirmed its events.
     handover: Handover,
     /// Identifies the last step of a leave while it waits for that confirmation.
     handover_token: Option<BroadcastToken>,
     /// Operations that wait for a broadcast.
-    waits: HashMap<BroadcastToken, (TimerKey, WaitingOperation)>,
-    /// Number of waits so far, which generates the tokens.
-    waited: u64,
+    pending_steps: HashMap<BroadcastToken, (TimerKey, PendingStep)>,
+    /// The most recently allocated broadcast token.
+    last_token: u64,
 }
 
 /// Joins.
 impl Operations {
-    /// `returns` is set if the snapshot lists other nodes.
-    pub(super) fn new(returns: bool) -> Self {
+    /// Creates the tracker. `is_rejoining` is set if the snapshot lists other nodes.
+    pub(super) fn new(is_rejoining: bool) -> Self {
         Self {
-            announced: !returns,
+            is_join_announced: !is_rejoining,
             ..Self::default()
         }
     }
 
-    /// Number of joins.
-    pub(super) fn joins(&self) -> usize {
+    /// Number of joins in progress.
+    pub(super) fn join_count(&self) -> usize {
         self.joins.len()
     }
 
     /// Whether this node has no cluster yet, but is trying to join one. An event sent now would
     /// have no receivers, and a Lamport time that the cluster treats as old.
     pub(super) fn is_joining(&self) -> bool {
-        self.awaits_cluster && !self.joins.is_empty()
+        self.is_awaiting_cluster && !self.joins.is_empty()
     }
 
     /// Whether a graceful leave has begun.
     pub(super) fn is_leaving(&self) -> bool {
-        self.leave != Leave::Alive
+        self.leave_state != LeaveState::Alive
     }
 
     /// Whether a graceful leave has completed.
     pub(super) fn has_left(&self) -> bool {
-        self.leave == Leave::Left
+        self.leave_state == LeaveState::Left
     }
 
-    /// Number of operations.
+    /// Number of operations in progress.
     pub(super) fn len(&self) -> usize {
-        self.joins.len() + self.waits.len()
+        self.joins.len() + self.pending_steps.len()
     }
 
-    /// Starts a join.
+    /// Starts a join, or fails it if this node has begun to leave.
     pub(super) fn start_join(
         &mut self,
         cx: &mut Context,
         operation_id: OperationId,
-        whose: JoinFor,
+        origin: JoinOrigin,
         addresses: &[String],
         replay: bool,
     ) {
-        if self.leave != Leave::Alive {
+        if self.leave_state != LeaveState::Alive {
             let failure = "Serf can't Join after Leave or Shutdown".to_owned();
             let failures = Some(JoinFailures(vec![failure]));
-            let outcome = Outcome::Joined { count: 0, failures };
+            let outcome = OperationOutcome::Joined { count: 0, failures };
             cx.outputs.complete(operation_id, outcome);
             return;
         }
-        self.awaits_cluster = self.is_joining() || cx.gossip.present() == 1;
-        let join = cx.gossip.join(cx.now, whose, addresses);
-        self.joins.insert(join, (operation_id, replay));
+        self.is_awaiting_cluster = self.is_joining() || cx.gossip.live_count() == 1;
+        let join_id = cx.gossip.join(cx.now, origin, addresses);
+        self.joins.insert(join_id, (operation_id, replay));
     }
 
     /// Cancels an operation if it is a join.
     pub(super) fn cancel_join(&mut self, cx: &mut Context, operation_id: OperationId) {
-        let joins = self.joins.extract_if(|_, (of, _)| *of == operation_id);
-        for (join, _) in joins {
-            cx.gossip.cancel_join(cx.now, join);
+        let joins = self.joins.extract_if(|_, (id, _)| *id == operation_id);
+        for (join_id, _) in joins {
+            cx.gossip.cancel_join(cx.now, join_id);
         }
     }
 
-    /// Whether a join without replay is in progress. A node that restarts from a snapshot still wants the events that it missed,
-    /// even if the cluster has reaped it.
+    /// Whether to skip the events in a peer's state, because a join without replay is in progress. This is false
+    /// while a node rejoins from a snapshot: it still wants the events that it missed, even if the cluster has
+    /// reaped it.
     pub(super) fn skips_events(&self) -> bool {
-        self.announced && self.joins.values().any(|(_, replay)| !replay)
+        self.is_join_announced && self.joins.values().any(|(_, replay)| !replay)
     }
 
     /// Handles the completed merge of a peer's state.
-    pub(super) fn handle_merged(&mut self, cx: &mut Context, members: &mut Members) {
-        self.awaits_cluster &= cx.gossip.present() == 1;
-        if !self.announced {
-            self.announce(cx, members);
+    pub(super) fn handle_state_merged(&mut self, cx: &mut Context, members: &mut Members) {
+        self.is_awaiting_cluster &= cx.gossip.live_count() == 1;
+        if !self.is_join_announced {
+            self.announce_join(cx, members);
         }
     }
 
     /// Broadcasts a join intent, which overrides any earlier intent about this node.
-    fn announce(&mut self, cx: &mut Context, members: &mut Members) {
-        self.announced = true;
-        if self.leave == Leave::Alive {
+    fn announce_join(&mut self, cx: &mut Context, members: &mut Members) {
+        self.is_join_announced = true;
+        if self.leave_state == LeaveState::Alive {
             members.broadcast_join_intent(cx, true);
         }
     }
 
-    /// Handles a completed join. `count` is the number of nodes that responded.
-    pub(super) fn handle_joined(
+    /// Completes a join. `joined_count` is the number of nodes that responded, and `failures` describes the
+    /// addresses that did not.
+    pub(super) fn handle_join_finished(
         &mut self,
         cx: &mut Context,
         members: &mut Members,
-        (join, count, failures): (u64, usize, Vec<String>),
+        (join_id, joined_count, failures): (u64, usize, Vec<String>),
     ) {
-        if count > 0 {
-            self.announce(cx, members);
+        if joined_count > 0 {
+            self.announce_join(cx, members);
         }
         // No client waits for a join that the gossip layer started itself.
-        let Some((operation_id, _)) = self.joins.remove(&join) else {
+        let Some((operation_id, _)) = self.joins.remove(&join_id) else {
             return;
         };
         let failures = (!failures.is_empty()).then_some(JoinFailures(failures));
-        let outcome = Outcome::Joined { count, failures };
+        let outcome = OperationOutcome::Joined {
+            count: joined_count,
+            failures,
+        };
         cx.outputs.complete(operation_id, outcome);
     }
 }
 
 /// Operations that wait for a broadcast.
 impl Operations {
-    /// Suspends an operation until the broadcast with the returned token completes, or until `deadline`.
-    fn continue_by(
+    /// Parks an operation's step under a new token, which is returned. The step resumes when `resume` is called with
+    /// that token, or at `deadline`.
+    fn park_step_until(
         &mut self,
         cx: &mut Context,
         deadline: Instant,
-        operation: WaitingOperation,
+        step: PendingStep,
     ) -> BroadcastToken {
-        self.waited += 1;
-        let token = BroadcastToken(self.waited);
-        let timer = cx.timers.insert(deadline, Timer::Broadcast(token));
-        self.waits.insert(token, (timer, operation));
+        self.last_token += 1;
+        let token = BroadcastToken(self.last_token);
+        let timer = cx.timers.insert(deadline, Timer::BroadcastTimeout(token));
+        self.pending_steps.insert(token, (timer, step));
         token
     }
 
-    /// Queues a broadcast with `send`, and resumes the operation when the broadcast completes. Without other members, the
-    /// operation resumes immediately.
+    /// Calls `send` to queue a broadcast, and parks `step` until the broadcast completes. Without a live peer, there
+    /// is nobody to broadcast to, so the step resumes immediately.
     fn wait_for_broadcast(
         &mut self,
         cx: &mut Context,
         members: &mut Members,
-        operation: WaitingOperation,
+        step: PendingStep,
         send: impl FnOnce(&mut Context, BroadcastToken),
     ) {
         let deadline = cx.now + cx.broadcast_timeout();
-        let token = self.continue_by(cx, deadline, operation);
+        let token = self.park_step_until(cx, deadline, step);
         send(cx, token);
-        if !members.list.has_company() {
-            self.handle_broadcast(cx, members, token, true);
+        if !members.list.has_live_peer() {
+            self.resume(cx, members, token, true);
         }
     }
 
-    /// Resumes the operation, if any, that waits for a broadcast. `heard` is false on a timeout.
-    pub(super) fn handle_broadcast(
+    /// Advances the operation that waits for `token`, if any, to its next step or to completion. `succeeded` is
+    /// false on a timeout.
+    pub(super) fn resume(
         &mut self,
         cx: &mut Context,
         members: &mut Members,
         token: BroadcastToken,
-        heard: bool,
+        succeeded: bool,
     ) {
-        let Some((timer, operation)) = self.waits.remove(&token) else {
+        let Some((timer, step)) = self.pending_steps.remove(&token) else {
             return;
         };
         cx.timers.cancel(timer);
-        match operation {
-            WaitingOperation::Flush(operation_id) => {
-                self.flush = None;
-                if !heard {
+        match step {
+            PendingStep::FlushEvents(operation_id) => {
+                self.flush_token = None;
+                if !succeeded {
                     warn!(
                         "serf: timeout while sending accepted events before leaving; other members may not have all of them"
                     );
                 }
                 self.announce_leave(cx, members, operation_id);
             }
-            WaitingOperation::LeaveIntent(operation_id) => {
-                if !heard {
+            PendingStep::LeaveIntent(operation_id) => {
+                if !succeeded {
                     warn!("serf: timeout while waiting for graceful leave");
                 }
-                let leave = WaitingOperation::Leave(operation_id);
-                self.wait_for_broadcast(cx, members, leave, |cx, token| {
+                let next_step = PendingStep::GossipLeave(operation_id);
+                self.wait_for_broadcast(cx, members, next_step, |cx, token| {
                     cx.gossip.leave(cx.now, token);
                 });
             }
-            WaitingOperation::Leave(operation_id) => {
-                if !heard {
+            PendingStep::GossipLeave(operation_id) => {
+                if !succeeded {
                     warn!("serf: timeout waiting for leave broadcast");
                 }
-                let propagates = if members.list.has_company() {
+                let propagation_delay = if members.list.has_live_peer() {
                     LEAVE_PROPAGATE_DELAY
                 } else {
                     Duration::ZERO
                 };
-                let left = WaitingOperation::Left(operation_id);
-                let deadline = cx.now + propagates;
-                self.continue_by(cx, deadline, left);
+                let next_step = PendingStep::Propagation(operation_id);
+                let deadline = cx.now + propagation_delay;
+                self.park_step_until(cx, deadline, next_step);
             }
-            WaitingOperation::Left(operation_id) if self.handover.is_in_progress => {
+            PendingStep::Propagation(operation_id) if self.handover.is_in_progress => {
                 let deadline = cx.now + cx.broadcast_timeout();
-                let handover = WaitingOperation::Handover(operation_id);
-                self.handover_token = Some(self.continue_by(cx, deadline, handover));
+                let next_step = PendingStep::Handover(operation_id);
+                self.handover_token = Some(self.park_step_until(cx, deadline, next_step));
             }
-            WaitingOperation::Left(operation_id) | WaitingOperation::Handover(operation_id) => {
+            PendingStep::Propagation(operation_id) | PendingStep::Handover(operation_id) => {
                 self.handover.warn_if_unconfirmed();
                 let outcome = match self.handover.unconfirmed {
-                    0 => Outcome::Left,
-                    events => Outcome::LeftUnconfirmed { events },
+                    0 => OperationOutcome::Left,
+                    events => OperationOutcome::LeftUnconfirmed { events },
                 };
-                self.leave = Leave::Left;
+                self.leave_state = LeaveState::Left;
                 cx.outputs.stop_coalescing(cx.now);
                 cx.outputs.complete(operation_id, outcome);
             }
-            WaitingOperation::Done(operation_ids, error) => {
-                let outcome = Outcome::Done(if heard { Ok(()) } else { Err(error) });
+            PendingStep::Broadcast(operation_ids, error) => {
+                let outcome = OperationOutcome::Done(if succeeded { Ok(()) } else { Err(error) });
                 for operation_id in operation_ids {
                     cx.outputs.complete(operation_id, outcome.clone());
                 }
@@ -278,19 +291,24 @@ impl Operations {
         }
     }
 
-    /// Updates whether the leave must wait for another member to confirm this node's last events.
-    pub(super) fn handle_handover(
+    /// Records whether another member has yet to confirm this node's last user events. Resumes a leave that was
+    /// waiting for the confirmation.
+    pub(super) fn set_has_unconfirmed_events(
         &mut self,
         cx: &mut Context,
         members: &mut Members,
-        handover: Handover,
+        handover_token: Handover,
     ) {
-        self.handover = handover;
-        if let Some(token) = self.handover_token.take_if(|_| !handover.is_in_progress) {
-            self.handle_broadcast(cx, members, token, true);
+        self.handover = handover_token;
+        if let Some(token) = self
+            .handover_token
+            .take_if(|_| !handover_token.is_in_progress)
+        {
+            self.resume(cx, members, token, true);
         }
     }
 
+    /// Starts a graceful leave, which first flushes the events that this node has accepted.
     pub(super) fn start_leave(
         &mut self,
         cx: &mut Context,
@@ -298,32 +316,33 @@ impl Operations {
         files: &mut Files,
         operation_id: OperationId,
     ) {
-        match self.leave {
-            Leave::Alive => self.leave = Leave::Leaving,
-            Leave::Leaving => {
+        match self.leave_state {
+            LeaveState::Alive => self.leave_state = LeaveState::Leaving,
+            LeaveState::Leaving => {
                 let error = ClusterError::LeaveInProgress;
                 return cx.outputs.fail(operation_id, error);
             }
-            Leave::Left => return cx.outputs.complete(operation_id, Outcome::Left),
+            LeaveState::Left => return cx.outputs.complete(operation_id, OperationOutcome::Left),
         }
-        members.list.leaves = true;
-        cx.gossip.stop_looking();
+        members.list.is_leaving = true;
+        cx.gossip.stop_discovery();
         if let Some(snapshot) = &mut files.snapshot {
             snapshot.handle_leave(cx.now);
         }
-        if cx.gossip.is_flushed(Queue::Events) {
+        if cx.gossip.is_flushed(BroadcastKind::Events) {
             return self.announce_leave(cx, members, operation_id);
         }
         let deadline = cx.now + cx.broadcast_timeout();
-        self.flush = Some(self.continue_by(cx, deadline, WaitingOperation::Flush(operation_id)));
+        self.flush_token =
+            Some(self.park_step_until(cx, deadline, PendingStep::FlushEvents(operation_id)));
     }
 
     /// Continues a leave once all accepted events have been sent.
-    pub(super) fn check_flushed(&mut self, cx: &mut Context, members: &mut Members) {
-        if let Some(token) = self.flush
-            && cx.gossip.is_flushed(Queue::Events)
+    pub(super) fn resume_if_flushed(&mut self, cx: &mut Context, members: &mut Members) {
+        if let Some(token) = self.flush_token
+            && cx.gossip.is_flushed(BroadcastKind::Events)
         {
-            self.handle_broadcast(cx, members, token, true);
+            self.resume(cx, members, token, true);
         }
     }
 
@@ -334,42 +353,45 @@ impl Operations {
         operation_id: OperationId,
     ) {
         let name = members.list.local_name().clone();
-        let then = WaitingOperation::LeaveIntent(operation_id);
-        self.intend_leave(cx, members, &name, false, then);
+        let next_step = PendingStep::LeaveIntent(operation_id);
+        self.broadcast_leave_intent(cx, members, &name, false, next_step);
     }
 
-    /// Applies a leave intent for the local node or another node. The intent is sent directly, because a caller is waiting.
-    fn intend_leave(
+    /// Applies and broadcasts a leave intent for the local node or another node, and parks `next_step` until the
+    /// broadcast completes. The intent is sent directly to all members instead of waiting for gossip rounds, because
+    /// a client is waiting.
+    fn broadcast_leave_intent(
         &mut self,
         cx: &mut Context,
         members: &mut Members,
         node: &str,
         prune: bool,
-        then: WaitingOperation,
+        next_step: PendingStep,
     ) {
-        let leave = LeaveMessage {
+        let leave_message = LeaveMessage {
             ltime: members.list.clock.tick(),
             node: Cow::Borrowed(node),
             prune,
         };
         // Check before applying the intent: the target may be the only peer, and must receive the intent to refute it.
-        let has_company = members.list.has_company();
-        members.handle_intent(cx, node, leave.ltime, leave.intent());
-        self.wait_for_broadcast(cx, members, then, |cx, token| {
-            if has_company {
+        let has_live_peer = members.list.has_live_peer();
+        members.handle_intent(cx, node, leave_message.ltime, leave_message.intent());
+        self.wait_for_broadcast(cx, members, next_step, |cx, token| {
+            if has_live_peer {
                 let mut message = Vec::new();
-                leave.encode(&mut message);
+                leave_message.encode(&mut message);
                 let options = BroadcastOptions {
                     key: Some(node.into()),
                     token: Some(token),
                     direct: true,
                     ..BroadcastOptions::default()
                 };
-                cx.broadcast(Queue::Intents, &message, options);
+                cx.broadcast(BroadcastKind::Intents, &message, options);
             }
         });
     }
 
+    /// Broadcasts a leave intent on behalf of `node`. With `prune`, the node is also removed from all member lists.
     pub(super) fn force_leave(
         &mut self,
         cx: &mut Context,
@@ -383,11 +405,12 @@ impl Operations {
             warn!("serf: force-leave of '{node}', which is alive and will refute it");
         }
         cx.gossip.record(cx.now, node, Observation::RemovedLocally);
-        let done = WaitingOperation::Done(vec![operation_id], ClusterError::RemovalTimedOut);
-        self.intend_leave(cx, members, node, prune, done);
+        let step = PendingStep::Broadcast(vec![operation_id], ClusterError::RemovalTimedOut);
+        self.broadcast_leave_intent(cx, members, node, prune, step);
     }
 
-    /// Validates new tags before anything is written or broadcast.
+    /// Starts a tag change. If a tags file is configured, the new tags are written first, and take effect only if
+    /// the write succeeds.
     pub(super) fn start_set_tags(
         &mut self,
         cx: &mut Context,
@@ -397,16 +420,16 @@ impl Operations {
         tags: Tags,
     ) {
         if !tags_fit(&tags, cx.config.protocol) {
-            refuse_tags(cx, operation_id);
+            reject_oversized_tags(cx, operation_id);
         } else if cx.config.tags_file.is_none() {
             self.set_tags(cx, members, vec![operation_id], tags);
-        } else if !files.write_tags(operation_id, cx.config.tags.clone(), tags) {
-            let error = ClusterError::TagsNotWritten(TOO_MANY_WAIT.to_owned());
+        } else if !files.schedule_tags_write(operation_id, cx.config.tags.clone(), tags) {
+            let error = ClusterError::TagsNotWritten(TOO_MANY_PENDING_WRITES.to_owned());
             cx.outputs.fail(operation_id, error);
         }
     }
 
-    /// Applies new tags. The operations complete when the broadcast does.
+    /// Applies and broadcasts new tags. The operations complete when the broadcast does.
     pub(super) fn set_tags(
         &mut self,
         cx: &mut Context,
@@ -416,8 +439,8 @@ impl Operations {
     ) {
         let meta = encode_meta(&tags, cx.config.protocol);
         cx.config.tags = tags;
-        let done = WaitingOperation::Done(operation_ids, ClusterError::UpdateTimedOut);
-        self.wait_for_broadcast(cx, members, done, |cx, token| {
+        let step = PendingStep::Broadcast(operation_ids, ClusterError::UpdateTimedOut);
+        self.wait_for_broadcast(cx, members, step, |cx, token| {
             cx.gossip.set_meta(cx.now, &meta, token);
         });
     }

@@ -1,34 +1,36 @@
-//! The owner's output queue: events, optionally coalesced, and the results of operations.
+//! The queue of events and operation results that the node's owner, usually the event loop, polls.
+//!
+//! Events pass through the coalescer, if one is configured, which merges bursts. All other outputs are queued
+//! immediately.
 
 use std::collections::VecDeque;
 use std::time::Instant;
 
 use super::coalesce::Coalescer;
 use crate::cluster::Output;
-use crate::model::{ClusterError, Event, MemberEventKind, OperationId, Outcome};
+use crate::model::{ClusterError, Event, MemberEventKind, OperationId, OperationOutcome};
 use crate::util::queue;
 
-/// Number of events since the start, before coalescing.
+/// Number of events that the node has emitted since it started, counted before coalescing.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 #[non_exhaustive]
-pub struct EventTally {
+pub struct EventCounts {
     /// Member events by kind, in the order of [`MemberEventKind::ALL`]. Includes events about the local node.
-    pub members: [u64; MemberEventKind::ALL.len()],
-    /// User events.
-    pub events: u64,
-    /// Received queries that matched this node.
+    pub member_events: [u64; MemberEventKind::ALL.len()],
+    /// User events, including those that the local node sent.
+    pub user_events: u64,
+    /// Received queries whose filters matched this node.
     pub queries: u64,
 }
 
-/// The queue of outputs.
+/// Outputs that wait to be polled by the owner.
 #[derive(Debug)]
 pub(crate) struct Outputs {
     queue: VecDeque<Output>,
     /// Coalesces bursts of events; `None` emits each event immediately.
     coalescer: Option<Coalescer>,
-    /// Number of events so far, by kind.
-    pub(crate) tally: EventTally,
-    next_operation: u64,
+    pub(crate) event_counts: EventCounts,
+    next_operation_id: u64,
 }
 
 impl Outputs {
@@ -36,8 +38,8 @@ impl Outputs {
         Self {
             queue: VecDeque::new(),
             coalescer,
-            tally: EventTally::default(),
-            next_operation: 1,
+            event_counts: EventCounts::default(),
+            next_operation_id: 1,
         }
     }
 
@@ -46,64 +48,64 @@ impl Outputs {
         self.queue.len()
     }
 
-    /// Emits an event.
+    /// Counts an event and queues it, through the coalescer if there is one.
     pub(crate) fn emit(&mut self, now: Instant, event: Event) {
         match &event {
             Event::Member(event) => {
-                self.tally.members[event.kind as usize] += event.members.len() as u64;
+                self.event_counts.member_events[event.kind as usize] += event.members.len() as u64;
             }
-            Event::User(_) => self.tally.events += 1,
-            Event::Query(_) => self.tally.queries += 1,
+            Event::User(_) => self.event_counts.user_events += 1,
+            Event::Query(_) => self.event_counts.queries += 1,
         }
         if self.coalescer.is_some() {
-            self.coalesce(|coalescer| coalescer.handle_event(now, event));
+            self.with_coalescer(|coalescer| coalescer.handle_event(now, event));
         } else {
             self.push(Output::Event(event));
         }
     }
 
-    /// Runs `act` on the coalescer, if any, and queues the events that become ready.
-    fn coalesce(&mut self, act: impl FnOnce(&mut Coalescer)) {
+    /// Runs `update` on the coalescer, if any, and queues the events that become ready.
+    fn with_coalescer(&mut self, update: impl FnOnce(&mut Coalescer)) {
         if let Some(coalescer) = &mut self.coalescer {
-            act(coalescer);
+            update(coalescer);
             let ready = std::iter::from_fn(|| coalescer.poll());
             self.queue.extend(ready.map(Output::Event));
         }
     }
 
-    /// Emits an output that is not an event.
+    /// Queues an output immediately, bypassing the coalescer and the event counts.
     pub(crate) fn push(&mut self, output: Output) {
         self.queue.push_back(output);
     }
 
-    /// Returns the ID of a new operation. [Complete](Self::complete) it once.
-    pub(crate) const fn start_operation(&mut self) -> OperationId {
-        let operation_id = OperationId(self.next_operation);
-        self.next_operation += 1;
+    /// Returns the ID of a new operation, which must be [completed](Self::complete) exactly once.
+    pub(crate) const fn allocate_operation_id(&mut self) -> OperationId {
+        let operation_id = OperationId(self.next_operation_id);
+        self.next_operation_id += 1;
         operation_id
     }
 
     /// Emits the result of an operation.
-    pub(crate) fn complete(&mut self, operation_id: OperationId, outcome: Outcome) {
+    pub(crate) fn complete(&mut self, operation_id: OperationId, outcome: OperationOutcome) {
         self.push(Output::Completed {
             operation_id,
             outcome,
         });
     }
 
-    /// Emits the error of an operation.
+    /// Completes an operation with an error.
     pub(crate) fn fail(&mut self, operation_id: OperationId, error: ClusterError) {
-        self.complete(operation_id, Outcome::Done(Err(error)));
+        self.complete(operation_id, OperationOutcome::Done(Err(error)));
     }
 
     /// Emits all coalesced events and stops coalescing, because the node is about to exit.
     pub(crate) fn stop_coalescing(&mut self, now: Instant) {
-        self.coalesce(|coalescer| coalescer.end_now(now));
+        self.with_coalescer(|coalescer| coalescer.flush(now));
         self.coalescer = None;
     }
 
     pub(crate) fn handle_timeout(&mut self, now: Instant) {
-        self.coalesce(|coalescer| coalescer.handle_timeout(now));
+        self.with_coalescer(|coalescer| coalescer.handle_timeout(now));
     }
 
     pub(crate) fn poll_timeout(&self) -> Option<Instant> {

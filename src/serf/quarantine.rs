@@ -1,8 +1,11 @@
-//! Holds the messages that a node receives before it knows its Lamport floors.
+//! Holds the events and queries that a node receives right after startup, until it can tell new messages from old
+//! ones.
 //!
-//! A node that has just started cannot tell a current message from an old or replayed one. It neither delivers nor drops such
-//! messages, but holds them until another node reports the cluster's Lamport clocks. If that does not happen within
-//! [`HOLD_MAX`], for example because no TCP connection can be opened, the node accepts the messages, as Serf does.
+//! A node needs its *floors*, the lowest Lamport times that it accepts, to recognize an old or replayed message.
+//! Until another node reports the cluster's Lamport clocks, messages are neither delivered nor dropped, but held
+//! here. The quarantine is then *lifted*, which releases the messages. If no report arrives within
+//! [`QUARANTINE_DURATION_MAX`], for example because no TCP connection can be opened, the quarantine is lifted anyway
+//! and the node accepts the messages, as Serf does.
 
 use std::collections::VecDeque;
 use std::net::SocketAddr;
@@ -10,54 +13,57 @@ use std::time::{Duration, Instant};
 
 use zeroize::Zeroizing;
 
-/// Longest delay of a message. It is shorter than the shortest default timeout of a query.
-pub(super) const HOLD_MAX: Duration = Duration::from_secs(2);
-/// The quarantine ends early when it holds this many bytes.
+/// Maximum time that a message is held. This is less than the shortest default query timeout.
+pub(super) const QUARANTINE_DURATION_MAX: Duration = Duration::from_secs(2);
+/// The quarantine is lifted early once it holds this many bytes.
 const HELD_BYTES_MAX: usize = 256 * 1024;
 /// Approximate size of a queue entry, in bytes.
-const ENTRY_BYTES: usize = 64;
+const ENTRY_OVERHEAD_BYTES: usize = 64;
 
-/// A message with its source and arrival time. The message may contain an encryption key.
-type Held = (SocketAddr, Zeroizing<Vec<u8>>, Instant);
+/// A message with its source address and arrival time. The message is zeroized because it may contain an encryption
+/// key.
+type HeldMessage = (SocketAddr, Zeroizing<Vec<u8>>, Instant);
 
-/// The held messages. A quarantine ends once, and never begins again.
+/// A queue of held messages. Once lifted, the quarantine never starts again.
 #[derive(Debug, Default)]
 pub(super) struct Quarantine {
-    messages: VecDeque<Held>,
-    bytes: usize,
+    messages: VecDeque<HeldMessage>,
+    held_bytes: usize,
     deadline: Option<Instant>,
-    is_over: bool,
+    is_lifted: bool,
 }
 
 impl Quarantine {
-    /// Holds a message unless the quarantine is over. Returns whether the message is held.
-    pub(super) fn hold(&mut self, now: Instant, from: SocketAddr, message: &[u8]) -> bool {
-        if self.is_over {
+    /// Holds a message unless the quarantine has been lifted. Returns whether the message is held.
+    pub(super) fn try_hold(&mut self, now: Instant, from: SocketAddr, message: &[u8]) -> bool {
+        if self.is_lifted {
             return false;
         }
-        self.start(now);
+        self.start_countdown(now);
         self.messages
             .push_back((from, Zeroizing::new(message.to_vec()), now));
-        self.bytes += ENTRY_BYTES + message.len();
-        if self.bytes >= HELD_BYTES_MAX {
-            self.end();
+        self.held_bytes += ENTRY_OVERHEAD_BYTES + message.len();
+        if self.held_bytes >= HELD_BYTES_MAX {
+            self.lift();
         }
         true
     }
 
-    /// Starts the countdown, because another node has made contact.
-    pub(super) fn start(&mut self, now: Instant) {
-        if !self.is_over {
-            self.deadline.get_or_insert(now + HOLD_MAX);
+    /// Sets the deadline for lifting the quarantine, unless one is already set. Called on contact with another node,
+    /// because a node may run alone for any length of time before it joins a cluster.
+    pub(super) fn start_countdown(&mut self, now: Instant) {
+        if !self.is_lifted {
+            self.deadline.get_or_insert(now + QUARANTINE_DURATION_MAX);
         }
     }
 
-    pub(super) const fn end(&mut self) {
-        (self.is_over, self.deadline) = (true, None);
+    /// Ends the quarantine. The held messages become available from `pop_released`.
+    pub(super) const fn lift(&mut self) {
+        (self.is_lifted, self.deadline) = (true, None);
     }
 
-    pub(super) const fn is_over(&self) -> bool {
-        self.is_over
+    pub(super) const fn is_lifted(&self) -> bool {
+        self.is_lifted
     }
 
     pub(super) const fn poll_timeout(&self) -> Option<Instant> {
@@ -66,13 +72,13 @@ impl Quarantine {
 
     pub(super) fn handle_timeout(&mut self, now: Instant) {
         if self.deadline.is_some_and(|deadline| deadline <= now) {
-            self.end();
+            self.lift();
         }
     }
 
-    /// Returns the next held message, once the quarantine is over.
-    pub(super) fn release(&mut self) -> Option<Held> {
-        if !self.is_over {
+    /// Returns the next held message, once the quarantine has been lifted.
+    pub(super) fn pop_released(&mut self) -> Option<HeldMessage> {
+        if !self.is_lifted {
             return None;
         }
         crate::util::queue::pop_and_shrink(&mut self.messages)

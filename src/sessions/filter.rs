@@ -1,6 +1,8 @@
-//! Member filters: by name, status and tags as in `members-filtered`, plus the extra conditions used by the HTTP API.
+//! Member filters: by name, status and tags as in the `members-filtered` RPC command, plus the extra conditions used
+//! by the HTTP API.
 //!
-//! A [`Budget`] bounds the cost of each request's filters.
+//! The regular expressions are untrusted input, so each request gets a [`Budget`] that bounds the work spent on
+//! compiling and matching them.
 
 use crate::cluster::Cluster;
 use crate::model::Member;
@@ -8,8 +10,8 @@ use crate::model::agent_error::INVALID_REGEX;
 use crate::util::expression::{Anchors, Budget, Expression, ExpressionError, Matcher, OverBudget};
 use crate::wire::rpc::MembersFilteredRequest;
 
-/// Cost of checking a member's tag, in steps.
-const STEPS_PER_TAG: usize = 2;
+/// Cost of looking at one tag while searching a member's tags, in steps, the unit of work that a [`Budget`] counts.
+const BUDGET_STEPS_PER_TAG: usize = 2;
 
 /// The reason a filter was rejected.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
@@ -26,18 +28,19 @@ pub(crate) enum FilterError {
 #[derive(Debug)]
 enum Condition {
     #[cfg(feature = "http")]
-    Coordinate,
-    /// See [`port_of`].
+    HasCoordinate,
+    /// The member has a [`service_port`] for this tag.
     #[cfg(feature = "http")]
-    Port(Box<str>),
+    HasPort(Box<str>),
     Tag(Box<str>, Expression),
     Status(Expression),
     Name(Expression),
 }
 
-/// Parses the member's `tag` as a port. If the member has no such tag, parses `tag` itself.
+/// Returns the port of a service on `member`. `tag` is either the name of a tag that holds the port, or a literal
+/// port number.
 #[cfg(feature = "http")]
-pub(crate) fn port_of(member: &Member, tag: &str) -> Option<u16> {
+pub(crate) fn service_port(member: &Member, tag: &str) -> Option<u16> {
     member.tags.get(tag).unwrap_or(tag).parse().ok()
 }
 
@@ -60,7 +63,7 @@ impl MemberFilter {
 
     /// Compiles the filters of a request.
     pub(crate) fn compile(request: &MembersFilteredRequest<'_>) -> Result<Self, FilterError> {
-        let mut budget = Budget::request();
+        let mut budget = Budget::for_request();
         let mut compile = |pattern| Expression::compile(pattern, Anchors::Both, &mut budget);
         let mut conditions = Vec::new();
         for (tag, pattern) in request.tags.iter() {
@@ -79,17 +82,19 @@ impl MemberFilter {
     /// Selects members whose coordinate is known.
     #[cfg(feature = "http")]
     pub(crate) fn with_coordinate() -> Self {
-        Self::new(vec![Condition::Coordinate], Budget::request())
+        Self::new(vec![Condition::HasCoordinate], Budget::for_request())
     }
 
-    /// Selects only members with a [port](port_of).
+    /// Additionally requires members to have a [`service_port`] for `tag`.
     #[cfg(feature = "http")]
-    pub(crate) fn and_port(mut self, tag: &str) -> Self {
+    pub(crate) fn require_port(mut self, tag: &str) -> Self {
         // Check the cheapest condition first.
-        self.conditions.insert(0, Condition::Port(tag.into()));
+        self.conditions.insert(0, Condition::HasPort(tag.into()));
         self
     }
 
+    /// Returns whether `member` satisfies all conditions. The work is deducted from the filter's budget, and the
+    /// call fails once the budget is exhausted.
     #[cfg_attr(not(feature = "http"), expect(unused_variables))]
     pub(crate) fn matches(
         &mut self,
@@ -99,13 +104,13 @@ impl MemberFilter {
         for condition in &self.conditions {
             let (text, pattern) = match condition {
                 #[cfg(feature = "http")]
-                Condition::Coordinate if cluster.coordinate(&member.name).is_some() => continue,
+                Condition::HasCoordinate if cluster.coordinate(&member.name).is_some() => continue,
                 #[cfg(feature = "http")]
-                Condition::Port(tag) if port_of(member, tag).is_some() => continue,
+                Condition::HasPort(tag) if service_port(member, tag).is_some() => continue,
                 #[cfg(feature = "http")]
-                Condition::Coordinate | Condition::Port(_) => return Ok(false),
+                Condition::HasCoordinate | Condition::HasPort(_) => return Ok(false),
                 Condition::Tag(tag, pattern) => {
-                    let steps = STEPS_PER_TAG * (1 + member.tags.len());
+                    let steps = BUDGET_STEPS_PER_TAG * (1 + member.tags.len());
                     self.budget.charge_steps(steps)?;
                     (member.tags.get(tag).unwrap_or_default(), pattern)
                 }

@@ -1,14 +1,14 @@
 //! Protocol-independent client handling, shared by RPC, HTTP and DNS.
 //!
-//! [`Sessions`] owns the connections and tracks each client's time slice, pending operations and queries, in-progress member
-//! lists, and statistics. The protocol modules borrow it for each request.
+//! [`Sessions`] owns the connections and tracks each client's time slice, pending operations and queries,
+//! in-progress member lists, and statistics. The protocol modules borrow it for each request.
 //!
 //! ```text
 //! requests                      cluster requests and their scheduling
-//! lists  filter                 streaming member list responses
+//! member_lists  filter          streaming member list responses
 //! stats  metrics                statistics
 //! subscriptions                 routing of events and query responses
-//! overdue                       timeouts for work that the cluster never completes
+//! watchdog                      timeouts for work that the cluster never completes
 //! connections                   input buffers, outboxes, limits
 //! ```
 //!
@@ -18,60 +18,61 @@
 
 pub(crate) mod connections;
 pub(crate) mod filter;
-pub(crate) mod lists;
+pub(crate) mod member_lists;
 mod metrics;
-mod overdue;
 mod requests;
 mod stats;
 pub(crate) mod subscriptions;
+mod watchdog;
 
 use std::collections::HashMap;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-pub(crate) use self::connections::{Access, Expect, RequestId};
+pub(crate) use self::connections::{AuthState, ExpectedFrame, RequestId};
 pub use self::connections::{
-    Connections, FAILED_AUTHS_MAX, Flushed, GatherBuffer, OUTBOX_HIGH_WATER_BYTES, Peer, Service,
-    SessionId,
+    Connections, FAILED_AUTHS_MAX, FlushAction, GatherBuffer, OUTBOX_HIGH_WATER_BYTES, Peer,
+    Service, SessionId,
 };
 #[cfg(feature = "http")]
-pub(crate) use self::connections::{Part, Pause};
-use self::lists::Lists;
+pub(crate) use self::connections::{PauseReason, SharedResponsePart};
+use self::member_lists::MemberLists;
 #[cfg(feature = "http")]
 pub(crate) use self::metrics::{MetricKind, MetricValue, MetricsFormat};
-use self::requests::Pending;
-pub(crate) use self::requests::{Body, KeyCheck, QUICK_BYTES_MAX};
-pub(crate) use self::stats::SECTIONS;
-pub use self::stats::{OwnerStats, ProcessFigures};
-use self::subscriptions::Queries;
+use self::requests::PendingOperation;
+pub(crate) use self::requests::{AuthResult, CHEAP_REQUEST_BYTES_MAX, ResponseBodyKind};
+pub(crate) use self::stats::STATS_SECTIONS;
+pub use self::stats::{OwnerStats, ProcessStatsFn};
+use self::subscriptions::QueryTable;
 pub(crate) use self::subscriptions::Subscriptions;
 use crate::model::{InvalidField, OperationId, check_auth_key, check_duration, check_room};
 use crate::util::log_ring::LogRing;
 use crate::util::secret::Secret;
-use crate::util::work::Clock;
+use crate::util::time_slice::Clock;
 
-/// The client sessions of all protocols.
+/// The sessions of all connected RPC, HTTP and DNS clients, and the requests that they have in progress.
 pub struct Sessions {
     pub(crate) config: Arc<Config>,
-    /// The log that clients can monitor.
+    /// The ring buffer of recent log lines, which clients can follow with the `monitor` command.
     pub(crate) log: Arc<LogRing>,
     pub(crate) connections: Connections,
-    /// RPC event streams.
+    /// The event streams that RPC clients have opened.
     pub(crate) subscriptions: Subscriptions,
-    pub(crate) queries: Queries,
+    pub(crate) queries: QueryTable,
     /// In-progress operations started by clients.
-    operations: HashMap<OperationId, Pending>,
-    /// When to next check for queries and operations that the cluster has not completed in time.
-    overdue_at: Option<Instant>,
-    pub(crate) lists: Lists,
+    operations: HashMap<OperationId, PendingOperation>,
+    /// When the watchdog next checks for queries and operations that the cluster has not completed in time.
+    next_watchdog_check: Option<Instant>,
+    pub(crate) member_lists: MemberLists,
     /// The `stats` values supplied by the embedding application.
-    pub(crate) owner: OwnerStats,
+    pub(crate) owner_stats: OwnerStats,
     /// Clock for the clients' time slices.
     clock: Clock,
-    /// Whether the next request may be expensive, because its client was just taken from the slow queue.
-    may_take_long: bool,
-    /// Whether a client has published an event that has not been dispatched yet.
-    pub(crate) has_new_event: bool,
+    /// Permission to run one expensive request. Granted when a client is taken from the slow queue, and consumed by
+    /// that client's next expensive request.
+    may_run_expensive: bool,
+    /// Whether a client has published an event that has not been dispatched to local subscribers yet.
+    pub(crate) has_undispatched_event: bool,
 }
 
 impl Sessions {
@@ -80,21 +81,21 @@ impl Sessions {
     /// # Errors
     /// Returns the offending field if the configuration is invalid.
     pub fn new(now: Instant, config: Config, log: Arc<LogRing>) -> Result<Self, InvalidField> {
-        config.check()?;
+        config.validate()?;
         let config = Arc::new(config);
         Ok(Self {
             connections: Connections::new(now, Arc::clone(&config)),
             config,
             log,
             subscriptions: Subscriptions::default(),
-            queries: Queries::default(),
+            queries: QueryTable::default(),
             operations: HashMap::new(),
-            overdue_at: None,
-            lists: Lists::default(),
-            owner: OwnerStats::default(),
+            next_watchdog_check: None,
+            member_lists: MemberLists::default(),
+            owner_stats: OwnerStats::default(),
             clock: Clock::default(),
-            may_take_long: false,
-            has_new_event: false,
+            may_run_expensive: false,
+            has_undispatched_event: false,
         })
     }
 
@@ -109,26 +110,26 @@ impl Sessions {
     }
 
     /// Whether clients must authenticate.
-    pub fn has_auth_key(&self) -> bool {
+    pub fn requires_auth(&self) -> bool {
         self.config.auth_key.is_some()
     }
 
-    /// Fires timers that are due.
+    /// Fires expired connection timers and evicts unused member lists from the cache.
     pub(crate) fn handle_timeout(&mut self, now: Instant) {
-        let share = self.clients_share();
-        self.connections.handle_timeout(now, share);
-        self.lists.answers.handle_timeout(now);
+        let slice = self.phase_slice();
+        self.connections.handle_timeout(now, slice);
+        self.member_lists.cache.handle_timeout(now);
     }
 
     /// When to call `handle_timeout` next.
     pub fn poll_timeout(&self) -> Option<Instant> {
-        let connections = self.connections.poll_timeout().into_iter();
-        connections.chain(self.overdue_at).min()
+        let connection_deadline = self.connections.poll_timeout().into_iter();
+        connection_deadline.chain(self.next_watchdog_check).min()
     }
 
     /// Resets per-iteration state at the start of an event loop iteration.
-    pub(crate) const fn begin_turn(&mut self) {
-        self.may_take_long = false;
+    pub(crate) const fn begin_iteration(&mut self) {
+        self.may_run_expensive = false;
     }
 }
 
@@ -151,7 +152,8 @@ pub struct Config {
     pub request_bytes_max: usize,
     /// Time limit for completing both the handshake and authentication.
     pub handshake_timeout: Duration,
-    /// Maximum size of a client's outbox, in bytes. Records that do not fit are dropped.
+    /// Maximum size of a client's outbox (its queue of unsent output), in bytes. Records, meaning streamed events,
+    /// log lines and query responses, are dropped if they do not fit.
     pub outbox_bytes_max: usize,
     /// Memory budget for all client buffers, in bytes.
     ///
@@ -161,13 +163,13 @@ pub struct Config {
     /// Size of the kernel's send and receive buffers of each TCP client, in bytes. `None` lets the kernel tune them.
     pub socket_buffer_bytes: Option<usize>,
     /// The policy for a client whose outbox is full.
-    pub overflow: Overflow,
-    /// Maximum number of members that get their own metric series.
+    pub overflow: OverflowPolicy,
+    /// Maximum number of members that get their own metric series. This bounds metric cardinality in large clusters.
     pub metrics_members_max: usize,
 }
 
 impl Config {
-    fn check(&self) -> Result<(), InvalidField> {
+    fn validate(&self) -> Result<(), InvalidField> {
         check_auth_key("auth_key", self.auth_key.as_ref().map(Secret::as_str))?;
         for (field, value) in [
             ("clients_max", self.clients_max),
@@ -197,7 +199,7 @@ impl Default for Config {
             outbox_bytes_max: 4 * 1024 * 1024,
             memory_bytes_max: 8 * 1024 * 1024,
             socket_buffer_bytes: None,
-            overflow: Overflow::Drop,
+            overflow: OverflowPolicy::Drop,
             metrics_members_max: 100,
         }
     }
@@ -206,7 +208,7 @@ impl Default for Config {
 /// The policy for a client whose outbox is full.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 #[non_exhaustive]
-pub enum Overflow {
+pub enum OverflowPolicy {
     /// Drop and count the client's records until space is available.
     Drop,
     /// Disconnect the client.

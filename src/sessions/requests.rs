@@ -1,34 +1,38 @@
 //! Protocol-independent execution and scheduling of client requests.
 //!
-//! Scheduling uses two priority levels. Expensive requests are deferred until all clients' cheap requests have been served, and
-//! only a few run per event loop iteration. This bounds how long one client can delay another.
+//! Scheduling uses two priority levels. Expensive requests wait in the *slow queue* until all clients' cheap
+//! requests have been served, and only a few run per event loop iteration. This bounds how long one client can delay
+//! another.
+//!
+//! An *operation* is a request that the cluster completes asynchronously: a join, leave, force-leave, tag change or
+//! keyring command.
 
 use std::time::Instant;
 
 use log::{debug, info, warn};
 
 use super::Sessions;
-use super::connections::{FAILED_AUTHS_MAX, Pause, RequestId, SessionId};
+use super::connections::{FAILED_AUTHS_MAX, PauseReason, RequestId, SessionId};
 use crate::cluster::{Cluster, Output};
-use crate::model::{self, ClusterError, KeyOperation, Operation, Outcome};
+use crate::model::{self, ClusterError, KeyOperation, Operation, OperationOutcome};
 use crate::util::printable;
-use crate::util::work::{CLIENT_SLICE, TURN_SLICE, TimeSlice};
+use crate::util::time_slice::{CLIENT_SLICE, ITERATION_SLICE, TimeSlice};
 
 /// Requests larger than this many bytes are treated as expensive.
-pub(crate) const QUICK_BYTES_MAX: usize = 1024;
+pub(crate) const CHEAP_REQUEST_BYTES_MAX: usize = 1024;
 
 /// The result of checking an auth token.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum KeyCheck {
-    Right,
-    Wrong,
+pub(crate) enum AuthResult {
+    Valid,
+    Invalid,
     /// The client has used its last attempt and must be closed.
-    TooMany,
+    TooManyAttempts,
 }
 
 /// The kind of body in the response to an operation. Clients expect the body even if the response is an error.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Body {
+pub(crate) enum ResponseBodyKind {
     None,
     Join,
     Keys,
@@ -36,19 +40,19 @@ pub(crate) enum Body {
 
 /// An in-progress operation started by a client.
 #[derive(Debug, Clone, Copy)]
-pub(super) struct Pending {
-    asker: RequestId,
+pub(super) struct PendingOperation {
+    requester: RequestId,
     /// The operation's name, for logging.
     name: &'static str,
-    body: Body,
+    body_kind: ResponseBodyKind,
     /// When the operation times out if the cluster has not completed it.
     pub(super) deadline: Option<Instant>,
 }
 
-impl Pending {
-    fn log(&self, outcome: &Outcome) {
+impl PendingOperation {
+    fn log_outcome(&self, outcome: &OperationOutcome) {
         match outcome {
-            Outcome::Joined { count, failures } => {
+            OperationOutcome::Joined { count, failures } => {
                 if *count > 0 {
                     info!("agent: joined: {count} nodes");
                 }
@@ -56,79 +60,80 @@ impl Pending {
                     warn!("agent: error joining: {}", failures.to_string().trim_end());
                 }
             }
-            Outcome::Done(Err(error)) => warn!("agent: {} failed: {error}", self.name),
-            Outcome::Done(Ok(()))
-            | Outcome::Left
-            | Outcome::LeftUnconfirmed { .. }
-            | Outcome::Keys { .. } => {}
+            OperationOutcome::Done(Err(error)) => warn!("agent: {} failed: {error}", self.name),
+            OperationOutcome::Done(Ok(()))
+            | OperationOutcome::Left
+            | OperationOutcome::LeftUnconfirmed { .. }
+            | OperationOutcome::Keys { .. } => {}
         }
     }
 }
 
 impl Sessions {
     /// Returns the time slice for a single client. Check it after each request.
-    pub(crate) fn client_share(&self) -> TimeSlice {
+    pub(crate) fn client_slice(&self) -> TimeSlice {
         // Check only every few requests, so that pipelined events reach subscribers in batches.
-        self.clock.share(CLIENT_SLICE).every(8)
+        self.clock.slice(CLIENT_SLICE).check_every(8)
     }
 
-    /// Returns the time slice for all clients in one phase of an event loop iteration. Check it after each client.
-    pub fn clients_share(&self) -> TimeSlice {
-        self.clock.share(TURN_SLICE)
+    /// Returns the time slice that all clients share in one phase of an event loop iteration. Check it after each
+    /// client.
+    pub fn phase_slice(&self) -> TimeSlice {
+        self.clock.slice(ITERATION_SLICE)
     }
 
     /// Whether any requests are queued for execution.
-    pub fn has_ready(&self) -> bool {
-        self.connections.ready_len() > 0 || self.connections.has_slow()
+    pub fn has_queued_requests(&self) -> bool {
+        self.connections.ready_count() > 0 || self.connections.has_slow_requests()
     }
 
-    /// Defers an expensive request to [`poll_slow`](Self::poll_slow), so that cheap requests run first. Returns `false` if the
-    /// request may run now.
+    /// Moves the client to the slow queue so that cheap requests run first, and returns `true`. Returns `false` if
+    /// the client was just taken from that queue, in which case its expensive request may run now.
     pub(crate) fn defer_to_slow_queue(&mut self, id: SessionId) -> bool {
-        let waits = !std::mem::take(&mut self.may_take_long);
-        if waits {
+        let is_deferred = !std::mem::take(&mut self.may_run_expensive);
+        if is_deferred {
             self.connections.mark_slow(id);
         }
-        waits
+        is_deferred
     }
 
     /// Starts the time slice for expensive requests, or returns `None` if none are queued. Check the time slice after each
-    /// client returned by [`poll_slow`](Self::poll_slow).
-    pub(crate) fn slow_share(&self) -> Option<TimeSlice> {
-        let has_slow = self.connections.has_slow();
-        has_slow.then(|| self.clock.share(TURN_SLICE).begun())
+    /// client returned by [`poll_slow_client`](Self::poll_slow_client).
+    pub(crate) fn slow_queue_slice(&self) -> Option<TimeSlice> {
+        let has_slow_requests = self.connections.has_slow_requests();
+        has_slow_requests.then(|| self.clock.slice(ITERATION_SLICE).started())
     }
 
     /// Returns the next client with an expensive request. When the client is resumed, it may execute that request and any cheap
     /// requests that follow.
-    pub(crate) fn poll_slow(&mut self) -> Option<SessionId> {
-        let next = self.connections.next_slow();
-        self.may_take_long = next.is_some();
-        next
+    pub(crate) fn poll_slow_client(&mut self) -> Option<SessionId> {
+        let next_client = self.connections.pop_slow();
+        self.may_run_expensive = next_client.is_some();
+        next_client
     }
 
     /// Checks the auth token presented by a client. If no token is configured, only an empty token is valid. Failures are
     /// counted and logged.
-    pub(crate) fn check_key(&mut self, id: SessionId, key: &[u8]) -> KeyCheck {
-        let is_right = match &self.config.auth_key {
-            Some(expected) => expected.matches(key),
-            None => key.is_empty(),
+    pub(crate) fn check_auth_token(&mut self, id: SessionId, token: &[u8]) -> AuthResult {
+        let is_valid = match &self.config.auth_key {
+            Some(expected) => expected.matches(token),
+            None => token.is_empty(),
         };
-        if is_right {
-            return KeyCheck::Right;
+        if is_valid {
+            return AuthResult::Valid;
         }
         let Some(session) = self.connections.get_mut(id) else {
-            return KeyCheck::Wrong;
+            return AuthResult::Invalid;
         };
-        session.failed_auths = session.failed_auths.saturating_add(1);
-        let (peer, failed) = (session.peer, session.failed_auths);
+        session.failed_auth_count = session.failed_auth_count.saturating_add(1);
+        let (peer, failure_count) = (session.peer, session.failed_auth_count);
         self.connections.counters.auth_failures += 1;
-        if failed >= FAILED_AUTHS_MAX {
-            warn!(client = id.number(); "agent.ipc: Closing client {peer}: {FAILED_AUTHS_MAX} failed authentication attempts");
-            return KeyCheck::TooMany;
+        if failure_count >= FAILED_AUTHS_MAX {
+            warn!(client = id.as_u64(); "agent.ipc: Closing client {peer}: {FAILED_AUTHS_MAX} failed authentication attempts");
+            return AuthResult::TooManyAttempts;
         }
-        warn!(client = id.number(); "agent.ipc: Invalid auth token from {peer}");
-        KeyCheck::Wrong
+        warn!(client = id.as_u64(); "agent.ipc: Invalid auth token from {peer}");
+        AuthResult::Invalid
     }
 
     /// Sends a client's event to the cluster.
@@ -141,24 +146,24 @@ impl Sessions {
     ) -> Result<(), ClusterError> {
         debug!(
             "agent: Requesting user event send: {name}. Coalesced: {coalesce}. Payload: {:?}",
-            printable::Lossy(payload)
+            printable::LossyBytes(payload)
         );
-        self.has_new_event = true;
+        self.has_undispatched_event = true;
         let result = cluster.user_event(self.connections.now, name, payload, coalesce);
         result.inspect_err(|error| warn!("agent: failed to send user event: {error}"))
     }
 
     /// Sends a client's query to the cluster. The per-client limit prevents one client from exhausting the node's query limit.
-    pub(crate) fn ask<C: Cluster>(
+    pub(crate) fn send_query<C: Cluster>(
         &mut self,
         cluster: &mut C,
-        asker: RequestId,
+        requester: RequestId,
         request: model::QueryRequest,
     ) -> Result<(), ClusterError> {
         debug!(
             "agent: Requesting query send: {}. Payload: {:?}",
             request.name,
-            printable::Lossy(request.payload.as_deref().unwrap_or_default())
+            printable::LossyBytes(request.payload.as_deref().unwrap_or_default())
         );
         if request.has_reserved_name() {
             return Err(ClusterError::ReservedQueryName);
@@ -167,34 +172,38 @@ impl Sessions {
             return Err(ClusterError::OutcomesNotSupported);
         }
         let limit = self.config.queries_max;
-        if self.queries.asked_by(asker.session) >= limit {
+        if self.queries.issued_count_for(requester.session) >= limit {
             return Err(ClusterError::TooManyQueries(limit));
         }
-        let usual = cluster.time_limit();
-        let deadline = self.deadline(usual.map(|usual| request.timeout.unwrap_or(usual)));
+        let default_timeout = cluster.operation_timeout();
+        let deadline = self.arm_watchdog(
+            default_timeout.map(|default_timeout| request.timeout.unwrap_or(default_timeout)),
+        );
         let query = cluster
             .query(self.connections.now, request)
             .inspect_err(|error| warn!("agent: failed to start user query: {error}"))?;
-        self.queries.ask(asker, query, deadline);
+        self.queries.register(requester, query, deadline);
         Ok(())
     }
 
     /// Starts an operation, pausing the client's subsequent requests until it completes.
-    pub(crate) fn start<C: Cluster>(
+    pub(crate) fn start_operation<C: Cluster>(
         &mut self,
         cluster: &mut C,
-        asker: RequestId,
+        requester: RequestId,
         operation: Operation,
     ) {
-        let body = match &operation {
-            Operation::Join { .. } => Body::Join,
-            Operation::Key(_) => Body::Keys,
-            Operation::ForceLeave { .. } | Operation::Leave | Operation::SetTags(_) => Body::None,
+        let body_kind = match &operation {
+            Operation::Join { .. } => ResponseBodyKind::Join,
+            Operation::Key(_) => ResponseBodyKind::Keys,
+            Operation::ForceLeave { .. } | Operation::Leave | Operation::SetTags(_) => {
+                ResponseBodyKind::None
+            }
         };
         let name = match &operation {
             Operation::ForceLeave { node, prune } => {
-                let how = if *prune { " (prune)" } else { "" };
-                info!("agent: Force leaving node{how}: {node}");
+                let prune_suffix = if *prune { " (prune)" } else { "" };
+                info!("agent: Force leaving node{prune_suffix}: {node}");
                 "force-leave"
             }
             Operation::Join { addresses, replay } => {
@@ -218,65 +227,68 @@ impl Sessions {
             }
             Operation::SetTags(_) => "tags",
         };
-        let deadline = self.deadline(cluster.time_limit());
+        let deadline = self.arm_watchdog(cluster.operation_timeout());
         let operation_id = cluster.start(self.connections.now, operation);
-        let pending = Pending {
-            asker,
+        let pending = PendingOperation {
+            requester,
             name,
-            body,
+            body_kind,
             deadline,
         };
         self.operations.insert(operation_id, pending);
-        if let Some(session) = self.connections.get_mut(asker.session) {
-            session.pause = Some(Pause::Operation(operation_id));
+        if let Some(session) = self.connections.get_mut(requester.session) {
+            session.pause_reason = Some(PauseReason::Operation(operation_id));
         }
     }
 
-    /// Returns the request that is waiting for `output`, and the kind of body it expects. A final output also removes the
-    /// pending request.
-    pub(crate) fn asker(&mut self, output: &Output) -> Option<(RequestId, Body)> {
-        let asker = match output {
+    /// Returns the request that is waiting for `output`, and the kind of body it expects. If `output` completes the
+    /// operation or query, the request is also removed from the pending tables.
+    pub(crate) fn route_output(
+        &mut self,
+        output: &Output,
+    ) -> Option<(RequestId, ResponseBodyKind)> {
+        let requester = match output {
             Output::Completed {
                 operation_id,
                 outcome,
             } => {
                 let pending = self.operations.remove(operation_id)?;
-                pending.log(outcome);
-                return Some((pending.asker, pending.body));
+                pending.log_outcome(outcome);
+                return Some((pending.requester, pending.body_kind));
             }
             Output::QueryAck { query, .. }
             | Output::QueryResponse { query, .. }
             | Output::QueryTargets { query, .. }
-            | Output::QueryOutcome { query, .. } => self.queries.asker(*query),
-            Output::QueryDone { query } => self.queries.end(*query),
+            | Output::QueryOutcome { query, .. } => self.queries.requester(*query),
+            Output::QueryDone { query } => self.queries.complete(*query),
             Output::Event(_)
             | Output::EventsLost { .. }
             | Output::SeedAnswered { .. }
             | Output::SeedFailed { .. }
             | Output::Evicted { .. } => None,
         };
-        asker.map(|asker| (asker, Body::None))
+        requester.map(|requester| (requester, ResponseBodyKind::None))
     }
 
-    /// Cleans up after the next [disconnected](super::Connections::handle_gone) client, canceling its pending operation. Returns
-    /// the client's ID.
-    pub(crate) fn poll_gone<C: Cluster>(
+    /// Cleans up after the next disconnected client: cancels its pending operation, and abandons its queries and
+    /// member list. Returns the client's ID.
+    pub(crate) fn poll_disconnected<C: Cluster>(
         &mut self,
         now: Instant,
         cluster: &mut C,
     ) -> Option<SessionId> {
         self.connections.now = now;
-        let (id, pause) = self.connections.gone.pop()?;
-        if let Some(Pause::Operation(operation_id)) = pause
+        let (id, pause) = self.connections.disconnected.pop()?;
+        if let Some(PauseReason::Operation(operation_id)) = pause
             && self.operations.remove(&operation_id).is_some()
         {
-            // A leave continues despite this, and the application is notified when it completes.
+            // Canceling does not abort a leave. The application is notified when the leave completes.
             cluster.cancel(now, operation_id);
         }
         for query in self.queries.remove_client(id) {
             cluster.abandon_query(now, query);
         }
-        self.lists.leave(now, id);
+        self.member_lists.remove_reader(now, id);
         Some(id)
     }
 }

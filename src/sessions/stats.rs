@@ -10,11 +10,11 @@ use std::time::{Duration, Instant};
 use super::Sessions;
 use crate::cluster::Cluster;
 use crate::model::StatValue::Text;
-use crate::model::{HandlerFigures, Histogram, MemberStatus, RpcFigures, StatValue, StatVisitor};
+use crate::model::{HandlerStats, Histogram, MemberStatus, RpcStats, StatValue, StatVisitor};
 use crate::util::sort;
 
-/// The names of the sections.
-pub(crate) const SECTIONS: [&str; 13] = [
+/// The names of all sections of the `stats` response, in alphabetical order.
+pub(crate) const STATS_SECTIONS: [&str; 13] = [
     "agent",
     "event_handlers",
     "failed",
@@ -35,170 +35,188 @@ const FAILED_LISTED_MAX: usize = 256;
 const CLIENTS_LISTED_MAX: usize = 64;
 
 /// Callback that receives each key and value of a section.
-type Show<'a> = dyn FnMut(&str, StatValue<'_>) + 'a;
+type SectionVisitor<'a> = dyn FnMut(&str, StatValue<'_>) + 'a;
 
 /// Values that the embedding application adds to `stats`.
 #[derive(Default)]
 #[non_exhaustive]
 pub struct OwnerStats {
-    /// Event handlers: filter and command.
+    /// The configured event handlers, as `(event filter, command)` pairs.
     pub event_handlers: Vec<(String, String)>,
-    /// The `handlers` section.
-    pub handlers: Option<HandlerFigures>,
+    /// Counters for the `handlers` section, which is empty if this is `None`.
+    pub handlers: Option<HandlerStats>,
     /// Run times of event handlers.
-    pub handler_times: Histogram,
-    /// The `process` section.
-    pub process: Option<ProcessFigures>,
+    pub handler_durations: Histogram,
+    /// Produces the `process` section, which is empty if this is `None`.
+    pub process: Option<ProcessStatsFn>,
     /// The effective configuration as JSON, without secrets, for HTTP clients.
-    pub configuration: Option<Arc<str>>,
+    pub config_json: Option<Arc<str>>,
     /// Durations of event loop iterations.
-    pub(crate) turn_times: Histogram,
-    pub(crate) longest_turn: Duration,
+    pub(crate) iteration_durations: Histogram,
+    pub(crate) longest_iteration: Duration,
     /// Returns the process's resident set size, for metrics.
-    pub(crate) resident_bytes: Option<fn() -> Option<usize>>,
+    pub(crate) read_resident_bytes: Option<fn() -> Option<usize>>,
 }
 
 /// Callback that visits process statistics in name order. It runs on the event loop for every `stats` request, so it must not
 /// block.
-pub type ProcessFigures = Box<dyn Fn(&mut StatVisitor<'_>) + Send>;
+pub type ProcessStatsFn = Box<dyn Fn(&mut StatVisitor<'_>) + Send>;
 
 impl Sessions {
     /// Returns the values of the `rpc` section.
-    pub fn figures(&self) -> RpcFigures {
-        RpcFigures {
+    pub fn rpc_stats(&self) -> RpcStats {
+        RpcStats {
             streams: self.subscriptions.len() as u64,
-            active_queries: self.queries.asked() as u64,
-            pending_queries: self.queries.pending(self.connections.now) as u64,
-            ..self.connections.figures()
+            active_queries: self.queries.issued_count() as u64,
+            pending_queries: self.queries.pending_count(self.connections.now) as u64,
+            ..self.connections.stats()
         }
     }
 
     /// Returns the gauges for per-client state, which are all zero when no client is connected.
-    pub fn gauges(&self) -> RpcFigures {
-        let figures = self.figures();
-        RpcFigures {
-            clients: figures.clients,
-            streams: figures.streams,
-            monitors: figures.monitors,
-            active_queries: figures.active_queries,
-            pending_queries: figures.pending_queries,
-            timers: figures.timers,
-            ..RpcFigures::default()
+    pub fn gauges(&self) -> RpcStats {
+        let stats = self.rpc_stats();
+        RpcStats {
+            clients: stats.clients,
+            streams: stats.streams,
+            monitors: stats.monitors,
+            active_queries: stats.active_queries,
+            pending_queries: stats.pending_queries,
+            timers: stats.timers,
+            ..RpcStats::default()
         }
     }
 
-    /// Calls `show` with each key and value of the named section.
-    pub(crate) fn show_section<C: Cluster>(&self, cluster: &C, name: &str, show: &mut Show<'_>) {
+    /// Calls `emit` with each key and value of the named section.
+    pub(crate) fn visit_section<C: Cluster>(
+        &self,
+        cluster: &C,
+        name: &str,
+        emit: &mut SectionVisitor<'_>,
+    ) {
         let local = cluster.local();
-        let mut visit = |key: &'static str, value: StatValue<'_>| show(key, value);
+        let mut emit_static = |key: &'static str, value: StatValue<'_>| emit(key, value);
         match name {
-            "agent" => show("name", Text(&local.name)),
+            "agent" => emit("name", Text(&local.name)),
             "event_handlers" => {
-                let handlers = self.owner.event_handlers.iter();
-                handlers.for_each(|(filter, script)| show(filter, Text(script)));
+                let handlers = self.owner_stats.event_handlers.iter();
+                handlers.for_each(|(filter, script)| emit(filter, Text(script)));
             }
-            "gossip" => cluster.visit_counters(&mut visit),
+            "gossip" => cluster.visit_counters(&mut emit_static),
             "handlers" => {
-                let handlers = self.owner.handlers.iter();
-                let values = handlers.flat_map(HandlerFigures::values);
-                values.for_each(|(key, value)| visit(key, value.into()));
+                let handlers = self.owner_stats.handlers.iter();
+                let values = handlers.flat_map(HandlerStats::values);
+                values.for_each(|(key, value)| emit_static(key, value.into()));
             }
             "process" => {
-                let process = self.owner.process.iter();
-                process.for_each(|figures| figures(&mut visit));
+                let process = self.owner_stats.process.iter();
+                process.for_each(|visit_process| visit_process(&mut emit_static));
             }
             "rpc" => {
-                let values = self.figures().values();
-                values.for_each(|(key, value)| visit(key, value.into()));
+                let values = self.rpc_stats().values();
+                values.for_each(|(key, value)| emit_static(key, value.into()));
             }
-            "serf" => cluster.visit_stats(&mut visit),
-            "failed" => show_failed(self.connections.now, cluster, show),
+            "serf" => cluster.visit_stats(&mut emit_static),
+            "failed" => visit_failed_members(self.connections.now, cluster, emit),
             "missing" => {
-                let mut room = FAILED_LISTED_MAX;
-                cluster.visit_missing(&mut |name, from| {
-                    if room > 0 {
-                        room -= 1;
-                        show(name, Text(&format!("from={}", from.join(","))));
+                let mut remaining = FAILED_LISTED_MAX;
+                cluster.visit_missing(&mut |name, reporters| {
+                    if remaining > 0 {
+                        remaining -= 1;
+                        emit(name, Text(&format!("from={}", reporters.join(","))));
                     }
                 });
             }
-            "refused" => cluster.visit_refusals(&mut |source, transport, reason, count| {
+            "refused" => cluster.visit_rejections(&mut |source, transport, reason, count| {
                 let key = format!("{source} {transport} {reason}");
-                show(&key, count.into());
+                emit(&key, count.into());
             }),
-            "rpc_clients" => self.show_clients(show),
-            "runtime" => show_runtime(show),
+            "rpc_clients" => self.visit_clients(emit),
+            "runtime" => visit_runtime(emit),
             "tags" => {
                 let tags = local.tags.iter();
-                tags.for_each(|(tag, value)| show(tag, Text(value)));
+                tags.for_each(|(tag, value)| emit(tag, Text(value)));
             }
             _ => {}
         }
     }
 
-    /// Lists the clients that have a subscription, queued output or dropped records.
-    fn show_clients(&self, show: &mut Show<'_>) {
+    /// Emits one line for each client that has a subscription, queued output or dropped records, starting with the
+    /// largest outbox.
+    fn visit_clients(&self, emit: &mut SectionVisitor<'_>) {
         let clients = self.connections.iter().map(|(id, session)| {
-            let streams = self.subscriptions.count_of(id) + usize::from(session.has_monitor);
-            let queued = session.outbox.len() as u64;
-            ([queued, session.lost, streams as u64], session)
+            let stream_count =
+                self.subscriptions.stream_count_for(id) + usize::from(session.has_monitor);
+            let queued_bytes = session.outbox.len() as u64;
+            (
+                [
+                    queued_bytes,
+                    session.dropped_record_count,
+                    stream_count as u64,
+                ],
+                session,
+            )
         });
-        let mut clients: Vec<_> = clients.filter(|(figures, _)| *figures != [0; 3]).collect();
-        sort::by_key(&mut clients, |(figures, _)| std::cmp::Reverse(*figures));
-        for ([queued, dropped, streams], session) in clients.into_iter().take(CLIENTS_LISTED_MAX) {
-            let memory = session.outbox.memory().total();
+        let mut clients: Vec<_> = clients
+            .filter(|(sort_key, _)| *sort_key != [0; 3])
+            .collect();
+        sort::by_key(&mut clients, |(sort_key, _)| std::cmp::Reverse(*sort_key));
+        for ([queued_bytes, dropped_records, stream_count], session) in
+            clients.into_iter().take(CLIENTS_LISTED_MAX)
+        {
+            let memory_bytes = session.outbox.memory().total();
             let line = format!(
-                "queue_bytes={queued} dropped={dropped} streams={streams} memory_bytes={memory}"
+                "queue_bytes={queued_bytes} dropped={dropped_records} streams={stream_count} memory_bytes={memory_bytes}"
             );
-            show(&session.peer.to_string(), Text(&line));
+            emit(&session.peer.to_string(), Text(&line));
         }
     }
 }
 
 /// Lists failed members with the time since the failure, the node that reported it, and the cause.
-fn show_failed<C: Cluster>(now: Instant, cluster: &C, show: &mut Show<'_>) {
-    let mut listed = 0;
+fn visit_failed_members<C: Cluster>(now: Instant, cluster: &C, emit: &mut SectionVisitor<'_>) {
+    let mut listed_count = 0;
     cluster.visit_members(&mut |member| {
         if member.status == MemberStatus::Failed
-            && listed < FAILED_LISTED_MAX
+            && listed_count < FAILED_LISTED_MAX
             && let Some(status) = cluster.status_since(&member.name)
         {
-            listed += 1;
+            listed_count += 1;
             let seconds = now.saturating_duration_since(status.since).as_secs();
-            let from = status.from.as_deref().unwrap_or_default();
-            let why = status.why.map(|why| format!(" why={why}"));
-            let why = why.unwrap_or_default();
-            show(
+            let reporter = status.from.as_deref().unwrap_or_default();
+            let cause = status.why.map(|cause| format!(" why={cause}"));
+            let cause = cause.unwrap_or_default();
+            emit(
                 &member.name,
-                Text(&format!("seconds={seconds} from={from}{why}")),
+                Text(&format!("seconds={seconds} from={reporter}{cause}")),
             );
         }
     });
 }
 
 /// Lists the `runtime` section, using Serf's keys. `goroutines` reports the number of event loop threads, which is always 1.
-fn show_runtime(show: &mut Show<'_>) {
-    // This is slow to query and never changes.
-    static CPUS: OnceLock<usize> = OnceLock::new();
-    let cpus =
-        CPUS.get_or_init(|| std::thread::available_parallelism().map_or(1, std::num::NonZero::get));
+fn visit_runtime(emit: &mut SectionVisitor<'_>) {
+    // The CPU count is slow to query, so it is cached.
+    static CPU_COUNT: OnceLock<usize> = OnceLock::new();
+    let cpu_count = CPU_COUNT
+        .get_or_init(|| std::thread::available_parallelism().map_or(1, std::num::NonZero::get));
     // Go's names for architectures, which dashboards expect.
-    let little = cfg!(target_endian = "little");
+    let is_little_endian = cfg!(target_endian = "little");
     let arch = match std::env::consts::ARCH {
         "x86_64" => "amd64",
         "aarch64" => "arm64",
         "x86" => "386",
-        "mips" if little => "mipsle",
-        "powerpc64" if little => "ppc64le",
+        "mips" if is_little_endian => "mipsle",
+        "powerpc64" if is_little_endian => "ppc64le",
         "powerpc64" => "ppc64",
         other => other,
     };
-    show("arch", Text(arch));
-    show("cpu_count", (*cpus).into());
-    show("goroutines", 1u64.into());
-    show("max_procs", 1u64.into());
-    show("os", Text(std::env::consts::OS));
-    show(
+    emit("arch", Text(arch));
+    emit("cpu_count", (*cpu_count).into());
+    emit("goroutines", 1u64.into());
+    emit("max_procs", 1u64.into());
+    emit("os", Text(std::env::consts::OS));
+    emit(
         "version",
         Text(concat!("serfling", env!("CARGO_PKG_VERSION"))),
     );

@@ -1,8 +1,11 @@
 //! Routing tables for event streams, queries issued by clients, and queries that clients can respond to.
 //!
-//! Streams are indexed by topic, so the cost of an event depends only on the number of matching streams.
+//! A stream is identified by its client and the `Seq` (sequence number) of the request that opened it. Streams are
+//! indexed by *topic*, which is a single event filter such as `user:deploy`, so the cost of an event depends only on
+//! the number of matching streams.
 //!
-//! The queries delivered to each client are numbered consecutively from 1.
+//! Clients never see the cluster's query IDs. Instead, the queries delivered to each client are numbered
+//! consecutively from 1.
 
 use std::collections::hash_map::Entry;
 use std::collections::{BTreeMap, BTreeSet, HashMap, HashSet, VecDeque};
@@ -16,7 +19,7 @@ use crate::model::{Event, EventFilter, QueryEvent, QueryId};
 pub(crate) enum StreamError {
     /// The client already has a stream with this Seq.
     #[error("Stream with given sequence exists")]
-    Exists,
+    DuplicateSeq,
     /// The client's streams would have too many filters in total.
     #[error(
         "Too many event filters: the limit of {limit} per client is reached; stop a stream first"
@@ -31,32 +34,31 @@ pub(crate) enum StreamError {
 #[derive(Debug, Default)]
 struct ClientStreams {
     /// The filters of each stream, by the Seq that opened it.
-    by_seq: BTreeMap<u64, Vec<EventFilter>>,
+    filters_by_seq: BTreeMap<u64, Vec<EventFilter>>,
     /// Total number of filters.
-    filters: usize,
+    filter_count: usize,
 }
 
-static ALL: EventFilter = EventFilter::All;
+static ALL_EVENTS: EventFilter = EventFilter::All;
 #[cfg(feature = "http")]
-static ALL_USER: EventFilter = EventFilter::User(None);
+static ALL_USER_EVENTS: EventFilter = EventFilter::User(None);
 static ALL_QUERIES: EventFilter = EventFilter::Query(None);
 
 /// An index from events to the streams that match them.
 #[derive(Debug, Default)]
 pub(crate) struct Subscriptions {
     clients: HashMap<SessionId, ClientStreams>,
-    topics: HashMap<EventFilter, BTreeSet<RequestId>>,
+    streams_by_topic: HashMap<EventFilter, BTreeSet<RequestId>>,
 }
 
 impl Subscriptions {
-    /// Number of streams.
     pub(crate) fn len(&self) -> usize {
         let clients = self.clients.values();
-        clients.map(|client| client.by_seq.len()).sum()
+        clients.map(|client| client.filters_by_seq.len()).sum()
     }
 
     pub(crate) fn is_empty(&self) -> bool {
-        self.topics.is_empty()
+        self.streams_by_topic.is_empty()
     }
 
     /// Returns the clients that have streams.
@@ -66,15 +68,15 @@ impl Subscriptions {
     }
 
     /// Number of a client's streams.
-    pub(crate) fn count_of(&self, client: SessionId) -> usize {
+    pub(crate) fn stream_count_for(&self, client: SessionId) -> usize {
         let client = self.clients.get(&client);
-        client.map_or(0, |client| client.by_seq.len())
+        client.map_or(0, |client| client.filters_by_seq.len())
     }
 
     /// Whether a client has a stream with this Seq.
-    pub(crate) fn has(&self, stream: RequestId) -> bool {
+    pub(crate) fn contains(&self, stream: RequestId) -> bool {
         let client = self.clients.get(&stream.session);
-        client.is_some_and(|client| client.by_seq.contains_key(&stream.seq))
+        client.is_some_and(|client| client.filters_by_seq.contains_key(&stream.seq))
     }
 
     /// Opens a stream. A client's streams can have `filters_max` filters in total.
@@ -84,47 +86,48 @@ impl Subscriptions {
         filters: Vec<EventFilter>,
         filters_max: usize,
     ) -> Result<(), StreamError> {
-        if self.has(stream) {
-            return Err(StreamError::Exists);
+        if self.contains(stream) {
+            return Err(StreamError::DuplicateSeq);
         }
         let client = self.clients.entry(stream.session).or_default();
-        if client.filters + filters.len() > filters_max {
+        if client.filter_count + filters.len() > filters_max {
             return Err(StreamError::TooManyFilters { limit: filters_max });
         }
-        client.filters += filters.len();
+        client.filter_count += filters.len();
         for topic in &filters {
-            let streams = self.topics.entry(topic.clone()).or_default();
+            let streams = self.streams_by_topic.entry(topic.clone()).or_default();
             streams.insert(stream);
         }
-        client.by_seq.insert(stream.seq, filters);
+        client.filters_by_seq.insert(stream.seq, filters);
         Ok(())
     }
 
     /// Closes a stream, if there is one with this Seq.
     pub(crate) fn close(&mut self, stream: RequestId) {
         if let Some(client) = self.clients.get_mut(&stream.session)
-            && let Some(filters) = client.by_seq.remove(&stream.seq)
+            && let Some(filters) = client.filters_by_seq.remove(&stream.seq)
         {
-            client.filters -= filters.len();
-            self.remove(stream, filters);
+            client.filter_count -= filters.len();
+            self.unindex(stream, filters);
         }
     }
 
     /// Closes all streams of a client.
     pub(crate) fn remove_client(&mut self, session: SessionId) {
         let client = self.clients.remove(&session).unwrap_or_default();
-        for (seq, filters) in client.by_seq {
-            self.remove(RequestId { session, seq }, filters);
+        for (seq, filters) in client.filters_by_seq {
+            self.unindex(RequestId { session, seq }, filters);
         }
-        if self.topics.is_empty() {
+        if self.streams_by_topic.is_empty() {
             // Release the capacity left over from a large number of streams.
-            self.topics = HashMap::new();
+            self.streams_by_topic = HashMap::new();
         }
     }
 
-    fn remove(&mut self, stream: RequestId, topics: Vec<EventFilter>) {
+    /// Removes `stream` from the index entry of each of its topics.
+    fn unindex(&mut self, stream: RequestId, topics: Vec<EventFilter>) {
         for topic in topics {
-            if let Entry::Occupied(mut streams) = self.topics.entry(topic) {
+            if let Entry::Occupied(mut streams) = self.streams_by_topic.entry(topic) {
                 streams.get_mut().remove(&stream);
                 if streams.get().is_empty() {
                     streams.remove();
@@ -136,49 +139,53 @@ impl Subscriptions {
     /// Returns the streams that match any of `topics`, without duplicates. An event's topic is the narrowest filter that matches
     /// it.
     #[cfg(feature = "http")]
-    pub(crate) fn find_topics<'a>(
+    pub(crate) fn find_by_topics<'a>(
         &self,
         topics: impl IntoIterator<Item = &'a EventFilter>,
     ) -> Vec<RequestId> {
         let filters = topics.into_iter().flat_map(|topic| {
-            let wider = match topic {
-                EventFilter::User(_) => &ALL_USER,
+            let wildcard = match topic {
+                EventFilter::User(_) => &ALL_USER_EVENTS,
                 EventFilter::Query(_) => &ALL_QUERIES,
                 other => other,
             };
-            [topic, wider, &ALL]
+            [topic, wildcard, &ALL_EVENTS]
         });
         let filters: HashSet<&EventFilter> = filters.collect();
         let streams = filters.into_iter();
-        let streams = streams.filter_map(|filter| self.topics.get(filter));
-        let mut found: Vec<_> = streams.flatten().copied().collect();
-        found.sort_unstable();
-        found.dedup();
-        found
+        let streams = streams.filter_map(|filter| self.streams_by_topic.get(filter));
+        let mut matches: Vec<_> = streams.flatten().copied().collect();
+        matches.sort_unstable();
+        matches.dedup();
+        matches
     }
 
-    /// The streams that match any user events, each once.
+    /// Returns the streams that match at least one user event, without duplicates.
     pub(crate) fn find_user_streams(&self) -> Vec<RequestId> {
-        let topics = self.topics.iter();
+        let topics = self.streams_by_topic.iter();
         let topics =
             topics.filter(|(filter, _)| matches!(filter, EventFilter::All | EventFilter::User(_)));
-        let mut found: Vec<_> = topics.flat_map(|(_, streams)| streams).copied().collect();
-        found.sort_unstable();
-        found.dedup();
-        found
+        let mut matches: Vec<_> = topics.flat_map(|(_, streams)| streams).copied().collect();
+        matches.sort_unstable();
+        matches.dedup();
+        matches
     }
 
-    /// Whether any stream receives queries with this name, so that its client may respond.
+    /// Whether any stream receives queries with this name, in which case a client might respond to them.
     pub(crate) fn has_responder(&self, name: &str) -> bool {
         !self.is_empty()
-            && [&ALL, &ALL_QUERIES, &EventFilter::Query(Some(name.into()))]
-                .into_iter()
-                .any(|topic| self.topics.contains_key(topic))
+            && [
+                &ALL_EVENTS,
+                &ALL_QUERIES,
+                &EventFilter::Query(Some(name.into())),
+            ]
+            .into_iter()
+            .any(|topic| self.streams_by_topic.contains_key(topic))
     }
 
-    /// Collects the streams that match `event`, without duplicates.
-    pub(crate) fn find(&self, event: &Event, found: &mut Vec<RequestId>) {
-        let (any, named) = match event {
+    /// Replaces the contents of `matches` with the streams that match `event`, without duplicates.
+    pub(crate) fn find_by_event(&self, event: &Event, matches: &mut Vec<RequestId>) {
+        let (kind_topic, name_topic) = match event {
             Event::Member(event) => (EventFilter::Member(event.kind), None),
             Event::User(event) => {
                 let name = event.name.as_str().into();
@@ -192,117 +199,135 @@ impl Subscriptions {
                 )
             }
         };
-        let topics = [Some(any), named, Some(EventFilter::All)];
+        let topics = [Some(kind_topic), name_topic, Some(EventFilter::All)];
         let streams = topics.into_iter().flatten();
-        let streams = streams.filter_map(|topic| self.topics.get(&topic));
-        found.clear();
-        found.extend(streams.flatten());
+        let streams = streams.filter_map(|topic| self.streams_by_topic.get(&topic));
+        matches.clear();
+        matches.extend(streams.flatten());
         // A stream with several matching filters appears more than once.
-        found.sort_unstable();
-        found.dedup();
+        matches.sort_unstable();
+        matches.dedup();
     }
 }
 
-/// Number of recent queries that a client can respond to, equal to the node's default limit.
-const RECEIVED_MAX: usize = 8192;
+/// Maximum number of recent queries that a client can respond to. Equal to the node's default limit.
+const RECEIVED_QUERIES_MAX: usize = 8192;
 
 #[derive(Debug, Default)]
 struct ClientQueries {
     /// Outstanding queries issued by the client.
-    asked: HashSet<QueryId>,
+    issued: HashSet<QueryId>,
     /// The most recent queries delivered to the client, with their response deadlines.
     received: VecDeque<(QueryId, Instant)>,
     /// The client-facing ID of the most recent query. IDs are consecutive.
-    last: u64,
+    last_id: u64,
 }
 
 /// Tracks the queries that clients have issued and the queries that they can respond to.
 #[derive(Debug, Default)]
-pub(crate) struct Queries {
-    /// The request that issued each query, and when the query times out if the cluster has not completed it.
-    askers: HashMap<QueryId, (RequestId, Option<Instant>)>,
+pub(crate) struct QueryTable {
+    /// The request that issued each query, and the watchdog's deadline for the cluster to complete the query.
+    requesters: HashMap<QueryId, (RequestId, Option<Instant>)>,
     clients: HashMap<SessionId, ClientQueries>,
 }
 
-impl Queries {
+impl QueryTable {
     /// Number of outstanding queries issued by clients.
-    pub(crate) fn asked(&self) -> usize {
-        self.askers.len()
+    pub(crate) fn issued_count(&self) -> usize {
+        self.requesters.len()
     }
 
-    /// Number of queries that clients can still respond to. Uses a binary search, so the count is exact only if the deadlines
-    /// are in order.
-    pub(crate) fn pending(&self, now: Instant) -> usize {
-        let received = self.clients.values().map(|client| &client.received);
-        let expired = |(_, deadline): &(_, Instant)| *deadline <= now;
-        let pending = received.map(|queries| queries.len() - queries.partition_point(expired));
-        pending.sum()
+    /// Number of delivered queries that clients can still respond to. Uses a binary search, so the count is exact
+    /// only if the queries were delivered in deadline order.
+    pub(crate) fn pending_count(&self, now: Instant) -> usize {
+        let queues = self.clients.values().map(|client| &client.received);
+        let is_expired = |(_, deadline): &(_, Instant)| *deadline <= now;
+        let pending_counts =
+            queues.map(|queries| queries.len() - queries.partition_point(is_expired));
+        pending_counts.sum()
     }
 
     /// Number of outstanding queries issued by `client`.
-    pub(crate) fn asked_by(&self, client: SessionId) -> usize {
+    pub(crate) fn issued_count_for(&self, client: SessionId) -> usize {
         let client = self.clients.get(&client);
-        client.map_or(0, |client| client.asked.len())
+        client.map_or(0, |client| client.issued.len())
     }
 
     /// Registers a query issued by a client.
-    pub(crate) fn ask(&mut self, asker: RequestId, query: QueryId, deadline: Option<Instant>) {
-        self.askers.insert(query, (asker, deadline));
-        let client = self.clients.entry(asker.session).or_default();
-        client.asked.insert(query);
+    pub(crate) fn register(
+        &mut self,
+        requester: RequestId,
+        query: QueryId,
+        deadline: Option<Instant>,
+    ) {
+        self.requesters.insert(query, (requester, deadline));
+        let client = self.clients.entry(requester.session).or_default();
+        client.issued.insert(query);
     }
 
     /// Returns the request that issued a query, if any.
-    pub(crate) fn asker(&self, query: QueryId) -> Option<RequestId> {
-        self.askers.get(&query).map(|(asker, _)| *asker)
+    pub(crate) fn requester(&self, query: QueryId) -> Option<RequestId> {
+        self.requesters.get(&query).map(|(requester, _)| *requester)
     }
 
     /// Returns each query that has a deadline, along with the deadline.
     pub(crate) fn deadlines(&self) -> impl Iterator<Item = (QueryId, Instant)> {
-        let asked = self.askers.iter();
-        asked.filter_map(|(query, (_, deadline))| Some((*query, (*deadline)?)))
+        let requesters = self.requesters.iter();
+        requesters.filter_map(|(query, (_, deadline))| Some((*query, (*deadline)?)))
     }
 
     /// Removes a completed query and returns the request that issued it, if any.
-    pub(crate) fn end(&mut self, query: QueryId) -> Option<RequestId> {
-        let (asker, _) = self.askers.remove(&query)?;
-        if let Some(client) = self.clients.get_mut(&asker.session) {
-            client.asked.remove(&query);
+    pub(crate) fn complete(&mut self, query: QueryId) -> Option<RequestId> {
+        let (requester, _) = self.requesters.remove(&query)?;
+        if let Some(client) = self.clients.get_mut(&requester.session) {
+            client.issued.remove(&query);
         }
-        Some(asker)
+        Some(requester)
     }
 
     /// Registers a query delivered to a client. Returns the ID that the client can use to respond until the deadline.
-    pub(crate) fn deliver(&mut self, now: Instant, id: SessionId, event: &QueryEvent) -> u64 {
+    pub(crate) fn register_delivery(
+        &mut self,
+        now: Instant,
+        id: SessionId,
+        event: &QueryEvent,
+    ) -> u64 {
         let client = self.clients.entry(id).or_default();
         // Amortize cleanup by removing at most two entries per insertion.
         for _ in 0..2 {
             let oldest = client.received.front();
-            let is_over = oldest.is_some_and(|(_, deadline)| *deadline <= now);
-            if is_over || client.received.len() == RECEIVED_MAX {
+            let is_expired = oldest.is_some_and(|(_, deadline)| *deadline <= now);
+            if is_expired || client.received.len() == RECEIVED_QUERIES_MAX {
                 client.received.pop_front();
             }
         }
         client.received.push_back((event.id, event.deadline));
-        client.last += 1;
-        client.last
+        client.last_id += 1;
+        client.last_id
     }
 
     /// Looks up a query by its client-facing ID. Returns `None` if the query can no longer be responded to.
-    pub(crate) fn received(&self, now: Instant, client: SessionId, number: u64) -> Option<QueryId> {
+    pub(crate) fn lookup_received(
+        &self,
+        now: Instant,
+        client: SessionId,
+        client_query_id: u64,
+    ) -> Option<QueryId> {
         let client = self.clients.get(&client)?;
-        let from_last = usize::try_from(client.last.checked_sub(number)?).ok()?;
-        let (query, deadline) = client.received.iter().nth_back(from_last)?;
+        // Client-facing IDs are consecutive, so the ID determines the position in the queue.
+        let offset_from_newest =
+            usize::try_from(client.last_id.checked_sub(client_query_id)?).ok()?;
+        let (query, deadline) = client.received.iter().nth_back(offset_from_newest)?;
         (*deadline > now).then_some(*query)
     }
 
-    /// Removes a client's queries. Returns the queries that it sent and that are still open.
+    /// Removes a client's queries. Returns the outstanding queries that the client issued.
     pub(crate) fn remove_client(&mut self, client: SessionId) -> HashSet<QueryId> {
         let client = self.clients.remove(&client).unwrap_or_default();
-        for query in &client.asked {
-            self.askers.remove(query);
+        for query in &client.issued {
+            self.requesters.remove(query);
         }
-        client.asked
+        client.issued
     }
 }
 
@@ -324,27 +349,38 @@ mod tests {
             payload: vec![],
             deadline: now + Duration::from_secs(60),
         };
-        let mut queries = Queries::default();
-        let last = RECEIVED_MAX as u64 + 10;
-        for number in 1..=last {
-            event.id.ltime = number;
-            assert_eq!(queries.deliver(now, client, &event), number);
+        let mut queries = QueryTable::default();
+        // Exceed the limit by 10, so that IDs 1 to 10 are evicted.
+        let last_id = RECEIVED_QUERIES_MAX as u64 + 10;
+        for client_query_id in 1..=last_id {
+            event.id.ltime = client_query_id;
+            assert_eq!(
+                queries.register_delivery(now, client, &event),
+                client_query_id
+            );
         }
-        assert_eq!(queries.pending(now), RECEIVED_MAX);
-        let known = |number| Some(queries.received(now, client, number)?.ltime);
+        assert_eq!(queries.pending_count(now), RECEIVED_QUERIES_MAX);
+        let lookup_ltime =
+            |client_query_id| Some(queries.lookup_received(now, client, client_query_id)?.ltime);
         assert_eq!(
-            [0, 10, 11, last, last + 1].map(known),
-            [None, None, Some(11), Some(last), None]
+            [0, 10, 11, last_id, last_id + 1].map(lookup_ltime),
+            [None, None, Some(11), Some(last_id), None]
         );
-        assert_eq!(queries.received(event.deadline, client, last), None);
-        assert_eq!(queries.pending(event.deadline), 0);
+        assert_eq!(
+            queries.lookup_received(event.deadline, client, last_id),
+            None
+        );
+        assert_eq!(queries.pending_count(event.deadline), 0);
         // Expired queries are removed as new queries arrive.
-        queries.deliver(event.deadline, client, &event);
-        assert_eq!(queries.clients[&client].received.len(), RECEIVED_MAX - 1);
+        queries.register_delivery(event.deadline, client, &event);
+        assert_eq!(
+            queries.clients[&client].received.len(),
+            RECEIVED_QUERIES_MAX - 1
+        );
     }
 
-    fn filter_list() -> impl Strategy<Value = String> {
-        let one = prop_oneof![
+    fn arb_filter_list() -> impl Strategy<Value = String> {
+        let filter = prop_oneof![
             Just("*"),
             Just("user"),
             Just("user:a"),
@@ -354,55 +390,55 @@ mod tests {
             Just("member-join"),
             Just("member-failed"),
         ];
-        proptest::collection::vec(one, 1..5).prop_map(|filters| filters.join(","))
+        proptest::collection::vec(filter, 1..5).prop_map(|filters| filters.join(","))
     }
 
     proptest! {
         #[test]
         fn find_returns_each_matching_stream_once(
-            steps in proptest::collection::vec((filter_list(), any::<bool>(), any::<proptest::sample::Index>()), 1..40)
+            steps in proptest::collection::vec((arb_filter_list(), any::<bool>(), any::<proptest::sample::Index>()), 1..40)
         ) {
-            let user = |name: &str| Event::User(UserEvent {
+            let user_event = |name: &str| Event::User(UserEvent {
                 ltime: 1, name: name.into(), payload: vec![], coalesce: false,
             });
             let events = [
-                user("a"), user("b"), user("c"),
+                user_event("a"), user_event("b"), user_event("c"),
                 Event::Member(MemberEvent { kind: MemberEventKind::Join, members: vec![] }),
                 Event::Member(MemberEvent { kind: MemberEventKind::Reap, members: vec![] }),
             ];
             let mut subscriptions = Subscriptions::default();
             let mut model: Vec<(RequestId, Vec<EventFilter>)> = Vec::new();
-            for (seq, (filters, remove, which)) in steps.into_iter().enumerate() {
-                if remove && !model.is_empty() {
-                    subscriptions.close(model.swap_remove(which.index(model.len())).0);
+            for (seq, (filters, should_close, close_index)) in steps.into_iter().enumerate() {
+                if should_close && !model.is_empty() {
+                    subscriptions.close(model.swap_remove(close_index.index(model.len())).0);
                 } else {
                     let filters = EventFilter::parse_list(&filters).unwrap();
                     let stream = RequestId { session: SessionId::new(seq % 3, 0), seq: seq as u64 };
                     prop_assert_eq!(subscriptions.open(stream, filters.clone(), 1000), Ok(()));
-                    prop_assert_eq!(subscriptions.open(stream, vec![], 1000), Err(StreamError::Exists));
+                    prop_assert_eq!(subscriptions.open(stream, vec![], 1000), Err(StreamError::DuplicateSeq));
                     model.push((stream, filters));
                 }
                 for event in &events {
-                    let mut found = Vec::new();
-                    subscriptions.find(event, &mut found);
-                    let mut got: Vec<u64> = found.iter().map(|stream| stream.seq).collect();
-                    got.sort_unstable();
-                    let mut want: Vec<u64> = model.iter()
+                    let mut matches = Vec::new();
+                    subscriptions.find_by_event(event, &mut matches);
+                    let mut actual: Vec<u64> = matches.iter().map(|stream| stream.seq).collect();
+                    actual.sort_unstable();
+                    let mut expected: Vec<u64> = model.iter()
                         .filter(|(_, filters)| filters.iter().any(|filter| filter.matches(event)))
                         .map(|(stream, _)| stream.seq).collect();
-                    want.sort_unstable();
-                    prop_assert_eq!(got, want);
+                    expected.sort_unstable();
+                    prop_assert_eq!(actual, expected);
                 }
             }
             let filters = |subscriptions: &Subscriptions| {
-                subscriptions.clients.values().map(|client| client.filters).sum::<usize>()
+                subscriptions.clients.values().map(|client| client.filter_count).sum::<usize>()
             };
-            let known: usize = model.iter().map(|(_, filters)| filters.len()).sum();
-            prop_assert_eq!(filters(&subscriptions), known);
+            let expected_filter_count: usize = model.iter().map(|(_, filters)| filters.len()).sum();
+            prop_assert_eq!(filters(&subscriptions), expected_filter_count);
             for client in 0..3 {
                 subscriptions.remove_client(SessionId::new(client, 0));
             }
-            prop_assert!(subscriptions.is_empty() && subscriptions.topics.is_empty());
+            prop_assert!(subscriptions.is_empty() && subscriptions.streams_by_topic.is_empty());
         }
     }
 }

@@ -19,7 +19,7 @@ const UNIX_PREFIX: &str = "unix:";
 
 /// A host and a port.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Hash)]
-pub struct AddrParts {
+pub struct HostPort {
     /// An IP address without brackets, or a hostname. Empty for the wildcard address.
     pub host: String,
     /// The port, or 0 to let the operating system choose.
@@ -35,88 +35,90 @@ pub enum AddrError {
     Empty,
     /// The text after the colon is not a port.
     #[error("invalid port {port:?} in address {0:?}; the port must be a number from 0 to 65535", port = .0.rsplit(':').next().unwrap_or_default())]
-    Port(String),
+    InvalidPort(String),
     /// The brackets do not enclose an IPv6 address.
     #[error("invalid brackets in address {0:?}; IPv6 addresses look like [::1] or [::1]:7946")]
-    Brackets(String),
+    InvalidBrackets(String),
     /// The input has several colons but is not an IPv6 address.
     #[error("too many colons in address {0:?}; use host:port, or [::1]:7946 for IPv6")]
-    Colons(String),
+    TooManyColons(String),
     /// The path after `unix:` is missing.
     #[error("address {0:?} has no socket path")]
-    NoPath(String),
+    MissingSocketPath(String),
     /// The input has a scheme, such as `http://`.
     #[error("{0:?} is a URL, not an address; use host:port without a scheme or path")]
-    Url(String),
+    UnexpectedUrl(String),
     /// The input looks like several addresses.
     #[error("address {0:?} contains a comma or whitespace; specify each address separately")]
-    List(String),
+    MultipleAddresses(String),
     /// The host is a number. The C library would read it as a 32-bit IPv4 address, which is rarely intended.
     #[error("address {0:?} has no host; use host:port, such as 127.0.0.1:{port}", port = .0.rsplit(':').next().unwrap_or_default())]
-    PortOnly(String),
+    MissingHost(String),
     /// The input is a file system path without the `unix:` prefix.
     #[error("{0:?} is a path, not an address; for a Unix socket, use unix:{0}")]
-    Path(String),
+    UnexpectedPath(String),
     /// The host contains a character that cannot occur in a hostname.
     #[error("invalid host in address {0:?}; expected a hostname or an IP address")]
-    Host(String),
+    InvalidHost(String),
     /// An address to connect to has an empty host or port 0.
     #[error("address {0:?} is incomplete; expected host, host:port, [IPv6]:port or name/host:port")]
     Incomplete(String),
 }
 
-impl AddrParts {
+impl HostPort {
     /// Parses `host`, `host:port`, `:port`, `::1`, `[::1]` or `[::1]:port`.
     ///
     /// Input without brackets and with more than one colon is treated as an IPv6 address: `::1:7946` has no port.
     ///
     /// # Errors
-    /// The input does not match any of these forms.
-    pub fn parse(text: &str, default_port: u16) -> Result<Self, AddrError> {
-        if text.is_empty() {
+    /// Returns an [`AddrError`] if the input does not match any of these forms.
+    pub fn parse(input: &str, default_port: u16) -> Result<Self, AddrError> {
+        if input.is_empty() {
             return Err(AddrError::Empty);
         }
-        if text.contains("://") {
-            return Err(AddrError::Url(text.to_owned()));
+        if input.contains("://") {
+            return Err(AddrError::UnexpectedUrl(input.to_owned()));
         }
-        if text.contains(|char: char| char == ',' || char.is_whitespace()) {
-            return Err(AddrError::List(text.to_owned()));
+        if input.contains(|char: char| char == ',' || char.is_whitespace()) {
+            return Err(AddrError::MultipleAddresses(input.to_owned()));
         }
-        let (host, port) = if let Some(rest) = text.strip_prefix('[') {
+        let (host, port) = if let Some(rest) = input.strip_prefix('[') {
             let (host, rest) = rest.split_once(']').unwrap_or_default();
             let port = rest.strip_prefix(':');
             if !is_ipv6(host) || port.is_none() && !rest.is_empty() {
-                return Err(AddrError::Brackets(text.to_owned()));
+                return Err(AddrError::InvalidBrackets(input.to_owned()));
             }
             (host, port)
-        } else if text.matches(':').count() > 1 {
-            if !is_ipv6(text) {
-                return Err(AddrError::Colons(text.to_owned()));
+        } else if input.matches(':').count() > 1 {
+            if !is_ipv6(input) {
+                return Err(AddrError::TooManyColons(input.to_owned()));
             }
-            (text, None)
+            (input, None)
         } else {
-            let (host, port) = text.split_once(':').unwrap_or((text, ""));
-            (host, text.contains(':').then_some(port))
+            let (host, port) = input.split_once(':').unwrap_or((input, ""));
+            (host, input.contains(':').then_some(port))
         };
         if host.contains(['[', ']']) {
-            return Err(AddrError::Brackets(text.to_owned()));
+            return Err(AddrError::InvalidBrackets(input.to_owned()));
         }
         let port = match port {
             None => default_port,
             Some("") => 0,
-            // `u16::from_str` would accept a plus sign.
+            // Reject a leading plus sign, which `u16::from_str` would accept.
             Some(port) => Some(port)
                 .filter(|port| !port.starts_with('+'))
                 .and_then(|port| port.parse().ok())
-                .ok_or_else(|| AddrError::Port(text.to_owned()))?,
+                .ok_or_else(|| AddrError::InvalidPort(input.to_owned()))?,
         };
-        // `0` is a common shorthand for 0.0.0.0.
+        // Reject a numeric host, which is usually a port given without a host. `0` is allowed as a common shorthand
+        // for 0.0.0.0.
         if host.parse::<u64>().is_ok_and(|number| number != 0) {
-            return Err(AddrError::PortOnly(text.to_owned()));
+            return Err(AddrError::MissingHost(input.to_owned()));
         }
-        let is_invalid = |char: char| !char.is_alphanumeric() && !matches!(char, '-' | '_' | '.');
-        if !is_ipv6(host) && host.contains(is_invalid) {
-            return Err(AddrError::Host(text.to_owned()));
+        let is_invalid_host_char =
+            |char: char| !char.is_alphanumeric() && !matches!(char, '-' | '_' | '.');
+        if !is_ipv6(host) && host.contains(is_invalid_host_char) {
+            return Err(AddrError::InvalidHost(input.to_owned()));
         }
         Ok(Self {
             host: host.to_owned(),
@@ -133,7 +135,7 @@ impl AddrParts {
     }
 
     /// Whether the host is a hostname that needs to be resolved.
-    pub fn is_name(&self) -> bool {
+    pub fn is_hostname(&self) -> bool {
         self.ip().is_none() && !is_ipv6(&self.host)
     }
 
@@ -158,10 +160,10 @@ impl AddrParts {
     /// # Errors
     /// Fails if the hostname has no addresses or the resolver returns an error.
     pub fn resolve(&self) -> io::Result<SocketAddr> {
-        let found = self.resolve_all()?;
-        found.first().copied().ok_or_else(|| {
-            let text = format!("no addresses found for {}", self.host);
-            io::Error::new(io::ErrorKind::NotFound, text)
+        let addrs = self.resolve_all()?;
+        addrs.first().copied().ok_or_else(|| {
+            let message = format!("no addresses found for {}", self.host);
+            io::Error::new(io::ErrorKind::NotFound, message)
         })
     }
 
@@ -170,14 +172,14 @@ impl AddrParts {
         if let Some(ip) = self.ip() {
             return Ok(vec![SocketAddr::new(ip, self.port)]);
         }
-        let found = (self.host.as_str(), self.port).to_socket_addrs()?;
-        let mut found: Vec<_> = found.collect();
-        super::sort::by_key(&mut found, |address| !address.is_ipv4());
-        Ok(found)
+        let addrs = (self.host.as_str(), self.port).to_socket_addrs()?;
+        let mut addrs: Vec<_> = addrs.collect();
+        super::sort::by_key(&mut addrs, |address| !address.is_ipv4());
+        Ok(addrs)
     }
 }
 
-impl fmt::Display for AddrParts {
+impl fmt::Display for HostPort {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         if self.host.contains(':') {
             write!(f, "[{}]:{}", self.host, self.port)
@@ -187,9 +189,10 @@ impl fmt::Display for AddrParts {
     }
 }
 
-/// Whether `text` is an IPv6 address with an optional zone (`fe80::1%eth0`).
-fn is_ipv6(text: &str) -> bool {
-    let (address, zone) = text.split_once('%').unwrap_or((text, "-"));
+/// Whether `input` is an IPv6 address with an optional zone (`fe80::1%eth0`).
+fn is_ipv6(input: &str) -> bool {
+    // The zone is optional but must not be empty, so a placeholder stands in for an absent zone.
+    let (address, zone) = input.split_once('%').unwrap_or((input, "-"));
     !zone.is_empty() && address.parse::<Ipv6Addr>().is_ok()
 }
 
@@ -197,7 +200,7 @@ fn is_ipv6(text: &str) -> bool {
 #[derive(Debug, Clone, PartialEq, Eq, Hash)]
 pub enum RpcAddr {
     /// A TCP address.
-    Tcp(AddrParts),
+    Tcp(HostPort),
     /// The path of a Unix socket.
     Unix(PathBuf),
 }
@@ -206,37 +209,38 @@ impl RpcAddr {
     /// Parses a host with or without a port, `unix:/path` or `unix:///path`.
     ///
     /// # Errors
-    /// The input does not match any of these forms.
-    pub fn parse(text: &str) -> Result<Self, AddrError> {
-        Self::parse_with(text, DEFAULT_RPC_PORT)
+    /// Returns an [`AddrError`] if the input does not match any of these forms.
+    pub fn parse(input: &str) -> Result<Self, AddrError> {
+        Self::parse_with_default_port(input, DEFAULT_RPC_PORT)
     }
 
     /// Like [`parse`](Self::parse), with a different default port.
     ///
     /// # Errors
-    /// The input does not match any of these forms.
-    pub fn parse_with(text: &str, default_port: u16) -> Result<Self, AddrError> {
-        if text.starts_with('/') {
-            return Err(AddrError::Path(text.to_owned()));
+    /// Returns an [`AddrError`] if the input is not a valid address.
+    pub fn parse_with_default_port(input: &str, default_port: u16) -> Result<Self, AddrError> {
+        if input.starts_with('/') {
+            return Err(AddrError::UnexpectedPath(input.to_owned()));
         }
-        let Some(path) = text.strip_prefix(UNIX_PREFIX) else {
-            return AddrParts::parse(text, default_port).map(Self::Tcp);
+        let Some(path) = input.strip_prefix(UNIX_PREFIX) else {
+            return HostPort::parse(input, default_port).map(Self::Tcp);
         };
         let path = path.strip_prefix("//").unwrap_or(path);
         if path.is_empty() {
-            return Err(AddrError::NoPath(text.to_owned()));
+            return Err(AddrError::MissingSocketPath(input.to_owned()));
         }
         Ok(Self::Unix(path.into()))
     }
 
-    /// Returns the TCP address, on systems without Unix sockets.
+    /// Returns the TCP address, or an `Unsupported` error for a Unix socket path. On platforms that support Unix
+    /// sockets, callers handle that variant before calling this method.
     #[cfg(any(feature = "client", feature = "reactor"))]
-    pub(crate) fn tcp(&self) -> io::Result<&AddrParts> {
+    pub(crate) fn require_tcp(&self) -> io::Result<&HostPort> {
         match self {
             Self::Tcp(address) => Ok(address),
             Self::Unix(_) => {
-                let text = "Unix sockets are not supported on this system; use a TCP address";
-                Err(io::Error::new(io::ErrorKind::Unsupported, text))
+                let message = "Unix sockets are not supported on this system; use a TCP address";
+                Err(io::Error::new(io::ErrorKind::Unsupported, message))
             }
         }
     }
@@ -253,14 +257,14 @@ impl RpcAddr {
 impl std::str::FromStr for RpcAddr {
     type Err = AddrError;
 
-    fn from_str(text: &str) -> Result<Self, Self::Err> {
-        Self::parse(text)
+    fn from_str(input: &str) -> Result<Self, Self::Err> {
+        Self::parse(input)
     }
 }
 
 impl From<SocketAddr> for RpcAddr {
     fn from(address: SocketAddr) -> Self {
-        Self::Tcp(AddrParts {
+        Self::Tcp(HostPort {
             host: address.ip().to_string(),
             port: address.port(),
         })
@@ -286,7 +290,7 @@ mod tests {
 
     #[test]
     fn parse_splits_host_and_port() {
-        for (text, host, port) in [
+        for (input, host, port) in [
             ("0.0.0.0", "0.0.0.0", 7946),
             ("0.0.0.0:1234", "0.0.0.0", 1234),
             ("::", "::", 7946),
@@ -302,24 +306,35 @@ mod tests {
             ("node.example", "node.example", 7946),
             ("node.example:65535", "node.example", 65535),
         ] {
-            let parts = AddrParts::parse(text, DEFAULT_GOSSIP_PORT).unwrap();
-            assert_eq!((parts.host.as_str(), parts.port), (host, port), "{text:?}");
-            assert_eq!(parts.is_name(), text.starts_with("node"), "{text:?}");
-            let wildcards = ["0.0.0.0", "::", ""];
-            assert_eq!(parts.is_wildcard(), wildcards.contains(&host), "{text:?}");
-            let printed = parts.to_string();
-            assert_eq!(AddrParts::parse(&printed, 1), Ok(parts), "{printed:?}");
+            let parsed = HostPort::parse(input, DEFAULT_GOSSIP_PORT).unwrap();
+            assert_eq!(
+                (parsed.host.as_str(), parsed.port),
+                (host, port),
+                "{input:?}"
+            );
+            assert_eq!(parsed.is_hostname(), input.starts_with("node"), "{input:?}");
+            let wildcard_hosts = ["0.0.0.0", "::", ""];
+            assert_eq!(
+                parsed.is_wildcard(),
+                wildcard_hosts.contains(&host),
+                "{input:?}"
+            );
+            let formatted = parsed.to_string();
+            assert_eq!(HostPort::parse(&formatted, 1), Ok(parsed), "{formatted:?}");
         }
     }
 
     #[test]
     fn malformed_addresses_are_rejected() {
-        let parse = |text: &str| AddrParts::parse(text, 1).unwrap_err();
+        let parse = |input: &str| HostPort::parse(input, 1).unwrap_err();
         assert_eq!(parse(""), AddrError::Empty);
-        for text in ["a:65536", "a:-1", "a:+1", "a:http", "[::1]:x"] {
-            assert!(matches!(parse(text), AddrError::Port(_)), "{text:?}");
+        for input in ["a:65536", "a:-1", "a:+1", "a:http", "[::1]:x"] {
+            assert!(
+                matches!(parse(input), AddrError::InvalidPort(_)),
+                "{input:?}"
+            );
         }
-        for text in [
+        for input in [
             "[::1",
             "::1]",
             "[::1]5",
@@ -329,68 +344,77 @@ mod tests {
             "a]:1",
             "[fe80::1%]",
         ] {
-            let error = parse(text);
+            let error = parse(input);
             assert!(
-                matches!(error, AddrError::Brackets(_) | AddrError::Colons(_)),
-                "{text:?}: {error}"
+                matches!(
+                    error,
+                    AddrError::InvalidBrackets(_) | AddrError::TooManyColons(_)
+                ),
+                "{input:?}: {error}"
             );
         }
-        for text in ["::1:22952", "a:b:c", "1.2.3.4:5:6"] {
-            assert!(matches!(parse(text), AddrError::Colons(_)), "{text:?}");
+        for input in ["::1:22952", "a:b:c", "1.2.3.4:5:6"] {
+            assert!(
+                matches!(parse(input), AddrError::TooManyColons(_)),
+                "{input:?}"
+            );
         }
     }
 
     #[test]
-    fn common_mistakes_get_specific_errors() {
+    fn common_input_errors_map_to_specific_variants() {
         type Variant = fn(String) -> AddrError;
         let cases: [(Variant, &[&str]); 5] = [
             (
-                AddrError::Url,
+                AddrError::UnexpectedUrl,
                 &["http://a:7373", "tcp://a", "https://[::1]/ui/"],
             ),
-            (AddrError::List, &["a,b", "a:1,b:2", "a:1 b:2", "a: 1"]),
-            (AddrError::PortOnly, &["7947", "8080:8080"]),
-            (AddrError::Path, &["/run/serf.sock"]),
             (
-                AddrError::Host,
+                AddrError::MultipleAddresses,
+                &["a,b", "a:1,b:2", "a:1 b:2", "a: 1"],
+            ),
+            (AddrError::MissingHost, &["7947", "8080:8080"]),
+            (AddrError::UnexpectedPath, &["/run/serf.sock"]),
+            (
+                AddrError::InvalidHost,
                 &["10.0.0.1/24", "$HOST:1", "user@host", "*:1"],
             ),
         ];
-        for (variant, texts) in cases {
-            for text in texts {
-                assert_eq!(RpcAddr::parse(text), Err(variant((*text).to_owned())));
+        for (variant, inputs) in cases {
+            for input in inputs {
+                assert_eq!(RpcAddr::parse(input), Err(variant((*input).to_owned())));
             }
         }
-        for text in ["0", "0:7373", "127.1", "1a", "my_host", "bücher.example."] {
-            assert!(RpcAddr::parse(text).is_ok(), "{text}");
+        for input in ["0", "0:7373", "127.1", "1a", "my_host", "bücher.example."] {
+            assert!(RpcAddr::parse(input).is_ok(), "{input}");
         }
     }
 
     #[test]
-    fn literals_resolve_without_a_resolver() {
-        for (text, address) in [
+    fn ip_literals_resolve_without_dns() {
+        for (input, expected) in [
             ("127.0.0.1", "127.0.0.1:7"),
             ("[::1]:9", "[::1]:9"),
             (":9", "0.0.0.0:9"),
         ] {
-            let resolved = AddrParts::parse(text, 7).unwrap().resolve().unwrap();
-            assert_eq!(resolved.to_string(), address);
+            let resolved = HostPort::parse(input, 7).unwrap().resolve().unwrap();
+            assert_eq!(resolved.to_string(), expected);
         }
     }
 
     #[test]
     fn rpc_address_accepts_unix_socket_paths() {
-        for (text, path) in [
+        for (input, path) in [
             ("unix:/run/s", "/run/s"),
             ("unix:///run/s", "/run/s"),
             ("unix:s", "s"),
         ] {
-            assert_eq!(RpcAddr::parse(text), Ok(RpcAddr::Unix(path.into())));
+            assert_eq!(RpcAddr::parse(input), Ok(RpcAddr::Unix(path.into())));
         }
-        for text in ["unix:", "unix://"] {
+        for input in ["unix:", "unix://"] {
             assert_eq!(
-                RpcAddr::parse(text),
-                Err(AddrError::NoPath(text.to_owned()))
+                RpcAddr::parse(input),
+                Err(AddrError::MissingSocketPath(input.to_owned()))
             );
         }
         assert_eq!(
@@ -399,13 +423,16 @@ mod tests {
         );
         assert_eq!(RpcAddr::parse("unix:///a").unwrap().to_string(), "unix:/a");
         // A path that starts with two slashes round-trips.
-        let twice = RpcAddr::parse("unix:////a").unwrap();
-        assert_eq!(RpcAddr::parse(&twice.to_string()).unwrap(), twice);
+        let double_slash = RpcAddr::parse("unix:////a").unwrap();
+        assert_eq!(
+            RpcAddr::parse(&double_slash.to_string()).unwrap(),
+            double_slash
+        );
     }
 
     #[test]
     fn loopback_and_unix_addresses_are_local() {
-        for text in [
+        for input in [
             "127.0.0.1:1",
             "127.9.9.9",
             "[::1]:1",
@@ -413,10 +440,10 @@ mod tests {
             "[::ffff:127.0.0.1]:1",
             "unix:/x",
         ] {
-            assert!(RpcAddr::parse(text).unwrap().is_local(), "{text:?}");
+            assert!(RpcAddr::parse(input).unwrap().is_local(), "{input:?}");
         }
-        for text in ["0.0.0.0:1", ":1", "[::]:1", "10.0.0.1", "node.example:1"] {
-            assert!(!RpcAddr::parse(text).unwrap().is_local(), "{text:?}");
+        for input in ["0.0.0.0:1", ":1", "[::]:1", "10.0.0.1", "node.example:1"] {
+            assert!(!RpcAddr::parse(input).unwrap().is_local(), "{input:?}");
         }
     }
 }

@@ -8,7 +8,7 @@ use std::time::Duration;
 use rand::RngExt;
 use rand::rngs::StdRng;
 
-/// The shape of a backoff schedule.
+/// Parameters that control how the delays grow and how much they vary.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct BackoffPolicy {
     /// Ratio between consecutive delays. At least 1.
@@ -17,17 +17,19 @@ pub(crate) struct BackoffPolicy {
     pub(crate) jitter: f64,
 }
 
-/// The position in a backoff schedule.
+/// The state of one sequence of retries.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct Backoff {
     /// The next delay, before truncation and jitter.
-    delay: Duration,
+    nominal_delay: Duration,
 }
 
 impl Backoff {
     /// Starts a schedule whose first delay is `initial`.
     pub(crate) const fn new(initial: Duration) -> Self {
-        Self { delay: initial }
+        Self {
+            nominal_delay: initial,
+        }
     }
 
     /// Returns the next delay, which is at most `ceiling`. The ceiling may change between calls.
@@ -37,9 +39,9 @@ impl Backoff {
         ceiling: Duration,
         rng: &mut StdRng,
     ) -> Duration {
-        let delay = self.delay.min(ceiling);
-        self.delay = delay.mul_f64(policy.multiplier);
-        delay.mul_f64(1.0 - policy.jitter * rng.random::<f64>())
+        let nominal_delay = self.nominal_delay.min(ceiling);
+        self.nominal_delay = nominal_delay.mul_f64(policy.multiplier);
+        nominal_delay.mul_f64(1.0 - policy.jitter * rng.random::<f64>())
     }
 }
 

@@ -14,47 +14,52 @@ use std::time::Duration;
 use socket2::{SockRef, TcpKeepalive};
 
 #[cfg(feature = "client")]
-use crate::util::address::AddrParts;
+use crate::util::address::HostPort;
 
 /// Interval between keepalive probes on an idle connection.
 const PROBE_INTERVAL: Duration = Duration::from_secs(15);
-/// Number of unanswered probes after which the connection is dropped.
+/// Number of unacknowledged probes after which the connection is dropped.
 const PROBES_MAX: u32 = 9;
 
 /// Enables keepalive on a best-effort basis. The connection still works if the operating system rejects an option.
-pub(crate) fn keep_alive<'a>(stream: impl Into<SockRef<'a>>) {
+pub(crate) fn enable_keepalive<'a>(stream: impl Into<SockRef<'a>>) {
     let stream = stream.into();
-    let probes = TcpKeepalive::new().with_time(PROBE_INTERVAL);
-    // OpenBSD only has system-wide settings for these.
+    let keepalive = TcpKeepalive::new().with_time(PROBE_INTERVAL);
+    // OpenBSD has only system-wide settings for the probe interval and the probe count.
     #[cfg(not(target_os = "openbsd"))]
-    let probes = probes
+    let keepalive = keepalive
         .with_interval(PROBE_INTERVAL)
         .with_retries(PROBES_MAX);
-    let _ = stream.set_tcp_keepalive(&probes);
+    let _ = stream.set_tcp_keepalive(&keepalive);
     #[cfg(any(target_os = "linux", target_os = "android"))]
     let _ = stream.set_tcp_user_timeout(Some(PROBE_INTERVAL * (PROBES_MAX + 1)));
 }
 
-/// Connects to the first address of `host` that accepts. `limit` covers all attempts together, but not name resolution.
+/// Resolves `address`, connects to the first IP address that accepts the connection, and enables keepalive.
+/// `timeout` covers all attempts together, but not name resolution.
 #[cfg(feature = "client")]
-pub(crate) fn connect(host: &AddrParts, limit: Duration) -> io::Result<TcpStream> {
-    let stream = connect_to_first(&host.resolve_all()?, limit)?;
-    keep_alive(&stream);
+pub(crate) fn connect(address: &HostPort, timeout: Duration) -> io::Result<TcpStream> {
+    let stream = connect_to_first(&address.resolve_all()?, timeout)?;
+    enable_keepalive(&stream);
     Ok(stream)
 }
 
-/// Tries each address in order. If all attempts fail, returns the first error.
+/// Tries each address in order, splitting `timeout` evenly between them. If all attempts fail, returns the first
+/// error.
 #[cfg(feature = "client")]
-pub(crate) fn connect_to_first(addresses: &[SocketAddr], limit: Duration) -> io::Result<TcpStream> {
-    let share = limit / u32::try_from(addresses.len()).unwrap_or(1).max(1);
-    let mut failed = None;
+pub(crate) fn connect_to_first(
+    addresses: &[SocketAddr],
+    timeout: Duration,
+) -> io::Result<TcpStream> {
+    let attempt_timeout = timeout / u32::try_from(addresses.len()).unwrap_or(1).max(1);
+    let mut first_error = None;
     for address in addresses {
-        match TcpStream::connect_timeout(address, share) {
+        match TcpStream::connect_timeout(address, attempt_timeout) {
             Ok(stream) => return Ok(stream),
-            Err(error) => failed = failed.or(Some(error)),
+            Err(error) => first_error = first_error.or(Some(error)),
         }
     }
-    Err(failed.unwrap_or_else(|| io::ErrorKind::NotFound.into()))
+    Err(first_error.unwrap_or_else(|| io::ErrorKind::NotFound.into()))
 }
 
 #[cfg(all(test, feature = "client"))]
@@ -64,13 +69,13 @@ mod tests {
     #[test]
     fn connect_falls_back_to_later_addresses() {
         let listener = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
-        let open = listener.local_addr().unwrap();
-        // Nothing can listen on this port.
-        let shut = SocketAddr::new(open.ip(), 0);
-        let limit = Duration::from_secs(60);
-        let stream = connect_to_first(&[shut, open], limit).unwrap();
-        assert_eq!(stream.peer_addr().unwrap(), open);
-        assert!(connect_to_first(&[shut], limit).is_err());
-        assert!(connect_to_first(&[], limit).is_err());
+        let listening_addr = listener.local_addr().unwrap();
+        // Nothing can listen on port 0.
+        let unreachable_addr = SocketAddr::new(listening_addr.ip(), 0);
+        let timeout = Duration::from_secs(60);
+        let stream = connect_to_first(&[unreachable_addr, listening_addr], timeout).unwrap();
+        assert_eq!(stream.peer_addr().unwrap(), listening_addr);
+        assert!(connect_to_first(&[unreachable_addr], timeout).is_err());
+        assert!(connect_to_first(&[], timeout).is_err());
     }
 }

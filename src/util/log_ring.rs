@@ -1,13 +1,14 @@
 //! A ring buffer of recent log lines for RPC `monitor` streams, with log rate limiting.
 //!
-//! The ring is filled by whoever owns the logger: the agent or an embedding application. Applications that use the `log` crate
-//! forward each record to the ring, which implements [`log::Log`] (see `docs/embedding.md` for an example). Other applications
-//! call [`LogRing::push`]. The ring receives every enabled level, so a monitor may show more than standard output does. A line
-//! can identify the RPC client that it is [about](Line::about), so that the line is not sent back to that client.
+//! The ring is filled by the owner of the logger: the agent or an embedding application. Applications that use the
+//! `log` crate forward each record to the ring, which implements [`log::Log`] (see `docs/embedding.md` for an
+//! example). Other applications call [`LogRing::push`]. The ring receives every enabled level, so a monitor may show
+//! more than standard output does. A line can identify the RPC client that it concerns, so that the line is not sent
+//! back to that client.
 //!
-//! Peers and clients can trigger an unbounded number of lines, and a persistent condition logs the same line repeatedly. The
-//! logger should therefore pass each record to [`LogRing::admit`], which rate-limits each call site and counts the suppressed
-//! lines.
+//! Peers and clients can trigger an unbounded number of lines, and a persistent condition logs the same line
+//! repeatedly. The logger should therefore pass each record to [`LogRing::admit`], which rate-limits each call site
+//! and counts the suppressed lines.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::hash::{BuildHasher as _, RandomState};
@@ -19,19 +20,19 @@ pub use ::log::Level;
 
 use crate::util::printable;
 
-/// Number of lines in the ring (Serf's `NewLogWriter(512)`).
-pub const RING_LINES: usize = 512;
+/// Number of lines in the ring, as in Serf's `NewLogWriter(512)`.
+pub const RING_CAPACITY: usize = 512;
 /// Maximum number of warnings or errors per call site and period.
-const WARNINGS_MAX: u32 = 8;
+const WARNINGS_PER_PERIOD_MAX: u32 = 8;
 /// Maximum number of lower-severity lines per call site and period. The limit is high because a large cluster logs one line per
 /// member at startup.
-const LINES_MAX: u32 = 1024;
+const LINES_PER_PERIOD_MAX: u32 = 1024;
 /// Initial rate limiting period. Warnings and errors back off exponentially: after a period with suppressed lines, the next
 /// period is twice as long and admits a single line, which reports the suppressed count.
-const PERIOD: Duration = Duration::from_secs(10);
+const INITIAL_PERIOD: Duration = Duration::from_secs(10);
 const PERIOD_MAX: Duration = Duration::from_secs(60 * 60);
 /// A call site's backoff resets after it has been silent for this long.
-const PAUSE: Duration = Duration::from_secs(60);
+const BACKOFF_RESET_INTERVAL: Duration = Duration::from_secs(60);
 /// Structured logging key that identifies the RPC client a record is about.
 pub(crate) const CLIENT_KEY: &str = "client";
 /// Structured logging key that identifies a record's subject, such as an event handler. Each subject is rate-limited separately,
@@ -39,7 +40,7 @@ pub(crate) const CLIENT_KEY: &str = "client";
 const SUBJECT_KEY: &str = "subject";
 
 /// Returns Serf's name for a level, as it appears in brackets in a log line.
-pub fn name_of(level: Level) -> &'static str {
+pub fn level_name(level: Level) -> &'static str {
     match level {
         Level::Error => "ERR",
         _ => level.as_str(),
@@ -47,84 +48,87 @@ pub fn name_of(level: Level) -> &'static str {
 }
 
 /// Parses a level name, ignoring case.
-pub fn level_of(name: &str) -> Option<Level> {
-    Level::iter().find(|level| name_of(*level).eq_ignore_ascii_case(name))
+pub fn parse_level(name: &str) -> Option<Level> {
+    Level::iter().find(|level| level_name(*level).eq_ignore_ascii_case(name))
 }
 
 /// A log line.
 #[derive(Debug, Clone, PartialEq, Eq)]
 #[non_exhaustive]
-pub struct Line {
+pub struct LogLine {
     /// Sequence number, starting at 0.
-    pub number: u64,
+    pub seq: u64,
     /// Severity.
     pub level: Level,
-    /// The RPC client that the line is about, as given by `rpc::SessionId::number`.
-    pub about: Option<u64>,
+    /// The session ID of the RPC client that the line concerns, if any.
+    pub client_id: Option<u64>,
     /// The text, without a trailing newline.
     pub text: Arc<str>,
 }
 
 /// Rate limiter state for one call site and subject.
 #[derive(Debug)]
-struct Kind {
+struct CallSiteLimiter {
     period: Duration,
-    since: Instant,
-    last: Instant,
-    lines: u32,
-    left_out: u64,
+    period_start: Instant,
+    last_seen: Instant,
+    admitted_count: u32,
+    suppressed_count: u64,
 }
 
-impl Kind {
-    /// Returns the number of lines suppressed since the last admitted line, or `None` if this line is suppressed too.
+impl CallSiteLimiter {
+    /// Decides whether to log a line, given a limit of `lines_max` per period. Returns the number of lines
+    /// suppressed since the last admitted line, or `None` if this line is suppressed too.
     fn admit(&mut self, now: Instant, lines_max: u32) -> Option<u64> {
-        let is_news = now.saturating_duration_since(self.last) >= PAUSE;
-        self.last = now;
-        if is_news || now.saturating_duration_since(self.since) >= self.period {
-            (self.period, self.lines) = if is_news || self.left_out == 0 || lines_max > WARNINGS_MAX
-            {
-                (PERIOD, 0)
-            } else {
-                ((self.period * 2).min(PERIOD_MAX), lines_max - 1)
-            };
-            self.since = now;
+        let was_idle = now.saturating_duration_since(self.last_seen) >= BACKOFF_RESET_INTERVAL;
+        self.last_seen = now;
+        if was_idle || now.saturating_duration_since(self.period_start) >= self.period {
+            // Start a new period. Only warnings and errors back off, and only after lines were suppressed. Starting
+            // the count at `lines_max - 1` leaves capacity for a single line.
+            (self.period, self.admitted_count) =
+                if was_idle || self.suppressed_count == 0 || lines_max > WARNINGS_PER_PERIOD_MAX {
+                    (INITIAL_PERIOD, 0)
+                } else {
+                    ((self.period * 2).min(PERIOD_MAX), lines_max - 1)
+                };
+            self.period_start = now;
         }
-        if self.lines < lines_max {
-            self.lines += 1;
-            Some(std::mem::take(&mut self.left_out))
+        if self.admitted_count < lines_max {
+            self.admitted_count += 1;
+            Some(std::mem::take(&mut self.suppressed_count))
         } else {
-            self.left_out += 1;
+            self.suppressed_count += 1;
             None
         }
     }
 }
 
 /// Callback that wakes the event loop.
-type Wake = Box<dyn Fn() + Send + Sync>;
+type WakeFn = Box<dyn Fn() + Send + Sync>;
 
 /// State protected by the mutex. This includes the sequence number, because many 32-bit targets lack 64-bit atomics.
 #[derive(Debug, Default)]
-struct Lines {
-    kept: VecDeque<Line>,
+struct RingState {
+    lines: VecDeque<LogLine>,
     /// Sequence number of the next line.
-    next: u64,
+    next_seq: u64,
     /// Rate limiters, keyed by the address of the file name, the line number and a hash of the subject (0 if absent). Even
     /// suppressed records need a lookup, so the key must be cheap to build and compare.
-    kinds: BTreeMap<(usize, u32, u64), Kind>,
+    limiters: BTreeMap<(usize, u32, u64), CallSiteLimiter>,
     hasher: RandomState,
-    left_out: u64,
+    suppressed_count: u64,
 }
 
 /// A ring buffer of the most recent log lines.
 #[derive(Default)]
 pub struct LogRing {
-    lines: Mutex<Lines>,
+    state: Mutex<RingState>,
     /// Wakes the event loop, which forwards lines to monitors.
-    waker: OnceLock<Wake>,
+    waker: OnceLock<WakeFn>,
     /// Whether the next line must wake the event loop.
-    watched: AtomicBool,
-    /// The most verbose level requested by any monitor.
-    followed: AtomicU8,
+    is_waker_armed: AtomicBool,
+    /// The most verbose level requested by any monitor, or 0 if there are no monitors.
+    monitor_level: AtomicU8,
 }
 
 impl LogRing {
@@ -138,104 +142,104 @@ impl LogRing {
     ///
     /// Records from other crates, and debug records that a monitor has requested, are always admitted.
     pub fn admit(&self, now: Instant, record: &::log::Record<'_>) -> Option<String> {
-        let place = record.file_static().zip(record.line());
-        let is_ours = record.target().starts_with("serfling");
-        let followed = self.followed.load(Ordering::Relaxed);
-        let is_bounded =
-            is_ours && (record.level() <= Level::Info || record.level() as u8 > followed);
-        let Some((file, line)) = place.filter(|_| is_bounded) else {
+        let call_site = record.file_static().zip(record.line());
+        let is_from_this_crate = record.target().starts_with("serfling");
+        let monitor_level = self.monitor_level.load(Ordering::Relaxed);
+        let is_rate_limited = is_from_this_crate
+            && (record.level() <= Level::Info || record.level() as u8 > monitor_level);
+        let Some((file, line)) = call_site.filter(|_| is_rate_limited) else {
             return Some(String::new());
         };
         let lines_max = if record.level() <= Level::Warn {
-            WARNINGS_MAX
+            WARNINGS_PER_PERIOD_MAX
         } else {
-            LINES_MAX
+            LINES_PER_PERIOD_MAX
         };
-        let lines = &mut *lock(&self.lines);
+        let state = &mut *lock_ignoring_poison(&self.state);
         let subject = record.key_values().get(SUBJECT_KEY.into());
         let subject = subject.and_then(|subject| subject.to_borrowed_str());
-        let subject = subject.map_or(0, |subject| lines.hasher.hash_one(subject));
-        let kind = (file.as_ptr().addr(), line, subject);
-        let kind = lines.kinds.entry(kind).or_insert(Kind {
-            period: PERIOD,
-            since: now,
-            last: now,
-            lines: 0,
-            left_out: 0,
+        let subject = subject.map_or(0, |subject| state.hasher.hash_one(subject));
+        let limiter = (file.as_ptr().addr(), line, subject);
+        let limiter = state.limiters.entry(limiter).or_insert(CallSiteLimiter {
+            period: INITIAL_PERIOD,
+            period_start: now,
+            last_seen: now,
+            admitted_count: 0,
+            suppressed_count: 0,
         });
-        let admitted = kind.admit(now, lines_max);
-        lines.left_out += u64::from(admitted.is_none());
-        Some(match admitted? {
+        let admission = limiter.admit(now, lines_max);
+        state.suppressed_count += u64::from(admission.is_none());
+        Some(match admission? {
             0 => String::new(),
             count => format!(" ({count} similar lines suppressed)"),
         })
     }
 
     /// Number of records that [`admit`](Self::admit) has suppressed.
-    pub fn left_out(&self) -> u64 {
-        lock(&self.lines).left_out
+    pub fn suppressed_count(&self) -> u64 {
+        lock_ignoring_poison(&self.state).suppressed_count
     }
 
     /// Appends a line, evicting the oldest line if the ring is full.
-    pub fn push(&self, level: Level, about: Option<u64>, text: &str) {
-        let mut lines = lock(&self.lines);
-        if lines.kept.len() == RING_LINES {
-            lines.kept.pop_front();
+    pub fn push(&self, level: Level, client_id: Option<u64>, text: &str) {
+        let mut state = lock_ignoring_poison(&self.state);
+        if state.lines.len() == RING_CAPACITY {
+            state.lines.pop_front();
         }
-        let number = lines.next;
-        lines.kept.push_back(Line {
-            number,
+        let seq = state.next_seq;
+        state.lines.push_back(LogLine {
+            seq,
             level,
-            about,
+            client_id,
             text: text.into(),
         });
-        lines.next = number + 1;
-        drop(lines);
-        if self.watched.swap(false, Ordering::SeqCst)
+        state.next_seq = seq + 1;
+        drop(state);
+        if self.is_waker_armed.swap(false, Ordering::SeqCst)
             && let Some(wake) = self.waker.get()
         {
             wake();
         }
     }
 
-    /// Sets the callback that is invoked for the first line after each [`watch`](Self::watch). Only the first call has an
-    /// effect.
+    /// Sets the callback that is invoked for the first line after each [`arm_waker`](Self::arm_waker). Only the
+    /// first call has an effect.
     #[cfg(feature = "reactor")]
-    pub(crate) fn set_waker(&self, wake: Wake) {
+    pub(crate) fn set_waker(&self, wake: WakeFn) {
         let _ = self.waker.set(wake);
     }
 
     /// Sets the most verbose level requested by any monitor, or `None` if there are no monitors.
     #[cfg(feature = "reactor")]
-    pub(crate) fn follow(&self, level: Option<Level>) {
+    pub(crate) fn set_monitor_level(&self, level: Option<Level>) {
         let level = level.map_or(0, |level| level as u8);
-        self.followed.store(level, Ordering::Relaxed);
+        self.monitor_level.store(level, Ordering::Relaxed);
     }
 
     /// Arms the waker before the event loop sleeps. To avoid a lost wakeup, the caller must check
-    /// [`next_number`](Self::next_number) again afterward.
+    /// [`next_seq`](Self::next_seq) again afterward.
     #[cfg(feature = "reactor")]
-    pub(crate) fn watch(&self) {
-        self.watched.store(true, Ordering::SeqCst);
+    pub(crate) fn arm_waker(&self) {
+        self.is_waker_armed.store(true, Ordering::SeqCst);
     }
 
     /// Disarms the waker while the event loop is running.
     #[cfg(feature = "reactor")]
-    pub(crate) fn unwatch(&self) {
-        self.watched.store(false, Ordering::SeqCst);
+    pub(crate) fn disarm_waker(&self) {
+        self.is_waker_armed.store(false, Ordering::SeqCst);
     }
 
     /// Returns the sequence number of the next line, which is a cheap way to check for new lines.
-    pub fn next_number(&self) -> u64 {
-        lock(&self.lines).next
+    pub fn next_seq(&self) -> u64 {
+        lock_ignoring_poison(&self.state).next_seq
     }
 
-    /// Returns the buffered lines starting at sequence number `number`.
-    pub fn since(&self, number: u64) -> Vec<Line> {
-        let lines = &lock(&self.lines).kept;
-        let first = lines.front().map_or(0, |line| line.number);
-        let skip = usize::try_from(number.saturating_sub(first)).unwrap_or(usize::MAX);
-        lines.iter().skip(skip).cloned().collect()
+    /// Returns the buffered lines starting at sequence number `seq`.
+    pub fn lines_since(&self, seq: u64) -> Vec<LogLine> {
+        let lines = &lock_ignoring_poison(&self.state).lines;
+        let first_seq = lines.front().map_or(0, |line| line.seq);
+        let skip_count = usize::try_from(seq.saturating_sub(first_seq)).unwrap_or(usize::MAX);
+        lines.iter().skip(skip_count).cloned().collect()
     }
 }
 
@@ -247,20 +251,24 @@ impl ::log::Log for LogRing {
 
     fn log(&self, record: &::log::Record<'_>) {
         let level = record.level();
-        let text = format!("[{}] {}", name_of(level), record.args());
-        self.push(level, client_of(record), &printable::entry(&text));
+        let text = format!("[{}] {}", level_name(level), record.args());
+        self.push(
+            level,
+            client_id_of(record),
+            &printable::escape_log_entry(&text),
+        );
     }
 
     fn flush(&self) {}
 }
 
 /// Returns the RPC client that a record is about, if any.
-pub(crate) fn client_of(record: &::log::Record<'_>) -> Option<u64> {
+pub(crate) fn client_id_of(record: &::log::Record<'_>) -> Option<u64> {
     record.key_values().get(CLIENT_KEY.into())?.to_u64()
 }
 
 /// Locks a mutex, ignoring poisoning. Use this only for state that a panic cannot leave inconsistent.
-pub(crate) fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
+pub(crate) fn lock_ignoring_poison<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
     mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
@@ -271,55 +279,61 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_ring_keeps_the_last_lines() {
+    fn full_ring_evicts_oldest_lines() {
         let ring = LogRing::new();
         for number in 0..600 {
             ring.push(Level::Info, None, &number.to_string());
         }
-        assert_eq!(ring.next_number(), 600);
-        let lines = ring.since(0);
+        assert_eq!(ring.next_seq(), 600);
+        let lines = ring.lines_since(0);
         assert_eq!(
-            (lines.len(), &*lines[0].text, lines[0].number),
-            (RING_LINES, "88", 88)
+            (lines.len(), &*lines[0].text, lines[0].seq),
+            (RING_CAPACITY, "88", 88)
         );
-        assert_eq!(ring.since(599).len(), 1);
-        assert_eq!(ring.since(600), []);
-        assert_eq!(ring.since(u64::MAX), []);
+        assert_eq!(ring.lines_since(599).len(), 1);
+        assert_eq!(ring.lines_since(600), []);
+        assert_eq!(ring.lines_since(u64::MAX), []);
     }
 
     #[test]
     fn log_records_keep_their_client_id() {
         let ring = LogRing::new();
-        let client = ("client", 7);
+        let client_field = ("client", 7);
         let mut record = ::log::Record::builder();
         record.level(Level::Error);
         ring.log(&record.args(format_args!("no")).build());
-        let about = record.key_values(&client);
-        ring.log(&about.args(format_args!("bye")).build());
-        let lines = ring.since(0);
-        let line = |number: usize| {
+        let with_client = record.key_values(&client_field);
+        ring.log(&with_client.args(format_args!("bye")).build());
+        let lines = ring.lines_since(0);
+        let line_fields = |index: usize| {
             (
-                lines[number].level,
-                lines[number].about,
-                &*lines[number].text,
+                lines[index].level,
+                lines[index].client_id,
+                &*lines[index].text,
             )
         };
-        assert_eq!(line(0), (Level::Error, None, "[ERR] no"));
-        assert_eq!(line(1), (Level::Error, Some(7), "[ERR] bye"));
+        assert_eq!(line_fields(0), (Level::Error, None, "[ERR] no"));
+        assert_eq!(line_fields(1), (Level::Error, Some(7), "[ERR] bye"));
     }
 
-    /// Logs at the given times and returns the suppressed count reported by each admitted line.
-    fn written(ring: &LogRing, level: Level, at: impl Iterator<Item = Instant>) -> Vec<u64> {
+    /// Logs from a single call site at each of `times`, and returns the suppressed count that each admitted line
+    /// reports.
+    fn log_at_times(
+        ring: &LogRing,
+        level: Level,
+        times: impl Iterator<Item = Instant>,
+    ) -> Vec<u64> {
         let mut record = ::log::Record::builder();
         record.target("serfling::serf").level(level);
         let record = record.file_static(Some("x.rs")).line(Some(level as u32));
-        at.filter_map(|now| ring.admit(now, &record.build()))
-            .map(|text| {
-                let number = text.strip_prefix(" (");
-                let number =
-                    number.and_then(|text| text.strip_suffix(" similar lines suppressed)"));
-                assert_eq!(number.is_none(), text.is_empty());
-                number.map_or(0, |number| number.parse().unwrap())
+        times
+            .filter_map(|now| ring.admit(now, &record.build()))
+            .map(|suffix| {
+                let count = suffix.strip_prefix(" (");
+                let count =
+                    count.and_then(|suffix| suffix.strip_suffix(" similar lines suppressed)"));
+                assert_eq!(count.is_none(), suffix.is_empty());
+                count.map_or(0, |count| count.parse().unwrap())
             })
             .collect()
     }
@@ -328,17 +342,33 @@ mod tests {
     fn repeated_warnings_back_off_exponentially() {
         let (start, ring) = (Instant::now(), LogRing::new());
         let second = |second| start + Duration::from_secs(second);
-        let day = (0..24 * 60 * 60 * 10).map(|tenth| start + Duration::from_millis(100) * tenth);
-        let told = written(&ring, Level::Warn, day.clone());
-        assert_eq!(told[..10], [0, 0, 0, 0, 0, 0, 0, 0, 92, 199]);
-        assert!((30..50).contains(&told.len()), "{}", told.len());
-        assert_eq!(ring.left_out(), 24 * 60 * 60 * 10 - told.len() as u64);
+        let every_100_ms_for_a_day =
+            (0..24 * 60 * 60 * 10).map(|tenth| start + Duration::from_millis(100) * tenth);
+        let suppressed_counts = log_at_times(&ring, Level::Warn, every_100_ms_for_a_day.clone());
+        // The first period (10 s) admits 8 of its 100 lines, and the second (20 s) admits 1 of 200.
+        assert_eq!(suppressed_counts[..10], [0, 0, 0, 0, 0, 0, 0, 0, 92, 199]);
+        assert!(
+            (30..50).contains(&suppressed_counts.len()),
+            "{}",
+            suppressed_counts.len()
+        );
+        assert_eq!(
+            ring.suppressed_count(),
+            24 * 60 * 60 * 10 - suppressed_counts.len() as u64
+        );
         // The backoff resets after a pause, and infrequent lines are never suppressed.
-        let later = 24 * 60 * 60 + PAUSE.as_secs();
-        let told = written(&ring, Level::Warn, (later..later + 8).map(second));
-        assert_eq!(told[1..], [0; 7]);
-        let rarely = (0..1000).map(|at| second(2 * later + 2 * at));
-        assert_eq!(written(&ring, Level::Error, rarely), [0; 1000]);
+        let after_pause = 24 * 60 * 60 + BACKOFF_RESET_INTERVAL.as_secs();
+        let suppressed_counts = log_at_times(
+            &ring,
+            Level::Warn,
+            (after_pause..after_pause + 8).map(second),
+        );
+        assert_eq!(suppressed_counts[1..], [0; 7]);
+        let infrequent_times = (0..1000).map(|index| second(2 * after_pause + 2 * index));
+        assert_eq!(
+            log_at_times(&ring, Level::Error, infrequent_times),
+            [0; 1000]
+        );
     }
 
     #[test]
@@ -359,30 +389,34 @@ mod tests {
     #[test]
     fn info_limit_fits_a_large_cluster() {
         let (now, ring) = (Instant::now(), LogRing::new());
-        let lines = std::iter::repeat_n(now, 2 * LINES_MAX as usize);
-        assert_eq!(written(&ring, Level::Info, lines).len(), 1024);
+        let times = std::iter::repeat_n(now, 2 * LINES_PER_PERIOD_MAX as usize);
+        assert_eq!(log_at_times(&ring, Level::Info, times).len(), 1024);
         let mut record = ::log::Record::builder();
-        let of_host = record
+        let other_crate_record = record
             .target("host")
             .file_static(Some("h.rs"))
             .line(Some(1));
-        assert!((0..5000).all(|_| ring.admit(now, &of_host.build()).is_some()));
+        assert!((0..5000).all(|_| ring.admit(now, &other_crate_record.build()).is_some()));
     }
 
     #[test]
     fn debug_lines_are_unlimited_only_while_monitored() {
         let (now, ring) = (Instant::now(), LogRing::new());
-        let lines = || std::iter::repeat_n(now, 5000);
-        for (level, count) in [(None, 1024), (Some(Level::Debug), 5000), (None, 0)] {
-            ring.follow(level);
-            assert_eq!(written(&ring, Level::Debug, lines()).len(), count);
+        let times = || std::iter::repeat_n(now, 5000);
+        for (monitor_level, admitted_count) in [(None, 1024), (Some(Level::Debug), 5000), (None, 0)]
+        {
+            ring.set_monitor_level(monitor_level);
+            assert_eq!(
+                log_at_times(&ring, Level::Debug, times()).len(),
+                admitted_count
+            );
         }
     }
 
     #[test]
     fn level_names_are_case_insensitive() {
-        assert_eq!(level_of("warn"), Some(Level::Warn));
-        assert_eq!(level_of("Err"), Some(Level::Error));
-        assert_eq!(level_of("ERROR"), None);
+        assert_eq!(parse_level("warn"), Some(Level::Warn));
+        assert_eq!(parse_level("Err"), Some(Level::Error));
+        assert_eq!(parse_level("ERROR"), None);
     }
 }

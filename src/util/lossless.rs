@@ -8,30 +8,31 @@
 //! - If the input contains a character from that range, its UTF-8 bytes are escaped in the same way. Every byte sequence
 //!   therefore has exactly one encoding, and every encoding decodes to one byte sequence.
 //!
-//! [`from_bytes`] and [`to_bytes`] convert at the I/O boundary, and [`shown`] produces text for display and JSON.
+//! [`from_bytes`] and [`to_bytes`] convert at the I/O boundary, and [`to_display`] produces text for display and JSON.
 
 use std::borrow::Cow;
 
 /// Escape character for the byte 0x80.
-const FIRST: char = '\u{10fe80}';
+const ESCAPE_FIRST: char = '\u{10fe80}';
 /// Escape character for the byte 0xff.
-const LAST: char = '\u{10feff}';
+const ESCAPE_LAST: char = '\u{10feff}';
 /// UTF-8 prefix shared by all escape characters. Text without this prefix encodes as itself, which is the common case.
-const LEAD: [u8; 2] = [0xf4, 0x8f];
+const ESCAPE_PREFIX: [u8; 2] = [0xf4, 0x8f];
 /// Replaces invalid bytes in human-readable output.
 const REPLACEMENT: char = char::REPLACEMENT_CHARACTER;
 
-/// Encodes arbitrary bytes.
+/// Encodes arbitrary bytes as text. Borrows the input unless it needs escaping.
 pub fn from_bytes(bytes: &[u8]) -> Cow<'_, str> {
     match std::str::from_utf8(bytes) {
-        Ok(text) if is_plain(bytes) => Cow::Borrowed(text),
+        Ok(text) if is_escape_free(bytes) => Cow::Borrowed(text),
         _ => Cow::Owned(escape(bytes)),
     }
 }
 
-/// Encodes external text, which may itself contain escape characters.
+/// Encodes text from outside the crate. Such text is valid UTF-8, but may contain characters from the escape range,
+/// which must be escaped in turn.
 pub fn from_text(text: &str) -> Cow<'_, str> {
-    if is_plain(text.as_bytes()) {
+    if is_escape_free(text.as_bytes()) {
         Cow::Borrowed(text)
     } else {
         from_bytes(text.as_bytes())
@@ -40,12 +41,12 @@ pub fn from_text(text: &str) -> Cow<'_, str> {
 
 /// Decodes `text` to the original bytes.
 pub fn to_bytes(text: &str) -> Cow<'_, [u8]> {
-    if is_plain(text.as_bytes()) {
+    if is_escape_free(text.as_bytes()) {
         return Cow::Borrowed(text.as_bytes());
     }
     let mut bytes = Vec::with_capacity(text.len());
     for char in text.chars() {
-        match byte_of(char) {
+        match unescape_char(char) {
             Some(byte) => bytes.push(byte),
             None => bytes.extend_from_slice(char.encode_utf8(&mut [0; 4]).as_bytes()),
         }
@@ -54,30 +55,30 @@ pub fn to_bytes(text: &str) -> Cow<'_, [u8]> {
 }
 
 /// Returns the decoded length of `text`, in bytes.
-pub fn bytes_len(text: &str) -> usize {
-    if is_plain(text.as_bytes()) {
+pub fn decoded_len(text: &str) -> usize {
+    if is_escape_free(text.as_bytes()) {
         text.len()
     } else {
         text.chars()
-            .map(|char| byte_of(char).map_or_else(|| char.len_utf8(), |_| 1))
+            .map(|char| unescape_char(char).map_or_else(|| char.len_utf8(), |_| 1))
             .sum()
     }
 }
 
 /// Decodes `text` for display, replacing each invalid UTF-8 byte with U+FFFD.
-pub fn shown(text: &str) -> Cow<'_, str> {
-    if is_plain(text.as_bytes()) {
+pub fn to_display(text: &str) -> Cow<'_, str> {
+    if is_escape_free(text.as_bytes()) {
         return Cow::Borrowed(text);
     }
-    let mut shown = String::with_capacity(text.len());
+    let mut displayed = String::with_capacity(text.len());
     for chunk in to_bytes(text).utf8_chunks() {
-        shown.push_str(chunk.valid());
-        shown.extend(chunk.invalid().iter().map(|_| REPLACEMENT));
+        displayed.push_str(chunk.valid());
+        displayed.extend(chunk.invalid().iter().map(|_| REPLACEMENT));
     }
-    if shown == text {
+    if displayed == text {
         return Cow::Borrowed(text);
     }
-    Cow::Owned(shown)
+    Cow::Owned(displayed)
 }
 
 /// Decodes `text`, or returns `None` if the original bytes are not valid UTF-8.
@@ -89,69 +90,82 @@ pub fn to_text(text: &str) -> Option<Cow<'_, str>> {
 }
 
 /// Returns the byte that an escape character stands for, or `None` for an ordinary character.
-pub fn byte_of(char: char) -> Option<u8> {
-    (FIRST..=LAST)
+pub fn unescape_char(char: char) -> Option<u8> {
+    (ESCAPE_FIRST..=ESCAPE_LAST)
         .contains(&char)
         .then_some((u32::from(char) & 0xff) as u8)
 }
 
-/// Whether `bytes` is free of escape characters. False negatives are possible.
+/// Whether `bytes` is free of escape characters. The check is conservative: it returns `false` for any occurrence of
+/// their UTF-8 prefix.
 #[inline]
-pub fn is_plain(bytes: &[u8]) -> bool {
-    // The first prefix byte is common in encoded numbers, but the full prefix is not.
-    is_ascii(bytes) || !has_lead(bytes) || !bytes.windows(LEAD.len()).any(|some| some == LEAD)
+pub fn is_escape_free(bytes: &[u8]) -> bool {
+    // The checks are ordered by cost. In MessagePack input, the first prefix byte is common within encoded numbers,
+    // but the full prefix is not.
+    is_ascii(bytes)
+        || !contains_prefix_byte(bytes)
+        || !bytes
+            .windows(ESCAPE_PREFIX.len())
+            .any(|window| window == ESCAPE_PREFIX)
 }
 
-/// Whether `bytes` contains the first byte of [`LEAD`]. Compares 16 bytes at a time, with an overlapping final chunk.
-fn has_lead(bytes: &[u8]) -> bool {
-    let has = |some: &[u8; 16]| {
-        some.iter()
-            .fold(false, |has, byte| has | (*byte == LEAD[0]))
+/// Whether `bytes` contains the first byte of [`ESCAPE_PREFIX`]. Compares 16 bytes at a time, with an overlapping
+/// final chunk.
+fn contains_prefix_byte(bytes: &[u8]) -> bool {
+    let has_prefix_byte = |chunk: &[u8; 16]| {
+        chunk.iter().fold(false, |has_prefix_byte, byte| {
+            has_prefix_byte | (*byte == ESCAPE_PREFIX[0])
+        })
     };
     match bytes.last_chunk() {
-        Some(last) => has(last) || bytes.as_chunks().0.iter().any(has),
-        None => bytes.contains(&LEAD[0]),
+        Some(last_chunk) => {
+            has_prefix_byte(last_chunk) || bytes.as_chunks().0.iter().any(has_prefix_byte)
+        }
+        None => bytes.contains(&ESCAPE_PREFIX[0]),
     }
 }
 
-/// An ASCII check that is faster than the standard library's on short inputs. It runs at least twice for every string.
+/// An ASCII check that is faster than the standard library's on short inputs. It matters because every string is
+/// checked at least twice. The bytes are ORed together a word at a time, and then the high bits are tested.
 #[inline]
 fn is_ascii(bytes: &[u8]) -> bool {
-    const HIGH: u64 = 0x8080_8080_8080_8080;
+    const HIGH_BITS: u64 = 0x8080_8080_8080_8080;
     if let Some(last) = bytes.last_chunk::<8>() {
         // The final chunk may overlap the preceding chunk.
-        let (eights, _) = bytes.as_chunks::<8>();
-        let all = eights.iter().fold(u64::from_ne_bytes(*last), |all, eight| {
-            all | u64::from_ne_bytes(*eight)
-        });
-        return all & HIGH == 0;
+        let (words, _) = bytes.as_chunks::<8>();
+        let combined_bits = words
+            .iter()
+            .fold(u64::from_ne_bytes(*last), |combined_bits, word| {
+                combined_bits | u64::from_ne_bytes(*word)
+            });
+        return combined_bits & HIGH_BITS == 0;
     }
     if let (Some(first), Some(last)) = (bytes.first_chunk::<4>(), bytes.last_chunk::<4>()) {
-        let all = u32::from_ne_bytes(*first) | u32::from_ne_bytes(*last);
-        return u64::from(all) & HIGH == 0;
+        let combined_bits = u32::from_ne_bytes(*first) | u32::from_ne_bytes(*last);
+        return u64::from(combined_bits) & HIGH_BITS == 0;
     }
     bytes.iter().all(u8::is_ascii)
 }
 
 fn escape(bytes: &[u8]) -> String {
     let mut text = String::with_capacity(bytes.len() + 16);
-    let push = |text: &mut String, byte: u8| {
+    let push_escaped = |text: &mut String, byte: u8| {
         // Bytes below 0x80 are always valid UTF-8 and never reach this point.
-        let place = u32::from(byte) - 0x80;
-        text.extend(char::from_u32(u32::from(FIRST) + place));
+        let offset = u32::from(byte) - 0x80;
+        text.extend(char::from_u32(u32::from(ESCAPE_FIRST) + offset));
     };
     for chunk in bytes.utf8_chunks() {
         for char in chunk.valid().chars() {
-            if byte_of(char).is_none() {
+            if unescape_char(char).is_none() {
                 text.push(char);
                 continue;
             }
             for byte in char.encode_utf8(&mut [0; 4]).bytes() {
-                push(&mut text, byte);
+                push_escaped(&mut text, byte);
             }
         }
         for &byte in chunk.invalid() {
-            push(&mut text, byte);
+            push_escaped(&mut text, byte);
         }
     }
     text
@@ -163,35 +177,37 @@ mod tests {
 
     use super::*;
 
-    /// Generates byte strings biased toward the edge cases.
-    fn bytes() -> impl Strategy<Value = Vec<u8>> {
-        let piece = prop_oneof![
+    /// Generates byte strings biased toward the edge cases: escape characters, truncated escape characters and stray
+    /// continuation bytes.
+    fn arbitrary_bytes() -> impl Strategy<Value = Vec<u8>> {
+        let fragment = prop_oneof![
             ".{0,5}".prop_map(String::into_bytes),
             proptest::collection::vec(any::<u8>(), 0..6),
-            proptest::char::range(FIRST, LAST).prop_map(|char| char.to_string().into_bytes()),
+            proptest::char::range(ESCAPE_FIRST, ESCAPE_LAST)
+                .prop_map(|char| char.to_string().into_bytes()),
             Just(vec![0xf4, 0x8f, 0xba]),
             Just(vec![0x80]),
         ];
-        proptest::collection::vec(piece, 0..8).prop_map(|pieces| pieces.concat())
+        proptest::collection::vec(fragment, 0..8).prop_map(|fragments| fragments.concat())
     }
 
     proptest! {
         #[test]
-        fn arbitrary_bytes_round_trip(bytes in bytes()) {
+        fn arbitrary_bytes_round_trip(bytes in arbitrary_bytes()) {
             let text = from_bytes(&bytes);
             prop_assert_eq!(&*to_bytes(&text), &*bytes);
-            prop_assert_eq!(bytes_len(&text), bytes.len());
+            prop_assert_eq!(decoded_len(&text), bytes.len());
         }
 
         #[test]
-        fn encoding_is_injective(one in bytes(), other in bytes()) {
-            prop_assert_eq!(from_bytes(&one) == from_bytes(&other), one == other);
+        fn encoding_is_injective(a in arbitrary_bytes(), b in arbitrary_bytes()) {
+            prop_assert_eq!(from_bytes(&a) == from_bytes(&b), a == b);
         }
 
         #[test]
         fn valid_utf8_encodes_as_itself(text in "[^\u{10fe80}-\u{10feff}]{0,20}") {
             prop_assert_eq!(&*from_bytes(text.as_bytes()), &*text);
-            prop_assert_eq!(&*shown(&text), &*text);
+            prop_assert_eq!(&*to_display(&text), &*text);
         }
     }
 
@@ -200,10 +216,10 @@ mod tests {
         for length in 0..40 {
             let mut bytes = vec![b'x'; length];
             assert!(is_ascii(&bytes));
-            for place in 0..length {
-                bytes[place] = 0x80;
-                assert!(!is_ascii(&bytes), "{place} of {length}");
-                bytes[place] = 0x7f;
+            for index in 0..length {
+                bytes[index] = 0x80;
+                assert!(!is_ascii(&bytes), "{index} of {length}");
+                bytes[index] = 0x7f;
             }
         }
     }
@@ -211,12 +227,12 @@ mod tests {
     #[test]
     fn invalid_text_is_displayed_with_replacements() {
         let text = from_bytes(b"caf\xe9 \xf4\x8f\xba\x80 \xf4\x8f\xbf\xbd");
-        assert_eq!(shown(&text), "caf\u{fffd} \u{10fe80} \u{10fffd}");
+        assert_eq!(to_display(&text), "caf\u{fffd} \u{10fe80} \u{10fffd}");
         assert!(matches!(from_bytes("größe".as_bytes()), Cow::Borrowed(_)));
-        let looks_held = "größe \u{10fe80}";
+        let with_escape_char = "größe \u{10fe80}";
         assert_eq!(
-            to_text(&from_bytes(looks_held.as_bytes())).as_deref(),
-            Some(looks_held)
+            to_text(&from_bytes(with_escape_char.as_bytes())).as_deref(),
+            Some(with_escape_char)
         );
         assert_eq!(to_text(&text), None);
     }

@@ -1,4 +1,4 @@
-//! General-purpose utilities with no knowledge of clusters.
+//! General-purpose utilities that are independent of the cluster protocols.
 
 #[cfg(any(feature = "serf", feature = "mdns"))]
 pub(crate) mod backoff;
@@ -22,7 +22,6 @@ pub mod lossless;
 pub mod msgpack;
 pub mod printable;
 pub mod queue;
-pub mod sort;
+pub mod time_slice;
 #[cfg(any(feature = "reactor", feature = "serf"))]
 pub mod timer_wheel;
-pub mod work;

@@ -13,54 +13,57 @@ use std::fmt::{self, Write};
 
 use crate::util::lossless;
 
-/// Escapes text that may span multiple lines.
-pub fn text(text: &str) -> Cow<'_, str> {
-    escaped(text, |char, next| {
+/// Escapes text that may span multiple lines, such as a payload. Tabs, LF and CRLF are kept. A lone CR is escaped,
+/// because it would let the following text overwrite the line.
+pub fn escape_multiline(text: &str) -> Cow<'_, str> {
+    escape_except(text, |char, next| {
         matches!(char, '\n' | '\t') || char == '\r' && next == Some('\n')
     })
 }
 
-/// Escapes text that must stay on a single line.
-pub fn line(text: &str) -> Cow<'_, str> {
-    escaped(text, |char, _| char == '\t')
+/// Escapes text that must stay on a single line. Only tabs are kept.
+pub fn escape_line(text: &str) -> Cow<'_, str> {
+    escape_except(text, |char, _| char == '\t')
 }
 
 /// Escapes a log entry. Indented continuation lines are allowed because they cannot be mistaken for new entries.
-pub fn entry(text: &str) -> Cow<'_, str> {
-    escaped(text, |char, next| {
+pub fn escape_log_entry(text: &str) -> Cow<'_, str> {
+    escape_except(text, |char, next| {
         char == '\t' || char == '\n' && next == Some('\t')
     })
 }
 
-/// Escapes text for a fixed-width table cell.
+/// Escapes text for a fixed-width table cell. Tabs are escaped too, because they would break the alignment.
 #[cfg(feature = "top")]
-pub fn cell(text: &str) -> Cow<'_, str> {
-    escaped(text, |_, _| false)
+pub fn escape_table_cell(text: &str) -> Cow<'_, str> {
+    escape_except(text, |_, _| false)
 }
 
-/// Escapes bytes that are expected to be text, possibly spanning multiple lines.
-pub fn bytes(bytes: &[u8]) -> String {
+/// Escapes bytes that are expected to be multiline text. Invalid UTF-8 bytes are shown as `\xNN`.
+pub fn escape_bytes(bytes: &[u8]) -> String {
     let mut out = String::with_capacity(bytes.len());
     for chunk in bytes.utf8_chunks() {
-        out.push_str(&text(&lossless::from_bytes(chunk.valid().as_bytes())));
+        out.push_str(&escape_multiline(&lossless::from_bytes(
+            chunk.valid().as_bytes(),
+        )));
         for byte in chunk.invalid() {
-            push(&mut out, format_args!("\\x{byte:02x}"));
+            push_fmt(&mut out, format_args!("\\x{byte:02x}"));
         }
     }
     out
 }
 
-/// Formats bytes as text lazily, so that suppressed log lines do not pay for the conversion.
-pub struct Lossy<'a>(pub &'a [u8]);
+/// Debug-formats bytes as lossy UTF-8. The conversion is lazy, so a suppressed log line does not pay for it.
+pub struct LossyBytes<'a>(pub &'a [u8]);
 
-impl fmt::Debug for Lossy<'_> {
+impl fmt::Debug for LossyBytes<'_> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         fmt::Debug::fmt(&*String::from_utf8_lossy(self.0), f)
     }
 }
 
 /// Quotes a string like Go's `%q` and `%#v`.
-pub fn quoted(text: &str) -> String {
+pub fn quote_like_go(text: &str) -> String {
     let mut out = String::with_capacity(text.len() + 2);
     out.push('"');
     for char in text.chars() {
@@ -71,8 +74,10 @@ pub fn quoted(text: &str) -> String {
             '\u{c}' => out.push_str("\\f"),
             '\u{b}' => out.push_str("\\v"),
             '\'' => out.push(char),
-            _ if is_printable(char) && lossless::byte_of(char).is_none() => out.push(char),
-            _ => escape(&mut out, char),
+            _ if is_printable_in_go(char) && lossless::unescape_char(char).is_none() => {
+                out.push(char)
+            }
+            _ => push_escaped(&mut out, char),
         }
     }
     out.push('"');
@@ -81,80 +86,84 @@ pub fn quoted(text: &str) -> String {
 
 /// Whether Go leaves the character unescaped in a quoted string. Go uses Unicode categories, which Rust's standard library
 /// exposes only in part.
-fn is_printable(char: char) -> bool {
+fn is_printable_in_go(char: char) -> bool {
     // Go prints combining marks unescaped. Rust escapes them only at the start of a string, hence the prefix.
-    let mut with_letter = String::from("a");
-    with_letter.push(char);
-    with_letter.escape_debug().nth(1) == Some(char)
+    let mut prefixed = String::from("a");
+    prefixed.push(char);
+    prefixed.escape_debug().nth(1) == Some(char)
 }
 
-fn escaped(text: &str, keep: impl Fn(char, Option<char>) -> bool) -> Cow<'_, str> {
+/// Escapes every character that needs escaping, except where `is_exempt` returns `true`. The predicate receives the
+/// character and the next character, if any.
+fn escape_except(text: &str, is_exempt: impl Fn(char, Option<char>) -> bool) -> Cow<'_, str> {
     // Fast path: every log line passes through here, and nearly all are printable ASCII.
-    let is_plain = text.bytes().all(|byte| matches!(byte, b' '..=b'~'));
-    if is_plain || !text.chars().any(is_dangerous) {
+    let is_printable_ascii = text.bytes().all(|byte| matches!(byte, b' '..=b'~'));
+    if is_printable_ascii || !text.chars().any(needs_escaping) {
         return Cow::Borrowed(text);
     }
     let mut out = String::with_capacity(text.len());
     let mut chars = text.chars().peekable();
     while let Some(char) = chars.next() {
-        if !is_dangerous(char) || keep(char, chars.peek().copied()) {
+        if !needs_escaping(char) || is_exempt(char, chars.peek().copied()) {
             out.push(char);
         } else {
-            escape(&mut out, char);
+            push_escaped(&mut out, char);
         }
     }
     Cow::Owned(out)
 }
 
-/// Whether the character must be escaped.
-fn is_dangerous(char: char) -> bool {
-    is_control(char) || lossless::byte_of(char).is_some()
+/// Whether the character is a control character or stands for an invalid UTF-8 byte.
+fn needs_escaping(char: char) -> bool {
+    is_terminal_control(char) || lossless::unescape_char(char).is_some()
 }
 
-/// Whether a terminal interprets the character instead of displaying it.
-pub fn is_control(char: char) -> bool {
+/// Whether a terminal interprets the character instead of displaying it. Besides the C0 and C1 controls, this covers
+/// the line and paragraph separators and the bidirectional embeddings, overrides and isolates.
+pub fn is_terminal_control(char: char) -> bool {
     char.is_control() || matches!(char, '\u{2028}'..='\u{202e}' | '\u{2066}'..='\u{2069}')
 }
 
-fn escape(out: &mut String, char: char) {
-    if let Some(byte) = lossless::byte_of(char) {
-        push(out, format_args!("\\x{byte:02x}"));
+/// Appends the escape sequence for `char` in Go's notation: `\n`, `\xNN`, `\uNNNN` or `\UNNNNNNNN`.
+fn push_escaped(out: &mut String, char: char) {
+    if let Some(byte) = lossless::unescape_char(char) {
+        push_fmt(out, format_args!("\\x{byte:02x}"));
         return;
     }
     match (char, u32::from(char)) {
         ('\n', _) => out.push_str("\\n"),
         ('\r', _) => out.push_str("\\r"),
         ('\t', _) => out.push_str("\\t"),
-        (_, code @ ..0x80) => push(out, format_args!("\\x{code:02x}")),
-        (_, code @ ..0x1_0000) => push(out, format_args!("\\u{code:04x}")),
-        (_, code) => push(out, format_args!("\\U{code:08x}")),
+        (_, code_point @ ..0x80) => push_fmt(out, format_args!("\\x{code_point:02x}")),
+        (_, code_point @ ..0x1_0000) => push_fmt(out, format_args!("\\u{code_point:04x}")),
+        (_, code_point) => push_fmt(out, format_args!("\\U{code_point:08x}")),
     }
 }
 
-fn push(out: &mut String, text: fmt::Arguments<'_>) {
+fn push_fmt(out: &mut String, args: fmt::Arguments<'_>) {
     // Writing to a `String` cannot fail.
-    let _ = out.write_fmt(text);
+    let _ = out.write_fmt(args);
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
 
-    const HARMLESS: &str = "n1 é 日本 \u{1f980} e\u{301} \u{200f}שלום |\\\"<>&~";
+    const PRINTABLE: &str = "n1 é 日本 \u{1f980} e\u{301} \u{200f}שלום |\\\"<>&~";
 
     #[test]
     fn printable_text_is_unchanged() {
-        for escaped in [text(HARMLESS), line(HARMLESS)] {
-            assert!(matches!(escaped, Cow::Borrowed(HARMLESS)), "{escaped}");
+        for escaped in [escape_multiline(PRINTABLE), escape_line(PRINTABLE)] {
+            assert!(matches!(escaped, Cow::Borrowed(PRINTABLE)), "{escaped}");
         }
-        assert_eq!(bytes(HARMLESS.as_bytes()), HARMLESS);
-        assert_eq!(text("a\tb\r\nc\n"), "a\tb\r\nc\n");
-        assert_eq!(line("a\tb"), "a\tb");
+        assert_eq!(escape_bytes(PRINTABLE.as_bytes()), PRINTABLE);
+        assert_eq!(escape_multiline("a\tb\r\nc\n"), "a\tb\r\nc\n");
+        assert_eq!(escape_line("a\tb"), "a\tb");
     }
 
     #[test]
     fn control_sequences_are_escaped() {
-        for (raw, shown) in [
+        for (raw, expected) in [
             ("\x1b]52;c;aGk=\x07", "\\x1b]52;c;aGk=\\x07"),
             ("\x1b]0;title\x1b\\", "\\x1b]0;title\\x1b\\"),
             ("\x1b[2J", "\\x1b[2J"),
@@ -163,25 +172,32 @@ mod tests {
             ("ok\roverwritten", "ok\\roverwritten"),
             ("\u{202e}gnp\u{2069}", "\\u202egnp\\u2069"),
         ] {
-            assert_eq!(text(raw), shown);
-            assert_eq!(line(raw), shown);
-            assert_eq!(bytes(raw.as_bytes()), shown);
+            assert_eq!(escape_multiline(raw), expected);
+            assert_eq!(escape_line(raw), expected);
+            assert_eq!(escape_bytes(raw.as_bytes()), expected);
         }
-        assert_eq!(line("n1\nn2\r\n"), "n1\\nn2\\r\\n");
-        assert_eq!(entry("a\n\t* b\n2026/12/20"), "a\n\t* b\\n2026/12/20");
-        assert_eq!(bytes(b"caf\xe9 \x9b2J"), "caf\\xe9 \\x9b2J");
+        assert_eq!(escape_line("n1\nn2\r\n"), "n1\\nn2\\r\\n");
+        assert_eq!(
+            escape_log_entry("a\n\t* b\n2026/12/20"),
+            "a\n\t* b\\n2026/12/20"
+        );
+        assert_eq!(escape_bytes(b"caf\xe9 \x9b2J"), "caf\\xe9 \\x9b2J");
         #[cfg(feature = "top")]
-        assert_eq!(cell("a\tb\n"), "a\\tb\\n");
+        assert_eq!(escape_table_cell("a\tb\n"), "a\\tb\\n");
     }
 
     #[test]
-    fn no_dangerous_character_survives_escaping() {
+    fn escaped_output_has_no_control_characters() {
         for char in (0..=0x2_0000).filter_map(char::from_u32) {
             let raw = format!("a{char}b");
-            for escaped in [text(&raw), line(&raw), quoted(&raw).into()] {
-                let left = escaped.chars().find(|char| is_dangerous(*char));
+            for escaped in [
+                escape_multiline(&raw),
+                escape_line(&raw),
+                quote_like_go(&raw).into(),
+            ] {
+                let unescaped = escaped.chars().find(|char| needs_escaping(*char));
                 assert!(
-                    left.is_none_or(|left| matches!(left, '\n' | '\t')),
+                    unescaped.is_none_or(|unescaped| matches!(unescaped, '\n' | '\t')),
                     "{char:?}"
                 );
             }
@@ -190,7 +206,7 @@ mod tests {
 
     #[test]
     fn quoting_matches_go() {
-        for (raw, shown) in [
+        for (raw, expected) in [
             ("n1", "\"n1\""),
             ("a\"b\\'", "\"a\\\"b\\\\'\""),
             ("\x07\x08\x0c\n\r\t\x0b", "\"\\a\\b\\f\\n\\r\\t\\v\""),
@@ -202,7 +218,7 @@ mod tests {
             ("é日\u{1f980}e\u{301}", "\"é日\u{1f980}e\u{301}\""),
             ("\u{e0001}", "\"\\U000e0001\""),
         ] {
-            assert_eq!(quoted(raw), shown);
+            assert_eq!(quote_like_go(raw), expected);
         }
     }
 }

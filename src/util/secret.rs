@@ -13,7 +13,7 @@ use zeroize::Zeroizing;
 pub struct Secret(Zeroizing<String>);
 
 impl Secret {
-    /// Exposes the secret.
+    /// Returns the secret as plain text. The caller must not log the result.
     pub fn as_str(&self) -> &str {
         &self.0
     }
@@ -63,11 +63,14 @@ mod tests {
 
     #[test]
     fn secret_matches_exactly_and_is_redacted() {
-        let key = Secret::from("secret");
-        assert!(key.matches(b"secret") && key == "secret".into());
-        for other in ["", "secre", "secrets", "Secret"] {
-            assert!(key != other.into(), "{other}");
+        let secret = Secret::from("secret");
+        assert!(secret.matches(b"secret") && secret == "secret".into());
+        for mismatch in ["", "secre", "secrets", "Secret"] {
+            assert!(secret != mismatch.into(), "{mismatch}");
         }
-        assert_eq!(format!("{key:?} {:?}", Secret::default()), "Secret Secret");
+        assert_eq!(
+            format!("{secret:?} {:?}", Secret::default()),
+            "Secret Secret"
+        );
     }
 }

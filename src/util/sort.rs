@@ -8,16 +8,17 @@ use std::cmp::Ordering;
 
 /// Sorts stably by a comparator, like [`slice::sort_by`].
 pub(crate) fn by<T>(items: &mut [T], mut compare: impl FnMut(&T, &T) -> Ordering) {
-    let mut sources = sorted_indices(items.len(), &mut |a, b| compare(&items[a], &items[b]));
-    // Rotate each cycle of the permutation into place. A position that is done is its own source.
+    let mut permutation = sorted_indices(items.len(), &mut |a, b| compare(&items[a], &items[b]));
+    // Apply the permutation in place, one cycle at a time. `permutation[i]` is the index of the element that belongs
+    // at `i`, and is set to `i` once that element is in place.
     for start in 0..items.len() {
-        let mut at = start;
-        while sources[at] != start {
-            let source = std::mem::replace(&mut sources[at], at);
-            items.swap(at, source);
-            at = source;
+        let mut index = start;
+        while permutation[index] != start {
+            let source = std::mem::replace(&mut permutation[index], index);
+            items.swap(index, source);
+            index = source;
         }
-        sources[at] = at;
+        permutation[index] = index;
     }
 }
 
@@ -46,7 +47,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn matches_the_standard_stable_sort(mut items in proptest::collection::vec((0u8..8, any::<u8>()), 0..100)) {
+        fn by_key_matches_std_stable_sort(mut items in proptest::collection::vec((0u8..8, any::<u8>()), 0..100)) {
             let mut expected = items.clone();
             expected.sort_by_key(|item| item.0);
             super::by_key(&mut items, |item| item.0);

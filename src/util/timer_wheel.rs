@@ -1,27 +1,29 @@
-//! A hierarchical timer wheel with O(1) insertion, cancellation and expiry.
+//! A hierarchical timer wheel with O(1) insertion, cancellation and expiry (Varghese and Lauck, "Hashed and
+//! Hierarchical Timing Wheels").
 //!
-//! Time is measured in 1 ms ticks since the wheel's start. Each level has 64 slots, and a slot at level `n` spans 64^n ticks. A
-//! timer is stored at the level of the most significant base-64 digit in which its tick differs from the current tick, and
-//! cascades to lower levels as its deadline approaches. A timer's slot can therefore always be derived from those two ticks.
+//! Time is measured in 1 ms ticks since the wheel's start. Each level has 64 slots, and a slot at level `n` spans
+//! 64^n ticks. A timer is stored at the level of the most significant base-64 digit in which its tick differs from
+//! the current tick, and cascades to lower levels as its deadline approaches. A timer's slot can therefore always be
+//! derived from those two ticks.
 //!
 //! Deadlines are rounded up to the next tick. Timers fire in tick order, and never early or twice.
 //!
-//! Invariant: all timers at a level belong to that level's current rotation and lie at or after its current slot. Only level 0
-//! uses its current slot, for timers that are due. The first occupied slot of the lowest occupied level is therefore the next to
-//! expire.
+//! Invariant: all timers at a level belong to that level's current rotation and lie at or after its current slot.
+//! Only level 0 uses its current slot, for timers that are due. The first occupied slot of the lowest occupied level
+//! is therefore the next to expire.
 
 use std::time::{Duration, Instant};
 
 use slab::Slab;
 
 const SLOT_BITS: u32 = 6;
-const SLOTS: usize = 1 << SLOT_BITS;
+const SLOTS_PER_LEVEL: usize = 1 << SLOT_BITS;
 /// Enough levels to cover every `u64` tick.
-const LEVELS: usize = u64::BITS.div_ceil(SLOT_BITS) as usize;
+const LEVEL_COUNT: usize = u64::BITS.div_ceil(SLOT_BITS) as usize;
 /// An empty wheel frees its memory if its capacity exceeds this many timers.
-const KEPT_ENTRIES_MAX: usize = 1024;
+const IDLE_CAPACITY_MAX: usize = 1024;
 /// Maximum number of timers in a slot that are scanned to find the exact next deadline.
-const COMPARED_MAX: usize = 16;
+const SCANNED_TIMERS_MAX: usize = 16;
 
 /// Identifies a timer. The key of an expired or canceled timer never matches a later timer.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -35,7 +37,7 @@ struct Entry<T> {
     generation: u32,
     tick: u64,
     /// Index of this entry within its slot.
-    at: usize,
+    position: usize,
     value: T,
 }
 
@@ -46,10 +48,12 @@ pub struct TimerWheel<T> {
     /// The current tick. No timer has an earlier tick.
     tick: u64,
     entries: Slab<Entry<T>>,
-    /// Entry indices for each slot, ordered by level. Grows on demand up to the highest slot used.
+    /// The indices in `entries` of each slot's timers. The slots of level 0 come first, then those of level 1, and
+    /// so on. Grows on demand up to the highest slot used.
     slots: Vec<Vec<usize>>,
     /// Bitmap of the occupied slots at each level.
-    occupied: [u64; LEVELS],
+    occupied: [u64; LEVEL_COUNT],
+    /// Incremented for each new timer, to distinguish timers that reuse the same slab index.
     generation: u32,
 }
 
@@ -61,7 +65,7 @@ impl<T> TimerWheel<T> {
             tick: 0,
             entries: Slab::new(),
             slots: Vec::new(),
-            occupied: [0; LEVELS],
+            occupied: [0; LEVEL_COUNT],
             generation: 0,
         }
     }
@@ -76,7 +80,7 @@ impl<T> TimerWheel<T> {
         self.entries.is_empty()
     }
 
-    /// Sets a timer.
+    /// Schedules a timer. A deadline in the past fires at the current tick.
     pub fn insert(&mut self, deadline: Instant, value: T) -> TimerKey {
         let elapsed = deadline.saturating_duration_since(self.start);
         let tick = elapsed.as_nanos().div_ceil(1_000_000) as u64;
@@ -85,7 +89,7 @@ impl<T> TimerWheel<T> {
         let index = self.entries.insert(Entry {
             generation,
             tick: tick.max(self.tick),
-            at: 0,
+            position: 0,
             value,
         });
         self.link(index);
@@ -95,20 +99,26 @@ impl<T> TimerWheel<T> {
     /// Cancels a timer and returns its value, or `None` if the timer has already fired or been canceled.
     pub fn cancel(&mut self, key: TimerKey) -> Option<T> {
         let entry = self.entries.get(key.index)?;
-        let is_set = entry.generation == key.generation;
-        is_set.then(|| self.unlink(key.index))
+        let is_current = entry.generation == key.generation;
+        is_current.then(|| self.unlink(key.index))
     }
 
     /// Removes and returns the next timer that is due at `now`. Call this until it returns `None`.
     pub fn pop_expired(&mut self, now: Instant) -> Option<T> {
         let now = now.saturating_duration_since(self.start).as_millis() as u64;
-        while let Some((slot, first)) = self.next_slot().filter(|(_, first)| *first <= now) {
-            self.tick = first;
-            if slot < SLOTS {
+        while let Some((slot, slot_start)) = self
+            .next_slot()
+            .filter(|(_, slot_start)| *slot_start <= now)
+        {
+            self.tick = slot_start;
+            // A slot at level 0 spans a single tick, so all of its timers are due.
+            if slot < SLOTS_PER_LEVEL {
                 let index = *self.slots[slot].last()?;
                 return Some(self.unlink(index));
             }
-            self.occupied[slot / SLOTS] &= !(1 << (slot % SLOTS));
+            // The slot is at a higher level, so cascade its timers to lower levels.
+            self.occupied[slot / SLOTS_PER_LEVEL] &= !(1 << (slot % SLOTS_PER_LEVEL));
+            // Cascade: now that the current tick has reached this slot, its timers belong at lower levels.
             for index in std::mem::take(&mut self.slots[slot]) {
                 self.link(index);
             }
@@ -119,13 +129,13 @@ impl<T> TimerWheel<T> {
 
     /// Returns a lower bound on the next deadline.
     ///
-    /// The result is exact unless the next timer is in a crowded slot, in which case it may be the time at which that slot
-    /// cascades.
+    /// The result is exact unless the next timer shares its slot with too many timers to scan. In that case, the
+    /// result is the start of that slot, when its timers cascade to a lower level.
     pub fn next_deadline(&self) -> Option<Instant> {
-        let (slot, first) = self.next_slot()?;
+        let (slot, slot_start) = self.next_slot()?;
         let timers = &self.slots[slot];
-        let mut tick = first;
-        if timers.len() <= COMPARED_MAX {
+        let mut tick = slot_start;
+        if timers.len() <= SCANNED_TIMERS_MAX {
             tick = timers.iter().map(|index| self.entries[*index].tick).min()?;
         }
         self.start.checked_add(Duration::from_millis(tick))
@@ -133,44 +143,52 @@ impl<T> TimerWheel<T> {
 
     /// Returns the index of the first occupied slot and the tick at which that slot starts.
     fn next_slot(&self) -> Option<(usize, u64)> {
-        let level = self.occupied.iter().position(|slots| *slots != 0)?;
+        let level = self.occupied.iter().position(|bitmap| *bitmap != 0)?;
         let slot = self.occupied[level].trailing_zeros() as usize;
         let shift = SLOT_BITS * level as u32;
-        let turn = self.tick >> shift & !(SLOTS as u64 - 1);
-        Some((level * SLOTS + slot, (turn | slot as u64) << shift))
+        // The slot's start tick shares its higher digits with the current tick, and its lower digits are zero.
+        let rotation_start = self.tick >> shift & !(SLOTS_PER_LEVEL as u64 - 1);
+        Some((
+            level * SLOTS_PER_LEVEL + slot,
+            (rotation_start | slot as u64) << shift,
+        ))
     }
 
-    /// Returns the index of the slot for a timer that expires at `tick`.
-    const fn slot_of(&self, tick: u64) -> usize {
+    /// Returns the index of the slot for a timer that expires at `tick`. The XOR isolates the digits that differ
+    /// from the current tick, and `| 1` maps equal ticks to level 0.
+    const fn slot_for_tick(&self, tick: u64) -> usize {
         let level = (tick ^ self.tick | 1).ilog2() / SLOT_BITS;
-        level as usize * SLOTS + (tick >> (level * SLOT_BITS)) as usize % SLOTS
+        level as usize * SLOTS_PER_LEVEL + (tick >> (level * SLOT_BITS)) as usize % SLOTS_PER_LEVEL
     }
 
     /// Adds an entry to its slot.
     fn link(&mut self, index: usize) {
-        let slot = self.slot_of(self.entries[index].tick);
+        let slot = self.slot_for_tick(self.entries[index].tick);
         if slot >= self.slots.len() {
             self.slots.resize_with(slot + 1, Vec::new);
         }
-        self.occupied[slot / SLOTS] |= 1 << (slot % SLOTS);
-        self.entries[index].at = self.slots[slot].len();
+        self.occupied[slot / SLOTS_PER_LEVEL] |= 1 << (slot % SLOTS_PER_LEVEL);
+        self.entries[index].position = self.slots[slot].len();
         self.slots[slot].push(index);
     }
 
     /// Removes an entry, moving the slot's last entry into its position.
     fn unlink(&mut self, index: usize) -> T {
         let Entry {
-            tick, at, value, ..
+            tick,
+            position,
+            value,
+            ..
         } = self.entries.remove(index);
-        let slot = self.slot_of(tick);
-        self.slots[slot].swap_remove(at);
-        if let Some(moved) = self.slots[slot].get(at) {
-            self.entries[*moved].at = at;
+        let slot = self.slot_for_tick(tick);
+        self.slots[slot].swap_remove(position);
+        if let Some(moved_index) = self.slots[slot].get(position) {
+            self.entries[*moved_index].position = position;
         }
         if self.slots[slot].is_empty() {
-            self.occupied[slot / SLOTS] &= !(1 << (slot % SLOTS));
+            self.occupied[slot / SLOTS_PER_LEVEL] &= !(1 << (slot % SLOTS_PER_LEVEL));
         }
-        if self.entries.is_empty() && self.entries.capacity() > KEPT_ENTRIES_MAX {
+        if self.entries.is_empty() && self.entries.capacity() > IDLE_CAPACITY_MAX {
             // Keys remain unique because the generation counter is not reset.
             (self.entries, self.slots) = (Slab::new(), Vec::new());
         }
@@ -190,7 +208,7 @@ mod tests {
         Duration::from_millis(millis)
     }
 
-    fn fire(wheel: &mut TimerWheel<u64>, now: Instant) -> Vec<u64> {
+    fn drain_expired(wheel: &mut TimerWheel<u64>, now: Instant) -> Vec<u64> {
         std::iter::from_fn(|| wheel.pop_expired(now)).collect()
     }
 
@@ -198,14 +216,17 @@ mod tests {
     fn timers_fire_in_order_and_never_early() {
         let start = Instant::now();
         let mut wheel = TimerWheel::new(start);
-        for at in [70, 5, 5000, 64, 63, 4096, 0] {
-            wheel.insert(start + ms(at), at);
+        for millis in [70, 5, 5000, 64, 63, 4096, 0] {
+            wheel.insert(start + ms(millis), millis);
         }
-        assert_eq!(fire(&mut wheel, start), [0]);
-        assert_eq!(fire(&mut wheel, start + ms(62)), [5]);
-        assert_eq!(fire(&mut wheel, start + ms(64)), [63, 64]);
-        assert!(fire(&mut wheel, start + ms(10)).is_empty());
-        assert_eq!(fire(&mut wheel, start + ms(100_000)), [70, 4096, 5000]);
+        assert_eq!(drain_expired(&mut wheel, start), [0]);
+        assert_eq!(drain_expired(&mut wheel, start + ms(62)), [5]);
+        assert_eq!(drain_expired(&mut wheel, start + ms(64)), [63, 64]);
+        assert!(drain_expired(&mut wheel, start + ms(10)).is_empty());
+        assert_eq!(
+            drain_expired(&mut wheel, start + ms(100_000)),
+            [70, 4096, 5000]
+        );
         assert!(wheel.is_empty() && wheel.next_deadline().is_none());
     }
 
@@ -213,12 +234,12 @@ mod tests {
     fn next_deadline_is_exact_for_sparse_slots() {
         let start = Instant::now();
         let mut wheel = TimerWheel::new(start);
-        for at in [5000, 4999, 300_000] {
-            wheel.insert(start + ms(at), at);
+        for millis in [5000, 4999, 300_000] {
+            wheel.insert(start + ms(millis), millis);
         }
-        for at in [4999, 5000, 300_000] {
-            assert_eq!(wheel.next_deadline(), Some(start + ms(at)));
-            assert_eq!(fire(&mut wheel, start + ms(at)), [at]);
+        for millis in [4999, 5000, 300_000] {
+            assert_eq!(wheel.next_deadline(), Some(start + ms(millis)));
+            assert_eq!(drain_expired(&mut wheel, start + ms(millis)), [millis]);
         }
     }
 
@@ -227,30 +248,30 @@ mod tests {
         let start = Instant::now();
         let mut wheel = TimerWheel::new(start);
         wheel.insert(start + Duration::from_micros(1001), 1);
-        assert!(fire(&mut wheel, start + Duration::from_micros(1999)).is_empty());
-        assert_eq!(fire(&mut wheel, start + ms(2)), [1]);
+        assert!(drain_expired(&mut wheel, start + Duration::from_micros(1999)).is_empty());
+        assert_eq!(drain_expired(&mut wheel, start + ms(2)), [1]);
     }
 
     #[test]
-    fn a_stale_key_cancels_nothing() {
+    fn cancel_with_stale_key_is_a_no_op() {
         let start = Instant::now();
         let mut wheel = TimerWheel::new(start);
-        let old = wheel.insert(start + ms(1), 1);
-        assert_eq!(wheel.cancel(old), Some(1));
-        let new = wheel.insert(start + ms(1), 2);
-        assert_eq!(wheel.cancel(old), None);
+        let stale_key = wheel.insert(start + ms(1), 1);
+        assert_eq!(wheel.cancel(stale_key), Some(1));
+        let current_key = wheel.insert(start + ms(1), 2);
+        assert_eq!(wheel.cancel(stale_key), None);
         assert_eq!(wheel.len(), 1);
-        assert_eq!(wheel.cancel(new), Some(2));
+        assert_eq!(wheel.cancel(current_key), Some(2));
     }
 
     #[test]
-    fn far_deadlines_are_kept() {
+    fn distant_deadlines_do_not_fire_early() {
         let start = Instant::now();
         let mut wheel = TimerWheel::new(start);
         wheel.insert(start + Duration::from_secs(1 << 40), 1);
         wheel.insert(start + Duration::from_secs(86_400 * 365), 2);
         assert_eq!(
-            fire(&mut wheel, start + Duration::from_secs(86_400 * 365)),
+            drain_expired(&mut wheel, start + Duration::from_secs(86_400 * 365)),
             [2]
         );
         assert_eq!(wheel.len(), 1);
@@ -260,73 +281,77 @@ mod tests {
     fn drained_wheel_releases_memory() {
         let start = Instant::now();
         let mut wheel = TimerWheel::new(start);
-        for at in 0..100_000 {
-            wheel.insert(start + ms(at * 7919 % 100_000), at);
+        for millis in 0..100_000 {
+            // Multiplying by a prime shuffles the order of the deadlines.
+            wheel.insert(start + ms(millis * 7919 % 100_000), millis);
         }
-        assert_eq!(fire(&mut wheel, start + ms(100_000)).len(), 100_000);
+        assert_eq!(
+            drain_expired(&mut wheel, start + ms(100_000)).len(),
+            100_000
+        );
         assert_eq!(wheel.entries.capacity(), 0);
     }
 
     #[derive(Debug, Clone)]
-    enum Step {
+    enum Operation {
         Insert(u64),
         Cancel(proptest::sample::Index),
         Advance(u64),
     }
 
-    fn step() -> impl Strategy<Value = Step> {
-        let span = prop_oneof![
+    fn arbitrary_operation() -> impl Strategy<Value = Operation> {
+        let millis = prop_oneof![
             0..100u64,
             0..10_000u64,
             0..10_000_000u64,
             0..100_000_000_000u64
         ];
         prop_oneof![
-            4 => span.clone().prop_map(Step::Insert),
-            1 => any::<proptest::sample::Index>().prop_map(Step::Cancel),
-            2 => span.prop_map(Step::Advance),
+            4 => millis.clone().prop_map(Operation::Insert),
+            1 => any::<proptest::sample::Index>().prop_map(Operation::Cancel),
+            2 => millis.prop_map(Operation::Advance),
         ]
     }
 
     proptest! {
         #[test]
-        fn behaves_as_a_sorted_list(steps in proptest::collection::vec(step(), 1..200)) {
+        fn wheel_matches_sorted_map_model(operations in proptest::collection::vec(arbitrary_operation(), 1..200)) {
             let start = Instant::now();
             let mut now = 0;
             let mut wheel = TimerWheel::new(start);
             let mut model: BTreeMap<(u64, u64), TimerKey> = BTreeMap::new();
-            for (number, step) in (0u64..).zip(steps) {
-                match step {
-                    Step::Insert(after) => {
-                        let key = wheel.insert(start + ms(now + after), number);
-                        model.insert((now + after, number), key);
+            for (id, operation) in (0u64..).zip(operations) {
+                match operation {
+                    Operation::Insert(delay) => {
+                        let key = wheel.insert(start + ms(now + delay), id);
+                        model.insert((now + delay, id), key);
                     }
-                    Step::Cancel(which) if !model.is_empty() => {
-                        let (&(at, id), &key) = model.iter().nth(which.index(model.len())).unwrap();
+                    Operation::Cancel(index) if !model.is_empty() => {
+                        let (&(millis, id), &key) = model.iter().nth(index.index(model.len())).unwrap();
                         prop_assert_eq!(wheel.cancel(key), Some(id));
                         prop_assert_eq!(wheel.cancel(key), None);
-                        model.remove(&(at, id));
+                        model.remove(&(millis, id));
                     }
-                    Step::Cancel(_) => {}
-                    Step::Advance(by) => {
-                        now += by;
-                        let later = model.split_off(&(now + 1, 0));
-                        let due = std::mem::replace(&mut model, later);
-                        let fired = fire(&mut wheel, start + ms(now));
-                        let mut want: Vec<_> = due.keys().copied().collect();
-                        let mut got: Vec<_> =
-                            fired.iter().map(|id| *due.keys().find(|(_, want)| want == id).unwrap()).collect();
+                    Operation::Cancel(_) => {}
+                    Operation::Advance(elapsed) => {
+                        now += elapsed;
+                        let pending = model.split_off(&(now + 1, 0));
+                        let due = std::mem::replace(&mut model, pending);
+                        let fired = drain_expired(&mut wheel, start + ms(now));
+                        let mut expected: Vec<_> = due.keys().copied().collect();
+                        let mut actual: Vec<_> =
+                            fired.iter().map(|id| *due.keys().find(|(_, expected)| expected == id).unwrap()).collect();
                         // Timers fire in tick order. The order within a tick is unspecified.
-                        prop_assert!(got.is_sorted_by_key(|(at, _)| *at));
-                        got.sort_unstable();
-                        want.sort_unstable();
-                        prop_assert_eq!(got, want);
+                        prop_assert!(actual.is_sorted_by_key(|(millis, _)| *millis));
+                        actual.sort_unstable();
+                        expected.sort_unstable();
+                        prop_assert_eq!(actual, expected);
                     }
                 }
                 prop_assert_eq!(wheel.len(), model.len());
                 match (wheel.next_deadline(), model.keys().next()) {
-                    (Some(next), Some((first, _))) => prop_assert!(next <= start + ms(*first)),
-                    (next, first) => prop_assert!(next.is_none() && first.is_none()),
+                    (Some(next), Some((earliest, _))) => prop_assert!(next <= start + ms(*earliest)),
+                    (next, earliest) => prop_assert!(next.is_none() && earliest.is_none()),
                 }
             }
         }

@@ -10,18 +10,19 @@ use std::time::{Duration, Instant};
 /// Limits the average rate of some cost, such as bytes or messages, and allows a bounded burst.
 #[derive(Debug, Clone)]
 pub(crate) struct TokenBucket {
-    /// Tokens added per second.
-    rate: u64,
-    /// The capacity, as the time that an empty bucket takes to refill.
+    /// The refill rate. At least 1, so that it can be used as a divisor.
+    tokens_per_second: u64,
+    /// The bucket's capacity, expressed as the time that an empty bucket takes to refill.
     burst: Duration,
+    /// When the bucket will be full again if nothing more is spent.
     full_at: Instant,
 }
 
 impl TokenBucket {
-    /// Creates a full bucket that gains `rate` tokens per second and holds `burst` worth of them.
-    pub(crate) fn new(now: Instant, rate: usize, burst: Duration) -> Self {
+    /// Creates a full bucket that gains `tokens_per_second` and holds as many tokens as accumulate during `burst`.
+    pub(crate) fn new(now: Instant, tokens_per_second: usize, burst: Duration) -> Self {
         Self {
-            rate: rate.max(1) as u64,
+            tokens_per_second: tokens_per_second.max(1) as u64,
             burst,
             full_at: now,
         }
@@ -29,23 +30,24 @@ impl TokenBucket {
 
     /// The earliest time, not before `now`, at which the caller may spend.
     pub(crate) fn ready_at(&self, now: Instant) -> Instant {
-        now + self.debt(now)
+        now + self.overdraft_duration(now)
     }
 
     /// Whether the caller may spend now.
     pub(crate) fn is_ready(&self, now: Instant) -> bool {
-        self.debt(now).is_zero()
+        self.overdraft_duration(now).is_zero()
     }
 
     /// Removes `tokens`, even if that overdraws the bucket.
     pub(crate) fn spend(&mut self, now: Instant, tokens: usize) {
-        let nanos = (tokens as u64).saturating_mul(1_000_000_000) / self.rate;
-        self.full_at = self.full_at.max(now) + Duration::from_nanos(nanos);
+        let refill_nanos = (tokens as u64).saturating_mul(1_000_000_000) / self.tokens_per_second;
+        self.full_at = self.full_at.max(now) + Duration::from_nanos(refill_nanos);
     }
 
-    fn debt(&self, now: Instant) -> Duration {
-        let refill = self.full_at.saturating_duration_since(now);
-        refill.saturating_sub(self.burst)
+    /// Returns how long the bucket needs to refill to a zero balance, or zero if it is not overdrawn.
+    fn overdraft_duration(&self, now: Instant) -> Duration {
+        let time_until_full = self.full_at.saturating_duration_since(now);
+        time_until_full.saturating_sub(self.burst)
     }
 }
 
@@ -55,19 +57,21 @@ mod tests {
 
     const SECOND: Duration = Duration::from_secs(1);
 
+    /// Spends one token at a time until the bucket is overdrawn, and returns the number spent.
     fn drain(bucket: &mut TokenBucket, now: Instant) -> usize {
-        let mut spent = 0;
+        let mut spent_tokens = 0;
         while bucket.is_ready(now) {
             bucket.spend(now, 1);
-            spent += 1;
+            spent_tokens += 1;
         }
-        spent
+        spent_tokens
     }
 
     #[test]
     fn idle_time_refills_the_bucket_only_to_its_capacity() {
         let start = Instant::now();
         let mut bucket = TokenBucket::new(start, 100, SECOND / 2);
+        // The capacity is 50 tokens, and the last call overdraws the bucket by one.
         assert_eq!(drain(&mut bucket, start), 51);
         assert_eq!(drain(&mut bucket, start + SECOND / 10), 10);
         assert_eq!(drain(&mut bucket, start + 60 * SECOND), 51);

@@ -35,7 +35,7 @@ pub const NAME_BYTES_MAX: usize = 255;
 /// Maximum length of a label, in bytes.
 pub const LABEL_BYTES_MAX: usize = Label::MAX_LEN;
 /// The top two bits of a compression pointer. The other 14 bits are the offset of the name.
-const POINTER: u16 = 0xc000;
+const POINTER_MASK: u16 = 0xc000;
 
 /// Builds a name from labels. Returns `None` if a label is empty or too long, or if the whole name is too long.
 pub fn name_from_labels<'a>(labels: impl IntoIterator<Item = &'a [u8]>) -> Option<Name> {
@@ -67,10 +67,10 @@ pub fn labels(name: &Name) -> impl Iterator<Item = &[u8]> {
 pub enum Data {
     /// A or AAAA.
     Address(IpAddr),
-    /// PTR.
-    Pointer(Name),
-    /// SRV.
-    Service(Srv<Name>),
+    /// A pointer to another name, such as a DNS-SD instance.
+    Ptr(Name),
+    /// The location of a service (RFC 2782).
+    Srv(Srv<Name>),
     /// Any other record type, with its raw data.
     Other(Rtype, Vec<u8>),
 }
@@ -90,7 +90,7 @@ impl Data {
         Some(match record.rtype() {
             Rtype::A => Self::Address(record.to_record::<A>().ok()??.data().addr().into()),
             Rtype::AAAA => Self::Address(record.to_record::<Aaaa>().ok()??.data().addr().into()),
-            Rtype::PTR => Self::Pointer(
+            Rtype::PTR => Self::Ptr(
                 record
                     .to_record::<Ptr<_>>()
                     .ok()??
@@ -100,7 +100,7 @@ impl Data {
             ),
             Rtype::SRV => {
                 let srv = record.to_record::<Srv<_>>().ok()??.into_data();
-                Self::Service(Srv::new(
+                Self::Srv(Srv::new(
                     srv.priority(),
                     srv.weight(),
                     srv.port(),
@@ -120,8 +120,8 @@ impl RecordData for Data {
         match self {
             Self::Address(IpAddr::V4(_)) => Rtype::A,
             Self::Address(IpAddr::V6(_)) => Rtype::AAAA,
-            Self::Pointer(_) => Rtype::PTR,
-            Self::Service(_) => Rtype::SRV,
+            Self::Ptr(_) => Rtype::PTR,
+            Self::Srv(_) => Rtype::SRV,
             Self::Other(rtype, _) => *rtype,
         }
     }
@@ -133,8 +133,8 @@ impl ComposeRecordData for Data {
         match self {
             Self::Address(IpAddr::V4(ip)) => A::new(*ip).rdlen(false),
             Self::Address(IpAddr::V6(ip)) => Aaaa::new(*ip).rdlen(false),
-            Self::Pointer(name) => Ptr::new(name).rdlen(false),
-            Self::Service(srv) => srv.rdlen(false),
+            Self::Ptr(name) => Ptr::new(name).rdlen(false),
+            Self::Srv(srv) => srv.rdlen(false),
             Self::Other(_, data) => data.len().try_into().ok(),
         }
     }
@@ -143,8 +143,8 @@ impl ComposeRecordData for Data {
         match self {
             Self::Address(IpAddr::V4(ip)) => A::new(*ip).compose_rdata(target),
             Self::Address(IpAddr::V6(ip)) => Aaaa::new(*ip).compose_rdata(target),
-            Self::Pointer(name) => ToName::compose(name, target),
-            Self::Service(srv) => srv.compose_rdata(target),
+            Self::Ptr(name) => ToName::compose(name, target),
+            Self::Srv(srv) => srv.compose_rdata(target),
             Self::Other(_, data) => target.append_slice(data),
         }
     }
@@ -154,8 +154,8 @@ impl ComposeRecordData for Data {
         target: &mut T,
     ) -> Result<(), T::AppendError> {
         match self {
-            Self::Pointer(name) => name.compose_canonical(target),
-            Self::Service(srv) => srv.compose_canonical_rdata(target),
+            Self::Ptr(name) => name.compose_canonical(target),
+            Self::Srv(srv) => srv.compose_canonical_rdata(target),
             Self::Address(_) | Self::Other(..) => self.compose_rdata(target),
         }
     }
@@ -175,7 +175,7 @@ impl<'a> Reader<'a> {
     }
 
     /// Parses the next entry as a question.
-    pub fn question(&mut self) -> Option<Question> {
+    pub fn read_question(&mut self) -> Option<Question> {
         let question = domain::base::Question::parse(&mut self.0).ok()?;
         Some(Question::new(
             question.qname().to_name(),
@@ -185,7 +185,7 @@ impl<'a> Reader<'a> {
     }
 
     /// Parses the next entry as a record.
-    pub fn record(&mut self) -> Option<Record> {
+    pub fn read_record(&mut self) -> Option<Record> {
         let record = ParsedRecord::parse(&mut self.0).ok()?;
         let data = Data::parse(&record)?;
         Some(Record::new(
@@ -218,9 +218,9 @@ impl<'a> CompressedRecord<'a> {
     pub fn new(owner_offset: usize, ttl: Ttl, data: &'a Data) -> Option<Self> {
         let offset = u16::try_from(owner_offset)
             .ok()
-            .filter(|offset| offset & POINTER == 0)?;
+            .filter(|offset| offset & POINTER_MASK == 0)?;
         Some(Self {
-            pointer: POINTER | offset,
+            pointer: POINTER_MASK | offset,
             ttl,
             data,
         })

@@ -1,13 +1,17 @@
-//! Encodes responses and records exactly as Serf does.
+//! Hand-written MessagePack encoders for the RPC responses and records on hot paths. The output matches Serf's byte
+//! for byte.
+//!
+//! The byte string literals are pre-encoded MessagePack. `\x8N` starts a map with N entries, and `\xaN` starts a
+//! string of N bytes. The tests compare the output with that of the serde types in the `rpc` module.
 
 use std::net::IpAddr;
 
-use super::rpc::{Bytes, QueryEventRecord, Text, push};
+use super::rpc::{Bytes, QueryEventRecord, Text, push_value};
 use crate::model::{Member, MemberEvent, QueryEvent, UserEvent};
 use crate::util::msgpack::write_text;
 
 /// The encoding of `{"Error": "", "Seq": …` up to the sequence number, which starts nearly every header.
-pub(crate) const HEADER_WITHOUT_ERROR: &[u8] = b"\x82\xa5Error\xa0\xa3Seq";
+pub(crate) const SUCCESS_HEADER_PREFIX: &[u8] = b"\x82\xa5Error\xa0\xa3Seq";
 
 /// Appends an unsigned integer in its shortest form.
 pub(crate) fn push_uint(out: &mut Vec<u8>, value: u64) {
@@ -21,7 +25,7 @@ pub(crate) fn push_uint(out: &mut Vec<u8>, value: u64) {
 
 /// Appends the header of a successful response.
 pub(crate) fn push_header(out: &mut Vec<u8>, seq: u64) {
-    out.extend_from_slice(HEADER_WITHOUT_ERROR);
+    out.extend_from_slice(SUCCESS_HEADER_PREFIX);
     push_uint(out, seq);
 }
 
@@ -33,13 +37,13 @@ pub(crate) fn push_error_header(out: &mut Vec<u8>, seq: u64, error: &str) {
     push_uint(out, seq);
 }
 
-/// Length of a header without an error, in bytes.
-pub(crate) const fn header_bytes(seq: u64) -> usize {
-    HEADER_WITHOUT_ERROR.len() + uint_bytes(seq)
+/// Returns the length of the header of a successful response, in bytes.
+pub(crate) const fn header_len(seq: u64) -> usize {
+    SUCCESS_HEADER_PREFIX.len() + uint_len(seq)
 }
 
 /// Length of an unsigned integer in its shortest form, in bytes.
-pub(crate) const fn uint_bytes(value: u64) -> usize {
+pub(crate) const fn uint_len(value: u64) -> usize {
     match value {
         0..=0x7f => 1,
         0x80..=0xff => 2,
@@ -52,13 +56,14 @@ pub(crate) const fn uint_bytes(value: u64) -> usize {
 /// Appends the record of a user event.
 pub(crate) fn push_user_event(out: &mut Vec<u8>, event: &UserEvent) {
     out.extend_from_slice(b"\x85\xa8Coalesce");
+    // These are the MessagePack markers for true and false.
     out.push(if event.coalesce { 0xc3 } else { 0xc2 });
     out.extend_from_slice(b"\xa5Event\xa4user\xa5LTime");
     push_uint(out, event.ltime);
     out.extend_from_slice(b"\xa4Name");
     write_text(out, &event.name);
     out.extend_from_slice(b"\xa7Payload");
-    push_bytes(out, &event.payload);
+    push_bin_or_nil(out, &event.payload);
 }
 
 /// Appends the record of a member event.
@@ -78,18 +83,18 @@ pub(crate) fn push_member_event(out: &mut Vec<u8>, event: &MemberEvent) {
 pub(crate) fn push_member(out: &mut Vec<u8>, member: &Member) {
     out.extend_from_slice(b"\x8b\xa4Addr");
     match member.addr {
-        IpAddr::V4(ip) => push_bytes(out, &ip.octets()),
-        IpAddr::V6(ip) => push_bytes(out, &ip.octets()),
+        IpAddr::V4(ip) => push_bin_or_nil(out, &ip.octets()),
+        IpAddr::V6(ip) => push_bin_or_nil(out, &ip.octets()),
     }
-    push_field(out, b"\xabDelegateCur", member.delegate.cur.into());
-    push_field(out, b"\xabDelegateMax", member.delegate.max.into());
-    push_field(out, b"\xabDelegateMin", member.delegate.min.into());
+    push_uint_field(out, b"\xabDelegateCur", member.delegate.cur.into());
+    push_uint_field(out, b"\xabDelegateMax", member.delegate.max.into());
+    push_uint_field(out, b"\xabDelegateMin", member.delegate.min.into());
     out.extend_from_slice(b"\xa4Name");
     write_text(out, &member.name);
-    push_field(out, b"\xa4Port", member.port.into());
-    push_field(out, b"\xabProtocolCur", member.protocol.cur.into());
-    push_field(out, b"\xabProtocolMax", member.protocol.max.into());
-    push_field(out, b"\xabProtocolMin", member.protocol.min.into());
+    push_uint_field(out, b"\xa4Port", member.port.into());
+    push_uint_field(out, b"\xabProtocolCur", member.protocol.cur.into());
+    push_uint_field(out, b"\xabProtocolMax", member.protocol.max.into());
+    push_uint_field(out, b"\xabProtocolMin", member.protocol.min.into());
     out.extend_from_slice(b"\xa6Status");
     write_text(out, member.status.as_str());
     out.extend_from_slice(b"\xa4Tags");
@@ -103,13 +108,13 @@ pub(crate) fn push_member(out: &mut Vec<u8>, member: &Member) {
 }
 
 /// Appends a pre-encoded field name and an integer value.
-fn push_field(out: &mut Vec<u8>, name: &[u8], value: u64) {
-    out.extend_from_slice(name);
+fn push_uint_field(out: &mut Vec<u8>, encoded_name: &[u8], value: u64) {
+    out.extend_from_slice(encoded_name);
     push_uint(out, value);
 }
 
 /// Appends a byte string, or nil if it is empty.
-fn push_bytes(out: &mut Vec<u8>, bytes: &[u8]) {
+fn push_bin_or_nil(out: &mut Vec<u8>, bytes: &[u8]) {
     if bytes.is_empty() {
         out.push(0xc0);
     } else {
@@ -118,9 +123,9 @@ fn push_bytes(out: &mut Vec<u8>, bytes: &[u8]) {
     }
 }
 
-/// Appends a query record with a one-byte placeholder for the ID, which differs between clients. Returns the offset of the
-/// placeholder.
-pub(crate) fn push_query(out: &mut Vec<u8>, event: &QueryEvent) -> usize {
+/// Appends a query record with a one-byte placeholder for the query ID, which differs between clients. Returns the
+/// offset of the placeholder from the start of the record.
+pub(crate) fn push_query_event(out: &mut Vec<u8>, event: &QueryEvent) -> usize {
     let record = QueryEventRecord {
         event: Text::new("query"),
         id: 0,
@@ -128,7 +133,7 @@ pub(crate) fn push_query(out: &mut Vec<u8>, event: &QueryEvent) -> usize {
         name: Text::new(&event.name),
         payload: Bytes(&event.payload),
     };
-    push(out, &record);
+    push_value(out, &record);
     b"\x85\xa5Event\xa5query\xa2ID".len()
 }
 
@@ -144,7 +149,7 @@ mod tests {
 
     #[test]
     fn user_event_encoding_matches_serde() {
-        for (name, payload_bytes, ltime) in [
+        for (name, payload_len, ltime) in [
             ("", 0, 0),
             ("deploy", 1, 127),
             ("é", 255, 128),
@@ -153,11 +158,11 @@ mod tests {
             let event = UserEvent {
                 ltime,
                 name: name.to_owned(),
-                payload: vec![7; payload_bytes],
+                payload: vec![7; payload_len],
                 coalesce: ltime == 0,
             };
-            let mut quick = Vec::new();
-            push_user_event(&mut quick, &event);
+            let mut actual = Vec::new();
+            push_user_event(&mut actual, &event);
             let record = UserEventRecord {
                 coalesce: event.coalesce,
                 event: Text::new("user"),
@@ -165,30 +170,36 @@ mod tests {
                 name: Text::new(name),
                 payload: Bytes(&event.payload),
             };
-            let mut plain = Vec::new();
-            push(&mut plain, &record);
-            assert_eq!(quick, plain);
+            let mut expected = Vec::new();
+            push_value(&mut expected, &record);
+            assert_eq!(actual, expected);
         }
     }
 
     #[test]
     fn encoded_member_round_trips() {
-        let long = "x".repeat(200);
+        let long_value = "x".repeat(200);
         let bytes = lossless::from_bytes(b"\xff\x00");
-        let tags = [("role", "web"), ("", ""), ("long", &long), ("raw", &bytes)];
-        let (four, six) = ([10, 0, 0, 1].into(), Ipv6Addr::LOCALHOST.into());
-        let range = |min, max, cur| VersionRange { min, max, cur };
+        let tags = [
+            ("role", "web"),
+            ("", ""),
+            ("long", &long_value),
+            ("raw", &bytes),
+        ];
+        let (ipv4, ipv6) = ([10, 0, 0, 1].into(), Ipv6Addr::LOCALHOST.into());
+        let version_range = |min, max, cur| VersionRange { min, max, cur };
         let mut members = [
-            Member::alive("", four, 0),
-            Member::alive("n1", six, 7946).with_tags(tags.into_iter().collect()),
-            Member::alive(&*bytes, four, 200).with_versions(range(1, 200, 3), range(0, 127, 128)),
+            Member::alive("", ipv4, 0),
+            Member::alive("n1", ipv6, 7946).with_tags(tags.into_iter().collect()),
+            Member::alive(&*bytes, ipv4, 200)
+                .with_versions(version_range(1, 200, 3), version_range(0, 127, 128)),
         ];
         members[0].status = MemberStatus::Failed;
         for member in members {
             let mut bytes = Vec::new();
             push_member(&mut bytes, &member);
-            let read: message::Member<'_> = crate::util::msgpack::decode(&bytes).unwrap();
-            assert_eq!(read.into_member(), Some(member));
+            let decoded: message::Member<'_> = crate::util::msgpack::decode(&bytes).unwrap();
+            assert_eq!(decoded.into_member(), Some(member));
         }
     }
 
@@ -202,21 +213,21 @@ mod tests {
             ("no", 3),
             (&*"x".repeat(40), 70_000),
         ] {
-            let mut quick = Vec::new();
+            let mut actual = Vec::new();
             if error.is_empty() {
-                push_header(&mut quick, seq);
+                push_header(&mut actual, seq);
             } else {
-                push_error_header(&mut quick, seq, error);
+                push_error_header(&mut actual, seq, error);
             }
-            let mut plain = Vec::new();
-            push(
-                &mut plain,
+            let mut expected = Vec::new();
+            push_value(
+                &mut expected,
                 &ResponseHeader {
                     error: Text::new(error),
                     seq,
                 },
             );
-            assert_eq!(quick, plain);
+            assert_eq!(actual, expected);
         }
     }
 
@@ -226,16 +237,16 @@ mod tests {
             for value in [(1u64 << shift) - 1, 1 << shift] {
                 let mut bytes = Vec::new();
                 push_uint(&mut bytes, value);
-                assert_eq!(bytes.len(), uint_bytes(value), "{value}");
+                assert_eq!(bytes.len(), uint_len(value), "{value}");
                 bytes.clear();
                 push_header(&mut bytes, value);
-                assert_eq!(bytes.len(), header_bytes(value), "{value}");
+                assert_eq!(bytes.len(), header_len(value), "{value}");
             }
         }
     }
 
     #[test]
-    fn push_query_returns_id_offset() {
+    fn push_query_event_returns_id_offset() {
         let event = QueryEvent {
             id: QueryId { ltime: 5, id: 9 },
             name: "q".into(),
@@ -243,8 +254,8 @@ mod tests {
             deadline: Instant::now(),
         };
         let mut record = Vec::new();
-        let at = push_query(&mut record, &event);
-        record[at] = 77;
+        let id_offset = push_query_event(&mut record, &event);
+        record[id_offset] = 77;
         assert_eq!(
             record,
             b"\x85\xa5Event\xa5query\xa2ID\x4d\xa5LTime\x05\xa4Name\xa1q\xa7Payload\xc4\x02zz"

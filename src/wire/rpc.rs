@@ -1,7 +1,14 @@
-//! Requests, responses and records of the RPC protocol, used by the server and the client.
+//! Requests, responses and records of Serf's RPC protocol, shared by the server and the client.
 //!
-//! Fields are in wire order, which is alphabetical. Decoding borrows from the frame, accepts keys in any order, skips
-//! unknown ones and reads nil as zero. See [`Text`] and [`Bytes`] for the other encodings that are accepted.
+//! Each message is a MessagePack header, optionally followed by a body. A *record* is a message that the agent sends
+//! after the response to a `stream`, `monitor` or `query` request, with that request's sequence number.
+//!
+//! Fields are declared in wire order, which is alphabetical. Decoding borrows from the frame, accepts map keys in
+//! any order, skips unknown keys and treats nil as the default value. See [`Text`] and [`Bytes`] for the other
+//! accepted encodings.
+//!
+//! An *extended* client is one that sets [`HandshakeRequest::extended`]. Only extended clients receive serfling's
+//! additions to the protocol.
 
 use std::borrow::Cow;
 use std::collections::BTreeMap;
@@ -16,7 +23,7 @@ use crate::util::msgpack::value::or_zero;
 pub use crate::util::msgpack::value::{Bytes, Payload, Text};
 
 /// A map with string keys.
-pub type Pairs<'a, V = Text<'a>> = BTreeMap<Text<'a>, V>;
+pub type TextMap<'a, V = Text<'a>> = BTreeMap<Text<'a>, V>;
 
 /// The only version of the protocol.
 pub const PROTOCOL_VERSION: i32 = 1;
@@ -123,13 +130,14 @@ macro_rules! messages {
 }
 
 impl<'a> RequestHeader<'a> {
-    /// Fast path for the header encoding that nearly all clients use, at a tenth of the instructions of the general decoder.
-    /// Returns the header and its length, or `None` for any other encoding.
+    /// Decodes the header encoding that nearly all clients use: a map of `Command`, as a fixstr, followed by `Seq`.
+    /// This fast path takes a tenth of the instructions of the general decoder. Returns the header and its encoded
+    /// length, or `None` for any other encoding.
     #[cfg(feature = "reactor")]
-    pub(crate) fn read_usual(bytes: &'a [u8]) -> Option<(Self, usize)> {
+    pub(crate) fn decode_canonical(bytes: &'a [u8]) -> Option<(Self, usize)> {
         let (&marker, rest) = bytes.strip_prefix(b"\x82\xa7Command")?.split_first()?;
-        let length = (0xa0..=0xbf).contains(&marker).then_some(marker & 0x1f)?;
-        let (command, rest) = rest.split_at_checked(length.into())?;
+        let command_len = (0xa0..=0xbf).contains(&marker).then_some(marker & 0x1f)?;
+        let (command, rest) = rest.split_at_checked(command_len.into())?;
         let mut rest = rest.strip_prefix(b"\xa3Seq")?;
         let seq = rmp::decode::read_int(&mut rest).ok()?;
         let command = Text(lossless::from_bytes(command));
@@ -137,7 +145,7 @@ impl<'a> RequestHeader<'a> {
     }
 }
 
-/// Appends a request.
+/// Appends a request's header and, if the command has one, its body.
 pub fn push_request(
     out: &mut Vec<u8>,
     command: Command,
@@ -145,17 +153,17 @@ pub fn push_request(
     body: Option<&(impl Serialize + ?Sized)>,
 ) {
     let command = Text::new(command.name());
-    push(out, &RequestHeader { command, seq });
+    push_value(out, &RequestHeader { command, seq });
     if let Some(body) = body {
-        push(out, body);
+        push_value(out, body);
     }
 }
 
 /// Appends a message header or body.
-pub(crate) fn push(out: &mut Vec<u8>, part: &(impl Serialize + ?Sized)) {
+pub(crate) fn push_value(out: &mut Vec<u8>, value: &(impl Serialize + ?Sized)) {
     // The types here have named fields and known lengths, so encoding them into memory can't fail.
-    let encoded = crate::util::msgpack::write(out, part);
-    debug_assert!(encoded.is_ok(), "{encoded:?}");
+    let result = crate::util::msgpack::write(out, value);
+    debug_assert!(result.is_ok(), "{result:?}");
 }
 
 messages! {
@@ -164,22 +172,22 @@ messages! {
         /// Name of the command.
         #[serde(borrow)]
         command: Text<'a>,
-        /// Chosen by the client, and repeated in the response and in all records of a subscription.
+        /// Sequence number chosen by the client, and echoed in the response and in all records of a subscription.
         seq: u64,
     }
 
     /// Body of [`Command::Handshake`].
     HandshakeRequest {
-        /// Whether the client understands what Serf's agents do not send: query outcomes, and more about keys. They ignore
-        /// this field.
+        /// Whether the client understands serfling's extensions, such as query outcomes and keyring details. Serf
+        /// agents ignore this field.
         extended: bool,
-        /// [`PROTOCOL_VERSION`].
+        /// Must be [`PROTOCOL_VERSION`].
         version: i32,
     }
 
     /// Body of [`Command::Event`].
     EventRequest<'a> {
-        /// Whether newer events with this name may replace it.
+        /// Whether a newer event with the same name may supersede this event.
         coalesce: bool,
         /// Name of the event.
         #[serde(borrow)]
@@ -202,7 +210,7 @@ messages! {
         /// Addresses of nodes in the cluster.
         #[serde(borrow)]
         existing: Vec<Text<'a>>,
-        /// Whether to emit user events from before the join.
+        /// Whether to replay the user events that the cluster sent before the join.
         replay: bool,
     }
 
@@ -213,8 +221,8 @@ messages! {
         name: Text<'a>,
         /// Regular expression for the status.
         status: Text<'a>,
-        /// Regular expressions for tags.
-        tags: Pairs<'a>,
+        /// Regular expressions for tag values, keyed by tag name.
+        tags: TextMap<'a>,
     }
 
     /// Body of [`Command::Stream`].
@@ -226,7 +234,7 @@ messages! {
 
     /// Body of [`Command::Stop`].
     StopRequest {
-        /// `Seq` of the stream or monitor to stop.
+        /// Sequence number of the stream or monitor to stop.
         stop: u64,
     }
 
@@ -243,7 +251,7 @@ messages! {
         #[serde(borrow)]
         delete_tags: Vec<Text<'a>>,
         /// Tags to set.
-        tags: Pairs<'a>,
+        tags: TextMap<'a>,
     }
 
     /// Body of [`Command::Query`].
@@ -252,7 +260,7 @@ messages! {
         #[serde(borrow)]
         filter_nodes: Vec<Text<'a>>,
         /// Regular expressions that a node's tags must match for it to respond.
-        filter_tags: Pairs<'a>,
+        filter_tags: TextMap<'a>,
         /// Name of the query.
         name: Text<'a>,
         /// Whether to report an outcome for every targeted node. Only extended clients may set it.
@@ -287,19 +295,19 @@ messages! {
 
     /// The header of each response and record.
     ResponseHeader<'a> {
-        /// The error text; empty on success.
+        /// The error message, or empty on success.
         #[serde(borrow)]
         error: Text<'a>,
-        /// Seq of the request.
+        /// Sequence number of the request.
         seq: u64,
     }
 
     /// The header of the response to [`Command::Leave`] for an extended client. That response has no body.
     LeaveResponseHeader<'a> {
-        /// The error text; empty on success.
+        /// The error message, or empty on success.
         #[serde(borrow)]
         error: Text<'a>,
-        /// Seq of the request.
+        /// Sequence number of the request.
         seq: u64,
         /// Number of the agent's last user events that no other member has confirmed.
         unconfirmed_events: u64,
@@ -315,25 +323,25 @@ messages! {
     KeyResponse<'a> {
         /// Number of nodes that have each key; nil unless keys were listed.
         #[serde(borrow)]
-        keys: Option<Pairs<'a, u64>>,
+        keys: Option<TextMap<'a, u64>>,
         /// Messages from nodes, keyed by node name.
-        messages: Pairs<'a>,
+        messages: TextMap<'a>,
         /// Number of nodes that reported an error.
         num_err: u64,
         /// Number of nodes in the cluster.
         num_nodes: u64,
         /// Number of nodes that responded.
         num_resp: u64,
-        /// Keyring details, sent only to clients that support extensions.
+        /// Keyring details, sent only to extended clients.
         #[serde(skip_serializing_if = "Option::is_none")]
         rings: Option<KeyringsInfo<'a>>,
     }
 
-    /// Keyring details, sent to extended clients.
+    /// How the cluster's nodes use and store their keyrings. Sent only to extended clients.
     KeyringsInfo<'a> {
         /// Number of nodes that use each key as their primary key.
         #[serde(borrow)]
-        primary: Pairs<'a, u64>,
+        primary: TextMap<'a, u64>,
         /// Number of nodes that save their keyring to a file.
         persisted: u64,
         /// Names of the nodes that do not persist their keyring.
@@ -350,9 +358,9 @@ messages! {
 
     /// A stream record for a user event.
     UserEventRecord<'a> {
-        /// Whether newer events with this name may replace it.
+        /// Whether a newer event with the same name may supersede this event.
         coalesce: bool,
-        /// `user`.
+        /// Always `user`.
         #[serde(borrow)]
         event: Text<'a>,
         /// Lamport time of the event.
@@ -364,11 +372,11 @@ messages! {
         payload: Bytes<'a>,
     }
 
-    /// Record of a stream, for extended clients only: events are missing.
+    /// A stream record that reports a gap in the events. Sent only to extended clients.
     MissingEventsRecord<'a> {
-        /// Number of events. For `events-lost` it is an upper bound.
+        /// Number of missing events. For `events-lost`, this is an upper bound.
         count: u64,
-        /// `events-lost` if the agent never got the events, `events-dropped` if this client read too slowly.
+        /// `events-lost` if the agent never received the events, or `events-dropped` if this client read too slowly.
         #[serde(borrow)]
         event: Text<'a>,
         /// For `events-lost`, the node that sent the events, if it is known.
@@ -377,7 +385,7 @@ messages! {
 
     /// A stream record for a query that the client can respond to.
     QueryEventRecord<'a> {
-        /// `query`.
+        /// Always `query`.
         #[serde(borrow)]
         event: Text<'a>,
         /// Identifies the query in [`Command::Respond`]. Valid for this client only.
@@ -399,7 +407,7 @@ messages! {
         log: Text<'a>,
     }
 
-    /// A query record: an ack, a response, or the completion notice.
+    /// A record that reports the progress of this client's query: an ack, a response, or the completion notice.
     QueryRecord<'a> {
         /// Name of the responding node. Empty in the completion notice.
         #[serde(borrow)]
@@ -407,12 +415,12 @@ messages! {
         /// The details of an `outcome` record.
         #[serde(skip_serializing_if = "Option::is_none")]
         outcome: Option<OutcomeInfo<'a>>,
-        /// The response, or in an `outcome` record the end of the handler's output.
+        /// The response payload or, in an `outcome` record, the tail of the handler's output.
         payload: Bytes<'a>,
         /// The node names of a `targets` record.
         #[serde(skip_serializing_if = "Vec::is_empty")]
         targets: Vec<Text<'a>>,
-        /// `ack`, `response` or `done`; for extended clients also `targets` and `outcome`.
+        /// `ack`, `response` or `done`. Extended clients also receive `targets` and `outcome`.
         r#type: Text<'a>,
     }
 
@@ -425,7 +433,7 @@ messages! {
         reason: Text<'a>,
         /// A [`model::OutcomeStatus`] as text.
         status: Text<'a>,
-        /// Whether the beginning of the output is missing.
+        /// Whether the handler's output was too long, so that only its tail is included.
         truncated: bool,
     }
 }
@@ -461,38 +469,40 @@ pub struct MembersResponse<'a> {
 
 /// A member as decoded from responses and records. `push_member` is the matching encoder.
 ///
-/// All fields are required, which keeps a decoded member close to its encoded size even if the agent is malicious.
+/// All fields are required. Otherwise, a malicious agent could send a list of one-byte empty maps, each of which
+/// would decode to a full-size struct.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Deserialize)]
 #[serde(rename_all = "PascalCase")]
 pub struct Member<'a> {
     /// IP address, as 4 or 16 bytes.
     #[serde(borrow)]
     pub addr: Bytes<'a>,
-    /// Serf protocol in use.
+    /// Serf protocol version in use.
     pub delegate_cur: u8,
-    /// Highest Serf protocol.
+    /// Highest supported Serf protocol version.
     pub delegate_max: u8,
-    /// Lowest Serf protocol.
+    /// Lowest supported Serf protocol version.
     pub delegate_min: u8,
     /// Name of the member.
     pub name: Text<'a>,
     /// Gossip port.
     pub port: u16,
-    /// memberlist protocol in use.
+    /// memberlist protocol version in use.
     pub protocol_cur: u8,
-    /// Highest memberlist protocol.
+    /// Highest supported memberlist protocol version.
     pub protocol_max: u8,
-    /// Lowest memberlist protocol.
+    /// Lowest supported memberlist protocol version.
     pub protocol_min: u8,
     /// A [`MemberStatus`] as text.
     pub status: Text<'a>,
     /// Tags of the member.
     #[serde(deserialize_with = "or_zero")]
-    pub tags: Pairs<'a>,
+    pub tags: TextMap<'a>,
 }
 
 impl Member<'_> {
-    /// Converts to a member; `None` if the address is invalid. An unknown status becomes [`MemberStatus::None`].
+    /// Converts to the model type, or returns `None` if the address is invalid. An unknown status becomes
+    /// [`MemberStatus::None`].
     #[must_use]
     pub fn into_member(self) -> Option<model::Member> {
         let addr = match self.addr.0.len() {
@@ -523,22 +533,22 @@ impl Member<'_> {
 }
 
 impl<'a> From<Option<&'a model::Coordinate>> for CoordinateResponse<'a> {
-    fn from(known: Option<&'a model::Coordinate>) -> Self {
-        let none = model::Coordinate {
+    fn from(coordinate: Option<&'a model::Coordinate>) -> Self {
+        let zero_coordinate = model::Coordinate {
             adjustment: 0.0,
             error: 0.0,
             height: 0.0,
             vec: Vec::new(),
         };
         Self {
-            ok: known.is_some(),
-            coord: known.map_or(Cow::Owned(none), Cow::Borrowed),
+            ok: coordinate.is_some(),
+            coord: coordinate.map_or(Cow::Owned(zero_coordinate), Cow::Borrowed),
         }
     }
 }
 
 /// Body of the response to [`Command::Stats`]: values by section and key.
-pub type StatsResponse<'a> = Pairs<'a, Pairs<'a>>;
+pub type StatsResponse<'a> = TextMap<'a, TextMap<'a>>;
 
 /// A stream record for a member event.
 #[derive(Debug, Clone, Default, PartialEq, Deserialize)]

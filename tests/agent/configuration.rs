@@ -1,23 +1,25 @@
-//! Checks that the agent accepts and documents all of Serf's flags and configuration options. Their effects are tested
-//! elsewhere; see `docs/compatibility.md`.
+//! Checks that the agent accepts and documents all of Serf's flags and configuration options.
+//!
+//! The lists below are checked against the installed Serf binary, so that none can be overlooked. The effect of each
+//! setting is tested elsewhere; see `docs/compatibility.md`.
 
 use std::collections::BTreeSet;
 use std::path::Path;
 use std::process::Command;
 
-use crate::common::agent::{Agent, Kind, Surroundings, free_port};
+use crate::common::agent::{Agent, AgentKind, LaunchOptions, free_port};
 use crate::common::namespace::Namespace;
-use crate::common::raw::{RawClient, field, map, text};
-use crate::common::sockets::listening;
-use crate::common::{Killed, wait_for};
+use crate::common::raw::{RawClient, field, map, str_field};
+use crate::common::sockets::listening_addresses;
+use crate::common::{ChildGuard, wait_for};
 use serfling::client::QueryReply;
 use serfling::model::QueryRequest;
 
-const COMPATIBILITY: &str = include_str!("../../docs/compatibility.md");
-const CONFIGURATION: &str = include_str!("../../docs/configuration.md");
+const COMPATIBILITY_DOC: &str = include_str!("../../docs/compatibility.md");
+const CONFIGURATION_DOC: &str = include_str!("../../docs/configuration.md");
 
 /// Serf's flags, with a valid value for each.
-const FLAGS: &[(&str, &str)] = &[
+const SERF_FLAGS: &[(&str, &str)] = &[
     ("advertise", "10.0.0.1"),
     ("bind", "127.0.0.1:7946"),
     ("broadcast-timeout", "10s"),
@@ -48,14 +50,14 @@ const FLAGS: &[(&str, &str)] = &[
 ];
 
 /// Flags that only newer versions of Serf have.
-const NEWER_FLAGS: &[(&str, &str)] = &[
+const NEWER_SERF_FLAGS: &[(&str, &str)] = &[
     ("mdns-disable-ipv4", "true"),
     ("mdns-disable-ipv6", "true"),
     ("mdns-iface", ""),
 ];
 
 /// Serf's configuration options, with a valid value for each.
-const KEYS: &[(&str, &str)] = &[
+const SERF_OPTIONS: &[(&str, &str)] = &[
     ("advertise", r#""10.0.0.1""#),
     ("bind", r#""127.0.0.1:7946""#),
     ("broadcast_timeout", r#""10s""#),
@@ -101,7 +103,7 @@ const KEYS: &[(&str, &str)] = &[
 ];
 
 /// Options that only newer versions of Serf have.
-const NEWER_KEYS: &[(&str, &str)] = &[
+const NEWER_SERF_OPTIONS: &[(&str, &str)] = &[
     (
         "mdns",
         r#"{"interface": "", "disable_ipv4": false, "disable_ipv6": true}"#,
@@ -110,24 +112,24 @@ const NEWER_KEYS: &[(&str, &str)] = &[
     ("validate_node_names", "true"),
 ];
 
-/// Whether a command succeeded, and its output.
-fn run(program: &str, command: &str, arguments: &[String]) -> (bool, String) {
-    let output = Command::new(program)
+/// Runs a subcommand. Returns whether it succeeded, and its combined standard output and standard error.
+fn run_command(binary: &str, command: &str, arguments: &[String]) -> (bool, String) {
+    let output = Command::new(binary)
         .arg(command)
         .args(arguments)
         .env_remove("SERF_RPC_ADDR")
         .output()
         .expect("the agent runs");
-    let said = [output.stdout, output.stderr].concat();
+    let printed = [output.stdout, output.stderr].concat();
     (
         output.status.success(),
-        String::from_utf8_lossy(&said).into_owned(),
+        String::from_utf8_lossy(&printed).into_owned(),
     )
 }
 
-/// The flags in a command's help.
-fn flags_of_help(kind: Kind, command: &str) -> BTreeSet<String> {
-    let (_, help) = run(kind.program(), command, &["-h".to_owned()]);
+/// Returns the long flags that `command -h` lists, without leading dashes.
+fn flags_in_help(kind: AgentKind, command: &str) -> BTreeSet<String> {
+    let (_, help) = run_command(kind.binary(), command, &["-h".to_owned()]);
     let flags = help
         .lines()
         .filter_map(|line| line.trim_start().strip_prefix('-'));
@@ -138,36 +140,41 @@ fn flags_of_help(kind: Kind, command: &str) -> BTreeSet<String> {
             .unwrap_or_default()
             .to_owned()
     });
-    let examples = |name: &String| {
-        let letter = |char: char| char.is_ascii_lowercase() || char == '-' || char.is_ascii_digit();
-        name.len() > 1 && name.chars().all(letter)
+    let is_flag_name = |name: &String| {
+        let is_flag_char =
+            |char: char| char.is_ascii_lowercase() || char == '-' || char.is_ascii_digit();
+        name.len() > 1 && name.chars().all(is_flag_char)
     };
-    names.filter(examples).collect()
+    names.filter(is_flag_name).collect()
 }
 
 #[test]
 #[ignore = "needs serf"]
 fn all_serf_agent_flags_are_accepted() {
-    let known: BTreeSet<String> = FLAGS.iter().map(|(flag, _)| (*flag).to_owned()).collect();
-    let help = flags_of_help(Kind::Reference, "agent");
-    assert!(help.len() > 20, "{help:?}");
-    let missing: Vec<_> = help.difference(&known).collect();
+    let tested: BTreeSet<String> = SERF_FLAGS
+        .iter()
+        .map(|(flag, _)| (*flag).to_owned())
+        .collect();
+    let serf_flags = flags_in_help(AgentKind::GoSerf, "agent");
+    assert!(serf_flags.len() > 20, "{serf_flags:?}");
+    let untested: Vec<_> = serf_flags.difference(&tested).collect();
     assert!(
-        missing.is_empty(),
-        "flags of the reference without a test: {missing:?}"
+        untested.is_empty(),
+        "Serf flags without a test: {untested:?}"
     );
-    for (flag, value) in FLAGS {
-        // Parsing stops at the first unknown flag.
+    for (flag, value) in SERF_FLAGS {
+        // Check that Serf itself accepts the value. Parsing stops at the first error, so a complaint about the
+        // trailing `-nosuch` shows that the flag before it was valid.
         let arguments = [format!("-{flag}={value}"), "-nosuch".to_owned()];
-        let (_, said) = run(Kind::Reference.program(), "agent", &arguments);
+        let (_, output) = run_command(AgentKind::GoSerf.binary(), "agent", &arguments);
         assert!(
-            said.contains("not defined: -nosuch"),
-            "-{flag}={value}: {said}"
+            output.contains("not defined: -nosuch"),
+            "-{flag}={value}: {output}"
         );
     }
     let namespace = default_route_namespace();
-    for (flag, value) in FLAGS.iter().chain(NEWER_FLAGS) {
-        let forms = match *value {
+    for (flag, value) in SERF_FLAGS.iter().chain(NEWER_SERF_FLAGS) {
+        let spellings = match *value {
             "true" => vec![vec![format!("-{flag}")], vec![format!("--{flag}=true")]],
             _ => vec![
                 vec![format!("-{flag}={value}")],
@@ -175,13 +182,14 @@ fn all_serf_agent_flags_are_accepted() {
                 vec![format!("-{flag}"), (*value).to_owned()],
             ],
         };
-        for form in forms {
-            check(&namespace, &form);
+        for spelling in spellings {
+            assert_check_passes(&namespace, &spelling);
         }
     }
 }
 
-/// A network namespace in which an agent starts with default flags.
+/// Creates a network namespace with a private address and a default route, which an agent needs to start with
+/// default flags.
 fn default_route_namespace() -> Namespace {
     let namespace = Namespace::new();
     namespace.add_interface("v0");
@@ -191,56 +199,60 @@ fn default_route_namespace() -> Namespace {
 }
 
 /// Asserts that `agent -check` accepts these flags.
-fn check(namespace: &Namespace, flags: &[String]) {
-    let mut command = namespace.command(&[Kind::Serfling.program(), "agent", "-check"]);
+fn assert_check_passes(namespace: &Namespace, flags: &[String]) {
+    let mut command = namespace.command(&[AgentKind::Serfling.binary(), "agent", "-check"]);
     let output = command.args(flags).output().unwrap();
-    let said = [output.stdout, output.stderr].concat();
-    let said = String::from_utf8_lossy(&said);
-    // Many test machines have no syslog, and none has the package's directory or the example nodes.
-    let missing = [
+    let printed = [output.stdout, output.stderr].concat();
+    let printed = String::from_utf8_lossy(&printed);
+    // These errors describe the test machine, not the flags: it may have no syslog, and it has neither the package's
+    // state directory nor the nodes in the example values.
+    let tolerated_errors = [
         "==> cannot connect to syslog",
         "==> snapshot_path /var/lib/serfling/",
         "==> start_join: no address is reachable",
     ];
-    let faults = said.lines().filter(|line| line.starts_with("==> "));
-    let faults: Vec<&str> = faults.collect();
-    let is_missing = |line: &&str| missing.iter().any(|text| line.starts_with(text));
-    let well = output.status.success() || !faults.is_empty() && faults.iter().all(is_missing);
-    assert!(well, "{flags:?}: {said}");
+    let errors = printed.lines().filter(|line| line.starts_with("==> "));
+    let errors: Vec<&str> = errors.collect();
+    let is_tolerated = |line: &&str| tolerated_errors.iter().any(|text| line.starts_with(text));
+    let passed = output.status.success() || !errors.is_empty() && errors.iter().all(is_tolerated);
+    assert!(passed, "{flags:?}: {printed}");
 }
 
 /// Extracts the option names from the struct tags in Serf's binary. No other list of them exists.
 fn serf_config_options() -> BTreeSet<String> {
-    let path = Path::new(Kind::Reference.program());
+    let path = Path::new(AgentKind::GoSerf.binary());
     // For a tool that it has unpacked, `tests/task tools` installs a wrapper script instead of the binary.
     let unpacked = path.with_file_name("../root/usr/bin/serf");
     let path = if unpacked.exists() { &*unpacked } else { path };
-    let program = std::fs::read(path).unwrap();
-    let program = String::from_utf8_lossy(&program);
-    let tags = program.split("mapstructure:\"").skip(1);
-    let keys = tags.filter_map(|tag| tag.split('"').next());
-    keys.filter(|key| *key != "-").map(str::to_owned).collect()
+    let binary = std::fs::read(path).unwrap();
+    let binary = String::from_utf8_lossy(&binary);
+    let tags = binary.split("mapstructure:\"").skip(1);
+    let options = tags.filter_map(|tag| tag.split('"').next());
+    options
+        .filter(|option| *option != "-")
+        .map(str::to_owned)
+        .collect()
 }
 
 #[test]
 #[ignore = "needs serf"]
 fn all_serf_config_options_are_accepted() {
-    let keys = || KEYS.iter().chain(NEWER_KEYS);
-    let known: BTreeSet<String> = keys().map(|(key, _)| (*key).to_owned()).collect();
-    let theirs = serf_config_options();
-    assert!(theirs.len() >= KEYS.len(), "{theirs:?}");
-    let missing: Vec<_> = theirs.difference(&known).collect();
+    let options = || SERF_OPTIONS.iter().chain(NEWER_SERF_OPTIONS);
+    let tested: BTreeSet<String> = options().map(|(option, _)| (*option).to_owned()).collect();
+    let serf_options = serf_config_options();
+    assert!(serf_options.len() >= SERF_OPTIONS.len(), "{serf_options:?}");
+    let untested: Vec<_> = serf_options.difference(&tested).collect();
     assert!(
-        missing.is_empty(),
-        "keys of the reference without a test: {missing:?}"
+        untested.is_empty(),
+        "Serf options without a test: {untested:?}"
     );
     let namespace = default_route_namespace();
-    let folder = tempfile::tempdir().unwrap();
-    let path = folder.path().join("agent.json");
-    for (key, value) in keys() {
-        std::fs::write(&path, format!("{{{key:?}: {value}}}")).unwrap();
-        let file = format!("-config-file={}", path.display());
-        check(&namespace, &[file]);
+    let dir = tempfile::tempdir().unwrap();
+    let path = dir.path().join("agent.json");
+    for (option, value) in options() {
+        std::fs::write(&path, format!("{{{option:?}: {value}}}")).unwrap();
+        let config_flag = format!("-config-file={}", path.display());
+        assert_check_passes(&namespace, &[config_flag]);
     }
 }
 
@@ -263,76 +275,84 @@ fn client_commands_have_all_serf_flags() {
         "tags",
         "version",
     ] {
-        let theirs = flags_of_help(Kind::Reference, command);
-        let ours = flags_of_help(Kind::Serfling, command);
-        let missing: Vec<_> = theirs.difference(&ours).collect();
+        let serf_flags = flags_in_help(AgentKind::GoSerf, command);
+        let serfling_flags = flags_in_help(AgentKind::Serfling, command);
+        let missing: Vec<_> = serf_flags.difference(&serfling_flags).collect();
         assert!(missing.is_empty(), "{command}: {missing:?}");
     }
 }
 
 #[test]
 fn all_flags_and_options_are_documented() {
-    let documented = |name: &str| {
+    let is_documented = |name: &str| {
         let quoted = format!("`{name}`");
-        COMPATIBILITY.contains(&quoted) || CONFIGURATION.contains(&quoted)
+        COMPATIBILITY_DOC.contains(&quoted) || CONFIGURATION_DOC.contains(&quoted)
     };
-    let ours = flags_of_help(Kind::Serfling, "agent");
-    assert!(ours.len() >= 40, "{ours:?}");
-    for flag in ours.iter().filter(|flag| *flag != "help") {
-        assert!(documented(&format!("-{flag}")), "-{flag}");
+    let serfling_flags = flags_in_help(AgentKind::Serfling, "agent");
+    assert!(serfling_flags.len() >= 40, "{serfling_flags:?}");
+    for flag in serfling_flags.iter().filter(|flag| *flag != "help") {
+        assert!(is_documented(&format!("-{flag}")), "-{flag}");
     }
-    for (key, _) in KEYS.iter().chain(NEWER_KEYS) {
-        assert!(documented(key), "{key}");
+    for (option, _) in SERF_OPTIONS.iter().chain(NEWER_SERF_OPTIONS) {
+        assert!(is_documented(option), "{option}");
     }
 }
 
 #[test]
 #[ignore = "slow"]
 fn rpc_off_opens_no_client_port() {
-    let seed = Agent::start(Kind::Serfling, &["-node=seed"]);
-    let gossip = free_port();
-    let folder = tempfile::tempdir().unwrap();
-    let file = folder.path().join("agent.json");
-    std::fs::write(&file, r#"{"rpc_addr": "off"}"#).unwrap();
-    let from_file = format!("-config-file={}", file.display());
-    for switched_off in ["-rpc-addr=off", &from_file] {
+    let seed = Agent::start(AgentKind::Serfling, &["-node=seed"]);
+    let gossip_port = free_port();
+    let dir = tempfile::tempdir().unwrap();
+    let config_path = dir.path().join("agent.json");
+    std::fs::write(&config_path, r#"{"rpc_addr": "off"}"#).unwrap();
+    let config_flag = format!("-config-file={}", config_path.display());
+    for disable_flag in ["-rpc-addr=off", &config_flag] {
         let arguments = [
             "agent".to_owned(),
             "-node=quiet".to_owned(),
-            format!("-bind=127.0.0.1:{gossip}"),
+            format!("-bind=127.0.0.1:{gossip_port}"),
             format!("-join=127.0.0.1:{}", seed.gossip_port),
-            switched_off.to_owned(),
+            disable_flag.to_owned(),
         ];
-        let (well, said) = run(
-            Kind::Serfling.program(),
+        let (passed, output) = run_command(
+            AgentKind::Serfling.binary(),
             "agent",
             &[&["-check".to_owned()], &arguments[1..]].concat(),
         );
-        assert!(well, "{said}");
-        let log = std::fs::File::create(folder.path().join("log")).unwrap();
-        let mut command = Command::new(Kind::Serfling.program());
+        assert!(passed, "{output}");
+        let log = std::fs::File::create(dir.path().join("log")).unwrap();
+        let mut command = Command::new(AgentKind::Serfling.binary());
         command
             .args(&arguments)
             .stdout(log.try_clone().unwrap())
             .stderr(log);
-        let mut agent = Killed(command.spawn().unwrap());
-        let mut client = seed.client();
-        wait_for("it has joined", || client.stat("serf", "members") == 2);
-        let port = format!("0100007F:{gossip:04X}");
-        let expected = BTreeSet::from([format!("tcp4 {port}"), format!("udp4 {port}")]);
-        assert_eq!(listening(agent.0.id()), expected);
-        wait_for("the banner says so", || {
-            let said = std::fs::read_to_string(folder.path().join("log")).unwrap();
-            said.contains("RPC addr: off\n")
+        let mut agent = ChildGuard(command.spawn().unwrap());
+        let mut client = seed.raw_client();
+        wait_for("the agent has joined", || {
+            client.fetch_stat("serf", "members") == 2
+        });
+        // `/proc/net` lists 127.0.0.1 in little-endian hex, followed by the port.
+        let proc_net_addr = format!("0100007F:{gossip_port:04X}");
+        let expected = BTreeSet::from([
+            format!("tcp4 {proc_net_addr}"),
+            format!("udp4 {proc_net_addr}"),
+        ]);
+        assert_eq!(listening_addresses(agent.0.id()), expected);
+        wait_for("the banner reports that RPC is off", || {
+            let output = std::fs::read_to_string(dir.path().join("log")).unwrap();
+            output.contains("RPC addr: off\n")
         });
         let pid = rustix::process::Pid::from_child(&agent.0);
         rustix::process::kill_process(pid, rustix::process::Signal::INT).unwrap();
-        wait_for("the end", || agent.0.try_wait().unwrap().is_some());
-        client.ok(
+        wait_for("the agent exits", || agent.0.try_wait().unwrap().is_some());
+        client.call_ok(
             "force-leave",
             Some(map([("Node", "quiet".into()), ("Prune", true.into())])),
         );
-        wait_for("it is forgotten", || client.stat("serf", "members") == 1);
+        wait_for("the member is pruned", || {
+            client.fetch_stat("serf", "members") == 1
+        });
     }
 }
 
@@ -341,46 +361,48 @@ fn rpc_off_opens_no_client_port() {
 fn late_statsd_collector_receives_metrics() {
     let port = free_port();
     let config = format!("{{\"statsd_addr\": \"localhost:{port}\"}}");
-    let agent = Agent::start_with(Kind::Serfling, &[], Some(&config));
+    let agent = Agent::start_with_config(AgentKind::Serfling, &[], Some(&config));
     // Wait until the agent has noticed that no collector is listening.
-    wait_for("a warning", || agent.log().contains("unreachable"));
+    wait_for("the agent warns about the collector", || {
+        agent.log().contains("unreachable")
+    });
     let collector = std::net::UdpSocket::bind(("127.0.0.1", port)).unwrap();
     collector
-        .set_read_timeout(Some(crate::common::PATIENCE))
+        .set_read_timeout(Some(crate::common::TEST_TIMEOUT))
         .unwrap();
     let mut buffer = [0; 2000];
-    let length = collector.recv(&mut buffer).expect("figures");
-    assert!(buffer[..length].starts_with(b"serf-agent."));
+    let len = collector.recv(&mut buffer).expect("a metrics packet");
+    assert!(buffer[..len].starts_with(b"serf-agent."));
 }
 
 #[test]
 #[ignore = "slow"]
 fn low_soft_fd_limit_applies_to_handlers_but_not_clients() {
-    const CLIENTS: usize = 450;
-    let surroundings = Surroundings {
-        shell: "ulimit -Sn 256",
-        ..Surroundings::default()
+    const CLIENT_COUNT: usize = 450;
+    let environment = LaunchOptions {
+        shell_prelude: "ulimit -Sn 256",
+        ..LaunchOptions::default()
     };
-    // The handler's standard input is closed only after its limit has been set.
+    // The agent closes the handler's standard input only after it has set the handler's limit, so `cat` delays
+    // `ulimit` until then.
     let handler = "-event-handler=query:limit=cat > /dev/null; ulimit -Sn";
-    let (folder, ports) = (tempfile::tempdir().unwrap(), (free_port(), free_port()));
-    let agent =
-        Agent::start_in_environment(folder, Kind::Serfling, &[handler], surroundings, ports);
-    let clients = (0..CLIENTS).map(|number| {
+    let (dir, ports) = (tempfile::tempdir().unwrap(), (free_port(), free_port()));
+    let agent = Agent::start_with_options(dir, AgentKind::Serfling, &[handler], environment, ports);
+    let clients = (0..CLIENT_COUNT).map(|number| {
         println!("client {number}");
-        agent.client()
+        agent.raw_client()
     });
     let mut clients: Vec<RawClient> = clients.collect();
     for client in &mut clients {
-        assert_eq!(client.stat("serf", "members"), 1);
+        assert_eq!(client.fetch_stat("serf", "members"), 1);
     }
     let mut client = agent.connect();
     let mut query = QueryRequest::default();
     query.name = "limit".into();
-    query.timeout = Some(crate::common::PATIENCE);
+    query.timeout = Some(crate::common::TEST_TIMEOUT);
     let replies = client.query(&query).unwrap();
     let reply = client
-        .next(&replies, Some(crate::common::PATIENCE))
+        .next(&replies, Some(crate::common::TEST_TIMEOUT))
         .unwrap();
     let Some(QueryReply::Response { payload, .. }) = reply else {
         panic!("{reply:?}");
@@ -391,45 +413,49 @@ fn low_soft_fd_limit_applies_to_handlers_but_not_clients() {
 #[test]
 #[ignore = "needs serf"]
 fn reload_reports_oversized_tags() {
-    let expected = "==> Failed to update tags: Encoded length of tags exceeds limit of 512 bytes";
-    let write = |agent: &Agent, value: &str| {
-        let text = format!("{{\"tags\": {{\"a\": \"{value}\"}}, \"log_level\": \"debug\"}}");
-        std::fs::write(agent.folder().join("config.json"), text).unwrap();
+    let expected_error =
+        "==> Failed to update tags: Encoded length of tags exceeds limit of 512 bytes";
+    let write_and_reload = |agent: &Agent, value: &str| {
+        let config = format!("{{\"tags\": {{\"a\": \"{value}\"}}, \"log_level\": \"debug\"}}");
+        std::fs::write(agent.dir().join("config.json"), config).unwrap();
         agent.signal(rustix::process::Signal::HUP);
     };
-    for kind in Kind::BOTH {
+    for kind in AgentKind::BOTH {
         let agent = loop {
-            let mut agent = Agent::start_with(kind, &[], Some(r#"{"tags": {"a": "1"}}"#));
+            let mut agent = Agent::start_with_config(kind, &[], Some(r#"{"tags": {"a": "1"}}"#));
             wait_for("the start is complete", || {
                 agent.log().contains("Log data will now stream in")
             });
-            write(&agent, &"x".repeat(600));
-            let mut ended = None;
-            wait_for("a reason", || {
-                ended = agent.child.try_wait().unwrap();
-                ended.is_some() || agent.log().contains(expected)
+            write_and_reload(&agent, &"x".repeat(600));
+            let mut exit_status = None;
+            wait_for("the reload error is logged", || {
+                exit_status = agent.child.try_wait().unwrap();
+                exit_status.is_some() || agent.log().contains(expected_error)
             });
-            if ended.is_none() {
+            if exit_status.is_none() {
                 break agent;
             }
-            // Serf installs its signal handlers shortly after it prints its last startup line.
-            assert_eq!(kind, Kind::Reference, "{ended:?}");
+            // Serf installs its signal handlers shortly after it prints its last startup line, so an early SIGHUP
+            // kills it. Start over in that case.
+            assert_eq!(kind, AgentKind::GoSerf, "{exit_status:?}");
             println!("the reference was not ready for SIGHUP: trying again");
         };
-        let mut client = agent.client();
-        let tag = |client: &mut RawClient| {
-            let stats = client.ok("stats", None).unwrap();
-            text(field(&stats, "tags").unwrap(), "a")
+        let mut client = agent.raw_client();
+        let fetch_tag = |client: &mut RawClient| {
+            let stats = client.call_ok("stats", None).unwrap();
+            str_field(field(&stats, "tags").unwrap(), "a")
         };
-        assert_eq!(tag(&mut client), "1");
-        if kind == Kind::Serfling {
+        assert_eq!(fetch_tag(&mut client), "1");
+        if kind == AgentKind::Serfling {
             let log = agent.log();
             assert!(log.contains("Reloaded the log level, DEBUG\n"), "{log}");
             assert!(!log.contains("DEBUG, tags"), "{log}");
-            // The next reload tries again.
-            write(&agent, "2");
-            wait_for("the tags", || agent.log().contains("Reloaded tags\n"));
-            assert_eq!(tag(&mut client), "2");
+            // The failed update does not prevent a later reload from applying valid tags.
+            write_and_reload(&agent, "2");
+            wait_for("the tags are reloaded", || {
+                agent.log().contains("Reloaded tags\n")
+            });
+            assert_eq!(fetch_tag(&mut client), "2");
         }
     }
 }

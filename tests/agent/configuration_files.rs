@@ -1,15 +1,17 @@
-//! Differential tests of configuration file parsing. Serf and serfling must either both start, with the same name, profile and
-//! tags, or both reject the file. The agents run in separate network namespaces.
+//! Differential tests of configuration file parsing.
+//!
+//! For each file, Serf and serfling must either both start, with the same name, profile and tags, or both reject the
+//! file. The agents run in network namespaces, so that they can use their default ports concurrently.
 
 use std::collections::BTreeSet;
 use std::sync::Mutex;
 use std::sync::atomic::{AtomicUsize, Ordering};
 
-use crate::common::agent::Kind;
-use crate::common::namespace::{AgentInside, Namespace};
+use crate::common::agent::AgentKind;
+use crate::common::namespace::{Namespace, NamespacedAgent};
 
-/// Files that both implementations treat the same.
-const ALIKE: &[&str] = &[
+/// Configuration files, valid and invalid, that Serf and serfling must treat the same.
+const CONFIG_FILES: &[&str] = &[
     // Overall syntax.
     "",
     " \n",
@@ -147,7 +149,7 @@ const ALIKE: &[&str] = &[
 ];
 
 /// Files with invalid UTF-8 or control bytes that both implementations treat the same.
-const ALIKE_BYTES: &[&[u8]] = &[
+const BINARY_CONFIG_FILES: &[&[u8]] = &[
     b"{\"node_name\": \"caf\xe9\"}",
     b"{\"node_name\": \"\xe2\x82\"}",
     b"{\"tags\": {\"caf\xe9\": \"x\", \"a\": \"\xff\xfe\"}}",
@@ -156,21 +158,22 @@ const ALIKE_BYTES: &[&[u8]] = &[
     b"{}\xff",
 ];
 
-/// Files that only the given implementation accepts. `docs/compatibility.md` explains why.
-const DIFFERENT: &[(&str, Kind)] = &[
+/// Deliberate differences: each file is paired with the only implementation that accepts it. `docs/compatibility.md`
+/// explains why.
+const DIVERGENT_CONFIG_FILES: &[(&str, AgentKind)] = &[
     // Options of newer versions of Serf.
-    (r#"{"mdns": {"disable_ipv4": true}}"#, Kind::Serfling),
-    (r#"{"MsgpackUseNewTimeFormat": true}"#, Kind::Serfling),
-    (r#"{"validate_node_names": true}"#, Kind::Serfling),
+    (r#"{"mdns": {"disable_ipv4": true}}"#, AgentKind::Serfling),
+    (r#"{"MsgpackUseNewTimeFormat": true}"#, AgentKind::Serfling),
+    (r#"{"validate_node_names": true}"#, AgentKind::Serfling),
     // Some editors write a byte order mark.
-    ("\u{feff}{}", Kind::Serfling),
+    ("\u{feff}{}", AgentKind::Serfling),
     // Both values overflow in Serf: the first becomes protocol 5, and the second a negative limit.
-    (r#"{"protocol": 261}"#, Kind::Reference),
-    (r#"{"user_event_size_limit": 1e30}"#, Kind::Reference),
+    (r#"{"protocol": 261}"#, AgentKind::GoSerf),
+    (r#"{"user_event_size_limit": 1e30}"#, AgentKind::GoSerf),
 ];
 
 /// Tags files that both implementations treat the same.
-const TAGS: &[&[u8]] = &[
+const TAGS_FILES: &[&[u8]] = &[
     b"",
     b"null",
     b" null\n",
@@ -189,7 +192,7 @@ const TAGS: &[&[u8]] = &[
 ];
 
 /// Keyring files that both implementations treat the same.
-const KEYRINGS: &[&[u8]] = &[
+const KEYRING_FILES: &[&[u8]] = &[
     b"",
     b"null",
     b"[]",
@@ -206,90 +209,132 @@ const KEYRINGS: &[&[u8]] = &[
 
 /// The observable state of an agent that has started with a file.
 #[derive(Debug, PartialEq, Eq)]
-struct Running {
-    /// Lines of the banner that a file can change.
+struct AgentState {
+    /// The lines of the startup banner that a configuration file can change.
     banner: Vec<String>,
     tags: BTreeSet<String>,
 }
 
-fn run(namespace: &Namespace, kind: Kind, flag: &str, bytes: &[u8]) -> Option<Running> {
-    let folder = tempfile::tempdir().unwrap();
-    let path = folder.path().join("file.json");
+/// Starts an agent with `bytes` as the file for `flag`. Returns `None` if the agent rejects the file.
+fn start_with_file(
+    namespace: &Namespace,
+    kind: AgentKind,
+    flag: &str,
+    bytes: &[u8],
+) -> Option<AgentState> {
+    let dir = tempfile::tempdir().unwrap();
+    let path = dir.path().join("file.json");
     std::fs::write(&path, bytes).unwrap();
-    let file = format!("{flag}={}", path.display());
-    let mut agent = AgentInside::start(namespace, kind, &["-bind=127.0.0.1", &file]);
-    if !agent.serves() {
+    let file_flag = format!("{flag}={}", path.display());
+    let mut agent = NamespacedAgent::start(namespace, kind, &["-bind=127.0.0.1", &file_flag]);
+    if !agent.wait_until_serving() {
         return None;
     }
     let log = agent.log();
-    let told = |line: &&str| {
+    let is_banner_line = |line: &&str| {
         ["Node name:", "Profile:", "Encrypted:"]
             .iter()
-            .any(|key| line.contains(key))
+            .any(|label| line.contains(label))
     };
-    let banner = log.lines().filter(told).map(str::to_owned).collect();
+    let banner = log
+        .lines()
+        .filter(is_banner_line)
+        .map(str::to_owned)
+        .collect();
     let members = namespace.run(&["serf", "members"]);
     // The tags follow the name, address and status.
     let (_, tags) = members.split_once("  alive").unwrap();
     let tags = tags.trim_end_matches('\n').trim_start().split(',');
     let tags = tags.map(str::to_owned).collect();
     assert!(agent.is_running(), "{log}");
-    Some(Running { banner, tags })
+    Some(AgentState { banner, tags })
 }
 
-/// Runs both implementations on each file, in several namespaces concurrently. Returns the number of files that serfling
-/// accepts.
-fn compare(
+/// Starts both implementations with each of `files` as the value of `flag`, and passes the resulting states to
+/// `compare`, Serf's first. Returns the number of files that serfling accepts.
+fn run_differential(
     flag: &str,
     files: &[&[u8]],
-    check: impl Fn(&[u8], [Option<Running>; 2]) + Sync,
+    compare: impl Fn(&[u8], [Option<AgentState>; 2]) + Sync,
 ) -> usize {
-    const AT_ONCE: usize = 4;
-    let waiting = Mutex::new(files.iter());
-    let started = AtomicUsize::new(0);
+    const CONCURRENCY: usize = 4;
+    let pending = Mutex::new(files.iter());
+    let accepted_count = AtomicUsize::new(0);
     std::thread::scope(|scope| {
-        for _ in 0..AT_ONCE {
+        for _ in 0..CONCURRENCY {
             scope.spawn(|| {
                 let namespace = Namespace::new();
                 loop {
-                    let Some(file) = waiting.lock().unwrap().next() else {
+                    let Some(file) = pending.lock().unwrap().next() else {
                         break;
                     };
-                    let runs = Kind::BOTH.map(|kind| run(&namespace, kind, flag, file));
-                    started.fetch_add(runs[1].iter().count(), Ordering::Relaxed);
-                    check(file, runs);
+                    let states =
+                        AgentKind::BOTH.map(|kind| start_with_file(&namespace, kind, flag, file));
+                    accepted_count.fetch_add(states[1].iter().count(), Ordering::Relaxed);
+                    compare(file, states);
                 }
             });
         }
     });
-    started.into_inner()
+    accepted_count.into_inner()
 }
 
-fn are_alike(file: &[u8], [theirs, ours]: [Option<Running>; 2]) {
+fn assert_same_state(file: &[u8], [serf_state, serfling_state]: [Option<AgentState>; 2]) {
     let file = String::from_utf8_lossy(file);
-    assert_eq!(theirs, ours, "{file:?}: the reference, and ours");
+    assert_eq!(
+        serf_state, serfling_state,
+        "{file:?}: Serf (left) and serfling (right) differ"
+    );
 }
 
 #[test]
 #[ignore = "needs namespaces, serf"]
 fn config_file_acceptance_matches_serf() {
-    let texts = ALIKE.iter().map(|text| text.as_bytes());
-    let files: Vec<&[u8]> = texts.chain(ALIKE_BYTES.iter().copied()).collect();
+    let texts = CONFIG_FILES.iter().map(|text| text.as_bytes());
+    let files: Vec<&[u8]> = texts.chain(BINARY_CONFIG_FILES.iter().copied()).collect();
     assert!(files.len() >= 100);
-    let started = compare("-config-file", &files, are_alike);
-    assert!(started > files.len() / 3, "{started} of {}", files.len());
-    let files: Vec<&[u8]> = DIFFERENT.iter().map(|(text, _)| text.as_bytes()).collect();
-    compare("-config-file", &files, |file, [theirs, ours]| {
-        let starts = DIFFERENT.iter().find(|(text, _)| text.as_bytes() == file);
-        let (text, starts) = starts.unwrap();
-        assert_eq!(theirs.is_some(), *starts == Kind::Reference, "{text}");
-        assert_eq!(ours.is_some(), *starts == Kind::Serfling, "{text}");
-    });
+    let accepted_count = run_differential("-config-file", &files, assert_same_state);
+    assert!(
+        accepted_count > files.len() / 3,
+        "{accepted_count} of {}",
+        files.len()
+    );
+    let files: Vec<&[u8]> = DIVERGENT_CONFIG_FILES
+        .iter()
+        .map(|(text, _)| text.as_bytes())
+        .collect();
+    run_differential(
+        "-config-file",
+        &files,
+        |file, [serf_state, serfling_state]| {
+            let accepted_by = DIVERGENT_CONFIG_FILES
+                .iter()
+                .find(|(text, _)| text.as_bytes() == file);
+            let (text, accepted_by) = accepted_by.unwrap();
+            assert_eq!(
+                serf_state.is_some(),
+                *accepted_by == AgentKind::GoSerf,
+                "{text}"
+            );
+            assert_eq!(
+                serfling_state.is_some(),
+                *accepted_by == AgentKind::Serfling,
+                "{text}"
+            );
+        },
+    );
 }
 
 #[test]
 #[ignore = "needs namespaces"]
 fn tags_and_keyring_file_acceptance_matches_serf() {
-    assert_eq!(compare("-tags-file", TAGS, are_alike), 9);
-    assert_eq!(compare("-keyring-file", KEYRINGS, are_alike), 3);
+    // The counts of accepted files guard against a broken setup in which both agents reject everything.
+    assert_eq!(
+        run_differential("-tags-file", TAGS_FILES, assert_same_state),
+        9
+    );
+    assert_eq!(
+        run_differential("-keyring-file", KEYRING_FILES, assert_same_state),
+        3
+    );
 }

@@ -1,4 +1,4 @@
-//! Full and hanging disks, both for the log and for the agent's other files.
+//! Tests that a full or hanging disk, for the log or for the agent's other files, does not stall the agent.
 
 use std::fs::{self, File};
 use std::process::Stdio;
@@ -6,91 +6,93 @@ use std::time::Duration;
 
 use rustix::process::Signal;
 
-use crate::common::agent::{Agent, Kind, Surroundings, free_port};
+use crate::common::agent::{Agent, AgentKind, LaunchOptions, free_port};
 use crate::common::cli;
-use crate::common::mounts::{mount_disk, with_own_mounts};
+use crate::common::mounts::{mount_tmpfs, run_in_mount_namespace};
 use crate::common::wait_for;
 
-/// Number of log lines to lose while the disk is full.
-const LOST: u64 = 50;
-/// The injected write latency, which is far longer than the agent needs for all of the test's requests.
-const WRITE_TIME: Duration = Duration::from_secs(15);
+/// The test keeps the disk full until the agent has lost at least this many log lines.
+const LOST_LINES_MIN: u64 = 50;
+/// The delay that strace injects into each write to the log. It is far longer than the agent needs for all of the
+/// test's requests.
+const WRITE_LATENCY: Duration = Duration::from_secs(15);
 
 #[test]
 #[ignore = "needs namespaces"]
 fn full_disk_drops_whole_log_lines_and_counts_them() {
-    let name = "disks::full_disk_drops_whole_log_lines_and_counts_them";
-    with_own_mounts(name, || {
+    let test_name = "disks::full_disk_drops_whole_log_lines_and_counts_them";
+    run_in_mount_namespace(test_name, || {
         let disk = tempfile::tempdir().unwrap();
-        mount_disk(disk.path(), 64);
-        let log = disk.path().join("log");
-        let surroundings = Surroundings {
-            stdout: Some(Stdio::from(File::create(&log).unwrap())),
-            ..Surroundings::default()
+        mount_tmpfs(disk.path(), 64);
+        let log_path = disk.path().join("log");
+        let environment = LaunchOptions {
+            stdout: Some(Stdio::from(File::create(&log_path).unwrap())),
+            ..LaunchOptions::default()
         };
         let ports = (free_port(), free_port());
-        let folder = tempfile::tempdir().unwrap();
-        let agent = Agent::start_in_environment(
-            folder,
-            Kind::Serfling,
-            &["-log-json"],
-            surroundings,
-            ports,
-        );
+        let dir = tempfile::tempdir().unwrap();
+        let agent =
+            Agent::start_with_options(dir, AgentKind::Serfling, &["-log-json"], environment, ports);
         let mut client = agent.connect();
-        // Every log line must be a JSON object.
-        let lines = || {
+        // Returns the logged messages, and asserts that every line is a complete JSON object.
+        let read_messages = || {
             let mut text = String::new();
             // The agent may be writing a line, or truncating a partial line that did not fit.
             wait_for("whole lines", || {
-                text = fs::read_to_string(&log).unwrap();
+                text = fs::read_to_string(&log_path).unwrap();
                 text.is_empty() || text.ends_with('\n')
             });
-            let message = |line| {
+            let parse_message = |line| {
                 let object: serde_json::Value = serde_json::from_str(line).expect(line);
                 object["message"].as_str().unwrap().to_owned()
             };
-            text.lines().map(message).collect::<Vec<_>>()
+            text.lines().map(parse_message).collect::<Vec<_>>()
         };
-        let mut send = |event: &str| client.user_event(event, b"", false).unwrap();
-        send("first");
-        wait_for("it is logged", || {
-            lines().iter().any(|line| line.ends_with(": first"))
+        let mut send_event = |event: &str| client.user_event(event, b"", false).unwrap();
+        send_event("first");
+        wait_for("the first event is logged", || {
+            read_messages().iter().any(|line| line.ends_with(": first"))
         });
-        let ballast = disk.path().join("ballast");
-        assert!(fs::write(&ballast, vec![b'x'; 65_536]).is_err());
-        // These lines first fill the log's last page, and are then lost.
-        let long = "x".repeat(400);
-        let mut sent = 0;
-        while agent.client().stat("process", "log_lines_lost") < LOST {
-            send(&format!("{long}{sent}"));
-            sent += 1;
+        let filler_path = disk.path().join("ballast");
+        assert!(fs::write(&filler_path, vec![b'x'; 65_536]).is_err());
+        // The first few lines still fit into the log file's last allocated page. The following lines are lost.
+        let padding = "x".repeat(400);
+        let mut sent_count = 0;
+        while agent.raw_client().fetch_stat("process", "log_lines_lost") < LOST_LINES_MIN {
+            send_event(&format!("{padding}{sent_count}"));
+            sent_count += 1;
         }
-        lines();
-        fs::remove_file(ballast).unwrap();
-        send("last");
-        wait_for("there is room again", || {
-            lines().iter().any(|line| line.ends_with(": last"))
+        read_messages();
+        fs::remove_file(filler_path).unwrap();
+        send_event("last");
+        wait_for("logging resumes", || {
+            read_messages().iter().any(|line| line.ends_with(": last"))
         });
-        let lost = agent.client().stat("process", "log_lines_lost");
-        let told = lines().into_iter().filter_map(|line| {
+        let lost_count = agent.raw_client().fetch_stat("process", "log_lines_lost");
+        let reported_drops = read_messages().into_iter().filter_map(|line| {
             let (_, count) = line.split_once("Dropped ")?;
             count.split_once(" log lines")?.0.parse::<u64>().ok()
         });
-        assert_eq!(told.sum::<u64>(), lost);
-        let there = lines().iter().filter(|line| line.contains(&long)).count();
-        let missing = sent - there;
-        assert!(missing > 0 && missing as u64 <= lost, "{missing} of {lost}");
+        assert_eq!(reported_drops.sum::<u64>(), lost_count);
+        let logged_count = read_messages()
+            .iter()
+            .filter(|line| line.contains(&padding))
+            .count();
+        let missing_count = sent_count - logged_count;
+        assert!(
+            missing_count > 0 && missing_count as u64 <= lost_count,
+            "{missing_count} of {lost_count}"
+        );
     });
 }
 
 #[test]
 #[ignore = "needs strace"]
 fn hanging_log_disk_does_not_stall_agent() {
-    let folder = tempfile::tempdir().unwrap();
-    let log = folder.path().join("log");
-    let path = log.display().to_string();
-    let slow = format!("inject=write:delay_enter={}", WRITE_TIME.as_micros());
+    let dir = tempfile::tempdir().unwrap();
+    let log_path = dir.path().join("log");
+    let path = log_path.display().to_string();
+    let delay_injection = format!("inject=write:delay_enter={}", WRITE_LATENCY.as_micros());
     // `-D` keeps the agent as this test's child, and `-P` limits the delay to the log file.
     let wrapper = [
         "strace",
@@ -102,40 +104,42 @@ fn hanging_log_disk_does_not_stall_agent() {
         "-e",
         "trace=write",
         "-e",
-        &slow,
+        &delay_injection,
     ];
-    let surroundings = Surroundings {
+    let environment = LaunchOptions {
         wrapper: &wrapper,
-        stdout: Some(Stdio::from(File::create(&log).unwrap())),
-        ..Surroundings::default()
+        stdout: Some(Stdio::from(File::create(&log_path).unwrap())),
+        ..LaunchOptions::default()
     };
     let ports = (free_port(), free_port());
-    let own = tempfile::tempdir().unwrap();
-    let agent = Agent::start_in_environment(own, Kind::Serfling, &[], surroundings, ports);
+    let agent_dir = tempfile::tempdir().unwrap();
+    let agent = Agent::start_with_options(agent_dir, AgentKind::Serfling, &[], environment, ports);
     let mut client = agent.connect();
     for number in 0..20 {
         let event = format!("event{number}");
         client.user_event(&event, b"", false).unwrap();
         assert_eq!(client.members().unwrap().len(), 1);
     }
-    let written = fs::read_to_string(&log).unwrap();
+    let log_content = fs::read_to_string(&log_path).unwrap();
     assert!(
-        !written.contains("event"),
-        "the agent has waited for its log: {written}"
+        !log_content.contains("event"),
+        "the agent blocked on a log write: {log_content}"
     );
 }
 
-/// The event loop thread's system calls that access files on disk.
-fn disk_system_calls(trace: &str, process: u32) -> Vec<&str> {
+/// Returns the system calls in an strace log with which the event loop thread accessed files on disk. Calls before
+/// the first `epoll_wait` belong to startup and are ignored.
+fn disk_system_calls(trace: &str, pid: u32) -> Vec<&str> {
     // Ignore the working directory annotation and virtual file systems.
-    let harmless = regex::Regex::new(r#"AT_FDCWD<[^>]*>, |[<"]/(proc|sys|dev)/[^>"]*[>"]"#);
-    let (harmless, own) = (harmless.unwrap(), format!("{process} "));
-    let calls = trace.lines().filter(|line| line.starts_with(&own));
+    let ignored_paths = regex::Regex::new(r#"AT_FDCWD<[^>]*>, |[<"]/(proc|sys|dev)/[^>"]*[>"]"#);
+    let (ignored_paths, line_prefix) = (ignored_paths.unwrap(), format!("{pid} "));
+    let calls = trace.lines().filter(|line| line.starts_with(&line_prefix));
     let calls = calls.skip_while(|line| !line.contains("epoll_wait("));
     calls
         .filter(|call| {
-            let call = harmless.replace_all(call, "");
-            // An open file, or a path as the first argument.
+            let call = ignored_paths.replace_all(call, "");
+            // Match a descriptor that `strace -y` resolved to a path, a path as the first argument, or the execution
+            // of a binary.
             call.contains("</") || call.contains("(\"") || call.contains("execve")
         })
         .collect()
@@ -144,18 +148,18 @@ fn disk_system_calls(trace: &str, process: u32) -> Vec<&str> {
 #[test]
 #[ignore = "needs strace"]
 fn event_loop_performs_no_disk_io() {
-    let folder = tempfile::tempdir().unwrap();
-    let path = |name: &str| folder.path().join(name).display().to_string();
+    let dir = tempfile::tempdir().unwrap();
+    let path = |name: &str| dir.path().join(name).display().to_string();
     let config = r#"{"event_handlers": ["user:deploy=cat", "query:ask=echo yes"]}"#;
     fs::write(path("config.json"), config).unwrap();
     fs::write(path("keys"), r#"["AAAAAAAAAAAAAAAAAAAAAA=="]"#).unwrap();
     let trace = path("trace");
     let calls = "trace=%file,%desc,fsync,fdatasync,ftruncate,flock,execve,vfork";
-    let output = format!("-o{trace}");
-    let wrapper = ["strace", "-D", "-f", "-y", &output, "-e", calls];
-    let surroundings = Surroundings {
+    let output_flag = format!("-o{trace}");
+    let wrapper = ["strace", "-D", "-f", "-y", &output_flag, "-e", calls];
+    let environment = LaunchOptions {
         wrapper: &wrapper,
-        ..Surroundings::default()
+        ..LaunchOptions::default()
     };
     let flags = [
         ("config-file", "config.json"),
@@ -166,9 +170,10 @@ fn event_loop_performs_no_disk_io() {
     .map(|(flag, name)| format!("-{flag}={}", path(name)));
     let flags: Vec<&str> = flags.iter().map(String::as_str).collect();
     let ports = (free_port(), free_port());
-    let own = tempfile::tempdir().unwrap();
-    let mut agent = Agent::start_in_environment(own, Kind::Serfling, &flags, surroundings, ports);
-    for line in [
+    let agent_dir = tempfile::tempdir().unwrap();
+    let mut agent =
+        Agent::start_with_options(agent_dir, AgentKind::Serfling, &flags, environment, ports);
+    for command_line in [
         "event deploy payload",
         "query -timeout=500ms ask",
         "tags -set role=web",
@@ -176,15 +181,15 @@ fn event_loop_performs_no_disk_io() {
         "join localhost:1",
         "info",
     ] {
-        let words: Vec<&str> = line.split(' ').collect();
-        cli::run(Kind::Serfling, agent.rpc_port, &words);
+        let args: Vec<&str> = command_line.split(' ').collect();
+        cli::run(AgentKind::Serfling, agent.rpc_port, &args);
     }
     agent.signal(Signal::HUP);
-    wait_for("it is reloaded", || {
+    wait_for("the configuration is reloaded", || {
         agent.log().contains("Reloaded the configuration")
     });
     agent.signal(Signal::USR1);
-    wait_for("it shows its metrics", || {
+    wait_for("the metrics are dumped", || {
         agent.log().contains("memberlist.udp.sent")
     });
     wait_for("the snapshot is written", || {
@@ -193,7 +198,7 @@ fn event_loop_performs_no_disk_io() {
             .contains("alive: n1")
     });
     agent.signal(Signal::KILL);
-    agent.wait_exit();
+    agent.wait_for_exit();
     let trace = fs::read_to_string(trace).unwrap();
     assert!(
         trace.contains("snapshot") && trace.contains("/bin/sh"),

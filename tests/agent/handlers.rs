@@ -1,26 +1,29 @@
-//! Event handlers: their input, compared with Serf's, and their isolation from the agent.
+//! Tests that event handlers get the same input as under Serf, and that a misbehaving handler cannot harm the agent.
 
 mod scripts;
 
 use std::path::Path;
 use std::time::{Duration, Instant};
 
-use crate::common::agent::{Agent, Kind, Surroundings, free_port};
-use crate::common::{needs, replies, wait_for};
+use crate::common::agent::{Agent, AgentKind, LaunchOptions, free_port};
+use crate::common::{collect_query_replies, prerequisites, wait_for};
 use rustix::process::Signal;
 use serfling::client::{Client, QueryReply, Subscription};
 use serfling::model::QueryRequest;
 
-fn counter(client: &mut Client, key: &str) -> u64 {
-    client.stats().unwrap()["handlers"][key].parse().unwrap()
+/// Fetches a counter from the `handlers` section of the agent's stats.
+fn handler_stat(client: &mut Client, stat_name: &str) -> u64 {
+    client.stats().unwrap()["handlers"][stat_name]
+        .parse()
+        .unwrap()
 }
 
-fn read(path: &Path) -> String {
+/// Reads a file that a handler writes. A file that does not exist yet reads as empty.
+fn read_lossy(path: &Path) -> String {
     String::from_utf8_lossy(&std::fs::read(path).unwrap_or_default()).into_owned()
 }
 
-/// Sends a query.
-fn ask(client: &mut Client, name: &str, payload: &[u8]) -> Subscription<QueryReply> {
+fn send_query(client: &mut Client, name: &str, payload: &[u8]) -> Subscription<QueryReply> {
     let mut request = QueryRequest::default();
     request.name = name.into();
     request.payload = Some(payload.to_vec());
@@ -29,21 +32,22 @@ fn ask(client: &mut Client, name: &str, payload: &[u8]) -> Subscription<QueryRep
     client.query(&request).unwrap()
 }
 
-/// The replies to queries with these names. The queries run concurrently, because each stays open until its timeout.
-fn answers<const COUNT: usize>(
+/// Sends a query for each name and returns each query's replies. The queries run concurrently, because each stays
+/// open until its timeout.
+fn collect_replies<const COUNT: usize>(
     client: &mut Client,
     names: [&str; COUNT],
 ) -> [Vec<QueryReply>; COUNT] {
-    let asked = names.map(|name| ask(client, name, b"cpu"));
-    asked.map(|asked| replies(client, &asked))
+    let queries = names.map(|name| send_query(client, name, b"cpu"));
+    queries.map(|queries| collect_query_replies(client, &queries))
 }
 
-/// Prints a handler's environment, excluding variables added by serfling or by the test.
-const ENVIRONMENT: &str =
+/// A shell command that prints a handler's `SERF_*` variables, except those that only serfling or the test sets.
+const PRINT_ENVIRONMENT: &str =
     "env | grep ^SERF_ | grep -v -e ^SERF_RPC -e ^SERF_SELF_IP= -e ^SERF_SELF_PORT= | sort";
 
 /// Sorts the tags at the end of a member line, because Serf writes them in random order.
-fn sorted_tags(line: &str) -> String {
+fn with_sorted_tags(line: &str) -> String {
     match line.rsplit_once('\t') {
         Some((member, tags)) if member.matches('\t').count() == 2 => {
             let mut tags: Vec<&str> = tags.split(',').collect();
@@ -57,27 +61,34 @@ fn sorted_tags(line: &str) -> String {
 #[test]
 #[ignore = "needs serf"]
 fn handler_environment_and_input_match_serf() {
-    let mut seen = Vec::new();
-    for kind in Kind::BOTH {
-        let folder = tempfile::tempdir().unwrap();
-        let file = folder.path().join("seen");
-        // One handler at a time, so that their outputs do not mix.
-        let script = format!(
-            "-event-handler=*=({ENVIRONMENT}; echo =; cat; echo .) >> {}",
-            file.display()
+    let mut outputs = Vec::new();
+    for kind in AgentKind::BOTH {
+        let dir = tempfile::tempdir().unwrap();
+        let output_path = dir.path().join("seen");
+        // Each run ends its output with a line containing a dot. The test waits for that line before it sends the
+        // next event, so that runs do not interleave.
+        let handler_flag = format!(
+            "-event-handler=*=({PRINT_ENVIRONMENT}; echo =; cat; echo .) >> {}",
+            output_path.display()
         );
         let agent = Agent::start(
             kind,
-            &[&script, "-tag", "role=web", "-tag", "Data-Centre.1=a b\tc"],
+            &[
+                &handler_flag,
+                "-tag",
+                "role=web",
+                "-tag",
+                "Data-Centre.1=a b\tc",
+            ],
         );
-        let count = |count: usize| {
+        let wait_for_runs = |wait_for_runs: usize| {
             wait_for("the handler has run", || {
-                read(&file).matches("\n.\n").count() >= count
+                read_lossy(&output_path).matches("\n.\n").count() >= wait_for_runs
             });
         };
-        count(1);
+        wait_for_runs(1);
         let mut client = agent.connect();
-        for (number, (name, payload)) in [
+        for (index, (name, payload)) in [
             ("deploy", &b"two\nlines"[..]),
             ("empty", b""),
             ("ended", b"by a line\n"),
@@ -87,49 +98,54 @@ fn handler_environment_and_input_match_serf() {
         .enumerate()
         {
             client.user_event(name, payload, false).unwrap();
-            count(2 + number);
+            wait_for_runs(2 + index);
         }
-        ask(&mut client, "load", b"how much?");
-        count(6);
+        send_query(&mut client, "load", b"how much?");
+        wait_for_runs(6);
         client.update_tags(&[("role", "db")], &[]).unwrap();
-        count(7);
-        let text = read(&file);
-        assert!(text.contains("SERF_TAG_DATA_CENTRE_1=a b\tc\n"), "{text}");
-        seen.push(text.lines().map(sorted_tags).collect::<Vec<_>>());
+        wait_for_runs(7);
+        let output = read_lossy(&output_path);
+        assert!(
+            output.contains("SERF_TAG_DATA_CENTRE_1=a b\tc\n"),
+            "{output}"
+        );
+        outputs.push(output.lines().map(with_sorted_tags).collect::<Vec<_>>());
     }
-    assert_eq!(seen[1], seen[0]);
+    assert_eq!(outputs[1], outputs[0]);
 }
 
-/// A handler's environment and input for events about other nodes, with one line per event and member.
-fn lines_about_other_nodes(kind: Kind) -> Vec<String> {
-    let folder = tempfile::tempdir().unwrap();
-    let file = folder.path().join("seen");
-    let script = format!(
-        "-event-handler=*=while IFS= read -r line; do echo \"$({ENVIRONMENT} | tr '\\n' ' ')|$line\"; done >> {}",
-        file.display()
+/// Triggers every type of event and returns what a handler saw, sorted. Each line holds the handler's environment, a
+/// `|`, and one line of its standard input.
+fn record_handler_input(kind: AgentKind) -> Vec<String> {
+    let dir = tempfile::tempdir().unwrap();
+    let output_path = dir.path().join("seen");
+    let handler_flag = format!(
+        "-event-handler=*=while IFS= read -r line; do echo \"$({PRINT_ENVIRONMENT} | tr '\\n' ' ')|$line\"; done >> {}",
+        output_path.display()
     );
-    // Longer than the 3 s coalescing period for member events.
-    let soon = r#"{"reconnect_timeout": "4s", "tombstone_timeout": "4s"}"#;
-    let agent = Agent::start_with(kind, &[&script, "-profile=local"], Some(soon));
-    let has = |event: &str, name: &str| {
+    // Reap departed members soon, but only after the 3 s coalescing period for member events, so that the handler
+    // sees the departure first.
+    let config = r#"{"reconnect_timeout": "4s", "tombstone_timeout": "4s"}"#;
+    let agent = Agent::start_with_config(kind, &[&handler_flag, "-profile=local"], Some(config));
+    let wait_for_event = |event: &str, name: &str| {
         wait_for(&format!("{kind:?} sees {event} of {name}"), || {
-            let text = read(&file);
-            let mut lines = text.lines();
+            let output = read_lossy(&output_path);
+            let mut lines = output.lines();
             lines.any(|line| {
                 line.contains(&format!("SERF_EVENT={event} "))
                     && line.contains(&format!("|{name}\t"))
             })
         });
     };
-    // In the local profile an attempt may take a second.
-    let join = format!("-retry-join=127.0.0.1:{}", agent.gossip_port);
-    let start = |name: &str| {
+    // In the local profile, a join attempt times out after a second, so retry.
+    let join_flag = format!("-retry-join=127.0.0.1:{}", agent.gossip_port);
+    let start_peer = |name: &str| {
         let name = format!("-node={name}");
         Agent::start(
-            Kind::Serfling,
+            AgentKind::Serfling,
             &[
                 &name,
-                &join,
+                &join_flag,
                 "-retry-interval=1s",
                 "-tag=role=db",
                 "-tag=Data-Centre.1=a,b=c",
@@ -137,30 +153,31 @@ fn lines_about_other_nodes(kind: Kind) -> Vec<String> {
             ],
         )
     };
-    // In a cluster of two, a failure needs no confirmation.
-    let mut fails = start("n2");
-    has("member-join", "n2");
-    fails.child.kill().unwrap();
-    has("member-failed", "n2");
-    let leaves = start("n3");
-    has("member-join", "n3");
-    leaves
+    // Fail `n2` while the cluster has only two nodes, so that the suspicion does not wait for confirmations from
+    // other members.
+    let mut failing_peer = start_peer("n2");
+    wait_for_event("member-join", "n2");
+    failing_peer.child.kill().unwrap();
+    wait_for_event("member-failed", "n2");
+    let leaving_peer = start_peer("n3");
+    wait_for_event("member-join", "n3");
+    leaving_peer
         .connect()
         .update_tags(&[("new", "1")], &["role"])
         .unwrap();
-    has("member-update", "n3");
-    leaves.connect().leave().unwrap();
-    has("member-leave", "n3");
-    has("member-reap", "n2");
-    has("member-reap", "n3");
+    wait_for_event("member-update", "n3");
+    leaving_peer.connect().leave().unwrap();
+    wait_for_event("member-leave", "n3");
+    wait_for_event("member-reap", "n2");
+    wait_for_event("member-reap", "n3");
     let mut client = agent.connect();
     client.user_event("deploy", b"v1", true).unwrap();
-    ask(&mut client, "load", b"cpu");
-    wait_for("the rest", || {
-        read(&file).contains("|v1") && read(&file).contains("|cpu")
+    send_query(&mut client, "load", b"cpu");
+    wait_for("the event and the query are handled", || {
+        read_lossy(&output_path).contains("|v1") && read_lossy(&output_path).contains("|cpu")
     });
-    let text = read(&file);
-    let mut lines: Vec<String> = text.lines().map(sorted_tags).collect();
+    let output = read_lossy(&output_path);
+    let mut lines: Vec<String> = output.lines().map(with_sorted_tags).collect();
     lines.sort();
     lines
 }
@@ -168,25 +185,26 @@ fn lines_about_other_nodes(kind: Kind) -> Vec<String> {
 #[test]
 #[ignore = "needs serf"]
 fn handler_input_matches_serf_for_every_event_type() {
-    let threads = Kind::BOTH.map(|kind| std::thread::spawn(move || lines_about_other_nodes(kind)));
-    let seen = threads.map(|thread| thread.join().unwrap());
-    assert_eq!(seen[0].len(), 10, "{seen:?}");
-    // Lamport times differ, as they count other messages too.
-    let without_time = |lines: &[String]| {
-        let words = |line: &String| {
-            let words = line.split(' ').filter(|word| !word.contains("_LTIME="));
-            words.collect::<Vec<_>>().join(" ")
+    let threads =
+        AgentKind::BOTH.map(|kind| std::thread::spawn(move || record_handler_input(kind)));
+    let outputs = threads.map(|thread| thread.join().unwrap());
+    assert_eq!(outputs[0].len(), 10, "{outputs:?}");
+    // Lamport times differ between the implementations, because other messages also advance the clocks.
+    let without_ltime = |lines: &[String]| {
+        let tokens = |line: &String| {
+            let tokens = line.split(' ').filter(|word| !word.contains("_LTIME="));
+            tokens.collect::<Vec<_>>().join(" ")
         };
-        lines.iter().map(words).collect::<Vec<_>>()
+        lines.iter().map(tokens).collect::<Vec<_>>()
     };
-    assert_eq!(without_time(&seen[1]), without_time(&seen[0]));
+    assert_eq!(without_ltime(&outputs[1]), without_ltime(&outputs[0]));
 }
 
 #[test]
 #[ignore = "slow"]
 fn stdout_only_excludes_stderr_from_responses() {
     let agent = Agent::start(
-        Kind::Serfling,
+        AgentKind::Serfling,
         &[
             "-handler-stdout-only",
             "-event-handler=query:mixed=echo answer; echo complaint >&2",
@@ -194,14 +212,14 @@ fn stdout_only_excludes_stderr_from_responses() {
         ],
     );
     let mut client = agent.connect();
-    let [mixed, wrong] = answers(&mut client, ["mixed", "wrong"]);
+    let [mixed, stderr_only] = collect_replies(&mut client, ["mixed", "wrong"]);
     let (from, payload) = ("n1".to_owned(), b"answer\n".to_vec());
     assert_eq!(
         mixed,
         [QueryReply::Response { from, payload }, QueryReply::Done]
     );
-    assert_eq!(wrong, [QueryReply::Done]);
-    wait_for("both are logged", || {
+    assert_eq!(stderr_only, [QueryReply::Done]);
+    wait_for("both error outputs are logged", || {
         let log = agent.log();
         log.contains("printed errors: complaint\n")
             && log.contains("printed errors: only a complaint\n")
@@ -211,87 +229,100 @@ fn stdout_only_excludes_stderr_from_responses() {
 #[test]
 #[ignore = "needs serf"]
 fn handlers_inherit_same_process_state_as_in_serf() {
-    let seen = Kind::BOTH.map(|kind| {
-        let folder = tempfile::tempdir().unwrap();
-        let file = folder.path().join("seen");
-        let script = format!(
+    let outputs = AgentKind::BOTH.map(|kind| {
+        let dir = tempfile::tempdir().unwrap();
+        let output_path = dir.path().join("seen");
+        let handler_flag = format!(
             "-event-handler=user=(ls /proc/self/fd; grep -e ^SigBlk -e ^SigIgn /proc/self/status; pwd; umask; echo .) > {}",
-            file.display()
+            output_path.display()
         );
-        let agent = Agent::start(kind, &[&script]);
+        let agent = Agent::start(kind, &[&handler_flag]);
         let mut client = agent.connect();
         let _stream = client.stream("*").unwrap();
         client.user_event("x", b"", false).unwrap();
-        wait_for("the handler has run", || read(&file).ends_with(".\n"));
+        wait_for("the handler has run", || read_lossy(&output_path).ends_with(".\n"));
         let line = |line: &str| match line.split_once(":\t") {
-            // The C library reserves two signals and ignores them until the executable has started.
+            // Mask out signals 32 and 33, which the C library reserves for itself and ignores while it spawns a
+            // process.
             Some((name, mask)) => {
                 let mask = u64::from_str_radix(mask, 16).unwrap() & !(0b11 << 31);
                 format!("{name} {mask:x}")
             }
             None => line.to_owned(),
         };
-        read(&file).lines().map(line).collect::<Vec<_>>()
+        read_lossy(&output_path).lines().map(line).collect::<Vec<_>>()
     });
-    assert!(seen[0].contains(&"SigIgn 0".to_owned()), "{seen:?}");
-    assert_eq!(seen[1], seen[0]);
+    assert!(outputs[0].contains(&"SigIgn 0".to_owned()), "{outputs:?}");
+    assert_eq!(outputs[1], outputs[0]);
 }
 
 #[test]
 fn handler_environment_has_node_address() {
-    let folder = tempfile::tempdir().unwrap();
-    let file = folder.path().join("seen");
-    let script = format!(
+    let dir = tempfile::tempdir().unwrap();
+    let output_path = dir.path().join("seen");
+    let handler_flag = format!(
         "-event-handler=user=echo $SERF_SELF_IP $SERF_SELF_PORT >> {}",
-        file.display()
+        output_path.display()
     );
-    let agent = Agent::start(Kind::Serfling, &[&script]);
+    let agent = Agent::start(AgentKind::Serfling, &[&handler_flag]);
     agent.connect().user_event("x", b"", false).unwrap();
     let expected = format!("127.0.0.1 {}\n", agent.gossip_port);
-    wait_for("the address", || read(&file) == expected);
+    wait_for("the handler prints the address", || {
+        read_lossy(&output_path) == expected
+    });
 }
 
 #[test]
 #[ignore = "needs namespaces"]
 fn agent_as_pid_1_reaps_orphans() {
-    let folder = tempfile::tempdir().unwrap();
-    let file = folder.path().join("orphan");
+    let dir = tempfile::tempdir().unwrap();
+    let output_path = dir.path().join("orphan");
     // The orphan leads its own session and outlives its parent.
-    let script = format!(
+    let handler_flag = format!(
         "-event-handler=user=setsid sh -c 'sleep 0.2; echo gone >> {}' & echo started",
-        file.display()
+        output_path.display()
     );
-    let wrapper = [needs::unshare(), &["--pid", "--fork", "--kill-child"]].concat();
-    let surroundings = Surroundings {
+    let wrapper = [
+        prerequisites::unshare_prefix(),
+        &["--pid", "--fork", "--kill-child"],
+    ]
+    .concat();
+    let environment = LaunchOptions {
         wrapper: &wrapper,
-        ..Surroundings::default()
+        ..LaunchOptions::default()
     };
-    let (logs, ports) = (tempfile::tempdir().unwrap(), (free_port(), free_port()));
-    let mut agent =
-        Agent::start_in_environment(logs, Kind::Serfling, &[&script], surroundings, ports);
+    let (agent_dir, ports) = (tempfile::tempdir().unwrap(), (free_port(), free_port()));
+    let mut agent = Agent::start_with_options(
+        agent_dir,
+        AgentKind::Serfling,
+        &[&handler_flag],
+        environment,
+        ports,
+    );
     let mut client = agent.connect();
     for _ in 0..3 {
         client.user_event("x", b"", false).unwrap();
     }
-    wait_for("the orphans are through", || {
-        read(&file) == "gone\n".repeat(3)
+    wait_for("the orphans have finished", || {
+        read_lossy(&output_path) == "gone\n".repeat(3)
     });
-    let children = |pid: &str| read(Path::new(&format!("/proc/{pid}/task/{pid}/children")));
+    let children_of =
+        |pid: &str| read_lossy(Path::new(&format!("/proc/{pid}/task/{pid}/children")));
     // The child of `unshare` is the agent.
-    let first = children(&agent.child.id().to_string());
-    assert!(!first.trim().is_empty());
-    wait_for("nobody is left", || {
-        children(first.trim()).trim().is_empty()
+    let agent_pid = children_of(&agent.child.id().to_string());
+    assert!(!agent_pid.trim().is_empty());
+    wait_for("the orphans are reaped", || {
+        children_of(agent_pid.trim()).trim().is_empty()
     });
     client.leave().unwrap();
-    agent.wait_exit();
+    agent.wait_for_exit();
 }
 
 #[test]
 #[ignore = "needs serf"]
 fn handler_query_responses_match_serf() {
-    let mut told = Vec::new();
-    for kind in Kind::BOTH {
+    let mut replies_by_kind = Vec::new();
+    for kind in AgentKind::BOTH {
         let agent = Agent::start(
             kind,
             &[
@@ -302,108 +333,124 @@ fn handler_query_responses_match_serf() {
             ],
         );
         let mut client = agent.connect();
-        let mut replies = answers(&mut client, ["load", "fails", "silent", "long"]);
+        let mut replies = collect_replies(&mut client, ["load", "fails", "silent", "long"]);
         for replies in &mut replies {
-            // Serf reports nothing when there is no response.
+            // Only serfling reports the outcome of a handler that sends no response, so exclude outcomes from the
+            // comparison.
             replies.retain(|reply| !matches!(reply, QueryReply::Outcome { .. }));
         }
         let log = agent.log();
         assert!(log.contains("exit status 3"), "{kind:?}: {log}");
-        let size = match kind {
-            Kind::Reference => "",
-            Kind::Serfling => " (the response is 2000 bytes)",
+        let size_suffix = match kind {
+            AgentKind::GoSerf => "",
+            AgentKind::Serfling => " (the response is 2000 bytes)",
         };
-        let reason = format!("response exceeds limit of 1024 bytes{size}");
-        assert!(log.contains(&reason), "{kind:?}: {log}");
-        told.push(replies);
+        let expected_error = format!("response exceeds limit of 1024 bytes{size_suffix}");
+        assert!(log.contains(&expected_error), "{kind:?}: {log}");
+        replies_by_kind.push(replies);
     }
     let from = "n1".to_owned();
     let payload = b"cpu: 0.7\nmore\n".to_vec();
-    assert_eq!(told[1][0][0], QueryReply::Response { from, payload });
-    assert_eq!(told[1], told[0]);
+    assert_eq!(
+        replies_by_kind[1][0][0],
+        QueryReply::Response { from, payload }
+    );
+    assert_eq!(replies_by_kind[1], replies_by_kind[0]);
 }
 
 #[test]
 #[ignore = "slow"]
 fn two_thousand_handler_runs_leak_nothing() {
-    let folder = tempfile::tempdir().unwrap();
-    let file = folder.path().join("runs");
-    let script = format!(
+    let dir = tempfile::tempdir().unwrap();
+    let output_path = dir.path().join("runs");
+    let handler_flag = format!(
         "-event-handler=user=echo $SERF_USER_EVENT >> {}",
-        file.display()
+        output_path.display()
     );
-    let agent = Agent::start(Kind::Serfling, &[&script, "-log-level=err"]);
+    let agent = Agent::start(AgentKind::Serfling, &[&handler_flag, "-log-level=err"]);
     let mut client = agent.connect();
-    let descriptors = || {
+    let open_fd_count = || {
         std::fs::read_dir(format!("/proc/{}/fd", agent.child.id()))
             .unwrap()
             .count()
     };
     client.user_event("first", b"", false).unwrap();
-    wait_for("the first has run", || read(&file).contains("first"));
-    wait_for("it is over", || counter(&mut client, "running") == 0);
-    let before = descriptors();
+    wait_for("the first handler has run", || {
+        read_lossy(&output_path).contains("first")
+    });
+    wait_for("the handler has exited", || {
+        handler_stat(&mut client, "running") == 0
+    });
+    let initial_fd_count = open_fd_count();
     for number in 0..2000 {
         client
             .user_event(&format!("e{number}"), b"payload", false)
             .unwrap();
     }
     let deadline = Instant::now() + Duration::from_secs(600);
-    while counter(&mut client, "started") < 2001 || counter(&mut client, "running") > 0 {
-        assert!(Instant::now() < deadline, "the handlers are not through");
+    while handler_stat(&mut client, "started") < 2001 || handler_stat(&mut client, "running") > 0 {
+        assert!(
+            Instant::now() < deadline,
+            "the handlers did not finish in time"
+        );
         std::thread::sleep(Duration::from_millis(100));
     }
-    assert_eq!(counter(&mut client, "dropped"), 0);
-    assert_eq!(counter(&mut client, "failed"), 0);
+    assert_eq!(handler_stat(&mut client, "dropped"), 0);
+    assert_eq!(handler_stat(&mut client, "failed"), 0);
     // All events arrive in order.
     let expected: String = (0..2000).map(|number| format!("e{number}\n")).collect();
-    assert_eq!(read(&file), format!("first\n{expected}"));
-    wait_for("descriptors are back", || descriptors() == before);
-    let children = format!("/proc/{0}/task/{0}/children", agent.child.id());
-    assert_eq!(read(Path::new(&children)).trim(), "");
+    assert_eq!(read_lossy(&output_path), format!("first\n{expected}"));
+    wait_for("all file descriptors are released", || {
+        open_fd_count() == initial_fd_count
+    });
+    let children_path = format!("/proc/{0}/task/{0}/children", agent.child.id());
+    assert_eq!(read_lossy(Path::new(&children_path)).trim(), "");
 }
 
 #[test]
 fn hung_handler_delays_other_handlers_once_and_never_the_agent() {
-    let folder = tempfile::tempdir().unwrap();
-    let file = folder.path().join("quick");
-    let quick = format!(
+    let dir = tempfile::tempdir().unwrap();
+    let output_path = dir.path().join("quick");
+    let fast_handler = format!(
         "-event-handler=user=echo $SERF_USER_EVENT >> {}",
-        file.display()
+        output_path.display()
     );
     let agent = Agent::start(
-        Kind::Serfling,
+        AgentKind::Serfling,
         &[
             "-event-handler=user=sleep 600",
-            &quick,
+            &fast_handler,
             "-handler-max-delay=1s",
         ],
     );
     let mut client = agent.connect();
     let stream = client.stream("user").unwrap();
     let start = Instant::now();
-    let names = (0..100).map(|number| format!("e{number}"));
-    let names: Vec<String> = names.collect();
-    for name in &names {
+    let event_names = (0..100).map(|number| format!("e{number}"));
+    let event_names: Vec<String> = event_names.collect();
+    for name in &event_names {
         client.user_event(name, b"", false).unwrap();
     }
-    for _ in &names {
+    for _ in &event_names {
         assert!(
             client
-                .next(&stream, Some(crate::common::PATIENCE))
+                .next(&stream, Some(crate::common::TEST_TIMEOUT))
                 .unwrap()
                 .is_some()
         );
     }
-    assert!(read(&file).is_empty() || start.elapsed() >= Duration::from_secs(1));
-    wait_for("the quick one is through", || {
-        read(&file).lines().count() == 100
+    assert!(read_lossy(&output_path).is_empty() || start.elapsed() >= Duration::from_secs(1));
+    wait_for("the fast handler has finished", || {
+        read_lossy(&output_path).lines().count() == 100
     });
     assert!(start.elapsed() >= Duration::from_secs(1));
-    assert_eq!(read(&file).lines().collect::<Vec<_>>(), names);
+    assert_eq!(
+        read_lossy(&output_path).lines().collect::<Vec<_>>(),
+        event_names
+    );
     // The hung handler does not start again, and its other events stay queued.
     wait_for("only the hung handler runs", || {
-        counter(&mut client, "running") == 1 && counter(&mut client, "queued") == 99
+        handler_stat(&mut client, "running") == 1 && handler_stat(&mut client, "queued") == 99
     });
     let log = agent.log();
     assert!(
@@ -415,63 +462,69 @@ fn hung_handler_delays_other_handlers_once_and_never_the_agent() {
 
 #[test]
 fn disconnects_during_handler_run_do_not_affect_other_clients() {
-    let folder = tempfile::tempdir().unwrap();
-    let snapshot = format!("-snapshot={}", folder.path().join("snapshot").display());
-    let slow = "-event-handler=user=sleep 0.05";
-    let agent = Agent::start(Kind::Serfling, &[slow, &snapshot]);
+    let dir = tempfile::tempdir().unwrap();
+    let snapshot_flag = format!("-snapshot={}", dir.path().join("snapshot").display());
+    let slow_handler = "-event-handler=user=sleep 0.05";
+    let agent = Agent::start(AgentKind::Serfling, &[slow_handler, &snapshot_flag]);
     let mut client = agent.connect();
     let stream = client.stream("user").unwrap();
     for number in 0..20 {
-        let mut others: Vec<Client> = (0..8).map(|_| agent.connect()).collect();
-        for other in &mut others {
-            other.stream("*").unwrap();
+        let mut subscribers: Vec<Client> = (0..8).map(|_| agent.connect()).collect();
+        for subscriber in &mut subscribers {
+            subscriber.stream("*").unwrap();
         }
         client
             .user_event(&format!("e{number}"), b"", false)
             .unwrap();
-        // The handler may already have exited.
+        // Check the number of started runs, because a short run may already have exited.
         wait_for("the handler runs", || {
-            counter(&mut client, "started") > number
+            handler_stat(&mut client, "started") > number
         });
-        drop(others);
+        drop(subscribers);
     }
     for _ in 0..20 {
-        let event = client.next(&stream, Some(crate::common::PATIENCE)).unwrap();
+        let event = client
+            .next(&stream, Some(crate::common::TEST_TIMEOUT))
+            .unwrap();
         assert!(event.is_some());
     }
-    wait_for("all are through", || counter(&mut client, "started") == 20);
-    assert_eq!(counter(&mut client, "dropped"), 0);
+    wait_for("all handler runs are counted", || {
+        handler_stat(&mut client, "started") == 20
+    });
+    assert_eq!(handler_stat(&mut client, "dropped"), 0);
 }
 
 #[test]
 #[ignore = "slow"]
 fn handler_ignoring_sigterm_is_killed_with_its_children() {
-    let folder = tempfile::tempdir().unwrap();
-    let file = folder.path().join("pids");
-    let stubborn = format!(
+    let dir = tempfile::tempdir().unwrap();
+    let pids_path = dir.path().join("pids");
+    let handler_flag = format!(
         "-event-handler=user=trap '' TERM; sleep 600 & echo $$ $! >> {}; wait; wait",
-        file.display()
+        pids_path.display()
     );
-    let agent = Agent::start(Kind::Serfling, &[&stubborn, "-handler-timeout=3s"]);
+    let agent = Agent::start(AgentKind::Serfling, &[&handler_flag, "-handler-timeout=3s"]);
     let mut client = agent.connect();
     client.user_event("x", b"", false).unwrap();
-    wait_for("it has failed", || counter(&mut client, "failed") == 1);
-    wait_for("the log says so", || agent.log().contains("signal 9"));
-    let pids = read(&file);
+    wait_for("the handler has failed", || {
+        handler_stat(&mut client, "failed") == 1
+    });
+    wait_for("the kill is logged", || agent.log().contains("signal 9"));
+    let pids = read_lossy(&pids_path);
     assert_eq!(pids.split_whitespace().count(), 2);
     for pid in pids.split_whitespace() {
-        // The process may still be a zombie.
-        wait_for("it is gone", || {
-            let status = read(Path::new(&format!("/proc/{pid}/status")));
+        // A killed process counts as exited even if it has not been reaped yet.
+        wait_for("the process has exited", || {
+            let status = read_lossy(Path::new(&format!("/proc/{pid}/status")));
             status.is_empty() || status.contains("State:\tZ")
         });
     }
 }
 
 #[test]
-fn failures_are_logged_with_the_last_output() {
+fn handler_failures_are_logged_with_last_output() {
     let agent = Agent::start(
-        Kind::Serfling,
+        AgentKind::Serfling,
         &[
             "-event-handler=user=head -c 3000000 /dev/zero",
             "-event-handler=user=kill -9 $$",
@@ -482,10 +535,10 @@ fn failures_are_logged_with_the_last_output() {
     for _ in 0..5 {
         client.user_event("x", &[b'x'; 400], false).unwrap();
     }
-    wait_for("all are through", || {
-        counter(&mut client, "started") == 15 && counter(&mut client, "running") == 0
+    wait_for("all handler runs are counted", || {
+        handler_stat(&mut client, "started") == 15 && handler_stat(&mut client, "running") == 0
     });
-    assert_eq!(counter(&mut client, "failed"), 10);
+    assert_eq!(handler_stat(&mut client, "failed"), 10);
     let log = agent.log();
     assert!(log.contains("generated 3000000 bytes of output"), "{log}");
     for text in ["signal 9", "exit status 4: begins"] {
@@ -495,33 +548,35 @@ fn failures_are_logged_with_the_last_output() {
 
 #[test]
 fn sighup_reloads_handlers_and_tags_and_reports_restart_only_options() {
-    let folder = tempfile::tempdir().unwrap();
-    let config = folder.path().join("agent.json");
-    let seen = folder.path().join("seen");
-    let write = |text: String| std::fs::write(&config, text).unwrap();
-    let handler = |word: &str| format!("user=echo {word} >> {}", seen.display());
-    write(format!(
+    let dir = tempfile::tempdir().unwrap();
+    let config_path = dir.path().join("agent.json");
+    let output_path = dir.path().join("seen");
+    let write_config = |text: String| std::fs::write(&config_path, text).unwrap();
+    let handler = |marker: &str| format!("user=echo {marker} >> {}", output_path.display());
+    write_config(format!(
         r#"{{"tags": {{"role": "web", "keep": "1"}}, "event_handlers": ["{}"]}}"#,
         handler("before")
     ));
-    let argument = format!("-config-file={}", config.display());
-    let agent = Agent::start(Kind::Serfling, &[&argument]);
+    let config_flag = format!("-config-file={}", config_path.display());
+    let agent = Agent::start(AgentKind::Serfling, &[&config_flag]);
     let mut client = agent.connect();
     client.update_tags(&[("rpc", "x")], &[]).unwrap();
     client.user_event("x", b"", false).unwrap();
-    wait_for("the first handler runs", || read(&seen) == "before\n");
-    write(format!(
+    wait_for("the first handler runs", || {
+        read_lossy(&output_path) == "before\n"
+    });
+    write_config(format!(
         r#"{{"tags": {{"role": "db"}}, "event_handlers": ["{}"], "snapshot_path": "/somewhere/else"}}"#,
         handler("after")
     ));
     agent.signal(Signal::HUP);
-    wait_for("it is reloaded", || {
+    wait_for("the configuration is reloaded", || {
         let log = agent.log();
         log.contains("Reloaded tags") && log.contains("Changes to snapshot_path require a restart")
     });
     client.user_event("x", b"", false).unwrap();
     wait_for("the other handler runs", || {
-        read(&seen) == "before\nafter\n"
+        read_lossy(&output_path) == "before\nafter\n"
     });
     let tags = client.members().unwrap().remove(0).tags.clone();
     let tags: Vec<_> = tags.iter().collect();
@@ -529,10 +584,10 @@ fn sighup_reloads_handlers_and_tags_and_reports_restart_only_options() {
     let handlers = client.stats().unwrap().remove("event_handlers").unwrap();
     assert_eq!(
         handlers["user:"],
-        format!("echo after >> {}", seen.display())
+        format!("echo after >> {}", output_path.display())
     );
     // An invalid file changes nothing.
-    write("{".to_owned());
+    write_config("{".to_owned());
     agent.signal(Signal::HUP);
     wait_for("the failure is logged", || {
         agent.log().contains("Failed to reload the configuration")

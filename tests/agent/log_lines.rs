@@ -1,19 +1,24 @@
-//! Compares the log lines that scripts parse. Serf and serfling agents go through the same steps and must log the same lines.
+//! Differential test of the log lines that scripts parse.
+//!
+//! A Serf agent and a serfling agent go through the same steps, and both must log the lines listed in `STEPS`.
 
 use std::io::Write;
 use std::net::{TcpStream, UdpSocket};
 
-use crate::common::agent::{Agent, Kind, split_interleaved_lines};
+use crate::common::agent::{Agent, AgentKind, split_interleaved_lines};
 use crate::common::cli;
 use crate::common::wait_for;
 
-const KEY: &str = "AAAAAAAAAAAAAAAAAAAAAA==";
+const INITIAL_KEY: &str = "AAAAAAAAAAAAAAAAAAAAAA==";
 const NEW_KEY: &str = "AQEBAQEBAQEBAQEBAQEBAQ==";
 
-/// A step, and the log lines that it causes, without addresses.
+/// An action, and the prefixes of the log lines that it must cause. `ADDR` stands for any socket address.
 type Step = (&'static str, &'static [&'static str]);
 
-/// Steps for the agent `n1`. Each is a command line for it, or with the prefix `peer: ` for its peer `n2`.
+/// The steps, in order, with the lines expected in the log of agent `n1`.
+///
+/// A step is either a special action that `execute_step` matches by name, or a client command line. Commands are
+/// sent to `n1`, or to its peer `n2` if they have the prefix `peer: `.
 const STEPS: &[Step] = &[
     (
         "start",
@@ -174,26 +179,27 @@ const STEPS: &[Step] = &[
     ),
 ];
 
-/// The lines without indentation, times and ports.
-fn masked(log: &str) -> Vec<String> {
-    let time = regex::Regex::new(r"^    \d{4}/\d\d/\d\d \d\d:\d\d:\d\d ").unwrap();
-    let address = regex::Regex::new(r"127\.0\.0\.1:\d+").unwrap();
-    let plain = |line| {
-        address
-            .replace_all(&time.replace(line, ""), "ADDR")
+/// The log's lines without indentation and timestamps, and with each socket address replaced by `ADDR`.
+fn normalized_lines(log: &str) -> Vec<String> {
+    let timestamp_pattern = regex::Regex::new(r"^    \d{4}/\d\d/\d\d \d\d:\d\d:\d\d ").unwrap();
+    let address_pattern = regex::Regex::new(r"127\.0\.0\.1:\d+").unwrap();
+    let normalize = |line| {
+        address_pattern
+            .replace_all(&timestamp_pattern.replace(line, ""), "ADDR")
             .into_owned()
     };
-    log.lines().map(plain).collect()
+    log.lines().map(normalize).collect()
 }
 
-fn start(kind: Kind) -> [Agent; 2] {
-    let key = format!("-encrypt={KEY}");
+/// Starts the agent under test, `n1`, and joins it to a Serf peer, `n2`.
+fn start_pair(kind: AgentKind) -> [Agent; 2] {
+    let key_flag = format!("-encrypt={INITIAL_KEY}");
     let node = Agent::start(
         kind,
         &[
             "-log-level=debug",
             "-profile=local",
-            &key,
+            &key_flag,
             "-event-handler=user:out=echo output",
             "-event-handler=user:fail=exit 3",
             "-event-handler=user:slow=sleep 2",
@@ -201,24 +207,27 @@ fn start(kind: Kind) -> [Agent; 2] {
             "-event-handler=query:big=head -c 2000 /dev/zero",
         ],
     );
-    let peer = Agent::start(Kind::Reference, &["-node=n2", "-profile=local", &key]);
+    let peer = Agent::start(
+        AgentKind::GoSerf,
+        &["-node=n2", "-profile=local", &key_flag],
+    );
     let address = format!("127.0.0.1:{}", peer.gossip_port);
-    // In the local profile an attempt may take a second.
-    wait_for("it joins", || {
-        let joined = cli::run(Kind::Serfling, node.rpc_port, &["join", &address]);
-        joined.status.success()
+    // In the local profile, a join attempt times out after a second, so retry.
+    wait_for("the join succeeds", || {
+        let output = cli::run(AgentKind::Serfling, node.rpc_port, &["join", &address]);
+        output.status.success()
     });
     [node, peer]
 }
 
-fn act(step: &'static str, node: &Agent, peer: &mut Agent) {
+fn execute_step(step: &'static str, node: &Agent, peer: &mut Agent) {
     match step {
         "start" => {}
         "send a packet that is not encrypted" => {
             let socket = UdpSocket::bind("127.0.0.1:0").unwrap();
-            let to = ("127.0.0.1", node.gossip_port);
+            let gossip_addr = ("127.0.0.1", node.gossip_port);
             socket
-                .send_to(b"hello, this is not encrypted at all", to)
+                .send_to(b"hello, this is not encrypted at all", gossip_addr)
                 .unwrap();
         }
         "send a request that is none" => {
@@ -232,9 +241,9 @@ fn act(step: &'static str, node: &Agent, peer: &mut Agent) {
                 Some(line) => (peer.rpc_port, line),
                 None => (node.rpc_port, line),
             };
-            let words: Vec<&str> = line.split(' ').collect();
+            let args: Vec<&str> = line.split(' ').collect();
             // Some steps provoke errors, so the exit code is ignored.
-            let run = move || drop(cli::run(Kind::Serfling, port, &words));
+            let run = move || drop(cli::run(AgentKind::Serfling, port, &args));
             // A query stays open until its timeout, so run it in the background.
             if line.starts_with("query ") {
                 std::thread::spawn(run);
@@ -245,12 +254,13 @@ fn act(step: &'static str, node: &Agent, peer: &mut Agent) {
     }
 }
 
+/// Tests the harness: in Serf's log, several entries can end up on the same line.
 #[test]
 fn interleaved_serf_log_entries_are_split() {
     let entry = |text: &str| format!("    2026/12/26 01:27:59 [INFO] {text}");
     let (first, second, third) = (entry("a"), entry("b"), entry("c"));
     let log = format!("{first}{second}==> Caught signal\n\n\n{third}\n");
-    let mut lines = masked(&split_interleaved_lines(&log));
+    let mut lines = normalized_lines(&split_interleaved_lines(&log));
     lines.retain(|line| !line.is_empty());
     assert_eq!(
         lines,
@@ -262,23 +272,23 @@ fn interleaved_serf_log_entries_are_split() {
 #[ignore = "needs serf"]
 fn log_lines_parsed_by_scripts_match_serf() {
     assert!(STEPS.iter().any(|(step, _)| step.contains(NEW_KEY)));
-    let threads = Kind::BOTH.map(|kind| {
+    let threads = AgentKind::BOTH.map(|kind| {
         std::thread::spawn(move || {
-            let [node, mut peer] = start(kind);
-            for (step, lines) in STEPS {
-                act(step, &node, &mut peer);
-                for wanted in *lines {
+            let [node, mut peer] = start_pair(kind);
+            for (step, expected_lines) in STEPS {
+                execute_step(step, &node, &mut peer);
+                for expected in *expected_lines {
                     // Scripts parse the last word of a member line, so the whole line must match.
-                    let is_whole = wanted.contains("serf: EventMember");
-                    let is_it = |line: &String| {
-                        line.strip_prefix(wanted)
-                            .is_some_and(|rest| rest.is_empty() || !is_whole)
+                    let needs_exact_match = expected.contains("serf: EventMember");
+                    let matches_expected = |line: &String| {
+                        line.strip_prefix(expected)
+                            .is_some_and(|suffix| suffix.is_empty() || !needs_exact_match)
                     };
-                    let found = || masked(&node.log()).iter().any(is_it);
-                    let seen = std::panic::catch_unwind(|| wait_for(wanted, found));
+                    let is_logged = || normalized_lines(&node.log()).iter().any(matches_expected);
+                    let result = std::panic::catch_unwind(|| wait_for(expected, is_logged));
                     assert!(
-                        seen.is_ok(),
-                        "{kind:?}: {step}: {wanted:?} in {}",
+                        result.is_ok(),
+                        "{kind:?}: {step}: {expected:?} in {}",
                         node.log()
                     );
                 }

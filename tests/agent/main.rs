@@ -14,11 +14,11 @@ mod configuration_files;
 mod disks;
 mod handlers;
 mod log_lines;
-#[cfg(feature = "dns")]
-mod names;
-mod operator;
+mod lost_wakeups;
+mod observability;
 mod places;
-mod quiet;
 mod security;
+#[cfg(feature = "dns")]
+mod service_discovery;
 mod signals;
 mod start_scripts;

@@ -1,4 +1,8 @@
-//! State files in the places where operators keep them: bind-mounted, behind symlinks, or in directories owned by other users.
+//! Tests that the agent updates its state files (tags, keyring and snapshot) safely wherever they are stored.
+//!
+//! The usual atomic replacement, writing a temporary file and renaming it, fails or does damage if a file is
+//! bind-mounted, behind a symlink, on a full disk, or in a directory that other users control. These tests cover
+//! those layouts.
 
 use std::fs;
 use std::os::unix::fs::{MetadataExt, PermissionsExt, chown, symlink};
@@ -8,148 +12,168 @@ use std::process::Command;
 use rustix::process::{Signal, geteuid};
 use serfling::model::KeyOperation;
 
-use crate::common::agent::{Agent, Kind, Surroundings, free_port};
-use crate::common::mounts::{make_read_only, mount_disk, mount_file, with_own_mounts};
-use crate::common::{Killed, needs, tempdir_in_memory, wait_for};
+use crate::common::agent::{Agent, AgentKind, LaunchOptions, free_port};
+use crate::common::mounts::{bind_mount_file, make_read_only, mount_tmpfs, run_in_mount_namespace};
+use crate::common::{ChildGuard, prerequisites, tempdir_in_memory, wait_for};
 
 const OLD_KEY: &str = "AAAAAAAAAAAAAAAAAAAAAA==";
 const NEW_KEY: &str = "AQEBAQEBAQEBAQEBAQEBAQ==";
-/// The agent's files and their initial content. The last line of the snapshot is torn.
-const FILES: [(&str, &str); 3] = [
+/// The names and initial content of the state files. The snapshot's last line is cut short, as after a crash, so
+/// that the agent must repair the file.
+const STATE_FILES: [(&str, &str); 3] = [
     ("tags", r#"{"role":"old"}"#),
     ("keyring", r#"["AAAAAAAAAAAAAAAAAAAAAA=="]"#),
     ("snapshot", "clock: 5\nevent-cl"),
 ];
 /// The ID of another user and group, for tests that are allowed to change ownership.
-const OTHER: u32 = 12_345;
+const OTHER_USER_ID: u32 = 12_345;
 
-/// Where the files are.
+/// How the state files are laid out on disk.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum Place {
-    /// In the agent's own directory, but shared with another group that relies on the permissions.
-    Shared,
+enum FileLayout {
+    /// Plain files that belong to another group, whose members rely on the group and mode being preserved.
+    GroupShared,
     /// Each file is bind-mounted individually, as in containers.
-    Mounted,
+    BindMounted,
     /// Bind-mounted into an otherwise read-only file system.
-    MountedReadOnly,
+    BindMountedReadOnly,
     /// Symlinked into a volume.
-    Linked,
+    Symlinked,
     /// The agent may write the files, but not their directory.
-    ForeignFolder,
+    UnwritableDir,
     /// On a disk that is full.
-    Full,
+    FullDisk,
 }
 
-/// Sets up the files for `place`. Returns the directory to configure the agent with.
-fn arrange(place: Place, root: &Path) -> PathBuf {
-    if place == Place::Full {
-        mount_disk(root, 64);
+/// Sets up the files for `layout`. Returns the directory to configure the agent with.
+fn set_up_files(layout: FileLayout, root: &Path) -> PathBuf {
+    if layout == FileLayout::FullDisk {
+        mount_tmpfs(root, 64);
     }
-    let [folder, volume] = ["etc", "volume"].map(|name| root.join(name));
-    fs::create_dir(&folder).unwrap();
+    let [dir, volume] = ["etc", "volume"].map(|name| root.join(name));
+    fs::create_dir(&dir).unwrap();
     fs::create_dir(&volume).unwrap();
-    let is_apart = !matches!(place, Place::Shared | Place::ForeignFolder | Place::Full);
-    for (name, text) in FILES {
-        let path = if is_apart { &volume } else { &folder }.join(name);
-        fs::write(&path, text).unwrap();
+    let is_on_volume = !matches!(
+        layout,
+        FileLayout::GroupShared | FileLayout::UnwritableDir | FileLayout::FullDisk
+    );
+    for (name, content) in STATE_FILES {
+        let path = if is_on_volume { &volume } else { &dir }.join(name);
+        fs::write(&path, content).unwrap();
         fs::set_permissions(&path, fs::Permissions::from_mode(0o640)).unwrap();
         // This fails in a user namespace, which maps no other IDs.
-        let _ = chown(&path, None, Some(OTHER));
-        match place {
-            Place::Linked => symlink(Path::new("../volume").join(name), folder.join(name)).unwrap(),
-            Place::Mounted | Place::MountedReadOnly => fs::write(folder.join(name), "").unwrap(),
-            Place::Shared | Place::ForeignFolder | Place::Full => {}
+        let _ = chown(&path, None, Some(OTHER_USER_ID));
+        match layout {
+            FileLayout::Symlinked => {
+                symlink(Path::new("../volume").join(name), dir.join(name)).unwrap()
+            }
+            FileLayout::BindMounted | FileLayout::BindMountedReadOnly => {
+                fs::write(dir.join(name), "").unwrap()
+            }
+            FileLayout::GroupShared | FileLayout::UnwritableDir | FileLayout::FullDisk => {}
         }
     }
-    if place == Place::MountedReadOnly {
-        make_read_only(&folder);
+    if layout == FileLayout::BindMountedReadOnly {
+        make_read_only(&dir);
     }
-    if matches!(place, Place::Mounted | Place::MountedReadOnly) {
-        for (name, _) in FILES {
-            mount_file(&volume.join(name), &folder.join(name));
+    if matches!(
+        layout,
+        FileLayout::BindMounted | FileLayout::BindMountedReadOnly
+    ) {
+        for (name, _) in STATE_FILES {
+            bind_mount_file(&volume.join(name), &dir.join(name));
         }
     }
-    if place == Place::ForeignFolder {
-        fs::set_permissions(&folder, fs::Permissions::from_mode(0o555)).unwrap();
+    if layout == FileLayout::UnwritableDir {
+        fs::set_permissions(&dir, fs::Permissions::from_mode(0o555)).unwrap();
     }
-    if place == Place::Full {
+    if layout == FileLayout::FullDisk {
         fs::write(root.join("ballast"), [b'x'; 65_536]).unwrap_err();
     }
-    folder
+    dir
 }
 
-/// Starts an agent with its files in this directory.
-fn start(place: Place, folder: &Path) -> Agent {
+fn start_agent(layout: FileLayout, dir: &Path) -> Agent {
     let arguments = [
         ("snapshot", "snapshot"),
         ("tags-file", "tags"),
         ("keyring-file", "keyring"),
     ]
-    .map(|(flag, name)| format!("-{flag}={}", folder.join(name).display()));
+    .map(|(flag, name)| format!("-{flag}={}", dir.join(name).display()));
     let arguments: Vec<&str> = arguments.iter().map(String::as_str).collect();
-    // Without these capabilities, root has only the permissions of a file's owner.
+    // Tests may run as root, which bypasses permission checks. Drop the capabilities that allow this.
     let wrapper = [
         "setpriv",
         "--bounding-set=-dac_override,-dac_read_search,-fowner",
     ];
-    let surroundings = Surroundings {
-        wrapper: if place == Place::ForeignFolder {
+    let environment = LaunchOptions {
+        wrapper: if layout == FileLayout::UnwritableDir {
             &wrapper
         } else {
             &[]
         },
-        ..Surroundings::default()
+        ..LaunchOptions::default()
     };
     let ports = (free_port(), free_port());
-    let own = tempfile::tempdir().unwrap();
-    Agent::start_in_environment(own, Kind::Serfling, &arguments, surroundings, ports)
+    let agent_dir = tempfile::tempdir().unwrap();
+    Agent::start_with_options(
+        agent_dir,
+        AgentKind::Serfling,
+        &arguments,
+        environment,
+        ports,
+    )
 }
 
 #[test]
 #[ignore = "needs namespaces"]
 fn file_updates_preserve_links_mounts_owner_and_mode() {
     let name = "places::file_updates_preserve_links_mounts_owner_and_mode";
-    with_own_mounts(name, || {
-        for place in [
-            Place::Shared,
-            Place::Mounted,
-            Place::MountedReadOnly,
-            Place::Linked,
-            Place::ForeignFolder,
-            Place::Full,
+    run_in_mount_namespace(name, || {
+        for layout in [
+            FileLayout::GroupShared,
+            FileLayout::BindMounted,
+            FileLayout::BindMountedReadOnly,
+            FileLayout::Symlinked,
+            FileLayout::UnwritableDir,
+            FileLayout::FullDisk,
         ] {
-            println!("{place:?}");
+            println!("{layout:?}");
             let root = tempdir_in_memory();
-            let folder = arrange(place, root.path());
-            let looks = || {
-                FILES.map(|(name, _)| {
-                    let path = folder.join(name);
-                    let (to, of) = (
+            let dir = set_up_files(layout, root.path());
+            let read_attributes = || {
+                STATE_FILES.map(|(name, _)| {
+                    let path = dir.join(name);
+                    let (target, link) = (
                         fs::metadata(&path).unwrap(),
                         fs::symlink_metadata(&path).unwrap(),
                     );
-                    (to.mode(), to.uid(), to.gid(), of.is_symlink())
+                    (target.mode(), target.uid(), target.gid(), link.is_symlink())
                 })
             };
-            let names = || fs::read_dir(&folder).unwrap().count();
-            let before = looks();
-            let mut agent = start(place, &folder);
+            let file_count = || fs::read_dir(&dir).unwrap().count();
+            let initial_attributes = read_attributes();
+            let mut agent = start_agent(layout, &dir);
             let mut client = agent.connect();
             client.update_tags(&[("role", "new")], &[]).unwrap();
-            for change in [KeyOperation::Install, KeyOperation::Use] {
-                let (_, error) = client.keys(&change(NEW_KEY.into())).unwrap();
-                assert_eq!(error, None, "{place:?}");
+            for operation in [KeyOperation::Install, KeyOperation::Use] {
+                let (_, error) = client.keys(&operation(NEW_KEY.into())).unwrap();
+                assert_eq!(error, None, "{layout:?}");
             }
             client.keys(&KeyOperation::Remove(OLD_KEY.into())).unwrap();
-            wait_for("the snapshot is mended", || {
-                let text = fs::read_to_string(folder.join("snapshot")).unwrap();
-                text.contains("alive: n1 ") && !text.contains("event-cl\n")
+            wait_for("the snapshot is repaired", || {
+                let content = fs::read_to_string(dir.join("snapshot")).unwrap();
+                content.contains("alive: n1 ") && !content.contains("event-cl\n")
             });
             agent.signal(Signal::KILL);
-            agent.wait_exit();
-            assert_eq!((looks(), names()), (before, FILES.len()), "{place:?}");
+            agent.wait_for_exit();
+            assert_eq!(
+                (read_attributes(), file_count()),
+                (initial_attributes, STATE_FILES.len()),
+                "{layout:?}"
+            );
 
-            let agent = start(place, &folder);
+            let agent = start_agent(layout, &dir);
             let mut client = agent.connect();
             assert_eq!(client.members().unwrap()[0].tags.get("role"), Some("new"));
             let (report, _) = client.keys(&KeyOperation::List).unwrap();
@@ -168,18 +192,18 @@ fn file_updates_preserve_links_mounts_owner_and_mode() {
 #[test]
 #[ignore = "needs namespaces"]
 fn read_only_snapshot_does_not_prevent_rejoin() {
-    let name = "places::read_only_snapshot_does_not_prevent_rejoin";
-    with_own_mounts(name, || {
-        let other = Agent::start(Kind::Serfling, &["-node=other", "-profile=local"]);
-        let folder = tempfile::tempdir().unwrap();
-        let snapshot = folder.path().join("snapshot");
-        let text = format!("alive: other 127.0.0.1:{}\n", other.gossip_port);
-        fs::write(&snapshot, text).unwrap();
-        make_read_only(folder.path());
-        let flag = format!("-snapshot={}", snapshot.display());
-        let agent = Agent::start(Kind::Serfling, &["-profile=local", &flag]);
-        wait_for("it finds its cluster", || {
-            other.log().contains("EventMemberJoin: n1")
+    let test_name = "places::read_only_snapshot_does_not_prevent_rejoin";
+    run_in_mount_namespace(test_name, || {
+        let peer = Agent::start(AgentKind::Serfling, &["-node=other", "-profile=local"]);
+        let dir = tempfile::tempdir().unwrap();
+        let snapshot_path = dir.path().join("snapshot");
+        let content = format!("alive: other 127.0.0.1:{}\n", peer.gossip_port);
+        fs::write(&snapshot_path, content).unwrap();
+        make_read_only(dir.path());
+        let snapshot_flag = format!("-snapshot={}", snapshot_path.display());
+        let agent = Agent::start(AgentKind::Serfling, &["-profile=local", &snapshot_flag]);
+        wait_for("the agent rejoins its cluster", || {
+            peer.log().contains("EventMemberJoin: n1")
         });
         assert!(
             agent
@@ -187,78 +211,93 @@ fn read_only_snapshot_does_not_prevent_rejoin() {
                 .contains("[WARN] serf: Failed to write the snapshot")
         );
         // The agent also starts if the snapshot does not exist and cannot be created.
-        let flag = format!("-snapshot={}", folder.path().join("none").display());
-        Agent::start(Kind::Serfling, &[&flag]);
+        let snapshot_flag = format!("-snapshot={}", dir.path().join("none").display());
+        Agent::start(AgentKind::Serfling, &[&snapshot_flag]);
     });
 }
 
 #[test]
 fn snapshot_is_locked_against_second_agent() {
-    let folder = tempfile::tempdir().unwrap();
-    let flag = format!("-snapshot={}", folder.path().join("snapshot").display());
-    let mut one = Agent::start(Kind::Serfling, &[&flag]);
-    let start = || {
-        let mut command = Command::new(Kind::Serfling.program());
-        command.args(["agent", "-bind=127.0.0.1:0", "-rpc-addr=127.0.0.1:0", &flag]);
+    let dir = tempfile::tempdir().unwrap();
+    let snapshot_flag = format!("-snapshot={}", dir.path().join("snapshot").display());
+    let mut first_agent = Agent::start(AgentKind::Serfling, &[&snapshot_flag]);
+    let run_second_agent = || {
+        let mut command = Command::new(AgentKind::Serfling.binary());
+        command.args([
+            "agent",
+            "-bind=127.0.0.1:0",
+            "-rpc-addr=127.0.0.1:0",
+            &snapshot_flag,
+        ]);
         command.output().unwrap()
     };
-    let output = start();
-    let said = String::from_utf8_lossy(&output.stdout);
-    assert_eq!(output.status.code(), Some(1), "{said}");
-    assert!(said.contains("in use by another agent"), "{said}");
-    one.signal(Signal::KILL);
-    one.wait_exit();
-    Agent::start(Kind::Serfling, &[&flag]);
+    let output = run_second_agent();
+    let stdout = String::from_utf8_lossy(&output.stdout);
+    assert_eq!(output.status.code(), Some(1), "{stdout}");
+    assert!(stdout.contains("in use by another agent"), "{stdout}");
+    first_agent.signal(Signal::KILL);
+    first_agent.wait_for_exit();
+    Agent::start(AgentKind::Serfling, &[&snapshot_flag]);
 }
 
-/// The output of `-check` and of a real start, both of which must fail. Standard output is redirected to `output`.
-fn refusals(arguments: &[&str], output: &Path) -> [String; 2] {
-    ["-check=true", "-check=false"].map(|check| {
-        let file = fs::File::options().append(true).create(true).open(output);
-        let mut command = Command::new(Kind::Serfling.program());
-        command.args(["agent", check, "-bind=127.0.0.1:0", "-rpc-addr=127.0.0.1:0"]);
-        let ended = command.args(arguments).stdout(file.unwrap()).output();
-        let ended = ended.unwrap();
-        let said = fs::read_to_string(output).unwrap();
-        fs::write(output, "").unwrap();
-        let errors = String::from_utf8_lossy(&ended.stderr);
-        assert_eq!(ended.status.code(), Some(1), "{said}{errors}");
-        format!("{said}{errors}")
+/// Runs the agent with and without `-check`, asserts that both runs fail, and returns what each printed. Standard
+/// output is redirected to `stdout_path`.
+fn capture_startup_errors(arguments: &[&str], stdout_path: &Path) -> [String; 2] {
+    ["-check=true", "-check=false"].map(|check_flag| {
+        let file = fs::File::options()
+            .append(true)
+            .create(true)
+            .open(stdout_path);
+        let mut command = Command::new(AgentKind::Serfling.binary());
+        command.args([
+            "agent",
+            check_flag,
+            "-bind=127.0.0.1:0",
+            "-rpc-addr=127.0.0.1:0",
+        ]);
+        let output = command.args(arguments).stdout(file.unwrap()).output();
+        let output = output.unwrap();
+        let stdout = fs::read_to_string(stdout_path).unwrap();
+        fs::write(stdout_path, "").unwrap();
+        let stderr = String::from_utf8_lossy(&output.stderr);
+        assert_eq!(output.status.code(), Some(1), "{stdout}{stderr}");
+        format!("{stdout}{stderr}")
     })
 }
 
 #[test]
 fn stdout_redirected_to_snapshot_is_rejected() {
-    let folder = tempfile::tempdir().unwrap();
-    let file = folder.path().join("file");
-    let flag = format!("-snapshot={}", file.display());
-    for said in refusals(&[&flag], &file) {
+    let dir = tempfile::tempdir().unwrap();
+    let path = dir.path().join("file");
+    let snapshot_flag = format!("-snapshot={}", path.display());
+    for output in capture_startup_errors(&[&snapshot_flag], &path) {
         let expected =
             "snapshot_path: standard output refers to the same file; use a different path";
-        assert!(said.contains(expected), "{said}");
+        assert!(output.contains(expected), "{output}");
     }
 }
 
 #[test]
 #[ignore = "needs namespaces"]
 fn check_detects_full_disk() {
-    with_own_mounts("places::check_detects_full_disk", || {
-        let (root, own) = (tempdir_in_memory(), tempfile::tempdir().unwrap());
-        mount_disk(root.path(), 64);
+    run_in_mount_namespace("places::check_detects_full_disk", || {
+        let (root, agent_dir) = (tempdir_in_memory(), tempfile::tempdir().unwrap());
+        mount_tmpfs(root.path(), 64);
         fs::write(root.path().join("ballast"), [b'x'; 65_537]).unwrap_err();
-        let address = root.path().join("address");
-        let flag = format!("-rpc-addr-file={}", address.display());
-        for said in refusals(&[&flag], &own.path().join("output")) {
-            assert!(said.contains("cannot write the RPC address"), "{said}");
-            assert!(said.contains("No space left on device"), "{said}");
+        let addr_file = root.path().join("address");
+        let flag = format!("-rpc-addr-file={}", addr_file.display());
+        for output in capture_startup_errors(&[&flag], &agent_dir.path().join("output")) {
+            assert!(output.contains("cannot write the RPC address"), "{output}");
+            assert!(output.contains("No space left on device"), "{output}");
         }
-        assert!(!address.exists());
+        assert!(!addr_file.exists());
     });
 }
 
-/// A symlink race by another user in a world-writable directory: keeps replacing the agent's file with the attacker's own file
-/// and with a link to a file owned by root. The arguments are the directory and root's file.
-const SWAPPER: &str = r#"
+/// A Perl script for a symlink race in a world-writable directory. Running as another user, it keeps replacing the
+/// tags file, alternately with a file of its own and with a symlink to a file owned by root. The arguments are the
+/// directory and root's file.
+const SYMLINK_RACE_SCRIPT: &str = r#"
 umask 0;
 my ($folder, $secret) = @ARGV;
 until (-e "$folder/done") {
@@ -281,37 +320,42 @@ fn symlink_race_exposes_no_file_to_another_user() {
     for mode in [0o777, 0o1777] {
         let root = tempdir_in_memory();
         fs::set_permissions(root.path(), fs::Permissions::from_mode(0o755)).unwrap();
-        let (folder, own) = (root.path().join("shared"), root.path().join("own"));
-        fs::create_dir(&folder).unwrap();
-        fs::create_dir(&own).unwrap();
-        let secret = own.join("secret");
-        fs::write(&secret, "{}").unwrap();
-        fs::set_permissions(&secret, fs::Permissions::from_mode(0o600)).unwrap();
-        let flag = format!("-tags-file={}", folder.join("tags").display());
-        let agent = Agent::start(Kind::Serfling, &[&flag]);
+        let (dir, private_dir) = (root.path().join("shared"), root.path().join("own"));
+        fs::create_dir(&dir).unwrap();
+        fs::create_dir(&private_dir).unwrap();
+        let secret_path = private_dir.join("secret");
+        fs::write(&secret_path, "{}").unwrap();
+        fs::set_permissions(&secret_path, fs::Permissions::from_mode(0o600)).unwrap();
+        let tags_flag = format!("-tags-file={}", dir.join("tags").display());
+        let agent = Agent::start(AgentKind::Serfling, &[&tags_flag]);
         let mut client = agent.connect();
-        fs::set_permissions(&folder, fs::Permissions::from_mode(mode)).unwrap();
-        let other = format!("--reuid={OTHER}");
-        let swapper = needs::command(&["setpriv", &other, "--regid=12345", "--clear-groups"])
-            .args(["perl", "-e", SWAPPER])
-            .args([&folder, &secret])
-            .spawn();
-        let mut swapper = Killed(swapper.unwrap());
+        fs::set_permissions(&dir, fs::Permissions::from_mode(mode)).unwrap();
+        let uid_flag = format!("--reuid={OTHER_USER_ID}");
+        let attacker =
+            prerequisites::command(&["setpriv", &uid_flag, "--regid=12345", "--clear-groups"])
+                .args(["perl", "-e", SYMLINK_RACE_SCRIPT])
+                .args([&dir, &secret_path])
+                .spawn();
+        let mut attacker = ChildGuard(attacker.unwrap());
         for number in 0..500 {
-            // The update may be rejected.
+            // The agent may reject an update during the race. Only the effect on the files matters.
             let _ = client.update_tags(&[("key", &number.to_string())], &[]);
         }
-        fs::write(folder.join("done"), "").unwrap();
-        swapper.wait().unwrap();
-        let looks = fs::metadata(&secret).unwrap();
-        assert_eq!((looks.uid(), looks.mode() & 0o777), (0, 0o600), "{mode:o}");
-        assert_eq!(fs::read(&secret).unwrap(), b"{}", "{mode:o}");
-        for entry in fs::read_dir(&folder).unwrap() {
+        fs::write(dir.join("done"), "").unwrap();
+        attacker.wait().unwrap();
+        let metadata = fs::metadata(&secret_path).unwrap();
+        assert_eq!(
+            (metadata.uid(), metadata.mode() & 0o777),
+            (0, 0o600),
+            "{mode:o}"
+        );
+        assert_eq!(fs::read(&secret_path).unwrap(), b"{}", "{mode:o}");
+        for entry in fs::read_dir(&dir).unwrap() {
             let path = entry.unwrap().path();
-            let looks = fs::symlink_metadata(&path).unwrap();
-            if looks.is_file() && looks.uid() == OTHER {
-                let text = fs::read_to_string(&path).unwrap();
-                assert!(!text.contains("key"), "{mode:o}: {}", path.display());
+            let metadata = fs::symlink_metadata(&path).unwrap();
+            if metadata.is_file() && metadata.uid() == OTHER_USER_ID {
+                let content = fs::read_to_string(&path).unwrap();
+                assert!(!content.contains("key"), "{mode:o}: {}", path.display());
             }
         }
     }

@@ -7,166 +7,182 @@ use std::os::unix::fs::FileExt;
 use rmpv::Value;
 use serfling::gossip::internals::{Claim, Message, Versions, decode_base64};
 
-use crate::common::agent::{Agent, Kind, Surroundings, free_port};
-use crate::common::raw::{RawClient, map, number, request, text};
+use crate::common::agent::{Agent, AgentKind, LaunchOptions, free_port};
+use crate::common::raw::{RawClient, encode_request, map, str_field, u64_field};
 use crate::common::wait_for;
 
-const RPC_KEY: &str = "rpc-key-that-nobody-may-see";
-const FIRST_KEY: &str = "MDEyMzQ1Njc4OWFiY2RlZg==";
-const GOSSIP_KEY: &str = "Z29zc2lwLWtleS1zZWVu";
+const AUTH_TOKEN: &str = "rpc-key-that-nobody-may-see";
+const INITIAL_KEY: &str = "MDEyMzQ1Njc4OWFiY2RlZg==";
+const UNINSTALLED_KEY: &str = "Z29zc2lwLWtleS1zZWVu";
 const NEXT_KEY: &str = "bmV4dC1rZXktYS1zZWNyZXQhISEhISEh";
 
-fn agent() -> (Agent, tempfile::TempDir) {
-    let folder = tempfile::tempdir().unwrap();
-    let keyring = folder.path().join("keyring.json");
-    std::fs::write(&keyring, format!("[\"{FIRST_KEY}\"]")).unwrap();
-    let config = format!(r#"{{"rpc_auth": "{RPC_KEY}"}}"#);
+/// Starts an agent with an auth token, gossip encryption and trace logging. The returned directory holds its keyring
+/// file.
+fn start_secured_agent() -> (Agent, tempfile::TempDir) {
+    let dir = tempfile::tempdir().unwrap();
+    let keyring = dir.path().join("keyring.json");
+    std::fs::write(&keyring, format!("[\"{INITIAL_KEY}\"]")).unwrap();
+    let config = format!(r#"{{"rpc_auth": "{AUTH_TOKEN}"}}"#);
     let keyring = format!("-keyring-file={}", keyring.display());
     let arguments = ["-log-level=trace", &keyring];
-    let agent = Agent::start_with(Kind::Serfling, &arguments, Some(&config));
-    (agent, folder)
+    let agent = Agent::start_with_config(AgentKind::Serfling, &arguments, Some(&config));
+    (agent, dir)
 }
 
-fn auth(client: &mut RawClient, key: &str) -> String {
-    let (header, _) = client.call("auth", Some(map([("AuthKey", key.into())])));
-    text(&header, "Error")
+/// Sends an `auth` request. Returns the response's error message, which is empty on success.
+fn authenticate(client: &mut RawClient, token: &str) -> String {
+    let (header, _) = client.call("auth", Some(map([("AuthKey", token.into())])));
+    str_field(&header, "Error")
 }
 
 #[test]
 fn commands_are_rejected_before_auth() {
-    let (agent, _folder) = agent();
+    let (agent, _dir) = start_secured_agent();
     for command in serfling::wire::rpc::Command::ALL {
         if matches!(command.name(), "handshake" | "auth") {
             continue;
         }
-        let mut client = agent.client();
+        let mut client = agent.raw_client();
         let body = command.request_has_body().then(|| map([]));
-        client.send_raw(&request(command.name(), 7, body.as_ref()));
+        client.send_raw(&encode_request(command.name(), 7, body.as_ref()));
         let header = client.read().0;
-        assert_eq!(number(&header, "Seq"), 7);
+        assert_eq!(u64_field(&header, "Seq"), 7);
         assert_eq!(
-            text(&header, "Error"),
+            str_field(&header, "Error"),
             "Authentication required",
             "{command:?}"
         );
-        // The earlier requests had no effect, and nothing else follows.
-        assert_eq!(auth(&mut client, RPC_KEY), "");
-        assert_eq!(client.stat("rpc", "streams"), 0);
-        assert!(client.inbox.is_empty());
+        // The rejected request had no effect, and no further response follows.
+        assert_eq!(authenticate(&mut client, AUTH_TOKEN), "");
+        assert_eq!(client.fetch_stat("rpc", "streams"), 0);
+        assert!(client.read_buffer.is_empty());
     }
 }
 
 #[test]
 fn secrets_never_appear_in_logs_stats_or_errors() {
-    let (agent, _folder) = agent();
-    let mut client = agent.client();
-    let wrong = "wrong-key-that-may-be-a-typo-of-the-right-one";
-    let refusal = auth(&mut client, wrong);
-    assert!(!refusal.contains(wrong));
-    assert_eq!(auth(&mut client, RPC_KEY), "");
+    let (agent, _dir) = start_secured_agent();
+    let mut client = agent.raw_client();
+    let invalid_token = "wrong-key-that-may-be-a-typo-of-the-right-one";
+    let rejection = authenticate(&mut client, invalid_token);
+    assert!(!rejection.contains(invalid_token));
+    assert_eq!(authenticate(&mut client, AUTH_TOKEN), "");
     for (command, key) in [
         ("install-key", NEXT_KEY),
         ("use-key", NEXT_KEY),
-        ("use-key", GOSSIP_KEY),
+        ("use-key", UNINSTALLED_KEY),
         ("remove-key", NEXT_KEY),
     ] {
         client.call(command, Some(map([("Key", key.into())])));
     }
-    let stats = client.ok("stats", None).expect("a body").to_string();
-    let monitor = agent.log();
-    assert!(monitor.contains("install-key"));
-    for secret in [RPC_KEY, GOSSIP_KEY, NEXT_KEY, wrong, FIRST_KEY] {
+    let stats = client.call_ok("stats", None).expect("a body").to_string();
+    let log = agent.log();
+    assert!(log.contains("install-key"));
+    for secret in [
+        AUTH_TOKEN,
+        UNINSTALLED_KEY,
+        NEXT_KEY,
+        invalid_token,
+        INITIAL_KEY,
+    ] {
         assert!(!stats.contains(secret), "{secret} is in the stats");
-        assert!(
-            !monitor.contains(secret),
-            "{secret} is in the log:\n{monitor}"
-        );
+        assert!(!log.contains(secret), "{secret} is in the log:\n{log}");
     }
 }
 
-/// Whether the bytes are anywhere in the memory of a process.
-fn holds(pid: u32, bytes: &[u8]) -> bool {
+/// Whether `needle` occurs anywhere in the writable memory of process `pid`.
+fn memory_contains(pid: u32, needle: &[u8]) -> bool {
     let memory = File::open(format!("/proc/{pid}/mem")).unwrap();
-    let areas = std::fs::read_to_string(format!("/proc/{pid}/maps")).unwrap();
-    areas.lines().any(|area| {
-        let (range, rest) = area.split_once(' ').unwrap();
+    let mappings = std::fs::read_to_string(format!("/proc/{pid}/maps")).unwrap();
+    mappings.lines().any(|mapping| {
+        let (range, attributes) = mapping.split_once(' ').unwrap();
         let (start, end) = range.split_once('-').unwrap();
-        let [start, end] = [start, end].map(|at| u64::from_str_radix(at, 16).unwrap());
+        let [start, end] = [start, end].map(|hex| u64::from_str_radix(hex, 16).unwrap());
         let mut content = vec![0; (end - start) as usize];
         // Some mappings cannot be read.
-        rest.starts_with("rw")
+        attributes.starts_with("rw")
             && memory.read_exact_at(&mut content, start).is_ok()
-            && content.windows(bytes.len()).any(|part| part == bytes)
+            && content.windows(needle.len()).any(|window| window == needle)
     })
 }
 
-/// Runs with the C library's default settings and with the settings of the packaged service.
+/// Runs both with the default environment and with the environment that the packaged systemd unit sets for the C
+/// library.
 #[test]
 #[ignore = "slow"]
-fn a_removed_key_leaves_no_copy_in_memory() {
+fn removed_key_leaves_no_copy_in_memory() {
     let unit = concat!(env!("CARGO_MANIFEST_DIR"), "/dist/serfling.service");
     let unit = std::fs::read_to_string(unit).unwrap();
-    let environment = unit
+    let assignments = unit
         .lines()
         .filter_map(|line| line.strip_prefix("Environment="));
-    let packaged: String = environment.map(|line| format!("export {line}\n")).collect();
-    for shell in ["", &packaged] {
-        for is_configured in [false, true] {
-            remove_key(shell, is_configured);
+    let service_env: String = assignments.map(|line| format!("export {line}\n")).collect();
+    for shell_setup in ["", &service_env] {
+        for key_from_config in [false, true] {
+            assert_removed_key_is_erased(shell_setup, key_from_config);
         }
     }
 }
 
-/// Starts two agents after running `shell`, removes an encryption key, and waits until no copy remains in memory. The key comes
-/// from either the configuration or a keyring file.
-fn remove_key(shell: &str, is_configured: bool) {
-    let start = |join: &str| {
-        let folder = tempfile::tempdir().unwrap();
-        let file = folder.path().join("keys.json");
-        let (flag, text) = if is_configured {
+/// Starts two agents after running `shell_setup`, removes an encryption key, and waits until no copy remains in
+/// memory. The key comes from either the configuration or a keyring file.
+fn assert_removed_key_is_erased(shell_setup: &str, key_from_config: bool) {
+    let start_agent = |extra_flag: &str| {
+        let dir = tempfile::tempdir().unwrap();
+        let path = dir.path().join("keys.json");
+        let (file_kind, content) = if key_from_config {
             // The keyring is stored next to the snapshot.
-            let snapshot = folder.path().join("snapshot");
-            let text = format!(
+            let snapshot = dir.path().join("snapshot");
+            let content = format!(
                 r#"{{"encrypt_key": "{NEXT_KEY}", "snapshot_path": "{}"}}"#,
                 snapshot.display()
             );
-            ("config", text)
+            ("config", content)
         } else {
-            ("keyring", format!(r#"["{FIRST_KEY}", "{NEXT_KEY}"]"#))
+            ("keyring", format!(r#"["{INITIAL_KEY}", "{NEXT_KEY}"]"#))
         };
-        std::fs::write(&file, text).unwrap();
-        let keyring = format!("-{flag}-file={}", file.display());
-        let arguments = [&*format!("-node=n{}", join.len()), join, &keyring];
-        let surroundings = Surroundings {
-            shell,
-            ..Surroundings::default()
+        std::fs::write(&path, content).unwrap();
+        let file_flag = format!("-{file_kind}-file={}", path.display());
+        // The two agents get flags of different lengths, which gives them different names.
+        let arguments = [
+            &*format!("-node=n{}", extra_flag.len()),
+            extra_flag,
+            &file_flag,
+        ];
+        let environment = LaunchOptions {
+            shell_prelude: shell_setup,
+            ..LaunchOptions::default()
         };
         let ports = (free_port(), free_port());
-        Agent::start_in_environment(folder, Kind::Serfling, &arguments, surroundings, ports)
+        Agent::start_with_options(dir, AgentKind::Serfling, &arguments, environment, ports)
     };
-    let agent = start("-profile=local");
+    let agent = start_agent("-profile=local");
     // Broadcasts leave the queue only if there is a peer to send them to.
-    let _other = start(&format!("-join=127.0.0.1:{}", agent.gossip_port));
-    let raw = decode_base64(NEXT_KEY).unwrap();
-    let holds_it = || [&raw, NEXT_KEY.as_bytes()].map(|key| holds(agent.child.id(), key));
-    assert!(holds_it()[0]);
-    let mut client = agent.client();
-    if is_configured {
+    let _peer = start_agent(&format!("-join=127.0.0.1:{}", agent.gossip_port));
+    let key_bytes = decode_base64(NEXT_KEY).unwrap();
+    // Search for both the raw key and its Base64 encoding.
+    let key_in_memory =
+        || [&key_bytes, NEXT_KEY.as_bytes()].map(|key| memory_contains(agent.child.id(), key));
+    assert!(key_in_memory()[0]);
+    let mut client = agent.raw_client();
+    if key_from_config {
         for command in ["install-key", "use-key"] {
-            client.call(command, Some(map([("Key", FIRST_KEY.into())])));
+            client.call(command, Some(map([("Key", INITIAL_KEY.into())])));
         }
     }
     client.call("remove-key", Some(map([("Key", NEXT_KEY.into())])));
-    wait_for("it is gone", || holds_it() == [false, false]);
+    wait_for("the key is erased from memory", || {
+        key_in_memory() == [false, false]
+    });
 }
 
 #[test]
 fn forged_gossip_without_the_key_changes_nothing() {
-    let (agent, _folder) = agent();
-    let mut client = agent.client();
-    assert_eq!(auth(&mut client, RPC_KEY), "");
-    let stranger = UdpSocket::bind("127.0.0.1:0").unwrap();
-    let forged = Message::Claim(Claim {
+    let (agent, _dir) = start_secured_agent();
+    let mut client = agent.raw_client();
+    assert_eq!(authenticate(&mut client, AUTH_TOKEN), "");
+    let attacker = UdpSocket::bind("127.0.0.1:0").unwrap();
+    let forged_claim = Message::Claim(Claim {
         incarnation: 1,
         node: "stranger".into(),
         addr: Some([127, 0, 0, 1].into()),
@@ -176,17 +192,19 @@ fn forged_gossip_without_the_key_changes_nothing() {
         ..Claim::default()
     })
     .to_bytes();
-    // Send the message as plaintext, and prefixed with the first byte of an encrypted packet.
-    let sealed: Vec<u8> = std::iter::once(1).chain(forged.iter().copied()).collect();
-    let before = client.stat("gossip", "decrypt_errors");
-    wait_for("both are counted", || {
-        for packet in [&forged, &sealed] {
-            let to = ("127.0.0.1", agent.gossip_port);
-            stranger.send_to(packet, to).unwrap();
+    // Send the claim both as plaintext and behind the version byte that starts an encrypted packet.
+    let fake_encrypted: Vec<u8> = std::iter::once(1)
+        .chain(forged_claim.iter().copied())
+        .collect();
+    let initial_error_count = client.fetch_stat("gossip", "decrypt_errors");
+    wait_for("both packets are counted as decryption errors", || {
+        for packet in [&forged_claim, &fake_encrypted] {
+            let gossip_addr = ("127.0.0.1", agent.gossip_port);
+            attacker.send_to(packet, gossip_addr).unwrap();
         }
-        client.stat("gossip", "decrypt_errors") >= before + 2
+        client.fetch_stat("gossip", "decrypt_errors") >= initial_error_count + 2
     });
-    let members = client.ok("members", None).expect("a body");
+    let members = client.call_ok("members", None).expect("a body");
     let members = crate::common::raw::field(&members, "Members").and_then(Value::as_array);
     assert_eq!(members.map(Vec::len), Some(1));
 }

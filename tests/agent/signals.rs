@@ -1,4 +1,7 @@
-//! Compares the agent's signal handling with Serf's.
+//! Differential tests of signal handling: serfling must survive the signals that Serf survives, exit on those that
+//! terminate Serf, and dump its metrics on SIGUSR1.
+//!
+//! Signals are given as Linux signal numbers.
 
 use std::fs::File;
 use std::process::Command;
@@ -6,150 +9,165 @@ use std::time::Duration;
 
 use rustix::process::Signal;
 
-use crate::common::agent::{Agent, Kind, Surroundings, free_port};
+use crate::common::agent::{Agent, AgentKind, LaunchOptions, free_port};
 use crate::common::raw::map;
 use crate::common::wait_for;
 
 /// Signals that both agents survive: HUP, USR1, USR2, PIPE, ALRM, CHLD, CONT, URG, XCPU, XFSZ, VTALRM, PROF, WINCH, IO and PWR.
-const BORNE: [u8; 15] = [1, 10, 12, 13, 14, 17, 18, 23, 24, 25, 26, 27, 28, 29, 30];
+const NONFATAL_SIGNALS: [u8; 15] = [1, 10, 12, 13, 14, 17, 18, 23, 24, 25, 26, 27, 28, 29, 30];
 /// Signals that may suspend both agents: TSTP, TTIN and TTOU. Each is followed by CONT.
-const STOPPING: [u8; 3] = [20, 21, 22];
+const STOP_SIGNALS: [u8; 3] = [20, 21, 22];
 /// Signals that terminate both agents: INT, QUIT, ILL, TRAP, ABRT, BUS, FPE, KILL, SEGV, TERM, STKFLT, SYS and the first
 /// real-time signal.
-const FATAL: [u8; 13] = [2, 3, 4, 5, 6, 7, 8, 9, 11, 15, 16, 31, 34];
+const FATAL_SIGNALS: [u8; 13] = [2, 3, 4, 5, 6, 7, 8, 9, 11, 15, 16, 31, 34];
 /// Number of retries for a Serf agent that is not ready for the signal or leaves too slowly.
-const TRIES_MAX: usize = 4;
+const SERF_RETRIES_MAX: usize = 4;
 /// The remaining real-time signals, which both agents survive.
-const REAL_TIME: std::ops::RangeInclusive<u8> = 35..=64;
+const REAL_TIME_SIGNALS: std::ops::RangeInclusive<u8> = 35..=64;
 
-fn send(agent: &Agent, signal: u8) {
-    let line = format!("kill -{signal} {}", agent.child.id());
-    let status = Command::new("sh").args(["-c", &line]).status().unwrap();
-    assert!(status.success(), "{line}");
+fn send_signal(agent: &Agent, signal: u8) {
+    let command = format!("kill -{signal} {}", agent.child.id());
+    let status = Command::new("sh").args(["-c", &command]).status().unwrap();
+    assert!(status.success(), "{command}");
 }
 
 #[test]
 #[ignore = "needs serf"]
 fn nonfatal_signals_match_serf() {
-    for kind in Kind::BOTH {
+    for kind in AgentKind::BOTH {
         let mut agent = Agent::start(kind, &[]);
-        let mut client = agent.client();
+        let mut client = agent.raw_client();
         // Send the real-time signals first, because Serf installs handlers for signals such as HUP only shortly after it starts
         // serving.
-        for signal in REAL_TIME.chain(BORNE) {
-            send(&agent, signal);
-            client.ok("stats", None);
+        for signal in REAL_TIME_SIGNALS.chain(NONFATAL_SIGNALS) {
+            send_signal(&agent, signal);
+            client.call_ok("stats", None);
         }
-        for signal in STOPPING {
-            send(&agent, signal);
-            send(&agent, 18);
-            client.ok("stats", None);
+        for signal in STOP_SIGNALS {
+            send_signal(&agent, signal);
+            // Signal 18 is SIGCONT.
+            send_signal(&agent, 18);
+            client.call_ok("stats", None);
         }
-        let ended = agent.child.try_wait().unwrap();
-        assert_eq!(ended, None, "{kind:?}: {}", agent.log());
+        let exit_status = agent.child.try_wait().unwrap();
+        assert_eq!(exit_status, None, "{kind:?}: {}", agent.log());
     }
 }
 
-/// The exit code of an agent that is signaled as soon as it is serving, or `None` if the signal killed it.
-fn code_after(kind: Kind, signal: u8) -> Option<i32> {
+/// Signals an agent as soon as it is serving. Returns its exit code, or `None` if the signal killed it.
+fn exit_code_after_signal(kind: AgentKind, signal: u8) -> Option<i32> {
     // A crash must not leave core files in the test's directory.
-    let surroundings = Surroundings {
-        shell: "ulimit -c 0",
-        ..Surroundings::default()
+    let environment = LaunchOptions {
+        shell_prelude: "ulimit -c 0",
+        ..LaunchOptions::default()
     };
-    let folder = tempfile::tempdir().unwrap();
+    let dir = tempfile::tempdir().unwrap();
     let ports = (free_port(), free_port());
-    let mut agent = Agent::start_in_environment(folder, kind, &[], surroundings, ports);
-    wait_for("it serves", || agent.log().contains("Log data will now"));
-    send(&agent, signal);
-    if kind == Kind::Serfling && matches!(signal, 7 | 11) {
-        // Rust's runtime checks for a stack overflow first, and restores the default action for the next signal.
-        agent.client().ok("stats", None);
-        send(&agent, signal);
+    let mut agent = Agent::start_with_options(dir, kind, &[], environment, ports);
+    wait_for("the agent is serving", || {
+        agent.log().contains("Log data will now")
+    });
+    send_signal(&agent, signal);
+    if kind == AgentKind::Serfling && matches!(signal, 7 | 11) {
+        // Signals 7 and 11 are SIGBUS and SIGSEGV. Rust's stack overflow handler swallows the first one and restores
+        // the default action, so a second one is needed.
+        agent.raw_client().call_ok("stats", None);
+        send_signal(&agent, signal);
     }
-    wait_for(&format!("{kind:?} ends with signal {signal}"), || {
+    wait_for(&format!("{kind:?} exits on signal {signal}"), || {
         agent.child.try_wait().unwrap().is_some()
     });
-    agent.wait_exit().code()
+    agent.wait_for_exit().code()
 }
 
 #[test]
 #[ignore = "needs serf"]
 fn fatal_signals_match_serf() {
-    for signal in FATAL {
-        let mut codes = Kind::BOTH.map(|kind| code_after(kind, signal));
-        for _ in 0..TRIES_MAX {
-            if !matches!(signal, 2 | 15) || codes[0] == codes[1] {
+    for signal in FATAL_SIGNALS {
+        let mut exit_codes = AgentKind::BOTH.map(|kind| exit_code_after_signal(kind, signal));
+        // Serf's exit code for SIGINT (2) and SIGTERM (15) depends on timing, so retry Serf on a mismatch.
+        for _ in 0..SERF_RETRIES_MAX {
+            if !matches!(signal, 2 | 15) || exit_codes[0] == exit_codes[1] {
                 break;
             }
-            println!("The reference was not ready for signal {signal}, or too slow: {codes:?}");
-            codes[0] = code_after(Kind::Reference, signal);
+            println!(
+                "The reference was not ready for signal {signal}, or too slow: {exit_codes:?}"
+            );
+            exit_codes[0] = exit_code_after_signal(AgentKind::GoSerf, signal);
         }
-        // Crashes are reported differently: Go's runtime prints details and exits with 2.
+        // Exit codes must match only for SIGINT and SIGTERM. For the other signals, Go's runtime prints a stack dump
+        // and exits with 2, so any failure is acceptable.
         if matches!(signal, 2 | 15) {
-            assert_eq!(codes[0], codes[1], "signal {signal}");
+            assert_eq!(exit_codes[0], exit_codes[1], "signal {signal}");
         } else {
-            assert_ne!(codes[1], Some(0), "signal {signal}");
+            assert_ne!(exit_codes[1], Some(0), "signal {signal}");
         }
     }
 }
 
-/// Sends an event, then SIGUSR1 until the metrics on standard error contain `last`. Returns that output.
-fn figures(kind: Kind, last: &str) -> String {
-    let folder = tempfile::tempdir().unwrap();
-    let errors = folder.path().join("errors");
-    let surroundings = Surroundings {
-        stderr: Some(File::create(&errors).unwrap().into()),
-        ..Surroundings::default()
+/// Sends an event, then SIGUSR1 until the metrics on standard error contain `marker`. Returns that output.
+fn dump_metrics(kind: AgentKind, marker: &str) -> String {
+    let dir = tempfile::tempdir().unwrap();
+    let stderr_path = dir.path().join("errors");
+    let environment = LaunchOptions {
+        stderr: Some(File::create(&stderr_path).unwrap().into()),
+        ..LaunchOptions::default()
     };
     let ports = (free_port(), free_port());
-    let logs = tempfile::tempdir().unwrap();
-    let agent = Agent::start_in_environment(logs, kind, &[], surroundings, ports);
-    let body = map([
+    let agent_dir = tempfile::tempdir().unwrap();
+    let agent = Agent::start_with_options(agent_dir, kind, &[], environment, ports);
+    let event_body = map([
         ("Name", "deploy".into()),
         ("Payload", "".into()),
         ("Coalesce", false.into()),
     ]);
-    agent.client().ok("event", Some(body));
-    wait_for("the event", || agent.log().contains("user-event: deploy"));
-    let mut text = String::new();
+    agent.raw_client().call_ok("event", Some(event_body));
+    wait_for("the event is logged", || {
+        agent.log().contains("user-event: deploy")
+    });
+    let mut dump = String::new();
     // Serf reports only completed ten-second intervals.
-    wait_for("the figures", || {
+    wait_for("the metrics dump", || {
         agent.signal(Signal::USR1);
         std::thread::sleep(Duration::from_millis(100));
-        text = std::fs::read_to_string(&errors).unwrap();
-        text.ends_with('\n') && text.contains(last)
+        dump = std::fs::read_to_string(&stderr_path).unwrap();
+        dump.ends_with('\n') && dump.contains(marker)
     });
     assert!(!agent.log().contains("Caught signal"), "{}", agent.log());
-    text
+    dump
 }
 
-/// The types and names of metrics, such as `C serf-agent.serf.events`.
-fn names(text: &str) -> Vec<String> {
-    let form = regex::Regex::new(
+/// Extracts the type (gauge, counter or sample) and name of each metric in a dump, such as `C
+/// serf-agent.serf.events`.
+fn metric_names(dump: &str) -> Vec<String> {
+    let pattern = regex::Regex::new(
         r"(?m)^\[\d{4}-\d\d-\d\d \d\d:\d\d:\d\d [+-]\d{4} \w+\]\[([GCS])\] '([^']+)': (?:Count: \d+ .*Sum: )?\d+\.\d{3}",
     )
     .unwrap();
-    form.captures_iter(text)
-        .map(|found| format!("{} {}", &found[1], &found[2]))
+    pattern
+        .captures_iter(dump)
+        .map(|captures| format!("{} {}", &captures[1], &captures[2]))
         .collect()
 }
 
 #[test]
 #[ignore = "needs serf"]
 fn sigusr1_dumps_metrics_to_stderr() {
-    let ours = figures(Kind::Serfling, "refused:\n");
-    let shown = names(&ours);
-    for name in names(&figures(Kind::Reference, "serf.events'")) {
+    let serfling_dump = dump_metrics(AgentKind::Serfling, "refused:\n");
+    let serfling_names = metric_names(&serfling_dump);
+    for name in metric_names(&dump_metrics(AgentKind::GoSerf, "serf.events'")) {
         // serfling has no Go runtime metrics, no per-event-name metrics, and no timings other than for probes.
-        let left_out = [".runtime.", ".serf.events.deploy", ".memberlist.gossip"];
-        if !left_out.iter().any(|part| name.contains(part)) {
-            assert!(shown.contains(&name), "{name} is not in {ours}");
+        let unsupported = [".runtime.", ".serf.events.deploy", ".memberlist.gossip"];
+        if !unsupported.iter().any(|part| name.contains(part)) {
+            assert!(
+                serfling_names.contains(&name),
+                "{name} is not in {serfling_dump}"
+            );
         }
     }
     assert!(
-        ours.contains("'serf-agent.serf.events': Count: 1 Sum: 1.000\n"),
-        "{ours}"
+        serfling_dump.contains("'serf-agent.serf.events': Count: 1 Sum: 1.000\n"),
+        "{serfling_dump}"
     );
     for section in [
         "serf:\n\t",
@@ -159,6 +177,6 @@ fn sigusr1_dumps_metrics_to_stderr() {
         "process:\n\tcpu_millis = ",
         "refused:\n",
     ] {
-        assert!(ours.contains(section), "{ours}");
+        assert!(serfling_dump.contains(section), "{serfling_dump}");
     }
 }

@@ -1,14 +1,20 @@
-//! Typical scripts that start, stop and monitor an agent. Each must give the same result with Serf and with serfling.
-//! `addresses.rs` covers containers without a default route and IPv6-only networks.
+//! Tests of the shell scripts that start, stop and monitor an agent.
+//!
+//! Typical user scripts must give the same result with Serf and with serfling. The remaining tests run serfling's
+//! own systemd unit, OpenWrt init script and installer. `addresses.rs` covers containers without a default route and
+//! IPv6-only networks.
 
 use std::path::Path;
 use std::process::{Command, Output, Stdio};
 
-use crate::common::agent::{Kind, free_port};
-use crate::common::mounts::with_own_mounts;
+use crate::common::agent::{AgentKind, free_port};
+use crate::common::mounts::run_in_mount_namespace;
 
-/// The prelude of every script, with a function that waits for a condition with a timeout. `$AGENT` is an agent's command line,
-/// and `$CLI` runs a client command.
+/// Shell definitions that precede every script:
+///
+/// - `$AGENT` is the command line of an agent, and `$CLI` is the binary for client commands.
+/// - `patiently` retries a command until it succeeds, and fails the script after 400 retries.
+/// - `gone` succeeds if a process has exited.
 const PRELUDE: &str = r#"
 AGENT="$PROGRAM agent -node=n1 -bind=127.0.0.1:$GOSSIP -rpc-addr=127.0.0.1:$RPC"
 CLI=$PROGRAM
@@ -24,12 +30,12 @@ patiently() {
 gone() { ! kill -0 "$1"; }
 "#;
 
-/// Runs a script in `folder` with the given implementation.
-fn run(kind: Kind, folder: &Path, script: &str) -> Output {
+/// Runs a script in `dir` with the given implementation.
+fn run_script(kind: AgentKind, dir: &Path, script: &str) -> Output {
     Command::new("sh")
         .args(["-c", &format!("{PRELUDE}{script}")])
-        .current_dir(folder)
-        .env("PROGRAM", kind.program())
+        .current_dir(dir)
+        .env("PROGRAM", kind.binary())
         .env("GOSSIP", free_port().to_string())
         .env("RPC", free_port().to_string())
         .stdin(Stdio::null())
@@ -39,27 +45,30 @@ fn run(kind: Kind, folder: &Path, script: &str) -> Output {
 
 /// Number of attempts with the Serf agent. It installs signal handlers only shortly after it starts serving, abandons a leave
 /// after three seconds, and may exit before sending its response to `leave`.
-const TRIES_MAX: usize = 4;
+const SERF_ATTEMPTS_MAX: usize = 4;
 
 /// Runs a script with both implementations. The script must succeed and print `expected`.
-fn both(script: &str, expected: &str) {
-    for (kind, tries) in [(Kind::Reference, TRIES_MAX), (Kind::Serfling, 1)] {
-        let mut said = String::new();
-        let is_right = (0..tries).any(|_| {
-            let folder = tempfile::tempdir().unwrap();
-            let output = run(kind, folder.path(), script);
-            let log = std::fs::read_to_string(folder.path().join("log"));
-            said = format!("{output:?}\n{}", log.unwrap_or_default());
+fn assert_output_with_both_agents(script: &str, expected: &str) {
+    for (kind, attempts) in [
+        (AgentKind::GoSerf, SERF_ATTEMPTS_MAX),
+        (AgentKind::Serfling, 1),
+    ] {
+        let mut last_output = String::new();
+        let passed = (0..attempts).any(|_| {
+            let dir = tempfile::tempdir().unwrap();
+            let output = run_script(kind, dir.path(), script);
+            let log = std::fs::read_to_string(dir.path().join("log"));
+            last_output = format!("{output:?}\n{}", log.unwrap_or_default());
             output.status.success() && output.stdout == expected.as_bytes()
         });
-        assert!(is_right, "{kind:?}: {said}\ninstead of\n{expected}");
+        assert!(passed, "{kind:?}: {last_output}\ninstead of\n{expected}");
     }
 }
 
 #[test]
 #[ignore = "needs serf"]
 fn nohup_script_with_log_watcher_works() {
-    both(
+    assert_output_with_both_agents(
         r#"
 nohup $AGENT > log 2> errors &
 pid=$!
@@ -88,7 +97,7 @@ cat errors
 #[test]
 #[ignore = "needs serf"]
 fn supervisor_that_treats_stderr_as_failure_works() {
-    both(
+    assert_output_with_both_agents(
         r#"
 supervise() {
     "$@" 2>&1 > log | head -n 1 > failure
@@ -107,7 +116,7 @@ wait
 #[test]
 #[ignore = "needs serf"]
 fn init_script_with_pid_file_works() {
-    both(
+    assert_output_with_both_agents(
         r#"
 start() {
     $AGENT > log 2>&1 &
@@ -139,8 +148,8 @@ grep -o '\[WARN\] serf: Shutdown without a Leave$' log
 
 #[test]
 #[ignore = "needs serf"]
-fn unit_with_quoted_empty_variable_works() {
-    both(
+fn empty_argument_from_quoted_variable_is_accepted() {
+    assert_output_with_both_agents(
         r#"
 EXTRA=
 $AGENT "$EXTRA" -node=unseen > log 2> errors &
@@ -158,7 +167,7 @@ cat errors
 #[test]
 #[ignore = "needs serf"]
 fn startup_errors_go_to_stdout() {
-    both(
+    assert_output_with_both_agents(
         r#"
 for flags in -snapshot=/nowhere/at/all -join=127.0.0.1:1 -encrypt=x -config-file=/nowhere; do
     $AGENT $flags > log 2> errors
@@ -177,31 +186,33 @@ fn packaged_service_keeps_secrets_private() {
     let dist = Path::new(env!("CARGO_MANIFEST_DIR")).join("dist");
     let unit = std::fs::read_to_string(dist.join("serfling.service")).unwrap();
     assert!(unit.contains("\nLoadCredential=secrets.json:/etc/serfling/secrets.json\n"));
-    let mut lines = unit.lines();
-    let start = lines.find_map(|line| line.strip_prefix("ExecStart="));
+    let mut unit_lines = unit.lines();
+    let exec_start = unit_lines.find_map(|line| line.strip_prefix("ExecStart="));
     // The directory must be accessible to all users, which `TMPDIR` may not be.
-    let folder = tempfile::tempdir_in("/tmp").unwrap();
-    let settings = folder.path().join("agent.json");
-    std::fs::copy(dist.join("agent.json"), settings).unwrap();
-    let secrets = std::fs::read_to_string(dist.join("secrets.json")).unwrap();
-    let keys = secrets.replace(r#""rpc_auth": """#, r#""rpc_auth": "opensesame""#);
-    assert_ne!(keys, secrets);
-    std::fs::create_dir(folder.path().join("copies")).unwrap();
-    std::fs::write(folder.path().join("copies/secrets.json"), keys).unwrap();
-    std::fs::write(folder.path().join("secrets.json"), secrets).unwrap();
-    let start = start
+    let dir = tempfile::tempdir_in("/tmp").unwrap();
+    let config_path = dir.path().join("agent.json");
+    std::fs::copy(dist.join("agent.json"), config_path).unwrap();
+    let secrets_template = std::fs::read_to_string(dist.join("secrets.json")).unwrap();
+    let filled_secrets =
+        secrets_template.replace(r#""rpc_auth": """#, r#""rpc_auth": "opensesame""#);
+    assert_ne!(filled_secrets, secrets_template);
+    std::fs::create_dir(dir.path().join("copies")).unwrap();
+    std::fs::write(dir.path().join("copies/secrets.json"), filled_secrets).unwrap();
+    std::fs::write(dir.path().join("secrets.json"), secrets_template).unwrap();
+    let exec_start = exec_start
         .unwrap()
         .replace("/usr/bin/serfling", "$ORDINARY $PROGRAM")
         .replace("/etc/serfling", ".");
-    // The service's user may not read the file, only systemd's copy.
+    // Simulate `LoadCredential`: the service cannot read the original secrets file, only systemd's copy. `$ORDINARY`
+    // drops the capabilities that would let root read it anyway.
     let script = format!(
         r#"
 chmod 000 secrets.json
 ORDINARY=$(id -u | grep -qx 0 && echo setpriv --bounding-set=-dac_override,-dac_read_search --inh-caps=-dac_override,-dac_read_search)
-{start} -bind=127.0.0.1:$GOSSIP -rpc-addr=127.0.0.1:$RPC -snapshot=snapshot > refused
+{exec_start} -bind=127.0.0.1:$GOSSIP -rpc-addr=127.0.0.1:$RPC -snapshot=snapshot > refused
 grep -o 'cannot read ./secrets.json: Permission denied' refused
 export CREDENTIALS_DIRECTORY=$PWD/copies
-{start} -bind=127.0.0.1:$GOSSIP -rpc-addr=127.0.0.1:$RPC -snapshot=snapshot > log &
+{exec_start} -bind=127.0.0.1:$GOSSIP -rpc-addr=127.0.0.1:$RPC -snapshot=snapshot > log &
 patiently $CLI info -rpc-auth=opensesame
 $CLI info 2>&1 | grep -o 'Authentication required'
 # A reload cannot refresh the copy, and warns about world-readable secrets.
@@ -216,20 +227,20 @@ kill $!
 # A file written under a strict umask.
 echo '{{}}' > cluster.json
 chmod 000 cluster.json
-{start} -bind=127.0.0.1:$GOSSIP -rpc-addr=127.0.0.1:$RPC -snapshot=snapshot > strict
+{exec_start} -bind=127.0.0.1:$GOSSIP -rpc-addr=127.0.0.1:$RPC -snapshot=snapshot > strict
 grep -o 'run: chmod .*' strict
 "#
     );
-    let output = run(Kind::Serfling, folder.path(), &script);
-    let said = String::from_utf8(output.stdout).unwrap();
+    let output = run_script(AgentKind::Serfling, dir.path(), &script);
+    let stdout = String::from_utf8(output.stdout).unwrap();
     assert_eq!(
-        said,
+        stdout,
         "cannot read ./secrets.json: Permission denied\nAuthentication required\nrun: chmod a+r ./cluster.json\n"
     );
 }
 
 /// Runs the OpenWrt init script with `-check`, using stubs for procd's helpers.
-const PROCD: &str = r#"
+const PROCD_STUB_SCRIPT: &str = r#"
 procd_open_instance() { :; }
 procd_close_instance() { :; }
 procd_set_param() { if [ "$1" = command ]; then shift; "$@" -check; fi; }
@@ -240,33 +251,34 @@ start_service
 
 #[test]
 fn openwrt_configuration_is_valid() {
-    let files = Path::new(env!("CARGO_MANIFEST_DIR")).join("dist/openwrt/files");
-    let packaged = std::fs::read_to_string(files.join("agent.json")).unwrap();
-    let (rpc, gossip) = (free_port(), free_port());
-    let addresses = format!("127.0.0.1:{rpc}\", \"bind\": \"127.0.0.1:{gossip}");
-    let config = packaged.replace("127.0.0.1:7373", &addresses);
+    let files_dir = Path::new(env!("CARGO_MANIFEST_DIR")).join("dist/openwrt/files");
+    let packaged_config = std::fs::read_to_string(files_dir.join("agent.json")).unwrap();
+    let (rpc_port, gossip_port) = (free_port(), free_port());
+    let addresses = format!("127.0.0.1:{rpc_port}\", \"bind\": \"127.0.0.1:{gossip_port}");
+    let config = packaged_config.replace("127.0.0.1:7373", &addresses);
     let config = config.replace(":7353", &format!(":{}", free_port()));
     let config = config.replace("/etc/serfling/", "");
     assert!(!config.contains(":73"), "{config}");
-    let folder = tempfile::tempdir().unwrap();
-    std::fs::write(folder.path().join("agent.json"), config).unwrap();
+    let dir = tempfile::tempdir().unwrap();
+    std::fs::write(dir.path().join("agent.json"), config).unwrap();
     let output = Command::new("sh")
-        .args(["-c", PROCD])
-        .current_dir(folder.path())
-        .env("SCRIPT", files.join("serfling.init"))
-        .env("SERFLING", Kind::Serfling.program())
+        .args(["-c", PROCD_STUB_SCRIPT])
+        .current_dir(dir.path())
+        .env("SCRIPT", files_dir.join("serfling.init"))
+        .env("SERFLING", AgentKind::Serfling.binary())
         .output()
         .unwrap();
-    let said = String::from_utf8(output.stdout).unwrap();
-    assert_eq!(said, "The configuration is valid\n");
+    let stdout = String::from_utf8(output.stdout).unwrap();
+    assert_eq!(stdout, "The configuration is valid\n");
 }
 
 #[test]
 #[ignore = "needs namespaces"]
 fn installed_files_are_root_writable_only_regardless_of_umask() {
-    let name = "start_scripts::installed_files_are_root_writable_only_regardless_of_umask";
-    with_own_mounts(name, || {
-        // Private mounts keep the host unchanged. A world-writable unit from an earlier installation is already present.
+    let test_name = "start_scripts::installed_files_are_root_writable_only_regardless_of_umask";
+    run_in_mount_namespace(test_name, || {
+        // Mount empty file systems so that the host stays unchanged. Start with a world-writable unit, as if left by
+        // an earlier installation.
         let script = r#"
             for folder in /usr/local /etc /var/lib /run; do mount -t tmpfs -o mode=755 tmpfs $folder; done
             umask 0
@@ -278,16 +290,16 @@ fn installed_files_are_root_writable_only_regardless_of_umask() {
             find /usr/local /etc /var/lib ! -type l -perm /022 ! -path /usr/local/lib ! -path '/usr/local/lib/systemd*'
             stat -c %a /usr/local/lib/systemd/system/serfling.service
         "#;
-        let folder = tempfile::tempdir().unwrap();
+        let dir = tempfile::tempdir().unwrap();
         let output = Command::new("sh")
             .args(["-ec", script])
             .current_dir(env!("CARGO_MANIFEST_DIR"))
-            .env("PROGRAM", Kind::Serfling.program())
-            .env("CARGO_TARGET_DIR", folder.path())
+            .env("PROGRAM", AgentKind::Serfling.binary())
+            .env("CARGO_TARGET_DIR", dir.path())
             .output()
             .unwrap();
-        let said = String::from_utf8_lossy(&output.stdout);
+        let stdout = String::from_utf8_lossy(&output.stdout);
         assert!(output.status.success(), "{output:?}");
-        assert_eq!(said, "644\n");
+        assert_eq!(stdout, "644\n");
     });
 }

@@ -1,114 +1,131 @@
 //! Checks that an agent stays within its memory budget under overload, and reports the load that it sheds.
 //!
-//! Where the host allows it, the agent runs in a cgroup, must detect the limit itself, and is killed if it exceeds the limit.
-//! Elsewhere, the budget is passed as an option. Either way, peak anonymous memory must stay below the budget.
+//! Where the host allows it, the agent runs in a cgroup: it must detect the limit itself, and the kernel kills it if
+//! it exceeds the limit. Elsewhere, the budget is passed with `-memory-budget`. Either way, peak anonymous memory
+//! must stay below the budget.
 
 use std::panic::{AssertUnwindSafe, catch_unwind};
 
-use crate::case::Case;
-use crate::cases::{dns, http, members, open, rpc, sealed, together};
-use crate::common::agent::Kind;
+use crate::case::AttackCase;
+use crate::cases::{dns, encrypted, http, members, plaintext, rpc, simultaneous};
+use crate::cluster::{AttackCluster, AttackConfig};
+use crate::common::agent::AgentKind;
 use crate::common::cgroup::MemoryCgroup;
-use crate::common::raw::{map, request};
+use crate::common::raw::{encode_request, map};
 use crate::common::wait_for;
-use crate::stage::{Setting, Stage};
-use crate::wanted;
+use crate::is_selected;
 
 const MIB: u64 = 1024 * 1024;
 
 /// A cluster in which the attacked agent has a memory limit.
-struct SmallHost {
-    stage: Stage,
-    limit: u64,
-    /// Declared after the stage, so that the agent is stopped first.
+struct MemoryLimitedCluster {
+    cluster: AttackCluster,
+    limit_bytes: u64,
+    /// Declared after the cluster, so that the agent is stopped before its cgroup is removed.
     _cgroup: Option<MemoryCgroup>,
 }
 
-impl SmallHost {
-    fn start(limit: u64, encrypted: bool, arguments: &[&str]) -> Self {
-        let cgroup = MemoryCgroup::create(limit);
-        let option = format!("-memory-budget={limit}");
-        let option = cgroup.is_none().then_some(&*option);
-        let arguments: Vec<&str> = arguments.iter().copied().chain(option).collect();
-        // The allocator runs with its defaults, as it does outside of the systemd unit.
-        let mut shell =
+impl MemoryLimitedCluster {
+    fn start(limit_bytes: u64, encrypted: bool, arguments: &[&str]) -> Self {
+        let cgroup = MemoryCgroup::create(limit_bytes);
+        let budget_flag = format!("-memory-budget={limit_bytes}");
+        let budget_flag = cgroup.is_none().then_some(&*budget_flag);
+        let arguments: Vec<&str> = arguments.iter().copied().chain(budget_flag).collect();
+        // Undo the allocator tuning that `AttackCluster` applies. The budget must also hold outside of the systemd
+        // unit.
+        let mut shell_setup =
             "unset MALLOC_MMAP_THRESHOLD_ MALLOC_TRIM_THRESHOLD_ GLIBC_TUNABLES\n".to_owned();
-        shell.extend(cgroup.as_ref().map(MemoryCgroup::enter_command));
-        let setting = Setting {
+        shell_setup.extend(cgroup.as_ref().map(MemoryCgroup::enter_command));
+        let config = AttackConfig {
             encrypted,
             arguments: &arguments,
-            shell: &shell,
+            shell_setup: &shell_setup,
         };
         let host = Self {
-            stage: Stage::start(Kind::Serfling, setting),
-            limit,
+            cluster: AttackCluster::start(AgentKind::Serfling, config),
+            limit_bytes,
             _cgroup: cgroup,
         };
-        assert_eq!(host.stat("process", "memory_budget_bytes"), limit);
+        assert_eq!(host.stat("process", "memory_budget_bytes"), limit_bytes);
         host
     }
 
     fn stat(&self, section: &str, key: &str) -> u64 {
-        self.stage.victim.client().stat(section, key)
+        self.cluster.victim.raw_client().fetch_stat(section, key)
     }
 
-    /// The peak of the agent's anonymous memory in bytes, or `None` if it has been killed. Code is left out, because the kernel
-    /// can evict it.
-    fn peak(&mut self) -> Option<u64> {
-        let victim = &mut self.stage.victim;
+    /// The agent's peak anonymous memory in bytes, or `None` if it has been killed. File-backed pages are excluded,
+    /// because the kernel can evict them.
+    fn peak_anonymous_bytes(&mut self) -> Option<u64> {
+        let victim = &mut self.cluster.victim;
         victim.child.try_wait().unwrap().is_none().then(|| {
-            let kib = victim.status_kib("VmHWM");
-            1024 * kib.saturating_sub(victim.status_kib("RssFile"))
+            let peak_rss_kib = victim.proc_status_kib("VmHWM");
+            1024 * peak_rss_kib.saturating_sub(victim.proc_status_kib("RssFile"))
         })
     }
 
     /// Runs an attack, and returns whether the agent has stayed within its budget so far.
-    fn survives(&mut self, case: &Case) -> bool {
-        // Some attacks assert limits of a large host, such as capacity for 1,500 clients.
-        let _ = catch_unwind(AssertUnwindSafe(|| (case.attack)(&self.stage)));
-        let peak = self.peak();
+    fn stays_within_budget(&mut self, case: &AttackCase) -> bool {
+        // Ignore the attack's own assertions. Some assume a large host, such as one with capacity for 1,500 clients.
+        let _ = catch_unwind(AssertUnwindSafe(|| (case.attack)(&self.cluster)));
+        let peak = self.peak_anonymous_bytes();
         println!("{:<60} {:?} KiB", case.name, peak.map(|bytes| bytes / 1024));
-        peak.is_some_and(|peak| peak < self.limit)
+        peak.is_some_and(|peak| peak < self.limit_bytes)
     }
 }
 
 #[test]
 #[ignore = "needs serf"]
-fn streams_without_the_key_are_shed() {
-    for limit in [8 * MIB, 16 * MIB, 32 * MIB] {
-        let mut host = SmallHost::start(limit, true, &[]);
-        // The first length is rejected outright. The second is accepted, and the streams then stall one byte short of it.
-        for (streams, length) in [(3, 19 * MIB), (40, (limit - 4 * MIB) / 10)] {
+fn unauthenticated_gossip_streams_are_shed() {
+    for limit_bytes in [8 * MIB, 16 * MIB, 32 * MIB] {
+        let mut host = MemoryLimitedCluster::start(limit_bytes, true, &[]);
+        // The agent rejects the first declared length outright. It accepts the second, and those streams then stall
+        // one byte short of it while holding their buffers.
+        for (stream_count, declared_len) in [(3, 19 * MIB), (40, (limit_bytes - 4 * MIB) / 10)] {
+            // An encrypted stream starts with message type 10 and the length of the ciphertext.
             let mut bytes = vec![10];
-            bytes.extend((length as u32).to_be_bytes());
-            bytes.resize(length as usize + 4, 1);
-            let port = host.stage.victim.gossip_port;
-            let open: Vec<_> = (0..streams)
-                .map(|_| crate::stage::connect(port, &bytes))
+            bytes.extend((declared_len as u32).to_be_bytes());
+            bytes.resize(declared_len as usize + 4, 1);
+            let port = host.cluster.victim.gossip_port;
+            let connections: Vec<_> = (0..stream_count)
+                .map(|_| crate::cluster::connect_and_send(port, &bytes))
                 .collect();
             wait_for("the agent closes streams", || {
-                host.stat("gossip", "streams_failed") >= streams - 3
+                host.stat("gossip", "streams_failed") >= stream_count - 3
             });
-            drop(open);
+            drop(connections);
         }
         assert!(host.stat("gossip", "streams_shed") > 0);
-        assert!(host.stage.victim.log().contains("memory budget"));
-        assert!(host.peak().is_some_and(|peak| peak < limit));
+        assert!(host.cluster.victim.log().contains("memory budget"));
+        assert!(
+            host.peak_anonymous_bytes()
+                .is_some_and(|peak| peak < limit_bytes)
+        );
     }
 }
 
 #[test]
 #[ignore = "needs serf"]
-fn burst_with_a_slow_handler_and_a_stalled_client_is_shed() {
-    let mut host = SmallHost::start(8 * MIB, false, &["-event-handler=user=exec sleep 60"]);
-    let mut subscribe = request("handshake", 0, Some(&map([("Version", 1.into())])));
-    subscribe.extend(request("stream", 1, Some(&map([("Type", "user".into())]))));
-    let _stalled = host.stage.connect(&subscribe);
-    // Events of another node are not subject to backpressure. These add up to three times the size of either queue.
+fn event_burst_is_shed_for_slow_handler_and_stalled_client() {
+    let mut host =
+        MemoryLimitedCluster::start(8 * MIB, false, &["-event-handler=user=exec sleep 60"]);
+    let mut subscribe_requests =
+        encode_request("handshake", 0, Some(&map([("Version", 1.into())])));
+    subscribe_requests.extend(encode_request(
+        "stream",
+        1,
+        Some(&map([("Type", "user".into())])),
+    ));
+    let _stalled_client = host.cluster.connect_rpc(&subscribe_requests);
+    // The agent cannot apply backpressure to events from another node, so it must drop them. These add up to three
+    // times the size of the handler's queue or the client's queue.
     let payload = [7; 1000];
     let events = (1..=1500).map(|ltime| crate::wire::event("burst", ltime, &payload));
-    host.stage.packets(events);
-    assert!(host.peak().is_some_and(|peak| peak < host.limit));
+    host.cluster.send_packets(events);
+    assert!(
+        host.peak_anonymous_bytes()
+            .is_some_and(|peak| peak < host.limit_bytes)
+    );
     assert!(host.stat("handlers", "dropped") > 0);
     assert!(host.stat("rpc", "dropped") > 0);
 }
@@ -120,12 +137,16 @@ fn large_events_and_long_joins_stay_within_the_budget() {
         "1000 events of 60 KB",
         "100 clients at once, each joins 3000 names",
     ] {
-        let mut cases = [open::CASES, open::FLOODS, together::CASES]
-            .into_iter()
-            .flatten();
+        let mut cases = [
+            plaintext::CASES,
+            plaintext::FLOOD_CASES,
+            simultaneous::CASES,
+        ]
+        .into_iter()
+        .flatten();
         let case = cases.find(|case| case.name == name).unwrap();
         assert!(
-            SmallHost::start(8 * MIB, false, &[]).survives(case),
+            MemoryLimitedCluster::start(8 * MIB, false, &[]).stays_within_budget(case),
             "{name}"
         );
     }
@@ -134,22 +155,22 @@ fn large_events_and_long_joins_stay_within_the_budget() {
 #[test]
 #[ignore = "manual: run with `tests/task attacks`"]
 fn no_attack_exceeds_a_budget_of_8_mib() {
-    let mut exceeded = Vec::new();
+    let mut cases_over_budget = Vec::new();
     for (encrypted, cases) in [
         (true, rpc::CASES),
         (false, http::CASES),
         (false, dns::CASES),
-        (false, together::CASES),
-        (false, open::CASES),
-        (false, open::FLOODS),
-        (true, sealed::CASES),
+        (false, simultaneous::CASES),
+        (false, plaintext::CASES),
+        (false, plaintext::FLOOD_CASES),
+        (true, encrypted::CASES),
         (true, members::CASES),
     ] {
-        for case in cases.iter().filter(|case| wanted(case)) {
-            if !SmallHost::start(8 * MIB, encrypted, &[]).survives(case) {
-                exceeded.push(case.name);
+        for case in cases.iter().filter(|case| is_selected(case)) {
+            if !MemoryLimitedCluster::start(8 * MIB, encrypted, &[]).stays_within_budget(case) {
+                cases_over_budget.push(case.name);
             }
         }
     }
-    assert_eq!(exceeded, [""; 0]);
+    assert_eq!(cases_over_budget, [""; 0]);
 }

@@ -1,4 +1,9 @@
-//! Runs one attack on an agent and checks the invariants during and after it.
+//! Runs one attack on an agent, the victim, and checks these invariants:
+//!
+//! - During the attack, a bystander client gets every response within the latency limit, and no peer suspects the
+//!   victim.
+//! - Afterwards, the victim releases the memory that the attack made it allocate, and membership, joins, events,
+//!   queries and key operations work again.
 
 use std::fmt;
 use std::panic::{AssertUnwindSafe, catch_unwind};
@@ -6,292 +11,320 @@ use std::time::{Duration, Instant};
 
 use rmpv::Value;
 
-use crate::common::PATIENCE;
-use crate::common::agent::{Agent, Kind};
-use crate::common::raw::{RawClient, field, map, number, text};
-use crate::stage::{Stage, fresh};
-use crate::watch::{Bystander, Waits, times};
+use crate::bystander::{Bystander, ObservedLatency, read_schedstat};
+use crate::cluster::{AttackCluster, unique_id};
+use crate::common::TEST_TIMEOUT;
+use crate::common::agent::{Agent, AgentKind};
+use crate::common::raw::{RawClient, field, map, str_field, u64_field};
 use crate::wire::list;
 
 /// Maximum response latency that a bystander may see in a release build.
-const WAIT_MAX: Duration = Duration::from_millis(50);
+const LATENCY_MAX: Duration = Duration::from_millis(50);
 /// A debug build may be this many times slower.
-const SLOWER: u32 = 16;
+const DEBUG_SLOWDOWN: u32 = 16;
 /// Number of attempts per case. A delay caused by the agent recurs, whereas one caused by the machine does not.
-pub(crate) const TRIES: usize = 3;
-/// If the machine stalled the agent for longer than this, suspicions are excused, because a peer's probe times out after half a
-/// second.
-const MACHINE_MAX: Duration = Duration::from_millis(200);
-/// How long to wait for an event before sending another.
-const EVENT_TIME: Duration = Duration::from_secs(1);
-/// Allowed lasting memory growth, in KiB.
-const GROWTH_KIB_MAX: u64 = 4 * 1024;
+pub(crate) const ATTEMPTS_MAX: usize = 3;
+/// If the OS scheduler delayed the victim for longer than this, suspicions are not held against it, because a peer's
+/// probe times out after half a second.
+const SCHEDULER_DELAY_MAX: Duration = Duration::from_millis(200);
+/// How long the recovery check waits for a user event before it sends another.
+const EVENT_TIMEOUT: Duration = Duration::from_secs(1);
+/// How much resident memory any attack may leave allocated, in KiB.
+const RETAINED_KIB_MAX: u64 = 4 * 1024;
 
 /// An attack on an agent.
-pub(crate) struct Case {
+pub(crate) struct AttackCase {
     pub(crate) name: &'static str,
-    /// Additional memory that may remain after the attack, in MiB, for state that is bounded and freed later.
-    pub(crate) keeps_mib: u64,
-    pub(crate) attack: fn(&Stage),
+    /// How much memory may remain allocated after the attack in addition to `RETAINED_KIB_MAX`, in MiB. This covers
+    /// state that is bounded but freed only later.
+    pub(crate) retained_mib_max: u64,
+    pub(crate) attack: fn(&AttackCluster),
 }
 
-/// The effect of a case on the agent.
-pub(crate) struct Outcome {
+/// The measured effect of an attack on the victim. It is displayed as a row of the results table.
+pub(crate) struct CaseOutcome {
     name: &'static str,
-    took: Duration,
-    pub(crate) waits: Waits,
-    /// Growth of resident memory in KiB: at its peak, and remaining after the case.
-    peak_kib: u64,
-    kept_kib: i64,
+    elapsed: Duration,
+    pub(crate) latency: ObservedLatency,
+    /// Peak growth of resident memory during the attack, in KiB.
+    peak_growth_kib: u64,
+    /// Growth of resident memory that remained after the attack, in KiB.
+    retained_kib: i64,
     /// The peers that suspect the agent.
-    suspecting: Vec<Kind>,
-    pub(crate) wrong: Vec<String>,
+    suspecting_peers: Vec<AgentKind>,
+    /// A description of each violated invariant. Empty if the case passed.
+    pub(crate) violations: Vec<String>,
 }
 
-impl fmt::Display for Outcome {
+impl fmt::Display for CaseOutcome {
     fn fmt(&self, out: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let millis = |time: Duration| time.as_secs_f64() * 1e3;
+        let millis = |duration: Duration| duration.as_secs_f64() * 1e3;
         let mib = |kib: f64| kib / 1024.0;
         write!(
             out,
             "{:<58} {:>7.1} ms {:>8.1} ms {:>7.1} MiB {:>6.1} MiB {:>6.1} s  {}",
             self.name,
-            millis(self.waits.longest),
-            millis(self.waits.by_the_clock),
-            mib(self.peak_kib as f64),
-            mib(self.kept_kib as f64),
-            self.took.as_secs_f64(),
-            self.wrong.join("; ")
+            millis(self.latency.worst_adjusted),
+            millis(self.latency.worst_wall_clock),
+            mib(self.peak_growth_kib as f64),
+            mib(self.retained_kib as f64),
+            self.elapsed.as_secs_f64(),
+            self.violations.join("; ")
         )
     }
 }
 
 /// The header of the results table.
-pub(crate) const HEAD: &str = "\
+pub(crate) const TABLE_HEADER: &str = "\
 case                                                       longest wait   by the clock     peak   kept       time  wrong";
 
-/// The latency limit for this build. `SERFLING_TEST_PROGRAM` selects a release build.
-pub(crate) fn wait_max() -> Duration {
-    let built_for_use = !cfg!(debug_assertions) || std::env::var("SERFLING_TEST_PROGRAM").is_ok();
-    WAIT_MAX * if built_for_use { 1 } else { SLOWER }
+/// The latency limit for the agent under test. A binary given in `SERFLING_TEST_PROGRAM` is assumed to be a release
+/// build.
+pub(crate) fn latency_limit() -> Duration {
+    let is_release_build =
+        !cfg!(debug_assertions) || std::env::var("SERFLING_TEST_PROGRAM").is_ok();
+    LATENCY_MAX * if is_release_build { 1 } else { DEBUG_SLOWDOWN }
 }
 
-impl Case {
-    /// Runs the attack, and repeats it if a delay or suspicion may have been caused by the machine.
-    pub(crate) fn run(&self, stage: &Stage) -> Outcome {
-        let mut outcome = self.run_once(stage);
-        for _ in 1..TRIES {
-            let is_prompt = outcome.waits.longest <= wait_max() && outcome.suspecting.is_empty();
-            if stage.victim.kind == Kind::Reference || is_prompt {
+impl AttackCase {
+    /// Runs the attack, and retries it if a delay or suspicion may have been caused by the machine. A delay or
+    /// suspicion counts only if it occurs in every attempt; other violations always count.
+    pub(crate) fn run(&self, cluster: &AttackCluster) -> CaseOutcome {
+        let mut outcome = self.run_once(cluster);
+        for _ in 1..ATTEMPTS_MAX {
+            let is_responsive = outcome.latency.worst_adjusted <= latency_limit()
+                && outcome.suspecting_peers.is_empty();
+            if cluster.victim.kind == AgentKind::GoSerf || is_responsive {
                 break;
             }
-            let again = self.run_once(stage);
-            if again.waits.longest < outcome.waits.longest {
-                outcome.waits = again.waits;
+            let retry = self.run_once(cluster);
+            if retry.latency.worst_adjusted < outcome.latency.worst_adjusted {
+                outcome.latency = retry.latency;
             }
             outcome
-                .suspecting
-                .retain(|kind| again.suspecting.contains(kind));
-            outcome.wrong.extend(again.wrong);
+                .suspecting_peers
+                .retain(|kind| retry.suspecting_peers.contains(kind));
+            outcome.violations.extend(retry.violations);
         }
-        let suspecting = outcome.suspecting.iter();
-        let suspecting = suspecting.map(|kind| format!("{kind:?} suspects it"));
-        outcome.wrong.extend(suspecting);
-        if outcome.waits.longest > wait_max() {
+        let suspecting_peers = outcome.suspecting_peers.iter();
+        let suspecting_peers = suspecting_peers.map(|kind| format!("{kind:?} suspects the agent"));
+        outcome.violations.extend(suspecting_peers);
+        if outcome.latency.worst_adjusted > latency_limit() {
             outcome
-                .wrong
-                .insert(0, format!("waits over {:?}", wait_max()));
+                .violations
+                .insert(0, format!("latency exceeds {:?}", latency_limit()));
         }
         outcome
     }
 
-    fn run_once(&self, stage: &Stage) -> Outcome {
-        let victim = &stage.victim;
-        let before = victim.status_kib("VmRSS");
-        let suspected: Vec<usize> = stage.peers.iter().map(suspicions).collect();
-        // This resets the process's peak memory.
+    fn run_once(&self, cluster: &AttackCluster) -> CaseOutcome {
+        let victim = &cluster.victim;
+        let baseline = victim.proc_status_kib("VmRSS");
+        let suspicions_before: Vec<usize> = cluster.peers.iter().map(suspicion_count).collect();
+        // Writing 5 to `clear_refs` resets the process's peak RSS (`VmHWM`).
         let _ = std::fs::write(format!("/proc/{}/clear_refs", victim.child.id()), "5");
         let started = Instant::now();
-        let bystander = Bystander::of(victim);
-        let attacked = catch_unwind(AssertUnwindSafe(|| (self.attack)(stage)));
-        let waits = bystander.end();
-        let took = started.elapsed();
-        let mut wrong = Vec::new();
-        if let Err(panic) = attacked {
-            let text = panic
+        let bystander = Bystander::start_rpc(victim);
+        let attack_result = catch_unwind(AssertUnwindSafe(|| (self.attack)(cluster)));
+        let latency = bystander.finish();
+        let elapsed = started.elapsed();
+        let mut violations = Vec::new();
+        if let Err(panic) = attack_result {
+            let message = panic
                 .downcast::<String>()
-                .map_or_else(|_| "panic".to_owned(), |text| *text);
-            wrong.push(text);
+                .map_or_else(|_| "panic".to_owned(), |message| *message);
+            violations.push(message);
         }
-        if !waits.served {
-            wrong.push("the bystander is served no more".to_owned());
+        if !latency.all_served {
+            violations.push("the bystander got no response".to_owned());
         }
-        if let Err(error) = catch_unwind(AssertUnwindSafe(|| aftermath(stage)))
-            .unwrap_or_else(|_| Err("it is gone".to_owned()))
+        if let Err(error) = catch_unwind(AssertUnwindSafe(|| check_recovery(cluster)))
+            .unwrap_or_else(|_| Err("the agent is unreachable".to_owned()))
         {
-            wrong.push(error);
+            violations.push(error);
         }
-        let alive = lives(victim);
-        let peak = if alive { victim.status_kib("VmHWM") } else { 0 };
-        let allowed = before + GROWTH_KIB_MAX + 1024 * self.keeps_mib;
-        let after = if alive {
-            settle_memory(victim, allowed)
+        let is_alive = is_running(victim);
+        let peak_rss = if is_alive {
+            victim.proc_status_kib("VmHWM")
         } else {
-            wrong.push("it has ended".to_owned());
             0
         };
-        if after > allowed {
-            wrong.push("memory is kept".to_owned());
+        let rss_limit = baseline + RETAINED_KIB_MAX + 1024 * self.retained_mib_max;
+        let final_rss = if is_alive {
+            wait_for_memory_release(victim, rss_limit)
+        } else {
+            violations.push("the agent has exited".to_owned());
+            0
+        };
+        if final_rss > rss_limit {
+            violations.push("memory was not released".to_owned());
         }
-        // Peers may legitimately suspect an agent that was descheduled for long.
-        let held_up = waits.by_the_clock.saturating_sub(waits.longest);
-        let suspecting = stage.peers.iter().zip(suspected);
-        let suspecting = suspecting
-            .filter(|(peer, before)| suspicions(peer) > *before && held_up < MACHINE_MAX)
+        // Peers may legitimately suspect an agent that the OS did not schedule for a long time.
+        let scheduler_delay = latency
+            .worst_wall_clock
+            .saturating_sub(latency.worst_adjusted);
+        let suspecting_peers = cluster.peers.iter().zip(suspicions_before);
+        let suspecting_peers = suspecting_peers
+            .filter(|(peer, baseline)| {
+                suspicion_count(peer) > *baseline && scheduler_delay < SCHEDULER_DELAY_MAX
+            })
             .map(|(peer, _)| peer.kind);
-        Outcome {
+        CaseOutcome {
             name: self.name,
-            took,
-            waits,
-            peak_kib: peak.saturating_sub(before),
-            kept_kib: after as i64 - before as i64,
-            suspecting: suspecting.collect(),
-            wrong,
+            elapsed,
+            latency,
+            peak_growth_kib: peak_rss.saturating_sub(baseline),
+            retained_kib: final_rss as i64 - baseline as i64,
+            suspecting_peers: suspecting_peers.collect(),
+            violations,
         }
     }
 }
 
-/// Number of times that a peer has suspected the agent.
-fn suspicions(peer: &Agent) -> usize {
+/// Number of times that `peer` has suspected the attacked agent.
+fn suspicion_count(peer: &Agent) -> usize {
     peer.log().matches("Suspect n1 has failed").count()
 }
 
 /// Whether the agent's process is running. A zombie process reports no memory.
-pub(crate) fn lives(agent: &Agent) -> bool {
+pub(crate) fn is_running(agent: &Agent) -> bool {
     let status = std::fs::read_to_string(format!("/proc/{}/status", agent.child.id()));
     status.is_ok_and(|status| status.contains("VmRSS"))
 }
 
-/// Waits until the agent's resident memory is at most `allowed` KiB or the agent has finished processing the attack. Returns the
-/// resident memory.
-fn settle_memory(victim: &Agent, allowed: u64) -> u64 {
-    let begun = Instant::now();
-    let mut started = begun;
-    let clock = format!("/proc/{}/schedstat", victim.child.id());
-    let mut worked = times(&clock)[0];
+/// Waits until the victim's resident memory is at most `rss_limit` KiB, and returns the last reading, or 0 if the
+/// victim has exited. The timeout restarts while the victim is still using CPU time to process the attack.
+fn wait_for_memory_release(victim: &Agent, rss_limit: u64) -> u64 {
+    let started_at = Instant::now();
+    let mut last_busy_at = started_at;
+    let schedstat_path = format!("/proc/{}/schedstat", victim.child.id());
+    let mut last_cpu_time = read_schedstat(&schedstat_path)[0];
     loop {
-        if !lives(victim) {
+        if !is_running(victim) {
             return 0;
         }
-        let now = victim.status_kib("VmRSS");
-        if now <= allowed || started.elapsed() > PATIENCE {
-            return now;
+        let rss = victim.proc_status_kib("VmRSS");
+        if rss <= rss_limit || last_busy_at.elapsed() > TEST_TIMEOUT {
+            return rss;
         }
         std::thread::sleep(Duration::from_millis(20));
-        let works = times(&clock)[0];
-        if works > worked + PATIENCE / 20 && begun.elapsed() < 6 * PATIENCE {
-            (started, worked) = (Instant::now(), works);
+        let cpu_time = read_schedstat(&schedstat_path)[0];
+        if cpu_time > last_cpu_time + TEST_TIMEOUT / 20 && started_at.elapsed() < 6 * TEST_TIMEOUT {
+            (last_busy_at, last_cpu_time) = (Instant::now(), cpu_time);
         }
     }
 }
 
-/// Checks that queries, keys, joins and events work as before.
-fn aftermath(stage: &Stage) -> Result<(), String> {
-    let [reference, ours] = &stage.peers;
-    let mut asking = client(ours)?;
-    let mut victim = client(&stage.victim)?;
-    // A node that received false failure claims must first see them refuted.
-    let mut all = [client(&stage.victim)?, client(reference)?, client(ours)?];
-    let mut views = String::new();
-    let agreed = until("not all are believed alive", || {
-        views.clear();
-        all.iter_mut()
-            .all(|client| knows_all(client, &mut views).unwrap_or_default())
+/// Checks that membership, joins, events, queries and key operations work after an attack. The error describes the
+/// first that does not.
+fn check_recovery(cluster: &AttackCluster) -> Result<(), String> {
+    let [serf_peer, serfling_peer] = &cluster.peers;
+    let mut requester = connect_client(serfling_peer)?;
+    let mut victim = connect_client(&cluster.victim)?;
+    // The attack may have spread false failure claims. Wait until all three nodes have seen them refuted.
+    let mut clients = [
+        connect_client(&cluster.victim)?,
+        connect_client(serf_peer)?,
+        connect_client(serfling_peer)?,
+    ];
+    let mut member_views = String::new();
+    let converged = poll_until("not all members are alive", || {
+        member_views.clear();
+        clients
+            .iter_mut()
+            .all(|client| sees_all_alive(client, &mut member_views).unwrap_or_default())
     });
-    agreed.map_err(|error| format!("{error}: {views}"))?;
+    converged.map_err(|error| format!("{error}: {member_views}"))?;
 
-    let addresses = list([format!("127.0.0.1:{}", reference.gossip_port)]);
-    let join = map([("Existing", addresses), ("Replay", false.into())]);
-    until("it cannot join", || {
-        let joined = call(&mut victim, "join", join.clone());
-        joined.is_ok_and(|body| body.is_some_and(|body| number(&body, "Num") == 1))
+    let addresses = list([format!("127.0.0.1:{}", serf_peer.gossip_port)]);
+    let join_body = map([("Existing", addresses), ("Replay", false.into())]);
+    poll_until("the agent cannot join", || {
+        let response = call(&mut victim, "join", join_body.clone());
+        response.is_ok_and(|body| body.is_some_and(|body| u64_field(&body, "Num") == 1))
     })?;
-    // A node whose Lamport clock is far ahead propagates that time with its own events.
-    let mut hears = [listener(&stage.victim)?, listener(reference)?];
-    let nonce = fresh();
-    until("events do not pass", || {
+    // Events must pass in both directions. Keep sending from both sides: if the attack pushed one node's Lamport
+    // clock far ahead, the other nodes catch up only through that node's events.
+    let mut subscribers = [
+        subscribe_to_events(&cluster.victim)?,
+        subscribe_to_events(serf_peer)?,
+    ];
+    let round_id = unique_id();
+    poll_until("events are not delivered", || {
         let send = |client: &mut RawClient, from: &str| {
-            send_event(client, &format!("from-{from}-{nonce}-{}", fresh()))
+            send_event(client, &format!("from-{from}-{round_id}-{}", unique_id()))
         };
-        let sent = send(&mut victim, "n1").and_then(|()| send(&mut asking, "p2"));
-        let from = ["p2", "n1"].map(|from| format!("from-{from}-{nonce}"));
-        let mut pairs = hears.iter_mut().zip(&from);
-        sent.is_ok() && pairs.all(|(listener, name)| receives_event(listener, name))
+        let send_result = send(&mut victim, "n1").and_then(|()| send(&mut requester, "p2"));
+        let from = ["p2", "n1"].map(|from| format!("from-{from}-{round_id}"));
+        let mut pairs = subscribers.iter_mut().zip(&from);
+        send_result.is_ok()
+            && pairs.all(|(subscriber, node_name)| receives_event(subscriber, node_name))
     })?;
     // A single query may be lost, but not several in a row.
-    until("queries are not answered", || {
-        answers(&mut asking).unwrap_or_default()
+    poll_until("queries are not acked", || {
+        victim_acks_query(&mut requester).unwrap_or_default()
     })?;
-    if stage.encrypted {
-        until("key queries are not answered", || {
-            let report = call(&mut victim, "list-keys", Value::Nil);
-            report.is_ok_and(|body| body.is_some_and(|body| number(&body, "NumResp") == 3))
+    if cluster.encrypted {
+        poll_until("key queries get too few responses", || {
+            let response = call(&mut victim, "list-keys", Value::Nil);
+            response.is_ok_and(|body| body.is_some_and(|body| u64_field(&body, "NumResp") == 3))
         })?;
     }
     Ok(())
 }
 
-/// The name of an agent's node, from the arguments of its process.
-fn name(agent: &Agent) -> String {
+/// Reads an agent's node name from the last `-node` flag of its process.
+fn node_name(agent: &Agent) -> String {
     let path = format!("/proc/{}/cmdline", agent.child.id());
     let arguments = std::fs::read_to_string(path).unwrap_or_default();
     let mut names = arguments
         .split('\0')
-        .filter_map(|word| word.strip_prefix("-node="));
+        .filter_map(|argument| argument.strip_prefix("-node="));
     names
         .next_back()
-        .unwrap_or("an agent that is gone")
+        .unwrap_or("an agent that has exited")
         .to_owned()
 }
 
-/// A client that subscribes to user events.
-fn listener(agent: &Agent) -> Result<RawClient, String> {
-    let mut listener = client(agent)?;
-    call(&mut listener, "stream", map([("Type", "user".into())]))?;
-    Ok(listener)
+/// Connects a client and subscribes it to user events.
+fn subscribe_to_events(agent: &Agent) -> Result<RawClient, String> {
+    let mut subscriber = connect_client(agent)?;
+    call(&mut subscriber, "stream", map([("Type", "user".into())]))?;
+    Ok(subscriber)
 }
 
-/// Whether an event with this name prefix arrives soon.
-fn receives_event(listener: &mut RawClient, name: &str) -> bool {
-    let records = std::iter::from_fn(|| listener.try_read(EVENT_TIME));
+/// Whether an event whose name starts with `prefix` arrives before the stream goes idle for `EVENT_TIMEOUT`.
+fn receives_event(subscriber: &mut RawClient, prefix: &str) -> bool {
+    let records = std::iter::from_fn(|| subscriber.try_read(EVENT_TIMEOUT));
     let mut names =
         records.filter_map(|(record, _)| Some(field(&record, "Name")?.as_str()?.to_owned()));
-    names.any(|heard| heard.starts_with(name))
+    names.any(|event_name| event_name.starts_with(prefix))
 }
 
-fn until(what: &str, mut holds: impl FnMut() -> bool) -> Result<(), String> {
+/// Polls `condition` until it holds. Returns `failure_message` as the error after `TEST_TIMEOUT`.
+fn poll_until(failure_message: &str, mut condition: impl FnMut() -> bool) -> Result<(), String> {
     let started = Instant::now();
-    while !holds() {
-        if started.elapsed() > PATIENCE {
-            return Err(what.to_owned());
+    while !condition() {
+        if started.elapsed() > TEST_TIMEOUT {
+            return Err(failure_message.to_owned());
         }
         std::thread::sleep(Duration::from_millis(20));
     }
     Ok(())
 }
 
-fn client(agent: &Agent) -> Result<RawClient, String> {
+fn connect_client(agent: &Agent) -> Result<RawClient, String> {
     let client = RawClient::try_connect(agent.rpc_port);
-    let greeted = client.and_then(|mut client| client.try_handshake().then_some(client));
-    greeted.ok_or_else(|| format!("no client gets into {}", name(agent)))
+    let handshaken_client = client.and_then(|mut client| client.try_handshake().then_some(client));
+    handshaken_client.ok_or_else(|| format!("cannot connect to {}", node_name(agent)))
 }
 
-/// Sends a request and reads the response. Returns the body if the command has one.
+/// Sends a request and reads the response, returning an error instead of panicking. Returns the response body, or
+/// `None` for the commands that have none.
 fn call(client: &mut RawClient, command: &str, body: Value) -> Result<Option<Value>, String> {
-    let lost = || format!("{command}: no answer");
+    let no_response = || format!("{command}: no response");
     client.send(command, (!body.is_nil()).then_some(body));
-    let (header, _) = client.try_read(PATIENCE).ok_or_else(lost)?;
-    let error = text(&header, "Error");
+    let (header, _) = client.try_read(TEST_TIMEOUT).ok_or_else(no_response)?;
+    let error = str_field(&header, "Error");
     if matches!(command, "event" | "query" | "stream") {
         return if error.is_empty() {
             Ok(None)
@@ -299,7 +332,9 @@ fn call(client: &mut RawClient, command: &str, body: Value) -> Result<Option<Val
             Err(format!("{command}: {error}"))
         };
     }
-    Ok(Some(client.try_read(PATIENCE).ok_or_else(lost)?.0))
+    Ok(Some(
+        client.try_read(TEST_TIMEOUT).ok_or_else(no_response)?.0,
+    ))
 }
 
 fn send_event(client: &mut RawClient, name: &str) -> Result<(), String> {
@@ -311,8 +346,9 @@ fn send_event(client: &mut RawClient, name: &str) -> Result<(), String> {
     call(client, "event", body).map(drop)
 }
 
-/// Whether this agent sees all three nodes as alive.
-fn knows_all(client: &mut RawClient, views: &mut String) -> Result<bool, String> {
+/// Whether the client's agent sees all three nodes as alive. Appends its member list to `member_views`, for the failure
+/// message.
+fn sees_all_alive(client: &mut RawClient, member_views: &mut String) -> Result<bool, String> {
     let filter = map([
         ("Name", "(n1|p1|p2)".into()),
         ("Status", "".into()),
@@ -323,30 +359,33 @@ fn knows_all(client: &mut RawClient, views: &mut String) -> Result<bool, String>
         .as_ref()
         .and_then(|body| field(body, "Members")?.as_array());
     let members = members.map_or(&[][..], Vec::as_slice);
-    let status = |member: &Value| (text(member, "Name"), text(member, "Status"));
-    let seen: Vec<_> = members.iter().map(status).collect();
-    *views += &format!("{seen:?} ");
-    Ok(seen.len() == 3 && seen.iter().all(|(_, status)| status == "alive"))
+    let name_and_status = |member: &Value| (str_field(member, "Name"), str_field(member, "Status"));
+    let statuses: Vec<_> = members.iter().map(name_and_status).collect();
+    *member_views += &format!("{statuses:?} ");
+    Ok(statuses.len() == 3
+        && statuses
+            .iter()
+            .all(|(_, name_and_status)| name_and_status == "alive"))
 }
 
-/// Whether the attacked agent acknowledges a query that another node sent.
-fn answers(client: &mut RawClient) -> Result<bool, String> {
-    let name = format!("ask-{}", fresh());
-    let query = map([
+/// Sends a query through `client`, and returns whether the attacked agent acks it.
+fn victim_acks_query(client: &mut RawClient) -> Result<bool, String> {
+    let name = format!("ask-{}", unique_id());
+    let query_body = map([
         ("FilterNodes", list(["n1"])),
         ("Name", name.into()),
         ("RequestAck", true.into()),
         ("Timeout", 2_000_000_000_i64.into()),
     ]);
-    call(client, "query", query)?;
-    let mut confirmed = false;
+    call(client, "query", query_body)?;
+    let mut acked = false;
     loop {
-        let lost = "the query is never done";
-        let _header = client.try_read(PATIENCE).ok_or(lost)?;
-        let record = client.try_read(PATIENCE).ok_or(lost)?.0;
-        match &*text(&record, "Type") {
-            "ack" => confirmed |= text(&record, "From") == "n1",
-            "done" => return Ok(confirmed),
+        let timeout_message = "the query never completes";
+        let _header = client.try_read(TEST_TIMEOUT).ok_or(timeout_message)?;
+        let record = client.try_read(TEST_TIMEOUT).ok_or(timeout_message)?.0;
+        match &*str_field(&record, "Type") {
+            "ack" => acked |= str_field(&record, "From") == "n1",
+            "done" => return Ok(acked),
             _ => {}
         }
     }

@@ -1,4 +1,8 @@
-//! A short run of the fuzz targets on the stored seeds and random mutations of them.
+//! Runs the fuzz harnesses from `fuzz/` as ordinary tests, on the stored seeds and on deterministic mutations of
+//! them.
+//!
+//! This is a short regression run that needs no fuzzing toolchain. The last test searches for slow inputs instead of
+//! crashes.
 
 #[path = "../../fuzz/cost_harness.rs"]
 mod cost_harness;
@@ -30,9 +34,9 @@ use proptest::test_runner::{Config, RngAlgorithm, TestRng, TestRunner};
 use rand::SeedableRng as _;
 use rand::rngs::StdRng;
 
-fn seeds(target: &str) -> Vec<Vec<u8>> {
-    let folder = format!("{}/fuzz/seeds/{target}", env!("CARGO_MANIFEST_DIR"));
-    let mut paths: Vec<_> = std::fs::read_dir(folder)
+fn load_seeds(target: &str) -> Vec<Vec<u8>> {
+    let dir = format!("{}/fuzz/seeds/{target}", env!("CARGO_MANIFEST_DIR"));
+    let mut paths: Vec<_> = std::fs::read_dir(dir)
         .unwrap()
         .map(|entry| entry.unwrap().path())
         .collect();
@@ -44,203 +48,211 @@ fn seeds(target: &str) -> Vec<Vec<u8>> {
         .collect()
 }
 
-/// Runs the target with every seed, and with seeds whose bytes are changed, removed, duplicated and combined.
-fn run(target: &str, harness: fn(&[u8]), cases: u32) {
-    let seeds = seeds(target);
+/// Runs the harness on every seed, and then on concatenations of seeds with bytes overwritten, removed, inserted or
+/// truncated.
+fn fuzz_target(target: &str, harness: fn(&[u8]), case_count: u32) {
+    let seeds = load_seeds(target);
     seeds.iter().for_each(|seed| harness(seed));
-    let change = (any::<prop::sample::Index>(), any::<u8>(), 0..4u8);
+    let mutation = (any::<prop::sample::Index>(), any::<u8>(), 0..4u8);
     let strategy = (
         prop::collection::vec(any::<prop::sample::Index>(), 1..4),
-        prop::collection::vec(change, 0..8),
+        prop::collection::vec(mutation, 0..8),
     );
     let config = Config {
         failure_persistence: None,
-        ..Config::with_cases(cases)
+        ..Config::with_cases(case_count)
     };
     let rng = TestRng::deterministic_rng(RngAlgorithm::ChaCha);
     TestRunner::new_with_rng(config, rng)
-        .run(&strategy, |(parts, changes)| {
-            let mut data: Vec<u8> = parts
+        .run(&strategy, |(seed_indices, mutations)| {
+            let mut input: Vec<u8> = seed_indices
                 .iter()
-                .flat_map(|part| part.get(&seeds).clone())
+                .flat_map(|seed_index| seed_index.get(&seeds).clone())
                 .collect();
-            for (at, byte, kind) in changes {
-                if data.is_empty() {
+            for (index, byte, mutation_kind) in mutations {
+                if input.is_empty() {
                     break;
                 }
-                let at = at.index(data.len());
-                match kind {
-                    0 => data[at] = byte,
-                    1 => drop(data.remove(at)),
-                    2 => data.insert(at, byte),
-                    _ => data.truncate(at),
+                let index = index.index(input.len());
+                match mutation_kind {
+                    0 => input[index] = byte,
+                    1 => drop(input.remove(index)),
+                    2 => input.insert(index, byte),
+                    _ => input.truncate(index),
                 }
             }
-            harness(&data);
+            harness(&input);
             Ok(())
         })
         .unwrap();
 }
 
 #[test]
-fn frames() {
-    run("frame", harness::frame, 20_000);
+fn fuzz_rpc_frames() {
+    fuzz_target("frame", harness::frame, 20_000);
 }
 
 #[test]
 #[ignore = "slow"]
-fn sessions() {
-    run("session", harness::session, 3_000);
+fn fuzz_rpc_sessions() {
+    fuzz_target("session", harness::session, 3_000);
 }
 
 #[cfg(feature = "http")]
 #[test]
 #[ignore = "slow"]
-fn http() {
-    run("http", http_harness::http, 1_000);
+fn fuzz_http() {
+    fuzz_target("http", http_harness::http, 1_000);
 }
 
 #[cfg(feature = "dns")]
 #[test]
 #[ignore = "slow"]
-fn dns() {
-    run("dns", dns_harness::dns, 3_000);
+fn fuzz_dns() {
+    fuzz_target("dns", dns_harness::dns, 3_000);
 }
 
 #[test]
 #[ignore = "slow"]
-fn gossip() {
-    run("gossip", gossip_harness::gossip, 1_000);
+fn fuzz_gossip() {
+    fuzz_target("gossip", gossip_harness::gossip, 1_000);
 }
 
 #[test]
 #[ignore = "slow"]
 fn event_syncs() {
-    run("sync", gossip_harness::sync, 500);
+    fuzz_target("sync", gossip_harness::sync, 500);
 }
 
 #[test]
-fn snapshots() {
-    run("snapshot", gossip_harness::snapshot, 10_000);
+fn fuzz_snapshots() {
+    fuzz_target("snapshot", gossip_harness::snapshot, 10_000);
 }
 
 #[test]
-fn keyrings() {
-    run("keyring", gossip_harness::keyring, 10_000);
+fn fuzz_keyrings() {
+    fuzz_target("keyring", gossip_harness::keyring, 10_000);
 }
 
 #[cfg(feature = "mdns")]
 #[test]
 #[ignore = "slow"]
-fn multicast_dns() {
-    run("mdns", mdns_harness::mdns, 10_000);
+fn fuzz_mdns() {
+    fuzz_target("mdns", mdns_harness::mdns, 10_000);
 }
 
 #[test]
-fn requests() {
-    run("request", decode_harness::request, 5000);
+fn fuzz_rpc_requests() {
+    fuzz_target("request", decode_harness::request, 5000);
 }
 
 #[test]
-fn packets() {
-    run("packet", decode_harness::packet, 3000);
+fn fuzz_packets() {
+    fuzz_target("packet", decode_harness::packet, 3000);
 }
 
 #[test]
-fn streams() {
-    run("stream", decode_harness::stream, 2000);
+fn fuzz_streams() {
+    fuzz_target("stream", decode_harness::stream, 2000);
 }
 
 #[test]
-fn serf_messages() {
-    run("serf_message", decode_harness::serf_message, 5000);
-}
-
-#[test]
-#[ignore = "slow"]
-fn configs() {
-    run("config", decode_harness::config, 2000);
-}
-
-#[test]
-fn texts() {
-    run("text", decode_harness::text, 5000);
+fn fuzz_serf_messages() {
+    fuzz_target("serf_message", decode_harness::serf_message, 5000);
 }
 
 #[test]
 #[ignore = "slow"]
-fn nodes() {
-    run("node", node_harness::node, 300);
+fn fuzz_configs() {
+    fuzz_target("config", decode_harness::config, 2000);
+}
+
+#[test]
+fn fuzz_text_parsers() {
+    fuzz_target("text", decode_harness::text, 5000);
 }
 
 #[test]
 #[ignore = "slow"]
-fn expressions() {
-    run("expression", expression_harness::expression, 1000);
+fn fuzz_node() {
+    fuzz_target("node", node_harness::node, 300);
 }
 
-/// Time to search for the most expensive input, in seconds. If unset, a fixed number of attempts is made.
-const SECONDS_VARIABLE: &str = "SERFLING_FUZZ_SECONDS";
-/// Maximum CPU time of a single call during an hour-long search in a release build.
-const TIME_MAX: Duration = Duration::from_millis(50);
-
-/// Mutates conversations at random and keeps the most expensive ones, like a fuzzer that is guided by cost instead of coverage.
 #[test]
 #[ignore = "slow"]
-fn costs() {
-    let seconds = std::env::var(SECONDS_VARIABLE).ok();
+fn fuzz_regular_expressions() {
+    fuzz_target("expression", expression_harness::expression, 1000);
+}
+
+/// The environment variable that sets how many seconds to search for the most expensive input. If it is unset, the
+/// search makes a fixed number of attempts with a fixed seed.
+const FUZZ_SECONDS_VAR: &str = "SERFLING_FUZZ_SECONDS";
+/// Maximum CPU time of a single call into the agent. It is enforced only during a timed search in a release build.
+const CALL_TIME_MAX: Duration = Duration::from_millis(50);
+
+/// Mutates inputs at random and keeps the most expensive ones, like a fuzzer that is guided by cost instead of
+/// coverage. The cost of an input is the duration of the slowest single call that it causes.
+#[test]
+#[ignore = "slow"]
+fn mutated_inputs_have_bounded_cost() {
+    let seconds = std::env::var(FUZZ_SECONDS_VAR).ok();
     let seconds: Option<u64> = seconds.map(|text| text.parse().expect("a number of seconds"));
     let seed = seconds.map_or(1, |_| RandomState::new().hash_one(0));
     println!("seed {seed}");
     let mut rng = StdRng::seed_from_u64(seed);
-    let mut known: Vec<(Duration, Vec<u8>)> = seeds("cost")
+    let mut corpus: Vec<(Duration, Vec<u8>)> = load_seeds("cost")
         .into_iter()
         .map(|seed| (cost_harness::cost(&seed), seed))
         .collect();
-    let (began, mut tries, mut slowest) = (Instant::now(), 0u64, Duration::ZERO);
-    while seconds.map_or(tries < 300, |seconds| {
-        began.elapsed() < Duration::from_secs(seconds)
+    let (started, mut attempt_count, mut highest_cost) = (Instant::now(), 0u64, Duration::ZERO);
+    while seconds.map_or(attempt_count < 300, |seconds| {
+        started.elapsed() < Duration::from_secs(seconds)
     }) {
-        tries += 1;
-        let mut data = known[rng.random_range(0..known.len())].1.clone();
+        attempt_count += 1;
+        let mut input = corpus[rng.random_range(0..corpus.len())].1.clone();
         for _ in 0..rng.random_range(1..6) {
-            change(&mut rng, &mut data, &known);
+            mutate(&mut rng, &mut input, &corpus);
         }
-        let time = cost_harness::cost(&data);
-        if time > slowest {
-            slowest = time;
-            println!("{tries} tries: {time:?} with {data:?}");
+        let cost = cost_harness::cost(&input);
+        if cost > highest_cost {
+            highest_cost = cost;
+            println!("{attempt_count} tries: {cost:?} with {input:?}");
             if seconds.is_some() && !cfg!(debug_assertions) {
-                assert!(time <= TIME_MAX, "{time:?} with {data:?}");
+                assert!(cost <= CALL_TIME_MAX, "{cost:?} with {input:?}");
             }
         }
-        keep(&mut known, time, data);
+        add_to_corpus(&mut corpus, cost, input);
     }
-    println!("{tries} conversations, at most {slowest:?} in one call");
+    println!("{attempt_count} conversations, at most {highest_cost:?} in one call");
 }
 
-/// Adds a conversation to the corpus. If the corpus is full, it replaces the cheapest entry, provided that it is more expensive.
-fn keep(known: &mut Vec<(Duration, Vec<u8>)>, time: Duration, data: Vec<u8>) {
-    const KEPT_MAX: usize = 64;
-    if known.len() >= KEPT_MAX {
-        let quickest = known.iter().enumerate().min_by_key(|(_, (time, _))| *time);
-        match quickest {
-            Some((at, (least, _))) if *least < time => drop(known.swap_remove(at)),
+/// Adds an input to the corpus. If the corpus is full, the input replaces the cheapest entry, provided that it costs
+/// more.
+fn add_to_corpus(corpus: &mut Vec<(Duration, Vec<u8>)>, cost: Duration, input: Vec<u8>) {
+    const CORPUS_LEN_MAX: usize = 64;
+    if corpus.len() >= CORPUS_LEN_MAX {
+        let cheapest = corpus.iter().enumerate().min_by_key(|(_, (cost, _))| *cost);
+        match cheapest {
+            Some((index, (lowest_cost, _))) if *lowest_cost < cost => {
+                drop(corpus.swap_remove(index))
+            }
             _ => return,
         }
     }
-    known.push((time, data));
+    corpus.push((cost, input));
 }
 
-fn change(rng: &mut StdRng, data: &mut Vec<u8>, known: &[(Duration, Vec<u8>)]) {
-    const BYTES_MAX: usize = 4096;
-    let at = rng.random_range(0..=data.len());
+/// Applies one random mutation: inserts, removes, replaces or increments a byte, or appends another input from the
+/// corpus.
+fn mutate(rng: &mut StdRng, input: &mut Vec<u8>, corpus: &[(Duration, Vec<u8>)]) {
+    const INPUT_BYTES_MAX: usize = 4096;
+    let index = rng.random_range(0..=input.len());
     match rng.random_range(0..5) {
-        0 => data.insert(at, rng.random()),
-        1 if at < data.len() => drop(data.remove(at)),
-        2 if at < data.len() => data[at] = rng.random(),
-        3 if at < data.len() => data[at] = data[at].wrapping_add(1),
-        _ => data.extend_from_slice(&known[rng.random_range(0..known.len())].1),
+        0 => input.insert(index, rng.random()),
+        1 if index < input.len() => drop(input.remove(index)),
+        2 if index < input.len() => input[index] = rng.random(),
+        3 if index < input.len() => input[index] = input[index].wrapping_add(1),
+        _ => input.extend_from_slice(&corpus[rng.random_range(0..corpus.len())].1),
     }
-    data.truncate(BYTES_MAX);
+    input.truncate(INPUT_BYTES_MAX);
 }

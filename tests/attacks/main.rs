@@ -20,78 +20,81 @@
 )]
 
 mod budget;
+mod bystander;
 mod case;
 mod cases;
+mod cluster;
 #[path = "../common/mod.rs"]
 mod common;
-mod crowd;
 mod fuzz;
-mod liar;
-mod shots;
-mod stage;
-mod watch;
+mod large_cluster;
+mod malicious_member;
+mod single_messages;
 mod wire;
 
 use std::time::Duration;
 
-use case::{Case, HEAD};
-use cases::{dns, http, members, open, rpc, sealed, together};
-use common::agent::Kind;
-use crowd::{Crowd, LOADS, Load};
-use shots::SHOTS;
-use stage::{Setting, Stage};
-use watch::Waits;
+use bystander::ObservedLatency;
+use case::{AttackCase, TABLE_HEADER};
+use cases::{dns, encrypted, http, members, plaintext, rpc, simultaneous};
+use cluster::{AttackCluster, AttackConfig};
+use common::agent::AgentKind;
+use large_cluster::{LOADS, LargeCluster, Load};
+use single_messages::SINGLE_MESSAGE_ATTACKS;
 
-/// If this variable is set, only cases whose names contain its value run.
-const ONLY: &str = "BYSTANDER_CASE";
-/// If this variable is set, the agents' logs are copied to that directory.
-const LOGS: &str = "BYSTANDER_LOGS";
+/// If this environment variable is set, only the cases whose names contain its value run.
+const CASE_FILTER_VAR: &str = "BYSTANDER_CASE";
+/// If this environment variable is set, the agents' logs are copied to the directory that it names.
+const LOG_DIR_VAR: &str = "BYSTANDER_LOGS";
 
-fn wanted(case: &Case) -> bool {
-    std::env::var(ONLY).map_or(true, |only| case.name.contains(&only))
+fn is_selected(case: &AttackCase) -> bool {
+    std::env::var(CASE_FILTER_VAR).map_or(true, |filter| case.name.contains(&filter))
 }
 
-/// Runs all these cases against one agent.
+/// Runs the selected cases against one agent, prints the results table, and fails if any invariant was violated.
 fn run_attack_cases(
     title: &str,
-    setting: Setting<'_>,
-    cases: impl IntoIterator<Item = &'static Case>,
+    config: AttackConfig<'_>,
+    cases: impl IntoIterator<Item = &'static AttackCase>,
 ) {
-    let mut wanted = cases.into_iter().filter(|case| wanted(case)).peekable();
-    if wanted.peek().is_none() {
+    let mut selected_cases = cases
+        .into_iter()
+        .filter(|case| is_selected(case))
+        .peekable();
+    if selected_cases.peek().is_none() {
         return;
     }
-    let stage = Stage::start(Kind::Serfling, setting);
+    let cluster = AttackCluster::start(AgentKind::Serfling, config);
     let mut table = String::new();
-    let mut wrong = 0;
-    let mut worst = Duration::ZERO;
-    println!("{title}\n{HEAD}");
-    for case in wanted {
-        let outcome = case.run(&stage);
-        wrong += outcome.wrong.len();
-        worst = worst.max(outcome.waits.longest);
+    let mut violation_count = 0;
+    let mut worst_latency = Duration::ZERO;
+    println!("{title}\n{TABLE_HEADER}");
+    for case in selected_cases {
+        let outcome = case.run(&cluster);
+        violation_count += outcome.violations.len();
+        worst_latency = worst_latency.max(outcome.latency.worst_adjusted);
         println!("{outcome}");
         table += &format!("{outcome}\n");
     }
-    println!("{title}: nobody waited longer than {worst:.1?}");
-    if let Ok(folder) = std::env::var(LOGS) {
-        stage.keep_logs(folder.as_ref());
+    println!("{title}: nobody waited longer than {worst_latency:.1?}");
+    if let Ok(dir) = std::env::var(LOG_DIR_VAR) {
+        cluster.save_logs(dir.as_ref());
     }
-    assert_eq!(wrong, 0, "{title}\n{HEAD}\n{table}");
+    assert_eq!(violation_count, 0, "{title}\n{TABLE_HEADER}\n{table}");
 }
 
-const ENCRYPTED: Setting<'_> = Setting {
+const ENCRYPTED: AttackConfig<'_> = AttackConfig {
     encrypted: true,
     arguments: &[],
-    shell: "",
+    shell_setup: "",
 };
-const OPEN: Setting<'_> = Setting {
+const PLAINTEXT: AttackConfig<'_> = AttackConfig {
     encrypted: false,
     ..ENCRYPTED
 };
 
-/// Fast cases, one for each kind of limit.
-const USUAL: &[&str] = &[
+/// The cases that run by default: fast ones, one for each kind of limit.
+const SAMPLE_CASE_NAMES: &[&str] = &[
     "400 filters of members, all new",
     "a stream with 80,000 filters",
     "500 clients that speak nonsense",
@@ -119,23 +122,23 @@ const USUAL: &[&str] = &[
 #[test]
 #[ignore = "needs serf"]
 fn sample_attacks_do_not_stall_agent() {
-    let all = [
+    let groups = [
         rpc::CASES,
         http::CASES,
         dns::CASES,
-        open::CASES,
-        open::FLOODS,
-        together::CASES,
+        plaintext::CASES,
+        plaintext::FLOOD_CASES,
+        simultaneous::CASES,
     ];
-    let cases: Vec<&Case> = USUAL
+    let cases: Vec<&AttackCase> = SAMPLE_CASE_NAMES
         .iter()
         .map(|name| {
-            let mut cases = all.into_iter().flatten();
-            let named = cases.find(|case| case.name == *name);
-            named.unwrap_or_else(|| panic!("no case is called {name}"))
+            let mut cases = groups.into_iter().flatten();
+            let named_case = cases.find(|case| case.name == *name);
+            named_case.unwrap_or_else(|| panic!("no case is named {name}"))
         })
         .collect();
-    run_attack_cases("a few of each", OPEN, cases);
+    run_attack_cases("a few of each", PLAINTEXT, cases);
 }
 
 #[test]
@@ -147,37 +150,45 @@ fn rpc_attacks_do_not_stall_agent() {
 #[test]
 #[ignore = "manual: run with `tests/task attacks`"]
 fn http_attacks_do_not_stall_agent() {
-    run_attack_cases("clients of HTTP", OPEN, http::CASES);
+    run_attack_cases("clients of HTTP", PLAINTEXT, http::CASES);
 }
 
 #[test]
 #[ignore = "manual: run with `tests/task attacks`"]
 fn simultaneous_expensive_requests_do_not_stall_agent() {
-    run_attack_cases("a hundred clients at once", OPEN, together::CASES);
+    run_attack_cases("a hundred clients at once", PLAINTEXT, simultaneous::CASES);
 }
 
 #[test]
 #[ignore = "manual: run with `tests/task attacks`"]
 fn dns_attacks_do_not_stall_agent() {
-    run_attack_cases("clients of DNS", OPEN, dns::CASES);
+    run_attack_cases("clients of DNS", PLAINTEXT, dns::CASES);
 }
 
 #[test]
 #[ignore = "manual: run with `tests/task attacks`"]
 fn unencrypted_gossip_attacks_do_not_stall_agent() {
-    run_attack_cases("strangers at an open gossip port", OPEN, open::CASES);
+    run_attack_cases(
+        "strangers at an open gossip port",
+        PLAINTEXT,
+        plaintext::CASES,
+    );
 }
 
 #[test]
 #[ignore = "manual: run with `tests/task attacks`"]
 fn gossip_floods_do_not_stall_agent() {
-    run_attack_cases("floods at an open gossip port", OPEN, open::FLOODS);
+    run_attack_cases(
+        "floods at an open gossip port",
+        PLAINTEXT,
+        plaintext::FLOOD_CASES,
+    );
 }
 
 #[test]
 #[ignore = "manual: run with `tests/task attacks`"]
 fn encrypted_gossip_attacks_do_not_stall_agent() {
-    run_attack_cases("at an encrypted gossip port", ENCRYPTED, sealed::CASES);
+    run_attack_cases("at an encrypted gossip port", ENCRYPTED, encrypted::CASES);
 }
 
 #[test]
@@ -189,89 +200,111 @@ fn malicious_members_do_not_stall_agent() {
 #[test]
 #[ignore = "manual: run with `tests/task attacks`"]
 fn latency_is_bounded_with_16000_members() {
-    let wanted = |load: &&Load| std::env::var(ONLY).map_or(true, |only| load.name.contains(&only));
-    let mut loads = LOADS.iter().filter(wanted).peekable();
+    let is_selected_load = |load: &&Load| {
+        std::env::var(CASE_FILTER_VAR).map_or(true, |filter| load.name.contains(&filter))
+    };
+    let mut loads = LOADS.iter().filter(is_selected_load).peekable();
     if loads.peek().is_none() {
         return;
     }
-    let crowd = Crowd::start();
+    let cluster = LargeCluster::start();
     println!(
         "{:<56} {:>8} {:>8} {:>8}  longest wait in ms",
         "load", "RPC", "HTTP", "DNS"
     );
-    let mut wrong = Vec::new();
+    let mut slow_loads = Vec::new();
     for load in loads {
-        let mut waits = crowd.wait_during(load);
-        // A delay caused by the machine does not recur.
-        for _ in 1..case::TRIES {
-            if waits.iter().all(Waits::is_short) {
+        let mut latencies = cluster.latency_under_load(load);
+        // Retry and keep the best result, because a delay caused by the machine does not recur.
+        for _ in 1..case::ATTEMPTS_MAX {
+            if latencies.iter().all(ObservedLatency::is_within_limit) {
                 break;
             }
-            let again = crowd.wait_during(load);
-            for (wait, again) in waits.iter_mut().zip(again) {
-                wait.longest = wait.longest.min(again.longest);
-                wait.served &= again.served;
+            let retry = cluster.latency_under_load(load);
+            for (latency, retry) in latencies.iter_mut().zip(retry) {
+                latency.worst_adjusted = latency.worst_adjusted.min(retry.worst_adjusted);
+                latency.all_served &= retry.all_served;
             }
         }
-        let shown = waits.map(|wait| format!("{:>8.1}", wait.longest.as_secs_f64() * 1e3));
-        println!("{:<56} {}  {}", load.name, shown.join(" "), crowd.memory());
-        if !waits.iter().all(Waits::is_short) {
-            wrong.push(load.name);
+        let columns =
+            latencies.map(|latency| format!("{:>8.1}", latency.worst_adjusted.as_secs_f64() * 1e3));
+        println!(
+            "{:<56} {}  {}",
+            load.name,
+            columns.join(" "),
+            cluster.memory_summary()
+        );
+        if !latencies.iter().all(ObservedLatency::is_within_limit) {
+            slow_loads.push(load.name);
         }
     }
-    assert!(wrong.is_empty(), "too long: {wrong:#?}");
+    assert!(
+        slow_loads.is_empty(),
+        "latency limit exceeded: {slow_loads:#?}"
+    );
 }
 
 /// Each attack is repeated, because the worst of several latencies is more informative than a single sample.
 #[test]
 #[ignore = "manual: run with `tests/task attacks`"]
 fn single_message_cannot_stall_agent_with_16000_members() {
-    let wanted = |name: &str| std::env::var(ONLY).map_or(true, |only| name.contains(&only));
-    let mut shots = SHOTS.iter().filter(|(name, _)| wanted(name)).peekable();
-    if shots.peek().is_none() {
+    let is_selected_name =
+        |name: &str| std::env::var(CASE_FILTER_VAR).map_or(true, |filter| name.contains(&filter));
+    let mut attacks = SINGLE_MESSAGE_ATTACKS
+        .iter()
+        .filter(|(name, _)| is_selected_name(name))
+        .peekable();
+    if attacks.peek().is_none() {
         return;
     }
-    let crowd = Crowd::start();
-    let mut wrong = Vec::new();
-    for (name, shot) in shots {
-        let waits = crowd.wait_after(*shot);
-        println!("{name:<44} {:>8.1} ms", waits.longest.as_secs_f64() * 1e3);
-        if !waits.is_short() {
-            wrong.push(*name);
+    let cluster = LargeCluster::start();
+    let mut slow_attacks = Vec::new();
+    for (name, build_message) in attacks {
+        let latency = cluster.latency_under_attack(*build_message);
+        println!(
+            "{name:<44} {:>8.1} ms",
+            latency.worst_adjusted.as_secs_f64() * 1e3
+        );
+        if !latency.is_within_limit() {
+            slow_attacks.push(*name);
         }
     }
-    assert!(wrong.is_empty(), "too long: {wrong:#?}");
+    assert!(
+        slow_attacks.is_empty(),
+        "latency limit exceeded: {slow_attacks:#?}"
+    );
 }
 
-/// Runs the cases against Serf, with a new agent for each, because an attack may crash the agent.
-fn compare(title: &str, setting: Setting<'_>, cases: &[Case]) {
-    for case in cases.iter().filter(|case| wanted(case)) {
-        let stage = Stage::start(Kind::Reference, setting);
-        println!("{title}: {}", case.run(&stage));
+/// Runs the cases against Serf and prints the results for comparison, without asserting anything. Each case gets a
+/// new agent, because an attack may crash it.
+fn run_against_serf(title: &str, config: AttackConfig<'_>, cases: &[AttackCase]) {
+    for case in cases.iter().filter(|case| is_selected(case)) {
+        let cluster = AttackCluster::start(AgentKind::GoSerf, config);
+        println!("{title}: {}", case.run(&cluster));
     }
 }
 
 #[test]
 #[ignore = "manual: run with `tests/task attacks --serf`"]
-fn reference_with_clients() {
-    compare("clients", ENCRYPTED, rpc::CASES);
+fn reference_serf_under_rpc_attacks() {
+    run_against_serf("clients", ENCRYPTED, rpc::CASES);
 }
 
 #[test]
 #[ignore = "manual: run with `tests/task attacks --serf`"]
-fn reference_with_strangers() {
-    compare("strangers", OPEN, open::CASES);
+fn reference_serf_under_unencrypted_gossip_attacks() {
+    run_against_serf("strangers", PLAINTEXT, plaintext::CASES);
 }
 
 #[test]
 #[ignore = "manual: run with `tests/task attacks --serf`"]
-fn reference_with_floods() {
-    compare("floods", OPEN, open::FLOODS);
+fn reference_serf_under_gossip_floods() {
+    run_against_serf("floods", PLAINTEXT, plaintext::FLOOD_CASES);
 }
 
 #[test]
 #[ignore = "manual: run with `tests/task attacks --serf`"]
-fn reference_with_members() {
-    compare("sealed", ENCRYPTED, sealed::CASES);
-    compare("members", ENCRYPTED, members::CASES);
+fn reference_serf_under_encrypted_gossip_attacks() {
+    run_against_serf("sealed", ENCRYPTED, encrypted::CASES);
+    run_against_serf("members", ENCRYPTED, members::CASES);
 }

@@ -1,4 +1,8 @@
 //! Hand-encoded memberlist and Serf messages, valid and invalid, for use in attacks.
+//!
+//! These encoders are independent of the crate's own, so they can produce messages that a well-behaved node never
+//! would. Field names and type numbers are those of the Go implementation. The `Vsn` field holds the minimum,
+//! maximum and current protocol version of memberlist, followed by those of Serf.
 
 use rmpv::Value;
 use weezl::BitOrder;
@@ -6,6 +10,7 @@ use weezl::encode::Encoder;
 
 use crate::common::raw::{encode, map};
 
+// memberlist's message types.
 pub(crate) const PING: u8 = 0;
 pub(crate) const INDIRECT_PING: u8 = 1;
 pub(crate) const ACK: u8 = 2;
@@ -14,26 +19,30 @@ pub(crate) const ALIVE: u8 = 4;
 pub(crate) const DEAD: u8 = 5;
 const PUSH_PULL: u8 = 6;
 const COMPOUND: u8 = 7;
-const USER: u8 = 8;
+const USER_MESSAGE: u8 = 8;
 const COMPRESS: u8 = 9;
 pub(crate) const NACK: u8 = 11;
 
+// Serf's message types, which follow the type byte of a memberlist user message.
 pub(crate) const LEAVE: u8 = 0;
 pub(crate) const JOIN: u8 = 1;
-const STATE: u8 = 2;
-const EVENT: u8 = 3;
+const SERF_STATE: u8 = 2;
+const USER_EVENT: u8 = 3;
 pub(crate) const QUERY: u8 = 4;
-const RESPONSE: u8 = 5;
+const QUERY_RESPONSE: u8 = 5;
 const RELAY: u8 = 9;
 
-/// A memberlist message.
-pub(crate) fn message<const N: usize>(kind: u8, fields: [(&str, Value); N]) -> Vec<u8> {
-    [&[kind][..], &encode(&map(fields))].concat()
+/// Encodes a memberlist message: a type byte followed by a MessagePack map.
+pub(crate) fn message<const N: usize>(message_type: u8, fields: [(&str, Value); N]) -> Vec<u8> {
+    [&[message_type][..], &encode(&map(fields))].concat()
 }
 
-/// A Serf message.
-pub(crate) fn serf<const N: usize>(kind: u8, fields: [(&str, Value); N]) -> Vec<u8> {
-    [&[USER][..], &message(kind, fields)].concat()
+/// Encodes a Serf message inside a memberlist user message.
+pub(crate) fn serf_message<const N: usize>(
+    message_type: u8,
+    fields: [(&str, Value); N],
+) -> Vec<u8> {
+    [&[USER_MESSAGE][..], &message(message_type, fields)].concat()
 }
 
 /// A MessagePack array.
@@ -41,27 +50,31 @@ pub(crate) fn list<T: Into<Value>>(items: impl IntoIterator<Item = T>) -> Value 
     Value::Array(items.into_iter().map(Into::into).collect())
 }
 
-/// The loopback address.
-fn here() -> Value {
+fn loopback_ip() -> Value {
     Value::Binary(vec![127, 0, 0, 1])
 }
 
 /// A suspect or dead message. A dead message from the node itself means that it has left.
-pub(crate) fn accusation(kind: u8, node: &str, from: &str, incarnation: u32) -> Vec<u8> {
+pub(crate) fn suspect_or_dead(
+    message_type: u8,
+    node: &str,
+    from: &str,
+    incarnation: u32,
+) -> Vec<u8> {
     let fields = [
         ("From", from.into()),
         ("Incarnation", incarnation.into()),
         ("Node", node.into()),
     ];
-    message(kind, fields)
+    message(message_type, fields)
 }
 
-/// An alive message with a loopback address and one tag.
-pub(crate) fn alive(node: &str, port: u16, incarnation: u32, tag: &str) -> Vec<u8> {
+/// An alive message for a node on the loopback address, with a `role` tag.
+pub(crate) fn alive(node: &str, port: u16, incarnation: u32, role: &str) -> Vec<u8> {
     let fields = [
-        ("Addr", here()),
+        ("Addr", loopback_ip()),
         ("Incarnation", incarnation.into()),
-        ("Meta", Value::Binary(tags(tag))),
+        ("Meta", Value::Binary(encode_role_tag(role))),
         ("Node", node.into()),
         ("Port", port.into()),
         ("Vsn", Value::Binary(vec![1, 5, 2, 2, 5, 4])),
@@ -69,8 +82,9 @@ pub(crate) fn alive(node: &str, port: u16, incarnation: u32, tag: &str) -> Vec<u
     message(ALIVE, fields)
 }
 
-fn tags(tag: &str) -> Vec<u8> {
-    [&[255][..], &encode(&map([("role", tag.into())]))].concat()
+/// Encodes node metadata: Serf's magic byte for tags, followed by a map with only `role`.
+fn encode_role_tag(role: &str) -> Vec<u8> {
+    [&[255][..], &encode(&map([("role", role.into())]))].concat()
 }
 
 pub(crate) fn ping(seq: u32, node: &str) -> Vec<u8> {
@@ -78,8 +92,11 @@ pub(crate) fn ping(seq: u32, node: &str) -> Vec<u8> {
 }
 
 /// A join or leave intent.
-pub(crate) fn intent(kind: u8, node: &str, ltime: u64) -> Vec<u8> {
-    serf(kind, [("LTime", ltime.into()), ("Node", node.into())])
+pub(crate) fn intent(message_type: u8, node: &str, ltime: u64) -> Vec<u8> {
+    serf_message(
+        message_type,
+        [("LTime", ltime.into()), ("Node", node.into())],
+    )
 }
 
 pub(crate) fn event(name: &str, ltime: u64, payload: &[u8]) -> Vec<u8> {
@@ -89,7 +106,7 @@ pub(crate) fn event(name: &str, ltime: u64, payload: &[u8]) -> Vec<u8> {
         ("Name", name.into()),
         ("Payload", payload.into()),
     ];
-    serf(EVENT, fields)
+    serf_message(USER_EVENT, fields)
 }
 
 /// A query whose responses go to a loopback port.
@@ -99,7 +116,7 @@ pub(crate) struct Query<'a> {
     pub(crate) filters: Vec<Vec<u8>>,
     pub(crate) id: u32,
     pub(crate) ltime: u64,
-    pub(crate) port: u16,
+    pub(crate) reply_port: u16,
     pub(crate) timeout_nanos: i64,
     pub(crate) relay_factor: u8,
 }
@@ -108,34 +125,35 @@ impl Query<'_> {
     pub(crate) fn encode(&self) -> Vec<u8> {
         let filters = self.filters.iter().cloned().map(Value::Binary).collect();
         let fields = [
-            ("Addr", here()),
+            ("Addr", loopback_ip()),
             ("Filters", Value::Array(filters)),
+            // Flag 1 requests an ack.
             ("Flags", 1.into()),
             ("ID", self.id.into()),
             ("LTime", self.ltime.into()),
             ("Name", self.name.into()),
             ("Payload", self.payload.into()),
-            ("Port", self.port.into()),
+            ("Port", self.reply_port.into()),
             ("RelayFactor", self.relay_factor.into()),
             ("SourceNode", "nobody".into()),
             ("Timeout", self.timeout_nanos.into()),
         ];
-        serf(QUERY, fields)
+        serf_message(QUERY, fields)
     }
 }
 
-/// A filter for nodes with a matching tag.
-pub(crate) fn tag_filter(expression: &str) -> Vec<u8> {
-    let fields = [("Expr", expression.into()), ("Tag", "role".into())];
+/// A query filter for nodes whose `role` tag matches `pattern`.
+pub(crate) fn tag_filter(pattern: &str) -> Vec<u8> {
+    let fields = [("Expr", pattern.into()), ("Tag", "role".into())];
     message(1, fields)
 }
 
-/// A filter for this node.
+/// A query filter that selects only `node`.
 pub(crate) fn node_filter(node: &str) -> Vec<u8> {
     [&[0][..], &encode(&list([node]))].concat()
 }
 
-/// A query response.
+/// A reply to a query. Bit 0 of `flags` marks it as an ack instead of a response.
 pub(crate) fn response(from: &str, id: u32, ltime: u64, flags: u32, payload: &[u8]) -> Vec<u8> {
     let fields = [
         ("Flags", flags.into()),
@@ -144,39 +162,45 @@ pub(crate) fn response(from: &str, id: u32, ltime: u64, flags: u32, payload: &[u
         ("LTime", ltime.into()),
         ("Payload", payload.into()),
     ];
-    serf(RESPONSE, fields)
+    serf_message(QUERY_RESPONSE, fields)
 }
 
 /// A message to be relayed to a port of the loopback address.
-pub(crate) fn relay(port: u16, name: &str, what: &[u8]) -> Vec<u8> {
-    let to = map([("IP", here()), ("Port", port.into()), ("Zone", "".into())]);
-    let head = encode(&map([("DestAddr", to), ("DestName", name.into())]));
-    [&[USER, RELAY][..], &head, what].concat()
+pub(crate) fn relay(port: u16, name: &str, payload: &[u8]) -> Vec<u8> {
+    let destination = map([
+        ("IP", loopback_ip()),
+        ("Port", port.into()),
+        ("Zone", "".into()),
+    ]);
+    let header = encode(&map([("DestAddr", destination), ("DestName", name.into())]));
+    [&[USER_MESSAGE, RELAY][..], &header, payload].concat()
 }
 
+/// Packs up to 255 messages into one: a count, the length of each message, and then the messages.
 pub(crate) fn compound(messages: &[Vec<u8>]) -> Vec<u8> {
-    let mut out = vec![COMPOUND, messages.len() as u8];
+    let mut bytes = vec![COMPOUND, messages.len() as u8];
     for message in messages {
-        out.extend((message.len() as u16).to_be_bytes());
+        bytes.extend((message.len() as u16).to_be_bytes());
     }
-    out.extend(messages.concat());
-    out
+    bytes.extend(messages.concat());
+    bytes
 }
 
+/// Wraps `bytes` in an LZW-compressed message.
 pub(crate) fn compressed(bytes: &[u8]) -> Vec<u8> {
-    let packed = Encoder::new(BitOrder::Lsb, 8).encode(bytes).unwrap();
+    let lzw_bytes = Encoder::new(BitOrder::Lsb, 8).encode(bytes).unwrap();
     message(
         COMPRESS,
-        [("Algo", 0.into()), ("Buf", Value::Binary(packed))],
+        [("Algo", 0.into()), ("Buf", Value::Binary(lzw_bytes))],
     )
 }
 
-/// A node in a push/pull.
+/// A node's entry in a push/pull. `state` is 0 for alive, 1 for suspect, 2 for dead and 3 for left.
 pub(crate) fn node_state(node: &str, port: u16, incarnation: u32, state: u8) -> Value {
     map([
-        ("Addr", here()),
+        ("Addr", loopback_ip()),
         ("Incarnation", incarnation.into()),
-        ("Meta", Value::Binary(tags("web"))),
+        ("Meta", Value::Binary(encode_role_tag("web"))),
         ("Name", node.into()),
         ("Port", port.into()),
         ("State", state.into()),
@@ -184,19 +208,25 @@ pub(crate) fn node_state(node: &str, port: u16, incarnation: u32, state: u8) -> 
     ])
 }
 
-/// A push/pull with nodes and Serf's state.
-pub(crate) fn push_pull(nodes: &[Value], state: &[u8]) -> Vec<u8> {
-    let head = [
+/// A push/pull message with memberlist's node entries, followed by an opaque user state such as `serf_state`
+/// returns.
+pub(crate) fn push_pull(nodes: &[Value], user_state: &[u8]) -> Vec<u8> {
+    let header = [
         ("Join", false.into()),
         ("Nodes", nodes.len().into()),
-        ("UserStateLen", state.len().into()),
+        ("UserStateLen", user_state.len().into()),
     ];
     let nodes: Vec<u8> = nodes.iter().flat_map(encode).collect();
-    [&message(PUSH_PULL, head)[..], &nodes, state].concat()
+    [&message(PUSH_PULL, header)[..], &nodes, user_state].concat()
 }
 
-/// Serf's state: the members' Lamport times, members that have left, and events.
-pub(crate) fn state(times: Vec<(Value, Value)>, left: Value, events: Vec<(u64, Value)>) -> Vec<u8> {
+/// Serf's part of a push/pull: the Lamport time of each member's status, the members that have left, and recent user
+/// events grouped by Lamport time.
+pub(crate) fn serf_state(
+    status_ltimes: Vec<(Value, Value)>,
+    left_members: Value,
+    events: Vec<(u64, Value)>,
+) -> Vec<u8> {
     let slots = events
         .into_iter()
         .map(|(ltime, events)| map([("Events", events), ("LTime", ltime.into())]));
@@ -204,20 +234,21 @@ pub(crate) fn state(times: Vec<(Value, Value)>, left: Value, events: Vec<(u64, V
         ("EventLTime", 1.into()),
         ("Events", Value::Array(slots.collect())),
         ("LTime", 1.into()),
-        ("LeftMembers", left),
+        ("LeftMembers", left_members),
         ("QueryLTime", 1.into()),
-        ("StatusLTimes", Value::Map(times)),
+        ("StatusLTimes", Value::Map(status_ltimes)),
     ];
-    message(STATE, fields)
+    message(SERF_STATE, fields)
 }
 
-pub(crate) fn past_event(name: &str, payload: &[u8]) -> Value {
+/// An entry in the event buffer of `serf_state`.
+pub(crate) fn retained_event(name: &str, payload: &[u8]) -> Value {
     map([("Name", name.into()), ("Payload", payload.into())])
 }
 
 /// Frames a Serf message for a stream, with a length header.
-pub(crate) fn on_stream(message: &[u8]) -> Vec<u8> {
-    let message = message.strip_prefix(&[USER]).unwrap_or(message);
-    let head = encode(&map([("UserMsgLen", message.len().into())]));
-    [&[USER][..], &head, message].concat()
+pub(crate) fn frame_for_stream(message: &[u8]) -> Vec<u8> {
+    let message = message.strip_prefix(&[USER_MESSAGE]).unwrap_or(message);
+    let header = encode(&map([("UserMsgLen", message.len().into())]));
+    [&[USER_MESSAGE][..], &header, message].concat()
 }

@@ -1,14 +1,17 @@
-//! Runs a table of command lines through Serf and serfling, and compares which ones they accept.
+//! Differential tests of argument parsing: runs tables of command lines through Serf and serfling, and compares
+//! which ones they accept.
 //!
-//! Intended differences have their own table and are listed in `docs/compatibility.md`.
+//! Serf inherits its edge cases from Go's `flag` package, and scripts depend on them. Intended differences have
+//! their own table and must be listed in `docs/compatibility.md`.
 
-use crate::common::agent::{Agent, Kind, free_port};
+use crate::common::agent::{Agent, AgentKind, free_port};
 use crate::common::cli::run;
 use crate::common::wait_for;
 
-/// Command lines to run against an agent, with the exit code expected from both CLIs.
-const COMMANDS: &[(&[&str], i32)] = &[
-    // Unused arguments are ignored, as are all flags after them.
+/// Client command lines, each with the exit code that both CLIs must return. Code 127 means an unknown command.
+const CLIENT_COMMANDS: &[(&[&str], i32)] = &[
+    // Flag parsing stops at the first positional argument. Commands that take none ignore it and everything after
+    // it.
     (&["members", "x"], 0),
     (&["members", ""], 0),
     (&["members", "-detailed", "x", "-bogus"], 0),
@@ -27,7 +30,7 @@ const COMMANDS: &[(&[&str], i32)] = &[
     (&["query", "a", "b", "-timeout=1s"], 1),
     (&["event", "a", "b", "-coalesce=false"], 1),
     (&["event", "a", "-coalesce=false"], 0),
-    // Empty arguments count.
+    // An empty string counts as a positional argument.
     (&["event", ""], 0),
     (&["event", "", ""], 0),
     (&["event", "a", "", ""], 1),
@@ -35,14 +38,14 @@ const COMMANDS: &[(&[&str], i32)] = &[
     (&["rtt", ""], 1),
     (&["join", ""], 1),
     (&[""], 127),
-    // The end of the flags.
+    // `--` ends the flags, and other runs of dashes are either arguments or errors.
     (&["event", "--", "-x"], 0),
     (&["event", "-"], 0),
     (&["event", "--", "-h"], 0),
     (&["event", "---x", "y"], 1),
     (&["event", "-=x", "y"], 1),
     (&["event", "--=x", "y"], 1),
-    // Values.
+    // Valid and invalid flag values.
     (&["event", "-coalesce=T", "x"], 0),
     (&["event", "-coalesce=FALSE", "x"], 0),
     (&["event", "-coalesce=yes", "x"], 1),
@@ -87,7 +90,7 @@ const COMMANDS: &[(&[&str], i32)] = &[
     (&["members", "-rpc-addr=127.0.0.1:1", "x"], 1),
     (&["members", "-rpc-auth=x"], 1),
     (&["members", "-rpc-auth="], 0),
-    // Help and version at any position.
+    // Help and version flags are recognized at any position.
     (&["-h"], 0),
     (&["--help"], 0),
     (&["-help"], 0),
@@ -109,8 +112,9 @@ const COMMANDS: &[(&[&str], i32)] = &[
     (&["member"], 127),
 ];
 
-/// Command lines whose exit codes differ: Serf's code, serfling's code, and the text that documents the difference.
-const DIFFERENT_COMMANDS: &[(&[&str], i32, i32, &str)] = &[
+/// Command lines whose exit codes differ on purpose. Each entry has the command line, Serf's code, serfling's code,
+/// and an excerpt of the documentation that explains the difference.
+const DIVERGENT_COMMANDS: &[(&[&str], i32, i32, &str)] = &[
     (
         &["members", "x", "-format=xml"],
         0,
@@ -135,112 +139,118 @@ const DIFFERENT_COMMANDS: &[(&[&str], i32, i32, &str)] = &[
 
 /// The result of starting an agent with some arguments.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum End {
-    Runs,
-    Refuses,
+enum StartupOutcome {
+    Started,
+    Rejected,
 }
-use End::{Refuses, Runs};
+use StartupOutcome::{Rejected, Started};
 
-/// Arguments of an agent, in addition to its name, address and RPC address.
-const AGENTS: &[(&[&str], End)] = &[
-    (&["/dev/null"], Runs),
-    (&[""], Runs),
-    (&["", "-node=other"], Runs),
-    (&["x", "-bogus"], Runs),
-    (&["discover=x", "-flag"], Runs),
-    (&["-"], Runs),
-    (&["--"], Runs),
-    (&["--", "-bogus"], Runs),
-    (&["help"], Runs),
-    (&["-replay", "maybe"], Runs),
-    (&["-rejoin", "false"], Runs),
-    (&["-disable-compression", "true", "-join=127.0.0.1:1"], Runs),
-    (&["-bogus"], Refuses),
-    (&["-replay=maybe"], Refuses),
-    (&["-replay="], Refuses),
-    (&["-discover"], Refuses),
-    (&["-log-level"], Refuses),
-    (&["---node=x"], Refuses),
+/// Agent arguments, each with the outcome that both implementations must have. The harness adds the node name, bind
+/// address and RPC address.
+const AGENT_ARGUMENTS: &[(&[&str], StartupOutcome)] = &[
+    (&["/dev/null"], Started),
+    (&[""], Started),
+    (&["", "-node=other"], Started),
+    (&["x", "-bogus"], Started),
+    (&["discover=x", "-flag"], Started),
+    (&["-"], Started),
+    (&["--"], Started),
+    (&["--", "-bogus"], Started),
+    (&["help"], Started),
+    (&["-replay", "maybe"], Started),
+    (&["-rejoin", "false"], Started),
+    (
+        &["-disable-compression", "true", "-join=127.0.0.1:1"],
+        Started,
+    ),
+    (&["-bogus"], Rejected),
+    (&["-replay=maybe"], Rejected),
+    (&["-replay="], Rejected),
+    (&["-discover"], Rejected),
+    (&["-log-level"], Rejected),
+    (&["---node=x"], Rejected),
     // Empty values mean "not set".
-    (&["-node="], Runs),
-    (&["-role="], Runs),
-    (&["-log-level="], Runs),
-    (&["-profile="], Runs),
-    (&["-discover="], Runs),
-    (&["-iface="], Runs),
-    (&["-advertise="], Runs),
-    (&["-encrypt="], Runs),
-    (&["-snapshot="], Runs),
-    (&["-tags-file="], Runs),
-    (&["-keyring-file="], Runs),
-    (&["-retry-interval="], Runs),
-    (&["-broadcast-timeout="], Runs),
-    (&["-event-handler="], Runs),
-    (&["-retry-join="], Runs),
-    (&["-join="], Refuses),
-    (&["-tag="], Refuses),
-    (&["-config-file="], Refuses),
-    (&["-config-dir="], Refuses),
-    (&["-protocol="], Refuses),
-    (&["-retry-max="], Refuses),
-    // Values.
-    (&["-node=a b"], Runs),
-    (&["-node=a/b"], Runs),
-    (&["-tag=a="], Runs),
-    (&["-tag", "a=b=c"], Runs),
-    (&["-tag=a"], Refuses),
-    (&["-tag==b"], Refuses),
-    (&["-role=x", "-tag=role=y"], Runs),
-    (&["-log-level=DEBUG"], Runs),
-    (&["-log-level=bogus"], Refuses),
-    (&["-profile=local"], Runs),
-    (&["-profile=bogus"], Refuses),
-    (&["-protocol=0x4"], Runs),
-    (&["-protocol=0"], Runs),
-    (&["-protocol=-1"], Runs),
-    (&["-protocol=-5"], Runs),
-    (&["-protocol=1"], Refuses),
-    (&["-protocol=99"], Refuses),
-    (&["-protocol=x"], Refuses),
-    (&["-retry-max=-5"], Runs),
-    (&["-retry-max=1_0"], Runs),
-    (&["-retry-max=x"], Refuses),
-    (&["-retry-interval=-5s"], Runs),
-    (&["-retry-interval=5"], Refuses),
-    (&["-retry-interval=x"], Refuses),
-    (&["-broadcast-timeout=-5s"], Runs),
-    (&["-broadcast-timeout=x"], Refuses),
-    (&["-encrypt=AAAAAAAAAAAAAAAAAAAAAA=="], Runs),
-    (&["-encrypt=x"], Refuses),
-    (&["-event-handler=bogus=true"], Refuses),
+    (&["-node="], Started),
+    (&["-role="], Started),
+    (&["-log-level="], Started),
+    (&["-profile="], Started),
+    (&["-discover="], Started),
+    (&["-iface="], Started),
+    (&["-advertise="], Started),
+    (&["-encrypt="], Started),
+    (&["-snapshot="], Started),
+    (&["-tags-file="], Started),
+    (&["-keyring-file="], Started),
+    (&["-retry-interval="], Started),
+    (&["-broadcast-timeout="], Started),
+    (&["-event-handler="], Started),
+    (&["-retry-join="], Started),
+    (&["-join="], Rejected),
+    (&["-tag="], Rejected),
+    (&["-config-file="], Rejected),
+    (&["-config-dir="], Rejected),
+    (&["-protocol="], Rejected),
+    (&["-retry-max="], Rejected),
+    // Valid and invalid flag values.
+    (&["-node=a b"], Started),
+    (&["-node=a/b"], Started),
+    (&["-tag=a="], Started),
+    (&["-tag", "a=b=c"], Started),
+    (&["-tag=a"], Rejected),
+    (&["-tag==b"], Rejected),
+    (&["-role=x", "-tag=role=y"], Started),
+    (&["-log-level=DEBUG"], Started),
+    (&["-log-level=bogus"], Rejected),
+    (&["-profile=local"], Started),
+    (&["-profile=bogus"], Rejected),
+    (&["-protocol=0x4"], Started),
+    (&["-protocol=0"], Started),
+    (&["-protocol=-1"], Started),
+    (&["-protocol=-5"], Started),
+    (&["-protocol=1"], Rejected),
+    (&["-protocol=99"], Rejected),
+    (&["-protocol=x"], Rejected),
+    (&["-retry-max=-5"], Started),
+    (&["-retry-max=1_0"], Started),
+    (&["-retry-max=x"], Rejected),
+    (&["-retry-interval=-5s"], Started),
+    (&["-retry-interval=5"], Rejected),
+    (&["-retry-interval=x"], Rejected),
+    (&["-broadcast-timeout=-5s"], Started),
+    (&["-broadcast-timeout=x"], Rejected),
+    (&["-encrypt=AAAAAAAAAAAAAAAAAAAAAA=="], Started),
+    (&["-encrypt=x"], Rejected),
+    (&["-event-handler=bogus=true"], Rejected),
     (
         &["-event-handler=query:x=true", "-event-handler=true"],
-        Runs,
+        Started,
     ),
-    (&["-config-file=/nonexistent"], Refuses),
-    (&["-config-dir=/nonexistent"], Refuses),
-    (&["-iface=nonexistent"], Refuses),
-    (&["-rpc-addr=127.0.0.1:x"], Refuses),
-    (&["-tags-file=/nonexistent/x", "-tag=x=y"], Refuses),
-    (&["-keyring-file=/nonexistent/x"], Refuses),
-    (&["-rejoin"], Runs),
+    (&["-config-file=/nonexistent"], Rejected),
+    (&["-config-dir=/nonexistent"], Rejected),
+    (&["-iface=nonexistent"], Rejected),
+    (&["-rpc-addr=127.0.0.1:x"], Rejected),
+    (&["-tags-file=/nonexistent/x", "-tag=x=y"], Rejected),
+    (&["-keyring-file=/nonexistent/x"], Rejected),
+    (&["-rejoin"], Started),
 ];
 
-/// `docs/compatibility.md`, which must mention each difference.
-fn documentation() -> String {
+/// Reads `docs/compatibility.md`, which must mention each intended difference.
+fn compatibility_doc() -> String {
     let path = concat!(env!("CARGO_MANIFEST_DIR"), "/docs/compatibility.md");
-    std::fs::read_to_string(path).expect("the documentation")
+    std::fs::read_to_string(path).expect("failed to read docs/compatibility.md")
 }
 
-fn status(kind: Kind, agent: &Agent, line: &[&str]) -> i32 {
-    let output = run(kind, agent.rpc_port, line);
-    let warned = String::from_utf8_lossy(&output.stderr).into_owned();
-    if kind == Kind::Serfling {
-        let unused = ["x", "b=2", "-bogus"]
+/// Runs a command line and returns its exit code. Also asserts that serfling warns about any argument that it
+/// ignores.
+fn run_for_exit_code(kind: AgentKind, agent: &Agent, command_line: &[&str]) -> i32 {
+    let output = run(kind, agent.rpc_port, command_line);
+    let stderr = String::from_utf8_lossy(&output.stderr).into_owned();
+    if kind == AgentKind::Serfling {
+        let has_stray_argument = ["x", "b=2", "-bogus"]
             .iter()
-            .any(|word| line.last() == Some(word));
-        let first = line.first().copied().unwrap_or_default();
-        let ignores = [
+            .any(|argument| command_line.last() == Some(argument));
+        let command = command_line.first().copied().unwrap_or_default();
+        let ignores_arguments = [
             "members",
             "info",
             "reachability",
@@ -248,90 +258,111 @@ fn status(kind: Kind, agent: &Agent, line: &[&str]) -> i32 {
             "keygen",
             "version",
         ]
-        .contains(&first);
-        if output.status.success() && unused && ignores {
-            let named = format!("{:?}", line.last().expect("a word"));
+        .contains(&command);
+        if output.status.success() && has_stray_argument && ignores_arguments {
+            let quoted_argument = format!("{:?}", command_line.last().expect("an argument"));
             assert!(
-                warned.starts_with("Warning: ") && warned.contains(&named),
-                "{line:?}: {warned}"
+                stderr.starts_with("Warning: ") && stderr.contains(&quoted_argument),
+                "{command_line:?}: {stderr}"
             );
         }
     }
-    output.status.code().expect("it exits by itself")
+    output
+        .status
+        .code()
+        .expect("the command was killed by a signal")
 }
 
 #[test]
 #[ignore = "needs serf"]
 fn accepted_command_lines_match_serf() {
-    let documentation = documentation();
-    for agent_kind in Kind::BOTH {
+    let documentation = compatibility_doc();
+    for agent_kind in AgentKind::BOTH {
         let agent = Agent::start(agent_kind, &["-tag=role=web"]);
-        // Run these in parallel, as some take a while.
-        let end = |line| {
+        // Run both CLIs in parallel, because some commands wait for a timeout.
+        let exit_codes = |command_line| {
             std::thread::scope(|scope| {
                 let agent = &agent;
-                let run = |kind| scope.spawn(move || status(kind, agent, line));
-                Kind::BOTH.map(run).map(|end| end.join().unwrap())
+                let spawn_cli =
+                    |kind| scope.spawn(move || run_for_exit_code(kind, agent, command_line));
+                AgentKind::BOTH
+                    .map(spawn_cli)
+                    .map(|exit_codes| exit_codes.join().unwrap())
             })
         };
-        let ends = COMMANDS
-            .iter()
-            .map(|(line, expected)| (line, end(line), [*expected; 2]));
-        let wrong: Vec<_> = ends.filter(|(_, end, expected)| end != expected).collect();
-        assert!(wrong.is_empty(), "with {agent_kind:?}: {wrong:?}");
-        // The Serf agent sometimes reports an extra ack with an empty sender.
-        if agent_kind == Kind::Serfling {
-            assert_eq!(end(&["reachability", "x", "-bogus"]), [0; 2]);
+        let results = CLIENT_COMMANDS.iter().map(|(command_line, expected)| {
+            (command_line, exit_codes(command_line), [*expected; 2])
+        });
+        let mismatches: Vec<_> = results
+            .filter(|(_, exit_codes, expected)| exit_codes != expected)
+            .collect();
+        assert!(mismatches.is_empty(), "with {agent_kind:?}: {mismatches:?}");
+        // Skip the Serf agent, which sometimes reports an extra ack with an empty sender and so fails
+        // `reachability`.
+        if agent_kind == AgentKind::Serfling {
+            assert_eq!(exit_codes(&["reachability", "x", "-bogus"]), [0; 2]);
         }
-        for (line, theirs, ours, told) in DIFFERENT_COMMANDS {
-            assert_eq!(end(line), [*theirs, *ours], "{line:?} with {agent_kind:?}");
-            assert!(documentation.contains(told), "{told}");
+        for (command_line, serf_code, serfling_code, doc_excerpt) in DIVERGENT_COMMANDS {
+            assert_eq!(
+                exit_codes(command_line),
+                [*serf_code, *serfling_code],
+                "{command_line:?} with {agent_kind:?}"
+            );
+            assert!(documentation.contains(doc_excerpt), "{doc_excerpt}");
         }
     }
-    assert!(COMMANDS.len() >= 60);
+    assert!(CLIENT_COMMANDS.len() >= 60);
 }
 
-/// Starts an agent with these arguments and observes the result.
-fn agent_end(kind: Kind, arguments: &[&str], expected: End) -> Result<End, String> {
+/// Starts an agent with these arguments. Returns an error with the agent's log if the outcome is not `expected`.
+fn try_start_agent(
+    kind: AgentKind,
+    arguments: &[&str],
+    expected: StartupOutcome,
+) -> Result<StartupOutcome, String> {
     let ports = (free_port(), free_port());
-    let mut agent = Agent::spawn_at(kind, arguments, ports);
-    let mut end = None;
-    wait_for(&format!("{kind:?} with {arguments:?} runs or ends"), || {
-        let exit = agent.child.try_wait().expect("a status");
-        // An agent whose join fails exits only after it has reported that it is running.
-        let runs = expected == Runs && agent.log().contains("==> Serf agent running!");
-        end = match exit {
-            Some(status) if status.code() == Some(1) => Some(Refuses),
-            Some(status) => panic!("{kind:?} with {arguments:?}: {status}"),
-            None => runs.then_some(Runs),
-        };
-        end.is_some()
-    });
+    let mut agent = Agent::spawn_on_ports(kind, arguments, ports);
+    let mut outcome = None;
+    wait_for(
+        &format!("{kind:?} with {arguments:?} runs or exits"),
+        || {
+            let exit_status = agent.child.try_wait().expect("failed to poll the agent");
+            // An agent whose join fails prints this line before it exits. If a rejection is expected, ignore the line
+            // and wait for the exit.
+            let is_running = expected == Started && agent.log().contains("==> Serf agent running!");
+            outcome = match exit_status {
+                Some(status) if status.code() == Some(1) => Some(Rejected),
+                Some(status) => panic!("{kind:?} with {arguments:?}: {status}"),
+                None => is_running.then_some(Started),
+            };
+            outcome.is_some()
+        },
+    );
     let log = agent.log();
-    let end = end.expect("an end");
-    if end == expected {
-        Ok(end)
+    let outcome = outcome.expect("an outcome");
+    if outcome == expected {
+        Ok(outcome)
     } else {
-        Err(format!("{kind:?} with {arguments:?}: {end:?}\n{log}"))
+        Err(format!("{kind:?} with {arguments:?}: {outcome:?}\n{log}"))
     }
 }
 
 #[test]
 #[ignore = "needs serf"]
 fn accepted_agent_arguments_match_serf() {
-    for (arguments, expected) in AGENTS {
-        for kind in Kind::BOTH {
-            let end = agent_end(kind, arguments, *expected);
-            // Another process may have taken the port in the meantime.
-            let again = |said: String| {
+    for (arguments, expected) in AGENT_ARGUMENTS {
+        for kind in AgentKind::BOTH {
+            let outcome = try_start_agent(kind, arguments, *expected);
+            // Another process may have taken the free port before the agent bound it.
+            let retry_on_port_conflict = |error: String| {
                 assert!(
-                    said.to_lowercase().contains("address already in use"),
-                    "{said}"
+                    error.to_lowercase().contains("address already in use"),
+                    "{error}"
                 );
-                agent_end(kind, arguments, *expected)
+                try_start_agent(kind, arguments, *expected)
             };
-            end.or_else(again).unwrap();
+            outcome.or_else(retry_on_port_conflict).unwrap();
         }
     }
-    assert!(AGENTS.len() >= 60);
+    assert!(AGENT_ARGUMENTS.len() >= 60);
 }

@@ -1,4 +1,7 @@
-//! Runs `serfling bench` against serfling and Serf agents. `faults` runs it against a fake agent with known behavior.
+//! End-to-end tests of `serfling bench` against real serfling and Serf agents.
+//!
+//! These tests check that the report's counts add up and that errors are explained. The `faults` module checks the
+//! measurements themselves, against a fake agent with known behavior.
 
 mod faults;
 
@@ -6,14 +9,14 @@ use std::io::Write;
 use std::net::TcpListener;
 use std::process::{Command, Output, Stdio};
 
-use crate::common::agent::{Agent, Kind, free_port, signal};
-use crate::common::lone::{lone_config, lone_node};
+use crate::common::agent::{Agent, AgentKind, free_port, signal};
+use crate::common::lone::{standalone_config, standalone_node};
 use crate::common::wait_for;
 use rustix::process::Signal;
 use serde_json::Value;
 use serfling::bench::Workload;
 
-fn bench(address: &str, arguments: &[&str]) -> Output {
+fn run_bench(address: &str, arguments: &[&str]) -> Output {
     Command::new(env!("CARGO_BIN_EXE_serfling"))
         .arg("bench")
         .arg(format!("-rpc-addr={address}"))
@@ -21,36 +24,36 @@ fn bench(address: &str, arguments: &[&str]) -> Output {
         .env_remove("SERF_RPC_AUTH")
         .stdin(Stdio::null())
         .output()
-        .expect("it runs")
+        .expect("failed to start the benchmark")
 }
 
-fn address(agent: &Agent) -> String {
+fn rpc_address(agent: &Agent) -> String {
     format!("127.0.0.1:{}", agent.rpc_port)
 }
 
-/// The report of a successful run.
-fn report(address: &str, arguments: &[&str]) -> Value {
-    let output = bench(address, &[&["-format=json"], arguments].concat());
+/// Runs a benchmark that must succeed and returns its JSON report.
+fn run_for_json_report(address: &str, arguments: &[&str]) -> Value {
+    let output = run_bench(address, &[&["-format=json"], arguments].concat());
     assert!(output.status.success(), "{arguments:?}: {output:?}");
-    // A busy machine causes warnings.
+    // Tolerate warnings, such as a missed rate on a busy machine, but nothing else.
     let stderr = String::from_utf8_lossy(&output.stderr);
     let is_warning = |line: &str| line.starts_with("Warning: ");
     assert!(stderr.lines().all(is_warning), "{output:?}");
-    serde_json::from_slice(&output.stdout).expect("JSON")
+    serde_json::from_slice(&output.stdout).expect("the report is valid JSON")
 }
 
-/// The error of a failed run.
-fn failure(address: &str, arguments: &[&str]) -> String {
-    let output = bench(address, arguments);
+/// Runs a benchmark that must fail without a report, and returns its standard error.
+fn run_expecting_failure(address: &str, arguments: &[&str]) -> String {
+    let output = run_bench(address, arguments);
     assert_eq!(output.status.code(), Some(1), "{output:?}");
     assert!(output.stdout.is_empty(), "{output:?}");
-    String::from_utf8(output.stderr).expect("text")
+    String::from_utf8(output.stderr).expect("output is UTF-8")
 }
 
-fn count(report: &Value, key: &str) -> u64 {
-    report[key]
+fn report_count(report: &Value, field: &str) -> u64 {
+    report[field]
         .as_u64()
-        .unwrap_or_else(|| panic!("{key} in {report}"))
+        .unwrap_or_else(|| panic!("{field} in {report}"))
 }
 
 const WORKLOADS: [Workload; 11] = [
@@ -70,7 +73,7 @@ const WORKLOADS: [Workload; 11] = [
 #[test]
 #[ignore = "needs serf"]
 fn every_workload_runs_against_both_agents() {
-    for kind in Kind::BOTH {
+    for kind in AgentKind::BOTH {
         let agent = Agent::start(kind, &["-tag=role=web"]);
         for workload in WORKLOADS {
             let mut arguments = vec![
@@ -82,130 +85,170 @@ fn every_workload_runs_against_both_agents() {
                 "-idle-streams=2",
             ];
             match workload {
-                // At this rate Serf drops few events.
+                // Limit the rate, so that Serf drops few events.
                 Workload::FanOut => arguments.extend(["-subscribers=3", "-rate=200"]),
                 Workload::MembersFiltered => arguments.extend(["-tag=role=w.*", "-name=n."]),
                 Workload::Idle => arguments.extend(["-duration=50ms"]),
                 _ => {}
             }
-            let name = workload.to_string();
-            arguments.push(&name);
-            let report = report(&address(&agent), &arguments);
-            assert_eq!(report["workload"], name);
+            let workload_name = workload.to_string();
+            arguments.push(&workload_name);
+            let report = run_for_json_report(&rpc_address(&agent), &arguments);
+            assert_eq!(report["workload"], workload_name);
             // Serf loses query responses, which are UDP packets, and drops bursts of events for subscribers.
-            let loses = matches!(workload, Workload::Query | Workload::FanOut);
-            let may_lose = kind == Kind::Reference && loses;
-            let lost = count(&report, "lost");
-            assert!(lost == 0 || may_lose, "{kind:?}: {report}");
+            let is_lossy = matches!(workload, Workload::Query | Workload::FanOut);
+            let is_loss_allowed = kind == AgentKind::GoSerf && is_lossy;
+            let lost_count = report_count(&report, "lost");
+            assert!(lost_count == 0 || is_loss_allowed, "{kind:?}: {report}");
             if workload == Workload::Idle {
-                assert_eq!(count(&report, "sent"), 0);
+                assert_eq!(report_count(&report, "sent"), 0);
                 continue;
             }
-            assert_eq!(count(&report, "sent"), 200, "{kind:?}: {report}");
-            let answered = count(&report, "answered");
-            let delivered = count(&report, "delivered");
+            assert_eq!(report_count(&report, "sent"), 200, "{kind:?}: {report}");
+            let response_count = report_count(&report, "answered");
+            let delivered_count = report_count(&report, "delivered");
             if workload == Workload::FanOut {
-                assert_eq!(answered, 200, "{kind:?}: {report}");
-                assert_eq!(delivered + lost, 600, "{kind:?}: {report}");
+                assert_eq!(response_count, 200, "{kind:?}: {report}");
+                // Each of the 200 events is due at 3 subscribers.
+                assert_eq!(delivered_count + lost_count, 600, "{kind:?}: {report}");
             } else {
-                assert_eq!(answered + lost, 200, "{kind:?}: {report}");
-                assert_eq!(delivered, 0, "{kind:?}: {report}");
+                assert_eq!(response_count + lost_count, 200, "{kind:?}: {report}");
+                assert_eq!(delivered_count, 0, "{kind:?}: {report}");
             }
-            let times = &report["response"];
-            let at = |key: &str| times[key].as_f64().expect("a time");
-            assert!(at("min") > 0.0 && at("min") <= at("p50") && at("p50") <= at("max"));
+            let latencies = &report["response"];
+            let latency =
+                |statistic: &str| latencies[statistic].as_f64().expect("latency is a number");
+            assert!(
+                latency("min") > 0.0
+                    && latency("min") <= latency("p50")
+                    && latency("p50") <= latency("max")
+            );
         }
     }
 }
 
 #[test]
 #[ignore = "needs serf"]
-fn workloads_are_mixed_and_the_log_is_followed() {
-    for kind in Kind::BOTH {
+fn mixed_workload_reports_each_part_and_counts_log_lines() {
+    for kind in AgentKind::BOTH {
         let agent = Agent::start(kind, &["-log-level=debug"]);
-        let mix = "members:6,fan-out:2,query:1,tags:1,join:2";
-        let load = [
+        let workload_mix = "members:6,fan-out:2,query:1,tags:1,join:2";
+        let load_flags = [
             "-requests=300",
             "-rate=600",
             "-subscribers=2",
             "-monitors=3",
         ];
-        let report = report(&address(&agent), &[&load[..], &[mix]].concat());
-        assert_eq!(report["workload"], mix);
-        let parts = report["parts"].as_array().expect("a part for each");
-        let answered: Vec<u64> = parts.iter().map(|part| count(part, "answered")).collect();
-        assert_eq!(answered.len(), 5);
-        assert!(answered.iter().all(|answered| *answered > 0), "{report}");
-        assert!(answered[0] > 2 * answered[1], "{report}");
-        assert_eq!(answered.iter().sum::<u64>(), count(&report, "answered"));
-        let delivered = count(&report, "delivered");
+        let report = run_for_json_report(
+            &rpc_address(&agent),
+            &[&load_flags[..], &[workload_mix]].concat(),
+        );
+        assert_eq!(report["workload"], workload_mix);
+        let parts = report["parts"].as_array().expect("one part per workload");
+        let response_counts: Vec<u64> = parts
+            .iter()
+            .map(|part| report_count(part, "answered"))
+            .collect();
+        assert_eq!(response_counts.len(), 5);
+        assert!(
+            response_counts
+                .iter()
+                .all(|response_counts| *response_counts > 0),
+            "{report}"
+        );
+        assert!(response_counts[0] > 2 * response_counts[1], "{report}");
+        assert_eq!(
+            response_counts.iter().sum::<u64>(),
+            report_count(&report, "answered")
+        );
+        let delivered_count = report_count(&report, "delivered");
         match kind {
-            Kind::Serfling => {
-                assert_eq!(count(&report, "answered"), 300, "{report}");
-                assert_eq!(delivered, answered[1] * 2, "{report}");
+            AgentKind::Serfling => {
+                assert_eq!(report_count(&report, "answered"), 300, "{report}");
+                assert_eq!(delivered_count, response_counts[1] * 2, "{report}");
             }
             // Serf loses some query responses and some events.
-            Kind::Reference => assert!((1..=answered[1] * 2).contains(&delivered), "{report}"),
+            AgentKind::GoSerf => assert!(
+                (1..=response_counts[1] * 2).contains(&delivered_count),
+                "{report}"
+            ),
         }
-        assert!(count(&report, "log_lines") > 0, "{report}");
+        assert!(report_count(&report, "log_lines") > 0, "{report}");
     }
 }
 
 #[test]
 #[ignore = "needs serf"]
 fn events_and_queries_are_measured_across_agents() {
-    for kind in Kind::BOTH {
+    for kind in AgentKind::BOTH {
         let agents = ["a", "b"].map(|name| Agent::start(kind, &[&format!("-node={name}")]));
         let [first, second] = &agents;
         let seed = format!("127.0.0.1:{}", first.gossip_port);
-        second.connect().join(&[seed], false).expect("a join");
+        second
+            .connect()
+            .join(&[seed], false)
+            .expect("failed to join");
         wait_for("both agents know each other", || {
             first.connect().members().expect("members").len() == 2
         });
-        let (first, second) = (address(first), address(second));
-        let load = [
+        let (first, second) = (rpc_address(first), rpc_address(second));
+        let load_flags = [
             &format!("-send={second}"),
             &format!("-listen={first},{second}"),
             "-threads=2",
             "-rate=20",
             "-requests=20",
         ];
-        let events = report(&first, &load);
-        let (delivered, lost) = (count(&events, "delivered"), count(&events, "lost"));
-        assert_eq!(delivered + lost, 40, "{kind:?}: {events}");
-        // Each sender delivers its own events, so anything above 20 has crossed the network.
-        assert!(delivered > 20, "{kind:?}: {events}");
-        assert!(lost == 0 || kind == Kind::Reference, "{events}");
+        let event_report = run_for_json_report(&first, &load_flags);
+        let (delivered_count, lost_count) = (
+            report_count(&event_report, "delivered"),
+            report_count(&event_report, "lost"),
+        );
+        assert_eq!(delivered_count + lost_count, 40, "{kind:?}: {event_report}");
+        // The sending agent delivers all 20 events to its own listener, so any further delivery has crossed the
+        // network.
+        assert!(delivered_count > 20, "{kind:?}: {event_report}");
+        assert!(
+            lost_count == 0 || kind == AgentKind::GoSerf,
+            "{event_report}"
+        );
 
-        let options = ["-query-timeout=5s", "query"];
-        let queries = report(&first, &[&load[..], &options].concat());
-        let (answered, lost) = (count(&queries, "answered"), count(&queries, "lost"));
-        assert!(answered > 0 && answered + lost >= 20, "{kind:?}: {queries}");
+        let query_arguments = ["-query-timeout=5s", "query"];
+        let query_report =
+            run_for_json_report(&first, &[&load_flags[..], &query_arguments].concat());
+        let (response_count, lost_count) = (
+            report_count(&query_report, "answered"),
+            report_count(&query_report, "lost"),
+        );
+        assert!(
+            response_count > 0 && response_count + lost_count >= 20,
+            "{kind:?}: {query_report}"
+        );
     }
 }
 
 #[test]
 #[ignore = "needs serf"]
 fn joins_reach_the_given_agent_or_fail() {
-    let (agent, other) = (
-        Agent::start(Kind::Serfling, &[]),
-        Agent::start(Kind::Reference, &[]),
+    let (agent, peer) = (
+        Agent::start(AgentKind::Serfling, &[]),
+        Agent::start(AgentKind::GoSerf, &[]),
     );
-    let join = format!("-join=127.0.0.1:{}", other.gossip_port);
-    let report = report(&address(&agent), &["-requests=3", &join, "join"]);
-    assert_eq!(count(&report, "answered"), 3);
-    let text = failure(&address(&agent), &["-join=127.0.0.1:1", "join"]);
+    let join_flag = format!("-join=127.0.0.1:{}", peer.gossip_port);
+    let report = run_for_json_report(&rpc_address(&agent), &["-requests=3", &join_flag, "join"]);
+    assert_eq!(report_count(&report, "answered"), 3);
+    let stderr = run_expecting_failure(&rpc_address(&agent), &["-join=127.0.0.1:1", "join"]);
     assert!(
-        text.starts_with("Error: 1 error occurred:") && text.contains("refused"),
-        "{text}"
+        stderr.starts_with("Error: 1 error occurred:") && stderr.contains("refused"),
+        "{stderr}"
     );
 }
 
-/// Under a load at which Serf drops events, deliveries and losses must add up to the number of events due.
+/// Under a load at which Serf drops events, deliveries and losses must add up to the number of expected deliveries.
 #[test]
 #[ignore = "needs serf"]
-fn losses_are_counted() {
-    let agent = Agent::start(Kind::Reference, &[]);
+fn lost_and_delivered_events_add_up() {
+    let agent = Agent::start(AgentKind::GoSerf, &[]);
     let arguments = [
         "-clients=16",
         "-depth=16",
@@ -214,84 +257,108 @@ fn losses_are_counted() {
         "-duration=60s",
         "fan-out",
     ];
-    let report = report(&address(&agent), &arguments);
-    let (delivered, lost) = (count(&report, "delivered"), count(&report, "lost"));
-    assert_eq!(count(&report, "answered"), 20_000);
-    assert_eq!(delivered + lost, 20_000 * 50, "{report}");
-    assert!(
-        lost > 0,
-        "the reference loses events under such a load: {report}"
+    let report = run_for_json_report(&rpc_address(&agent), &arguments);
+    let (delivered_count, lost_count) = (
+        report_count(&report, "delivered"),
+        report_count(&report, "lost"),
     );
-    // serfling loses none.
-    let agent = Agent::start(Kind::Serfling, &["-log-level=err"]);
-    let report = self::report(&address(&agent), &arguments);
+    assert_eq!(report_count(&report, "answered"), 20_000);
+    assert_eq!(delivered_count + lost_count, 20_000 * 50, "{report}");
+    assert!(
+        lost_count > 0,
+        "Serf should lose events under this load: {report}"
+    );
+    // Under the same load, serfling must deliver every event.
+    let agent = Agent::start(AgentKind::Serfling, &["-log-level=err"]);
+    let report = run_for_json_report(&rpc_address(&agent), &arguments);
     assert_eq!(
-        (count(&report, "delivered"), count(&report, "lost")),
+        (
+            report_count(&report, "delivered"),
+            report_count(&report, "lost")
+        ),
         (20_000 * 50, 0)
     );
 }
 
 #[test]
-fn response_times_count_from_when_a_request_was_due() {
-    let agent = Agent::start(Kind::Serfling, &[]);
-    // The only client has one request in flight, so later requests wait although they are due.
+fn response_time_is_measured_from_scheduled_send_time() {
+    let agent = Agent::start(AgentKind::Serfling, &[]);
+    // A single client with one request in flight cannot keep up with this rate, so requests are sent late. Response
+    // time must include that delay, whereas service time starts at the actual send. Leaving the delay out would be
+    // coordinated omission.
     let arguments = ["-clients=1", "-rate=1000000", "-requests=2000", "members"];
-    let report = report(&address(&agent), &arguments);
-    let max = |key: &str| report[key]["max"].as_f64().expect("a time");
-    assert!(max("response") > max("service"), "{report}");
+    let report = run_for_json_report(&rpc_address(&agent), &arguments);
+    let max_latency = |measure: &str| {
+        report[measure]["max"]
+            .as_f64()
+            .expect("latency is a number")
+    };
+    assert!(max_latency("response") > max_latency("service"), "{report}");
     assert!(report["response"]["p50"].as_f64() > report["service"]["p50"].as_f64());
 }
 
 #[test]
 fn bench_supports_unix_sockets_and_auth_tokens() {
-    let folder = tempfile::tempdir().expect("a folder");
-    let path = format!("unix:{}/rpc", folder.path().display());
+    let dir = tempfile::tempdir().expect("a temporary directory");
+    let unix_address = format!("unix:{}/rpc", dir.path().display());
     let config = r#"{"rpc_auth": "secret"}"#;
-    let agent = Agent::start_with(Kind::Serfling, &[], Some(config));
-    let key = ["-requests=50", "-rpc-auth=secret", "stats"];
-    assert_eq!(count(&report(&address(&agent), &key), "answered"), 50);
-    let wrong = failure(&address(&agent), &["-rpc-auth=other", "stats"]);
+    let agent = Agent::start_with_config(AgentKind::Serfling, &[], Some(config));
+    let arguments_with_token = ["-requests=50", "-rpc-auth=secret", "stats"];
     assert_eq!(
-        wrong,
+        report_count(
+            &run_for_json_report(&rpc_address(&agent), &arguments_with_token),
+            "answered"
+        ),
+        50
+    );
+    let invalid_token_error =
+        run_expecting_failure(&rpc_address(&agent), &["-rpc-auth=other", "stats"]);
+    assert_eq!(
+        invalid_token_error,
         "Error: Invalid authentication token\n\
          Hint: set SERF_RPC_AUTH or -rpc-auth to the agent's rpc_auth; if the agent has none, leave both out\n"
     );
-    let none = failure(&address(&agent), &["stats"]);
+    let missing_token_error = run_expecting_failure(&rpc_address(&agent), &["stats"]);
     assert_eq!(
-        none,
+        missing_token_error,
         "Error: Authentication required\n\
          Hint: set SERF_RPC_AUTH or -rpc-auth to the agent's rpc_auth\n"
     );
 
     let mut server = serfling::node::Server::new(
         serfling::rpc::Config::default(),
-        lone_node(std::time::Instant::now(), lone_config("n1")),
+        standalone_node(std::time::Instant::now(), standalone_config("n1")),
         std::sync::Arc::default(),
     )
-    .expect("a server");
+    .expect("failed to create the server");
     server
-        .listen(&path.parse().expect("an address"))
-        .expect("it listens");
-    let stopper = server.handle();
-    let serving = std::thread::spawn(move || server.run());
+        .listen(&unix_address.parse().expect("an address"))
+        .expect("failed to listen");
+    let handle = server.handle();
+    let server_thread = std::thread::spawn(move || server.run());
     for workload in ["members", "connect"] {
-        let report = report(&path, &["-clients=300", "-requests=1000", workload]);
-        assert_eq!(count(&report, "answered"), 1000);
+        let report =
+            run_for_json_report(&unix_address, &["-clients=300", "-requests=1000", workload]);
+        assert_eq!(report_count(&report, "answered"), 1000);
     }
-    stopper.stop();
-    serving.join().expect("no panic").expect("it stops");
+    handle.stop();
+    server_thread
+        .join()
+        .expect("the server thread panicked")
+        .expect("the server failed");
 }
 
 #[test]
 fn bench_failures_report_a_reason() {
-    let nobody = format!("127.0.0.1:{}", free_port());
-    let text = failure(&nobody, &["members"]);
+    let closed_address = format!("127.0.0.1:{}", free_port());
+    let stderr = run_expecting_failure(&closed_address, &["members"]);
     assert!(
-        text.starts_with(&format!("Error: cannot connect to the agent at {nobody}: "))
-            && text.contains("\nHint: no agent listens there"),
-        "{text}"
+        stderr.starts_with(&format!(
+            "Error: cannot connect to the agent at {closed_address}: "
+        )) && stderr.contains("\nHint: no agent listens there"),
+        "{stderr}"
     );
-    for (arguments, start) in [
+    for (arguments, expected_prefix) in [
         (
             &["nonsense"][..],
             "unknown workload `nonsense`, expected one of `members`, ",
@@ -324,28 +391,34 @@ fn bench_failures_report_a_reason() {
             "Error writing /nonexistent/file: ",
         ),
     ] {
-        let text = failure(&nobody, arguments);
-        let last = text.lines().last().unwrap_or_default();
-        assert!(last.starts_with(start), "{arguments:?}: {text}");
+        let stderr = run_expecting_failure(&closed_address, arguments);
+        let last_line = stderr.lines().last().unwrap_or_default();
+        assert!(
+            last_line.starts_with(expected_prefix),
+            "{arguments:?}: {stderr}"
+        );
     }
-    let agent = Agent::start(Kind::Serfling, &[]);
-    let text = failure(&address(&agent), &["-payload=2000", "event"]);
+    let agent = Agent::start(AgentKind::Serfling, &[]);
+    let stderr = run_expecting_failure(&rpc_address(&agent), &["-payload=2000", "event"]);
     assert!(
-        text.starts_with("Error: user event exceeds") && text.contains("\nHint: send less"),
-        "{text}"
+        stderr.starts_with("Error: user event exceeds") && stderr.contains("\nHint: send less"),
+        "{stderr}"
     );
-    let text = failure(&address(&agent), &["-name=(", "members-filtered"]);
-    assert!(text.starts_with("Error: Failed to compile regex"), "{text}");
+    let stderr = run_expecting_failure(&rpc_address(&agent), &["-name=(", "members-filtered"]);
+    assert!(
+        stderr.starts_with("Error: Failed to compile regex"),
+        "{stderr}"
+    );
 }
 
-/// A server that sends these bytes to every client.
-fn impostor(says: &'static [u8]) -> String {
-    let listener = TcpListener::bind("127.0.0.1:0").expect("a port");
+/// Starts a server that sends `response` to every client. Returns its address.
+fn start_fake_server(response: &'static [u8]) -> String {
+    let listener = TcpListener::bind("127.0.0.1:0").expect("failed to bind a port");
     let address = listener.local_addr().expect("an address").to_string();
     std::thread::spawn(move || {
         for mut stream in listener.incoming().flatten() {
-            // The run may have ended already.
-            let _ = stream.write_all(says);
+            // The benchmark may already have disconnected.
+            let _ = stream.write_all(response);
             let _ = stream.shutdown(std::net::Shutdown::Write);
             let _ = std::io::copy(&mut stream, &mut std::io::sink());
         }
@@ -355,7 +428,7 @@ fn impostor(says: &'static [u8]) -> String {
 
 #[test]
 fn invalid_responses_fail_the_run() {
-    for (says, start) in [
+    for (response, expected_prefix) in [
         (
             &b"HTTP/1.1 400 Bad Request\r\n\r\n"[..],
             "Error: invalid RPC response: ",
@@ -368,71 +441,81 @@ fn invalid_responses_fail_the_run() {
             "Error: invalid RPC response: a response with Seq 65543",
         ),
     ] {
-        let text = failure(&impostor(says), &["-clients=1", "members"]);
-        assert!(text.starts_with(start), "{text}");
-        // An unrecognized agent error gets no hint.
+        let stderr =
+            run_expecting_failure(&start_fake_server(response), &["-clients=1", "members"]);
+        assert!(stderr.starts_with(expected_prefix), "{stderr}");
+        // Every error comes with a hint, except the unrecognized agent error `no`.
         assert!(
-            text.contains("\nHint: ") || text.ends_with(": no\n"),
-            "{text}"
+            stderr.contains("\nHint: ") || stderr.ends_with(": no\n"),
+            "{stderr}"
         );
     }
 }
 
 #[test]
 fn text_report_has_expected_lines() {
-    let agent = Agent::start(Kind::Serfling, &[]);
-    let output = bench(
-        &address(&agent),
+    let agent = Agent::start(AgentKind::Serfling, &[]);
+    let output = run_bench(
+        &rpc_address(&agent),
         &["-requests=100", "-rate=2000", "members"],
     );
-    let text = String::from_utf8(output.stdout).expect("text");
-    for line in [
+    let report = String::from_utf8(output.stdout).expect("output is UTF-8");
+    for expected in [
         "16 clients with 1 in flight, 2000/s",
         "µs from when due (response) and from when sent (service)",
         "\nanswered               100\n",
         "\nlost                   0\n",
         "\nresponse.p99           ",
     ] {
-        assert!(text.contains(line), "{line:?} in:\n{text}");
+        assert!(report.contains(expected), "{expected:?} in:\n{report}");
     }
 }
 
-/// The output of a successful run.
-fn printed(address: &str, arguments: &[&str]) -> String {
-    let output = bench(address, arguments);
+/// Runs a benchmark that must succeed and returns its standard output.
+fn run_for_text_report(address: &str, arguments: &[&str]) -> String {
+    let output = run_bench(address, arguments);
     assert!(output.status.success(), "{arguments:?}: {output:?}");
-    String::from_utf8(output.stdout).expect("text")
+    String::from_utf8(output.stdout).expect("output is UTF-8")
 }
 
 #[test]
 #[ignore = "needs serf"]
-fn runs_are_repeated_compared_and_cut_into_intervals() {
-    let (a, b) = (
-        Agent::start(Kind::Serfling, &[]),
-        Agent::start(Kind::Reference, &[]),
+fn runs_can_be_repeated_compared_and_split_into_intervals() {
+    let (serfling_agent, serf_agent) = (
+        Agent::start(AgentKind::Serfling, &[]),
+        Agent::start(AgentKind::GoSerf, &[]),
     );
-    let (first, second) = (address(&a), format!("-compare={}", address(&b)));
-    let text = printed(
-        &first,
+    let (address, compare_flag) = (
+        rpc_address(&serfling_agent),
+        format!("-compare={}", rpc_address(&serf_agent)),
+    );
+    let report = run_for_text_report(
+        &address,
         &["-requests=50", "-repeat=3", "-warmup=20ms", "stats"],
     );
-    assert!(text.starts_with("3 runs at "), "{text}");
+    assert!(report.starts_with("3 runs at "), "{report}");
     assert!(
-        text.contains("stats") && text.contains("median  lowest  highest"),
-        "{text}"
+        report.contains("stats") && report.contains("median  lowest  highest"),
+        "{report}"
     );
-    let text = printed(&first, &["-requests=50", &second, "get-coordinate"]);
-    assert!(text.contains("medians of 3 rounds"), "{text}");
-    assert!(text.contains("A / B  lowest  highest\nanswered "), "{text}");
-    let answered = text.lines().find(|line| line.starts_with("answered "));
-    let ratio = answered.and_then(|row| row.split_whitespace().nth(3)?.parse::<f64>().ok());
-    assert_eq!(ratio, Some(1.0), "{text}");
+    let report = run_for_text_report(&address, &["-requests=50", &compare_flag, "get-coordinate"]);
+    assert!(report.contains("medians of 3 rounds"), "{report}");
+    assert!(
+        report.contains("A / B  lowest  highest\nanswered "),
+        "{report}"
+    );
+    let answered_row = report.lines().find(|line| line.starts_with("answered "));
+    let ratio = answered_row.and_then(|row| row.split_whitespace().nth(3)?.parse::<f64>().ok());
+    assert_eq!(ratio, Some(1.0), "{report}");
 
-    let folder = tempfile::tempdir().expect("a folder");
-    let path = folder.path().join("times.hgrm");
-    let histogram = format!("-histogram={}", path.display());
-    let load = ["-duration=1s", "-interval=100ms", "-rate=500", "-poisson"];
-    let rows = printed(&first, &[&load[..], &["-format=csv", &histogram]].concat());
+    let dir = tempfile::tempdir().expect("a temporary directory");
+    let histogram_path = dir.path().join("times.hgrm");
+    let histogram = format!("-histogram={}", histogram_path.display());
+    let load_flags = ["-duration=1s", "-interval=100ms", "-rate=500", "-poisson"];
+    let rows = run_for_text_report(
+        &address,
+        &[&load_flags[..], &["-format=csv", &histogram]].concat(),
+    );
     let rows: Vec<&str> = rows.lines().collect();
     assert!(
         rows[0].starts_with("agent,workload,run,") && rows.len() >= 3,
@@ -443,72 +526,79 @@ fn runs_are_repeated_compared_and_cut_into_intervals() {
             .all(|row| row.split(',').count() == rows[0].split(',').count()),
         "{rows:?}"
     );
-    let histogram = std::fs::read_to_string(path).expect("the distribution");
+    let histogram = std::fs::read_to_string(histogram_path).expect("failed to read the histogram");
     assert!(histogram.trim_start().starts_with("Value ") && histogram.lines().count() > 10);
-    let text = printed(&first, &load);
+    let report = run_for_text_report(&address, &load_flags);
     // The first interval lasts longer if the machine is busy.
-    let (time, _) = text.trim_start().split_once(" s  ").expect("an interval");
-    assert!(matches!(time.parse(), Ok(0.1..=1.0)), "{text}");
+    let (interval_end, _) = report
+        .trim_start()
+        .split_once(" s  ")
+        .expect("the benchmark prints an interval");
+    assert!(matches!(interval_end.parse(), Ok(0.1..=1.0)), "{report}");
 }
 
-/// Starts a long run, and returns when the measurement has begun.
-fn long_run(agent: &Agent, workload: &str) -> std::process::Child {
+/// Starts a one-minute benchmark, and returns once it has printed its first interval.
+fn start_long_run(agent: &Agent, workload: &str) -> std::process::Child {
     let mut command = Command::new(env!("CARGO_BIN_EXE_serfling"));
     command.args(["bench", "-duration=60s", "-interval=50ms"]);
-    command.arg(format!("-rpc-addr={}", address(agent)));
+    command.arg(format!("-rpc-addr={}", rpc_address(agent)));
     let command = command
         .arg(workload)
         .stdout(Stdio::piped())
         .stderr(Stdio::piped());
-    let mut run = command.spawn().expect("it runs");
-    let mut first = [0];
-    let stdout = run.stdout.as_mut().expect("a pipe");
-    std::io::Read::read_exact(stdout, &mut first).expect("an interval");
-    run
+    let mut child = command.spawn().expect("failed to start the benchmark");
+    let mut first_byte = [0];
+    let stdout = child.stdout.as_mut().expect("stdout is piped");
+    std::io::Read::read_exact(stdout, &mut first_byte).expect("the benchmark prints an interval");
+    child
 }
 
 #[test]
 fn interrupted_run_reports_and_deletes_its_tag() {
-    let agent = Agent::start(Kind::Serfling, &[]);
-    let tags = || agent.connect().members().unwrap()[0].tags.clone();
-    let run = long_run(&agent, "tags");
-    wait_for("the tag is set", || !tags().is_empty());
-    // `timeout` signals both the command and its process group.
+    let agent = Agent::start(AgentKind::Serfling, &[]);
+    let fetch_tags = || agent.connect().members().unwrap()[0].tags.clone();
+    let bench = start_long_run(&agent, "tags");
+    wait_for("the tag is set", || !fetch_tags().is_empty());
+    // Signal twice, as `timeout(1)` does by signaling both the command and its process group.
     for _ in 0..2 {
-        signal(run.id(), Signal::TERM);
+        signal(bench.id(), Signal::TERM);
     }
-    let output = run.wait_with_output().expect("it ends");
-    let text = String::from_utf8_lossy(&output.stdout);
+    let output = bench
+        .wait_with_output()
+        .expect("failed to wait for the benchmark");
+    let report = String::from_utf8_lossy(&output.stdout);
     assert!(
-        output.status.success() && text.contains("\nanswered "),
+        output.status.success() && report.contains("\nanswered "),
         "{output:?}"
     );
-    assert!(tags().is_empty());
+    assert!(fetch_tags().is_empty());
 }
 
 #[test]
-fn an_agent_that_dies_midway_leaves_a_report() {
-    let mut agent = Agent::start(Kind::Serfling, &[]);
-    let run = long_run(&agent, "members");
-    agent.child.kill().expect("it is killed");
-    agent.wait_exit();
-    let output = run.wait_with_output().expect("it ends");
+fn report_is_printed_if_agent_dies_midway() {
+    let mut agent = Agent::start(AgentKind::Serfling, &[]);
+    let bench = start_long_run(&agent, "members");
+    agent.child.kill().expect("failed to kill the agent");
+    agent.wait_for_exit();
+    let output = bench
+        .wait_with_output()
+        .expect("failed to wait for the benchmark");
     assert_eq!(output.status.code(), Some(1));
-    let text = String::from_utf8_lossy(&output.stdout);
+    let report = String::from_utf8_lossy(&output.stdout);
     assert!(
-        text.contains("\nanswered ") && text.contains("closed loop"),
-        "{text}"
+        report.contains("\nanswered ") && report.contains("closed loop"),
+        "{report}"
     );
-    let errors = String::from_utf8_lossy(&output.stderr);
-    assert!(errors.contains("Error: the run ended early: "), "{errors}");
+    let stderr = String::from_utf8_lossy(&output.stderr);
+    assert!(stderr.contains("Error: the run ended early: "), "{stderr}");
 }
 
 #[test]
 fn agent_client_limit_is_reported() {
-    let agent = Agent::start(Kind::Serfling, &["-rpc-max-clients=3"]);
-    let text = failure(&address(&agent), &["-clients=8"]);
+    let agent = Agent::start(AgentKind::Serfling, &["-rpc-max-clients=3"]);
+    let stderr = run_expecting_failure(&rpc_address(&agent), &["-clients=8"]);
     assert!(
-        text.contains("the limit of 3 is reached") && text.contains("rpc_max_clients"),
-        "{text}"
+        stderr.contains("the limit of 3 is reached") && stderr.contains("rpc_max_clients"),
+        "{stderr}"
     );
 }

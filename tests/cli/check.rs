@@ -1,86 +1,93 @@
-//! Checks that `agent -check` agrees with a real start that has the same arguments. The tests run in separate network
-//! namespaces.
+//! Tests of `agent -check`, the dry run that validates a configuration.
+//!
+//! Its verdict and messages must agree with those of a real start with the same arguments. Each test runs in its own
+//! network namespace, so that it controls which addresses and ports are available.
 
-use crate::common::agent::Kind;
-use crate::common::namespace::{AgentInside, Namespace};
+use crate::common::agent::AgentKind;
+use crate::common::namespace::{Namespace, NamespacedAgent};
 
-/// Runs an agent without permission for ports below 1024.
-const UNPRIVILEGED: &[&str] = &[
+/// A wrapper command that drops the capability to bind ports below 1024.
+const NO_LOW_PORTS: &[&str] = &[
     "setpriv",
     "--bounding-set=-net_bind_service",
     "--inh-caps=-net_bind_service",
 ];
 
-/// Runs an agent without root's ability to bypass file permissions.
-const ORDINARY: &[&str] = &[
+/// A wrapper command that drops root's capability to bypass file permissions.
+const NO_DAC_OVERRIDE: &[&str] = &[
     "setpriv",
     "--bounding-set=-dac_override,-dac_read_search",
     "--inh-caps=-dac_override,-dac_read_search",
 ];
 
-/// Runs an agent with a low file descriptor limit.
-const LIMITED: &[&str] = &["prlimit", "--nofile=24"];
+/// A wrapper command that sets the file descriptor limit below the agent's minimum.
+const LOW_FD_LIMIT: &[&str] = &["prlimit", "--nofile=24"];
 
-/// Whether `-check` succeeds, and its output.
-fn check(namespace: &Namespace, by: &[&str], flags: &[&str]) -> (bool, String) {
-    let words = [by, &[Kind::Serfling.program(), "agent", "-check"], flags].concat();
-    let output = namespace.command(&words).output().unwrap();
-    let said = [output.stdout, output.stderr].concat();
-    let said = String::from_utf8_lossy(&said).into_owned();
-    assert!(matches!(output.status.code(), Some(0 | 1)), "{said}");
-    let valid = said.contains("The configuration is valid\n");
-    assert_eq!(output.status.success(), valid, "{said}");
-    (valid, said)
+/// Runs `agent -check` under `wrapper`. Returns whether the configuration is valid, and the combined standard output
+/// and standard error.
+fn run_check(namespace: &Namespace, wrapper: &[&str], flags: &[&str]) -> (bool, String) {
+    let command_line = [
+        wrapper,
+        &[AgentKind::Serfling.binary(), "agent", "-check"],
+        flags,
+    ]
+    .concat();
+    let output = namespace.command(&command_line).output().unwrap();
+    let printed = [output.stdout, output.stderr].concat();
+    let printed = String::from_utf8_lossy(&printed).into_owned();
+    assert!(matches!(output.status.code(), Some(0 | 1)), "{printed}");
+    let is_valid = printed.contains("The configuration is valid\n");
+    assert_eq!(output.status.success(), is_valid, "{printed}");
+    (is_valid, printed)
 }
 
-/// A directory with assorted valid and invalid files. In flags, `DIR` stands for its path.
-fn files() -> tempfile::TempDir {
-    let folder = tempfile::tempdir().unwrap();
-    let write = |name: &str, text: &str| std::fs::write(folder.path().join(name), text).unwrap();
-    write("keys", r#"["AAECAwQFBgcICQoLDA0ODw=="]"#);
-    write("bad_keys", r#"["AAAA"]"#);
-    write("tags", r#"{"role": "web"}"#);
-    write("bad_tags", r#"["role"]"#);
-    write("large_tags", &format!("{{\"a\": \"{}\"}}", "x".repeat(600)));
-    write("snapshot", "alive: a 10.0.0.1:7946\n");
-    write("wrong.json", r#"{"log_levl": "info"}"#);
-    write(
+/// Creates a directory with the valid and invalid files that the test cases refer to.
+fn create_fixture_files() -> tempfile::TempDir {
+    let dir = tempfile::tempdir().unwrap();
+    let write_file =
+        |name: &str, content: &str| std::fs::write(dir.path().join(name), content).unwrap();
+    write_file("keys", r#"["AAECAwQFBgcICQoLDA0ODw=="]"#);
+    write_file("bad_keys", r#"["AAAA"]"#);
+    write_file("tags", r#"{"role": "web"}"#);
+    write_file("bad_tags", r#"["role"]"#);
+    write_file("large_tags", &format!("{{\"a\": \"{}\"}}", "x".repeat(600)));
+    write_file("snapshot", "alive: a 10.0.0.1:7946\n");
+    write_file("wrong.json", r#"{"log_levl": "info"}"#);
+    write_file(
         "collectors.json",
         r#"{"statsd_addr": "nosuch.invalid", "statsite_addr": "nosuch.invalid:1"}"#,
     );
-    write(
+    write_file(
         "no_handler.json",
         r#"{"event_handlers": ["a.sh", "bar:x=b.sh"]}"#,
     );
-    write("no_name.json", r#"{"http_allowed_names": [""]}"#);
-    write("locked.json", "{}");
-    write("locked_keys", "[]");
-    write("locked_snapshot", "");
+    write_file("no_name.json", r#"{"http_allowed_names": [""]}"#);
+    write_file("locked.json", "{}");
+    write_file("locked_keys", "[]");
+    write_file("locked_snapshot", "");
     for name in ["folder", "locked_folder", "conf"] {
-        std::fs::create_dir(folder.path().join(name)).unwrap();
+        std::fs::create_dir(dir.path().join(name)).unwrap();
     }
-    // Files that the agent writes may be located next to its configuration, under any name.
-    std::fs::create_dir(folder.path().join("own")).unwrap();
-    let own = folder.path().join("own").display().to_string();
-    write(
+    // The agent's own state files may be in its configuration directory, even with a `.json` extension.
+    std::fs::create_dir(dir.path().join("own")).unwrap();
+    let state_dir = dir.path().join("own").display().to_string();
+    write_file(
         "own/agent.json",
-        &format!(r#"{{"snapshot_path": "{own}/snapshot.json", "tags_file": "{own}/tags.json"}}"#),
+        &format!(
+            r#"{{"snapshot_path": "{state_dir}/snapshot.json", "tags_file": "{state_dir}/tags.json"}}"#
+        ),
     );
-    write("own/snapshot.json", "alive: a 10.0.0.1:7946\n");
-    write("own/tags.json", r#"{"dc": "east"}"#);
-    std::os::unix::fs::symlink(".", folder.path().join("here")).unwrap();
-    // A hard-linked file can only be written in place.
-    write("locked_twin", "");
-    std::fs::hard_link(
-        folder.path().join("locked_twin"),
-        folder.path().join("twin"),
-    )
-    .unwrap();
-    write(
+    write_file("own/snapshot.json", "alive: a 10.0.0.1:7946\n");
+    write_file("own/tags.json", r#"{"dc": "east"}"#);
+    std::os::unix::fs::symlink(".", dir.path().join("here")).unwrap();
+    // A hard-linked file must be written in place, so a read-only one cannot be updated by renaming.
+    write_file("locked_twin", "");
+    std::fs::hard_link(dir.path().join("locked_twin"), dir.path().join("twin")).unwrap();
+    write_file(
         "conf/secrets.json",
         r#"{"encrypt_key": "AAECAwQFBgcICQoLDA0ODw=="}"#,
     );
-    write(
+    write_file(
         "conf/secrets",
         r#"{"encrypt_key": "AAECAwQFBgcICQoLDA0ODw=="}"#,
     );
@@ -92,13 +99,20 @@ fn files() -> tempfile::TempDir {
         ("locked_folder", 0o555),
     ] {
         let mode = std::os::unix::fs::PermissionsExt::from_mode(mode);
-        std::fs::set_permissions(folder.path().join(name), mode).unwrap();
+        std::fs::set_permissions(dir.path().join(name), mode).unwrap();
     }
-    folder
+    dir
 }
 
-/// Each case has a wrapper command, the agent's flags, and part of the expected error, which is empty if the agent starts.
-const SET_UPS: &[(&[&str], &str, &str)] = &[
+/// Each case has a wrapper command, the agent's flags, and part of the expected error, which is empty if the agent
+/// must start.
+///
+/// The flags may contain these placeholders:
+///
+/// - `DIR`: the directory from `create_fixture_files`.
+/// - `TAKEN`: a snapshot that another running agent has locked.
+/// - `LONG`: a name that is too long for a Unix socket.
+const STARTUP_CASES: &[(&[&str], &str, &str)] = &[
     (&[], "-bind=127.0.0.1", ""),
     (
         &[],
@@ -234,7 +248,7 @@ const SET_UPS: &[(&[&str], &str, &str)] = &[
         "new/ is a directory; specify a file",
     ),
     (
-        LIMITED,
+        LOW_FD_LIMIT,
         "-bind=127.0.0.1",
         "the file descriptor limit is 24, but the agent needs at least 32",
     ),
@@ -245,42 +259,42 @@ const SET_UPS: &[(&[&str], &str, &str)] = &[
     ),
     // Permissions.
     (
-        ORDINARY,
+        NO_DAC_OVERRIDE,
         "-bind=127.0.0.1 -config-file=DIR/locked.json",
         "the agent's user needs read permission",
     ),
     (
-        ORDINARY,
+        NO_DAC_OVERRIDE,
         "-bind=127.0.0.1 -keyring-file=DIR/locked_keys",
         "the agent's user needs read and write permission",
     ),
     (
-        ORDINARY,
+        NO_DAC_OVERRIDE,
         "-bind=127.0.0.1 -tags-file=DIR/locked_keys",
         "cannot be read: Permission denied",
     ),
     (
-        ORDINARY,
+        NO_DAC_OVERRIDE,
         "-bind=127.0.0.1 -rpc-addr-file=DIR/locked_folder/address",
         "cannot write the RPC address",
     ),
     (
-        ORDINARY,
+        NO_DAC_OVERRIDE,
         "-bind=127.0.0.1 -rpc-addr-file=DIR/locked_twin",
         "cannot write the RPC address",
     ),
     (
-        ORDINARY,
+        NO_DAC_OVERRIDE,
         "-bind=127.0.0.1 -rpc-addr=unix:DIR/locked_folder/rpc",
         "cannot listen on unix:",
     ),
     (
-        ORDINARY,
+        NO_DAC_OVERRIDE,
         "-bind=127.0.0.1 -snapshot=DIR/locked_snapshot",
         "",
     ),
     (
-        ORDINARY,
+        NO_DAC_OVERRIDE,
         "-bind=127.0.0.1 -snapshot=DIR/locked_folder/snapshot",
         "",
     ),
@@ -343,7 +357,7 @@ const SET_UPS: &[(&[&str], &str, &str)] = &[
         "-bind=127.0.0.1 -metrics-addr=10.9.9.9",
         "-metrics-addr: cannot listen on 10.9.9.9:9946: cannot assign",
     ),
-    // Ports. An agent without RPC uses port 8000 for gossip.
+    // Ports. Another agent, which has no RPC port, already uses port 8000 for gossip.
     (
         &[],
         "-bind=127.0.0.1:8000",
@@ -370,21 +384,21 @@ const SET_UPS: &[(&[&str], &str, &str)] = &[
         "-metrics-addr: cannot listen on 127.0.0.1:7373: address already in use",
     ),
     (
-        UNPRIVILEGED,
+        NO_LOW_PORTS,
         "-bind=127.0.0.1:80",
         "cannot listen for gossip on 127.0.0.1:80: permission denied: ports below 1024",
     ),
     (
-        UNPRIVILEGED,
+        NO_LOW_PORTS,
         "-bind=127.0.0.1 -rpc-addr=127.0.0.1:80",
         "permission denied: ports below 1024",
     ),
     (
-        UNPRIVILEGED,
+        NO_LOW_PORTS,
         "-bind=127.0.0.1 -metrics-addr=127.0.0.1:80",
         "permission denied: ports below 1024",
     ),
-    (UNPRIVILEGED, "-bind=127.0.0.1:1024", ""),
+    (NO_LOW_PORTS, "-bind=127.0.0.1:1024", ""),
     // Unix sockets.
     (
         &[],
@@ -404,9 +418,9 @@ const SET_UPS: &[(&[&str], &str, &str)] = &[
     ),
 ];
 
-/// Discovery.
+/// Like `STARTUP_CASES`, for mDNS discovery.
 #[cfg(feature = "mdns")]
-const DISCOVERY: &[(&[&str], &str, &str)] = &[
+const DISCOVERY_CASES: &[(&[&str], &str, &str)] = &[
     (&[], "-bind=127.0.0.1 -discover=x", ""),
     (
         &[],
@@ -421,7 +435,7 @@ const DISCOVERY: &[(&[&str], &str, &str)] = &[
     ),
 ];
 #[cfg(not(feature = "mdns"))]
-const DISCOVERY: &[(&[&str], &str, &str)] = &[(
+const DISCOVERY_CASES: &[(&[&str], &str, &str)] = &[(
     &[],
     "-bind=127.0.0.1 -discover=x",
     "not supported by this build",
@@ -433,35 +447,46 @@ fn check_agrees_with_startup() {
     let namespace = Namespace::new();
     namespace.add_interface("v0");
     namespace.ip("address add 10.5.5.5/24 dev v0");
-    let taken = tempfile::NamedTempFile::new().unwrap();
-    let taken = taken.path().to_str().unwrap();
+    let snapshot_in_use = tempfile::NamedTempFile::new().unwrap();
+    let snapshot_in_use = snapshot_in_use.path().to_str().unwrap();
     let flags = [
         "-node=other",
         "-bind=127.0.0.1:8000",
         "-rpc-addr=off",
-        &format!("-snapshot={taken}"),
+        &format!("-snapshot={snapshot_in_use}"),
     ];
-    let mut other = AgentInside::start(&namespace, Kind::Serfling, &flags);
-    assert!(other.serves(), "{}", other.log());
-    for (by, flags, expected) in SET_UPS.iter().chain(DISCOVERY) {
-        let folder = files();
-        let left = || std::fs::read_dir(folder.path()).unwrap().count();
-        let before = left();
-        let path = folder.path().to_str().unwrap();
-        let flags = flags.replace("DIR", path).replace("TAKEN", taken);
+    let mut running_agent = NamespacedAgent::start(&namespace, AgentKind::Serfling, &flags);
+    assert!(
+        running_agent.wait_until_serving(),
+        "{}",
+        running_agent.log()
+    );
+    for (wrapper, flags, expected_error) in STARTUP_CASES.iter().chain(DISCOVERY_CASES) {
+        let dir = create_fixture_files();
+        let file_count = || std::fs::read_dir(dir.path()).unwrap().count();
+        let initial_file_count = file_count();
+        let dir_path = dir.path().to_str().unwrap();
+        let flags = flags
+            .replace("DIR", dir_path)
+            .replace("TAKEN", snapshot_in_use);
         let flags = flags.replace("LONG", &"x".repeat(108));
         let flags: Vec<&str> = flags.split(' ').collect();
-        let (valid, said) = check(&namespace, by, &flags);
-        assert_eq!(left(), before, "{flags:?}: something is left behind");
-        assert!(
-            valid == expected.is_empty() && said.contains(expected),
-            "{flags:?}: {said}"
+        let (is_valid, output) = run_check(&namespace, wrapper, &flags);
+        assert_eq!(
+            file_count(),
+            initial_file_count,
+            "{flags:?}: the check left files behind"
         );
-        let mut agent = AgentInside::start_by(&namespace, by, Kind::Serfling, &flags);
-        let serves = agent.serves();
+        assert!(
+            is_valid == expected_error.is_empty() && output.contains(expected_error),
+            "{flags:?}: {output}"
+        );
+        let mut agent =
+            NamespacedAgent::start_wrapped(&namespace, wrapper, AgentKind::Serfling, &flags);
+        let is_serving = agent.wait_until_serving();
         let log = agent.log();
         assert!(
-            serves == valid && log.contains(expected),
+            is_serving == is_valid && log.contains(expected_error),
             "{flags:?}: {log}"
         );
     }
@@ -471,42 +496,45 @@ fn check_agrees_with_startup() {
 #[test]
 #[ignore = "needs namespaces"]
 fn ignored_file_in_config_dir_is_reported() {
-    let (namespace, folder) = (Namespace::new(), files());
-    let path = folder.path().join("conf");
-    let write = |name: &str, text: &str| std::fs::write(path.join(name), text).unwrap();
-    write("notes", "");
-    write(".agent.json.swp", "");
-    write("notify", "#!/bin/sh");
-    let executable = std::os::unix::fs::PermissionsExt::from_mode(0o755);
-    std::fs::set_permissions(path.join("notify"), executable).unwrap();
-    write(
+    let (namespace, dir) = (Namespace::new(), create_fixture_files());
+    let config_dir = dir.path().join("conf");
+    let write_file = |name: &str, text: &str| std::fs::write(config_dir.join(name), text).unwrap();
+    write_file("notes", "");
+    write_file(".agent.json.swp", "");
+    write_file("notify", "#!/bin/sh");
+    let executable_mode = std::os::unix::fs::PermissionsExt::from_mode(0o755);
+    std::fs::set_permissions(config_dir.join("notify"), executable_mode).unwrap();
+    write_file(
         "agent.json",
-        &format!(r#"{{"event_handlers": ["{}/notify"]}}"#, path.display()),
+        &format!(
+            r#"{{"event_handlers": ["{}/notify"]}}"#,
+            config_dir.display()
+        ),
     );
     let flags = [
         "-bind=127.0.0.1",
-        &format!("-config-dir={}", path.display()),
+        &format!("-config-dir={}", config_dir.display()),
     ];
-    let (valid, said) = check(&namespace, &[], &flags);
-    assert!(valid, "{said}");
-    let mut agent = AgentInside::start(&namespace, Kind::Serfling, &flags);
-    assert!(agent.serves());
-    // The log comes after the banner.
-    agent.wait_log("conf/secrets is ignored");
-    for text in [said, agent.log()] {
-        let named: Vec<_> = text
+    let (is_valid, output) = run_check(&namespace, &[], &flags);
+    assert!(is_valid, "{output}");
+    let mut agent = NamespacedAgent::start(&namespace, AgentKind::Serfling, &flags);
+    assert!(agent.wait_until_serving());
+    // Warnings are logged only after the banner, so wait for the last one.
+    agent.wait_for_log("conf/secrets is ignored");
+    for text in [output, agent.log()] {
+        let warnings: Vec<_> = text
             .lines()
             .filter(|line| line.contains("is ignored"))
             .collect();
-        assert_eq!(named.len(), 2, "{text}");
-        assert!(named[0].contains("conf/notes") && named[1].contains("conf/secrets "));
+        assert_eq!(warnings.len(), 2, "{text}");
+        assert!(warnings[0].contains("conf/notes") && warnings[1].contains("conf/secrets "));
     }
     assert!(agent.log().contains("Encrypted: true"));
 }
 
-/// Each case has a script that populates the configuration directory, and part of the one expected warning, or an empty string
-/// for none. `key FILE` writes an encryption key.
-const FOLDERS: &[(&str, &str)] = &[
+/// Each case has a shell script that populates the configuration directory, and part of the one expected warning, or
+/// an empty string for none. The scripts use the functions in `SHELL_HELPERS`.
+const CONFIG_DIR_CASES: &[(&str, &str)] = &[
     ("key .secrets", "/.secrets is ignored"),
     ("key .gitkey", "/.gitkey is ignored"),
     ("key ..keys", "/..keys is ignored"),
@@ -558,8 +586,13 @@ const FOLDERS: &[(&str, &str)] = &[
     ),
 ];
 
-/// Shell functions for the scripts above.
-const WRITERS: &str = r#"
+/// Shell functions for the scripts in `CONFIG_DIR_CASES`:
+///
+/// - `key FILE` writes a configuration file with an encryption key.
+/// - `handler FILE` creates an executable and configures it as an event handler.
+/// - `snapshot` configures a snapshot in the directory.
+/// - `ring PREFIX` writes the keyring next to that snapshot, with a key that starts with `PREFIX`.
+const SHELL_HELPERS: &str = r#"
 umask 077
 key() { echo '{"encrypt_key": "AAECAwQFBgcICQoLDA0ODw=="}' >$1; }
 handler() { touch $1; chmod +x $1; echo "{\"event_handlers\": [\"user:x=$PWD/$1 now\"]}" >handler.json; }
@@ -571,18 +604,21 @@ ring() { echo "{\"begun_with\": \"\", \"keys\": [\"$1AwQFBgcICQoLDA0ODw==\"]}" >
 #[ignore = "needs namespaces"]
 fn ignored_encryption_key_always_causes_a_warning() {
     let namespace = Namespace::new();
-    for (script, expected) in FOLDERS {
-        let folder = tempfile::tempdir().unwrap();
-        let mut shell = namespace.command(&["sh", "-ec", &format!("{WRITERS}{script}")]);
-        assert!(shell.current_dir(&folder).status().unwrap().success());
-        let flag = format!("-config-dir={}", folder.path().display());
-        let (valid, said) = check(&namespace, &[], &["-bind=127.0.0.1", &flag]);
-        let warnings = usize::from(!expected.is_empty());
-        assert!(valid && said.contains(expected), "{script}: {said}");
+    for (script, expected_warning) in CONFIG_DIR_CASES {
+        let dir = tempfile::tempdir().unwrap();
+        let mut shell = namespace.command(&["sh", "-ec", &format!("{SHELL_HELPERS}{script}")]);
+        assert!(shell.current_dir(&dir).status().unwrap().success());
+        let config_dir_flag = format!("-config-dir={}", dir.path().display());
+        let (is_valid, output) = run_check(&namespace, &[], &["-bind=127.0.0.1", &config_dir_flag]);
+        let warning_count = usize::from(!expected_warning.is_empty());
+        assert!(
+            is_valid && output.contains(expected_warning),
+            "{script}: {output}"
+        );
         assert_eq!(
-            said.matches("warning: ").count(),
-            warnings,
-            "{script}: {said}"
+            output.matches("warning: ").count(),
+            warning_count,
+            "{script}: {output}"
         );
     }
 }
@@ -591,24 +627,24 @@ fn ignored_encryption_key_always_causes_a_warning() {
 #[ignore = "needs namespaces"]
 fn check_reports_missing_private_address() {
     let namespace = Namespace::new();
-    // The network may come up later.
-    let (valid, said) = check(&namespace, &[], &[]);
-    assert!(valid, "{said}");
+    // Having no address at all is valid, because the network may come up later. Having only a public address is not.
+    let (is_valid, output) = run_check(&namespace, &[], &[]);
+    assert!(is_valid, "{output}");
     namespace.add_interface("v0");
     namespace.ip("address add 8.8.4.4/24 dev v0");
-    let (valid, said) = check(&namespace, &[], &[]);
-    assert!(!valid && said.contains("8.8.4.4 on v0"), "{said}");
-    let (valid, said) = check(&namespace, &[], &["-advertise=8.8.4.4"]);
-    assert!(valid, "{said}");
+    let (is_valid, output) = run_check(&namespace, &[], &[]);
+    assert!(!is_valid && output.contains("8.8.4.4 on v0"), "{output}");
+    let (is_valid, output) = run_check(&namespace, &[], &["-advertise=8.8.4.4"]);
+    assert!(is_valid, "{output}");
 }
 
 #[test]
 #[ignore = "needs namespaces"]
 fn check_lists_all_errors_and_marks_host_dependent_ones() {
     let namespace = Namespace::new();
-    let folder = files();
-    let path = |name: &str| folder.path().join(name).display().to_string();
-    let (valid, said) = check(
+    let dir = create_fixture_files();
+    let path = |name: &str| dir.path().join(name).display().to_string();
+    let (is_valid, output) = run_check(
         &namespace,
         &[],
         &[
@@ -624,9 +660,9 @@ fn check_lists_all_errors_and_marks_host_dependent_ones() {
             &format!("-tags-file={}", path("large_tags")),
         ],
     );
-    assert!(!valid);
-    const MAY_CHANGE: &str = "    (this depends on the current state of the host)";
-    for (text, may_change) in [
+    assert!(!is_valid);
+    const HOST_DEPENDENT_NOTE: &str = "    (this depends on the current state of the host)";
+    for (expected_error, is_host_dependent) in [
         ("-retry-interval: invalid duration", false),
         ("Invalid tag: 'role'", false),
         ("did you mean \"log_level\"", false),
@@ -638,21 +674,25 @@ fn check_lists_all_errors_and_marks_host_dependent_ones() {
         ("key size must be", false),
         ("limit of 512 bytes", false),
     ] {
-        let mut lines = said.lines();
-        let line = lines.find(|line| line.contains(text));
-        let line = line.unwrap_or_else(|| panic!("{text}: {said}"));
+        let mut lines = output.lines();
+        let line = lines.find(|line| line.contains(expected_error));
+        let line = line.unwrap_or_else(|| panic!("{expected_error}: {output}"));
         assert!(line.starts_with("==> "), "{line}");
-        assert_eq!(lines.next() == Some(MAY_CHANGE), may_change, "{line}");
+        assert_eq!(
+            lines.next() == Some(HOST_DEPENDENT_NOTE),
+            is_host_dependent,
+            "{line}"
+        );
     }
     // An unwritable tags file is only a warning, because the agent can start without it.
-    let (valid, said) = check(
+    let (is_valid, output) = run_check(
         &namespace,
         &[],
         &["-bind=127.0.0.1", "-tags-file=/nonexistent/tags"],
     );
     assert!(
-        valid && said.contains("warning: tags_file: changed tags cannot be saved"),
-        "{said}"
+        is_valid && output.contains("warning: tags_file: changed tags cannot be saved"),
+        "{output}"
     );
 }
 
@@ -661,12 +701,12 @@ fn check_lists_all_errors_and_marks_host_dependent_ones() {
 fn check_prints_startup_warnings() {
     let namespace = Namespace::new();
     let flags = ["-bind=127.0.0.1", "-rpc-addr=0.0.0.0"];
-    let (valid, said) = check(&namespace, &[], &flags);
-    let mut agent = AgentInside::start(&namespace, Kind::Serfling, &flags);
-    assert!(valid && agent.serves(), "{said}");
+    let (is_valid, output) = run_check(&namespace, &[], &flags);
+    let mut agent = NamespacedAgent::start(&namespace, AgentKind::Serfling, &flags);
+    assert!(is_valid && agent.wait_until_serving(), "{output}");
     let warning = "RPC is listening on 0.0.0.0:7373 without an auth token";
-    assert!(said.contains(&format!("warning: {warning}")), "{said}");
-    agent.wait_log(warning);
+    assert!(output.contains(&format!("warning: {warning}")), "{output}");
+    agent.wait_for_log(warning);
     // An agent that runs out of join retries has already started, so this is only a warning.
     let flags = [
         "-bind=127.0.0.1:8000",
@@ -674,17 +714,17 @@ fn check_prints_startup_warnings() {
         "-retry-join=127.0.0.1:1",
         "-retry-max=3",
     ];
-    let (valid, said) = check(&namespace, &[], &flags);
-    assert!(valid && said.contains("retry_join: no address is reachable"));
+    let (is_valid, output) = run_check(&namespace, &[], &flags);
+    assert!(is_valid && output.contains("retry_join: no address is reachable"));
 }
 
-/// Serf starts with these options, so the agent does too.
+/// Serf starts with these unusable options, so serfling must start too. Only `-check` rejects them.
 #[test]
 #[ignore = "needs namespaces"]
 fn check_rejects_unusable_options_that_startup_tolerates() {
-    let (namespace, folder) = (Namespace::new(), files());
-    let directory = folder.path().to_str().unwrap();
-    for (flag, error) in [
+    let (namespace, dir) = (Namespace::new(), create_fixture_files());
+    let dir_path = dir.path().to_str().unwrap();
+    for (flag, expected_error) in [
         (
             "-retry-join=http://a:7946",
             "retry_join: \"http://a:7946\" is a URL",
@@ -703,13 +743,16 @@ fn check_rejects_unusable_options_that_startup_tolerates() {
             "cannot run no-such-command: command not found",
         ),
     ] {
-        let flags = ["-bind=127.0.0.1", &flag.replace("DIR", directory)];
-        let (valid, said) = check(&namespace, &[], &flags);
-        assert!(!valid && said.contains(error), "{flag}: {said}");
-        let mut agent = AgentInside::start(&namespace, Kind::Serfling, &flags);
-        assert!(agent.serves(), "{flag}: {}", agent.log());
+        let flags = ["-bind=127.0.0.1", &flag.replace("DIR", dir_path)];
+        let (is_valid, output) = run_check(&namespace, &[], &flags);
+        assert!(
+            !is_valid && output.contains(expected_error),
+            "{flag}: {output}"
+        );
+        let mut agent = NamespacedAgent::start(&namespace, AgentKind::Serfling, &flags);
+        assert!(agent.wait_until_serving(), "{flag}: {}", agent.log());
         if flag.starts_with("-retry-join") {
-            agent.wait_log(error);
+            agent.wait_for_log(expected_error);
         }
     }
 }
@@ -731,22 +774,26 @@ fn check_accepts_handlers_that_use_shell_syntax() {
     ];
     let flags = handlers.map(|handler| format!("-event-handler=user={handler}"));
     let flags = flags.each_ref().map(String::as_str);
-    let (valid, said) = check(
+    let (is_valid, output) = run_check(
         &namespace,
         &[],
         &[&["-bind=127.0.0.1"], &flags[..]].concat(),
     );
-    assert!(valid, "{said}");
+    assert!(is_valid, "{output}");
 }
 
 #[test]
 #[ignore = "needs namespaces"]
 fn invalid_value_causes_exactly_one_error() {
-    let (namespace, folder) = (Namespace::new(), tempfile::tempdir().unwrap());
-    let snapshot = format!("-snapshot={}/snapshot", folder.path().display());
-    for wrong in ["-protocol=9", "-encrypt=KEY"] {
-        let (valid, said) = check(&namespace, &[], &["-bind=127.0.0.1", &snapshot, wrong]);
-        assert!(!valid && said.matches("==>").count() == 1, "{said}");
+    let (namespace, dir) = (Namespace::new(), tempfile::tempdir().unwrap());
+    let snapshot_flag = format!("-snapshot={}/snapshot", dir.path().display());
+    for invalid_flag in ["-protocol=9", "-encrypt=KEY"] {
+        let (is_valid, output) = run_check(
+            &namespace,
+            &[],
+            &["-bind=127.0.0.1", &snapshot_flag, invalid_flag],
+        );
+        assert!(!is_valid && output.matches("==>").count() == 1, "{output}");
     }
 }
 
@@ -754,26 +801,28 @@ fn invalid_value_causes_exactly_one_error() {
 #[ignore = "needs namespaces, serf"]
 fn check_succeeds_while_agent_is_running() {
     let namespace = Namespace::new();
-    for kind in Kind::BOTH {
+    for kind in AgentKind::BOTH {
         let flags = ["-bind=127.0.0.1:7946", "-rpc-addr=127.0.0.1:7373"];
-        let mut agent = AgentInside::start(&namespace, kind, &flags);
-        assert!(agent.serves(), "{}", agent.log());
-        let (valid, said) = check(&namespace, &[], &flags);
-        assert!(valid, "{said}");
+        let mut agent = NamespacedAgent::start(&namespace, kind, &flags);
+        assert!(agent.wait_until_serving(), "{}", agent.log());
+        let (is_valid, output) = run_check(&namespace, &[], &flags);
+        assert!(is_valid, "{output}");
         assert_eq!(
-            said.matches("the agent at 127.0.0.1:7373").count(),
+            output.matches("the agent at 127.0.0.1:7373").count(),
             2,
-            "{said}"
+            "{output}"
         );
-        // A different agent needs different ports.
-        let (valid, said) = check(&namespace, &[], &["-node=second", "-bind=127.0.0.1:7947"]);
-        assert!(!valid && said.contains("127.0.0.1:7373: address already in use"));
+        // The running agent's ports are excused only for its own configuration. For another agent, they are a
+        // conflict.
+        let (is_valid, output) =
+            run_check(&namespace, &[], &["-node=second", "-bind=127.0.0.1:7947"]);
+        assert!(!is_valid && output.contains("127.0.0.1:7373: address already in use"));
         // Other errors are still reported.
-        let (valid, _) = check(
+        let (is_valid, _) = run_check(
             &namespace,
             &[],
             &[flags[0], flags[1], "-snapshot=/nonexistent/x"],
         );
-        assert!(!valid);
+        assert!(!is_valid);
     }
 }

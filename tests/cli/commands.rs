@@ -1,28 +1,32 @@
-//! Compares the output of Serf's and serfling's CLIs, each against both agents.
+//! Differential tests of the client commands.
+//!
+//! Serf's CLI and serfling's CLI each run against both a Serf agent and a serfling agent, and must print the same
+//! output and return the same exit code. Further tests cover serfling's extensions, such as `keys -rotate`.
 
 use std::process::{Command, Output, Stdio};
 use std::sync::Mutex;
 
-use crate::common::agent::{Agent, Kind};
-use crate::common::cli::{outcome, run};
+use crate::common::agent::{Agent, AgentKind};
+use crate::common::cli::{run, stdout_and_code};
 use crate::common::terminal::Terminal;
 use crate::common::{tempdir_in_memory, wait_for};
 
-/// Sorts lines and their columns, where Serf has no fixed order.
-fn sorted(text: &str) -> String {
+/// Sorts the lines, and the tokens within each line, because Serf prints members and tags in random order.
+fn normalize_order(text: &str) -> String {
     let mut lines: Vec<String> = text
         .lines()
         .map(|line| {
-            let mut words: Vec<&str> = line.split([',', ' ']).collect();
-            words.sort_unstable();
-            words.join(" ")
+            let mut tokens: Vec<&str> = line.split([',', ' ']).collect();
+            tokens.sort_unstable();
+            tokens.join(" ")
         })
         .collect();
     lines.sort();
     lines.join("\n")
 }
 
-const GOOD: &[&[&str]] = &[
+/// Command lines for which both CLIs must print the same output.
+const VALID_COMMANDS: &[&[&str]] = &[
     &["members"],
     &["members", "-detailed"],
     &["members", "-detailed=true", "-status", "alive"],
@@ -53,7 +57,8 @@ const GOOD: &[&[&str]] = &[
     &["reachability"],
 ];
 
-const BAD: &[&[&str]] = &[
+/// Command lines that both CLIs must reject with the same exit code.
+const INVALID_COMMANDS: &[&[&str]] = &[
     &[],
     &["bogus"],
     &["members", "-format=xml"],
@@ -93,35 +98,39 @@ const BAD: &[&[&str]] = &[
 ];
 
 /// Number of attempts to get output that is unaffected by Serf's races.
-const TRIES_MAX: usize = 5;
+const ATTEMPTS_MAX: usize = 5;
 
-/// At a query's deadline, the Serf agent may report acks and responses with an empty sender.
+/// Whether the output shows a race in the Serf agent: at a query's deadline, it may report acks and responses with
+/// an empty sender.
 fn has_reply_without_sender(output: &Output) -> bool {
     let text = String::from_utf8_lossy(&output.stdout);
-    let slips = [
+    let markers = [
         "Ack from ''",
         "Response from ''",
         "    \"\"",
         "Acks from non-live nodes",
     ];
-    slips.iter().any(|slip| text.contains(slip))
+    markers.iter().any(|marker| text.contains(marker))
 }
 
-/// Runs a command line with both CLIs concurrently. The Serf agent loses some query responses, so a query whose outputs differ
-/// is retried.
-fn run_both(agent: &Agent, line: &[&str]) -> [Output; 2] {
-    let run = |program| run(program, agent.rpc_port, line);
+/// Runs a command line with both CLIs concurrently, and returns the outputs, Serf's first. The Serf agent loses some
+/// query responses, so a query to it is retried if the outputs differ.
+fn run_both_clis(agent: &Agent, command_line: &[&str]) -> [Output; 2] {
+    let run = |cli| run(cli, agent.rpc_port, command_line);
     let run_once = || {
         std::thread::scope(|scope| {
-            let runs = Kind::BOTH.map(|program| scope.spawn(move || run(program)));
+            let runs = AgentKind::BOTH.map(|cli| scope.spawn(move || run(cli)));
             runs.map(|run| run.join().unwrap())
         })
     };
     let mut outputs = run_once();
-    for _ in 1..TRIES_MAX {
-        let said = outputs.each_ref().map(|it| sorted(&outcome(it).0));
-        let slips = said[0] != said[1] || outputs.iter().any(has_reply_without_sender);
-        if agent.kind == Kind::Serfling || line.first() != Some(&"query") || !slips {
+    for _ in 1..ATTEMPTS_MAX {
+        let normalized_outputs = outputs
+            .each_ref()
+            .map(|output| normalize_order(&stdout_and_code(output).0));
+        let is_racy = normalized_outputs[0] != normalized_outputs[1]
+            || outputs.iter().any(has_reply_without_sender);
+        if agent.kind == AgentKind::Serfling || command_line.first() != Some(&"query") || !is_racy {
             break;
         }
         outputs = run_once();
@@ -130,54 +139,63 @@ fn run_both(agent: &Agent, line: &[&str]) -> [Output; 2] {
 }
 
 /// Checks that both CLIs print the same output, ignoring order.
-fn compare(agent: &Agent, line: &[&str]) {
-    let [reference, ours] = run_both(agent, line);
-    let ((theirs, their_status), (mine, my_status)) = (outcome(&reference), outcome(&ours));
-    let about = format!("{line:?} with {:?}", agent.kind);
-    assert_eq!(sorted(&mine), sorted(&theirs), "{about}");
-    assert_eq!(my_status, their_status, "{about}");
-    let said = String::from_utf8_lossy(&ours.stderr);
-    assert!(said.is_empty(), "{about}: {said}");
+fn assert_same_output(agent: &Agent, command_line: &[&str]) {
+    let [serf_output, serfling_output] = run_both_clis(agent, command_line);
+    let ((serf_text, serf_code), (serfling_text, serfling_code)) = (
+        stdout_and_code(&serf_output),
+        stdout_and_code(&serfling_output),
+    );
+    let context = format!("{command_line:?} with {:?}", agent.kind);
+    assert_eq!(
+        normalize_order(&serfling_text),
+        normalize_order(&serf_text),
+        "{context}"
+    );
+    assert_eq!(serfling_code, serf_code, "{context}");
+    let stderr = String::from_utf8_lossy(&serfling_output.stderr);
+    assert!(stderr.is_empty(), "{context}: {stderr}");
 }
 
 #[test]
 #[ignore = "needs serf"]
 fn valid_command_output_matches_serf() {
-    for agent_kind in Kind::BOTH {
+    for agent_kind in AgentKind::BOTH {
         let agent = Agent::start(agent_kind, &["-tag", "role=web", "-tag", "dc=east"]);
         std::thread::scope(|scope| {
-            for line in GOOD {
+            for line in VALID_COMMANDS {
                 // Run queries concurrently, because each stays open until its timeout.
                 if line[0] == "query" {
-                    scope.spawn(|| compare(&agent, line));
+                    scope.spawn(|| assert_same_output(&agent, line));
                 } else {
-                    compare(&agent, line);
+                    assert_same_output(&agent, line);
                 }
             }
         });
         // Both CLIs must print the same `info` sections and fields for a given agent.
-        let (theirs, _) = outcome(&run(Kind::Reference, agent.rpc_port, &["info"]));
-        let (mine, _) = outcome(&run(Kind::Serfling, agent.rpc_port, &["info"]));
-        let keys = |text: &str| {
-            let keys = text
+        let (serf_text, _) = stdout_and_code(&run(AgentKind::GoSerf, agent.rpc_port, &["info"]));
+        let (serfling_text, _) =
+            stdout_and_code(&run(AgentKind::Serfling, agent.rpc_port, &["info"]));
+        let field_names = |text: &str| {
+            let field_names = text
                 .lines()
                 .map(|line| line.split(" = ").next().unwrap_or_default().to_owned());
-            keys.filter(|key| !key.contains("127.0.0.1"))
+            field_names
+                .filter(|key| !key.contains("127.0.0.1"))
                 .collect::<Vec<_>>()
         };
-        assert_eq!(keys(&mine), keys(&theirs));
-        let (json, status) = outcome(&run(
-            Kind::Serfling,
+        assert_eq!(field_names(&serfling_text), field_names(&serf_text));
+        let (json, exit_code) = stdout_and_code(&run(
+            AgentKind::Serfling,
             agent.rpc_port,
             &["info", "-format=json"],
         ));
         let json: serde_json::Value = serde_json::from_str(&json).unwrap();
         assert_eq!(
-            (json["agent"]["name"].as_str(), status),
+            (json["agent"]["name"].as_str(), exit_code),
             (Some("n1"), Some(0))
         );
-        let (json, _) = outcome(&run(
-            Kind::Serfling,
+        let (json, _) = stdout_and_code(&run(
+            AgentKind::Serfling,
             agent.rpc_port,
             &["members", "-name=zz", "-format=json"],
         ));
@@ -188,26 +206,27 @@ fn valid_command_output_matches_serf() {
     }
 }
 
-/// Text that has no effect on a terminal is printed exactly as by Serf.
+/// serfling escapes control characters in untrusted text. Text that has no effect on a terminal must still be
+/// printed exactly as Serf prints it.
 #[test]
 #[ignore = "needs serf"]
 fn harmless_text_is_printed_verbatim() {
-    let handler = "-event-handler=query:text=printf '\\tcafé\\n  日本 |\\n\\n'";
-    let words = "naïve \u{5e9}\u{5dc}\u{5d5}\u{5dd} \\n <a&b>";
-    for agent_kind in Kind::BOTH {
-        let tags = format!("-tag=text={words}\t.");
-        let agent = Agent::start(agent_kind, &[handler, &tags]);
-        for line in [
+    let handler_flag = "-event-handler=query:text=printf '\\tcafé\\n  日本 |\\n\\n'";
+    let sample = "naïve \u{5e9}\u{5dc}\u{5d5}\u{5dd} \\n <a&b>";
+    for agent_kind in AgentKind::BOTH {
+        let tag_flag = format!("-tag=text={sample}\t.");
+        let agent = Agent::start(agent_kind, &[handler_flag, &tag_flag]);
+        for command_line in [
             &["members"][..],
             &["members", "-format=json"],
             &["query", "-no-ack", "-timeout=3s", "text"],
             &["query", "-no-ack", "-timeout=3s", "-format=json", "text"],
-            &["event", words, "\t"],
-            &["rtt", words],
+            &["event", sample, "\t"],
+            &["rtt", sample],
         ] {
-            let [theirs, ours] = run_both(&agent, line);
-            // Our errors go to standard error, followed by a hint.
-            let said = |output: &Output| {
+            let [serf_output, serfling_output] = run_both_clis(&agent, command_line);
+            // serfling's errors go to standard error, followed by a hint.
+            let text_before_hint = |output: &Output| {
                 let text = [&output.stdout[..], &output.stderr[..]].concat();
                 let text = String::from_utf8(text).unwrap();
                 text.split("\nHint: ")
@@ -216,7 +235,11 @@ fn harmless_text_is_printed_verbatim() {
                     .trim_end()
                     .to_owned()
             };
-            assert_eq!(said(&ours), said(&theirs), "{line:?} with {agent_kind:?}");
+            assert_eq!(
+                text_before_hint(&serfling_output),
+                text_before_hint(&serf_output),
+                "{command_line:?} with {agent_kind:?}"
+            );
         }
     }
 }
@@ -224,26 +247,37 @@ fn harmless_text_is_printed_verbatim() {
 #[test]
 #[ignore = "needs serf"]
 fn invalid_command_exit_code_and_error_match_serf() {
-    let agent = Agent::start(Kind::Serfling, &[]);
-    for line in BAD {
-        let reference = run(Kind::Reference, agent.rpc_port, line);
-        let ours = run(Kind::Serfling, agent.rpc_port, line);
-        assert_eq!(ours.status.code(), reference.status.code(), "{line:?}");
-        let said = String::from_utf8_lossy(&ours.stderr).into_owned();
-        assert!(!said.is_empty(), "{line:?} says why on standard error");
-        // The error must contain the first line of Serf's error, unless that is usage, flag parsing or OS text.
-        let theirs = [reference.stdout, reference.stderr].concat();
-        let theirs = String::from_utf8_lossy(&theirs).into_owned();
-        let first = theirs
+    let agent = Agent::start(AgentKind::Serfling, &[]);
+    for line in INVALID_COMMANDS {
+        let serf_output = run(AgentKind::GoSerf, agent.rpc_port, line);
+        let serfling_output = run(AgentKind::Serfling, agent.rpc_port, line);
+        assert_eq!(
+            serfling_output.status.code(),
+            serf_output.status.code(),
+            "{line:?}"
+        );
+        let stderr = String::from_utf8_lossy(&serfling_output.stderr).into_owned();
+        assert!(
+            !stderr.is_empty(),
+            "{line:?} must print an error on standard error"
+        );
+        // serfling's error must contain the first line of Serf's, unless that line is a usage message or comes from
+        // Go's flag parser or network stack.
+        let serf_text = [serf_output.stdout, serf_output.stderr].concat();
+        let serf_text = String::from_utf8_lossy(&serf_text).into_owned();
+        let first_line = serf_text
             .lines()
             .find(|line| !line.starts_with("==>"))
             .unwrap_or_default();
-        if !first.starts_with("Usage:")
-            && !first.contains("dial tcp")
-            && !first.contains("flag")
-            && !first.contains("invalid")
+        if !first_line.starts_with("Usage:")
+            && !first_line.contains("dial tcp")
+            && !first_line.contains("flag")
+            && !first_line.contains("invalid")
         {
-            assert!(said.contains(first), "{line:?}: {said:?} has {first:?}");
+            assert!(
+                stderr.contains(first_line),
+                "{line:?}: {stderr:?} has {first_line:?}"
+            );
         }
     }
     for (line, hint) in [
@@ -259,12 +293,12 @@ fn invalid_command_exit_code_and_error_match_serf() {
         ),
         (&["rtt", "zz"], "`serfling members`"),
     ] {
-        let said = run(Kind::Serfling, agent.rpc_port, line).stderr;
-        let said = String::from_utf8_lossy(&said).into_owned();
-        let last = said.lines().last().unwrap_or_default();
+        let stderr = run(AgentKind::Serfling, agent.rpc_port, line).stderr;
+        let stderr = String::from_utf8_lossy(&stderr).into_owned();
+        let last_line = stderr.lines().last().unwrap_or_default();
         assert!(
-            last.starts_with("Hint: ") && last.contains(hint),
-            "{line:?}: {said}"
+            last_line.starts_with("Hint: ") && last_line.contains(hint),
+            "{line:?}: {stderr}"
         );
     }
 }
@@ -272,16 +306,16 @@ fn invalid_command_exit_code_and_error_match_serf() {
 #[test]
 #[ignore = "needs serf"]
 fn keys_output_matches_serf() {
-    let old = "AAAAAAAAAAAAAAAAAAAAAA==";
-    let new = "AQEBAQEBAQEBAQEBAQEBAQ==";
-    let agents = Kind::BOTH.map(|kind| Agent::start(kind, &["-encrypt", old]));
+    let old_key = "AAAAAAAAAAAAAAAAAAAAAA==";
+    let new_key = "AQEBAQEBAQEBAQEBAQEBAQ==";
+    let agents = AgentKind::BOTH.map(|kind| Agent::start(kind, &["-encrypt", old_key]));
     for (flag, key) in [
         ("-list", ""),
-        ("-install", new),
+        ("-install", new_key),
         ("-list", ""),
-        ("-use", new),
-        ("-remove", new),
-        ("-remove", old),
+        ("-use", new_key),
+        ("-remove", new_key),
+        ("-remove", old_key),
         ("-list", ""),
     ] {
         let flag = if key.is_empty() {
@@ -289,347 +323,403 @@ fn keys_output_matches_serf() {
         } else {
             format!("{flag}={key}")
         };
-        let [theirs, mine] =
-            [(Kind::Reference, &agents[0]), (Kind::Serfling, &agents[1])].map(|(kind, agent)| {
-                let output = run(kind, agent.rpc_port, &["keys", &flag]);
-                let all = [output.stdout, output.stderr].concat();
-                let all = String::from_utf8_lossy(&all).into_owned();
-                let said = all.split("\nHint: ").next().unwrap_or_default();
-                // serfling prints extra information about keys.
-                let said = said.replace("  in use", "");
-                let said = said.lines().filter(|line| !line.starts_with("Warning: "));
-                let said = said.collect::<Vec<_>>().join("\n");
-                (sorted(&said), output.status.code())
-            });
-        assert_eq!(mine, theirs, "{flag}");
+        let [serf_result, serfling_result] = [
+            (AgentKind::GoSerf, &agents[0]),
+            (AgentKind::Serfling, &agents[1]),
+        ]
+        .map(|(kind, agent)| {
+            let output = run(kind, agent.rpc_port, &["keys", &flag]);
+            let combined = [output.stdout, output.stderr].concat();
+            let combined = String::from_utf8_lossy(&combined).into_owned();
+            let text = combined.split("\nHint: ").next().unwrap_or_default();
+            // Remove serfling's additions: the marker on the primary key, and warnings.
+            let text = text.replace("  in use", "");
+            let text = text.lines().filter(|line| !line.starts_with("Warning: "));
+            let text = text.collect::<Vec<_>>().join("\n");
+            (normalize_order(&text), output.status.code())
+        });
+        assert_eq!(serfling_result, serf_result, "{flag}");
     }
 }
 
-fn wait_for_three(agent: &Agent) {
-    let line = ["members", "-status=alive", "-wait=3", "-timeout=60s"];
-    assert!(run(Kind::Serfling, agent.rpc_port, &line).status.success());
+fn wait_for_three_members(agent: &Agent) {
+    let command_line = ["members", "-status=alive", "-wait=3", "-timeout=60s"];
+    assert!(
+        run(AgentKind::Serfling, agent.rpc_port, &command_line)
+            .status
+            .success()
+    );
 }
 
-/// A serfling node's reason for not responding reaches the client through a serfling agent. Serf's agent and CLI are unaffected.
+/// A serfling node reports why its handler sent no response. The reason reaches the user only if both the querying
+/// agent and the CLI are serfling's. Serf's agent and CLI must be unaffected by the extension.
 #[test]
 #[ignore = "needs serf"]
 fn missing_query_response_is_explained() {
-    let big = "-event-handler=query:big=head -c 3000 /dev/zero | tr '\\0' x";
+    let oversized_handler = "-event-handler=query:big=head -c 3000 /dev/zero | tr '\\0' x";
     let bad = "-event-handler=query:bad=exit 3";
-    let ours = Agent::start(Kind::Serfling, &["-event-handler=query=echo hi"]);
-    let other = Agent::join_with(Kind::Serfling, &ours, "n2", &[big, bad]);
-    let theirs = Agent::join_with(Kind::Reference, &ours, "n3", &[big]);
-    for (asked, told) in [(&ours, true), (&other, true), (&theirs, false)] {
-        wait_for_three(asked);
+    let seed = Agent::start(AgentKind::Serfling, &["-event-handler=query=echo hi"]);
+    let peer = Agent::join_with(AgentKind::Serfling, &seed, "n2", &[oversized_handler, bad]);
+    let serf = Agent::join_with(AgentKind::GoSerf, &seed, "n3", &[oversized_handler]);
+    for (origin, reports_reasons) in [(&seed, true), (&peer, true), (&serf, false)] {
+        wait_for_three_members(origin);
         // Run the queries concurrently, because each stays open until its timeout. The Serf agent gets them one at a time,
         // because it has been seen to drop all responses to one of several concurrent queries.
-        let turn = Mutex::new(());
-        let wait_for_turn = || (!told).then(|| turn.lock().unwrap());
-        let (outputs, said_on_terminal) = std::thread::scope(|scope| {
-            let line = |name| ["query", "-timeout=6s", name];
-            let ask = |(kind, name)| {
+        let query_lock = Mutex::new(());
+        let serialize_queries = || (!reports_reasons).then(|| query_lock.lock().unwrap());
+        let (outputs, terminal_text) = std::thread::scope(|scope| {
+            let query_command = |name| ["query", "-timeout=6s", name];
+            let spawn_query = |(kind, name)| {
                 scope.spawn(move || {
-                    let _turn = wait_for_turn();
-                    run(kind, asked.rpc_port, &line(name))
+                    let _guard = serialize_queries();
+                    run(kind, origin.rpc_port, &query_command(name))
                 })
             };
             let outputs = [
-                (Kind::Serfling, "big"),
-                (Kind::Serfling, "bad"),
-                (Kind::Reference, "big"),
+                (AgentKind::Serfling, "big"),
+                (AgentKind::Serfling, "bad"),
+                (AgentKind::GoSerf, "big"),
             ]
-            .map(ask);
-            let turn = wait_for_turn();
-            let mut terminal = Terminal::run(&line("big"), asked.rpc_port);
-            terminal.wait_exit();
-            drop(turn);
+            .map(spawn_query);
+            let query_lock = serialize_queries();
+            let mut terminal = Terminal::spawn(&query_command("big"), origin.rpc_port);
+            terminal.wait_for_exit();
+            drop(query_lock);
             let outputs = outputs.map(|output| output.join().unwrap());
-            (outputs, terminal.written_text())
+            (outputs, terminal.raw_output_text())
         });
-        let [output, bad, theirs] = outputs;
-        let (printed, status) = outcome(&output);
-        let said = String::from_utf8_lossy(&output.stderr).into_owned();
-        assert_eq!(status, Some(0));
+        let [output, bad, serf] = outputs;
+        let (stdout, exit_code) = stdout_and_code(&output);
+        let stderr = String::from_utf8_lossy(&output.stderr).into_owned();
+        assert_eq!(exit_code, Some(0));
         // At the deadline, Serf may report acks with an empty sender.
-        let total = "Total Acks: 3\nTotal Responses: 1\n";
-        assert!(!told || printed.contains(total), "{printed}");
-        assert!(printed.contains("Response from 'n1': hi"), "{printed}");
-        let why = "No response from 'n2': a response of 3000 bytes exceeds the message limit of 1024 bytes\n";
-        assert_eq!(said.contains(why), told, "{said}");
-        let silent = if told { " n3\r\n" } else { " n2, n3\r\n" };
-        let (_, last) = said_on_terminal
+        let expected_totals = "Total Acks: 3\nTotal Responses: 1\n";
+        assert!(
+            !reports_reasons || stdout.contains(expected_totals),
+            "{stdout}"
+        );
+        assert!(stdout.contains("Response from 'n1': hi"), "{stdout}");
+        let expected_reason = "No response from 'n2': a response of 3000 bytes exceeds the message limit of 1024 bytes\n";
+        assert_eq!(
+            stderr.contains(expected_reason),
+            reports_reasons,
+            "{stderr}"
+        );
+        let unresponsive_nodes = if reports_reasons {
+            " n3\r\n"
+        } else {
+            " n2, n3\r\n"
+        };
+        let (_, summary) = terminal_text
             .split_once("Acknowledged without a response:")
             .unwrap();
-        assert!(last.contains(silent), "{last}");
-        let why = "No response from 'n2': exit status 3\n";
-        assert_eq!(String::from_utf8_lossy(&bad.stderr).contains(why), told);
+        assert!(summary.contains(unresponsive_nodes), "{summary}");
+        let expected_reason = "No response from 'n2': exit status 3\n";
+        assert_eq!(
+            String::from_utf8_lossy(&bad.stderr).contains(expected_reason),
+            reports_reasons
+        );
         // Serf's CLI receives no extensions from any agent.
-        let (printed, _) = outcome(&theirs);
-        assert!(!told || printed.contains(total), "{printed}");
-        assert!(printed.contains("Response from 'n1': hi"), "{printed}");
-        assert!(theirs.stderr.is_empty(), "{theirs:?}");
+        let (stdout, _) = stdout_and_code(&serf);
+        assert!(
+            !reports_reasons || stdout.contains(expected_totals),
+            "{stdout}"
+        );
+        assert!(stdout.contains("Response from 'n1': hi"), "{stdout}");
+        assert!(serf.stderr.is_empty(), "{serf:?}");
     }
 }
 
 #[test]
 #[ignore = "needs serf"]
 fn keys_rotate_works_in_mixed_cluster() {
-    let old = "AAAAAAAAAAAAAAAAAAAAAA==";
-    let folder = tempdir_in_memory();
-    let ring = folder.path().join("ring");
-    std::fs::write(&ring, format!("[\"{old}\"]")).unwrap();
-    let ours = Agent::start(
-        Kind::Serfling,
-        // This profile gives members 8 s to respond.
-        &["-profile=wan", &format!("-keyring-file={}", ring.display())],
+    let old_key = "AAAAAAAAAAAAAAAAAAAAAA==";
+    let dir = tempdir_in_memory();
+    let keyring_path = dir.path().join("ring");
+    std::fs::write(&keyring_path, format!("[\"{old_key}\"]")).unwrap();
+    let seed = Agent::start(
+        AgentKind::Serfling,
+        // The WAN profile gives members 8 s to respond to key queries, which is enough on a busy machine.
+        &[
+            "-profile=wan",
+            &format!("-keyring-file={}", keyring_path.display()),
+        ],
     );
-    let encrypt = ["-encrypt", old];
-    let _forgetful = Agent::join_with(Kind::Serfling, &ours, "n2", &encrypt);
-    let mut theirs = Agent::join_with(Kind::Reference, &ours, "n3", &encrypt);
-    wait_for_three(&ours);
-    let keys = |flag: &str| {
-        let output = run(Kind::Serfling, ours.rpc_port, &["keys", flag]);
-        let said = String::from_utf8_lossy(&output.stderr).into_owned();
-        (outcome(&output), said)
+    let encrypt_flags = ["-encrypt", old_key];
+    let _without_keyring = Agent::join_with(AgentKind::Serfling, &seed, "n2", &encrypt_flags);
+    let mut serf_agent = Agent::join_with(AgentKind::GoSerf, &seed, "n3", &encrypt_flags);
+    wait_for_three_members(&seed);
+    let run_keys = |flag: &str| {
+        let output = run(AgentKind::Serfling, seed.rpc_port, &["keys", flag]);
+        let stderr = String::from_utf8_lossy(&output.stderr).into_owned();
+        (stdout_and_code(&output), stderr)
     };
-    let ((listed, _), said) = keys("-list");
+    let ((key_list, _), stderr) = run_keys("-list");
     assert!(
-        listed.ends_with(&format!("\n{old}  [3/3]  in use\n")),
-        "{listed}"
+        key_list.ends_with(&format!("\n{old_key}  [3/3]  in use\n")),
+        "{key_list}"
     );
     assert!(
-        said.contains("1 of 3 members have no keyring file")
-            && said.contains("-encrypt key after a restart: n2\n"),
-        "{said}"
+        stderr.contains("1 of 3 members have no keyring file")
+            && stderr.contains("-encrypt key after a restart: n2\n"),
+        "{stderr}"
     );
-    assert!(said.contains("1 members do not report"), "{said}");
-    let ((told, status), said) = keys("-rotate");
-    assert_eq!(status, Some(0), "{told}{said}");
+    assert!(stderr.contains("1 members do not report"), "{stderr}");
+    let ((stdout, exit_code), stderr) = run_keys("-rotate");
+    assert_eq!(exit_code, Some(0), "{stdout}{stderr}");
     assert!(
-        told.contains("Update encrypt_key on n2; otherwise")
-            && told.contains("1 other members do not report whether"),
-        "{told}"
+        stdout.contains("Update encrypt_key on n2; otherwise")
+            && stdout.contains("1 other members do not report whether"),
+        "{stdout}"
     );
-    let new = told
+    let new_key = stdout
         .lines()
         .find_map(|line| line.strip_prefix("==> The new key is "))
         .unwrap();
-    let ((listed, _), _) = keys("-list");
+    let ((key_list, _), _) = run_keys("-list");
     assert!(
-        listed.ends_with(&format!("\n{new}  [3/3]  in use\n")) && !listed.contains(old),
-        "{listed}"
+        key_list.ends_with(&format!("\n{new_key}  [3/3]  in use\n")) && !key_list.contains(old_key),
+        "{key_list}"
     );
 
     // An unresponsive member aborts the rotation, and the cluster stays connected.
-    theirs.signal(rustix::process::Signal::STOP);
-    let ((_, status), said) = keys("-rotate");
-    theirs.signal(rustix::process::Signal::CONT);
-    assert_eq!(status, Some(1));
+    serf_agent.signal(rustix::process::Signal::STOP);
+    let ((_, exit_code), stderr) = run_keys("-rotate");
+    serf_agent.signal(rustix::process::Signal::CONT);
+    assert_eq!(exit_code, Some(1));
     assert!(
-        said.contains("Failed to gather member keys") || said.contains("locked out"),
-        "{said}"
+        stderr.contains("Failed to gather member keys") || stderr.contains("locked out"),
+        "{stderr}"
     );
-    theirs.child.kill().unwrap();
-    wait_for("the failure", || {
-        keys("-rotate").1.contains("would be locked out: n3")
+    serf_agent.child.kill().unwrap();
+    wait_for("n3 is declared failed", || {
+        run_keys("-rotate").1.contains("would be locked out: n3")
     });
-    let ((listed, _), _) = keys("-list");
-    assert!(listed.contains(new), "{listed}");
+    let ((key_list, _), _) = run_keys("-list");
+    assert!(key_list.contains(new_key), "{key_list}");
 }
 
-/// After following the README, the original `encrypt_key` is still in the configuration.
+/// After a key rotation, a node's configuration still holds the original `encrypt_key`. The node must rejoin with
+/// the rotated key that it saved next to its snapshot.
 #[test]
 #[ignore = "slow"]
 fn node_restarted_after_rotation_rejoins() {
-    let folder = tempdir_in_memory();
-    let key = "-encrypt=AAAAAAAAAAAAAAAAAAAAAA==";
-    let snapshot = |name: &str| format!("-snapshot={}", folder.path().join(name).display());
-    let first = Agent::start(Kind::Serfling, &[key, &snapshot("n1")]);
-    let flags = [key, &snapshot("n2")];
-    let second = Agent::join_with(Kind::Serfling, &first, "n2", &flags);
-    let alive = |count: &str| {
-        let line = ["members", "-status=alive", "-wait", count, "-timeout=60s"];
-        run(Kind::Serfling, first.rpc_port, &line).status.success()
-    };
-    assert!(alive("2"));
-    let rotated = run(Kind::Serfling, first.rpc_port, &["keys", "-rotate"]);
-    let said = String::from_utf8_lossy(&rotated.stdout);
-    assert!(
-        rotated.status.success() && !said.contains("Update encrypt_key"),
-        "{rotated:?}"
+    let dir = tempdir_in_memory();
+    let original_key_flag = "-encrypt=AAAAAAAAAAAAAAAAAAAAAA==";
+    let snapshot_flag = |name: &str| format!("-snapshot={}", dir.path().join(name).display());
+    let seed = Agent::start(
+        AgentKind::Serfling,
+        &[original_key_flag, &snapshot_flag("n1")],
     );
-    drop(second);
-    wait_for_status(&first, "-status=failed");
-    let again = Agent::join_with(Kind::Serfling, &first, "n2", &flags);
-    assert!(alive("2"), "{}", again.log());
+    let flags = [original_key_flag, &snapshot_flag("n2")];
+    let peer = Agent::join_with(AgentKind::Serfling, &seed, "n2", &flags);
+    let wait_for_alive = |count: &str| {
+        let line = ["members", "-status=alive", "-wait", count, "-timeout=60s"];
+        run(AgentKind::Serfling, seed.rpc_port, &line)
+            .status
+            .success()
+    };
+    assert!(wait_for_alive("2"));
+    let rotate_output = run(AgentKind::Serfling, seed.rpc_port, &["keys", "-rotate"]);
+    let printed = String::from_utf8_lossy(&rotate_output.stdout);
+    assert!(
+        rotate_output.status.success() && !printed.contains("Update encrypt_key"),
+        "{rotate_output:?}"
+    );
+    drop(peer);
+    wait_for_status(&seed, "-status=failed");
+    let restarted = Agent::join_with(AgentKind::Serfling, &seed, "n2", &flags);
+    assert!(wait_for_alive("2"), "{}", restarted.log());
 
-    // Update the configuration to the new key, which is outdated again by the next start.
-    let new = said
+    // The node must also rejoin if its configuration was updated to the new key, but another rotation has since
+    // replaced that key.
+    let new_key = printed
         .lines()
         .find_map(|line| line.strip_prefix("==> The new key is "));
-    let updated = format!("-encrypt={}", new.unwrap());
-    let rotate = || run(Kind::Serfling, first.rpc_port, &["keys", "-rotate"]);
-    let rotated = rotate();
-    assert!(rotated.status.success(), "{rotated:?}");
-    stop(again, &first);
-    let last = Agent::join_with(Kind::Serfling, &first, "n2", &[&updated, flags[1]]);
-    assert!(alive("2"), "{}", last.log());
+    let updated_key_flag = format!("-encrypt={}", new_key.unwrap());
+    let rotate = || run(AgentKind::Serfling, seed.rpc_port, &["keys", "-rotate"]);
+    let rotate_output = rotate();
+    assert!(rotate_output.status.success(), "{rotate_output:?}");
+    stop_agent(restarted, &seed);
+    let restarted_again = Agent::join_with(
+        AgentKind::Serfling,
+        &seed,
+        "n2",
+        &[&updated_key_flag, flags[1]],
+    );
+    assert!(wait_for_alive("2"), "{}", restarted_again.log());
 
-    stop(last, &first);
-    let rotated = rotate();
-    let said = String::from_utf8_lossy(&rotated.stderr);
+    // A rotation while the node is away must tell the operator to update that node's key.
+    stop_agent(restarted_again, &seed);
+    let rotate_output = rotate();
+    let printed = String::from_utf8_lossy(&rotate_output.stderr);
     assert!(
-        said.contains("as their encrypt_key to rejoin: n2\n"),
-        "{said}"
+        printed.contains("as their encrypt_key to rejoin: n2\n"),
+        "{printed}"
     );
 }
 
-/// Makes an agent leave and exit, and waits until `other` has noticed.
-fn stop(mut agent: Agent, other: &Agent) {
+/// Makes an agent leave and exit, and waits until `observer` has noticed.
+fn stop_agent(mut agent: Agent, observer: &Agent) {
     agent.signal(rustix::process::Signal::INT);
     agent.child.wait().unwrap();
-    wait_for_status(other, "-status=left");
+    wait_for_status(observer, "-status=left");
 }
 
-/// Waits until an agent has a member that matches this flag.
-fn wait_for_status(agent: &Agent, status: &str) {
-    let line = ["members", status, "-wait=1", "-timeout=60s"];
-    assert!(run(Kind::Serfling, agent.rpc_port, &line).status.success());
+/// Waits until the agent has a member that matches the `status` flag.
+fn wait_for_status(agent: &Agent, status_flag: &str) {
+    let command_line = ["members", status_flag, "-wait=1", "-timeout=60s"];
+    assert!(
+        run(AgentKind::Serfling, agent.rpc_port, &command_line)
+            .status
+            .success()
+    );
 }
 
 #[test]
 fn members_wait_timeout_mentions_filters_if_relevant() {
-    let agent = Agent::start(Kind::Serfling, &[]);
-    for (count, advice) in [
+    let agent = Agent::start(AgentKind::Serfling, &[]);
+    for (wait_flag, expected_hint) in [
         ("-wait=1", "do not match the filters"),
         ("-wait=2", "why this node has no peers"),
     ] {
-        let line = ["members", "-tag=role=db", count, "-timeout=1ms"];
-        let said = run(Kind::Serfling, agent.rpc_port, &line).stderr;
-        let said = String::from_utf8_lossy(&said);
-        assert!(said.contains(advice), "{said}");
+        let command_line = ["members", "-tag=role=db", wait_flag, "-timeout=1ms"];
+        let stderr = run(AgentKind::Serfling, agent.rpc_port, &command_line).stderr;
+        let stderr = String::from_utf8_lossy(&stderr);
+        assert!(stderr.contains(expected_hint), "{stderr}");
     }
 }
 
 #[test]
 #[ignore = "needs serf"]
-fn keygen_and_version() {
-    let mine = run(Kind::Serfling, 1, &["keygen"]);
-    assert_eq!(mine.stdout.len(), 45);
-    assert_ne!(mine.stdout, run(Kind::Serfling, 1, &["keygen"]).stdout);
-    let version = outcome(&run(Kind::Serfling, 1, &["version"]));
-    assert_eq!(version, outcome(&run(Kind::Serfling, 1, &["-v"])));
-    assert_eq!(version, outcome(&run(Kind::Serfling, 1, &["--version"])));
-    let (theirs, _) = outcome(&run(Kind::Reference, 1, &["version"]));
-    assert_eq!(version.0.lines().nth(1), theirs.lines().nth(1));
+fn keygen_is_random_and_version_matches_serf() {
+    let keygen = run(AgentKind::Serfling, 1, &["keygen"]);
+    // A 32-byte key is 44 characters of Base64, followed by a newline.
+    assert_eq!(keygen.stdout.len(), 45);
+    assert_ne!(
+        keygen.stdout,
+        run(AgentKind::Serfling, 1, &["keygen"]).stdout
+    );
+    let version = stdout_and_code(&run(AgentKind::Serfling, 1, &["version"]));
+    assert_eq!(
+        version,
+        stdout_and_code(&run(AgentKind::Serfling, 1, &["-v"]))
+    );
+    assert_eq!(
+        version,
+        stdout_and_code(&run(AgentKind::Serfling, 1, &["--version"]))
+    );
+    let (serf_text, _) = stdout_and_code(&run(AgentKind::GoSerf, 1, &["version"]));
+    assert_eq!(version.0.lines().nth(1), serf_text.lines().nth(1));
 }
 
 #[test]
 #[ignore = "needs serf"]
-fn auth_by_flag_and_by_environment() {
-    let agent = Agent::start_with(Kind::Serfling, &[], Some(r#"{"rpc_auth": "secret"}"#));
-    let address = format!("-rpc-addr=127.0.0.1:{}", agent.rpc_port);
-    for kind in Kind::BOTH {
-        let status = |key: Option<&str>, flag: Option<&str>| {
-            let mut command = Command::new(kind.program());
+fn auth_token_comes_from_flag_or_environment() {
+    let agent =
+        Agent::start_with_config(AgentKind::Serfling, &[], Some(r#"{"rpc_auth": "secret"}"#));
+    let rpc_flag = format!("-rpc-addr=127.0.0.1:{}", agent.rpc_port);
+    for kind in AgentKind::BOTH {
+        let exit_code = |env_token: Option<&str>, flag: Option<&str>| {
+            let mut command = Command::new(kind.binary());
             command
-                .args(["members", &address])
+                .args(["members", &rpc_flag])
                 .args(flag)
                 .env_remove("SERF_RPC_AUTH");
-            if let Some(key) = key {
-                command.env("SERF_RPC_AUTH", key);
+            if let Some(env_token) = env_token {
+                command.env("SERF_RPC_AUTH", env_token);
             }
             command.output().unwrap().status.code()
         };
-        assert_eq!(status(None, None), Some(1), "{kind:?}");
-        assert_eq!(status(Some("wrong"), None), Some(1));
-        assert_eq!(status(Some("secret"), None), Some(0));
-        assert_eq!(status(None, Some("-rpc-auth=secret")), Some(0));
-        assert_eq!(status(Some("wrong"), Some("-rpc-auth=secret")), Some(0));
+        assert_eq!(exit_code(None, None), Some(1), "{kind:?}");
+        assert_eq!(exit_code(Some("wrong"), None), Some(1));
+        assert_eq!(exit_code(Some("secret"), None), Some(0));
+        assert_eq!(exit_code(None, Some("-rpc-auth=secret")), Some(0));
+        assert_eq!(exit_code(Some("wrong"), Some("-rpc-auth=secret")), Some(0));
     }
 }
 
 #[test]
 #[ignore = "needs serf"]
-fn leave_with_either_command_line() {
-    for cli in Kind::BOTH {
-        for kind in Kind::BOTH {
-            let mut left = leave(cli, kind);
-            for _ in 0..TRIES_MAX {
-                if (cli, kind) == (Kind::Serfling, Kind::Serfling)
-                    || !left.0.contains("client closed")
+fn leave_works_with_every_cli_and_agent() {
+    for cli in AgentKind::BOTH {
+        for agent_kind in AgentKind::BOTH {
+            let mut result = run_leave(cli, agent_kind);
+            for _ in 0..ATTEMPTS_MAX {
+                if (cli, agent_kind) == (AgentKind::Serfling, AgentKind::Serfling)
+                    || !result.0.contains("client closed")
                 {
                     break;
                 }
                 // The Serf agent may close the connection before sending its response (hashicorp/serf issue 400), and Serf's CLI
                 // may notice the close first if it receives both late.
-                println!("the answer of {kind:?} to {cli:?} was lost: once more");
-                left = leave(cli, kind);
+                println!("the answer of {agent_kind:?} to {cli:?} was lost: once more");
+                result = run_leave(cli, agent_kind);
             }
             let expected = ("Graceful leave complete\n".to_owned(), Some(0));
-            assert_eq!(left, expected, "{cli:?} with {kind:?}");
+            assert_eq!(result, expected, "{cli:?} with {agent_kind:?}");
         }
     }
 }
 
 /// Makes an agent leave and asserts that it exits with 0. Returns the command's output and exit code.
-fn leave(cli: Kind, kind: Kind) -> (String, Option<i32>) {
-    let mut agent = Agent::start(kind, &[]);
+fn run_leave(cli: AgentKind, agent_kind: AgentKind) -> (String, Option<i32>) {
+    let mut agent = Agent::start(agent_kind, &[]);
     // Serf's CLI ignores stray arguments, whereas serfling rejects them.
-    let stray = if cli == Kind::Reference {
+    let stray_arguments = if cli == AgentKind::GoSerf {
         &["x", "-y"][..]
     } else {
         &[]
     };
-    let output = run(cli, agent.rpc_port, &[&["leave"], stray].concat());
-    assert_eq!(agent.wait_exit().code(), Some(0), "{kind:?}");
-    outcome(&output)
+    let output = run(cli, agent.rpc_port, &[&["leave"], stray_arguments].concat());
+    assert_eq!(agent.wait_for_exit().code(), Some(0), "{agent_kind:?}");
+    stdout_and_code(&output)
 }
 
 #[test]
 #[ignore = "needs serf"]
 fn monitor_shows_log_and_events_until_interrupted() {
-    for cli in Kind::BOTH {
-        for kind in Kind::BOTH {
-            let agent = Agent::start(kind, &["-tag", "role=web"]);
-            let folder = tempfile::tempdir().unwrap();
-            let path = folder.path().join("out");
-            let mut monitor = Command::new(cli.program())
+    for cli in AgentKind::BOTH {
+        for agent_kind in AgentKind::BOTH {
+            let agent = Agent::start(agent_kind, &["-tag", "role=web"]);
+            let dir = tempfile::tempdir().unwrap();
+            let output_path = dir.path().join("out");
+            let mut monitor = Command::new(cli.binary())
                 .args([
                     "monitor",
                     "-log-level=debug",
                     &format!("-rpc-addr=127.0.0.1:{}", agent.rpc_port),
                 ])
-                .stdout(std::fs::File::create(&path).unwrap())
+                .stdout(std::fs::File::create(&output_path).unwrap())
                 .spawn()
                 .unwrap();
-            let shown = || std::fs::read_to_string(&path).unwrap();
+            let printed = || std::fs::read_to_string(&output_path).unwrap();
             wait_for("the log is replayed", || {
-                shown().contains("[INFO] agent: Serf agent starting")
+                printed().contains("[INFO] agent: Serf agent starting")
             });
             run(
                 cli,
                 agent.rpc_port,
                 &["event", "-coalesce=false", "deploy", "hi"],
             );
-            // Serf prints an event line by line.
-            let parts = [
+            // Serf prints an event line by line, so wait until all parts are there.
+            let expected_parts = [
                 "Event Info:",
                 "Name: \"deploy\"",
                 "Payload: []byte{0x68, 0x69}",
                 "user-event: deploy",
             ];
             wait_for("the event is shown", || {
-                parts.iter().all(|part| shown().contains(part))
+                expected_parts.iter().all(|part| printed().contains(part))
             });
-            let shown = shown();
-            assert!(shown.contains("[DEBUG] agent: Requesting user event send: deploy"));
+            let printed = printed();
+            assert!(printed.contains("[DEBUG] agent: Requesting user event send: deploy"));
             let pid = rustix::process::Pid::from_raw(monitor.id() as i32).unwrap();
             rustix::process::kill_process(pid, rustix::process::Signal::INT).unwrap();
             assert_eq!(
                 monitor.wait().unwrap().code(),
                 Some(0),
-                "{cli:?} with {kind:?}"
+                "{cli:?} with {agent_kind:?}"
             );
         }
     }
@@ -637,8 +727,8 @@ fn monitor_shows_log_and_events_until_interrupted() {
 
 #[test]
 fn monitor_reports_agent_exit() {
-    let mut agent = Agent::start(Kind::Serfling, &[]);
-    let monitor = Command::new(Kind::Serfling.program())
+    let mut agent = Agent::start(AgentKind::Serfling, &[]);
+    let monitor = Command::new(AgentKind::Serfling.binary())
         .args([
             "monitor",
             &format!("-rpc-addr=127.0.0.1:{}", agent.rpc_port),
@@ -646,10 +736,12 @@ fn monitor_reports_agent_exit() {
         .stdout(Stdio::piped())
         .spawn()
         .unwrap();
-    let mut client = agent.client();
-    wait_for("it is there", || client.stat("rpc", "monitors") == 1);
+    let mut client = agent.raw_client();
+    wait_for("the monitor has connected", || {
+        client.fetch_stat("rpc", "monitors") == 1
+    });
     agent.child.kill().unwrap();
-    agent.wait_exit();
+    agent.wait_for_exit();
     let output = monitor.wait_with_output().unwrap();
     assert_eq!(output.status.code(), Some(1));
     assert!(String::from_utf8_lossy(&output.stdout).contains("Remote side ended the monitor!"));
@@ -658,35 +750,44 @@ fn monitor_reports_agent_exit() {
 #[test]
 #[cfg(target_os = "linux")]
 fn output_to_full_disk_fails_the_command() {
-    let agent = Agent::start(Kind::Serfling, &[]);
-    for line in [
+    let agent = Agent::start(AgentKind::Serfling, &[]);
+    for command_line in [
         "keygen",
         "help members",
         "members -format=json",
         "members -watch",
         "monitor",
     ] {
-        let line = format!(
-            "SERF_RPC_ADDR=127.0.0.1:{} {} {line} >/dev/full",
+        let command_line = format!(
+            "SERF_RPC_ADDR=127.0.0.1:{} {} {command_line} >/dev/full",
             agent.rpc_port,
-            Kind::Serfling.program()
+            AgentKind::Serfling.binary()
         );
-        let output = Command::new("sh").args(["-c", &line]).output().unwrap();
-        let said = String::from_utf8_lossy(&output.stderr);
-        assert_eq!(output.status.code(), Some(1), "{line}: {said}");
-        assert!(said.contains("No space left on device"), "{line}: {said}");
+        let output = Command::new("sh")
+            .args(["-c", &command_line])
+            .output()
+            .unwrap();
+        let stderr = String::from_utf8_lossy(&output.stderr);
+        assert_eq!(output.status.code(), Some(1), "{command_line}: {stderr}");
+        assert!(
+            stderr.contains("No space left on device"),
+            "{command_line}: {stderr}"
+        );
     }
 }
 
 #[test]
 fn broken_pipe_prints_no_error() {
-    let agent = Agent::start(Kind::Serfling, &[]);
-    let line = format!(
+    let agent = Agent::start(AgentKind::Serfling, &[]);
+    let command_line = format!(
         "{} info -rpc-addr=127.0.0.1:{} | true",
-        Kind::Serfling.program(),
+        AgentKind::Serfling.binary(),
         agent.rpc_port
     );
-    let output = Command::new("sh").args(["-c", &line]).output().unwrap();
+    let output = Command::new("sh")
+        .args(["-c", &command_line])
+        .output()
+        .unwrap();
     assert!(
         output.stderr.is_empty(),
         "{}",

@@ -5,36 +5,44 @@ use std::panic::AssertUnwindSafe;
 use std::path::Path;
 use std::process::{Command, Stdio};
 
-use crate::common::agent::{Agent, Kind};
+use crate::common::agent::{Agent, AgentKind};
 use crate::common::cli::run;
-use crate::common::{needs, wait_for};
+use crate::common::{prerequisites, wait_for};
 
-/// Retries a completion until it matches, because completion omits data that the agent does not return within half a second.
-fn check<T: PartialEq + Debug>(line: &str, expected: &T, complete: impl Fn() -> T) {
-    let mut last = None;
-    let found = std::panic::catch_unwind(AssertUnwindSafe(|| {
-        wait_for(line, || last.insert(complete()) == expected);
+/// Asserts that `complete` eventually returns `expected`. It is retried because completion omits member names if the
+/// agent does not respond within half a second.
+fn assert_completion<T: PartialEq + Debug>(
+    command_line: &str,
+    expected: &T,
+    complete: impl Fn() -> T,
+) {
+    let mut last_result = None;
+    let result = std::panic::catch_unwind(AssertUnwindSafe(|| {
+        wait_for(command_line, || last_result.insert(complete()) == expected);
     }));
-    assert!(found.is_ok(), "{line}: {last:?} instead of {expected:?}");
+    assert!(
+        result.is_ok(),
+        "{command_line}: {last_result:?} instead of {expected:?}"
+    );
 }
 
-/// Installs everything into a new directory.
-fn installed() -> tempfile::TempDir {
-    let folder = tempfile::tempdir().unwrap();
-    let option = format!("-install={}", folder.path().display());
-    let output = run(Kind::Serfling, 1, &["completions", &option]);
+/// Installs the completions and man pages into a new directory.
+fn install_completions() -> tempfile::TempDir {
+    let dir = tempfile::tempdir().unwrap();
+    let install_flag = format!("-install={}", dir.path().display());
+    let output = run(AgentKind::Serfling, 1, &["completions", &install_flag]);
     assert!(output.status.success(), "{output:?}");
-    folder
+    dir
 }
 
 /// Runs a script with serfling in its `PATH` and returns its output. The script must succeed with nothing on standard error.
-fn shell(port: u16, folder: &Path, command: &[&str]) -> String {
-    let programs = Path::new(Kind::Serfling.program()).parent().unwrap();
-    let path = needs::path();
-    let output = needs::command(command)
-        .current_dir(folder)
-        .env("PATH", format!("{}:{path}", programs.display()))
-        .env("SERF_RPC_ADDR", format!("127.0.0.1:{port}"))
+fn run_shell(rpc_port: u16, dir: &Path, command: &[&str]) -> String {
+    let bin_dir = Path::new(AgentKind::Serfling.binary()).parent().unwrap();
+    let search_path = prerequisites::search_path();
+    let output = prerequisites::command(command)
+        .current_dir(dir)
+        .env("PATH", format!("{}:{search_path}", bin_dir.display()))
+        .env("SERF_RPC_ADDR", format!("127.0.0.1:{rpc_port}"))
         .stdin(Stdio::null())
         .output()
         .unwrap();
@@ -48,11 +56,12 @@ fn shell(port: u16, folder: &Path, command: &[&str]) -> String {
 #[test]
 #[ignore = "needs bash"]
 fn bash_completes_commands_flags_values_and_members() {
-    let agent = Agent::start(Kind::Serfling, &["-tag=role=web"]);
-    let _evil = Agent::join_with(Kind::Serfling, &agent, "$(reboot)", &[]);
-    let folder = installed();
-    // Words as bash splits them.
-    for (words, replies) in [
+    let agent = Agent::start(AgentKind::Serfling, &["-tag=role=web"]);
+    // A member name with shell syntax must never be offered or executed.
+    let _injection_peer = Agent::join_with(AgentKind::Serfling, &agent, "$(reboot)", &[]);
+    let dir = install_completions();
+    // Each line is written as bash splits it into `COMP_WORDS`, with `=` and `:` as separate words.
+    for (words, expected) in [
         ("serfling mem", "members"),
         ("serfling help ev", "event"),
         ("serfling members -de", "-detailed"),
@@ -86,20 +95,20 @@ fn bash_completes_commands_flags_values_and_members() {
              compopt() {{ :; }}
              COMP_WORDS=({words}); COMP_CWORD=$((${{#COMP_WORDS[@]}} - 1)); _serfling; echo \"${{COMPREPLY[*]}}\""
         );
-        check(words, &replies.to_owned(), || {
-            let got = shell(agent.rpc_port, folder.path(), &["bash", "-c", &script]);
-            got.trim_end().to_owned()
+        assert_completion(words, &expected.to_owned(), || {
+            let stdout = run_shell(agent.rpc_port, dir.path(), &["bash", "-c", &script]);
+            stdout.trim_end().to_owned()
         });
     }
 }
 
 #[test]
 #[ignore = "needs fish"]
-fn fish_completes_the_same() {
-    let agent = Agent::start(Kind::Serfling, &[]);
-    let folder = installed();
-    std::fs::write(folder.path().join("a-file"), "").unwrap();
-    for (line, replies) in [
+fn fish_completes_commands_flags_values_and_members() {
+    let agent = Agent::start(AgentKind::Serfling, &[]);
+    let dir = install_completions();
+    std::fs::write(dir.path().join("a-file"), "").unwrap();
+    for (line, expected) in [
         ("serfling mem", &["members"][..]),
         ("serfling help ev", &["event"]),
         ("serfling members -d", &["-detailed"]),
@@ -116,23 +125,24 @@ fn fish_completes_the_same() {
     ] {
         let script =
             format!("source share/fish/vendor_completions.d/serfling.fish; complete -C '{line}'");
-        let replies: Vec<_> = replies.iter().copied().map(str::to_owned).collect();
-        check(line, &replies, || {
-            let printed = shell(agent.rpc_port, folder.path(), &["fish", "-c", &script]);
-            let words = printed.lines().filter_map(|line| line.split('\t').next());
-            words.map(str::to_owned).collect()
+        let expected: Vec<_> = expected.iter().copied().map(str::to_owned).collect();
+        assert_completion(line, &expected, || {
+            let stdout = run_shell(agent.rpc_port, dir.path(), &["fish", "-c", &script]);
+            let candidates = stdout.lines().filter_map(|line| line.split('\t').next());
+            candidates.map(str::to_owned).collect()
         });
     }
 }
 
 #[test]
 #[ignore = "needs zsh"]
-fn zsh_completes_the_same() {
-    let agent = Agent::start(Kind::Serfling, &[]);
-    let folder = installed();
-    // zsh's completion functions run only on a terminal, so they are stubbed.
-    let system = "compdef() { :; }; compset() { :; }; _files() { echo files; }; _describe() { print -r -- $whole / $begun; }";
-    for (words, shown) in [
+fn zsh_completes_commands_flags_values_and_members() {
+    let agent = Agent::start(AgentKind::Serfling, &[]);
+    let dir = install_completions();
+    // zsh's completion functions run only on a terminal, so replace them with stubs that print the candidates. Those
+    // before the `/` complete a whole word, and those after it only begin one.
+    let stubs = "compdef() { :; }; compset() { :; }; _files() { echo files; }; _describe() { print -r -- $whole / $begun; }";
+    for (words, expected) in [
         ("serfling mem", "members:List the members of the cluster /"),
         ("serfling members -format=j", "-format=json: /"),
         ("serfling members -fo", "/ -format=:Output format"),
@@ -140,11 +150,11 @@ fn zsh_completes_the_same() {
         ("serfling rtt ''", "n1:alive /"),
     ] {
         let script = format!(
-            "{system}; source share/zsh/site-functions/_serfling; words=({words}); CURRENT=$#words; _serfling"
+            "{stubs}; source share/zsh/site-functions/_serfling; words=({words}); CURRENT=$#words; _serfling"
         );
-        check(words, &shown.to_owned(), || {
-            let printed = shell(agent.rpc_port, folder.path(), &["zsh", "-fc", &script]);
-            printed.trim().to_owned()
+        assert_completion(words, &expected.to_owned(), || {
+            let stdout = run_shell(agent.rpc_port, dir.path(), &["zsh", "-fc", &script]);
+            stdout.trim().to_owned()
         });
     }
 }
@@ -152,8 +162,8 @@ fn zsh_completes_the_same() {
 #[test]
 #[ignore = "needs groff"]
 fn man_pages_cover_all_flags_and_options() {
-    let folder = installed();
-    let path = |name: &str| folder.path().join("share/man/man1").join(name);
+    let dir = install_completions();
+    let path = |name: &str| dir.path().join("share/man/man1").join(name);
     let page = |name: &str| std::fs::read_to_string(path(name)).unwrap();
     for command in serfling::cli::commands() {
         let name = format!("serfling-{}.1", command.name);
@@ -162,24 +172,25 @@ fn man_pages_cover_all_flags_and_options() {
             let syntax = flag.syntax().replace('-', "\\-");
             assert!(page.contains(&format!(".B {syntax}\n")), "{name}: {syntax}");
         }
-        let examples = ".SH EXAMPLES\n.TP\n.B serfling ";
-        assert!(page.contains(examples) && !page.contains("{program}"));
+        let examples_heading = ".SH EXAMPLES\n.TP\n.B serfling ";
+        assert!(page.contains(examples_heading) && !page.contains("{program}"));
     }
-    let of_agent = page("serfling-agent.1");
+    let agent_page = page("serfling-agent.1");
     for section in ["SIGNALS", "EXIT STATUS", "ENVIRONMENT", "FILES", "EXAMPLES"] {
-        let head = format!("\n.SH {section}\n.TP\n.B ");
-        assert!(of_agent.contains(&head), "{section}");
+        let heading = format!("\n.SH {section}\n.TP\n.B ");
+        assert!(agent_page.contains(&heading), "{section}");
     }
-    let keys = serfling::agent::config::KEY_GROUPS.iter();
-    for key in keys.flat_map(|group| group.keys) {
-        let head = format!("\n.TP\n.B {}\n", key.path);
-        assert!(of_agent.contains(&head), "{}", key.path);
+    let groups = serfling::agent::config::OPTION_GROUPS.iter();
+    for option in groups.flat_map(|group| group.options) {
+        let heading = format!("\n.TP\n.B {}\n", option.path);
+        assert!(agent_page.contains(&heading), "{}", option.path);
     }
-    let groff = needs::program("groff");
-    for file in std::fs::read_dir(path("")).unwrap() {
+    let groff = prerequisites::find_binary("groff");
+    for entry in std::fs::read_dir(path("")).unwrap() {
         let mut groff = Command::new(&groff);
+        // Enable all warnings and discard the formatted page.
         groff.args(["-man", "-ww", "-Tutf8", "-z"]);
-        let output = groff.arg(file.unwrap().path()).output().unwrap();
+        let output = groff.arg(entry.unwrap().path()).output().unwrap();
         assert_eq!(String::from_utf8_lossy(&output.stderr), "");
     }
 }

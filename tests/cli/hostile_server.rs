@@ -1,78 +1,81 @@
 //! Tests the RPC client and the CLI against a malicious server.
+//!
+//! Whatever the server sends, the client must keep its memory bounded and must not pass escape sequences through to
+//! the user's terminal.
 
 use std::io::Write;
 use std::net::TcpStream;
 use std::process::{Command, Output, Stdio};
 
-use crate::common::agent::Kind;
+use crate::common::agent::AgentKind;
 use crate::common::cli::run;
-use crate::common::impostor::{member, say, serve};
+use crate::common::mock_server::{encode_member, send_response, spawn_server};
 use crate::common::raw::map;
 use rmpv::Value;
 use serfling::client::{Client, ClientError, Options};
 
-/// Terminal injection: sequences that set the clipboard and title, clear the screen (also with an 8-bit control character),
-/// overwrite the line, and reverse the text direction.
-const EVIL: &str = "\x1b]52;c;aGk=\x07\x1b]0;t\x1b\\\x1b[2J\u{9b}2J\rx\u{202e}y";
-/// The same text in its expected escaped form.
-const SHOWN: &str = "\\x1b]52;c;aGk=\\x07\\x1b]0;t\\x1b\\\\x1b[2J\\u009b2J\\rx\\u202ey";
+/// A terminal injection payload: sequences that set the clipboard and title, clear the screen (also with an 8-bit
+/// control character), overwrite the line, and reverse the text direction.
+const INJECTION: &str = "\x1b]52;c;aGk=\x07\x1b]0;t\x1b\\\x1b[2J\u{9b}2J\rx\u{202e}y";
+/// `INJECTION` as the CLI must print it.
+const ESCAPED_INJECTION: &str = "\\x1b]52;c;aGk=\\x07\\x1b]0;t\\x1b\\\\x1b[2J\\u009b2J\\rx\\u202ey";
 
-/// Memory limit for a command, in KiB. A legitimate 8 MB response needs only a fraction of it.
-const MEMORY_KIB: u32 = 256 * 1024;
+/// Address space limit for a command, in KiB. A legitimate 8 MB response needs only a fraction of it.
+const MEMORY_KIB_MAX: u32 = 256 * 1024;
 
-/// A complete list of members that repeats this item.
-fn members_of(item: &[u8], count: u32) -> Vec<u8> {
+/// Encodes the body of a `members` response whose list has `count` copies of one MessagePack value.
+fn members_response(encoded_member: &[u8], count: u32) -> Vec<u8> {
     let mut body = b"\x81\xa7Members\xdd".to_vec();
     body.extend(count.to_be_bytes());
-    body.extend(item.repeat(count as usize));
+    body.extend(encoded_member.repeat(count as usize));
     body
 }
 
-/// Runs serfling under the memory limit.
-fn run_in_little_memory(port: u16, arguments: &str) -> Output {
-    let program = Kind::Serfling.program();
-    let line =
-        format!("ulimit -v {MEMORY_KIB}; exec {program} {arguments} -rpc-addr=127.0.0.1:{port}");
+fn run_with_memory_limit(port: u16, arguments: &str) -> Output {
+    let binary = AgentKind::Serfling.binary();
+    let script =
+        format!("ulimit -v {MEMORY_KIB_MAX}; exec {binary} {arguments} -rpc-addr=127.0.0.1:{port}");
     Command::new("sh")
-        .args(["-c", &line])
+        .args(["-c", &script])
         .env_remove("SERF_RPC_AUTH")
         .stdin(Stdio::null())
         .output()
         .unwrap()
 }
 
+/// Each byte of the response is an empty map. Decoding all 8 million into member structs would exceed the memory
+/// limit.
 #[test]
 fn memory_amplifying_response_is_rejected() {
-    let port = serve(|_, seq, stream| {
-        say(stream, seq, "", None);
-        let _ = stream.write_all(&members_of(b"\x80", 8_000_000));
+    let port = spawn_server(|_, seq, stream| {
+        send_response(stream, seq, "", None);
+        let _ = stream.write_all(&members_response(b"\x80", 8_000_000));
     });
-    let output = run_in_little_memory(port, "members");
-    let said = String::from_utf8_lossy(&output.stderr).into_owned();
+    let output = run_with_memory_limit(port, "members");
+    let stderr = String::from_utf8_lossy(&output.stderr).into_owned();
     assert_eq!(output.status.code(), Some(1), "{output:?}");
     assert!(
-        said.starts_with("Error retrieving members: invalid RPC response: missing field"),
-        "{said}"
+        stderr.starts_with("Error retrieving members: invalid RPC response: missing field"),
+        "{stderr}"
     );
 }
 
 #[test]
 fn response_with_huge_length_prefix_is_rejected() {
-    let port = serve(|_, seq, stream| {
-        say(stream, seq, "", None);
+    let port = spawn_server(|_, seq, stream| {
+        send_response(stream, seq, "", None);
         let _ = stream.write_all(b"\x81\xa7Members\xdd\xff\xff\xff\xff");
     });
-    let output = run_in_little_memory(port, "members");
-    let said = String::from_utf8_lossy(&output.stderr).into_owned();
+    let output = run_with_memory_limit(port, "members");
+    let stderr = String::from_utf8_lossy(&output.stderr).into_owned();
     assert_eq!(output.status.code(), Some(1), "{output:?}");
     assert!(
-        said.contains("MessagePack object exceeds the limit of 67108864 bytes"),
-        "{said}"
+        stderr.contains("MessagePack object exceeds the limit of 67108864 bytes"),
+        "{stderr}"
     );
 }
 
-/// A record of a stream.
-fn event(payload: Vec<u8>) -> Value {
+fn event_record(payload: Vec<u8>) -> Value {
     map([
         ("Coalesce", false.into()),
         ("Event", "user".into()),
@@ -82,122 +85,137 @@ fn event(payload: Vec<u8>) -> Value {
     ])
 }
 
-/// Sends `megabytes` MiB of stream records.
-fn flood(stream: &mut TcpStream, seq: u64, megabytes: usize) {
-    let record = event(vec![7; 1 << 20]);
-    for _ in 0..megabytes {
-        say(stream, seq, "", Some(&record));
+/// Sends event records of 1 MiB each on the stream `seq`.
+fn flood_records(stream: &mut TcpStream, seq: u64, mib_count: usize) {
+    let record = event_record(vec![7; 1 << 20]);
+    for _ in 0..mib_count {
+        send_response(stream, seq, "", Some(&record));
     }
 }
 
 #[test]
 #[ignore = "slow"]
 fn members_watch_does_not_buffer_records() {
-    let port = serve(|command, seq, stream| match command {
+    let port = spawn_server(|command, seq, stream| match command {
         "stream" => {
-            say(stream, seq, "", None);
-            flood(stream, seq, 400);
-            // The command exits when its connection closes.
+            send_response(stream, seq, "", None);
+            flood_records(stream, seq, 400);
+            // Close the connection, which makes the command exit.
             let _ = stream.shutdown(std::net::Shutdown::Both);
         }
         _ => {
-            let list = Value::Array(vec![member("n1", &[])]);
-            say(stream, seq, "", Some(&map([("Members", list)])));
+            let members = Value::Array(vec![encode_member("n1", &[])]);
+            send_response(stream, seq, "", Some(&map([("Members", members)])));
         }
     });
-    let output = run_in_little_memory(port, "members -watch");
-    let shown = String::from_utf8_lossy(&output.stdout).into_owned();
-    assert!(shown.starts_with("n1  127.0.0.1:7946  alive"), "{output:?}");
+    let output = run_with_memory_limit(port, "members -watch");
+    let stdout = String::from_utf8_lossy(&output.stdout).into_owned();
+    assert!(
+        stdout.starts_with("n1  127.0.0.1:7946  alive"),
+        "{output:?}"
+    );
 }
 
+/// The server sends 66 MiB of stream records ahead of a response. The client must report the backlog instead of
+/// buffering it without bound.
 #[test]
 fn record_backlog_is_bounded_while_awaiting_response() {
-    let port = serve(|command, seq, stream| match command {
-        "stream" => say(stream, seq, "", None),
+    let port = spawn_server(|command, seq, stream| match command {
+        "stream" => send_response(stream, seq, "", None),
         _ => {
-            flood(stream, seq - 1, 66);
-            let list = Value::Array(vec![member("n1", &[])]);
-            say(stream, seq, "", Some(&map([("Members", list)])));
+            flood_records(stream, seq - 1, 66);
+            let members = Value::Array(vec![encode_member("n1", &[])]);
+            send_response(stream, seq, "", Some(&map([("Members", members)])));
         }
     });
     let options = Options::new(format!("127.0.0.1:{port}").parse().unwrap());
     let mut client = Client::connect(&options).unwrap();
     let events = client.stream("*").unwrap();
-    let pending = client.begin_members().unwrap();
-    let error = client.next(&pending, None).unwrap_err();
+    let pending_members = client.begin_members().unwrap();
+    let error = client.next(&pending_members, None).unwrap_err();
     assert!(matches!(error, ClientError::Backlog(_)), "{error}");
     // Nothing is lost: reading resumes as the records are consumed.
     for _ in 0..66 {
         assert!(client.next(&events, None).unwrap().is_some());
     }
-    assert_eq!(client.next(&pending, None).unwrap().unwrap().len(), 1);
+    assert_eq!(
+        client.next(&pending_members, None).unwrap().unwrap().len(),
+        1
+    );
 }
 
 /// Responds to every request with terminal escape sequences.
-fn evil(command: &str, seq: u64, stream: &mut TcpStream) {
-    let record = |stream: &mut TcpStream, kind: &str, payload: &str| {
+fn respond_with_injection(command: &str, seq: u64, stream: &mut TcpStream) {
+    let send_record = |stream: &mut TcpStream, record_type: &str, payload: &str| {
         let body = map([
-            ("From", EVIL.into()),
+            ("From", INJECTION.into()),
             ("Payload", Value::Binary(payload.into())),
-            ("Type", kind.into()),
+            ("Type", record_type.into()),
         ]);
-        say(stream, seq, "", Some(&body));
+        send_response(stream, seq, "", Some(&body));
     };
-    let pair = |key: &str, value: Value| Value::Map(vec![(key.into(), value)]);
+    let single_entry_map = |key: &str, value: Value| Value::Map(vec![(key.into(), value)]);
     match command {
         "members" | "members-filtered" => {
-            let forged = member(
-                &format!("{EVIL}\nn2  10.0.0.1:7946  alive"),
-                &[(EVIL, EVIL)],
+            let forged_member = encode_member(
+                &format!("{INJECTION}\nn2  10.0.0.1:7946  alive"),
+                &[(INJECTION, INJECTION)],
             );
-            let list = Value::Array(vec![forged]);
-            say(stream, seq, "", Some(&map([("Members", list)])));
+            let members = Value::Array(vec![forged_member]);
+            send_response(stream, seq, "", Some(&map([("Members", members)])));
         }
         "stats" => {
-            let stats = pair(EVIL, pair(EVIL, format!("{EVIL}\nforged:").into()));
-            say(stream, seq, "", Some(&stats));
+            let stats = single_entry_map(
+                INJECTION,
+                single_entry_map(INJECTION, format!("{INJECTION}\nforged:").into()),
+            );
+            send_response(stream, seq, "", Some(&stats));
         }
         "query" => {
-            say(stream, seq, "", None);
-            record(stream, "ack", "");
-            record(stream, "response", &format!("{EVIL}\nthe next line\ttab"));
-            record(stream, "done", "");
+            send_response(stream, seq, "", None);
+            send_record(stream, "ack", "");
+            send_record(
+                stream,
+                "response",
+                &format!("{INJECTION}\nthe next line\ttab"),
+            );
+            send_record(stream, "done", "");
         }
         "list-keys" => {
             let body = map([
-                ("Keys", pair(EVIL, 1.into())),
+                ("Keys", single_entry_map(INJECTION, 1.into())),
                 ("Messages", Value::Map(vec![])),
                 ("NumErr", 0.into()),
                 ("NumNodes", 1.into()),
                 ("NumResp", 1.into()),
             ]);
-            say(stream, seq, "", Some(&body));
+            send_response(stream, seq, "", Some(&body));
         }
         "install-key" => {
             let body = map([
                 ("Keys", Value::Nil),
-                ("Messages", pair(EVIL, EVIL.into())),
+                ("Messages", single_entry_map(INJECTION, INJECTION.into())),
                 ("NumErr", 1.into()),
                 ("NumNodes", 1.into()),
                 ("NumResp", 1.into()),
             ]);
-            say(stream, seq, EVIL, Some(&body));
+            send_response(stream, seq, INJECTION, Some(&body));
         }
         "monitor" => {
-            say(stream, seq, "", None);
-            say(stream, seq, "", Some(&map([("Log", EVIL.into())])));
-            // The stream was opened by the previous request.
+            send_response(stream, seq, "", None);
+            send_response(stream, seq, "", Some(&map([("Log", INJECTION.into())])));
+            // `monitor` also prints events. It opened that stream with its previous request, `seq - 1`.
             let body = map([
                 ("Coalesce", false.into()),
                 ("Event", "user".into()),
                 ("LTime", 1.into()),
-                ("Name", EVIL.into()),
-                ("Payload", Value::Binary(EVIL.into())),
+                ("Name", INJECTION.into()),
+                ("Payload", Value::Binary(INJECTION.into())),
             ]);
-            say(stream, seq - 1, "", Some(&body));
+            send_response(stream, seq - 1, "", Some(&body));
             let _ = stream.shutdown(std::net::Shutdown::Both);
         }
-        "stream" => say(stream, seq, "", None),
+        "stream" => send_response(stream, seq, "", None),
         "get-coordinate" => {
             let coordinate = map([
                 ("Adjustment", 0.0.into()),
@@ -205,113 +223,132 @@ fn evil(command: &str, seq: u64, stream: &mut TcpStream) {
                 ("Height", 0.0.into()),
                 ("Vec", Value::Array(vec![0.0.into()])),
             ]);
-            say(
+            send_response(
                 stream,
                 seq,
                 "",
                 Some(&map([("Coord", coordinate), ("Ok", true.into())])),
             );
         }
-        "join" => say(stream, seq, EVIL, Some(&map([("Num", 0.into())]))),
-        _ => say(stream, seq, EVIL, None),
+        "join" => send_response(stream, seq, INJECTION, Some(&map([("Num", 0.into())]))),
+        _ => send_response(stream, seq, INJECTION, None),
     }
 }
 
 /// Checks that output contains no characters that a terminal would interpret.
-fn assert_harmless(line: &[&str], text: &[u8]) {
+fn assert_no_control_chars(command_line: &[&str], text: &[u8]) {
     let text = std::str::from_utf8(text).expect("UTF-8");
-    let obeyed = text
+    let control_char = text
         .chars()
         .find(|char| char.is_control() && !matches!(char, '\n' | '\t') || *char == '\u{202e}');
-    assert_eq!(obeyed, None, "{line:?}: {text:?}");
+    assert_eq!(control_char, None, "{command_line:?}: {text:?}");
 }
 
 #[test]
 fn server_text_cannot_inject_terminal_escapes() {
-    let port = serve(evil);
-    for (line, parts) in [
+    let port = spawn_server(respond_with_injection);
+    for (command_line, expected_parts) in [
         (
             &["members"][..],
             &[&format!(
-                "{SHOWN}\\nn2  10.0.0.1:7946  alive  127.0.0.1:7946  alive  {SHOWN}={SHOWN}"
+                "{ESCAPED_INJECTION}\\nn2  10.0.0.1:7946  alive  127.0.0.1:7946  alive  {ESCAPED_INJECTION}={ESCAPED_INJECTION}"
             )[..]][..],
         ),
-        (&["members", "-detailed"], &[SHOWN]),
+        (&["members", "-detailed"], &[ESCAPED_INJECTION]),
         (
             &["members", "-format=json"],
             &["\\u001b]52;c;aGk=\\u0007", "\\u009b2J", "\\rx\\u202ey"],
         ),
         (
             &["info"],
-            &[&format!("{SHOWN}:\n\t{SHOWN} = {SHOWN}\\nforged:")],
+            &[&format!(
+                "{ESCAPED_INJECTION}:\n\t{ESCAPED_INJECTION} = {ESCAPED_INJECTION}\\nforged:"
+            )],
         ),
         (&["info", "-format=json"], &["\\u001b]52"]),
         (
             &["query", "load"],
             &[
-                &format!("Ack from '{SHOWN}'"),
-                &format!("Response from '{SHOWN}': {SHOWN}\nthe next line\ttab\n"),
+                &format!("Ack from '{ESCAPED_INJECTION}'"),
+                &format!(
+                    "Response from '{ESCAPED_INJECTION}': {ESCAPED_INJECTION}\nthe next line\ttab\n"
+                ),
             ],
         ),
         (&["query", "-format=json", "load"], &["\\u001b]52"]),
-        (&["keys", "-list"], &[&format!("{SHOWN}  [1/1]")]),
+        (
+            &["keys", "-list"],
+            &[&format!("{ESCAPED_INJECTION}  [1/1]")],
+        ),
         (
             &["keys", "-install=x"],
             &[
-                &format!("failed:  {SHOWN}  {SHOWN}"),
-                &format!("Error installing key: {SHOWN}"),
+                &format!("failed:  {ESCAPED_INJECTION}  {ESCAPED_INJECTION}"),
+                &format!("Error installing key: {ESCAPED_INJECTION}"),
             ],
         ),
         (
             &["reachability", "-verbose"],
-            &[&format!("\tAck from '{SHOWN}'")],
+            &[&format!("\tAck from '{ESCAPED_INJECTION}'")],
         ),
         (
-            &["rtt", EVIL, "n1"],
-            &[&format!("Estimated {SHOWN} <-> n1 rtt: ")],
+            &["rtt", INJECTION, "n1"],
+            &[&format!("Estimated {ESCAPED_INJECTION} <-> n1 rtt: ")],
         ),
         (
             &["rtt", "n1"],
             &["the response does not include the node name"],
         ),
-        (&["why", EVIL], &["Error: no member has any record of "]),
+        (
+            &["why", INJECTION],
+            &["Error: no member has any record of "],
+        ),
         (&["why"], &["No member has failed."]),
         (
-            &["event", EVIL],
-            &[&format!("Error sending event: {SHOWN}")],
+            &["event", INJECTION],
+            &[&format!("Error sending event: {ESCAPED_INJECTION}")],
         ),
         (
             &["tags", "-set", "a=b"],
-            &[&format!("Error setting tags: {SHOWN}")],
+            &[&format!("Error setting tags: {ESCAPED_INJECTION}")],
         ),
         (
-            &["join", EVIL],
-            &[&format!("Error joining the cluster: {SHOWN}")],
+            &["join", INJECTION],
+            &[&format!("Error joining the cluster: {ESCAPED_INJECTION}")],
         ),
         (
             &["force-leave", "x"],
-            &[&format!("Error force leaving: {SHOWN}")],
+            &[&format!("Error force leaving: {ESCAPED_INJECTION}")],
         ),
-        (&["leave"], &[&format!("Error leaving: {SHOWN}")]),
-        (&["monitor"], &[SHOWN, "\tName: \"\\x1b]52;c;aGk=\\a"]),
-        (&["bench", "-clients=1", "event"], &[SHOWN]),
-        (&["members", EVIL], &["Warning: "]),
-        (&[EVIL], &["Unknown command: "]),
         (
-            &["members", &format!("-{EVIL}")],
+            &["leave"],
+            &[&format!("Error leaving: {ESCAPED_INJECTION}")],
+        ),
+        (
+            &["monitor"],
+            &[ESCAPED_INJECTION, "\tName: \"\\x1b]52;c;aGk=\\a"],
+        ),
+        (&["bench", "-clients=1", "event"], &[ESCAPED_INJECTION]),
+        (&["members", INJECTION], &["Warning: "]),
+        (&[INJECTION], &["Unknown command: "]),
+        (
+            &["members", &format!("-{INJECTION}")],
             &["flag provided but not defined"],
         ),
     ] {
-        if line[0] == "bench" && !cfg!(feature = "bench") {
+        if command_line[0] == "bench" && !cfg!(feature = "bench") {
             continue;
         }
-        let output = run(Kind::Serfling, port, line);
-        assert_harmless(line, &output.stdout);
-        assert_harmless(line, &output.stderr);
-        let said = [output.stdout, output.stderr].concat();
-        let said = String::from_utf8(said).unwrap();
-        for part in parts {
-            assert!(said.contains(part), "{line:?}: {part:?} in {said:?}");
+        let output = run(AgentKind::Serfling, port, command_line);
+        assert_no_control_chars(command_line, &output.stdout);
+        assert_no_control_chars(command_line, &output.stderr);
+        let combined_output = [output.stdout, output.stderr].concat();
+        let combined_output = String::from_utf8(combined_output).unwrap();
+        for part in expected_parts {
+            assert!(
+                combined_output.contains(part),
+                "{command_line:?}: {part:?} in {combined_output:?}"
+            );
         }
     }
 }

@@ -1,4 +1,5 @@
-//! CLI tests, compared with Serf: accepted arguments, output and exit codes.
+//! Tests of the command-line interface, run as a real process. Where Serf has the same command, its accepted
+//! arguments, output and exit codes are the reference.
 
 #![allow(
     clippy::expect_used,
@@ -11,14 +12,14 @@ mod acceptance;
 #[cfg(feature = "bench")]
 mod bench;
 mod check;
-mod command_lines;
 mod commands;
 #[path = "../common/mod.rs"]
 mod common;
 mod completions;
 mod hostile_server;
 mod members_watch;
-mod outcomes;
+mod query_outcomes;
 mod terminal;
 #[cfg(feature = "top")]
 mod top;
+mod usage_errors;

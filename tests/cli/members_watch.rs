@@ -1,42 +1,44 @@
-//! `members -watch` prints the member list whenever it changes, with both Serf and serfling agents.
+//! Tests that `members -watch` prints the member list whenever it changes, and only then, with both Serf and
+//! serfling agents.
 
 use std::path::Path;
 use std::process::Command;
 
-use crate::common::agent::{Agent, Kind};
-use crate::common::{Killed, wait_for};
+use crate::common::agent::{Agent, AgentKind};
+use crate::common::{ChildGuard, wait_for};
 
-/// A running `members -watch` with its output in a file. Killed when dropped.
-struct Watch {
-    child: Killed,
-    folder: tempfile::TempDir,
+/// A running `members -watch`, with its standard output and standard error in the files `out` and `err`. The process
+/// is killed on drop.
+struct WatchProcess {
+    child: ChildGuard,
+    dir: tempfile::TempDir,
 }
 
-impl Watch {
+impl WatchProcess {
     fn start(agent: &Agent, arguments: &[&str]) -> Self {
-        let folder = tempfile::tempdir().unwrap();
-        let create = |name: &str| std::fs::File::create(folder.path().join(name)).unwrap();
-        let child = Command::new(Kind::Serfling.program())
+        let dir = tempfile::tempdir().unwrap();
+        let create_file = |name: &str| std::fs::File::create(dir.path().join(name)).unwrap();
+        let child = Command::new(AgentKind::Serfling.binary())
             .args(["members", "-watch"])
             .arg(format!("-rpc-addr=127.0.0.1:{}", agent.rpc_port))
             .args(arguments)
-            .stdout(create("out"))
-            .stderr(create("err"))
+            .stdout(create_file("out"))
+            .stderr(create_file("err"))
             .spawn()
             .unwrap();
-        let child = Killed(child);
-        Self { child, folder }
+        let child = ChildGuard(child);
+        Self { child, dir }
     }
 
-    fn file(&self, name: &str) -> String {
-        let path: &Path = self.folder.path();
-        std::fs::read_to_string(path.join(name)).unwrap()
+    fn read_output(&self, file_name: &str) -> String {
+        let path: &Path = self.dir.path();
+        std::fs::read_to_string(path.join(file_name)).unwrap()
     }
 
-    /// The tables so far, each as a list of rows.
+    /// The tables printed so far, each as a list of rows.
     fn tables(&self) -> Vec<Vec<String>> {
-        let out = self.file("out");
-        let tables = out.split("\n\n");
+        let stdout = self.read_output("out");
+        let tables = stdout.split("\n\n");
         tables
             .map(|table| table.lines().map(str::to_owned).collect())
             .collect()
@@ -46,28 +48,30 @@ impl Watch {
 #[test]
 #[ignore = "needs serf"]
 fn watch_prints_a_table_per_change() {
-    for kind in Kind::BOTH {
+    for kind in AgentKind::BOTH {
         let mut agent = Agent::start(kind, &[]);
-        let mut watch = Watch::start(&agent, &[]);
-        wait_for("the first table", || watch.file("out").ends_with('\n'));
-        let first = watch.tables();
-        assert_eq!(first.len(), 1, "{kind:?}");
+        let mut watch = WatchProcess::start(&agent, &[]);
+        wait_for("the first table", || {
+            watch.read_output("out").ends_with('\n')
+        });
+        let initial_tables = watch.tables();
+        assert_eq!(initial_tables.len(), 1, "{kind:?}");
         assert!(
-            first[0].len() == 1 && first[0][0].starts_with("n1 "),
-            "{first:?}"
+            initial_tables[0].len() == 1 && initial_tables[0][0].starts_with("n1 "),
+            "{initial_tables:?}"
         );
 
-        let other = Agent::join(Kind::Serfling, &agent, "n0");
-        wait_for("a table of two", || {
+        let peer = Agent::join(AgentKind::Serfling, &agent, "n0");
+        wait_for("a table with two members", || {
             watch.tables().last().is_some_and(|table| {
                 table.len() == 2 && table[0].starts_with("n0 ") && table[1].starts_with("n1 ")
             })
         });
-        let set = Command::new(Kind::Serfling.program())
+        let set_tag_status = Command::new(AgentKind::Serfling.binary())
             .args(["tags", "-set", "role=web"])
-            .arg(format!("-rpc-addr=127.0.0.1:{}", other.rpc_port))
+            .arg(format!("-rpc-addr=127.0.0.1:{}", peer.rpc_port))
             .status();
-        assert!(set.unwrap().success());
+        assert!(set_tag_status.unwrap().success());
         wait_for("a table with the tag", || {
             let tables = watch.tables();
             tables
@@ -82,12 +86,12 @@ fn watch_prints_a_table_per_change() {
         );
 
         agent.child.kill().unwrap();
-        agent.wait_exit();
+        agent.wait_for_exit();
         assert_eq!(watch.child.wait().unwrap().code(), Some(1));
-        let said = watch.file("err");
+        let stderr = watch.read_output("err");
         assert!(
-            said.starts_with("Error retrieving members: ") && said.contains("\nHint: "),
-            "{said}"
+            stderr.starts_with("Error retrieving members: ") && stderr.contains("\nHint: "),
+            "{stderr}"
         );
     }
 }
@@ -95,15 +99,15 @@ fn watch_prints_a_table_per_change() {
 #[test]
 #[ignore = "needs serf"]
 fn json_watch_prints_one_list_per_line() {
-    for kind in Kind::BOTH {
+    for kind in AgentKind::BOTH {
         let agent = Agent::start(kind, &[]);
-        let watch = Watch::start(&agent, &["-format=json", "-name=n[01]"]);
+        let watch = WatchProcess::start(&agent, &["-format=json", "-name=n[01]"]);
         let names = || -> Vec<Vec<String>> {
-            let out = watch.file("out");
-            let whole = out
+            let stdout = watch.read_output("out");
+            let complete_lines = stdout
                 .split_inclusive('\n')
                 .filter(|line| line.ends_with('\n'));
-            whole
+            complete_lines
                 .map(|line| {
                     let list: serde_json::Value = serde_json::from_str(line).unwrap();
                     let members = list["members"].as_array().unwrap().clone();
@@ -114,13 +118,14 @@ fn json_watch_prints_one_list_per_line() {
                 .collect()
         };
         wait_for("the first list", || names() == [["n1"]]);
-        let everybody = Watch::start(&agent, &[]);
-        let _unseen = Agent::join(Kind::Serfling, &agent, "other");
-        wait_for("the agent tells of the other", || {
-            everybody.file("out").contains("other")
+        // A second, unfiltered watch shows when the agent has reported a member that the first watch must ignore.
+        let unfiltered_watch = WatchProcess::start(&agent, &[]);
+        let _filtered_out_peer = Agent::join(AgentKind::Serfling, &agent, "other");
+        wait_for("the agent reports the new member", || {
+            unfiltered_watch.read_output("out").contains("other")
         });
-        let _seen = Agent::join(Kind::Serfling, &agent, "n0");
-        wait_for("a list of two", || {
+        let _matching_peer = Agent::join(AgentKind::Serfling, &agent, "n0");
+        wait_for("a list with two members", || {
             names().last().is_some_and(|names| names == &["n0", "n1"])
         });
         assert_eq!(
@@ -133,18 +138,23 @@ fn json_watch_prints_one_list_per_line() {
 
 #[test]
 fn watch_exits_when_stdout_closes() {
-    let agent = Agent::start(Kind::Serfling, &[]);
-    let mut line = Command::new("sh")
+    let agent = Agent::start(AgentKind::Serfling, &[]);
+    let mut pipeline = Command::new("sh")
         .args([
             "-c",
             "\"$0\" members -watch -rpc-addr=\"$1\" | head -1; echo ended",
         ])
-        .arg(Kind::Serfling.program())
+        .arg(AgentKind::Serfling.binary())
         .arg(format!("127.0.0.1:{}", agent.rpc_port))
         .spawn()
         .unwrap();
-    // The command must exit even though the list never changes.
-    wait_for("it ends", || line.try_wait().unwrap().is_some());
-    let mut client = agent.client();
-    wait_for("the stream is gone", || client.stat("rpc", "streams") == 0);
+    // The member list never changes, so there is no further write to fail. The command must detect the closed pipe
+    // by itself.
+    wait_for("the pipeline exits", || {
+        pipeline.try_wait().unwrap().is_some()
+    });
+    let mut client = agent.raw_client();
+    wait_for("the stream is closed", || {
+        client.fetch_stat("rpc", "streams") == 0
+    });
 }

@@ -1,39 +1,41 @@
-//! Command output on a terminal, with both Serf and serfling agents.
+//! Tests of output that appears only when a command runs on a terminal: in-place updates and progress lines. The
+//! commands run on a pseudo-terminal.
 
 use std::fs::File;
 
-use crate::common::agent::{Agent, Kind};
+use crate::common::agent::{Agent, AgentKind};
 use crate::common::terminal::Terminal;
 
 #[test]
 #[ignore = "needs serf"]
 fn members_watch_replaces_the_table_on_the_screen() {
-    for kind in Kind::BOTH {
+    for kind in AgentKind::BOTH {
         let agent = Agent::start(kind, &[]);
-        let mut terminal = Terminal::run(&["members", "-watch"], agent.rpc_port);
-        terminal.wait_text(&["n1  ", "alive"]);
-        let _other = Agent::join(Kind::Serfling, &agent, "n0");
-        // The new table arrives line by line.
-        terminal.wait_text(&["n0  ", "role=web", "n1  "]);
+        let mut terminal = Terminal::spawn(&["members", "-watch"], agent.rpc_port);
+        terminal.wait_for_text(&["n1  ", "alive"]);
+        let _peer = Agent::join(AgentKind::Serfling, &agent, "n0");
+        // The new table arrives line by line, so wait for all of its rows.
+        terminal.wait_for_text(&["n0  ", "role=web", "n1  "]);
         let screen = terminal.screen();
         assert_eq!(screen.trim_end().lines().count(), 2, "{kind:?}: {screen}");
         assert!(screen.starts_with("n0"), "{screen}");
     }
 }
 
+/// Standard output is redirected to a file, and must not contain the progress line that the terminal shows.
 #[test]
 fn progress_goes_only_to_the_terminal() {
-    let folder = tempfile::tempdir().unwrap();
-    let path = folder.path().join("out");
-    let agent = Agent::start(Kind::Serfling, &["-encrypt=AAAAAAAAAAAAAAAAAAAAAA=="]);
-    let other = Agent::start(
-        Kind::Serfling,
+    let dir = tempfile::tempdir().unwrap();
+    let stdout_path = dir.path().join("out");
+    let agent = Agent::start(AgentKind::Serfling, &["-encrypt=AAAAAAAAAAAAAAAAAAAAAA=="]);
+    let peer = Agent::start(
+        AgentKind::Serfling,
         &["-encrypt=AAAAAAAAAAAAAAAAAAAAAA==", "-node=n2"],
     );
-    let address = format!("127.0.0.1:{}", other.gossip_port);
-    for (arguments, progress, printed) in [
+    let peer_address = format!("127.0.0.1:{}", peer.gossip_port);
+    for (arguments, expected_progress, expected_stdout) in [
         (
-            &["join", &address, &address][..],
+            &["join", &peer_address, &peer_address][..],
             "Joining 2 addresses… 0 s",
             "Successfully joined cluster by contacting 2 nodes.\n",
         ),
@@ -49,16 +51,22 @@ fn progress_goes_only_to_the_terminal() {
             "Total members: 2, live members: 2\nStarting reachability test...\nSuccessfully contacted all live nodes\n",
         ),
     ] {
-        let stdout = File::create(&path).unwrap();
-        let mut terminal = Terminal::run_with(arguments, agent.rpc_port, Some(stdout), &[]);
-        let status = terminal.wait_exit();
-        let written = terminal.written_text();
-        assert!(status.success(), "{arguments:?}: {written}");
-        assert!(written.contains(progress), "{arguments:?}: {written:?}");
+        let stdout = File::create(&stdout_path).unwrap();
+        let mut terminal = Terminal::spawn_with(arguments, agent.rpc_port, Some(stdout), &[]);
+        let status = terminal.wait_for_exit();
+        let terminal_output = terminal.raw_output_text();
+        assert!(status.success(), "{arguments:?}: {terminal_output}");
+        assert!(
+            terminal_output.contains(expected_progress),
+            "{arguments:?}: {terminal_output:?}"
+        );
         assert!(
             !terminal.screen().contains('…'),
-            "{arguments:?}: it is gone"
+            "{arguments:?}: the progress line must be erased"
         );
-        assert_eq!(std::fs::read_to_string(&path).unwrap(), printed);
+        assert_eq!(
+            std::fs::read_to_string(&stdout_path).unwrap(),
+            expected_stdout
+        );
     }
 }

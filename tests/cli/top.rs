@@ -1,15 +1,16 @@
-//! Runs `top` on a pseudo-terminal, with both Serf and serfling agents.
+//! Tests of `top`, the interactive dashboard, with both Serf and serfling agents. The command runs on a
+//! pseudo-terminal, and a terminal emulator renders its screen.
 
 use std::process::{Command, Stdio};
 
-use crate::common::agent::{Agent, Kind};
-use crate::common::terminal::{Terminal, cells, resize};
+use crate::common::agent::{Agent, AgentKind};
+use crate::common::terminal::{Terminal, nonzero_dimension, resize};
 use crate::common::wait_for;
 use rustix::process::Signal;
 
-/// Runs a command that must succeed.
-fn command(agent: &Agent, arguments: &[&str]) {
-    let output = Command::new(Kind::Serfling.program())
+/// Runs a client command against `agent` and asserts that it succeeds.
+fn run_command(agent: &Agent, arguments: &[&str]) {
+    let output = Command::new(AgentKind::Serfling.binary())
         .args(arguments)
         .env("SERF_RPC_ADDR", format!("127.0.0.1:{}", agent.rpc_port))
         .env_remove("SERF_RPC_AUTH")
@@ -21,98 +22,103 @@ fn command(agent: &Agent, arguments: &[&str]) {
 #[test]
 #[ignore = "needs serf"]
 fn top_shows_members_and_events_live() {
-    for kind in Kind::BOTH {
+    for kind in AgentKind::BOTH {
         let agent = Agent::start(kind, &[]);
-        let mut top = Terminal::run(&["top"], agent.rpc_port);
-        top.wait_text(&[
+        let mut top = Terminal::spawn(&["top"], agent.rpc_port);
+        top.wait_for_text(&[
             "n1 at 127.0.0.1:",
             "health score 0",
             "Members 1-1 of 1",
             "    local",
         ]);
-        let told = if kind == Kind::Serfling {
+        // Serf does not report dropped records, so `top` shows a dash.
+        let drop_counter = if kind == AgentKind::Serfling {
             "dropped: clients 0"
         } else {
             "dropped: clients -"
         };
-        top.wait_text(&[told]);
+        top.wait_for_text(&[drop_counter]);
 
-        let other = Kind::BOTH.into_iter().find(|other| *other != kind).unwrap();
-        let _other = Agent::join(other, &agent, "n0");
-        // Serf may coalesce both joins into one event.
-        top.wait_text(&["Members 1-2 of 2", "member-join", "role=web"]);
-        // The round-trip time to the other node, after the first probe.
-        top.wait_text(&[" ms  role=web"]);
-        command(&agent, &["event", "-coalesce=false", "deploy", "v1.2.3"]);
-        top.wait_text(&["user           deploy v1.2.3"]);
-        command(&agent, &["query", "-timeout=100ms", "load"]);
-        top.wait_text(&["query          load"]);
+        let peer_kind = AgentKind::BOTH
+            .into_iter()
+            .find(|peer_kind| *peer_kind != kind)
+            .unwrap();
+        let _peer = Agent::join(peer_kind, &agent, "n0");
+        // Serf may coalesce both joins into one event, so do not count the events.
+        top.wait_for_text(&["Members 1-2 of 2", "member-join", "role=web"]);
+        // The round-trip time to the peer appears after the first probe.
+        top.wait_for_text(&[" ms  role=web"]);
+        run_command(&agent, &["event", "-coalesce=false", "deploy", "v1.2.3"]);
+        top.wait_for_text(&["user           deploy v1.2.3"]);
+        run_command(&agent, &["query", "-timeout=100ms", "load"]);
+        top.wait_for_text(&["query          load"]);
 
-        top.press(b"/deploy\r");
-        top.wait_text(&["filter \"deploy\"", "Members 0 of 0", "Events 1-1 of 1"]);
-        top.press(b"q");
-        assert_eq!(top.wait_exit().code(), Some(0), "{kind:?}");
+        top.send_keys(b"/deploy\r");
+        top.wait_for_text(&["filter \"deploy\"", "Members 0 of 0", "Events 1-1 of 1"]);
+        top.send_keys(b"q");
+        assert_eq!(top.wait_for_exit().code(), Some(0), "{kind:?}");
     }
 }
 
 #[test]
 #[ignore = "needs serf"]
 fn top_reconnects_after_agent_restart() {
-    for kind in Kind::BOTH {
+    for kind in AgentKind::BOTH {
         let mut agent = Agent::start(kind, &[]);
-        let mut top = Terminal::run(&["top"], agent.rpc_port);
-        top.wait_text(&["Members 1-1 of 1", "    local"]);
+        let mut top = Terminal::spawn(&["top"], agent.rpc_port);
+        top.wait_for_text(&["Members 1-1 of 1", "    local"]);
         agent.child.kill().unwrap();
-        agent.wait_exit();
-        top.wait_text(&["Connection lost, retrying: client closed"]);
+        agent.wait_for_exit();
+        top.wait_for_text(&["Connection lost, retrying: client closed"]);
         let ports = (agent.rpc_port, agent.gossip_port);
-        let _again = Agent::start_at(kind, &["-tag=round=two"], ports);
-        top.wait_text(&["round=two", "q quit"]);
+        let _restarted = Agent::start_on_ports(kind, &["-tag=round=two"], ports);
+        top.wait_for_text(&["round=two", "q quit"]);
         assert!(!top.screen().contains("Connection lost"));
-        top.press(b"q");
-        assert!(top.wait_exit().success());
+        top.send_keys(b"q");
+        assert!(top.wait_for_exit().success());
     }
 }
 
 #[test]
-fn an_agent_that_hangs_is_not_shown_as_alive() {
-    let agent = Agent::start(Kind::Serfling, &[]);
-    let mut top = Terminal::run(&["top"], agent.rpc_port);
-    top.wait_text(&["Members 1-1 of 1", "    local"]);
+fn hung_agent_is_not_shown_as_alive() {
+    let agent = Agent::start(AgentKind::Serfling, &[]);
+    let mut top = Terminal::spawn(&["top"], agent.rpc_port);
+    top.wait_for_text(&["Members 1-1 of 1", "    local"]);
     agent.signal(Signal::STOP);
-    top.wait_text(&["No response from n1 for", "showing the last known state"]);
+    top.wait_for_text(&["No response from n1 for", "showing the last known state"]);
     agent.signal(Signal::CONT);
-    top.wait_text(&["n1 at 127.0.0.1:", "health score 0"]);
-    top.press(b"q");
-    assert!(top.wait_exit().success());
+    top.wait_for_text(&["n1 at 127.0.0.1:", "health score 0"]);
+    top.send_keys(b"q");
+    assert!(top.wait_for_exit().success());
 }
 
 #[test]
 #[ignore = "slow"]
 fn terminal_is_restored_on_every_exit_path() {
-    type End = fn(&mut Terminal);
-    let ends: [(&str, End); 6] = [
-        ("q", |top| top.press(b"q")),
-        ("Ctrl-C", |top| top.press(b"\x03")),
+    type Quit = fn(&mut Terminal);
+    let exit_paths: [(&str, Quit); 6] = [
+        ("q", |top| top.send_keys(b"q")),
+        ("Ctrl-C", |top| top.send_keys(b"\x03")),
         ("SIGTERM", |top| top.signal(Signal::TERM)),
         ("SIGINT", |top| top.signal(Signal::INT)),
         ("SIGHUP", |top| top.signal(Signal::HUP)),
         ("SIGQUIT", |top| top.signal(Signal::QUIT)),
     ];
-    let agent = Agent::start(Kind::Serfling, &[]);
-    for (name, end) in ends {
-        let mut top = Terminal::run(&["top"], agent.rpc_port);
-        top.wait_text(&["Members 1-1 of 1"]);
+    let agent = Agent::start(AgentKind::Serfling, &[]);
+    for (exit_path, quit) in exit_paths {
+        let mut top = Terminal::spawn(&["top"], agent.rpc_port);
+        top.wait_for_text(&["Members 1-1 of 1"]);
+        // While `top` runs, the terminal is in raw mode instead of line-buffered ("cooked") mode.
         assert!(!top.is_cooked() && top.emulator.screen().alternate_screen());
-        end(&mut top);
-        assert_eq!(top.wait_exit().code(), Some(0), "{name}");
-        assert!(top.is_cooked(), "{name}");
+        quit(&mut top);
+        assert_eq!(top.wait_for_exit().code(), Some(0), "{exit_path}");
+        assert!(top.is_cooked(), "{exit_path}");
         let screen = top.emulator.screen();
         assert!(
             !screen.alternate_screen() && !screen.hide_cursor(),
-            "{name}"
+            "{exit_path}"
         );
-        assert_eq!(screen.contents(), "", "{name}");
+        assert_eq!(screen.contents(), "", "{exit_path}");
     }
 }
 
@@ -130,13 +136,13 @@ fn has_colors(top: &Terminal) -> bool {
 
 #[test]
 fn no_color_disables_colors() {
-    let agent = Agent::start(Kind::Serfling, &[]);
-    for (value, expected) in [("", true), ("1", false)] {
-        let variables = [("NO_COLOR", value)];
-        let mut top = Terminal::run_with(&["top"], agent.rpc_port, None, &variables);
-        top.wait_text(&["health score 0", "Members 1-1 of 1", "alive", "    local"]);
-        assert_eq!(has_colors(&top), expected, "NO_COLOR={value}");
-        // The selected member is still marked.
+    let agent = Agent::start(AgentKind::Serfling, &[]);
+    for (value, expects_colors) in [("", true), ("1", false)] {
+        let env_vars = [("NO_COLOR", value)];
+        let mut top = Terminal::spawn_with(&["top"], agent.rpc_port, None, &env_vars);
+        top.wait_for_text(&["health score 0", "Members 1-1 of 1", "alive", "    local"]);
+        assert_eq!(has_colors(&top), expects_colors, "NO_COLOR={value}");
+        // The selected member is shown in reverse video, with or without colors.
         let row = top
             .screen()
             .lines()
@@ -148,27 +154,28 @@ fn no_color_disables_colors() {
 
 #[test]
 fn top_exits_when_terminal_closes() {
-    let agent = Agent::start(Kind::Serfling, &[]);
-    let mut top = Terminal::run(&["top"], agent.rpc_port);
-    top.wait_text(&["Members 1-1 of 1"]);
+    let agent = Agent::start(AgentKind::Serfling, &[]);
+    let mut top = Terminal::spawn(&["top"], agent.rpc_port);
+    top.wait_for_text(&["Members 1-1 of 1"]);
+    // Swap in a dummy process, so that dropping the terminal closes it without killing `top`.
     let Terminal { child, .. } = &mut top;
     let mut child = std::mem::replace(child, Command::new("true").spawn().unwrap());
     drop(top);
-    wait_for("it ends", || child.try_wait().unwrap().is_some());
+    wait_for("top exits", || child.try_wait().unwrap().is_some());
 }
 
 #[test]
 #[ignore = "needs serf"]
 fn top_shows_earlier_events_at_startup() {
-    for kind in Kind::BOTH {
+    for kind in AgentKind::BOTH {
         let agent = Agent::start(kind, &["-node=n1"]);
         agent.connect().user_event("deploy", b"v1", false).unwrap();
         wait_for("both events are reported", || {
             let log = agent.log();
             log.contains("Received event: member-join") && log.contains("user-event: deploy")
         });
-        let mut top = Terminal::run(&["top"], agent.rpc_port);
-        top.wait_text(&[
+        let mut top = Terminal::spawn(&["top"], agent.rpc_port);
+        top.wait_for_text(&[
             "member-join    n1",
             "user           deploy",
             "Events 1-2 of 2",
@@ -178,13 +185,15 @@ fn top_shows_earlier_events_at_startup() {
 
 #[test]
 fn top_handles_resize_and_long_paste() {
-    let agent = Agent::start(Kind::Serfling, &[]);
-    let mut top = Terminal::run(&["top"], agent.rpc_port);
-    top.wait_text(&["Members 1-1 of 1", "Events "]);
-    top.emulator.screen_mut().set_size(cells(6), cells(40));
+    let agent = Agent::start(AgentKind::Serfling, &[]);
+    let mut top = Terminal::spawn(&["top"], agent.rpc_port);
+    top.wait_for_text(&["Members 1-1 of 1", "Events "]);
+    top.emulator
+        .screen_mut()
+        .set_size(nonzero_dimension(6), nonzero_dimension(40));
     resize(&top.keyboard, 6, 40);
     top.signal(Signal::WINCH);
-    wait_for("the small view", || {
+    wait_for("the view fits the smaller terminal", || {
         let screen = top.screen();
         !screen.contains("Events")
             && screen
@@ -193,38 +202,42 @@ fn top_handles_resize_and_long_paste() {
                 .is_some_and(|line| line.starts_with("q quit"))
     });
     let paste = [b"/".as_slice(), &[b'x'; 3000]].concat();
-    top.press(&paste);
-    let kept = format!("/{}", "x".repeat(39));
-    top.wait_text(&[&kept]);
-    wait_for("it waits for more", || {
-        top.press(b"\x1b");
+    top.send_keys(&paste);
+    let visible_filter = format!("/{}", "x".repeat(39));
+    top.wait_for_text(&[&visible_filter]);
+    wait_for("the filter prompt closes", || {
+        top.send_keys(b"\x1b");
         top.screen().contains("q quit")
     });
-    top.press(b"q");
-    assert!(top.wait_exit().success());
+    top.send_keys(b"q");
+    assert!(top.wait_for_exit().success());
 }
 
 #[test]
 fn top_without_terminal_or_agent_prints_a_hint() {
-    let agent = Agent::start(Kind::Serfling, &[]);
-    let output = Command::new(Kind::Serfling.program())
+    let agent = Agent::start(AgentKind::Serfling, &[]);
+    let output = Command::new(AgentKind::Serfling.binary())
         .args(["top", &format!("-rpc-addr=127.0.0.1:{}", agent.rpc_port)])
         .stdin(Stdio::null())
         .output()
         .unwrap();
-    let said = String::from_utf8_lossy(&output.stderr).into_owned();
+    let error_text = String::from_utf8_lossy(&output.stderr).into_owned();
     assert_eq!(output.status.code(), Some(1));
     assert!(
-        said.starts_with("`top` needs a terminal\nHint: to write to a file or pipe, use `serfling members -watch`"),
-        "{said}"
+        error_text.starts_with("`top` needs a terminal\nHint: to write to a file or pipe, use `serfling members -watch`"),
+        "{error_text}"
     );
 
-    let mut top = Terminal::run(&["top"], 1);
-    assert_eq!(top.wait_exit().code(), Some(1));
-    let said = top.written_text();
+    let mut top = Terminal::spawn(&["top"], 1);
+    assert_eq!(top.wait_for_exit().code(), Some(1));
+    let error_text = top.raw_output_text();
     assert!(
-        said.contains("Connection refused") && said.contains("Hint: no agent listens there"),
-        "{said}"
+        error_text.contains("Connection refused")
+            && error_text.contains("Hint: no agent listens there"),
+        "{error_text}"
     );
-    assert!(top.is_cooked() && !said.contains('\x1b'), "{said:?}");
+    assert!(
+        top.is_cooked() && !error_text.contains('\x1b'),
+        "{error_text:?}"
+    );
 }

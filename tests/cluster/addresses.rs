@@ -3,9 +3,9 @@
 
 use std::path::PathBuf;
 
-use crate::common::agent::Kind;
-use crate::common::namespace::{AgentInside, Namespace};
-use crate::common::sockets::listening;
+use crate::common::agent::AgentKind;
+use crate::common::namespace::{Namespace, NamespacedAgent};
+use crate::common::sockets::listening_addresses;
 use crate::common::wait_for;
 
 #[test]
@@ -13,8 +13,8 @@ use crate::common::wait_for;
 fn wildcard_binds_match_serf() {
     let namespace = Namespace::new();
     namespace.ip("address add 10.7.7.1/32 dev lo");
-    let mut both_families = 0;
-    for (bind, rpc) in [
+    let mut dual_stack_count = 0;
+    for (bind_addr, rpc_addr) in [
         ("0.0.0.0", "127.0.0.1:7373"),
         ("0.0.0.0:8946", ":7373"),
         (":7946", "0.0.0.0:7373"),
@@ -24,20 +24,27 @@ fn wildcard_binds_match_serf() {
         ("[::1]:7946", "[::ffff:127.0.0.1]:7373"),
         ("[::ffff:10.7.7.1]:7946", "localhost:7373"),
     ] {
-        let flags = [&*format!("-bind={bind}"), &format!("-rpc-addr={rpc}")];
-        let bound = Kind::BOTH.map(|kind| {
-            let mut node = AgentInside::start(&namespace, kind, &flags);
-            assert!(node.serves(), "{kind:?} {flags:?}: {}", node.log());
-            listening(node.id())
+        let flags = [
+            &*format!("-bind={bind_addr}"),
+            &format!("-rpc-addr={rpc_addr}"),
+        ];
+        let listeners = AgentKind::BOTH.map(|kind| {
+            let mut agent = NamespacedAgent::start(&namespace, kind, &flags);
+            assert!(
+                agent.wait_until_serving(),
+                "{kind:?} {flags:?}: {}",
+                agent.log()
+            );
+            listening_addresses(agent.pid())
         });
-        assert_eq!(bound[0], bound[1], "{flags:?}");
-        both_families += bound[1]
+        assert_eq!(listeners[0], listeners[1], "{flags:?}");
+        dual_stack_count += listeners[1]
             .iter()
             .filter(|address| address.contains("6 00000000000000000000000000000000:"))
             .count();
     }
-    // TCP and UDP of five gossip ports, and four RPC ports.
-    assert_eq!(both_families, 14);
+    // Five of the cases bind gossip to a wildcard (TCP and UDP each), and four bind RPC to a wildcard.
+    assert_eq!(dual_stack_count, 14);
 
     // Without IPv6 addresses, the sockets still cover both families.
     namespace.run(&[
@@ -45,40 +52,43 @@ fn wildcard_binds_match_serf() {
         "-c",
         "echo 1 > /proc/sys/net/ipv6/conf/all/disable_ipv6",
     ]);
-    let bound = Kind::BOTH.map(|kind| {
-        let mut node = AgentInside::start(&namespace, kind, &["-rpc-addr=:7373"]);
-        assert!(node.serves(), "{kind:?}: {}", node.log());
+    let listeners = AgentKind::BOTH.map(|kind| {
+        let mut agent = NamespacedAgent::start(&namespace, kind, &["-rpc-addr=:7373"]);
+        assert!(agent.wait_until_serving(), "{kind:?}: {}", agent.log());
         // An IPv4 client of an IPv6 socket is shown with its IPv4 address.
-        namespace.run(&[Kind::Serfling.program(), "info"]);
-        node.wait_log("agent.ipc: Accepted client: 127.0.0.1:");
-        listening(node.id())
+        namespace.run(&[AgentKind::Serfling.binary(), "info"]);
+        agent.wait_for_log("agent.ipc: Accepted client: 127.0.0.1:");
+        listening_addresses(agent.pid())
     });
-    assert_eq!(bound[0], bound[1]);
+    assert_eq!(listeners[0], listeners[1]);
 }
 
-/// The address that an agent advertises in a namespace, or `none` if it fails to start.
-fn announced(kind: Kind, namespace: &Namespace, flags: &[&str]) -> String {
+/// Starts an agent in `namespace` and returns the address that it advertises, or `none` if it exits for lack of an
+/// address.
+fn advertised_address(kind: AgentKind, namespace: &Namespace, flags: &[&str]) -> String {
     let flags = [&["-node=x"][..], flags].concat();
-    let mut node = AgentInside::start(namespace, kind, &flags);
-    if node.serves() {
-        node.wait_log("EventMemberJoin: x ");
-        let log = node.log();
-        let (_, rest) = log.split_once("EventMemberJoin: x ").unwrap();
-        return rest.split_whitespace().next().unwrap().to_owned();
+    let mut agent = NamespacedAgent::start(namespace, kind, &flags);
+    if agent.wait_until_serving() {
+        agent.wait_for_log("EventMemberJoin: x ");
+        let log = agent.log();
+        let (_, suffix) = log.split_once("EventMemberJoin: x ").unwrap();
+        return suffix.split_whitespace().next().unwrap().to_owned();
     }
-    let expected = match kind {
-        Kind::Reference => "No private IP address found",
-        Kind::Serfling => "set -advertise=ADDRESS or -bind=ADDRESS",
+    let expected_error = match kind {
+        AgentKind::GoSerf => "No private IP address found",
+        AgentKind::Serfling => "set -advertise=ADDRESS or -bind=ADDRESS",
     };
-    let log = node.log();
-    assert!(log.contains(expected), "{log}");
+    let log = agent.log();
+    assert!(log.contains(expected_error), "{log}");
     "none".to_owned()
 }
 
+/// Each case lists the `ip` commands that configure a fresh namespace with the interfaces `v0` and `w0`, and the
+/// address that both implementations must choose.
 #[test]
 #[ignore = "needs namespaces, serf"]
 fn advertised_address_matches_serf() {
-    for (setting, expected) in [
+    for (ip_commands, expected) in [
         // Only the loopback interface.
         ("", "none"),
         ("address add 8.8.4.4/32 dev lo", "none"),
@@ -191,13 +201,26 @@ fn advertised_address_matches_serf() {
         let namespace = Namespace::new();
         namespace.add_interface("v0");
         namespace.add_interface("w0");
-        for command in setting.split("; ").filter(|command| !command.is_empty()) {
+        for command in ip_commands
+            .split("; ")
+            .filter(|command| !command.is_empty())
+        {
             namespace.ip(command);
         }
-        let [theirs, ours] = Kind::BOTH.map(|kind| announced(kind, &namespace, &[]));
-        // Without a network, Serf exits, whereas serfling waits for one.
-        let ours = if ours == "127.0.0.1" { "none" } else { &ours };
-        assert_eq!([&theirs, ours], [expected; 2], "{setting}");
+        let [go_serf_addr, serfling_addr] =
+            AgentKind::BOTH.map(|kind| advertised_address(kind, &namespace, &[]));
+        // Without a usable address, Serf exits, whereas serfling advertises loopback until a network appears. Treat
+        // both as `none`.
+        let serfling_addr = if serfling_addr == "127.0.0.1" {
+            "none"
+        } else {
+            &serfling_addr
+        };
+        assert_eq!(
+            [&go_serf_addr, serfling_addr],
+            [expected; 2],
+            "{ip_commands}"
+        );
     }
 }
 
@@ -220,12 +243,15 @@ fn explicit_address_is_advertised_even_if_not_private() {
         (&["-iface=v0"], "10.5.5.5"),
         (&["-iface=v0", "-bind=10.6.6.6"], "10.6.6.6"),
     ] {
-        let announced = Kind::BOTH.map(|kind| announced(kind, &namespace, flags));
-        assert_eq!(announced, [expected; 2], "{flags:?}");
+        let advertised = AgentKind::BOTH.map(|kind| advertised_address(kind, &namespace, flags));
+        assert_eq!(advertised, [expected; 2], "{flags:?}");
     }
     // Serf advertises `::` here, which no node can reach.
     for flags in ["-bind=:7946", "-bind=[::]:7946"] {
-        assert_eq!(announced(Kind::Serfling, &namespace, &[flags]), "10.5.5.5");
+        assert_eq!(
+            advertised_address(AgentKind::Serfling, &namespace, &[flags]),
+            "10.5.5.5"
+        );
     }
 }
 
@@ -237,56 +263,72 @@ fn link_local_address_is_advertised_as_last_resort() {
     namespace.add_interface("v0");
     namespace.ip("address add 169.254.3.3/16 dev v0");
     for flags in [&[][..], &["-iface=v0"]] {
-        assert_eq!(announced(Kind::Serfling, &namespace, flags), "169.254.3.3");
+        assert_eq!(
+            advertised_address(AgentKind::Serfling, &namespace, flags),
+            "169.254.3.3"
+        );
     }
     namespace.ip("address add 10.1.2.3/24 dev v0");
-    assert_eq!(announced(Kind::Serfling, &namespace, &[]), "10.1.2.3");
+    assert_eq!(
+        advertised_address(AgentKind::Serfling, &namespace, &[]),
+        "10.1.2.3"
+    );
 }
 
-/// Starts two agents with default flags, apart from names and a join, in namespaces with the given addresses. Checks that TCP
-/// and UDP work in both directions.
-fn find_each_other(kinds: [Kind; 2], settings: [&[&str]; 2], join: &str, announced: [&str; 2]) {
+/// Starts two agents in namespaces that are connected by a veth pair and configured by `ip_commands`. The agents get
+/// no address flags. Asserts that they advertise `expected_addrs` and that TCP and UDP work in both directions.
+fn assert_agents_communicate(
+    kinds: [AgentKind; 2],
+    ip_commands: [&[&str]; 2],
+    join: &str,
+    expected_addrs: [&str; 2],
+) {
     let first = Namespace::new();
-    let second = Namespace::beside(&first);
-    let other = second.id();
+    let second = Namespace::sibling_of(&first);
+    let second_pid = second.holder_pid();
     first.ip(&format!(
-        "link add wire type veth peer name wire netns {other}"
+        "link add wire type veth peer name wire netns {second_pid}"
     ));
-    let ends = [first, second];
-    for (end, commands) in ends.iter().zip(settings) {
-        end.ip("link set wire up");
+    let namespaces = [first, second];
+    for (namespace, commands) in namespaces.iter().zip(ip_commands) {
+        namespace.ip("link set wire up");
         for command in commands {
-            end.ip(command);
+            namespace.ip(command);
         }
     }
-    let folder = tempfile::tempdir().unwrap();
-    let [heard_one, heard_two] = ["one", "two"].map(|name| folder.path().join(name));
-    let handler = |heard: &PathBuf| format!("-event-handler=user=cat >> {}", heard.display());
-    let mut one = AgentInside::start(&ends[0], kinds[0], &["-node=one", &handler(&heard_one)]);
-    assert!(one.serves(), "{}", one.log());
-    let join = format!("-join={join}");
-    let mut two = AgentInside::start(
-        &ends[1],
-        kinds[1],
-        &["-node=two", &join, &handler(&heard_two)],
+    let dir = tempfile::tempdir().unwrap();
+    let [events_file_one, events_file_two] = ["one", "two"].map(|name| dir.path().join(name));
+    let handler_flag =
+        |events_file: &PathBuf| format!("-event-handler=user=cat >> {}", events_file.display());
+    let mut agent_one = NamespacedAgent::start(
+        &namespaces[0],
+        kinds[0],
+        &["-node=one", &handler_flag(&events_file_one)],
     );
-    assert!(two.serves(), "{}", two.log());
-    for node in [&one, &two] {
-        node.wait_log(&format!("EventMemberJoin: one {}", announced[0]));
-        node.wait_log(&format!("EventMemberJoin: two {}", announced[1]));
+    assert!(agent_one.wait_until_serving(), "{}", agent_one.log());
+    let join = format!("-join={join}");
+    let mut agent_two = NamespacedAgent::start(
+        &namespaces[1],
+        kinds[1],
+        &["-node=two", &join, &handler_flag(&events_file_two)],
+    );
+    assert!(agent_two.wait_until_serving(), "{}", agent_two.log());
+    for agent in [&agent_one, &agent_two] {
+        agent.wait_for_log(&format!("EventMemberJoin: one {}", expected_addrs[0]));
+        agent.wait_for_log(&format!("EventMemberJoin: two {}", expected_addrs[1]));
     }
-    // Events travel in packets.
-    for (end, heard, payload) in [
-        (&ends[0], &heard_two, "from-one"),
-        (&ends[1], &heard_one, "from-two"),
+    // The join has exercised TCP. Events exercise UDP.
+    for (namespace, events_file, payload) in [
+        (&namespaces[0], &events_file_two, "from-one"),
+        (&namespaces[1], &events_file_one, "from-two"),
     ] {
-        end.run(&[Kind::Serfling.program(), "event", "hello", payload]);
+        namespace.run(&[AgentKind::Serfling.binary(), "event", "hello", payload]);
         wait_for("the event", || {
-            std::fs::read_to_string(heard).is_ok_and(|text| text.contains(payload))
+            std::fs::read_to_string(events_file).is_ok_and(|text| text.contains(payload))
         });
     }
-    for node in [&one, &two] {
-        let log = node.log();
+    for agent in [&agent_one, &agent_two] {
+        let log = agent.log();
         assert!(!log.contains("::ffff:"), "{log}");
         // A Serf agent reports a conflict with itself unless its address is echoed in exactly the form that it sent.
         assert!(!log.contains("Conflicting address"), "{log}");
@@ -294,42 +336,42 @@ fn find_each_other(kinds: [Kind; 2], settings: [&[&str]; 2], join: &str, announc
 }
 
 /// All pairs of implementations that include serfling.
-const PAIRS: [[Kind; 2]; 3] = [
-    [Kind::Serfling, Kind::Serfling],
-    [Kind::Reference, Kind::Serfling],
-    [Kind::Serfling, Kind::Reference],
+const KIND_PAIRS: [[AgentKind; 2]; 3] = [
+    [AgentKind::Serfling, AgentKind::Serfling],
+    [AgentKind::GoSerf, AgentKind::Serfling],
+    [AgentKind::Serfling, AgentKind::GoSerf],
 ];
 
 #[test]
 #[ignore = "needs namespaces"]
 fn nodes_join_without_default_route() {
-    for kinds in PAIRS {
-        let settings: [&[&str]; 2] = [
+    for kinds in KIND_PAIRS {
+        let ip_commands: [&[&str]; 2] = [
             &["address add 10.77.0.1/24 dev wire"],
             &["address add 10.77.0.2/24 dev wire"],
         ];
-        find_each_other(kinds, settings, "10.77.0.1", ["10.77.0.1", "10.77.0.2"]);
+        assert_agents_communicate(kinds, ip_commands, "10.77.0.1", ["10.77.0.1", "10.77.0.2"]);
     }
 }
 
 #[test]
 #[ignore = "needs namespaces"]
 fn nodes_join_on_ipv6_only_network() {
-    for kinds in PAIRS {
-        let settings: [&[&str]; 2] = [
+    for kinds in KIND_PAIRS {
+        let ip_commands: [&[&str]; 2] = [
             &["-6 address add fd77::1/64 dev wire nodad"],
             &["-6 address add fd77::2/64 dev wire nodad"],
         ];
-        find_each_other(kinds, settings, "[fd77::1]:7946", ["fd77::1", "fd77::2"]);
+        assert_agents_communicate(kinds, ip_commands, "[fd77::1]:7946", ["fd77::1", "fd77::2"]);
     }
 }
 
 #[test]
 #[ignore = "needs namespaces"]
 fn ipv4_and_ipv6_nodes_join_each_other() {
-    for kinds in PAIRS {
+    for kinds in KIND_PAIRS {
         // Both nodes are dual-stack, but one advertises IPv4 and the other IPv6.
-        let settings: [&[&str]; 2] = [
+        let ip_commands: [&[&str]; 2] = [
             &[
                 "-6 address add fd77::1/64 dev wire nodad",
                 "address add 10.77.0.1/24 dev wire",
@@ -340,6 +382,11 @@ fn ipv4_and_ipv6_nodes_join_each_other() {
                 "route add 10.77.0.1/32 dev wire",
             ],
         ];
-        find_each_other(kinds, settings, "[fd77::1]:7946", ["10.77.0.1", "fd77::2"]);
+        assert_agents_communicate(
+            kinds,
+            ip_commands,
+            "[fd77::1]:7946",
+            ["10.77.0.1", "fd77::2"],
+        );
     }
 }

@@ -7,17 +7,18 @@ use std::time::{Duration, Instant};
 use serfling::client::{Client, StreamEvent, Subscription};
 use serfling::model::{MemberStatus, Tags, VersionRange};
 
-use crate::common::agent::{Agent, Kind, free_port};
+use crate::common::agent::{Agent, AgentKind, free_port};
 
-/// Time limit for the slowest change, which is the failure of a node in the local profile.
-const PATIENCE: Duration = Duration::from_secs(120);
+/// Time limit for any wait. The slowest change is the detection of a failed node.
+const CONVERGENCE_TIMEOUT: Duration = Duration::from_secs(120);
 
-/// Selects longer timeouts for queries, key operations and probes: 8 s instead of 1.6 s in a small cluster.
-pub(crate) const PATIENT: &str = "-profile=wan";
+/// The flag for the WAN profile. Tests use it for its longer timeouts: in a small cluster, queries and key
+/// operations wait 8 s instead of 1.6 s.
+pub(crate) const WAN_PROFILE: &str = "-profile=wan";
 
-/// A member in an agent's list.
+/// A member as one agent lists it. The views of different agents are equal once the cluster has converged.
 #[derive(Debug, Clone, PartialEq)]
-pub(crate) struct Seen {
+pub(crate) struct MemberView {
     pub(crate) addr: IpAddr,
     pub(crate) port: u16,
     pub(crate) tags: Tags,
@@ -26,7 +27,7 @@ pub(crate) struct Seen {
     pub(crate) delegate: VersionRange,
 }
 
-/// A node of a mixed cluster.
+/// A named Serf or serfling agent, with an RPC client connected to it.
 pub(crate) struct Node {
     pub(crate) name: String,
     pub(crate) agent: Agent,
@@ -35,19 +36,25 @@ pub(crate) struct Node {
 
 impl Node {
     /// Starts an agent in the local profile, which detects failures fastest.
-    pub(crate) fn start(kind: Kind, name: &str, arguments: &[&str]) -> Self {
-        Self::start_at(kind, name, (free_port(), free_port()), arguments)
+    pub(crate) fn start(kind: AgentKind, name: &str, args: &[&str]) -> Self {
+        Self::start_on_ports(kind, name, (free_port(), free_port()), args)
     }
 
-    pub(crate) fn start_at(kind: Kind, name: &str, ports: (u16, u16), arguments: &[&str]) -> Self {
-        let node = format!("-node={name}");
-        let mut all = vec![&*node, "-profile=local", "-log-level=debug"];
-        all.extend(arguments);
-        Self::of(name, Agent::start_at(kind, &all, ports))
+    /// Like `start`, but on the given RPC and gossip ports, so that a node can be restarted at the same address.
+    pub(crate) fn start_on_ports(
+        kind: AgentKind,
+        name: &str,
+        ports: (u16, u16),
+        args: &[&str],
+    ) -> Self {
+        let node_flag = format!("-node={name}");
+        let mut all_args = vec![&*node_flag, "-profile=local", "-log-level=debug"];
+        all_args.extend(args);
+        Self::from_agent(name, Agent::start_on_ports(kind, &all_args, ports))
     }
 
     /// Wraps a running agent.
-    pub(crate) fn of(name: &str, agent: Agent) -> Self {
+    pub(crate) fn from_agent(name: &str, agent: Agent) -> Self {
         let client = agent.connect();
         let name = name.to_owned();
         Self {
@@ -57,21 +64,24 @@ impl Node {
         }
     }
 
-    /// Starts an agent that joins `other` at startup.
-    pub(crate) fn joining(kind: Kind, name: &str, other: &Self, arguments: &[&str]) -> Self {
-        // In the local profile an attempt may take a second.
-        let join = format!("-retry-join={}", other.gossip_addr());
-        let mut all = vec![&*join, "-retry-interval=1s"];
-        all.extend(arguments);
-        Self::start(kind, name, &all)
+    /// Starts an agent that joins `seed` at startup.
+    pub(crate) fn start_and_join(kind: AgentKind, name: &str, seed: &Self, args: &[&str]) -> Self {
+        // In the local profile, a join attempt times out after one second, so it may need a retry.
+        let join_flag = format!("-retry-join={}", seed.gossip_addr());
+        let mut all_args = vec![&*join_flag, "-retry-interval=1s"];
+        all_args.extend(args);
+        Self::start(kind, name, &all_args)
     }
 
     /// Subscribes to events. Serf activates a stream only after responding, but before it reads the next request, so a second
     /// request acts as a barrier.
-    pub(crate) fn stream(&mut self, filter: &str) -> Subscription<StreamEvent> {
-        let stream = self.client.stream(filter).expect("a stream");
+    pub(crate) fn subscribe(&mut self, filter: &str) -> Subscription<StreamEvent> {
+        let subscription = self
+            .client
+            .stream(filter)
+            .expect("failed to subscribe to events");
         self.client.members().expect("members");
-        stream
+        subscription
     }
 
     /// Joins over RPC. Returns the number of nodes joined and any error.
@@ -82,6 +92,7 @@ impl Node {
         }
     }
 
+    /// The RPC port and the gossip port.
     pub(crate) fn ports(&self) -> (u16, u16) {
         (self.agent.rpc_port, self.agent.gossip_port)
     }
@@ -90,8 +101,8 @@ impl Node {
         format!("127.0.0.1:{}", self.agent.gossip_port)
     }
 
-    /// The members in this node's list, by name.
-    pub(crate) fn members(&mut self) -> BTreeMap<String, Seen> {
+    /// Fetches this node's member list, keyed by name.
+    pub(crate) fn members(&mut self) -> BTreeMap<String, MemberView> {
         let members = self.client.members();
         let members = members.unwrap_or_else(|error| {
             panic!("{}: {error}\n{}", self.name, self.agent.log());
@@ -99,7 +110,7 @@ impl Node {
         members
             .into_iter()
             .map(|member| {
-                let seen = Seen {
+                let view = MemberView {
                     addr: member.addr,
                     port: member.port,
                     tags: member.tags.clone(),
@@ -107,7 +118,7 @@ impl Node {
                     protocol: member.protocol,
                     delegate: member.delegate,
                 };
-                (member.name.to_string(), seen)
+                (member.name.to_string(), view)
             })
             .collect()
     }
@@ -116,39 +127,40 @@ impl Node {
         self.members().get(name).map(|member| member.status)
     }
 
-    pub(crate) fn stat(&mut self, section: &str, key: &str) -> u64 {
+    /// Requests `stats` and returns one numeric value.
+    pub(crate) fn fetch_stat(&mut self, section: &str, key: &str) -> u64 {
         let stats = self.client.stats().expect("stats");
         stats[section][key].parse().expect("a number")
     }
 }
 
-/// Lets the events sent so far become stale for a serfling node that starts afterwards.
+/// Sleeps until the events sent so far are too old to be delivered by a serfling node that starts afterwards.
 ///
-/// A node may deliver an event that precedes its start by less than the transit time of a sync (guarantee 6 in
-/// `docs/guarantees.md`). The condition to wait for is therefore the age of the events.
-pub(crate) fn let_events_age() {
+/// A new node may deliver an event that precedes its start by less than the transit time of its first sync with a
+/// peer (guarantee 6 in `docs/guarantees.md`). Only elapsed time rules that out, so there is no condition to poll.
+pub(crate) fn sleep_until_events_are_stale() {
     std::thread::sleep(Duration::from_secs(2));
 }
 
 /// Prints every node's member list and log, then panics.
-pub(crate) fn give_up(why: &str, nodes: &mut [Node]) -> ! {
+pub(crate) fn panic_with_logs(message: &str, nodes: &mut [Node]) -> ! {
     for node in &mut *nodes {
         let members = node.members();
         println!("== {} sees {members:#?}\n{}", node.name, node.agent.log());
     }
-    panic!("{why}");
+    panic!("{message}");
 }
 
-/// Waits until a condition holds. If it does not, prints the logs of all nodes.
+/// Polls `condition` until it holds. On timeout, prints the logs of all nodes and panics.
 pub(crate) fn wait_until(
-    what: &str,
+    description: &str,
     nodes: &mut [Node],
-    mut holds: impl FnMut(&mut [Node]) -> bool,
+    mut condition: impl FnMut(&mut [Node]) -> bool,
 ) {
-    let deadline = Instant::now() + PATIENCE;
-    while !holds(nodes) {
+    let deadline = Instant::now() + CONVERGENCE_TIMEOUT;
+    while !condition(nodes) {
         if Instant::now() >= deadline {
-            give_up(&format!("gave up waiting: {what}"), nodes);
+            panic_with_logs(&format!("timed out waiting for: {description}"), nodes);
         }
         std::thread::sleep(Duration::from_millis(50));
     }
@@ -163,31 +175,31 @@ pub(crate) fn wait_for_join_intents(nodes: &mut [Node]) {
         let (first, joiners) = nodes.split_first_mut().expect("a node");
         let has_spread = |node: &mut Node| {
             node.agent.log().contains("Join completed")
-                && node.stat("serf", "intent_queue") == 0
-                && node.stat("serf", "member_time") <= first.stat("serf", "member_time")
+                && node.fetch_stat("serf", "intent_queue") == 0
+                && node.fetch_stat("serf", "member_time") <= first.fetch_stat("serf", "member_time")
         };
-        joiners.iter_mut().all(has_spread) && first.stat("serf", "intent_queue") == 0
+        joiners.iter_mut().all(has_spread) && first.fetch_stat("serf", "intent_queue") == 0
     });
 }
 
-/// Waits until every node reports this status for a member.
+/// Waits until every node lists the named member with this status. `None` means that the member is not listed.
 pub(crate) fn wait_for_status(nodes: &mut [Node], name: &str, status: Option<MemberStatus>) {
     wait_until(&format!("{name} is {status:?}"), nodes, |nodes| {
         nodes.iter_mut().all(|node| node.status_of(name) == status)
     });
 }
 
-/// Waits until all nodes have the same list, with this many members alive.
-pub(crate) fn wait_for_agreement(nodes: &mut [Node], alive: usize) {
+/// Waits until all nodes have identical member lists, with `alive_count` members alive.
+pub(crate) fn wait_for_convergence(nodes: &mut [Node], alive_count: usize) {
     wait_until("all member lists agree", nodes, |nodes| {
         let mut views = nodes.iter_mut().map(Node::members);
-        let Some(first) = views.next() else {
+        let Some(first_view) = views.next() else {
             return true;
         };
-        let count = first
+        let listed_alive_count = first_view
             .values()
             .filter(|member| member.status == MemberStatus::Alive)
             .count();
-        count == alive && views.all(|view| view == first)
+        listed_alive_count == alive_count && views.all(|view| view == first_view)
     });
 }

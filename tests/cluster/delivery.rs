@@ -1,4 +1,4 @@
-//! The delivery guarantees between real agents, Serf's among them.
+//! Event delivery guarantees between real agents, including Serf agents.
 
 use std::io::{Read, Write};
 use std::net::TcpStream;
@@ -9,169 +9,194 @@ use std::time::Duration;
 use rustix::process::Signal;
 use serfling::client::{StreamEvent, Subscription};
 use serfling::cluster::Cluster;
-use serfling::node::{Exit, Server};
+use serfling::node::{ExitReason, Server};
 use serfling::serf::SerfConfig;
 
-use crate::cluster::{Node, wait_for_agreement, wait_until};
-use crate::common::agent::Kind::{Reference, Serfling};
+use crate::cluster::{Node, wait_for_convergence, wait_until};
+use crate::common::agent::AgentKind::{GoSerf, Serfling};
 use crate::common::agent::free_port;
 use crate::common::wait_for;
 
-const PATIENCE: Duration = Duration::from_secs(40);
+const DELIVERY_TIMEOUT: Duration = Duration::from_secs(40);
 
-fn send(node: &mut Node, numbers: std::ops::Range<usize>) {
+/// Sends one user event for each number, named `e0`, `e1` and so on.
+fn send_events(node: &mut Node, numbers: std::ops::Range<usize>) {
     for number in numbers {
         let name = format!("e{number}");
         node.client.user_event(&name, &[0; 64], false).unwrap();
     }
 }
 
-fn next(node: &mut Node, stream: &Subscription<StreamEvent>) -> StreamEvent {
-    let record = node.client.next(stream, Some(PATIENCE)).unwrap();
+fn next_event(node: &mut Node, stream: &Subscription<StreamEvent>) -> StreamEvent {
+    let record = node.client.next(stream, Some(DELIVERY_TIMEOUT)).unwrap();
     record.unwrap_or_else(|| panic!("{} got no event:\n{}", node.name, node.agent.log()))
 }
 
 /// The numbers of the events that an agent has logged, in order.
-fn logged(node: &Node) -> Vec<usize> {
+fn logged_event_numbers(node: &Node) -> Vec<usize> {
     let log = node.agent.log();
     let names = log.split("Received event: user-event: e").skip(1);
-    let numbers = names.filter_map(|rest| rest.lines().next()?.trim().parse().ok());
+    let numbers = names.filter_map(|suffix| suffix.lines().next()?.trim().parse().ok());
     numbers.collect()
 }
 
+/// Sends SIGTERM to the agent and waits for it to exit.
 fn terminate(node: &mut Node) {
     node.agent.signal(Signal::TERM);
-    node.agent.wait_exit();
+    node.agent.wait_for_exit();
 }
 
 #[test]
 #[ignore = "needs serf"]
 fn serf_agent_gets_new_events_in_order_and_ignores_the_extensions() {
     let first = Node::start(Serfling, "first", &[]);
-    let second = Node::joining(Serfling, "second", &first, &[]);
+    let second = Node::start_and_join(Serfling, "second", &first, &[]);
     let mut nodes = vec![first, second];
-    wait_for_agreement(&mut nodes, 2);
-    send(&mut nodes[0], 0..20);
+    wait_for_convergence(&mut nodes, 2);
+    send_events(&mut nodes[0], 0..20);
     wait_until("the old events have spread", &mut nodes, |nodes| {
-        logged(&nodes[1]).len() == 20
+        logged_event_numbers(&nodes[1]).len() == 20
     });
 
-    let serf = Node::joining(Reference, "serf", &nodes[0], &[]);
-    nodes.push(serf);
-    wait_for_agreement(&mut nodes, 3);
+    let go_serf = Node::start_and_join(GoSerf, "serf", &nodes[0], &[]);
+    nodes.push(go_serf);
+    wait_for_convergence(&mut nodes, 3);
     wait_until("the join is complete", &mut nodes, |nodes| {
         nodes[2].agent.log().contains("Join completed")
     });
-    // Serf reorders what queues up inside it, so each event waits for the one before.
-    let stream = nodes[2].stream("user");
+    // Serf may reorder the events in its internal queues, so send each event only after the previous one has
+    // arrived.
+    let stream = nodes[2].subscribe("user");
     for number in 20..60 {
-        send(&mut nodes[0], number..number + 1);
-        next(&mut nodes[2], &stream);
+        send_events(&mut nodes[0], number..number + 1);
+        next_event(&mut nodes[2], &stream);
     }
-    // Push/pulls in both directions carry the events again, with and without their IDs.
-    for (from, to) in [(2, 0), (0, 2), (1, 2)] {
-        let address = nodes[to].gossip_addr();
-        assert_eq!(nodes[from].join(&[address]), (1, None));
+    // Force push/pulls in both directions. They carry the events again, with and without serfling's event IDs, and
+    // must not cause duplicates.
+    for (joiner, target) in [(2, 0), (0, 2), (1, 2)] {
+        let address = nodes[target].gossip_addr();
+        assert_eq!(nodes[joiner].join(&[address]), (1, None));
     }
-    send(&mut nodes[2], 60..61);
+    send_events(&mut nodes[2], 60..61);
     wait_until("all have the last event", &mut nodes, |nodes| {
-        nodes.iter().all(|node| logged(node).contains(&60))
+        nodes
+            .iter()
+            .all(|node| logged_event_numbers(node).contains(&60))
     });
-    assert_eq!(logged(&nodes[1]), Vec::from_iter(0..61));
-    assert_eq!(logged(&nodes[2]), Vec::from_iter(20..61));
+    assert_eq!(logged_event_numbers(&nodes[1]), Vec::from_iter(0..61));
+    assert_eq!(logged_event_numbers(&nodes[2]), Vec::from_iter(20..61));
     let log = nodes[2].agent.log();
-    for complaint in ["ecod", "unknown type", "nvalid msgType", "not supported"] {
-        assert!(!log.contains(complaint), "{log}");
+    // Some fragments omit the first letter, so that they match both capitalizations ("Decode", "invalid").
+    for error_fragment in ["ecod", "unknown type", "nvalid msgType", "not supported"] {
+        assert!(!log.contains(error_fragment), "{log}");
     }
 }
 
 #[test]
 #[ignore = "slow"]
-fn agent_with_a_snapshot_catches_up_and_reports_what_was_evicted() {
-    for (history, is_complete) in [(4 << 20, true), (64 << 10, false)] {
-        let directory = tempfile::tempdir().unwrap();
-        let config = directory.path().join("sender.json");
-        std::fs::write(&config, format!(r#"{{"event_history_bytes": {history}}}"#)).unwrap();
+fn restarted_agent_catches_up_and_reports_evicted_events() {
+    for (history_bytes, history_fits_all) in [(4 << 20, true), (64 << 10, false)] {
+        let dir = tempfile::tempdir().unwrap();
+        let config_path = dir.path().join("sender.json");
+        std::fs::write(
+            &config_path,
+            format!(r#"{{"event_history_bytes": {history_bytes}}}"#),
+        )
+        .unwrap();
         let sender = Node::start(
             Serfling,
             "sender",
-            &[&format!("-config-file={}", config.display())],
+            &[&format!("-config-file={}", config_path.display())],
         );
-        let snapshot = format!("-snapshot={}", directory.path().join("snapshot").display());
-        let retry_join = format!("-retry-join={}", sender.gossip_addr());
+        let snapshot_flag = format!("-snapshot={}", dir.path().join("snapshot").display());
+        let retry_join_flag = format!("-retry-join={}", sender.gossip_addr());
         let ports = (free_port(), free_port());
-        let start = || Node::start_at(Serfling, "receiver", ports, &[&snapshot, &retry_join]);
-        let mut nodes = vec![sender, start()];
-        wait_for_agreement(&mut nodes, 2);
-        send(&mut nodes[0], 0..10);
+        let start_receiver = || {
+            Node::start_on_ports(
+                Serfling,
+                "receiver",
+                ports,
+                &[&snapshot_flag, &retry_join_flag],
+            )
+        };
+        let mut nodes = vec![sender, start_receiver()];
+        wait_for_convergence(&mut nodes, 2);
+        send_events(&mut nodes[0], 0..10);
         wait_until("the first events arrive", &mut nodes, |nodes| {
-            logged(&nodes[1]).len() == 10
+            logged_event_numbers(&nodes[1]).len() == 10
         });
         terminate(&mut nodes[1]);
-        send(&mut nodes[0], 10..710);
-        // Otherwise, queued broadcasts would reach the receiver.
+        send_events(&mut nodes[0], 10..710);
+        // Wait until the receiver is marked as failed. Otherwise, queued broadcasts would reach it after the
+        // restart.
         wait_until("the gossip has ended", &mut nodes[..1], |nodes| {
-            nodes[0].stat("serf", "failed") == 1
+            nodes[0].fetch_stat("serf", "failed") == 1
         });
 
-        // The sender is frozen until the receiver's stream is open.
+        // Suspend the sender until the receiver's stream is open, so that the stream sees the whole catch-up.
         nodes[0].agent.signal(Signal::STOP);
-        nodes[1] = start();
-        let stream = nodes[1].stream("user");
+        nodes[1] = start_receiver();
+        let stream = nodes[1].subscribe("user");
         nodes[0].agent.signal(Signal::CONT);
-        let (mut expected, mut lost) = (10, 0);
-        while expected < 710 {
-            match next(&mut nodes[1], &stream) {
+        let (mut next_number, mut lost_count) = (10, 0);
+        while next_number < 710 {
+            match next_event(&mut nodes[1], &stream) {
                 StreamEvent::User(event) => {
-                    assert_eq!(event.name, format!("e{expected}"));
-                    expected += 1;
+                    assert_eq!(event.name, format!("e{next_number}"));
+                    next_number += 1;
                 }
                 StreamEvent::Lost { sender, count } => {
                     assert_eq!(sender, "sender");
-                    (expected, lost) = (expected + count, lost + count);
+                    (next_number, lost_count) = (next_number + count, lost_count + count);
                 }
                 other => panic!("{other:?}"),
             }
         }
-        assert_eq!(lost == 0, is_complete);
-        assert_eq!(nodes[1].stat("gossip", "events_lost"), lost);
+        assert_eq!(lost_count == 0, history_fits_all);
+        assert_eq!(nodes[1].fetch_stat("gossip", "events_lost"), lost_count);
         assert_eq!(
             nodes[1].agent.log().contains("user events from sender"),
-            !is_complete
+            !history_fits_all
         );
     }
 }
 
 #[test]
 fn shutdown_runs_the_handlers_of_queued_and_coalesced_events() {
-    let directory = tempfile::tempdir().unwrap();
-    let handled = directory.path().join("handled");
-    let handler = format!(
+    let dir = tempfile::tempdir().unwrap();
+    let handler_output = dir.path().join("handled");
+    let handler_flag = format!(
         "-event-handler=user=sleep 0.1; echo $SERF_USER_EVENT >> {}",
-        handled.display()
+        handler_output.display()
     );
-    let mut node = Node::start(Serfling, "n1", &[&handler]);
-    send(&mut node, 0..2);
+    let mut node = Node::start(Serfling, "n1", &[&handler_flag]);
+    send_events(&mut node, 0..2);
     node.client.user_event("coalesced", b"", true).unwrap();
     terminate(&mut node);
-    let handled = std::fs::read_to_string(handled).unwrap_or_default();
-    assert_eq!(handled, "e0\ne1\ncoalesced\n", "{}", node.agent.log());
+    let handler_output = std::fs::read_to_string(handler_output).unwrap_or_default();
+    assert_eq!(
+        handler_output,
+        "e0\ne1\ncoalesced\n",
+        "{}",
+        node.agent.log()
+    );
 }
 
+/// The first event's handler is still running at shutdown, so the other four events are never handled.
 #[test]
-fn shutdown_reports_the_events_whose_handlers_never_ran() {
+fn shutdown_logs_count_of_unhandled_events() {
     let mut node = Node::start(Serfling, "n1", &["-event-handler=user=sleep 10"]);
-    send(&mut node, 0..5);
+    send_events(&mut node, 0..5);
     terminate(&mut node);
     let log = node.agent.log();
     assert!(log.contains("Lost 4 events"), "{log}");
 }
 
 /// A handler that appends the event's name to the file `name`, and then waits until the file `gate` exists.
-fn gated_handler(directory: &Path, name: &str) -> String {
-    let directory = directory.display();
+fn gated_handler(dir: &Path, name: &str) -> String {
+    let dir = dir.display();
     format!(
-        "-event-handler=user=cd {directory} || exit; echo $SERF_USER_EVENT $(cat) >> {name}; \
+        "-event-handler=user=cd {dir} || exit; echo $SERF_USER_EVENT $(cat) >> {name}; \
          while [ -e {name} ] && [ ! -e gate ]; do sleep 0.1; done"
     )
 }
@@ -180,18 +205,18 @@ fn gated_handler(directory: &Path, name: &str) -> String {
 #[ignore = "needs serf"]
 fn restart_with_a_snapshot_runs_each_queued_handler_once() {
     for signal in [Signal::TERM, Signal::INT] {
-        let directory = tempfile::tempdir().unwrap();
-        let read = |name| std::fs::read_to_string(directory.path().join(name)).unwrap_or_default();
-        let snapshot = format!("-snapshot={}", directory.path().join("snapshot").display());
-        let handlers = ["first", "second"].map(|name| gated_handler(directory.path(), name));
-        let arguments = [&*snapshot, "-rejoin", &handlers[0], &handlers[1]];
+        let dir = tempfile::tempdir().unwrap();
+        let read = |name| std::fs::read_to_string(dir.path().join(name)).unwrap_or_default();
+        let snapshot_flag = format!("-snapshot={}", dir.path().join("snapshot").display());
+        let handlers = ["first", "second"].map(|name| gated_handler(dir.path(), name));
+        let arguments = [&*snapshot_flag, "-rejoin", &handlers[0], &handlers[1]];
         let ports = (free_port(), free_port());
-        let start = || Node::start_at(Serfling, "receiver", ports, &arguments);
+        let start = || Node::start_on_ports(Serfling, "receiver", ports, &arguments);
         let mut nodes = vec![start()];
-        for (kind, name) in [(Serfling, "serfling"), (Reference, "serf")] {
-            nodes.push(Node::joining(kind, name, &nodes[0], &[]));
+        for (kind, name) in [(Serfling, "serfling"), (GoSerf, "serf")] {
+            nodes.push(Node::start_and_join(kind, name, &nodes[0], &[]));
         }
-        wait_for_agreement(&mut nodes, 3);
+        wait_for_convergence(&mut nodes, 3);
         let mut expected = String::new();
         for (number, sender) in [1, 0, 2, 1].into_iter().enumerate() {
             let name = format!("e{number}");
@@ -200,13 +225,13 @@ fn restart_with_a_snapshot_runs_each_queued_handler_once() {
                 .user_event(&name, b"v1", false)
                 .unwrap();
             wait_until("the event arrives", &mut nodes, |nodes| {
-                logged(&nodes[0]).contains(&number)
+                logged_event_numbers(&nodes[0]).contains(&number)
             });
             expected += &format!("{name} v1\n");
         }
         nodes[0].client.user_event("coalesced", b"", true).unwrap();
         nodes[0].agent.signal(signal);
-        nodes[0].agent.wait_exit();
+        nodes[0].agent.wait_for_exit();
         assert_eq!(read("first"), "e0 v1\n");
         assert!(
             !nodes[0].agent.log().contains("Lost"),
@@ -216,7 +241,7 @@ fn restart_with_a_snapshot_runs_each_queued_handler_once() {
 
         // No other member is needed. The second restart must find nothing left to run.
         nodes.clear();
-        std::fs::write(directory.path().join("gate"), "").unwrap();
+        std::fs::write(dir.path().join("gate"), "").unwrap();
         expected += "coalesced\n";
         for marker in ["restarted", "restarted-again"] {
             let mut node = start();
@@ -234,24 +259,27 @@ fn restart_with_a_snapshot_runs_each_queued_handler_once() {
 #[test]
 #[ignore = "slow"]
 fn leave_that_voids_the_snapshot_reports_the_queued_events_as_lost() {
-    let directory = tempfile::tempdir().unwrap();
-    let snapshot = directory.path().join("snapshot");
-    let handler = gated_handler(directory.path(), "handled");
+    let dir = tempfile::tempdir().unwrap();
+    let snapshot_flag = dir.path().join("snapshot");
+    let handler_flag = gated_handler(dir.path(), "handled");
     let mut node = Node::start(
         Serfling,
         "n1",
-        &[&format!("-snapshot={}", snapshot.display()), &handler],
+        &[
+            &format!("-snapshot={}", snapshot_flag.display()),
+            &handler_flag,
+        ],
     );
-    send(&mut node, 0..5);
+    send_events(&mut node, 0..5);
     node.client.leave().unwrap();
-    node.agent.wait_exit();
+    node.agent.wait_for_exit();
     assert!(
         node.agent.log().contains("Lost 4 events"),
         "{}",
         node.agent.log()
     );
     assert!(
-        !std::fs::read_to_string(snapshot)
+        !std::fs::read_to_string(snapshot_flag)
             .unwrap()
             .contains("#unhandled")
     );
@@ -267,28 +295,28 @@ fn shutdown_without_a_leave_sends_all_accepted_events() {
         "sender",
         &[&format!("-config-file={}", config.path().display())],
     );
-    let receiver = Node::joining(Serfling, "receiver", &sender, &[]);
+    let receiver = Node::start_and_join(Serfling, "receiver", &sender, &[]);
     let mut nodes = vec![sender, receiver];
-    wait_for_agreement(&mut nodes, 2);
-    send(&mut nodes[0], 0..100);
+    wait_for_convergence(&mut nodes, 2);
+    send_events(&mut nodes[0], 0..100);
     terminate(&mut nodes[0]);
     wait_until("all events arrive", &mut nodes[1..], |nodes| {
-        logged(&nodes[0]).len() == 100
+        logged_event_numbers(&nodes[0]).len() == 100
     });
 }
 
 #[test]
 #[ignore = "needs serf"]
 fn leave_command_warns_of_unconfirmed_events_and_succeeds() {
-    for program in [Serfling, Reference] {
+    for program in [Serfling, GoSerf] {
         let leaver = Node::start(Serfling, "leaver", &[]);
-        let peer = Node::joining(Serfling, "peer", &leaver, &[]);
+        let peer = Node::start_and_join(Serfling, "peer", &leaver, &[]);
         let mut nodes = vec![leaver, peer];
-        wait_for_agreement(&mut nodes, 2);
+        wait_for_convergence(&mut nodes, 2);
         terminate(&mut nodes[1]);
-        send(&mut nodes[0], 0..3);
+        send_events(&mut nodes[0], 0..3);
         let address = format!("-rpc-addr=127.0.0.1:{}", nodes[0].agent.rpc_port);
-        let output = Command::new(program.program())
+        let output = Command::new(program.binary())
             .args(["leave", &address])
             .output()
             .unwrap();
@@ -297,7 +325,7 @@ fn leave_command_warns_of_unconfirmed_events_and_succeeds() {
         let warning = "has confirmed the last 3 user events";
         let stderr = String::from_utf8_lossy(&output.stderr);
         assert_eq!(stderr.contains(warning), program == Serfling, "{stderr}");
-        nodes[0].agent.wait_exit();
+        nodes[0].agent.wait_for_exit();
         assert_eq!(nodes[0].agent.log().matches(warning).count(), 1);
     }
 }
@@ -308,11 +336,11 @@ fn leave_command_warns_of_unconfirmed_events_and_succeeds() {
 fn leave_over_http_returns_the_unconfirmed_events() {
     let address = format!("127.0.0.1:{}", free_port());
     let leaver = Node::start(Serfling, "leaver", &[&format!("-http-addr={address}")]);
-    let peer = Node::joining(Serfling, "peer", &leaver, &[]);
+    let peer = Node::start_and_join(Serfling, "peer", &leaver, &[]);
     let mut nodes = vec![leaver, peer];
-    wait_for_agreement(&mut nodes, 2);
+    wait_for_convergence(&mut nodes, 2);
     terminate(&mut nodes[1]);
-    send(&mut nodes[0], 0..3);
+    send_events(&mut nodes[0], 0..3);
     let mut stream = TcpStream::connect(&address).unwrap();
     let request = format!("PUT /v1/agent/leave HTTP/1.1\r\nHost: {address}\r\n\r\n");
     stream.write_all(request.as_bytes()).unwrap();
@@ -336,10 +364,13 @@ fn embedded_server_returns_the_unconfirmed_events_of_its_leave() {
         server.turn(None).unwrap();
     }
     terminate(&mut peer);
-    let sent = server.with_cluster(|serf, now| serf.user_event(now, "deploy", b"", false));
+    let sent = server.with_cluster(|go_serf, now| go_serf.user_event(now, "deploy", b"", false));
     sent.unwrap();
     server.leave();
-    assert_eq!(server.run().unwrap(), Exit::LeftUnconfirmed { events: 1 });
+    assert_eq!(
+        server.run().unwrap(),
+        ExitReason::LeftUnconfirmed { events: 1 }
+    );
 }
 
 /// Serf promises no order: it handles waiting messages last in, first out, so a stall of the Serf agent reverses a few packets.
@@ -349,19 +380,19 @@ fn embedded_server_returns_the_unconfirmed_events_of_its_leave() {
 fn burst_reaches_a_serf_agent_completely_and_in_order() {
     const BURST: usize = 50;
     let sender = Node::start(Serfling, "sender", &[]);
-    let serf = Node::joining(Reference, "serf", &sender, &[]);
-    let mut nodes = vec![sender, serf];
-    wait_for_agreement(&mut nodes, 2);
+    let go_serf = Node::start_and_join(GoSerf, "serf", &sender, &[]);
+    let mut nodes = vec![sender, go_serf];
+    wait_for_convergence(&mut nodes, 2);
     wait_until("the join is complete", &mut nodes, |nodes| {
         nodes[1].agent.log().contains("Join completed")
     });
     let is_ordered = (0..20).any(|round| {
         let numbers = round * BURST..(round + 1) * BURST;
-        send(&mut nodes[0], numbers.clone());
+        send_events(&mut nodes[0], numbers.clone());
         wait_until("the burst arrives", &mut nodes, |nodes| {
-            logged(&nodes[1]).len() == numbers.end
+            logged_event_numbers(&nodes[1]).len() == numbers.end
         });
-        logged(&nodes[1])[numbers.start..] == Vec::from_iter(numbers)
+        logged_event_numbers(&nodes[1])[numbers.start..] == Vec::from_iter(numbers)
     });
-    assert!(is_ordered, "{:?}", logged(&nodes[1]));
+    assert!(is_ordered, "{:?}", logged_event_numbers(&nodes[1]));
 }

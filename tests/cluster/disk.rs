@@ -1,44 +1,46 @@
-//! A small file system with fault injection.
+//! A small file system for an agent's files, into which tests can inject faults.
 
 use std::fs::{self, File, OpenOptions};
 use std::io::Write;
 use std::path::{Path, PathBuf};
 
-use crate::common::mounts::{make_read_only, mount_disk, unmount};
+use crate::common::mounts::{make_read_only, mount_tmpfs, unmount};
 use crate::common::tempdir_in_memory;
 
 /// Size of the disk, in KiB: enough for an agent's log and files.
 const SIZE_KIB: u32 = 4096;
-/// Size of the disk's pages.
+/// The page size of tmpfs, which is its unit of allocation.
 const PAGE_BYTES: usize = 4096;
 
 /// The injectable disk faults.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Fault {
+pub(crate) enum DiskFault {
     /// The disk fills up in the middle of a snapshot line.
     Full,
-    /// No file can be created or renamed. The open snapshot is deleted.
+    /// The directory becomes read-only. The snapshot is deleted first, because the agent could keep appending to the
+    /// open file.
     ReadOnly,
     /// The directory that holds the agent's files is deleted.
-    Vanished,
-    /// The process runs out of file descriptors. The open snapshot is deleted.
-    NoDescriptors,
+    DirDeleted,
+    /// The agent runs out of file descriptors. The test lowers the limit itself; the disk only deletes the snapshot,
+    /// so that the agent has to open a new file.
+    FdExhaustion,
 }
 
 /// A dedicated tmpfs, or a plain directory if the fault does not need a mount.
-pub(crate) struct Disk {
+pub(crate) struct FaultyDisk {
     root: tempfile::TempDir,
-    fault: Fault,
+    fault: DiskFault,
 }
 
-impl Disk {
-    pub(crate) fn new(fault: Fault) -> Self {
+impl FaultyDisk {
+    pub(crate) fn new(fault: DiskFault) -> Self {
         let root = tempdir_in_memory();
-        if matches!(fault, Fault::Full | Fault::ReadOnly) {
-            mount_disk(root.path(), SIZE_KIB);
+        if matches!(fault, DiskFault::Full | DiskFault::ReadOnly) {
+            mount_tmpfs(root.path(), SIZE_KIB);
         }
         let disk = Self { root, fault };
-        fs::create_dir(disk.folder()).unwrap();
+        fs::create_dir(disk.data_dir()).unwrap();
         disk
     }
 
@@ -48,79 +50,81 @@ impl Disk {
     }
 
     /// The directory that holds the agent's files.
-    pub(crate) fn folder(&self) -> PathBuf {
+    pub(crate) fn data_dir(&self) -> PathBuf {
         self.root.path().join("files")
     }
 
-    pub(crate) fn file(&self, name: &str) -> PathBuf {
-        self.folder().join(name)
+    pub(crate) fn file_path(&self, name: &str) -> PathBuf {
+        self.data_dir().join(name)
     }
 
-    /// The text of a file; empty if it does not exist.
+    /// Reads a file. Returns an empty string if it does not exist.
     pub(crate) fn read(&self, name: &str) -> String {
-        fs::read_to_string(self.file(name)).unwrap_or_default()
+        fs::read_to_string(self.file_path(name)).unwrap_or_default()
     }
 
-    /// The names of all files.
-    pub(crate) fn names(&self) -> Vec<String> {
-        let entries = fs::read_dir(self.folder()).into_iter().flatten();
-        let name = |entry: std::io::Result<fs::DirEntry>| {
-            let name = entry.unwrap().file_name();
-            name.into_string().unwrap()
+    /// The sorted names of the files in the data directory.
+    pub(crate) fn file_names(&self) -> Vec<String> {
+        let entries = fs::read_dir(self.data_dir()).into_iter().flatten();
+        let entry_name = |entry: std::io::Result<fs::DirEntry>| {
+            let entry_name = entry.unwrap().file_name();
+            entry_name.into_string().unwrap()
         };
-        let mut names: Vec<String> = entries.map(name).collect();
+        let mut names: Vec<String> = entries.map(entry_name).collect();
         names.sort();
         names
     }
 
-    pub(crate) fn begin_fault(&self) {
+    pub(crate) fn inject_fault(&self) {
         match self.fault {
-            Fault::Full => {
-                self.fill_page("snapshot");
-                self.fill();
+            DiskFault::Full => {
+                self.pad_to_page_end("snapshot");
+                self.fill_with_ballast();
             }
-            Fault::ReadOnly => {
-                fs::remove_file(self.file("snapshot")).unwrap();
-                make_read_only(&self.folder());
+            DiskFault::ReadOnly => {
+                fs::remove_file(self.file_path("snapshot")).unwrap();
+                make_read_only(&self.data_dir());
             }
-            Fault::Vanished => fs::remove_dir_all(self.folder()).unwrap(),
-            Fault::NoDescriptors => fs::remove_file(self.file("snapshot")).unwrap(),
+            DiskFault::DirDeleted => fs::remove_dir_all(self.data_dir()).unwrap(),
+            DiskFault::FdExhaustion => fs::remove_file(self.file_path("snapshot")).unwrap(),
         }
     }
 
-    pub(crate) fn end_fault(&self) {
+    pub(crate) fn clear_fault(&self) {
         match self.fault {
-            Fault::Full => fs::remove_file(self.ballast()).unwrap(),
-            Fault::ReadOnly => unmount(&self.folder()),
-            Fault::Vanished => fs::create_dir(self.folder()).unwrap(),
-            Fault::NoDescriptors => {}
+            DiskFault::Full => fs::remove_file(self.ballast_path()).unwrap(),
+            DiskFault::ReadOnly => unmount(&self.data_dir()),
+            DiskFault::DirDeleted => fs::create_dir(self.data_dir()).unwrap(),
+            DiskFault::FdExhaustion => {}
         }
     }
 
-    fn ballast(&self) -> PathBuf {
+    fn ballast_path(&self) -> PathBuf {
         self.root.path().join("ballast")
     }
 
-    /// Fills the disk.
-    fn fill(&self) {
-        let mut ballast = File::create(self.ballast()).unwrap();
+    /// Fills all free space with a ballast file.
+    fn fill_with_ballast(&self) {
+        let mut ballast = File::create(self.ballast_path()).unwrap();
         while ballast.write_all(&[b'x'; PAGE_BYTES]).is_ok() {}
     }
 
-    /// Pads a file with a comment so that the next line crosses a page boundary.
-    fn fill_page(&self, name: &str) {
-        let path = self.file(name);
-        let used = usize::try_from(fs::metadata(&path).unwrap().len()).unwrap() % PAGE_BYTES;
-        let mut comment = vec![b'#'; PAGE_BYTES - used - 3];
+    /// Pads a file with a comment line up to two bytes before a page boundary. On a full disk, the next line is then
+    /// written only partially.
+    fn pad_to_page_end(&self, name: &str) {
+        let path = self.file_path(name);
+        let page_used_bytes =
+            usize::try_from(fs::metadata(&path).unwrap().len()).unwrap() % PAGE_BYTES;
+        let mut comment = vec![b'#'; PAGE_BYTES - page_used_bytes - 3];
         comment.push(b'\n');
         let mut file = OpenOptions::new().append(true).open(path).unwrap();
         file.write_all(&comment).unwrap();
     }
 }
 
-impl Drop for Disk {
+impl Drop for FaultyDisk {
     fn drop(&mut self) {
-        if matches!(self.fault, Fault::Full | Fault::ReadOnly) {
+        if matches!(self.fault, DiskFault::Full | DiskFault::ReadOnly) {
             // The directory cannot be removed while mounted. If unmounting fails, the mounts disappear with the process.
             let _ = std::process::Command::new("umount")
                 .args(["--recursive", "--lazy"])

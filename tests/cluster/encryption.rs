@@ -6,96 +6,111 @@ use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use serfling::model::{KeyOperation, MemberStatus};
 
-use crate::cluster::{Node, PATIENT, wait_for_agreement, wait_until};
-use crate::common::agent::{Kind, free_port};
+use crate::cluster::{Node, WAN_PROFILE, wait_for_convergence, wait_until};
+use crate::common::agent::{AgentKind, free_port};
 use crate::common::cli::run;
 use crate::common::tempdir_in_memory;
 
-use Kind::{Reference, Serfling};
+use AgentKind::{GoSerf, Serfling};
 
-fn key(byte: u8, length: usize) -> String {
-    STANDARD.encode(vec![byte; length])
+/// Returns a base64-encoded encryption key that consists of `len` copies of `byte`.
+fn base64_key(byte: u8, len: usize) -> String {
+    STANDARD.encode(vec![byte; len])
 }
 
 #[test]
 #[ignore = "needs serf"]
 fn all_key_sizes_interoperate() {
-    for (number, length) in (1..).zip([16, 24, 32]) {
-        let encrypt = format!("-encrypt={}", key(number, length));
-        let a = Node::start(Reference, "a", &[&encrypt]);
-        let b = Node::joining(Serfling, "b", &a, &[&encrypt]);
-        let c = Node::joining(Reference, "c", &b, &[&encrypt]);
+    for (byte, len) in (1..).zip([16, 24, 32]) {
+        let encrypt_flag = format!("-encrypt={}", base64_key(byte, len));
+        let a = Node::start(GoSerf, "a", &[&encrypt_flag]);
+        let b = Node::start_and_join(Serfling, "b", &a, &[&encrypt_flag]);
+        let c = Node::start_and_join(GoSerf, "c", &b, &[&encrypt_flag]);
         let mut nodes = [a, b, c];
-        wait_for_agreement(&mut nodes, 3);
+        wait_for_convergence(&mut nodes, 3);
         nodes[1].client.user_event("secret", b"x", false).unwrap();
-        wait_until("the event is heard", &mut nodes, |nodes| {
+        wait_until("the event is delivered", &mut nodes, |nodes| {
             nodes
                 .iter()
                 .all(|node| node.agent.log().contains("user-event: secret"))
         });
-        assert_eq!(nodes[1].stat("gossip", "decrypt_errors"), 0);
+        assert_eq!(nodes[1].fetch_stat("gossip", "decrypt_errors"), 0);
     }
 }
 
 #[test]
 #[ignore = "needs serf"]
 fn wrong_or_missing_key_is_rejected_in_both_directions() {
-    let right = format!("-encrypt={}", key(1, 16));
-    let wrong = format!("-encrypt={}", key(2, 16));
-    for (inside, outside) in [(Reference, Serfling), (Serfling, Reference)] {
-        let mut encrypted = Node::start(inside, "encrypted", &[&right]);
-        let mut plain = Node::start(inside, "plain", &[]);
-        for arguments in [&[&*wrong][..], &[]] {
-            let mut stranger = Node::start(outside, "stranger", arguments);
-            let (count, error) = stranger.join(&[encrypted.gossip_addr()]);
-            println!("{outside:?}, {} keys: {error:?}", arguments.len());
-            assert!(count == 0 && error.is_some(), "{outside:?} {arguments:?}");
-            assert_eq!(stranger.status_of("encrypted"), None);
-            assert_eq!(encrypted.status_of("stranger"), None);
+    let right_key_flag = format!("-encrypt={}", base64_key(1, 16));
+    let wrong_key_flag = format!("-encrypt={}", base64_key(2, 16));
+    for (member_kind, outsider_kind) in [(GoSerf, Serfling), (Serfling, GoSerf)] {
+        let mut encrypted_node = Node::start(member_kind, "encrypted", &[&right_key_flag]);
+        let mut plaintext_node = Node::start(member_kind, "plain", &[]);
+        for args in [&[&*wrong_key_flag][..], &[]] {
+            let mut outsider = Node::start(outsider_kind, "stranger", args);
+            let (joined_count, error) = outsider.join(&[encrypted_node.gossip_addr()]);
+            println!("{outsider_kind:?}, {} keys: {error:?}", args.len());
+            assert!(
+                joined_count == 0 && error.is_some(),
+                "{outsider_kind:?} {args:?}"
+            );
+            assert_eq!(outsider.status_of("encrypted"), None);
+            assert_eq!(encrypted_node.status_of("stranger"), None);
         }
-        // An agent whose initial join fails reports the cause once, with a remedy.
-        let join = format!("-join={}", encrypted.gossip_addr());
-        let bind = format!("-bind=127.0.0.1:{}", free_port());
-        let rpc = format!("-rpc-addr=127.0.0.1:{}", free_port());
+        // An agent whose initial join fails reports the cause exactly once, and suggests a fix.
+        let join_flag = format!("-join={}", encrypted_node.gossip_addr());
+        let bind_flag = format!("-bind=127.0.0.1:{}", free_port());
+        let rpc_flag = format!("-rpc-addr=127.0.0.1:{}", free_port());
         let output = run(
             Serfling,
             1,
-            &["agent", "-node=x", &bind, &rpc, &wrong, &join],
+            &[
+                "agent",
+                "-node=x",
+                &bind_flag,
+                &rpc_flag,
+                &wrong_key_flag,
+                &join_flag,
+            ],
         );
-        let said = String::from_utf8_lossy(&output.stdout);
-        assert_eq!(said.matches("Failed to join").count(), 1, "{said}");
+        let stdout = String::from_utf8_lossy(&output.stdout);
+        assert_eq!(stdout.matches("Failed to join").count(), 1, "{stdout}");
         assert!(
-            said.contains("need the same encryption key (-encrypt"),
-            "{said}"
+            stdout.contains("need the same encryption key (-encrypt"),
+            "{stdout}"
         );
-        let mut stranger = Node::start(outside, "stranger", &[&right]);
-        let (count, error) = stranger.join(&[plain.gossip_addr()]);
-        println!("{outside:?}, into a cluster without keys: {error:?}");
-        assert_eq!((count, plain.status_of("stranger")), (0, None));
+        let mut outsider = Node::start(outsider_kind, "stranger", &[&right_key_flag]);
+        let (joined_count, error) = outsider.join(&[plaintext_node.gossip_addr()]);
+        println!("{outsider_kind:?}, into a cluster without keys: {error:?}");
+        assert_eq!(
+            (joined_count, plaintext_node.status_of("stranger")),
+            (0, None)
+        );
     }
 }
 
-fn keyring(folder: &Path, name: &str, keys: &[&str]) -> (PathBuf, String) {
-    let path = folder.join(name);
+/// Writes a keyring file. Returns its path and the flag that selects it.
+fn write_keyring(dir: &Path, name: &str, keys: &[&str]) -> (PathBuf, String) {
+    let path = dir.join(name);
     std::fs::write(&path, format!("{keys:?}")).unwrap();
-    let argument = format!("-keyring-file={}", path.display());
-    (path, argument)
+    let flag = format!("-keyring-file={}", path.display());
+    (path, flag)
 }
 
 #[test]
 #[ignore = "needs serf"]
 fn key_rotation_works_from_serf_and_serfling() {
-    for driver in [0, 1] {
-        let (one, two) = (key(1, 16), key(2, 32));
-        let folder = tempdir_in_memory();
-        let (path_a, file_a) = keyring(folder.path(), "a", &[&one]);
-        let (path_b, file_b) = keyring(folder.path(), "b", &[&one]);
-        let a = Node::start(Reference, "a", &[&file_a, PATIENT]);
-        let b = Node::joining(Serfling, "b", &a, &[&file_b, PATIENT]);
+    for initiator in [0, 1] {
+        let (old_key, new_key) = (base64_key(1, 16), base64_key(2, 32));
+        let dir = tempdir_in_memory();
+        let (path_a, flag_a) = write_keyring(dir.path(), "a", &[&old_key]);
+        let (path_b, flag_b) = write_keyring(dir.path(), "b", &[&old_key]);
+        let a = Node::start(GoSerf, "a", &[&flag_a, WAN_PROFILE]);
+        let b = Node::start_and_join(Serfling, "b", &a, &[&flag_b, WAN_PROFILE]);
         let mut nodes = [a, b];
-        wait_for_agreement(&mut nodes, 2);
-        let client = &mut nodes[driver].client;
-        let done = |reply: serfling::client::KeyReply| {
+        wait_for_convergence(&mut nodes, 2);
+        let client = &mut nodes[initiator].client;
+        let expect_success = |reply: serfling::client::KeyReply| {
             let (report, error) = reply;
             assert_eq!(
                 (error, report.nodes, report.responses, report.errors),
@@ -103,45 +118,52 @@ fn key_rotation_works_from_serf_and_serfling() {
             );
             report
         };
-        done(client.keys(&KeyOperation::Install(two.clone())).unwrap());
-        done(client.keys(&KeyOperation::Use(two.clone())).unwrap());
-        let mut keys = done(client.keys(&KeyOperation::List).unwrap())
+        expect_success(
+            client
+                .keys(&KeyOperation::Install(new_key.clone()))
+                .unwrap(),
+        );
+        expect_success(client.keys(&KeyOperation::Use(new_key.clone())).unwrap());
+        let mut keys = expect_success(client.keys(&KeyOperation::List).unwrap())
             .keys
             .unwrap();
         keys.sort();
-        let mut both = vec![(one.clone(), 2), (two.clone(), 2)];
-        both.sort();
-        assert_eq!(keys, both);
+        let mut expected_keys = vec![(old_key.clone(), 2), (new_key.clone(), 2)];
+        expected_keys.sort();
+        assert_eq!(keys, expected_keys);
         // The primary key can't be removed, and every node reports that.
-        let (report, error) = client.keys(&KeyOperation::Remove(two.clone())).unwrap();
+        let (report, error) = client.keys(&KeyOperation::Remove(new_key.clone())).unwrap();
         assert_eq!(error.as_deref(), Some("2/2 nodes reported failure"));
         let mut messages = report.messages;
         messages.sort();
-        let text = "Removing the primary key is not allowed".to_owned();
+        let expected_message = "Removing the primary key is not allowed".to_owned();
         assert_eq!(
             messages,
-            [("a".to_owned(), text.clone()), ("b".to_owned(), text)]
+            [
+                ("a".to_owned(), expected_message.clone()),
+                ("b".to_owned(), expected_message)
+            ]
         );
-        done(client.keys(&KeyOperation::Remove(one.clone())).unwrap());
-        let keys = done(client.keys(&KeyOperation::List).unwrap())
+        expect_success(client.keys(&KeyOperation::Remove(old_key.clone())).unwrap());
+        let keys = expect_success(client.keys(&KeyOperation::List).unwrap())
             .keys
             .unwrap();
-        assert_eq!(keys, [(two.clone(), 2)]);
+        assert_eq!(keys, [(new_key.clone(), 2)]);
         // Both implementations write identical keyring files.
-        let files = [path_a, path_b].map(|path| std::fs::read_to_string(path).unwrap());
-        assert_eq!(files[0], files[1]);
-        assert_eq!(files[0], format!("[\n  \"{two}\"\n]"));
-        // The nodes can still communicate.
-        nodes[driver]
+        let keyring_files = [path_a, path_b].map(|path| std::fs::read_to_string(path).unwrap());
+        assert_eq!(keyring_files[0], keyring_files[1]);
+        assert_eq!(keyring_files[0], format!("[\n  \"{new_key}\"\n]"));
+        // The nodes can still communicate with only the new key.
+        nodes[initiator]
             .client
             .user_event("after", b"", false)
             .unwrap();
-        wait_until("the event is heard", &mut nodes, |nodes| {
+        wait_until("the event is delivered", &mut nodes, |nodes| {
             nodes
                 .iter()
                 .all(|node| node.agent.log().contains("user-event: after"))
         });
-        wait_for_agreement(&mut nodes, 2);
+        wait_for_convergence(&mut nodes, 2);
         assert_eq!(nodes[1].status_of("a"), Some(MemberStatus::Alive));
     }
 }
@@ -150,69 +172,81 @@ fn key_rotation_works_from_serf_and_serfling() {
 #[ignore = "needs serf"]
 fn gossip_label_separates_clusters() {
     let blue = Node::start(Serfling, "blue", &["-gossip-label=blue"]);
-    let other = Node::joining(Serfling, "other", &blue, &["-gossip-label=blue"]);
-    let mut nodes = [blue, other];
-    wait_for_agreement(&mut nodes, 2);
-    for kind in Kind::BOTH {
-        let mut stranger = Node::start(kind, "stranger", &[]);
-        let (count, error) = stranger.join(&[nodes[0].gossip_addr()]);
+    let blue_peer = Node::start_and_join(Serfling, "other", &blue, &["-gossip-label=blue"]);
+    let mut nodes = [blue, blue_peer];
+    wait_for_convergence(&mut nodes, 2);
+    for kind in AgentKind::BOTH {
+        let mut outsider = Node::start(kind, "stranger", &[]);
+        let (joined_count, error) = outsider.join(&[nodes[0].gossip_addr()]);
         println!("{kind:?}: {error:?}");
-        assert_eq!((count, nodes[0].status_of("stranger")), (0, None));
+        assert_eq!((joined_count, nodes[0].status_of("stranger")), (0, None));
         // The other direction fails too.
-        let (count, error) = nodes[0].join(&[stranger.gossip_addr()]);
+        let (joined_count, error) = nodes[0].join(&[outsider.gossip_addr()]);
         println!("into {kind:?}: {error:?}");
-        assert_eq!((count, stranger.status_of("blue")), (0, None));
+        assert_eq!((joined_count, outsider.status_of("blue")), (0, None));
     }
 }
 
-/// At each step of the rollout, peers may be one step behind or ahead.
+/// Encryption is rolled out in three steps: accept encrypted traffic, send encrypted traffic, and finally reject
+/// plaintext. Nodes that are one step apart must interoperate.
 #[test]
 #[ignore = "needs serf"]
 fn encryption_can_be_enabled_without_downtime() {
-    let folder = tempfile::tempdir().unwrap();
-    let config = |incoming: bool, outgoing: bool| {
-        let path = folder.path().join(format!("{incoming}-{outgoing}.json"));
+    let dir = tempfile::tempdir().unwrap();
+    let config_flag = |verify_incoming: bool, verify_outgoing: bool| {
+        let path = dir
+            .path()
+            .join(format!("{verify_incoming}-{verify_outgoing}.json"));
         let text = format!(
-            r#"{{"encrypt_key": "{}", "encrypt_verify_incoming": {incoming}, "encrypt_verify_outgoing": {outgoing}}}"#,
-            key(1, 16)
+            r#"{{"encrypt_key": "{}", "encrypt_verify_incoming": {verify_incoming}, "encrypt_verify_outgoing": {verify_outgoing}}}"#,
+            base64_key(1, 16)
         );
         std::fs::write(&path, text).unwrap();
         format!("-config-file={}", path.display())
     };
-    let (prepared, encrypting, strict) = (
-        config(false, false),
-        config(false, true),
-        config(true, true),
+    let (accepting_flag, encrypting_flag, strict_flag) = (
+        config_flag(false, false),
+        config_flag(false, true),
+        config_flag(true, true),
     );
-    let strict_reference = format!("-encrypt={}", key(1, 16));
-    for ((behind, arguments), (kind, ahead)) in [
-        ((Reference, &[][..]), (Serfling, &*prepared)),
-        ((Serfling, &[&*prepared]), (Serfling, &*encrypting)),
-        ((Serfling, &[&*encrypting]), (Serfling, &*strict)),
-        ((Serfling, &[&*encrypting]), (Reference, &*strict_reference)),
+    let go_serf_strict_flag = format!("-encrypt={}", base64_key(1, 16));
+    for ((behind_kind, behind_args), (ahead_kind, ahead_flag)) in [
+        ((GoSerf, &[][..]), (Serfling, &*accepting_flag)),
+        (
+            (Serfling, &[&*accepting_flag]),
+            (Serfling, &*encrypting_flag),
+        ),
+        ((Serfling, &[&*encrypting_flag]), (Serfling, &*strict_flag)),
+        (
+            (Serfling, &[&*encrypting_flag]),
+            (GoSerf, &*go_serf_strict_flag),
+        ),
     ] {
-        let a = Node::start(behind, "a", arguments);
-        let b = Node::joining(kind, "b", &a, &[ahead]);
+        let a = Node::start(behind_kind, "a", behind_args);
+        let b = Node::start_and_join(ahead_kind, "b", &a, &[ahead_flag]);
         let mut nodes = [a, b];
-        wait_for_agreement(&mut nodes, 2);
-        for (number, name) in ["from-a", "from-b"].iter().enumerate() {
-            nodes[number].client.user_event(name, b"", false).unwrap();
+        wait_for_convergence(&mut nodes, 2);
+        for (index, name) in ["from-a", "from-b"].iter().enumerate() {
+            nodes[index].client.user_event(name, b"", false).unwrap();
         }
-        wait_until("both are heard", &mut nodes, |nodes| {
+        wait_until("both events are delivered", &mut nodes, |nodes| {
             nodes.iter().all(|node| {
                 let log = node.agent.log();
                 log.contains("user-event: from-a") && log.contains("user-event: from-b")
             })
         });
-        let warned = nodes[1]
+        let has_warned = nodes[1]
             .agent
             .log()
             .contains("some gossip may be unencrypted");
-        assert_eq!(warned, ahead == prepared || ahead == encrypting);
+        assert_eq!(
+            has_warned,
+            ahead_flag == accepting_flag || ahead_flag == encrypting_flag
+        );
     }
     // After the last step, unencrypted messages are rejected.
-    let inside = Node::start(Serfling, "inside", &[&strict]);
-    let mut plain = Node::start(Serfling, "plain", &[&prepared]);
-    let (count, error) = plain.join(&[inside.gossip_addr()]);
-    assert!(count == 0 && error.is_some());
+    let strict_node = Node::start(Serfling, "inside", &[&strict_flag]);
+    let mut plaintext_node = Node::start(Serfling, "plain", &[&accepting_flag]);
+    let (joined_count, error) = plaintext_node.join(&[strict_node.gossip_addr()]);
+    assert!(joined_count == 0 && error.is_some());
 }

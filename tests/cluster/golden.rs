@@ -1,5 +1,5 @@
-//! Golden tests: decodes traffic captured from real Serf agents and re-encodes it byte for byte. See
-//! `tests/cluster/golden/README.md`.
+//! Golden tests for the gossip wire format: traffic captured from real Serf agents is decoded, re-encoded, and
+//! compared byte for byte. `tests/cluster/golden/README.md` describes the captures.
 
 use std::collections::BTreeSet;
 use std::convert::Infallible;
@@ -17,48 +17,55 @@ use serfling::serf::internals::{
     encode_tag_filter,
 };
 
-/// The message types encountered, used to detect an incomplete capture.
-type Seen = BTreeSet<String>;
+/// The names of the message types encountered. Tests assert on them to detect an incomplete capture.
+type SeenTypes = BTreeSet<String>;
 
-struct Scenario {
-    recording: &'static str,
-    compress: bool,
-    /// In base64.
-    key: Option<&'static str>,
+/// Captured traffic, and the settings of the agents that produced it.
+struct Capture {
+    hex_dump: &'static str,
+    is_compressed: bool,
+    /// The encryption key, in base64.
+    encryption_key: Option<&'static str>,
 }
 
-impl Scenario {
-    const fn plain(recording: &'static str) -> Self {
+impl Capture {
+    const fn plain(hex_dump: &'static str) -> Self {
         Self {
-            recording,
-            compress: false,
-            key: None,
+            hex_dump,
+            is_compressed: false,
+            encryption_key: None,
         }
     }
 
     fn envelope(&self) -> Envelope {
-        let key = |text| Key::new(&decode_base64(text).expect("base64")).expect("a key");
+        let parse_key = |text| Key::new(&decode_base64(text).expect("base64")).expect("a key");
         let mut config = EnvelopeConfig::default();
-        config.compress = self.compress;
-        config.keyring = self.key.map(|text| Keyring::new(key(text)));
+        config.compress = self.is_compressed;
+        config.keyring = self
+            .encryption_key
+            .map(|text| Keyring::new(parse_key(text)));
         Envelope::new(config)
     }
 
-    /// The lines of a recording: `packet` or `stream`, and the bytes.
+    /// Parses each line of the capture into its kind (`packet` or `stream`) and its bytes.
     fn lines(&self) -> impl Iterator<Item = (&'static str, Vec<u8>)> {
-        self.recording.lines().map(|line| {
-            let (kind, hex) = line.split_once(' ').expect("two words");
-            let byte =
-                |at: usize| u8::from_str_radix(&hex[at..at + 2], 16).expect("two hex digits");
-            (kind, (0..hex.len()).step_by(2).map(byte).collect())
+        self.hex_dump.lines().map(|line| {
+            let (kind, hex) = line
+                .split_once(' ')
+                .expect("expected a kind and a hex string");
+            let parse_byte = |offset: usize| {
+                u8::from_str_radix(&hex[offset..offset + 2], 16).expect("two hex digits")
+            };
+            (kind, (0..hex.len()).step_by(2).map(parse_byte).collect())
         })
     }
 }
 
-/// A fake random number generator that returns the captured nonce.
-struct Replay<'a>(&'a [u8]);
+/// A fake random number generator that yields the captured nonce, so that re-encryption reproduces the captured
+/// ciphertext.
+struct FixedNonceRng<'a>(&'a [u8]);
 
-impl TryRng for Replay<'_> {
+impl TryRng for FixedNonceRng<'_> {
     type Error = Infallible;
 
     fn try_next_u32(&mut self) -> Result<u32, Infallible> {
@@ -75,60 +82,66 @@ impl TryRng for Replay<'_> {
     }
 }
 
-impl TryCryptoRng for Replay<'_> {}
+impl TryCryptoRng for FixedNonceRng<'_> {}
 
-fn check_packet(scenario: &Scenario, packet: &[u8], seen: &mut Seen) {
-    let envelope = scenario.envelope();
+/// Asserts that a packet, and each message in it, round-trips. In an encrypted packet, the nonce follows the version
+/// byte.
+fn check_packet(capture: &Capture, packet: &[u8], seen_types: &mut SeenTypes) {
+    let envelope = capture.envelope();
     let mut scratch = PacketScratch::default();
-    let parts = envelope.open_packet(packet, &mut scratch).expect("opens");
-    assert_eq!(parts.truncated, 0);
+    let parts = envelope
+        .open_packet(packet, &mut scratch)
+        .expect("failed to open the packet");
+    assert_eq!(parts.truncated_count, 0);
     let messages: Vec<&[u8]> = parts.collect();
     for bytes in &messages {
-        check_message(bytes, seen);
+        check_message(bytes, seen_types);
     }
-    // Serf writes a checksum only if it knows the receiver.
+    // Serf adds a checksum only if it knows that the receiver supports protocol version 5, so try both forms.
     let sealed = [0, 5].map(|protocol_max| {
         let mut sealed = Vec::new();
-        let mut nonce = Replay(packet.get(1..).unwrap_or_default());
-        let keep = |packet| sealed = packet;
-        let result = envelope.seal_packets(&messages, protocol_max, &mut nonce, keep);
-        result.expect("fits");
+        let mut nonce_rng = FixedNonceRng(packet.get(1..).unwrap_or_default());
+        let store_packet = |packet| sealed = packet;
+        let result = envelope.seal_packets(&messages, protocol_max, &mut nonce_rng, store_packet);
+        result.expect("the messages do not fit in a packet");
         sealed
     });
-    // Serf tries to compress even the smallest packet.
+    // Serf compresses even the smallest packets, whereas serfling does not, so those cannot match byte for byte.
     let is_small = messages.concat().len() < 256;
-    assert!(is_small && scenario.compress || sealed.iter().any(|sealed| sealed == packet));
+    assert!(is_small && capture.is_compressed || sealed.iter().any(|sealed| sealed == packet));
 }
 
-fn check_message(bytes: &[u8], seen: &mut Seen) {
+fn check_message(bytes: &[u8], seen_types: &mut SeenTypes) {
     let message = Message::decode(bytes).expect("decodes");
     assert_eq!(message.to_bytes(), bytes, "{message:?}");
-    let kind = MessageType::from_byte(bytes[0]).expect("a type");
-    seen.insert(format!("{kind:?}"));
+    let message_type = MessageType::from_byte(bytes[0]).expect("a type");
+    seen_types.insert(format!("{message_type:?}"));
     match message {
-        Message::User(body) => check_user(body, seen),
+        Message::User(body) => check_serf_message(body, seen_types),
         Message::Claim(alive) if alive.state == NodeState::Alive => check_tags(alive.meta),
         Message::Ack(ack) if !ack.payload.is_empty() => {
-            let coordinate = decode_payload(ack.payload).expect("of a known version");
+            let coordinate =
+                decode_payload(ack.payload).expect("the coordinate has an unknown version");
             assert_eq!(encode_payload(&coordinate), ack.payload);
-            seen.insert("Coordinate".to_owned());
+            seen_types.insert("Coordinate".to_owned());
         }
         _ => {}
     }
 }
 
-/// Serf writes tags in random order.
+/// Checks that tags round-trip. Serf writes them in random order, so the bytes cannot be compared.
 fn check_tags(meta: &[u8]) {
     let tags = Tags::from_meta(meta).expect("tags");
-    let again = tags.to_meta();
+    let reencoded = tags.to_meta();
+    // The marker byte 255 introduces a MessagePack tag map. Without it, the metadata is a legacy role string.
     if meta.first() == Some(&255) {
-        assert_eq!(again.len(), meta.len());
+        assert_eq!(reencoded.len(), meta.len());
     }
-    assert_eq!(Tags::from_meta(&again).expect("tags"), tags);
+    assert_eq!(Tags::from_meta(&reencoded).expect("tags"), tags);
 }
 
 /// Asserts that a message survives a decode and encode round trip.
-macro_rules! again {
+macro_rules! assert_round_trips {
     ($type:ident, $bytes:expr) => {{
         let message = $type::decode($bytes).expect("decodes");
         let mut out = Vec::new();
@@ -138,59 +151,59 @@ macro_rules! again {
     }};
 }
 
-fn check_user(bytes: &[u8], seen: &mut Seen) {
+fn check_serf_message(bytes: &[u8], seen_types: &mut SeenTypes) {
     let kind = match SerfMessage::decode(bytes).expect("a message of Serf") {
         SerfMessage::Leave(_) => {
-            again!(LeaveMessage, bytes);
+            assert_round_trips!(LeaveMessage, bytes);
             "Leave"
         }
         SerfMessage::Join(_) => {
-            again!(JoinMessage, bytes);
+            assert_round_trips!(JoinMessage, bytes);
             "Join"
         }
         SerfMessage::UserEvent(_) => {
-            again!(UserEventMessage, bytes);
+            assert_round_trips!(UserEventMessage, bytes);
             "UserEvent"
         }
         SerfMessage::Query(_) => {
-            let query = again!(QueryMessage, bytes);
+            let query = assert_round_trips!(QueryMessage, bytes);
             for filter in &query.filters {
-                check_filter(filter, seen);
+                check_filter(filter, seen_types);
             }
             if query.name.starts_with("_serf_") && query.name.ends_with("key") {
-                again!(NodeKeyRequest, query.payload);
+                assert_round_trips!(NodeKeyRequest, query.payload);
             }
             "Query"
         }
         SerfMessage::QueryResponse(_) => {
-            let response = again!(QueryResponseMessage, bytes);
+            let response = assert_round_trips!(QueryResponseMessage, bytes);
             match response.payload.first() {
                 Some(&NodeKeyResponse::TYPE) => {
-                    again!(NodeKeyResponse, response.payload);
-                    seen.insert("Serf KeyResponse".to_owned());
+                    assert_round_trips!(NodeKeyResponse, response.payload);
+                    seen_types.insert("Serf KeyResponse".to_owned());
                 }
                 Some(&ConflictResponse::TYPE) => {
-                    let answer = ConflictResponse::decode(response.payload).expect("decodes");
-                    assert!(answer.addr.is_some());
-                    seen.insert("Serf ConflictResponse".to_owned());
+                    let conflict = ConflictResponse::decode(response.payload).expect("decodes");
+                    assert!(conflict.addr.is_some());
+                    seen_types.insert("Serf ConflictResponse".to_owned());
                 }
                 _ => {}
             }
             "QueryResponse"
         }
         SerfMessage::Relay(_) => {
-            let relay = again!(RelayMessage, bytes);
-            check_user(relay.message, seen);
+            let relay = assert_round_trips!(RelayMessage, bytes);
+            check_serf_message(relay.message, seen_types);
             "Relay"
         }
     };
-    seen.insert(format!("Serf {kind}"));
+    seen_types.insert(format!("Serf {kind}"));
 }
 
-fn check_filter(bytes: &[u8], seen: &mut Seen) {
-    let again = match Filter::decode(bytes).expect("a filter") {
+fn check_filter(bytes: &[u8], seen_types: &mut SeenTypes) {
+    let reencoded = match Filter::decode(bytes).expect("a filter") {
         Filter::Nodes(nodes) => {
-            seen.insert("Filter of nodes".to_owned());
+            seen_types.insert("Filter of nodes".to_owned());
             encode_node_filter(
                 &nodes
                     .into_iter()
@@ -199,93 +212,97 @@ fn check_filter(bytes: &[u8], seen: &mut Seen) {
             )
         }
         Filter::Tag(TagFilter { tag, expression }) => {
-            seen.insert("Filter of tags".to_owned());
+            seen_types.insert("Filter of tags".to_owned());
             encode_tag_filter(&tag, &expression)
         }
     };
-    assert_eq!(again, bytes);
+    assert_eq!(reencoded, bytes);
 }
 
-fn check_stream(scenario: &Scenario, bytes: &[u8], seen: &mut Seen) {
-    let envelope = scenario.envelope();
-    let mut reader = StreamReader::new(StreamEnd::Opener);
+/// Asserts that a stream message round-trips. The bytes are fed in small chunks to exercise incremental decoding.
+fn check_stream(capture: &Capture, bytes: &[u8], seen_types: &mut SeenTypes) {
+    let envelope = capture.envelope();
+    let mut reader = StreamReader::new(StreamEnd::Initiator);
     let mut chunks = bytes.chunks(7);
     let message = chunks.find_map(|chunk| {
-        let read = reader.handle_received(&envelope, chunk);
-        read.expect("reads")
+        let result = reader.handle_received(&envelope, chunk);
+        result.expect("failed to read the stream")
     });
-    let mut plain = Vec::new();
+    let mut plaintext = Vec::new();
     match message.expect("a message") {
         StreamMessage::PushPull(push_pull) => {
             let nodes: Vec<Claim<'_>> = push_pull.nodes().map(|node| node.unwrap()).collect();
             for node in &nodes {
-                seen.insert(format!("Node {:?}", node.state));
+                seen_types.insert(format!("Node {:?}", node.state));
                 check_tags(node.meta);
             }
             let state = push_pull.user_state();
-            check_state(state);
-            let (join, nodes) = (push_pull.is_join(), nodes.into_iter());
-            seen.insert(format!("PushPull, join: {join}"));
-            encode_push_pull(join, nodes, state, &mut plain);
+            check_user_state(state);
+            let (is_join, nodes) = (push_pull.is_join(), nodes.into_iter());
+            seen_types.insert(format!("PushPull, join: {is_join}"));
+            encode_push_pull(is_join, nodes, state, &mut plaintext);
         }
         StreamMessage::Error(error) => {
-            seen.insert("Error".to_owned());
+            seen_types.insert("Error".to_owned());
             ErrorMessage {
                 error: error.into(),
             }
-            .encode(&mut plain);
+            .encode(&mut plaintext);
         }
         StreamMessage::Ping { .. } | StreamMessage::Ack { .. } => {
             let kind = MessageType::from_byte(bytes[0]).expect("a type");
-            seen.insert(format!("{kind:?} by stream"));
+            seen_types.insert(format!("{kind:?} by stream"));
             let message = Message::decode(bytes).expect("decodes");
-            message.encode(&mut plain);
+            message.encode(&mut plaintext);
         }
-        StreamMessage::User(_) | StreamMessage::Request(_) => panic!("Serf sends none"),
+        StreamMessage::User(_) | StreamMessage::Request(_) => {
+            panic!("the captures contain no such stream message")
+        }
     }
-    let mut nonce = Replay(bytes.get(6..).unwrap_or_default());
-    let sealed = envelope.seal_stream(StreamEnd::Opener, &plain, &mut nonce);
+    // In an encrypted stream, the nonce follows the type byte, the 4-byte length and the version byte.
+    let mut nonce_rng = FixedNonceRng(bytes.get(6..).unwrap_or_default());
+    let sealed = envelope.seal_stream(StreamEnd::Initiator, &plaintext, &mut nonce_rng);
     assert_eq!(sealed, bytes);
 }
 
-/// Serf also writes slots without events.
-fn check_state(bytes: &[u8]) {
+/// Checks that a push/pull's user state decodes. It is not re-encoded, because Serf also writes empty event slots.
+fn check_user_state(bytes: &[u8]) {
     let mut reader = StateReader::new(bytes.to_vec()).expect("decodes");
-    let mut clocks = 0;
+    let mut clock_count = 0;
     while !reader.is_done() {
         match reader.step().expect("decodes") {
-            Some(StateItem::Times(times)) => clocks += times.member.min(1),
+            Some(StateItem::LamportTimes(times)) => clock_count += times.member.min(1),
             Some(StateItem::Status { node, .. }) => assert!(!node.is_empty()),
             Some(StateItem::Event(event)) => assert!(!event.name.is_empty()),
             None => {}
         }
     }
-    assert_eq!(clocks, 1);
+    assert_eq!(clock_count, 1);
 }
 
-fn check(scenario: &Scenario) -> Seen {
-    let mut seen = Seen::new();
-    for (kind, bytes) in scenario.lines() {
+fn check_capture(capture: &Capture) -> SeenTypes {
+    let mut seen_types = SeenTypes::new();
+    for (kind, bytes) in capture.lines() {
         match kind {
-            "packet" => check_packet(scenario, &bytes, &mut seen),
-            "stream" => check_stream(scenario, &bytes, &mut seen),
+            "packet" => check_packet(capture, &bytes, &mut seen_types),
+            "stream" => check_stream(capture, &bytes, &mut seen_types),
             other => panic!("a line of kind {other}"),
         }
     }
-    seen
+    seen_types
 }
 
-fn assert_seen(seen: &Seen, expected: &[&str]) {
+fn assert_seen(seen_types: &SeenTypes, expected: &[&str]) {
     for kind in expected {
-        assert!(seen.contains(*kind), "no {kind} among {seen:?}");
+        assert!(seen_types.contains(*kind), "no {kind} among {seen_types:?}");
     }
 }
 
 #[test]
 fn uncompressed_traffic_round_trips() {
-    let seen = check(&Scenario::plain(include_str!("golden/plain.hex")));
+    let seen_types = check_capture(&Capture::plain(include_str!("golden/plain.hex")));
     assert_seen(
-        &seen,
+        &seen_types,
         &[
             "Ack",
             "Alive",
@@ -310,44 +327,55 @@ fn uncompressed_traffic_round_trips() {
 
 #[test]
 fn compressed_traffic_round_trips() {
-    let seen = check(&Scenario {
-        compress: true,
-        ..Scenario::plain(include_str!("golden/compressed.hex"))
+    let seen_types = check_capture(&Capture {
+        is_compressed: true,
+        ..Capture::plain(include_str!("golden/compressed.hex"))
     });
-    assert_seen(&seen, &["Alive", "Ping", "PushPull, join: true", "User"]);
+    assert_seen(
+        &seen_types,
+        &["Alive", "Ping", "PushPull, join: true", "User"],
+    );
 }
 
 #[test]
 fn encrypted_traffic_round_trips() {
-    let seen = check(&Scenario {
-        compress: true,
-        key: Some("AAECAwQFBgcICQoLDA0ODxAREhMUFRYXGBkaGxwdHh8="),
-        ..Scenario::plain(include_str!("golden/encrypted.hex"))
+    let seen_types = check_capture(&Capture {
+        is_compressed: true,
+        encryption_key: Some("AAECAwQFBgcICQoLDA0ODxAREhMUFRYXGBkaGxwdHh8="),
+        ..Capture::plain(include_str!("golden/encrypted.hex"))
     });
-    assert_seen(&seen, &["Alive", "Ping", "PushPull, join: true", "User"]);
+    assert_seen(
+        &seen_types,
+        &["Alive", "Ping", "PushPull, join: true", "User"],
+    );
 }
 
 #[test]
 fn encrypted_uncompressed_traffic_round_trips() {
-    let seen = check(&Scenario {
-        key: Some("AAECAwQFBgcICQoLDA0ODw=="),
-        ..Scenario::plain(include_str!("golden/encrypted-uncompressed.hex"))
+    let seen_types = check_capture(&Capture {
+        encryption_key: Some("AAECAwQFBgcICQoLDA0ODw=="),
+        ..Capture::plain(include_str!("golden/encrypted-uncompressed.hex"))
     });
-    assert_seen(&seen, &["Alive", "Ping", "PushPull, join: true", "User"]);
+    assert_seen(
+        &seen_types,
+        &["Alive", "Ping", "PushPull, join: true", "User"],
+    );
 }
 
 #[test]
 fn protocol_2_traffic_round_trips() {
-    let seen = check(&Scenario::plain(include_str!("golden/protocol-2.hex")));
-    assert_seen(&seen, &["Alive", "PushPull, join: true", "Serf Join"]);
+    let seen_types = check_capture(&Capture::plain(include_str!("golden/protocol-2.hex")));
+    assert_seen(&seen_types, &["Alive", "PushPull, join: true", "Serf Join"]);
 }
 
 #[test]
 fn responses_to_peer_round_trip() {
-    let mut seen = check(&Scenario::plain(include_str!("golden/peer.hex")));
-    seen.extend(check(&Scenario::plain(include_str!("golden/indirect.hex"))));
+    let mut seen_types = check_capture(&Capture::plain(include_str!("golden/peer.hex")));
+    seen_types.extend(check_capture(&Capture::plain(include_str!(
+        "golden/indirect.hex"
+    ))));
     assert_seen(
-        &seen,
+        &seen_types,
         &[
             "Ack by stream",
             "Error",

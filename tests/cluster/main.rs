@@ -8,11 +8,12 @@
 )]
 
 mod addresses;
-mod bytes;
+mod broken_paths;
 mod cluster;
 #[path = "../common/mod.rs"]
 mod common;
 mod delivery;
+mod diagnostics;
 #[cfg(feature = "mdns")]
 mod discovery;
 mod disk;
@@ -20,11 +21,10 @@ mod encryption;
 mod events;
 mod faults;
 mod golden;
-mod large;
+mod large_messages;
 mod membership;
-mod operators;
-mod paths;
-mod recordings;
+mod non_utf8;
+mod replay_attacks;
 mod slow_disk;
 mod storage;
 mod upgrade;

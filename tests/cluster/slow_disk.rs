@@ -1,4 +1,5 @@
-//! A slow disk or a slow log reader delays only the requests that depend on it.
+//! File I/O that could stall or endanger the agent. A slow disk or a blocked log reader must delay only the requests
+//! that depend on it, special files are rejected, and state files get safe permissions.
 
 use std::fs;
 use std::io::{self, PipeReader, Read};
@@ -13,85 +14,85 @@ use std::time::{Duration, Instant};
 use rustix::process::Signal;
 use serfling::model::KeyOperation;
 
-use crate::cluster::{Node, wait_for_agreement};
-use crate::common::agent::{Agent, Kind, Surroundings, free_port};
+use crate::cluster::{Node, wait_for_convergence};
+use crate::common::agent::{Agent, AgentKind, LaunchOptions, free_port};
 use crate::common::raw::{RawClient, map};
-use crate::common::{PATIENCE, tempdir_in_memory, wait_for};
+use crate::common::{TEST_TIMEOUT, tempdir_in_memory, wait_for};
 
-use Kind::Serfling;
+use AgentKind::Serfling;
 
 const OLD_KEY: &str = "AAAAAAAAAAAAAAAAAAAAAA==";
 const NEW_KEY: &str = "AQEBAQEBAQEBAQEBAQEBAQ==";
-/// The injected fsync latency.
-const SYNC_TIME: Duration = Duration::from_millis(1500);
+/// The latency that strace injects into every fsync.
+const FSYNC_DELAY: Duration = Duration::from_millis(1500);
 /// Maximum latency for unrelated requests, unless the machine itself is slower. A request that waits for the disk takes far
 /// longer.
-const WAIT_MAX: Duration = Duration::from_millis(500);
-/// More events than fit into the pipe and the buffers as log lines.
-const EVENTS: u32 = 2000;
+const UNRELATED_LATENCY_MAX: Duration = Duration::from_millis(500);
+/// Enough events for their log lines to overflow the pipe and the log buffers.
+const EVENT_COUNT: u32 = 2000;
 
-/// Starts a node with this name in this environment.
-fn start(name: &str, arguments: &[&str], surroundings: Surroundings<'_>) -> Node {
-    let node = format!("-node={name}");
-    let arguments = [&[&*node, "-log-level=debug"], arguments].concat();
-    let folder = tempfile::tempdir().unwrap();
+fn start_node(name: &str, args: &[&str], options: LaunchOptions<'_>) -> Node {
+    let node_flag = format!("-node={name}");
+    let args = [&[&*node_flag, "-log-level=debug"], args].concat();
+    let dir = tempfile::tempdir().unwrap();
     let ports = (free_port(), free_port());
-    let agent = Agent::start_in_environment(folder, Serfling, &arguments, surroundings, ports);
-    Node::of(name, agent)
+    let agent = Agent::start_with_options(dir, Serfling, &args, options, ports);
+    Node::from_agent(name, agent)
 }
 
-/// A client that requests a node's members continuously, and records its longest wait.
-struct Bystander {
-    stop: Arc<AtomicBool>,
-    asking: JoinHandle<Duration>,
+/// A client that requests a node's members in a loop, and records the highest latency.
+struct LatencyProbe {
+    stop_flag: Arc<AtomicBool>,
+    thread: JoinHandle<Duration>,
 }
 
-impl Bystander {
-    fn of(node: &Node) -> Self {
-        let stop = Arc::new(AtomicBool::new(false));
-        let mut client = node.agent.client();
-        let asking = std::thread::spawn({
-            let stop = Arc::clone(&stop);
-            move || ask(&mut client, &stop)
+impl LatencyProbe {
+    fn start(node: &Node) -> Self {
+        let stop_flag = Arc::new(AtomicBool::new(false));
+        let mut client = node.agent.raw_client();
+        let thread = std::thread::spawn({
+            let stop_flag = Arc::clone(&stop_flag);
+            move || poll_members(&mut client, &stop_flag)
         });
-        Self { stop, asking }
+        Self { stop_flag, thread }
     }
 
-    fn longest_wait(self) -> Duration {
-        self.stop.store(true, Ordering::Relaxed);
-        self.asking.join().unwrap()
+    fn stop_and_get_max_latency(self) -> Duration {
+        self.stop_flag.store(true, Ordering::Relaxed);
+        self.thread.join().unwrap()
     }
 }
 
-fn ask(client: &mut RawClient, stop: &AtomicBool) -> Duration {
-    let mut longest = Duration::ZERO;
-    while !stop.load(Ordering::Relaxed) {
-        let asked = Instant::now();
-        client.ok("members", None);
-        longest = longest.max(asked.elapsed());
+fn poll_members(client: &mut RawClient, stop_flag: &AtomicBool) -> Duration {
+    let mut latency_max = Duration::ZERO;
+    while !stop_flag.load(Ordering::Relaxed) {
+        let sent_at = Instant::now();
+        client.call_ok("members", None);
+        latency_max = latency_max.max(sent_at.elapsed());
         std::thread::sleep(Duration::from_millis(1));
     }
-    longest
+    latency_max
 }
 
 #[test]
 #[ignore = "needs strace"]
 fn slow_disk_delays_only_requests_that_persist_data() {
-    let folder = tempdir_in_memory();
-    let path = |name: &str| folder.path().join(name);
-    let read = |name: &str| fs::read_to_string(path(name)).unwrap();
-    fs::write(path("keyring"), format!("[{OLD_KEY:?}]")).unwrap();
-    let file = |flag: &str, name: &str| format!("-{flag}={}", path(name).display());
-    let arguments = [
-        file("tags-file", "tags"),
-        file("keyring-file", "keyring"),
-        file("snapshot", "snapshot"),
+    let dir = tempdir_in_memory();
+    let path_of = |name: &str| dir.path().join(name);
+    let read_file = |name: &str| fs::read_to_string(path_of(name)).unwrap();
+    fs::write(path_of("keyring"), format!("[{OLD_KEY:?}]")).unwrap();
+    let file_flag = |flag: &str, name: &str| format!("-{flag}={}", path_of(name).display());
+    let args = [
+        file_flag("tags-file", "tags"),
+        file_flag("keyring-file", "keyring"),
+        file_flag("snapshot", "snapshot"),
     ];
-    let arguments: Vec<&str> = arguments.iter().map(String::as_str).collect();
-    // `-D` runs strace as a descendant of the agent, so that the agent remains this test's child.
+    let args: Vec<&str> = args.iter().map(String::as_str).collect();
+    // Delay every fsync with strace. `-D` runs strace as a descendant of the agent, so that the agent remains this
+    // test's child.
     let slow = format!(
         "inject=fsync,fdatasync:delay_enter={}",
-        SYNC_TIME.as_micros()
+        FSYNC_DELAY.as_micros()
     );
     let wrapper = [
         "strace",
@@ -104,115 +105,127 @@ fn slow_disk_delays_only_requests_that_persist_data() {
         "-e",
         &slow,
     ];
-    let surroundings = Surroundings {
+    let options = LaunchOptions {
         wrapper: &wrapper,
-        ..Surroundings::default()
+        ..LaunchOptions::default()
     };
-    let slow = start("slow", &arguments, surroundings);
-    let key = format!("-encrypt={OLD_KEY}");
-    let peer = start("peer", &[&key], Surroundings::default());
+    let slow = start_node("slow", &args, options);
+    let encrypt_flag = format!("-encrypt={OLD_KEY}");
+    let peer = start_node("peer", &[&encrypt_flag], LaunchOptions::default());
     let mut nodes = [slow, peer];
-    let to = nodes[0].gossip_addr();
-    assert_eq!(nodes[1].join(&[to]), (1, None));
-    wait_for_agreement(&mut nodes, 2);
+    let slow_addr = nodes[0].gossip_addr();
+    assert_eq!(nodes[1].join(&[slow_addr]), (1, None));
+    wait_for_convergence(&mut nodes, 2);
 
-    let bystanders = nodes.each_ref().map(Bystander::of);
-    let asked = Instant::now();
+    let probes = nodes.each_ref().map(LatencyProbe::start);
+    let sent_at = Instant::now();
     nodes[0].client.update_tags(&[("role", "db")], &[]).unwrap();
-    assert!(asked.elapsed() >= SYNC_TIME, "the disk is not slow");
-    assert_eq!(read("tags"), "{\n  \"role\": \"db\"\n}");
-    // The response may arrive too late for the client; only the file matters.
+    assert!(sent_at.elapsed() >= FSYNC_DELAY, "the disk is not slow");
+    assert_eq!(read_file("tags"), "{\n  \"role\": \"db\"\n}");
+    // Ignore the result, because the slow node's response may arrive after the operation's timeout. Only the file
+    // matters.
     let _ = nodes[1].client.keys(&KeyOperation::Install(NEW_KEY.into()));
-    wait_for("the key is kept", || read("keyring").contains(NEW_KEY));
-    let [waited, machine] = bystanders.map(Bystander::longest_wait);
+    wait_for("the key is persisted", || {
+        read_file("keyring").contains(NEW_KEY)
+    });
+    let [slow_node_latency, baseline_latency] = probes.map(LatencyProbe::stop_and_get_max_latency);
     assert!(
-        waited <= WAIT_MAX.max(3 * machine),
-        "a bystander waited for {waited:?}, another node's for {machine:?}"
+        slow_node_latency <= UNRELATED_LATENCY_MAX.max(3 * baseline_latency),
+        "an unrelated request took {slow_node_latency:?}; the baseline is {baseline_latency:?}"
     );
-    wait_for_agreement(&mut nodes, 2);
+    wait_for_convergence(&mut nodes, 2);
 
     // On shutdown, the agent waits for all pending writes.
     nodes[0]
         .client
         .update_tags(&[("role", "web")], &[])
         .unwrap();
-    let mut client = nodes[0].agent.client();
+    let mut client = nodes[0].agent.raw_client();
     let tags = map([("Tags", map([("role", "last".into())]))]);
     client.send("tags", Some(tags));
     // A response to a later request shows that the earlier request has been read.
     nodes[0].client.members().unwrap();
     nodes[0].agent.signal(Signal::TERM);
-    nodes[0].agent.wait_exit();
-    assert_eq!(read("tags"), "{\n  \"role\": \"last\"\n}");
-    assert!(read("snapshot").contains("alive: peer 127.0.0.1:"));
+    nodes[0].agent.wait_for_exit();
+    assert_eq!(read_file("tags"), "{\n  \"role\": \"last\"\n}");
+    assert!(read_file("snapshot").contains("alive: peer 127.0.0.1:"));
 }
 
-/// Overflows the log buffer. The event names are long because the log admits only about a thousand similar lines in a row.
+/// Sends enough events to overflow the log buffer. The names are long because the log rate limiter admits only about
+/// a thousand similar lines in a row.
 fn send_events(node: &mut Node) {
-    for number in 0..EVENTS {
-        let name = format!("event-{number:0>400}");
+    for index in 0..EVENT_COUNT {
+        let name = format!("event-{index:0>400}");
         node.client.user_event(&name, b"payload", false).unwrap();
     }
 }
 
-/// Reads a log until it contains this text, and checks that it consists of whole lines.
+/// Reads a log until it contains `text` and ends with a complete line.
 fn read_until(reader: &mut PipeReader, text: &str) -> String {
     let (mut log, mut buffer) = (String::new(), vec![0; 1024 * 1024]);
     while !log.contains(text) || !log.ends_with('\n') {
-        let length = reader.read(&mut buffer).unwrap();
-        assert!(length > 0, "the log has ended: {log}");
-        log += std::str::from_utf8(&buffer[..length]).unwrap();
+        let len = reader.read(&mut buffer).unwrap();
+        assert!(len > 0, "the log has ended: {log}");
+        log += std::str::from_utf8(&buffer[..len]).unwrap();
     }
     log
 }
 
-/// The number of lines that a log reports as missing, and the number of its lines about events.
-fn dropped_and_kept(log: &str) -> (u64, u64) {
-    let of = |line: &str| {
-        let (_, rest) = line.split_once(" [WARN] agent: Dropped ")?;
-        rest.split_once(" log lines: standard output was blocked")?
+/// Returns the number of lines that a log reports as dropped, and the number of event lines that it contains.
+fn count_dropped_and_kept(log: &str) -> (u64, u64) {
+    let parse_dropped_count = |line: &str| {
+        let (_, suffix) = line.split_once(" [WARN] agent: Dropped ")?;
+        suffix
+            .split_once(" log lines: standard output was blocked")?
             .0
             .parse::<u64>()
             .ok()
     };
-    let kept = log.matches("Requesting user event send: event-").count();
-    (log.lines().filter_map(of).sum(), kept as u64)
+    let kept_count = log.matches("Requesting user event send: event-").count();
+    (
+        log.lines().filter_map(parse_dropped_count).sum(),
+        kept_count as u64,
+    )
 }
 
-/// Checks that a node keeps working while its log is not read, and later reports the dropped lines.
-fn assert_survives_blocked_log(errors_too: bool) {
+/// Asserts that a node keeps working while nobody reads its standard output, and later reports how many log lines it
+/// dropped.
+fn assert_survives_blocked_log(shares_stderr: bool) {
     let (mut reader, writer) = io::pipe().unwrap();
-    let stderr = errors_too.then(|| Stdio::from(writer.try_clone().unwrap()));
-    let surroundings = Surroundings {
+    let stderr = shares_stderr.then(|| Stdio::from(writer.try_clone().unwrap()));
+    let options = LaunchOptions {
         stdout: Some(writer.into()),
         stderr,
-        ..Surroundings::default()
+        ..LaunchOptions::default()
     };
-    let mut node = start("stalled", &["-profile=local"], surroundings);
+    let mut node = start_node("stalled", &["-profile=local"], options);
     send_events(&mut node);
     assert_eq!(node.members().len(), 1);
     let mut nodes = vec![node];
-    let peer = Node::joining(Serfling, "peer", &nodes[0], &[]);
+    let peer = Node::start_and_join(Serfling, "peer", &nodes[0], &[]);
     nodes.push(peer);
-    wait_for_agreement(&mut nodes, 2);
+    wait_for_convergence(&mut nodes, 2);
 
     // Resume reading the log. No client is sending requests, so only gossip wakes the node.
     let log = read_until(&mut reader, " log lines: standard output was blocked\n");
-    let (dropped, kept) = dropped_and_kept(&log);
-    assert!(dropped > 1000, "{dropped} are missing, {kept} are there");
-    assert!(kept > 100 && kept < u64::from(EVENTS));
-    let is_whole = |line: &&str| line.starts_with("    20") && line.contains("] ");
-    let of_the_agent =
+    let (dropped_count, kept_count) = count_dropped_and_kept(&log);
+    assert!(
+        dropped_count > 1000,
+        "{dropped_count} are missing, {kept_count} are there"
+    );
+    assert!(kept_count > 100 && kept_count < u64::from(EVENT_COUNT));
+    let is_log_entry = |line: &&str| line.starts_with("    20") && line.contains("] ");
+    let is_banner_line =
         |line: &&str| line.starts_with("==>") || line.contains(": ") || line.is_empty();
-    let torn = log
+    let torn_line = log
         .lines()
-        .find(|line| !is_whole(line) && !of_the_agent(line));
-    assert_eq!(torn, None);
+        .find(|line| !is_log_entry(line) && !is_banner_line(line));
+    assert_eq!(torn_line, None);
 
     // The agent must exit even though its log is blocked again.
     send_events(&mut nodes[0]);
     nodes[0].agent.signal(Signal::TERM);
-    assert!(nodes[0].agent.wait_exit().code().is_some());
+    assert!(nodes[0].agent.wait_for_exit().code().is_some());
 }
 
 #[test]
@@ -227,54 +240,57 @@ fn blocked_stdout_shared_with_stderr_does_not_stall_agent() {
     assert_survives_blocked_log(true);
 }
 
-/// Returns the output of an agent that refuses to start with these arguments.
-fn refusal(arguments: &[&str]) -> String {
-    let mut child = Command::new(Serfling.program())
+/// Runs an agent that must fail to start with `args`, and returns its output.
+fn run_failing_agent(args: &[&str]) -> String {
+    let mut child = Command::new(Serfling.binary())
         .args(["agent", "-bind=127.0.0.1:0", "-rpc-addr=127.0.0.1:0"])
-        .args(arguments)
+        .args(args)
         .stdin(Stdio::null())
         .stdout(Stdio::piped())
         .stderr(Stdio::piped())
         .spawn()
         .unwrap();
-    let started = Instant::now();
+    let started_at = Instant::now();
     while child.try_wait().unwrap().is_none() {
-        if started.elapsed() > PATIENCE {
+        if started_at.elapsed() > TEST_TIMEOUT {
             child.kill().unwrap();
-            panic!("{arguments:?}: it runs, or hangs");
+            panic!("{args:?}: the agent started or hung");
         }
         std::thread::sleep(Duration::from_millis(5));
     }
     let output = child.wait_with_output().unwrap();
-    let text = String::from_utf8(output.stdout).unwrap();
-    assert_eq!(output.status.code(), Some(1), "{arguments:?}: {text}");
-    text
+    let stdout = String::from_utf8(output.stdout).unwrap();
+    assert_eq!(output.status.code(), Some(1), "{args:?}: {stdout}");
+    stdout
 }
 
 #[test]
 fn non_regular_files_are_rejected_at_startup() {
-    let folder = tempfile::tempdir().unwrap();
-    let pipe = folder.path().join("pipe.json");
-    make_pipe(&pipe);
-    let text = |path: &Path| path.display().to_string();
+    let dir = tempfile::tempdir().unwrap();
+    let pipe = dir.path().join("pipe.json");
+    make_fifo(&pipe);
+    let path_string = |path: &Path| path.display().to_string();
     for flag in ["keyring-file", "tags-file", "snapshot"] {
-        for (path, what) in [
-            (text(&pipe), "a pipe (FIFO)"),
-            (text(folder.path()), "a directory"),
+        for (path, file_type) in [
+            (path_string(&pipe), "a pipe (FIFO)"),
+            (path_string(dir.path()), "a directory"),
             ("/dev/zero".to_owned(), "a device"),
         ] {
-            let said = refusal(&[&format!("-{flag}={path}")]);
-            let expected = format!("it is {what}, not a regular file");
-            assert!(said.contains(&path) && said.contains(&expected), "{said}");
+            let output = run_failing_agent(&[&format!("-{flag}={path}")]);
+            let expected = format!("it is {file_type}, not a regular file");
+            assert!(
+                output.contains(&path) && output.contains(&expected),
+                "{output}"
+            );
         }
     }
-    let said = refusal(&["-config-file=/dev/null"]);
-    assert!(said.contains("/dev/null: it is a device"), "{said}");
-    let said = refusal(&[&format!("-config-dir={}", text(folder.path()))]);
-    assert!(said.contains("pipe.json: it is a pipe"), "{said}");
+    let output = run_failing_agent(&["-config-file=/dev/null"]);
+    assert!(output.contains("/dev/null: it is a device"), "{output}");
+    let output = run_failing_agent(&[&format!("-config-dir={}", path_string(dir.path()))]);
+    assert!(output.contains("pipe.json: it is a pipe"), "{output}");
 }
 
-fn make_pipe(path: &Path) {
+fn make_fifo(path: &Path) {
     let mode = rustix::fs::Mode::from_raw_mode(0o600);
     rustix::fs::mknodat(rustix::fs::CWD, path, rustix::fs::FileType::Fifo, mode, 0).unwrap();
 }
@@ -282,19 +298,19 @@ fn make_pipe(path: &Path) {
 #[test]
 fn config_pipe_is_read_at_startup_but_not_on_reload() {
     let config = "{\"tags\": {\"from\": \"pipe\"}}";
-    let folder = tempfile::tempdir().unwrap();
-    let pipe = folder.path().join("pipe");
-    make_pipe(&pipe);
-    let writing = std::thread::spawn({
+    let dir = tempfile::tempdir().unwrap();
+    let pipe = dir.path().join("pipe");
+    make_fifo(&pipe);
+    let writer_thread = std::thread::spawn({
         let pipe = pipe.clone();
         move || fs::write(pipe, config).unwrap()
     });
-    let file = format!("-config-file={}", pipe.display());
-    let mut node = start("piped", &[&file], Surroundings::default());
-    writing.join().unwrap();
+    let file_flag = format!("-config-file={}", pipe.display());
+    let mut node = start_node("piped", &[&file_flag], LaunchOptions::default());
+    writer_thread.join().unwrap();
     assert_eq!(node.members()["piped"].tags.get("from"), Some("pipe"));
     node.agent.signal(Signal::HUP);
-    wait_for("it says why it does not reload", || {
+    wait_for("the agent logs why it cannot reload", || {
         node.agent.log().contains("can only be read at startup")
     });
     assert_eq!(node.members()["piped"].tags.get("from"), Some("pipe"));
@@ -302,38 +318,39 @@ fn config_pipe_is_read_at_startup_but_not_on_reload() {
 
 #[test]
 fn state_files_are_owner_writable_only_regardless_of_umask() {
-    let folder = tempdir_in_memory();
-    let path = |name: &str| folder.path().join(name);
-    let mode = |name: &str| fs::metadata(path(name)).unwrap().permissions().mode() & 0o777;
-    fs::write(path("keyring"), format!("[{OLD_KEY:?}]")).unwrap();
-    fs::set_permissions(path("keyring"), fs::Permissions::from_mode(0o640)).unwrap();
-    // Files left behind by a crash or planted by another user.
-    fs::write(path("keyring.new"), "leftover").unwrap();
-    fs::set_permissions(path("keyring.new"), fs::Permissions::from_mode(0o666)).unwrap();
-    fs::write(path("elsewhere"), "elsewhere").unwrap();
+    let dir = tempdir_in_memory();
+    let path_of = |name: &str| dir.path().join(name);
+    let mode_of = |name: &str| fs::metadata(path_of(name)).unwrap().permissions().mode() & 0o777;
+    fs::write(path_of("keyring"), format!("[{OLD_KEY:?}]")).unwrap();
+    fs::set_permissions(path_of("keyring"), fs::Permissions::from_mode(0o640)).unwrap();
+    // Create files at the names of likely temporary files, as a crash or another user might. The agent must not
+    // write through them.
+    fs::write(path_of("keyring.new"), "leftover").unwrap();
+    fs::set_permissions(path_of("keyring.new"), fs::Permissions::from_mode(0o666)).unwrap();
+    fs::write(path_of("elsewhere"), "elsewhere").unwrap();
     for name in ["tags.new", "snapshot.compact", "snapshot.new"] {
-        std::os::unix::fs::symlink(path("elsewhere"), path(name)).unwrap();
+        std::os::unix::fs::symlink(path_of("elsewhere"), path_of(name)).unwrap();
     }
-    let file = |flag: &str, name: &str| format!("-{flag}={}", path(name).display());
-    let arguments = [
-        file("tags-file", "tags"),
-        file("keyring-file", "keyring"),
-        file("snapshot", "snapshot"),
-        file("rpc-addr-file", "address"),
+    let file_flag = |flag: &str, name: &str| format!("-{flag}={}", path_of(name).display());
+    let args = [
+        file_flag("tags-file", "tags"),
+        file_flag("keyring-file", "keyring"),
+        file_flag("snapshot", "snapshot"),
+        file_flag("rpc-addr-file", "address"),
     ];
-    let arguments: Vec<&str> = arguments.iter().map(String::as_str).collect();
-    let surroundings = Surroundings {
-        shell: "umask 000",
-        ..Surroundings::default()
+    let args: Vec<&str> = args.iter().map(String::as_str).collect();
+    let options = LaunchOptions {
+        shell_prelude: "umask 000",
+        ..LaunchOptions::default()
     };
-    let mut node = start("open", &arguments, surroundings);
+    let mut node = start_node("open", &args, options);
     node.client.update_tags(&[("role", "db")], &[]).unwrap();
     let (_, error) = node
         .client
         .keys(&KeyOperation::Install(NEW_KEY.into()))
         .unwrap();
     assert_eq!(error, None);
-    for (name, expected) in [
+    for (name, expected_mode) in [
         ("tags", 0o600),
         // An existing file keeps its mode.
         ("keyring", 0o640),
@@ -341,22 +358,22 @@ fn state_files_are_owner_writable_only_regardless_of_umask() {
         ("address", 0o644),
         ("keyring.new", 0o666),
     ] {
-        assert_eq!(mode(name), expected, "{name}");
+        assert_eq!(mode_of(name), expected_mode, "{name}");
     }
     // Truncate the last line, so that the next start rewrites the file.
     node.agent.signal(Signal::KILL);
-    node.agent.wait_exit();
-    fs::write(path("snapshot"), "alive: torn 127").unwrap();
-    let surroundings = Surroundings {
-        shell: "umask 000",
-        ..Surroundings::default()
+    node.agent.wait_for_exit();
+    fs::write(path_of("snapshot"), "alive: torn 127").unwrap();
+    let options = LaunchOptions {
+        shell_prelude: "umask 000",
+        ..LaunchOptions::default()
     };
-    let _node = start("open", &arguments, surroundings);
+    let _node = start_node("open", &args, options);
     wait_for("the snapshot is replaced", || {
-        let text = fs::read_to_string(path("snapshot")).unwrap();
+        let text = fs::read_to_string(path_of("snapshot")).unwrap();
         text.contains("alive: open ")
     });
-    assert_eq!(mode("snapshot"), 0o600);
-    assert_eq!(fs::read(path("keyring.new")).unwrap(), b"leftover");
-    assert_eq!(fs::read(path("elsewhere")).unwrap(), b"elsewhere");
+    assert_eq!(mode_of("snapshot"), 0o600);
+    assert_eq!(fs::read(path_of("keyring.new")).unwrap(), b"leftover");
+    assert_eq!(fs::read(path_of("elsewhere")).unwrap(), b"elsewhere");
 }

@@ -13,323 +13,340 @@ use rustix::process::{Pid, Resource, Rlimit, Signal, prlimit};
 use serfling::client::{Client, Subscription};
 use serfling::model::{KeyOperation, MemberStatus};
 
-use crate::cluster::{Node, PATIENT, wait_for_agreement, wait_for_status, wait_until};
-use crate::common::agent::Kind::Serfling;
-use crate::common::agent::{Agent, Surroundings, free_port};
-use crate::common::mounts::with_own_mounts;
+use crate::cluster::{Node, WAN_PROFILE, wait_for_convergence, wait_for_status, wait_until};
+use crate::common::agent::AgentKind::Serfling;
+use crate::common::agent::{Agent, LaunchOptions, free_port};
+use crate::common::mounts::run_in_mount_namespace;
 use crate::common::raw::RawClient;
 use crate::common::wait_for;
-use crate::disk::{Disk, Fault};
+use crate::disk::{DiskFault, FaultyDisk};
 
 const OLD_KEY: &str = "AAAAAAAAAAAAAAAAAAAAAA==";
 const NEW_KEY: &str = "AQEBAQEBAQEBAQEBAQEBAQ==";
 /// The agent's file descriptor limit in the exhaustion test.
-const DESCRIPTORS: u32 = 48;
+const FD_LIMIT: u32 = 48;
 /// How long the agent is observed during the fault.
-const WATCHED: Duration = Duration::from_secs(3);
+const FAULT_DURATION: Duration = Duration::from_secs(3);
 /// Longer than the agent's retry interval for snapshot writes.
-const REPAIR: Duration = Duration::from_secs(90);
+const REPAIR_TIMEOUT: Duration = Duration::from_secs(90);
 
 /// The observed behavior of an agent during and after a fault.
 #[derive(Debug, Default, PartialEq, Eq)]
-struct Outcome {
-    /// The error for a tag change that cannot be persisted.
-    tags_refusal: String,
+struct FaultOutcome {
+    /// The error returned for a tag change during the fault, or empty if the change succeeded.
+    tags_error: String,
     /// Whether the tag change reached other nodes anyway.
-    tags_spread: bool,
-    /// The errors for installing a key that cannot be persisted, and for repeating the request.
-    key_refusals: [String; 2],
-    /// Files with neither their old nor their new content.
-    torn: Vec<&'static str>,
+    tags_propagated: bool,
+    /// The errors returned for installing a key during the fault and for repeating that request. Empty on success.
+    key_errors: [String; 2],
+    /// Files that were left half-written: they have changed but are not valid JSON.
+    torn_files: Vec<&'static str>,
     /// Warnings and errors logged during the fault.
-    complaints: Vec<String>,
+    warnings: Vec<String>,
     /// Whether the snapshot is complete soon after the fault.
-    repaired: bool,
+    snapshot_repaired: bool,
     /// Whether the log, which is on the same disk, reports the repair.
-    repair_told: bool,
-    /// Whether tags and keys are persisted when set again.
-    kept: [bool; 2],
-    /// The files after the fault.
-    files: Vec<String>,
+    repair_logged: bool,
+    /// Whether the tags and the keyring, in that order, are persisted when set again after the fault.
+    persisted_after_fault: [bool; 2],
+    /// The names of the files in the data directory after the fault.
+    file_names: Vec<String>,
     /// Whether the agent restarts from its files and rejoins using its snapshot.
-    found_back: bool,
+    rejoined: bool,
 }
 
-/// The warnings and errors in an agent's log.
-struct Monitor {
+/// Streams the warnings and errors of an agent's log over RPC.
+struct LogMonitor {
     client: Client,
     lines: Subscription<String>,
 }
 
-impl Monitor {
-    fn of(node: &Node) -> Self {
+impl LogMonitor {
+    fn attach(node: &Node) -> Self {
         let mut client = node.agent.connect();
         let lines = client.monitor("warn").unwrap();
         Self { client, lines }
     }
 
-    /// Whether new lines contain this text.
-    fn tells(&mut self, text: &str) -> bool {
-        self.read().iter().any(|line| line.contains(text))
+    /// Drains new log lines, and returns whether any contains `text`.
+    fn drain_and_find(&mut self, text: &str) -> bool {
+        self.drain().iter().any(|line| line.contains(text))
     }
 
-    fn read(&mut self) -> Vec<String> {
-        let wait = Some(Duration::from_millis(20));
-        std::iter::from_fn(|| self.client.next(&self.lines, wait).unwrap()).collect()
+    fn drain(&mut self) -> Vec<String> {
+        let timeout = Some(Duration::from_millis(20));
+        std::iter::from_fn(|| self.client.next(&self.lines, timeout).unwrap()).collect()
     }
 }
 
-/// A node with all its files and its log on this disk.
-fn start(disk: &Disk, ports: (u16, u16), fault: Fault) -> Node {
-    let file = |flag: &str, name: &str| format!("-{flag}={}", disk.file(name).display());
-    let arguments = [
+/// Starts node `b` with all its files and its log on `disk`.
+fn start_on_disk(disk: &FaultyDisk, ports: (u16, u16), fault: DiskFault) -> Node {
+    let file_flag = |flag: &str, name: &str| format!("-{flag}={}", disk.file_path(name).display());
+    let args = [
         "-node=b".to_owned(),
-        // This node starts the key operations, whose responses may have to wait for the disk.
-        PATIENT.to_owned(),
-        file("snapshot", "snapshot"),
-        file("tags-file", "tags"),
-        file("keyring-file", "keyring"),
+        // Use the WAN profile's longer timeout, because this node starts key operations whose responses may wait for
+        // the disk.
+        WAN_PROFILE.to_owned(),
+        file_flag("snapshot", "snapshot"),
+        file_flag("tags-file", "tags"),
+        file_flag("keyring-file", "keyring"),
     ];
-    let arguments: Vec<&str> = arguments.iter().map(String::as_str).collect();
-    let limit = format!("ulimit -n {DESCRIPTORS}");
-    let surroundings = Surroundings {
-        shell: if fault == Fault::NoDescriptors {
-            &limit
+    let args: Vec<&str> = args.iter().map(String::as_str).collect();
+    let ulimit_command = format!("ulimit -n {FD_LIMIT}");
+    let options = LaunchOptions {
+        shell_prelude: if fault == DiskFault::FdExhaustion {
+            &ulimit_command
         } else {
             ""
         },
-        ..Surroundings::default()
+        ..LaunchOptions::default()
     };
-    let folder = tempfile::tempdir_in(disk.root()).unwrap();
-    let agent = Agent::start_in_environment(folder, Serfling, &arguments, surroundings, ports);
-    Node::of("b", agent)
+    let dir = tempfile::tempdir_in(disk.root()).unwrap();
+    let agent = Agent::start_with_options(dir, Serfling, &args, options, ports);
+    Node::from_agent("b", agent)
 }
 
-/// A cluster of two nodes, the second of which uses the disk.
-fn cluster(disk: &Disk, fault: Fault) -> Vec<Node> {
-    std::fs::write(disk.file("tags"), r#"{"role":"old"}"#).unwrap();
-    std::fs::write(disk.file("keyring"), format!("[{OLD_KEY:?}]")).unwrap();
+/// Starts a cluster of two nodes, the second of which uses `disk`.
+fn two_node_cluster(disk: &FaultyDisk, fault: DiskFault) -> Vec<Node> {
+    std::fs::write(disk.file_path("tags"), r#"{"role":"old"}"#).unwrap();
+    std::fs::write(disk.file_path("keyring"), format!("[{OLD_KEY:?}]")).unwrap();
     let a = Node::start(Serfling, "a", &[&format!("-encrypt={OLD_KEY}")]);
-    let mut b = start(disk, (free_port(), free_port()), fault);
-    // In the local profile an attempt may take a second.
-    wait_for("it joins", || b.join(&[a.gossip_addr()]).0 == 1);
+    let mut b = start_on_disk(disk, (free_port(), free_port()), fault);
+    // In the local profile, a join attempt times out after one second, so it may need a retry.
+    wait_for("the join succeeds", || b.join(&[a.gossip_addr()]).0 == 1);
     let mut nodes = vec![a, b];
-    wait_for_agreement(&mut nodes, 2);
-    wait_until("the snapshot has the other", &mut nodes, |_| {
+    wait_for_convergence(&mut nodes, 2);
+    wait_until("the snapshot lists the peer", &mut nodes, |_| {
         disk.read("snapshot").contains("alive: a ")
     });
     nodes
 }
 
 /// Runs the fault scenario and records the outcome.
-fn run_fault_scenario(fault: Fault) -> Outcome {
-    let disk = Disk::new(fault);
-    let mut nodes = cluster(&disk, fault);
-    let mut monitor = Monitor::of(&nodes[1]);
-    monitor.read();
-    let lack = begin(&disk, &nodes[1], &mut monitor, fault);
-    let mut outcome = Outcome::default();
+fn run_fault_scenario(fault: DiskFault) -> FaultOutcome {
+    let disk = FaultyDisk::new(fault);
+    let mut nodes = two_node_cluster(&disk, fault);
+    let mut monitor = LogMonitor::attach(&nodes[1]);
+    monitor.drain();
+    let fd_guard = inject_fault(&disk, &nodes[1], &mut monitor, fault);
+    let mut outcome = FaultOutcome::default();
 
-    watch(&mut nodes, &mut monitor, &mut outcome);
-    change_all(&mut nodes, &disk, &mut outcome);
-    // On a full disk the tags and keys fit into their old files.
-    let (complaint, count) = match fault {
-        Fault::Full => ("Failed to update snapshot", 1),
+    assert_keeps_serving(&mut nodes, &mut monitor, &mut outcome);
+    change_tags_and_keys(&mut nodes, &disk, &mut outcome);
+    // On a full disk, only the snapshot fails, because the tags and keys fit into their existing files. Otherwise,
+    // one tags write and two keyring writes fail.
+    let (expected_warning, expected_count) = match fault {
+        DiskFault::Full => ("Failed to update snapshot", 1),
         _ => ("Failed to write ", 3),
     };
-    wait_for("all that it can't store is logged", || {
-        outcome.complaints.extend(monitor.read());
-        let lines = outcome.complaints.iter();
-        lines.filter(|line| line.contains(complaint)).count() >= count
+    wait_for("every failed write is logged", || {
+        outcome.warnings.extend(monitor.drain());
+        let lines = outcome.warnings.iter();
+        lines.filter(|line| line.contains(expected_warning)).count() >= expected_count
     });
 
-    disk.end_fault();
-    drop(lack);
-    outcome.repaired = repaired(&mut nodes, &disk);
+    disk.clear_fault();
+    drop(fd_guard);
+    outcome.snapshot_repaired = wait_for_snapshot_repair(&mut nodes, &disk);
     // The event loop logs the repair only after the disk thread has finished.
-    let told = |log: &str| log.contains("Snapshot writes have recovered");
-    if outcome.repaired {
-        wait_for("the repair is told", || told(&nodes[1].agent.log()));
+    let has_recovery_line = |log: &str| log.contains("Snapshot writes have recovered");
+    if outcome.snapshot_repaired {
+        wait_for("the repair is logged", || {
+            has_recovery_line(&nodes[1].agent.log())
+        });
     }
     let log = nodes[1].agent.log();
-    outcome.repair_told = told(&log);
-    let tags = nodes[1].client.update_tags(&[("role", "new")], &[]);
-    outcome.kept[0] = tags.is_ok() && disk.read("tags").contains("new");
+    outcome.repair_logged = has_recovery_line(&log);
+    let tags_result = nodes[1].client.update_tags(&[("role", "new")], &[]);
+    outcome.persisted_after_fault[0] = tags_result.is_ok() && disk.read("tags").contains("new");
     let (_, error) = nodes[1]
         .client
         .keys(&KeyOperation::Install(NEW_KEY.into()))
         .unwrap();
-    outcome.kept[1] = error.is_none() && disk.read("keyring").contains(NEW_KEY);
-    outcome.files = disk.names();
+    outcome.persisted_after_fault[1] = error.is_none() && disk.read("keyring").contains(NEW_KEY);
+    outcome.file_names = disk.file_names();
 
     // Kill and prune the node, so that it must rejoin using only its own files.
     let mut b = nodes.pop().unwrap();
     let ports = b.ports();
     b.agent.signal(Signal::KILL);
-    b.agent.wait_exit();
+    b.agent.wait_for_exit();
     drop(b);
     wait_for_status(&mut nodes, "b", Some(MemberStatus::Failed));
     nodes[0].client.force_leave("b", true).unwrap();
     wait_for_status(&mut nodes, "b", None);
     let restart = || {
-        nodes.push(start(&disk, ports, fault));
-        wait_for_agreement(&mut nodes, 2);
+        nodes.push(start_on_disk(&disk, ports, fault));
+        wait_for_convergence(&mut nodes, 2);
         nodes[0].members()["b"].tags.get("role") == Some("new")
     };
-    outcome.found_back = catch_unwind(AssertUnwindSafe(restart)).is_ok_and(|found| found);
+    outcome.rejoined = catch_unwind(AssertUnwindSafe(restart)).is_ok_and(|rejoined| rejoined);
     outcome
 }
 
 /// Starts the fault and waits until it affects the agent. Returns a guard that keeps file descriptors exhausted, if applicable.
-fn begin(disk: &Disk, node: &Node, monitor: &mut Monitor, fault: Fault) -> Option<Lack> {
-    let lack = (fault == Fault::NoDescriptors).then(|| Lack::of(node));
-    if lack.is_some() {
-        wait_for("it lacks descriptors", || {
-            monitor.tells("oo many open files")
+fn inject_fault(
+    disk: &FaultyDisk,
+    node: &Node,
+    monitor: &mut LogMonitor,
+    fault: DiskFault,
+) -> Option<FdExhaustionGuard> {
+    let fd_guard = (fault == DiskFault::FdExhaustion).then(|| FdExhaustionGuard::new(node));
+    if fd_guard.is_some() {
+        wait_for("the agent runs out of file descriptors", || {
+            monitor.drain_and_find("oo many open files")
         });
     }
-    disk.begin_fault();
-    lack
+    disk.inject_fault();
+    fd_guard
 }
 
-/// Exhausts an agent's file descriptors. Clients alone would leave the reserve untouched, so this lowers the limit to the number
-/// of open descriptors.
-struct Lack {
+/// Keeps an agent out of file descriptors until dropped.
+///
+/// Connecting many clients is not enough, because the agent reserves descriptors for its own files. The guard
+/// therefore also lowers the agent's limit to its lowest unused descriptor number.
+struct FdExhaustionGuard {
     pid: Pid,
-    before: Rlimit,
+    original_limit: Rlimit,
     _clients: Vec<RawClient>,
 }
 
-impl Lack {
-    fn of(node: &Node) -> Self {
-        let id = node.agent.child.id();
-        let pid = Pid::from_raw(id as i32).unwrap();
-        let open = std::fs::read_dir(format!("/proc/{id}/fd")).unwrap();
-        let open: HashSet<u64> = open
+impl FdExhaustionGuard {
+    fn new(node: &Node) -> Self {
+        let raw_pid = node.agent.child.id();
+        let pid = Pid::from_raw(raw_pid as i32).unwrap();
+        let open_fds = std::fs::read_dir(format!("/proc/{raw_pid}/fd")).unwrap();
+        let open_fds: HashSet<u64> = open_fds
             .filter_map(|entry| entry.ok()?.file_name().to_str()?.parse().ok())
             .collect();
-        let limit = (0..).find(|number| !open.contains(number)).unwrap();
+        let limit = (0..).find(|fd| !open_fds.contains(fd)).unwrap();
         let limit = Rlimit {
             current: Some(limit),
-            maximum: Some(DESCRIPTORS.into()),
+            maximum: Some(FD_LIMIT.into()),
         };
-        let before = prlimit(Some(pid), Resource::Nofile, limit).unwrap();
-        let clients = (0..DESCRIPTORS).map(|_| RawClient::connect(node.agent.rpc_port));
+        let original_limit = prlimit(Some(pid), Resource::Nofile, limit).unwrap();
+        let clients = (0..FD_LIMIT).map(|_| RawClient::connect(node.agent.rpc_port));
         Self {
             pid,
-            before,
+            original_limit,
             _clients: clients.collect(),
         }
     }
 }
 
-impl Drop for Lack {
+impl Drop for FdExhaustionGuard {
     fn drop(&mut self) {
-        prlimit(Some(self.pid), Resource::Nofile, self.before).unwrap();
+        prlimit(Some(self.pid), Resource::Nofile, self.original_limit).unwrap();
     }
 }
 
-/// Sends events for a while to trigger snapshot writes, and checks that the node keeps serving.
-fn watch(nodes: &mut [Node], monitor: &mut Monitor, outcome: &mut Outcome) {
-    let begin = Instant::now();
-    let mut sent = nodes[0].stat("serf", "event_time");
-    while begin.elapsed() < WATCHED {
+/// Sends events for `FAULT_DURATION` to trigger snapshot writes, and asserts that the faulty node keeps receiving
+/// events and serving RPC requests.
+fn assert_keeps_serving(nodes: &mut [Node], monitor: &mut LogMonitor, outcome: &mut FaultOutcome) {
+    let start = Instant::now();
+    let mut expected_clock = nodes[0].fetch_stat("serf", "event_time");
+    while start.elapsed() < FAULT_DURATION {
         nodes[0].client.user_event("news", b"", false).unwrap();
-        sent += 1;
-        wait_until("the event comes", nodes, |nodes| {
-            nodes[1].stat("serf", "event_time") >= sent
+        expected_clock += 1;
+        wait_until("the event arrives", nodes, |nodes| {
+            nodes[1].fetch_stat("serf", "event_time") >= expected_clock
         });
         assert_eq!(nodes[1].members().len(), 2);
-        outcome.complaints.extend(monitor.read());
+        outcome.warnings.extend(monitor.drain());
     }
 }
 
-/// Changes tags and keys while the node cannot persist them.
-fn change_all(nodes: &mut [Node], disk: &Disk, outcome: &mut Outcome) {
-    let old = ["tags", "keyring"].map(|name| disk.read(name));
-    let tags = nodes[1].client.update_tags(&[("role", "unkept")], &[]);
-    outcome.tags_refusal = tags
+/// Changes the tags and installs a key during the fault, and records the results in `outcome`.
+fn change_tags_and_keys(nodes: &mut [Node], disk: &FaultyDisk, outcome: &mut FaultOutcome) {
+    let original_contents = ["tags", "keyring"].map(|name| disk.read(name));
+    let tags_result = nodes[1].client.update_tags(&[("role", "unkept")], &[]);
+    outcome.tags_error = tags_result
         .err()
         .map(|error| error.to_string())
         .unwrap_or_default();
-    for refusal in &mut outcome.key_refusals {
+    for error in &mut outcome.key_errors {
         let (report, _) = nodes[1]
             .client
             .keys(&KeyOperation::Install(NEW_KEY.into()))
             .unwrap();
         let message = report.messages.into_iter().find(|(name, _)| name == "b");
-        *refusal = message.map(|(_, text)| text).unwrap_or_default();
+        *error = message.map(|(_, text)| text).unwrap_or_default();
     }
-    // When later events have arrived, the tags would have arrived too.
-    let sent = nodes[1].stat("serf", "event_time");
+    // Use an event as a barrier: once it has arrived, a tag change would have arrived too.
+    let clock_before = nodes[1].fetch_stat("serf", "event_time");
     nodes[1].client.user_event("last", b"", false).unwrap();
-    wait_until("the last event comes", nodes, |nodes| {
-        nodes[0].stat("serf", "event_time") > sent
+    wait_until("the last event arrives", nodes, |nodes| {
+        nodes[0].fetch_stat("serf", "event_time") > clock_before
     });
-    let seen = nodes[0].members()["b"].tags.get("role").map(str::to_owned);
-    outcome.tags_spread = seen.as_deref() != Some("old");
-    for (name, old) in ["tags", "keyring"].into_iter().zip(old) {
-        let now = disk.read(name);
-        let is_json = serde_json::from_str::<serde_json::Value>(&now).is_ok();
-        if now != old && !is_json {
-            outcome.torn.push(name);
+    let role = nodes[0].members()["b"].tags.get("role").map(str::to_owned);
+    outcome.tags_propagated = role.as_deref() != Some("old");
+    for (name, original_contents) in ["tags", "keyring"].into_iter().zip(original_contents) {
+        let current_contents = disk.read(name);
+        let is_json = serde_json::from_str::<serde_json::Value>(&current_contents).is_ok();
+        if current_contents != original_contents && !is_json {
+            outcome.torn_files.push(name);
         }
     }
 }
 
-/// Whether the snapshot becomes complete soon.
-fn repaired(nodes: &mut [Node], disk: &Disk) -> bool {
-    let clock = format!(
+/// Waits until the snapshot lists both nodes and the current event clock. Returns `false` on timeout.
+fn wait_for_snapshot_repair(nodes: &mut [Node], disk: &FaultyDisk) -> bool {
+    // The snapshot records the last event's Lamport time, which is one less than the current clock.
+    let clock_line = format!(
         "\nevent-clock: {}\n",
-        nodes[1].stat("serf", "event_time") - 1
+        nodes[1].fetch_stat("serf", "event_time") - 1
     );
-    let begin = Instant::now();
+    let start = Instant::now();
     loop {
-        let text = format!("\n{}", disk.read("snapshot"));
-        let has_both = ["\nalive: a ", "\nalive: b "]
+        let snapshot = format!("\n{}", disk.read("snapshot"));
+        let has_both_nodes = ["\nalive: a ", "\nalive: b "]
             .iter()
-            .all(|line| text.contains(line));
-        if has_both && text.contains(&clock) && text.ends_with('\n') {
+            .all(|line| snapshot.contains(line));
+        if has_both_nodes && snapshot.contains(&clock_line) && snapshot.ends_with('\n') {
             return true;
         }
-        if begin.elapsed() > REPAIR {
+        if start.elapsed() > REPAIR_TIMEOUT {
             return false;
         }
         std::thread::sleep(Duration::from_millis(100));
     }
 }
 
-/// Checks an agent's behavior under a fault. Its errors must contain the OS error text `words`.
-fn bears(fault: Fault, words: &str, files: &[&str]) {
+/// Runs the scenario for `fault` and asserts the expected outcome. The agent's error messages must contain
+/// `os_error`.
+fn assert_survives_fault(fault: DiskFault, os_error: &str, expected_files: &[&str]) {
     let mut outcome = run_fault_scenario(fault);
-    let complaints = std::mem::take(&mut outcome.complaints);
-    println!("{outcome:#?}, {complaints:#?}");
-    let told = |what: &str| {
-        let is_it = |line: &&String| line.contains(what) && line.contains(words);
-        complaints.iter().filter(is_it).count()
+    let warnings = std::mem::take(&mut outcome.warnings);
+    println!("{outcome:#?}, {warnings:#?}");
+    let count_warnings = |message: &str| {
+        let is_match = |line: &&String| line.contains(message) && line.contains(os_error);
+        warnings.iter().filter(is_match).count()
     };
-    // One failed append and one failed repair, then nothing until the next retry.
+    // Expect one failed append and at most one failed rewrite, then silence until the next retry.
     assert!(
-        (1..=2).contains(&told("Failed to update snapshot")),
+        (1..=2).contains(&count_warnings("Failed to update snapshot")),
         "the snapshot"
     );
-    // On a full disk the changes fit into the old files.
-    let is_refused = fault != Fault::Full;
-    let refused = usize::from(is_refused);
-    assert_eq!(told("Failed to write tags file"), refused);
-    assert_eq!(told("Failed to write keyring file"), 2 * refused);
-    let mut refusals = outcome.key_refusals.iter().chain([&outcome.tags_refusal]);
-    assert!(refusals.all(|refusal| refusal.contains(words) == is_refused));
-    let expected = Outcome {
-        tags_refusal: outcome.tags_refusal.clone(),
-        key_refusals: outcome.key_refusals.clone(),
-        tags_spread: !is_refused,
-        repaired: true,
-        repair_told: true,
-        kept: [true, true],
-        files: files.iter().copied().map(str::to_owned).collect(),
-        found_back: true,
-        ..Outcome::default()
+    // On a full disk, tag and key changes still succeed, because they fit into the existing files.
+    let is_rejected = fault != DiskFault::Full;
+    let rejection_count = usize::from(is_rejected);
+    assert_eq!(count_warnings("Failed to write tags file"), rejection_count);
+    assert_eq!(
+        count_warnings("Failed to write keyring file"),
+        2 * rejection_count
+    );
+    let mut errors = outcome.key_errors.iter().chain([&outcome.tags_error]);
+    assert!(errors.all(|error| error.contains(os_error) == is_rejected));
+    let expected = FaultOutcome {
+        tags_error: outcome.tags_error.clone(),
+        key_errors: outcome.key_errors.clone(),
+        tags_propagated: !is_rejected,
+        snapshot_repaired: true,
+        repair_logged: true,
+        persisted_after_fault: [true, true],
+        file_names: expected_files.iter().copied().map(str::to_owned).collect(),
+        rejoined: true,
+        ..FaultOutcome::default()
     };
     assert_eq!(outcome, expected);
 }
@@ -339,55 +356,59 @@ const ALL_FILES: [&str; 3] = ["keyring", "snapshot", "tags"];
 #[test]
 #[ignore = "needs namespaces"]
 fn agent_survives_full_disk() {
-    with_own_mounts("storage::agent_survives_full_disk", || {
-        bears(Fault::Full, "No space left on device", &ALL_FILES);
+    run_in_mount_namespace("storage::agent_survives_full_disk", || {
+        assert_survives_fault(DiskFault::Full, "No space left on device", &ALL_FILES);
     });
 }
 
 #[test]
 #[ignore = "needs namespaces"]
 fn agent_survives_read_only_disk() {
-    with_own_mounts("storage::agent_survives_read_only_disk", || {
-        bears(Fault::ReadOnly, "Read-only file system", &ALL_FILES);
+    run_in_mount_namespace("storage::agent_survives_read_only_disk", || {
+        assert_survives_fault(DiskFault::ReadOnly, "Read-only file system", &ALL_FILES);
     });
 }
 
 #[test]
 #[ignore = "slow"]
 fn agent_survives_deleted_data_directory() {
-    bears(Fault::Vanished, "No such file or directory", &ALL_FILES);
+    assert_survives_fault(
+        DiskFault::DirDeleted,
+        "No such file or directory",
+        &ALL_FILES,
+    );
 }
 
 #[test]
 #[ignore = "slow"]
 fn agent_survives_file_descriptor_exhaustion() {
-    bears(Fault::NoDescriptors, "Too many open files", &ALL_FILES);
+    assert_survives_fault(DiskFault::FdExhaustion, "Too many open files", &ALL_FILES);
 }
 
 #[test]
 #[ignore = "needs namespaces"]
 fn agent_restarted_on_full_disk_rejoins() {
-    with_own_mounts("storage::agent_restarted_on_full_disk_rejoins", || {
-        let disk = Disk::new(Fault::Full);
-        let mut nodes = cluster(&disk, Fault::Full);
-        disk.begin_fault();
+    run_in_mount_namespace("storage::agent_restarted_on_full_disk_rejoins", || {
+        let disk = FaultyDisk::new(DiskFault::Full);
+        let mut nodes = two_node_cluster(&disk, DiskFault::Full);
+        disk.inject_fault();
         let mut b = nodes.pop().unwrap();
         let ports = b.ports();
         b.agent.signal(Signal::KILL);
-        b.agent.wait_exit();
-        // Recreate a line that the fault truncated, because the agent may have completed it since.
+        b.agent.wait_for_exit();
+        // Append a truncated line by hand, because the agent may have completed the line that the fault cut off.
         std::fs::remove_file(disk.root().join("ballast")).unwrap();
         let snapshot = disk.read("snapshot") + "event-cl";
-        std::fs::write(disk.file("snapshot"), snapshot).unwrap();
-        disk.begin_fault();
-        nodes.push(start(&disk, ports, Fault::Full));
-        wait_for_agreement(&mut nodes, 2);
+        std::fs::write(disk.file_path("snapshot"), snapshot).unwrap();
+        disk.inject_fault();
+        nodes.push(start_on_disk(&disk, ports, DiskFault::Full));
+        wait_for_convergence(&mut nodes, 2);
         assert_eq!(nodes[0].members()["b"].tags.get("role"), Some("old"));
-        let (mut monitor, mut told) = (Monitor::of(&nodes[1]), Vec::new());
+        let (mut monitor, mut warnings) = (LogMonitor::attach(&nodes[1]), Vec::new());
         wait_for("the fault is logged", || {
-            told.extend(monitor.read());
-            let torn = "Ignoring 1 malformed lines in the snapshot";
-            told.iter().any(|line| line.contains(torn))
+            warnings.extend(monitor.drain());
+            let torn_line_warning = "Ignoring 1 malformed lines in the snapshot";
+            warnings.iter().any(|line| line.contains(torn_line_warning))
         });
     });
 }
@@ -395,25 +416,25 @@ fn agent_restarted_on_full_disk_rejoins() {
 #[test]
 #[ignore = "needs namespaces"]
 fn startup_on_full_disk_reports_error_and_leaves_no_files() {
-    let name = "storage::startup_on_full_disk_reports_error_and_leaves_no_files";
-    with_own_mounts(name, || {
-        let disk = Disk::new(Fault::Full);
-        std::fs::write(disk.file("snapshot"), "alive: a 127.0.0.1:1\n").unwrap();
-        disk.begin_fault();
-        let names = disk.names();
-        let path = disk.file("address");
-        let output = Command::new(Serfling.program())
+    let test_name = "storage::startup_on_full_disk_reports_error_and_leaves_no_files";
+    run_in_mount_namespace(test_name, || {
+        let disk = FaultyDisk::new(DiskFault::Full);
+        std::fs::write(disk.file_path("snapshot"), "alive: a 127.0.0.1:1\n").unwrap();
+        disk.inject_fault();
+        let files_before = disk.file_names();
+        let addr_file = disk.file_path("address");
+        let output = Command::new(Serfling.binary())
             .args(["agent", "-bind=127.0.0.1:0", "-rpc-addr=127.0.0.1:0"])
-            .arg(format!("-rpc-addr-file={}", path.display()))
+            .arg(format!("-rpc-addr-file={}", addr_file.display()))
             .output()
             .unwrap();
-        let text = String::from_utf8_lossy(&output.stdout);
-        assert_eq!(output.status.code(), Some(1), "{text}");
-        let said = format!("cannot write the RPC address to {}", path.display());
+        let stdout = String::from_utf8_lossy(&output.stdout);
+        assert_eq!(output.status.code(), Some(1), "{stdout}");
+        let expected = format!("cannot write the RPC address to {}", addr_file.display());
         assert!(
-            text.contains("No space left") && text.contains(&said),
-            "{text}"
+            stdout.contains("No space left") && stdout.contains(&expected),
+            "{stdout}"
         );
-        assert_eq!(disk.names(), names);
+        assert_eq!(disk.file_names(), files_before);
     });
 }

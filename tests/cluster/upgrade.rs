@@ -1,5 +1,9 @@
-//! Performs the rolling upgrade from `docs/upgrade.md`, from Serf to serfling and back, while events are sent in back-to-back
-//! pairs.
+//! Performs the rolling upgrade from `docs/upgrade.md`, from Serf to serfling and back, under a steady load of user
+//! events.
+//!
+//! Events are sent in back-to-back pairs, named `load-Na` and `load-Nb`, so that reordering can be detected. Apart
+//! from the node that is being replaced, every node must deliver every event, and no member may be reported as
+//! failed.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
@@ -8,69 +12,75 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
-use crate::common::agent::{Agent, Kind, free_port};
+use crate::common::agent::{Agent, AgentKind, free_port};
 use rustix::process::Signal;
 use serfling::client::{Client, Options};
 
 /// Number of nodes in the default test.
-const NODES: usize = 10;
-const EVERY: Duration = Duration::from_millis(200);
+const NODE_COUNT: usize = 10;
+const SEND_INTERVAL: Duration = Duration::from_millis(200);
 /// Timeout for any wait. Serf's gossip occasionally misses a node, which then gets the event by push/pull. A Serf agent runs its
 /// first push/pull up to a minute after startup and then every 30 seconds, possibly with a newly started node that also lacks
 /// the event.
-const PATIENCE: Duration = Duration::from_secs(180);
-/// Maximum number of events in flight. A push/pull carries only the events of the last 512 Lamport times.
-const AHEAD_MAX: usize = 200;
+const TEST_TIMEOUT: Duration = Duration::from_secs(180);
+/// Maximum number of events that have not yet reached all nodes. A push/pull can repair only the events of the last
+/// 512 Lamport times.
+const IN_FLIGHT_MAX: usize = 200;
 
-/// At most one in this many event pairs may be reordered anywhere. A reordering at the first hop propagates to all other nodes.
-const REVERSED_ONE_IN: usize = 10;
+/// At most one in this many event pairs may be reordered on any node. A reordering at the first hop propagates to
+/// all other nodes.
+const PAIRS_PER_REORDERING_MIN: usize = 10;
 
 /// A node's identity and files, which persist when its agent is replaced.
-struct Place {
+struct Host {
     name: String,
+    /// The RPC port and the gossip port.
     ports: (u16, u16),
-    folder: tempfile::TempDir,
+    dir: tempfile::TempDir,
     /// The logs of the node's previous agents.
-    before: Vec<(Kind, String)>,
+    previous_logs: Vec<(AgentKind, String)>,
     agent: Option<Agent>,
 }
 
-impl Place {
-    fn new(number: usize) -> Self {
+impl Host {
+    fn new(index: usize) -> Self {
         Self {
-            name: format!("node-{number}"),
+            name: format!("node-{index}"),
             ports: (free_port(), free_port()),
-            folder: tempfile::tempdir().unwrap(),
-            before: Vec::new(),
+            dir: tempfile::tempdir().unwrap(),
+            previous_logs: Vec::new(),
             agent: None,
         }
     }
 
-    fn start(&mut self, kind: Kind, join: Option<u16>) {
-        let snapshot = self.folder.path().join("snapshot");
-        let handled = self.folder.path().join("handled");
-        let mut arguments = vec![
+    fn start(&mut self, kind: AgentKind, seed_port: Option<u16>) {
+        let snapshot = self.dir.path().join("snapshot");
+        let handler_output = self.dir.path().join("handled");
+        let mut args = vec![
             format!("-node={}", self.name),
             format!("-snapshot={}", snapshot.display()),
-            format!("-event-handler=user:check=cat >> {}", handled.display()),
+            format!(
+                "-event-handler=user:check=cat >> {}",
+                handler_output.display()
+            ),
             "-tag=role=web".to_owned(),
             "-tag=dc=east".to_owned(),
             "-tag=az=1b".to_owned(),
         ];
-        arguments.extend(join.map(|port| format!("-join=127.0.0.1:{port}")));
-        let arguments: Vec<&str> = arguments.iter().map(String::as_str).collect();
-        self.agent = Some(Agent::start_at(kind, &arguments, self.ports));
+        args.extend(seed_port.map(|port| format!("-join=127.0.0.1:{port}")));
+        let args: Vec<&str> = args.iter().map(String::as_str).collect();
+        self.agent = Some(Agent::start_on_ports(kind, &args, self.ports));
     }
 
     fn stop(&mut self) {
         let mut agent = self.agent.take().unwrap();
         agent.signal(Signal::TERM);
-        agent.wait_exit();
-        self.before.push((agent.kind, agent.log()));
+        agent.wait_for_exit();
+        self.previous_logs.push((agent.kind, agent.log()));
     }
 
     /// Log lines that report a failed member. All are false positives, because members only restart.
-    fn failed(&self) -> Vec<String> {
+    fn failure_log_lines(&self) -> Vec<String> {
         let logs = self.logs().into_iter();
         let lines = logs.flat_map(|(_, log)| {
             let lines = log.lines().map(str::to_owned);
@@ -80,171 +90,184 @@ impl Place {
     }
 
     /// The logs of all the node's agents, oldest first.
-    fn logs(&self) -> Vec<(Kind, String)> {
-        let now = self.agent.as_ref().map(|agent| (agent.kind, agent.log()));
-        self.before.iter().cloned().chain(now).collect()
+    fn logs(&self) -> Vec<(AgentKind, String)> {
+        let current = self.agent.as_ref().map(|agent| (agent.kind, agent.log()));
+        self.previous_logs.iter().cloned().chain(current).collect()
     }
 
     /// The delivered events in order, each with the implementation that delivered it.
-    fn reports(&self) -> Vec<(String, Kind)> {
-        let mut reports = Vec::new();
+    fn deliveries(&self) -> Vec<(String, AgentKind)> {
+        let mut deliveries = Vec::new();
         for (kind, log) in self.logs() {
             for line in log.lines() {
                 if let Some((_, name)) = line.split_once("Received event: user-event: load-") {
-                    reports.push((format!("load-{name}"), kind));
+                    deliveries.push((format!("load-{name}"), kind));
                 }
             }
         }
-        reports
+        deliveries
     }
 
     /// For each delivered event, the implementations that delivered it.
-    fn heard(&self) -> BTreeMap<String, Vec<Kind>> {
-        let mut heard: BTreeMap<String, Vec<Kind>> = BTreeMap::new();
-        for (event, kind) in self.reports() {
-            heard.entry(event).or_default().push(kind);
+    fn deliveries_by_event(&self) -> BTreeMap<String, Vec<AgentKind>> {
+        let mut by_event: BTreeMap<String, Vec<AgentKind>> = BTreeMap::new();
+        for (event, kind) in self.deliveries() {
+            by_event.entry(event).or_default().push(kind);
         }
-        heard
+        by_event
     }
 
-    /// The event pairs that were delivered in reverse order.
-    fn reversed(&self) -> Vec<String> {
-        let reports = self.reports();
-        let place = |event: &str| reports.iter().position(|(report, _)| report == event);
-        let is_reversed = |event: &str| {
-            let first = event.strip_suffix('b').map(|number| format!("{number}a"));
-            first.is_some_and(|first| place(&first) > place(event))
+    /// Returns the second event of each pair that was delivered in reverse order.
+    fn reordered_pairs(&self) -> Vec<String> {
+        let deliveries = self.deliveries();
+        let position_of = |event: &str| {
+            deliveries
+                .iter()
+                .position(|(delivered, _)| delivered == event)
         };
-        let events = reports.iter().map(|(event, _)| event.clone());
-        events.filter(|event| is_reversed(event)).collect()
+        let is_reordered = |event: &str| {
+            let first_of_pair = event.strip_suffix('b').map(|index| format!("{index}a"));
+            first_of_pair
+                .is_some_and(|first_of_pair| position_of(&first_of_pair) > position_of(event))
+        };
+        let events = deliveries.iter().map(|(event, _)| event.clone());
+        events.filter(|event| is_reordered(event)).collect()
     }
 }
 
-/// Sends events continuously through one node after the other, except the one that is being replaced.
-struct Load {
-    sent: Arc<Mutex<Sent>>,
-    over: Arc<AtomicBool>,
+/// Sends pairs of events through the nodes in round-robin order, skipping the node that is being replaced.
+struct LoadGenerator {
+    state: Arc<Mutex<LoadState>>,
+    stop_flag: Arc<AtomicBool>,
     thread: std::thread::JoinHandle<()>,
 }
 
-/// An event, and the node that was being replaced then.
+/// An event's name, and the node that was being replaced when it was sent.
 type SentEvent = (String, Option<usize>);
 
 #[derive(Default)]
-struct Sent {
+struct LoadState {
     events: Vec<SentEvent>,
     /// Number of leading `events` that have reached all nodes.
-    arrived: usize,
-    replacing: Option<usize>,
+    delivered_count: usize,
+    replaced_host: Option<usize>,
 }
 
-impl Load {
+impl LoadGenerator {
     fn start(ports: Vec<u16>) -> Self {
-        let sent = Arc::new(Mutex::new(Sent::default()));
-        let over = Arc::new(AtomicBool::new(false));
-        let (to, end) = (Arc::clone(&sent), Arc::clone(&over));
+        let state = Arc::new(Mutex::new(LoadState::default()));
+        let stop_flag = Arc::new(AtomicBool::new(false));
+        let (thread_state, thread_stop_flag) = (Arc::clone(&state), Arc::clone(&stop_flag));
         let thread = std::thread::spawn(move || {
-            let mut number = 0;
-            while !end.load(Ordering::Relaxed) {
-                let mut sent = to.lock().unwrap();
-                let via = number % ports.len();
-                let replacing = sent.replacing;
-                if replacing != Some(via) && sent.events.len() < sent.arrived + AHEAD_MAX {
-                    let mut client = connect(ports[via]);
-                    for half in ["a", "b"] {
-                        let name = format!("load-{number}{half}");
+            let mut index = 0;
+            while !thread_stop_flag.load(Ordering::Relaxed) {
+                let mut state = thread_state.lock().unwrap();
+                let sender = index % ports.len();
+                let replaced_host = state.replaced_host;
+                if replaced_host != Some(sender)
+                    && state.events.len() < state.delivered_count + IN_FLIGHT_MAX
+                {
+                    let mut client = connect(ports[sender]);
+                    for suffix in ["a", "b"] {
+                        let name = format!("load-{index}{suffix}");
                         client.user_event(&name, b"x", false).unwrap();
-                        sent.events.push((name, replacing));
+                        state.events.push((name, replaced_host));
                     }
                 }
-                drop(sent);
-                number += 1;
-                std::thread::sleep(EVERY);
+                drop(state);
+                index += 1;
+                std::thread::sleep(SEND_INTERVAL);
             }
         });
-        Self { sent, over, thread }
+        Self {
+            state,
+            stop_flag,
+            thread,
+        }
     }
 
-    /// Sets the node that is being replaced.
-    fn replace(&self, which: Option<usize>) {
-        self.sent.lock().unwrap().replacing = which;
+    /// Marks a host as being replaced, so that no events are sent through it. `None` clears the mark.
+    fn set_replaced_host(&self, index: Option<usize>) {
+        self.state.lock().unwrap().replaced_host = index;
     }
 
-    /// The events so far.
     fn events(&self) -> Vec<SentEvent> {
-        self.sent.lock().unwrap().events.clone()
+        self.state.lock().unwrap().events.clone()
     }
 
     /// Waits until `events`, a prefix of all sent events, has reached every node.
-    fn wait_arrived(&self, places: &[Place], events: &[SentEvent]) {
-        wait_heard(places, events);
-        self.sent.lock().unwrap().arrived = events.len();
+    fn wait_until_delivered(&self, hosts: &[Host], events: &[SentEvent]) {
+        wait_for_deliveries(hosts, events);
+        self.state.lock().unwrap().delivered_count = events.len();
     }
 
-    fn end(self) -> Vec<SentEvent> {
-        self.over.store(true, Ordering::Relaxed);
+    fn finish(self) -> Vec<SentEvent> {
+        self.stop_flag.store(true, Ordering::Relaxed);
         self.thread.join().unwrap();
-        std::mem::take(&mut self.sent.lock().unwrap().events)
+        std::mem::take(&mut self.state.lock().unwrap().events)
     }
 }
 
 fn connect(port: u16) -> Client {
     let address = format!("127.0.0.1:{port}").parse().unwrap();
-    Client::connect(&Options::new(address)).expect("it connects")
+    Client::connect(&Options::new(address)).expect("failed to connect to the agent")
 }
 
-fn wait_until(what: &str, places: &[Place], mut holds: impl FnMut() -> bool) {
-    wait_while(places, || {
-        (!holds()).then(|| format!("gave up waiting: {what}"))
+fn wait_until(description: &str, hosts: &[Host], mut condition: impl FnMut() -> bool) {
+    wait_until_resolved(hosts, || {
+        (!condition()).then(|| format!("timed out waiting for: {description}"))
     });
 }
 
-/// Waits until `complaint` returns `None`.
-fn wait_while(places: &[Place], mut complaint: impl FnMut() -> Option<String>) {
-    let deadline = Instant::now() + PATIENCE;
-    while let Some(complaint) = complaint() {
+/// Waits until `problem` returns `None`. On timeout, prints all logs and panics with the last problem.
+fn wait_until_resolved(hosts: &[Host], mut problem: impl FnMut() -> Option<String>) {
+    let deadline = Instant::now() + TEST_TIMEOUT;
+    while let Some(problem) = problem() {
         if Instant::now() > deadline {
-            for place in places {
-                println!("== {}", place.name);
-                for (kind, log) in place.logs() {
+            for host in hosts {
+                println!("== {}", host.name);
+                for (kind, log) in host.logs() {
                     println!("{kind:?}:\n{log}");
                 }
             }
-            panic!("{complaint}");
+            panic!("{problem}");
         }
         std::thread::sleep(Duration::from_millis(50));
     }
 }
 
-/// Waits until each node has reported each event, except those that were sent while it was being replaced.
-fn wait_heard(places: &[Place], events: &[SentEvent]) {
-    wait_while(places, || {
-        places.iter().enumerate().find_map(|(number, place)| {
-            let heard = place.heard();
-            let is_missed = |(event, replacing): &&SentEvent| {
-                *replacing != Some(number) && !heard.contains_key(event)
+/// Waits until each node has delivered each event, except events that were sent while that node was being replaced.
+fn wait_for_deliveries(hosts: &[Host], events: &[SentEvent]) {
+    wait_until_resolved(hosts, || {
+        hosts.iter().enumerate().find_map(|(index, host)| {
+            let delivered = host.deliveries_by_event();
+            let is_missed = |(event, replaced_host): &&SentEvent| {
+                *replaced_host != Some(index) && !delivered.contains_key(event)
             };
-            let missed = Vec::from_iter(events.iter().filter(is_missed));
-            let kind = place.agent.as_ref().map(|agent| agent.kind);
-            (!missed.is_empty()).then(|| format!("{} ({kind:?}) has missed {missed:?}", place.name))
+            let missed_events = Vec::from_iter(events.iter().filter(is_missed));
+            let kind = host.agent.as_ref().map(|agent| agent.kind);
+            (!missed_events.is_empty())
+                .then(|| format!("{} ({kind:?}) has missed {missed_events:?}", host.name))
         })
     });
 }
 
-/// The document's definition of `view`, without the last line of the block, which calls it.
-fn view_function() -> String {
+/// Extracts the shell function `view` from `docs/upgrade.md`, so that the test runs the documented commands.
+fn documented_view_function() -> String {
     let path = Path::new(env!("CARGO_MANIFEST_DIR")).join("docs/upgrade.md");
     let text = std::fs::read_to_string(path).unwrap();
-    let start = text.find("view() {").expect("the document defines it");
+    let start = text
+        .find("view() {")
+        .expect("docs/upgrade.md does not define `view`");
     let end = text[start..]
         .find("view serf > before")
-        .expect("and uses it");
+        .expect("docs/upgrade.md does not call `view`");
     text[start..start + end].to_owned()
 }
 
-/// The output of the document's `view` function, using the given implementation's CLI.
-fn view(kind: Kind, rpc_port: u16) -> String {
-    let script = format!("{}\nview {}", view_function(), kind.program());
+/// Runs the documented `view` function with the given implementation's CLI, and returns its output.
+fn member_view(kind: AgentKind, rpc_port: u16) -> String {
+    let script = format!("{}\nview {}", documented_view_function(), kind.binary());
     let output = Command::new("sh")
         .args(["-c", &script])
         .env("SERF_RPC_ADDR", format!("127.0.0.1:{rpc_port}"))
@@ -257,106 +280,123 @@ fn view(kind: Kind, rpc_port: u16) -> String {
 #[test]
 #[ignore = "needs serf"]
 fn rolling_replacement_and_rollback_under_load() {
-    let there_and_back = [
-        (Kind::Reference, Kind::Serfling),
-        (Kind::Serfling, Kind::Reference),
+    let upgrade_and_rollback = [
+        (AgentKind::GoSerf, AgentKind::Serfling),
+        (AgentKind::Serfling, AgentKind::GoSerf),
     ];
-    replace_all(NODES, &there_and_back);
+    run_rolling_replacements(NODE_COUNT, &upgrade_and_rollback);
 }
 
 /// A baseline in which Serf agents are replaced by Serf agents.
 #[test]
 #[ignore = "manual: takes minutes and tests only Serf"]
-fn twelve_nodes_of_serf_are_replaced_by_serf() {
-    replace_all(12, &[(Kind::Reference, Kind::Reference)]);
+fn baseline_rolling_restart_of_twelve_serf_agents() {
+    run_rolling_replacements(12, &[(AgentKind::GoSerf, AgentKind::GoSerf)]);
 }
 
 #[test]
 #[ignore = "manual: takes minutes"]
 fn twelve_nodes_are_replaced_three_times_under_load() {
     for _ in 0..3 {
-        replace_all(12, &[(Kind::Reference, Kind::Serfling)]);
+        run_rolling_replacements(12, &[(AgentKind::GoSerf, AgentKind::Serfling)]);
     }
 }
 
-/// Starts `count` Serf agents and performs one rolling replacement per step.
-fn replace_all(count: usize, steps: &[(Kind, Kind)]) {
-    let mut places: Vec<Place> = (0..count).map(Place::new).collect();
-    let first = places[0].ports.1;
-    for (number, place) in places.iter_mut().enumerate() {
-        place.start(Kind::Reference, (number > 0).then_some(first));
+/// Starts `node_count` Serf agents, then performs one rolling replacement for each `(old, new)` pair in `steps`.
+fn run_rolling_replacements(node_count: usize, steps: &[(AgentKind, AgentKind)]) {
+    let mut hosts: Vec<Host> = (0..node_count).map(Host::new).collect();
+    let first = hosts[0].ports.1;
+    for (index, host) in hosts.iter_mut().enumerate() {
+        host.start(AgentKind::GoSerf, (index > 0).then_some(first));
     }
-    wait_until("all know all", &places, || {
-        let views = places
+    wait_until("every node lists all members", &hosts, || {
+        let views = hosts
             .iter()
-            .map(|place| view(Kind::Reference, place.ports.0));
+            .map(|host| member_view(AgentKind::GoSerf, host.ports.0));
         let views: Vec<String> = views.collect();
-        views[0].lines().count() == count && views.iter().all(|view| *view == views[0])
+        views[0].lines().count() == node_count && views.iter().all(|view| *view == views[0])
     });
-    let load = Load::start(places.iter().map(|place| place.ports.0).collect());
-    for (from, to) in steps.iter().copied() {
-        for number in 0..count {
-            let port = places[number].ports.0;
-            let before = view(from, port);
-            assert_eq!(before.matches(" alive ").count(), count, "{before}");
-            assert!(before.contains(" az=1b,dc=east,role=web"), "{before}");
-            // An event may overtake an earlier event, which a restarted node would then discard as old.
-            load.replace(Some(number));
-            load.wait_arrived(&places, &load.events());
-            places[number].stop();
-            let before_the_end = load.events();
-            places[number].start(to, None);
-            wait_until("the new one knows what the old one knew", &places, || {
-                view(to, port) == before
+    let load_generator = LoadGenerator::start(hosts.iter().map(|host| host.ports.0).collect());
+    for (old_kind, new_kind) in steps.iter().copied() {
+        for index in 0..node_count {
+            let port = hosts[index].ports.0;
+            let view_before = member_view(old_kind, port);
+            assert_eq!(
+                view_before.matches(" alive ").count(),
+                node_count,
+                "{view_before}"
+            );
+            assert!(
+                view_before.contains(" az=1b,dc=east,role=web"),
+                "{view_before}"
+            );
+            // Let all events arrive before stopping the node. An event may overtake an earlier one, which the
+            // restarted node would then discard as old.
+            load_generator.set_replaced_host(Some(index));
+            load_generator.wait_until_delivered(&hosts, &load_generator.events());
+            hosts[index].stop();
+            let sent_before_stop = load_generator.events();
+            hosts[index].start(new_kind, None);
+            wait_until("the new agent has the old agent's view", &hosts, || {
+                member_view(new_kind, port) == view_before
             });
-            let other = places[(number + 1) % count].ports.0;
-            let alive = format!("{} ", places[number].name);
-            wait_until("another knows it", &places, || {
-                let view = view(Kind::Serfling, other);
+            let peer_port = hosts[(index + 1) % node_count].ports.0;
+            let name_prefix = format!("{} ", hosts[index].name);
+            wait_until("a peer lists the new agent as alive", &hosts, || {
+                let view = member_view(AgentKind::Serfling, peer_port);
                 view.lines()
-                    .any(|line| line.starts_with(&alive) && line.contains(" alive "))
+                    .any(|line| line.starts_with(&name_prefix) && line.contains(" alive "))
             });
-            // A node that lacks an event seen by the old agent may assign its own event an earlier Lamport time, which would
-            // also be discarded as old.
-            load.wait_arrived(&places, &before_the_end);
-            load.replace(None);
+            // Let the new agent catch up before it sends. Otherwise it might give its own event a Lamport time that
+            // other nodes discard as old.
+            load_generator.wait_until_delivered(&hosts, &sent_before_stop);
+            load_generator.set_replaced_host(None);
         }
-        let kinds = places
-            .iter()
-            .map(|place| place.agent.as_ref().unwrap().kind);
-        assert!(kinds.into_iter().all(|kind| kind == to));
-        wait_until("all have the same view", &places, || {
-            let first = view(to, places[0].ports.0);
-            let mut others = places.iter().skip(1);
-            others.all(|place| view(to, place.ports.0) == first)
+        let kinds = hosts.iter().map(|host| host.agent.as_ref().unwrap().kind);
+        assert!(kinds.into_iter().all(|kind| kind == new_kind));
+        wait_until("all have the same view", &hosts, || {
+            let first = member_view(new_kind, hosts[0].ports.0);
+            let mut other_hosts = hosts.iter().skip(1);
+            other_hosts.all(|host| member_view(new_kind, host.ports.0) == first)
         });
     }
-    let events = load.end();
-    connect(places[4].ports.0)
+    let events = load_generator.finish();
+    connect(hosts[4].ports.0)
         .user_event("check", b"it\n", false)
         .unwrap();
-    wait_until("every handler has run", &places, || {
-        let handled = |place: &Place| std::fs::read_to_string(place.folder.path().join("handled"));
-        places
+    wait_until("every handler has run", &hosts, || {
+        let handler_output = |host: &Host| std::fs::read_to_string(host.dir.path().join("handled"));
+        hosts
             .iter()
-            .all(|place| handled(place).is_ok_and(|text| text.contains("it")))
+            .all(|host| handler_output(host).is_ok_and(|text| text.contains("it")))
     });
-    assert!(events.len() > 2 * count);
-    wait_heard(&places, &events);
+    assert!(events.len() > 2 * node_count);
+    wait_for_deliveries(&hosts, &events);
     // On a busy machine, Serf itself reorders some events, because it handles messages while it is still parsing their packet.
-    let reversed: BTreeSet<String> = places.iter().flat_map(Place::reversed).collect();
-    let pairs = events.len() / 2;
-    println!("{reversed:?} of {pairs} pairs of events were reversed");
+    let reordered: BTreeSet<String> = hosts.iter().flat_map(Host::reordered_pairs).collect();
+    let pair_count = events.len() / 2;
+    println!("{reordered:?} of {pair_count} pairs of events were reversed");
     assert!(
-        reversed.len() * REVERSED_ONE_IN <= pairs,
-        "{reversed:?} of {pairs}"
+        reordered.len() * PAIRS_PER_REORDERING_MIN <= pair_count,
+        "{reordered:?} of {pair_count}"
     );
-    for place in &places {
-        // At shutdown, Serf allows only a quarter of a second for flushing its snapshot, which may be too short.
-        let again = |(_, by): &(String, Vec<Kind>)| by.len() > 1 && by[0] == Kind::Serfling;
-        let twice: Vec<_> = place.heard().into_iter().filter(again).collect();
-        assert!(twice.is_empty(), "{} heard {twice:?}", place.name);
-        let failed = place.failed();
-        assert!(failed.is_empty(), "{}: {failed:?}", place.name);
+    for host in &hosts {
+        // Duplicates count only if serfling delivered the event first. At shutdown, Serf allows a quarter of a
+        // second for flushing its snapshot, which may be too short.
+        let is_duplicate = |(_, kinds): &(String, Vec<AgentKind>)| {
+            kinds.len() > 1 && kinds[0] == AgentKind::Serfling
+        };
+        let duplicates: Vec<_> = host
+            .deliveries_by_event()
+            .into_iter()
+            .filter(is_duplicate)
+            .collect();
+        assert!(
+            duplicates.is_empty(),
+            "{} delivered duplicates: {duplicates:?}",
+            host.name
+        );
+        let failures = host.failure_log_lines();
+        assert!(failures.is_empty(), "{}: {failures:?}", host.name);
     }
 }

@@ -1,4 +1,5 @@
-//! Runs Serf and serfling agents as child processes, with the same arguments.
+//! Runs Serf and serfling agents as child processes behind one interface, so that a test can run against either
+//! implementation.
 
 use std::fs::File;
 use std::path::Path;
@@ -12,163 +13,175 @@ use serfling::client::{Client, Options};
 
 pub(crate) use super::ports::free_port;
 use super::raw::RawClient;
-use super::{Killed, needs, wait_for};
+use super::{ChildGuard, prerequisites, wait_for};
 
-/// The implementation to run.
+/// Which agent implementation to run: HashiCorp's Serf, written in Go, or serfling.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Kind {
-    Reference,
+pub enum AgentKind {
+    GoSerf,
     Serfling,
 }
 
-impl Kind {
-    pub const BOTH: [Self; 2] = [Self::Reference, Self::Serfling];
+impl AgentKind {
+    pub const BOTH: [Self; 2] = [Self::GoSerf, Self::Serfling];
 
-    /// The path of the binary. `SERFLING_TEST_PROGRAM` selects another serfling build, for comparisons.
-    pub fn program(self) -> &'static str {
-        // `OnceLock` retries after a panic, so every test reports the missing binary.
-        static THEIRS: OnceLock<String> = OnceLock::new();
-        static OURS: LazyLock<String> = LazyLock::new(|| {
+    /// Returns the path of the binary. Set `SERFLING_TEST_PROGRAM` to test a different serfling build.
+    pub fn binary(self) -> &'static str {
+        // `OnceLock` stays uninitialized after a panic, so every test reports the missing binary.
+        static GO_SERF_PATH: OnceLock<String> = OnceLock::new();
+        static SERFLING_PATH: LazyLock<String> = LazyLock::new(|| {
             std::env::var("SERFLING_TEST_PROGRAM")
                 .unwrap_or_else(|_| env!("CARGO_BIN_EXE_serfling").to_owned())
         });
         match self {
-            Self::Reference => THEIRS.get_or_init(|| needs::program("serf")),
-            Self::Serfling => &OURS,
+            Self::GoSerf => GO_SERF_PATH.get_or_init(|| prerequisites::find_binary("serf")),
+            Self::Serfling => &SERFLING_PATH,
         }
     }
 }
 
-/// A PATH in which `serfling` is this build.
-pub fn path() -> String {
-    let folder = Path::new(Kind::Serfling.program()).parent();
-    format!("{}:{}", folder.expect("a folder").display(), needs::path())
+/// Returns a `PATH` in which `serfling` resolves to the build under test.
+pub fn search_path() -> String {
+    let dir = Path::new(AgentKind::Serfling.binary()).parent();
+    format!(
+        "{}:{}",
+        dir.expect("a directory").display(),
+        prerequisites::search_path()
+    )
 }
 
-/// A running agent. Killed when dropped.
+/// An agent process that listens on loopback ports and logs to a temporary directory. The process is killed on drop.
 pub struct Agent {
-    pub kind: Kind,
-    pub child: Killed,
+    pub kind: AgentKind,
+    pub child: ChildGuard,
     pub rpc_port: u16,
     pub gossip_port: u16,
-    folder: tempfile::TempDir,
+    dir: tempfile::TempDir,
 }
 
-/// The environment of an agent's process.
+/// Controls how an agent's process is launched.
 #[derive(Default)]
-pub struct Surroundings<'a> {
-    /// The text of a configuration file.
+pub struct LaunchOptions<'a> {
+    /// The contents of a JSON configuration file, passed with `-config-file`.
     pub config: Option<&'a str>,
-    /// Shell commands to run before the agent starts.
-    pub shell: &'a str,
-    /// A wrapper command that runs the agent in the wrapper's own process.
+    /// Shell commands, such as `ulimit` or `umask`, to run before the agent starts.
+    pub shell_prelude: &'a str,
+    /// A wrapper command that execs the agent, so that the process ID is preserved.
     pub wrapper: &'a [&'a str],
     /// The destination of standard output. Defaults to the log file.
     pub stdout: Option<Stdio>,
+    /// The destination of standard error. Defaults to the log file.
     pub stderr: Option<Stdio>,
 }
 
 impl Agent {
     /// Starts an agent named `n1` and waits until it responds.
-    pub fn start(kind: Kind, arguments: &[&str]) -> Self {
-        Self::start_with(kind, arguments, None)
+    pub fn start(kind: AgentKind, args: &[&str]) -> Self {
+        Self::start_with_config(kind, args, None)
     }
 
     /// Starts an agent with a configuration file.
-    pub fn start_with(kind: Kind, arguments: &[&str], config: Option<&str>) -> Self {
-        let surroundings = Surroundings {
+    pub fn start_with_config(kind: AgentKind, args: &[&str], config: Option<&str>) -> Self {
+        let options = LaunchOptions {
             config,
-            ..Surroundings::default()
+            ..LaunchOptions::default()
         };
         let ports = (free_port(), free_port());
-        Self::start_in_environment(new_folder(), kind, arguments, surroundings, ports)
+        Self::start_with_options(new_temp_dir(), kind, args, options, ports)
     }
 
     /// Starts an agent with a configuration file and a file descriptor limit.
-    pub fn start_limited(arguments: &[&str], config: Option<&str>, descriptors: u32) -> Self {
-        let surroundings = Surroundings {
+    pub fn start_with_fd_limit(args: &[&str], config: Option<&str>, fd_limit: u32) -> Self {
+        let options = LaunchOptions {
             config,
-            shell: &format!("ulimit -n {descriptors}"),
-            ..Surroundings::default()
+            shell_prelude: &format!("ulimit -n {fd_limit}"),
+            ..LaunchOptions::default()
         };
         let ports = (free_port(), free_port());
-        Self::start_in_environment(new_folder(), Kind::Serfling, arguments, surroundings, ports)
+        Self::start_with_options(new_temp_dir(), AgentKind::Serfling, args, options, ports)
     }
 
     /// Starts an agent on the given RPC and gossip ports.
-    pub fn start_at(kind: Kind, arguments: &[&str], ports: (u16, u16)) -> Self {
-        let surroundings = Surroundings::default();
-        Self::start_in_environment(new_folder(), kind, arguments, surroundings, ports)
+    pub fn start_on_ports(kind: AgentKind, args: &[&str], ports: (u16, u16)) -> Self {
+        let options = LaunchOptions::default();
+        Self::start_with_options(new_temp_dir(), kind, args, options, ports)
     }
 
-    /// Starts an agent without waiting for it.
-    pub fn spawn_at(kind: Kind, arguments: &[&str], ports: (u16, u16)) -> Self {
-        let surroundings = Surroundings::default();
-        Self::spawn_in_environment(new_folder(), kind, arguments, surroundings, ports)
+    /// Spawns an agent on the given RPC and gossip ports, without waiting until it is ready.
+    pub fn spawn_on_ports(kind: AgentKind, args: &[&str], ports: (u16, u16)) -> Self {
+        let options = LaunchOptions::default();
+        Self::spawn_with_options(new_temp_dir(), kind, args, options, ports)
     }
 
-    /// Starts an agent in the given environment, logging to `folder`, and waits until it responds.
-    pub fn start_in_environment(
-        folder: tempfile::TempDir,
-        kind: Kind,
-        arguments: &[&str],
-        surroundings: Surroundings<'_>,
+    /// Starts an agent with the given launch options, logging to a file in `dir`, and waits until it responds.
+    pub fn start_with_options(
+        dir: tempfile::TempDir,
+        kind: AgentKind,
+        args: &[&str],
+        options: LaunchOptions<'_>,
         ports: (u16, u16),
     ) -> Self {
-        let mut agent = Self::spawn_in_environment(folder, kind, arguments, surroundings, ports);
-        agent.wait_ready();
+        let mut agent = Self::spawn_with_options(dir, kind, args, options, ports);
+        agent.wait_until_ready();
         agent
     }
 
-    fn spawn_in_environment(
-        folder: tempfile::TempDir,
-        kind: Kind,
-        arguments: &[&str],
-        surroundings: Surroundings<'_>,
+    fn spawn_with_options(
+        dir: tempfile::TempDir,
+        kind: AgentKind,
+        args: &[&str],
+        options: LaunchOptions<'_>,
         (rpc_port, gossip_port): (u16, u16),
     ) -> Self {
-        let log = File::create(folder.path().join("log")).expect("a log file");
+        let log_file = File::create(dir.path().join("log")).expect("failed to create the log file");
         let mut command = Command::new("sh");
-        // The shell sets masks and limits. `exec` keeps its process ID for the agent.
-        let script = format!("{}\nexec \"$@\"", surroundings.shell);
+        // Launch through a shell so that the prelude can set the umask and resource limits. `exec` gives the agent
+        // the shell's process ID.
+        let script = format!("{}\nexec \"$@\"", options.shell_prelude);
         command.args(["-c", &script, "sh"]);
-        if let [wrapper, arguments @ ..] = surroundings.wrapper {
-            command.arg(needs::program(wrapper)).args(arguments);
+        if let [wrapper, args @ ..] = options.wrapper {
+            command.arg(prerequisites::find_binary(wrapper)).args(args);
         }
-        command.args([kind.program(), "agent", "-node=n1"]);
+        command.args([kind.binary(), "agent", "-node=n1"]);
         command
             .arg(format!("-bind=127.0.0.1:{gossip_port}"))
             .arg(format!("-rpc-addr=127.0.0.1:{rpc_port}"));
-        if let Some(config) = surroundings.config {
-            let path = folder.path().join("config.json");
-            std::fs::write(&path, config).expect("a configuration file");
-            command.arg(format!("-config-file={}", path.display()));
+        if let Some(config) = options.config {
+            let config_path = dir.path().join("config.json");
+            std::fs::write(&config_path, config).expect("failed to write the configuration file");
+            command.arg(format!("-config-file={}", config_path.display()));
         }
-        command.args(arguments).stdin(Stdio::null());
-        let file = || Stdio::from(log.try_clone().expect("a second handle"));
+        command.args(args).stdin(Stdio::null());
+        let log_stdio = || {
+            Stdio::from(
+                log_file
+                    .try_clone()
+                    .expect("failed to duplicate the log file descriptor"),
+            )
+        };
         command
-            .stdout(surroundings.stdout.unwrap_or_else(file))
-            .stderr(surroundings.stderr.unwrap_or_else(file));
+            .stdout(options.stdout.unwrap_or_else(log_stdio))
+            .stderr(options.stderr.unwrap_or_else(log_stdio));
         command
             .env_remove("SERF_RPC_ADDR")
             .env_remove("SERF_RPC_AUTH");
-        let child = Killed(command.spawn().expect("the agent starts"));
+        let child = ChildGuard(command.spawn().expect("failed to spawn the agent"));
         Self {
             kind,
             child,
             rpc_port,
             gossip_port,
-            folder,
+            dir,
         }
     }
 
     /// Waits until the agent completes an RPC handshake.
-    fn wait_ready(&mut self) {
+    fn wait_until_ready(&mut self) {
         wait_for("the agent responds", || {
             if let Some(status) = self.child.try_wait().expect("a status") {
                 panic!(
-                    "{} ended with {status}. It said:\n{}",
-                    self.kind.program(),
+                    "{} exited with {status}. Log:\n{}",
+                    self.kind.binary(),
                     self.log()
                 );
             }
@@ -176,47 +189,48 @@ impl Agent {
         });
     }
 
-    /// Starts an agent with the tag `role=web` and joins it to `to`.
-    pub fn join(kind: Kind, to: &Self, name: &str) -> Self {
-        Self::join_with(kind, to, name, &["-tag=role=web"])
+    /// Starts an agent with the tag `role=web` and joins it to `seed`.
+    pub fn join(kind: AgentKind, seed: &Self, name: &str) -> Self {
+        Self::join_with(kind, seed, name, &["-tag=role=web"])
     }
 
-    /// Starts an agent with the given arguments and waits until `to` lists it as a member.
-    pub fn join_with(kind: Kind, to: &Self, name: &str, arguments: &[&str]) -> Self {
-        // In the local profile an attempt may take a second.
-        let join = format!("-retry-join=127.0.0.1:{}", to.gossip_port);
-        let node = format!("-node={name}");
-        let own = [&*node, &*join, "-retry-interval=1s"];
-        let agent = Self::start(kind, &[&own, arguments].concat());
-        let mut client = to.connect();
-        wait_for("it is a member", || {
+    /// Starts an agent with the given arguments, joins it to `seed`, and waits until `seed` lists it as a member.
+    pub fn join_with(kind: AgentKind, seed: &Self, name: &str, args: &[&str]) -> Self {
+        // In the local profile, a join attempt times out after one second, so it may need a retry.
+        let join_flag = format!("-retry-join=127.0.0.1:{}", seed.gossip_port);
+        let node_flag = format!("-node={name}");
+        let join_args = [&*node_flag, &*join_flag, "-retry-interval=1s"];
+        let agent = Self::start(kind, &[&join_args, args].concat());
+        let mut client = seed.connect();
+        wait_for("the seed lists the new member", || {
             let members = client.members().expect("members");
             members.iter().any(|member| &*member.name == name)
         });
         agent
     }
 
-    /// The agent's complete output.
+    /// Returns everything that the agent has written to its log file so far.
     pub fn log(&self) -> String {
-        read_log(self.kind, self.child.id(), &self.folder.path().join("log"))
+        read_log(self.kind, self.child.id(), &self.dir.path().join("log"))
     }
 
     /// The directory that holds the agent's files.
-    pub fn folder(&self) -> &Path {
-        self.folder.path()
+    pub fn dir(&self) -> &Path {
+        self.dir.path()
     }
 
     /// Connects the library's RPC client.
     pub fn connect(&self) -> Client {
         let address = format!("127.0.0.1:{}", self.rpc_port).parse();
-        Client::connect(&Options::new(address.expect("an address"))).expect("it connects")
+        Client::connect(&Options::new(address.expect("an address")))
+            .expect("failed to connect to the agent")
     }
 
-    /// A raw client that has performed the handshake.
-    pub fn client(&self) -> RawClient {
-        let mut client = RawClient::connect(self.rpc_port);
-        assert!(client.try_handshake(), "the handshake succeeds");
-        client
+    /// Connects a raw RPC client and performs the handshake.
+    pub fn raw_client(&self) -> RawClient {
+        let mut raw_client = RawClient::connect(self.rpc_port);
+        assert!(raw_client.try_handshake(), "the handshake failed");
+        raw_client
     }
 
     pub fn signal(&self, signal: Signal) {
@@ -224,7 +238,7 @@ impl Agent {
     }
 
     /// Waits for the agent to exit.
-    pub fn wait_exit(&mut self) -> ExitStatus {
+    pub fn wait_for_exit(&mut self) -> ExitStatus {
         let mut status = None;
         wait_for("the agent exits", || {
             status = self.child.try_wait().expect("a status");
@@ -233,24 +247,25 @@ impl Agent {
         status.expect("the agent has exited")
     }
 
-    /// A field of `/proc/PID/status`, in KiB.
-    pub fn status_kib(&self, key: &str) -> u64 {
+    /// Reads a memory field of `/proc/PID/status`, such as `VmRSS`, in KiB.
+    pub fn proc_status_kib(&self, field: &str) -> u64 {
         let status = std::fs::read_to_string(format!("/proc/{}/status", self.child.id()))
             .expect("a status file");
         let line = status
             .lines()
-            .find(|line| line.starts_with(key))
-            .expect("the key");
+            .find(|line| line.starts_with(field))
+            .expect("the status file has no such field");
         line.split_whitespace()
             .nth(1)
-            .and_then(|number| number.parse().ok())
+            .and_then(|value| value.parse().ok())
             .expect("a number")
     }
 
-    /// CPU time used so far, in clock ticks (10 ms).
+    /// Returns the user and system CPU time used so far, in clock ticks of 10 ms.
     pub fn cpu_ticks(&self) -> u64 {
         let stat = std::fs::read_to_string(format!("/proc/{}/stat", self.child.id()))
             .expect("a stat file");
+        // Skip the command name, which may contain spaces. After it, `utime` and `stime` are at indexes 11 and 12.
         let fields: Vec<&str> = stat
             .rsplit(')')
             .next()
@@ -263,24 +278,25 @@ impl Agent {
 }
 
 /// Reads an agent's log after waiting for its log thread to flush pending output.
-pub(crate) fn read_log(kind: Kind, process: u32, path: &Path) -> String {
-    /// Bounds the wait, because the disk may hang.
-    const CHECKS_MAX: usize = 1000;
-    let threads = || {
-        std::fs::read_dir(format!("/proc/{process}/task"))
+pub(crate) fn read_log(kind: AgentKind, pid: u32, path: &Path) -> String {
+    /// Limits the wait to about a second, because some tests make the disk hang.
+    const POLLS_MAX: usize = 1000;
+    let list_threads = || {
+        std::fs::read_dir(format!("/proc/{pid}/task"))
             .into_iter()
             .flatten()
     };
-    let is_writing = |thread: std::io::Result<std::fs::DirEntry>| {
+    let is_busy_log_thread = |thread: std::io::Result<std::fs::DirEntry>| {
         let stat = thread.and_then(|thread| std::fs::read_to_string(thread.path().join("stat")));
         let stat = stat.unwrap_or_default();
         // A newly spawned thread still has the name of the main thread, whose ID is the process ID.
-        let may_write = stat.contains(" (log) ")
-            || stat.contains(" (serfling) ") && !stat.starts_with(&format!("{process} "));
-        may_write && !stat.contains(") S ")
+        let is_log_thread = stat.contains(" (log) ")
+            || stat.contains(" (serfling) ") && !stat.starts_with(&format!("{pid} "));
+        // State `S` (sleeping) means that the thread is waiting for more log lines.
+        is_log_thread && !stat.contains(") S ")
     };
-    for _ in 0..CHECKS_MAX {
-        if !threads().any(is_writing) {
+    for _ in 0..POLLS_MAX {
+        if !list_threads().any(is_busy_log_thread) {
             break;
         }
         std::thread::sleep(Duration::from_millis(1));
@@ -288,39 +304,44 @@ pub(crate) fn read_log(kind: Kind, process: u32, path: &Path) -> String {
     let bytes = std::fs::read(path).unwrap_or_default();
     let log = String::from_utf8_lossy(&bytes);
     match kind {
-        Kind::Reference => split_interleaved_lines(&log),
-        Kind::Serfling => log.into_owned(),
+        AgentKind::GoSerf => split_interleaved_lines(&log),
+        AgentKind::Serfling => log.into_owned(),
     }
 }
 
-/// Puts each entry of Serf's log on its own line. The Serf agent writes an entry and its newline separately, so another thread's
-/// output may land in between.
+/// Puts each entry of Serf's log on its own line. The Serf agent writes an entry and its newline separately, so
+/// another thread's output may land in between.
 pub(crate) fn split_interleaved_lines(log: &str) -> String {
-    /// An entry starts with either the year or the prefix of an operator message.
-    const BEGINNINGS: [&str; 2] = ["    20", "==> "];
-    let starts = BEGINNINGS.iter().flat_map(|text| log.match_indices(text));
-    let starts = starts.map(|(at, _)| at);
-    let mut joints = Vec::from_iter(starts.filter(|at| *at > 0 && !log[..*at].ends_with('\n')));
-    joints.sort_unstable();
+    /// An entry starts with either an indented timestamp (the year 20xx) or the `==>` prefix of a status message.
+    const ENTRY_PREFIXES: [&str; 2] = ["    20", "==> "];
+    let entry_starts = ENTRY_PREFIXES
+        .iter()
+        .flat_map(|prefix| log.match_indices(prefix));
+    let entry_starts = entry_starts.map(|(offset, _)| offset);
+    let mut missing_newlines = Vec::from_iter(
+        entry_starts.filter(|offset| *offset > 0 && !log[..*offset].ends_with('\n')),
+    );
+    missing_newlines.sort_unstable();
     let mut log = log.to_owned();
-    for at in joints.into_iter().rev() {
-        log.insert(at, '\n');
+    for offset in missing_newlines.into_iter().rev() {
+        log.insert(offset, '\n');
     }
     log
 }
 
-fn new_folder() -> tempfile::TempDir {
-    tempfile::tempdir().expect("a folder")
+fn new_temp_dir() -> tempfile::TempDir {
+    tempfile::tempdir().expect("a directory")
 }
 
 /// Sends a signal to a child process. For `STOP`, waits until the process has stopped: on a busy machine, the Serf agent's other
 /// threads keep responding until the signaled thread is scheduled.
-pub(crate) fn signal(process: u32, signal: Signal) {
-    let pid = i32::try_from(process).ok().and_then(Pid::from_raw);
-    let pid = pid.expect("a process number");
-    kill_process(pid, signal).expect("the signal is sent");
+pub(crate) fn signal(raw_pid: u32, signal: Signal) {
+    let pid = i32::try_from(raw_pid).ok().and_then(Pid::from_raw);
+    let pid = pid.expect("a valid process ID");
+    kill_process(pid, signal).expect("failed to send the signal");
     if signal == Signal::STOP {
-        let until = WaitIdOptions::STOPPED | WaitIdOptions::EXITED | WaitIdOptions::NOWAIT;
-        retry_on_intr(|| waitid(WaitId::Pid(pid), until)).expect("it stops");
+        let wait_options = WaitIdOptions::STOPPED | WaitIdOptions::EXITED | WaitIdOptions::NOWAIT;
+        retry_on_intr(|| waitid(WaitId::Pid(pid), wait_options))
+            .expect("failed to wait for the process to stop");
     }
 }

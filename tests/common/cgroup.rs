@@ -7,51 +7,57 @@ use std::time::{Duration, Instant};
 
 /// A cgroup with a memory limit. It is created below the test's own cgroup, whose limits keep applying, and removed when dropped.
 pub struct MemoryCgroup {
-    directory: PathBuf,
+    dir: PathBuf,
 }
 
 impl MemoryCgroup {
-    /// Creates a cgroup in which processes are killed beyond `bytes`. Returns `None` if the machine does not allow that.
-    pub fn create(bytes: u64) -> Option<Self> {
-        static NEXT: AtomicU32 = AtomicU32::new(0);
-        let membership = fs::read_to_string("/proc/self/cgroup").ok()?;
-        let own = |marker| {
-            membership
+    /// Creates a cgroup whose processes are killed if they use more than `limit_bytes`, with swap disabled. Supports
+    /// cgroup v1 and v2. Returns `None` if the host does not allow creating cgroups.
+    pub fn create(limit_bytes: u64) -> Option<Self> {
+        static NEXT_ID: AtomicU32 = AtomicU32::new(0);
+        let proc_cgroup = fs::read_to_string("/proc/self/cgroup").ok()?;
+        let cgroup_path_after = |marker| {
+            proc_cgroup
                 .lines()
                 .find_map(|line| Some(line.split_once(marker)?.1))
         };
-        let (parent, limit, swap, no_swap) = match own(":memory:/") {
+        // In cgroup v1, the `memsw` limit covers memory plus swap. In v2, swap has a separate limit.
+        let (parent, limit_file, swap_file, swap_limit) = match cgroup_path_after(":memory:/") {
             Some(path) => (
                 format!("memory/{path}"),
                 "memory.limit_in_bytes",
                 "memory.memsw.limit_in_bytes",
-                bytes,
+                limit_bytes,
             ),
-            None => (own("::/")?.to_owned(), "memory.max", "memory.swap.max", 0),
+            None => (
+                cgroup_path_after("::/")?.to_owned(),
+                "memory.max",
+                "memory.swap.max",
+                0,
+            ),
         };
-        let number = NEXT.fetch_add(1, Ordering::Relaxed);
-        let name = format!("serfling-test-{}-{number}", std::process::id());
-        let directory = Path::new("/sys/fs/cgroup").join(parent).join(name);
-        fs::create_dir(&directory).ok()?;
-        let cgroup = Self { directory };
-        fs::write(cgroup.directory.join(limit), bytes.to_string()).ok()?;
+        let id = NEXT_ID.fetch_add(1, Ordering::Relaxed);
+        let name = format!("serfling-test-{}-{id}", std::process::id());
+        let dir = Path::new("/sys/fs/cgroup").join(parent).join(name);
+        fs::create_dir(&dir).ok()?;
+        let cgroup = Self { dir };
+        fs::write(cgroup.dir.join(limit_file), limit_bytes.to_string()).ok()?;
         // A kernel without swap accounting has no such file.
-        let _ = fs::write(cgroup.directory.join(swap), no_swap.to_string());
+        let _ = fs::write(cgroup.dir.join(swap_file), swap_limit.to_string());
         Some(cgroup)
     }
 
-    /// A shell command that moves its shell into this cgroup.
+    /// Returns a shell command that moves the executing shell into this cgroup, or exits the shell on failure.
     pub fn enter_command(&self) -> String {
-        format!(
-            "echo $$ > '{}/cgroup.procs' || exit",
-            self.directory.display()
-        )
+        format!("echo $$ > '{}/cgroup.procs' || exit", self.dir.display())
     }
 
-    fn processes(&self) -> Vec<rustix::process::Pid> {
-        let listed = fs::read_to_string(self.directory.join("cgroup.procs")).unwrap_or_default();
-        let numbers = listed.lines().filter_map(|line| line.parse().ok());
-        numbers.filter_map(rustix::process::Pid::from_raw).collect()
+    fn pids(&self) -> Vec<rustix::process::Pid> {
+        let procs = fs::read_to_string(self.dir.join("cgroup.procs")).unwrap_or_default();
+        let raw_pids = procs.lines().filter_map(|line| line.parse().ok());
+        raw_pids
+            .filter_map(rustix::process::Pid::from_raw)
+            .collect()
     }
 }
 
@@ -59,9 +65,9 @@ impl Drop for MemoryCgroup {
     /// Kills leftover processes, such as event handlers, because only an empty cgroup can be removed.
     fn drop(&mut self) {
         let deadline = Instant::now() + Duration::from_secs(10);
-        while fs::remove_dir(&self.directory).is_err() && Instant::now() < deadline {
-            for process in self.processes() {
-                let _ = rustix::process::kill_process(process, rustix::process::Signal::KILL);
+        while fs::remove_dir(&self.dir).is_err() && Instant::now() < deadline {
+            for pid in self.pids() {
+                let _ = rustix::process::kill_process(pid, rustix::process::Signal::KILL);
             }
             std::thread::sleep(Duration::from_millis(10));
         }

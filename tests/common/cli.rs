@@ -1,22 +1,22 @@
-//! Runs CLI commands of Serf or serfling.
+//! Runs CLI subcommands of the `serf` or `serfling` binary against a local agent.
 
 use std::process::{Command, Output, Stdio};
 
-use super::agent::Kind;
+use super::agent::AgentKind;
 
-/// Runs a command with the agent's address in `SERF_RPC_ADDR`.
-pub fn run(kind: Kind, port: u16, arguments: &[&str]) -> Output {
-    Command::new(kind.program())
-        .args(arguments)
-        .env("SERF_RPC_ADDR", format!("127.0.0.1:{port}"))
+/// Runs a subcommand to completion against the agent at `rpc_port`, whose address is passed in `SERF_RPC_ADDR`.
+pub fn run(kind: AgentKind, rpc_port: u16, args: &[&str]) -> Output {
+    Command::new(kind.binary())
+        .args(args)
+        .env("SERF_RPC_ADDR", format!("127.0.0.1:{rpc_port}"))
         .env_remove("SERF_RPC_AUTH")
         .stdin(Stdio::null())
         .output()
-        .expect("it runs")
+        .expect("failed to run the command")
 }
 
-/// Standard output and the exit code.
-pub fn outcome(output: &Output) -> (String, Option<i32>) {
+/// Returns a command's standard output and exit code.
+pub fn stdout_and_code(output: &Output) -> (String, Option<i32>) {
     (
         String::from_utf8_lossy(&output.stdout).into_owned(),
         output.status.code(),

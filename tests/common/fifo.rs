@@ -1,4 +1,5 @@
-//! A named pipe for event handlers, so that a test sees their effect without polling the agent.
+//! A named pipe (FIFO) that event handlers write to, so that a test learns when a handler ran without polling the
+//! agent.
 
 use std::fs::File;
 use std::io::{BufRead, BufReader, Write};
@@ -8,52 +9,58 @@ use std::time::{Duration, Instant};
 
 use rustix::fs::{CWD, FileType, Mode, mknodat};
 
-/// A named pipe with a reader thread.
+/// A named pipe with a background thread that timestamps each line as it arrives.
 pub struct Fifo {
-    folder: tempfile::TempDir,
+    dir: tempfile::TempDir,
     lines: Receiver<(Instant, String)>,
-    /// Open for reading and writing, so that the pipe always has a reader and a writer.
-    end: File,
+    /// Opened for both reading and writing, so that handlers never block in `open` and the reader thread never sees
+    /// EOF.
+    writer: File,
 }
 
 impl Fifo {
     pub fn new() -> Self {
-        let folder = tempfile::tempdir().expect("a folder");
-        let path = folder.path().join("pipe");
-        mknodat(CWD, &path, FileType::Fifo, Mode::RUSR | Mode::WUSR, 0).expect("a named pipe");
-        let open = || File::options().read(true).write(true).open(&path);
-        let (reader, end) = (open().expect("the pipe"), open().expect("the pipe"));
+        let dir = tempfile::tempdir().expect("failed to create a temporary directory");
+        let path = dir.path().join("pipe");
+        mknodat(CWD, &path, FileType::Fifo, Mode::RUSR | Mode::WUSR, 0)
+            .expect("failed to create the named pipe");
+        let open_pipe = || File::options().read(true).write(true).open(&path);
+        let (reader, writer) = (
+            open_pipe().expect("the pipe"),
+            open_pipe().expect("the pipe"),
+        );
         let (sender, lines) = channel();
         std::thread::spawn(move || {
             for line in BufReader::new(reader).lines() {
-                let line = line.expect("text");
+                let line = line.expect("failed to read a line from the pipe");
                 // An empty line is the stop signal sent by `drop`.
                 if line.is_empty() || sender.send((Instant::now(), line)).is_err() {
                     return;
                 }
             }
         });
-        Self { folder, lines, end }
+        Self { dir, lines, writer }
     }
 
     pub fn path(&self) -> PathBuf {
-        self.folder.path().join("pipe")
+        self.dir.path().join("pipe")
     }
 
-    /// The flag for an event handler that matches `filter` and writes `word` to the pipe.
-    pub fn handler(&self, filter: &str, word: &str) -> String {
+    /// Returns the flag for an event handler that matches `filter` and writes `marker` to the pipe.
+    pub fn handler_flag(&self, filter: &str, marker: &str) -> String {
         let path = self.path();
-        format!("-event-handler={filter}=echo {word} > {}", path.display())
+        format!("-event-handler={filter}=echo {marker} > {}", path.display())
     }
 
-    /// Waits for a line and returns the time when it was read. Earlier lines are skipped.
-    pub fn wait(&self, wanted: &str, patience: Duration) -> Option<Instant> {
-        let deadline = Instant::now() + patience;
+    /// Waits for the `expected` line, skipping all other lines. Returns the time at which the line was read, or
+    /// `None` on timeout.
+    pub fn wait_for_line(&self, expected: &str, timeout: Duration) -> Option<Instant> {
+        let deadline = Instant::now() + timeout;
         loop {
-            let left = deadline.saturating_duration_since(Instant::now());
-            let (at, line) = self.lines.recv_timeout(left).ok()?;
-            if line == wanted {
-                return Some(at);
+            let remaining = deadline.saturating_duration_since(Instant::now());
+            let (read_at, line) = self.lines.recv_timeout(remaining).ok()?;
+            if line == expected {
+                return Some(read_at);
             }
         }
     }
@@ -61,6 +68,6 @@ impl Fifo {
 
 impl Drop for Fifo {
     fn drop(&mut self) {
-        let _ = self.end.write_all(b"\n");
+        let _ = self.writer.write_all(b"\n");
     }
 }

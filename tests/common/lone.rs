@@ -1,14 +1,15 @@
-//! A standalone node without a network, for tests and benchmarks.
+//! Builds a single `Serf` node that is not connected to any network, for tests and benchmarks that need no peers.
 
 use std::time::Instant;
 
 use serfling::reactor::system_random;
 use serfling::serf::{Serf, SerfConfig};
 
-pub(crate) fn lone_config(name: &str) -> SerfConfig {
+/// Returns the default configuration for a node with a loopback address. No socket is bound to the address.
+pub(crate) fn standalone_config(name: &str) -> SerfConfig {
     SerfConfig::new(name, ([127, 0, 0, 1], 7946).into())
 }
 
-pub(crate) fn lone_node(now: Instant, config: SerfConfig) -> Serf {
-    Serf::new(now, config, system_random()).expect("it starts")
+pub(crate) fn standalone_node(now: Instant, config: SerfConfig) -> Serf {
+    Serf::new(now, config, system_random()).expect("failed to create the node")
 }

@@ -1,4 +1,5 @@
-//! Helpers for the integration tests: Serf and serfling agents as child processes, and a raw RPC client.
+//! Helpers shared by the integration tests: Serf and serfling agents as child processes, a raw RPC client, a mock
+//! server, and sandboxes built from namespaces and cgroups.
 #![allow(
     dead_code,
     unreachable_pub,
@@ -9,16 +10,16 @@ pub mod agent;
 pub mod cgroup;
 pub mod cli;
 pub mod fifo;
-pub mod impostor;
 pub mod lone;
+pub mod mock_server;
 pub mod mounts;
 pub mod namespace;
-pub mod needs;
 pub mod ports;
+pub mod prerequisites;
 pub mod raw;
 pub mod sockets;
 pub mod terminal;
-pub mod wire;
+pub mod veth;
 
 use std::ops::{Deref, DerefMut};
 use std::process::Child;
@@ -27,14 +28,14 @@ use std::time::{Duration, Instant};
 use serfling::client::{Client, QueryReply, Subscription};
 
 /// Timeout for any wait in a test. It is generous because the machine may be under load.
-pub const PATIENCE: Duration = Duration::from_secs(60);
+pub const TEST_TIMEOUT: Duration = Duration::from_secs(60);
 
-/// Waits until `condition` holds.
-pub fn wait_for(what: &str, mut condition: impl FnMut() -> bool) {
+/// Polls `condition` until it holds. Panics with `description` after `TEST_TIMEOUT`.
+pub fn wait_for(description: &str, mut condition: impl FnMut() -> bool) {
     let start = Instant::now();
     while !condition() {
         let elapsed = start.elapsed();
-        assert!(elapsed < PATIENCE, "timed out waiting: {what}");
+        assert!(elapsed < TEST_TIMEOUT, "timed out waiting: {description}");
         // Back off, because polling would otherwise take CPU time from the agents of concurrent tests.
         std::thread::sleep(
             (elapsed / 20).clamp(Duration::from_millis(5), Duration::from_millis(50)),
@@ -42,28 +43,35 @@ pub fn wait_for(what: &str, mut condition: impl FnMut() -> bool) {
     }
 }
 
-/// Collects all replies until the query completes.
-pub fn replies(client: &mut Client, query: &Subscription<QueryReply>) -> Vec<QueryReply> {
+/// Reads a query's acks and responses up to and including the final `Done`.
+pub fn collect_query_replies(
+    client: &mut Client,
+    query: &Subscription<QueryReply>,
+) -> Vec<QueryReply> {
     let mut replies = Vec::new();
     while replies.last() != Some(&QueryReply::Done) {
-        let reply = client.next(query, Some(PATIENCE)).expect("a reply");
-        replies.push(reply.expect("the query is done in time"));
-        // At the deadline, Serf may report acks and responses with an empty sender.
+        let reply = client
+            .next(query, Some(TEST_TIMEOUT))
+            .expect("failed to read a query reply");
+        replies.push(reply.expect("the query did not complete in time"));
+        // At the query's deadline, the Serf agent may emit spurious acks and responses with an empty sender. Discard
+        // them.
         replies.pop_if(|reply| reply.from() == Some(""));
     }
     replies
 }
 
-/// A temporary directory, on tmpfs if available, because fsync can take many seconds on a busy disk.
+/// Creates a temporary directory, on tmpfs if available, because fsync can take many seconds on a busy disk.
 pub fn tempdir_in_memory() -> tempfile::TempDir {
-    let folder = tempfile::tempdir_in("/dev/shm");
-    folder.or_else(|_| tempfile::tempdir()).expect("a folder")
+    let dir = tempfile::tempdir_in("/dev/shm");
+    dir.or_else(|_| tempfile::tempdir())
+        .expect("failed to create a temporary directory")
 }
 
-/// A child process that is killed on drop.
-pub struct Killed(pub Child);
+/// Kills and reaps a child process on drop.
+pub struct ChildGuard(pub Child);
 
-impl Deref for Killed {
+impl Deref for ChildGuard {
     type Target = Child;
 
     fn deref(&self) -> &Child {
@@ -71,23 +79,23 @@ impl Deref for Killed {
     }
 }
 
-impl DerefMut for Killed {
+impl DerefMut for ChildGuard {
     fn deref_mut(&mut self) -> &mut Child {
         &mut self.0
     }
 }
 
-impl Drop for Killed {
+impl Drop for ChildGuard {
     fn drop(&mut self) {
         let _ = self.0.kill();
         let _ = self.0.wait();
     }
 }
 
-/// A child process whose entire process group is killed on drop. It must be started in its own group.
-pub struct Group(pub Child);
+/// Kills a child's entire process group on drop. The child must be the leader of its own group.
+pub struct ProcessGroupGuard(pub Child);
 
-impl Drop for Group {
+impl Drop for ProcessGroupGuard {
     fn drop(&mut self) {
         let group = rustix::process::Pid::from_child(&self.0);
         let _ = rustix::process::kill_process_group(group, rustix::process::Signal::KILL);

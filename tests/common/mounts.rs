@@ -1,59 +1,78 @@
-//! Private mount namespaces. Requires root or unprivileged user namespaces.
+//! Private mount namespaces, for tests that need a full, read-only or bind-mounted file system. Requires root or
+//! unprivileged user namespaces.
 
 use std::path::Path;
 use std::process::Command;
 
-use super::needs;
+use super::prerequisites;
 
-/// Set in the child process that runs inside the mount namespace.
-const INSIDE: &str = "SERFLING_TEST_OWN_MOUNTS";
+/// The environment variable that marks the child process running inside the mount namespace.
+const IN_NAMESPACE_VAR: &str = "SERFLING_TEST_OWN_MOUNTS";
 
-/// Re-runs the named test in a child process with its own mount namespace, so that its mounts disappear on exit.
-pub fn with_own_mounts(name: &str, test: impl FnOnce()) {
-    if std::env::var_os(INSIDE).is_some() {
+/// Runs `test` in a private mount namespace, so that its mounts disappear on exit.
+///
+/// The test binary re-executes itself under `unshare` and selects only `test_name`, which must be the full name of
+/// the calling test.
+pub fn run_in_mount_namespace(test_name: &str, test: impl FnOnce()) {
+    if std::env::var_os(IN_NAMESPACE_VAR).is_some() {
         return test();
     }
-    let output = needs::command(needs::unshare())
+    let output = prerequisites::command(prerequisites::unshare_prefix())
         .arg("--mount")
-        .arg(std::env::current_exe().expect("this program"))
-        .args([name, "--exact", "--nocapture", "--include-ignored"])
-        .env(INSIDE, "1")
+        .arg(std::env::current_exe().expect("the path of the test binary"))
+        .args([test_name, "--exact", "--nocapture", "--include-ignored"])
+        .env(IN_NAMESPACE_VAR, "1")
         .output()
-        .expect("it runs");
-    let said = [output.stdout, output.stderr].concat();
-    let said = String::from_utf8_lossy(&said);
-    println!("{said}");
-    assert!(output.status.success(), "it failed inside");
-    assert!(said.contains("1 passed"), "no test has the name {name}");
+        .expect("failed to re-run the test");
+    let test_output = [output.stdout, output.stderr].concat();
+    let test_output = String::from_utf8_lossy(&test_output);
+    println!("{test_output}");
+    assert!(
+        output.status.success(),
+        "the test failed in the mount namespace"
+    );
+    assert!(
+        test_output.contains("1 passed"),
+        "no test has the name {test_name}"
+    );
 }
 
-/// Mounts a tmpfs of `kib` KiB.
-pub fn mount_disk(at: &Path, kib: u32) {
-    let options = format!("size={kib}k,mode=700");
-    run(Command::new("mount")
-        .args(["-t", "tmpfs", "-o", &options, "tmpfs"])
-        .arg(at));
+/// Mounts a tmpfs of the given size.
+pub fn mount_tmpfs(mount_point: &Path, size_kib: u32) {
+    let options = format!("size={size_kib}k,mode=700");
+    run_checked(
+        Command::new("mount")
+            .args(["-t", "tmpfs", "-o", &options, "tmpfs"])
+            .arg(mount_point),
+    );
 }
 
-/// Bind-mounts `file` over the existing file at `at`.
-pub fn mount_file(file: &Path, at: &Path) {
-    run(Command::new("mount").arg("--bind").args([file, at]));
+/// Bind-mounts `file` over the existing file at `mount_point`.
+pub fn bind_mount_file(file: &Path, mount_point: &Path) {
+    run_checked(
+        Command::new("mount")
+            .arg("--bind")
+            .args([file, mount_point]),
+    );
 }
 
 /// Makes a directory read-only until it is unmounted. Files that are already open for writing stay writable.
-pub fn make_read_only(folder: &Path) {
-    run(Command::new("mount").arg("--bind").args([folder, folder]));
-    run(Command::new("mount")
-        .args(["-o", "remount,bind,ro"])
-        .arg(folder));
+pub fn make_read_only(dir: &Path) {
+    run_checked(Command::new("mount").arg("--bind").args([dir, dir]));
+    run_checked(
+        Command::new("mount")
+            .args(["-o", "remount,bind,ro"])
+            .arg(dir),
+    );
 }
 
 /// Removes the most recent mount on a directory.
-pub fn unmount(folder: &Path) {
-    run(Command::new("umount").arg(folder));
+pub fn unmount(dir: &Path) {
+    run_checked(Command::new("umount").arg(dir));
 }
 
-fn run(command: &mut Command) {
-    let output = command.output().expect("it can be run");
+/// Runs a command and asserts that it succeeds.
+fn run_checked(command: &mut Command) {
+    let output = command.output().expect("failed to run the command");
     assert!(output.status.success(), "{command:?}: {output:?}");
 }

@@ -1,20 +1,24 @@
-//! Private network namespaces, each kept alive by a holder process. Requires util-linux, iproute2, and either root or
-//! unprivileged user namespaces.
+//! Private network namespaces, in which tests can configure interfaces, routes and firewalls without affecting the
+//! host.
+//!
+//! A namespace exists only while a process uses it, so each namespace has a *holder*: a `sleep` process that is
+//! killed when the `Namespace` is dropped. Requires util-linux, iproute2, and either root or unprivileged user
+//! namespaces.
 
 use std::fs::File;
 use std::path::PathBuf;
 use std::process::{Command, Stdio};
 
-use super::agent::Kind;
-use super::{Killed, needs, wait_for};
+use super::agent::AgentKind;
+use super::{ChildGuard, prerequisites, wait_for};
 
 /// A network namespace with only a loopback interface, which is up.
 pub struct Namespace {
-    holder: Killed,
+    holder: ChildGuard,
 }
 
 /// The `nsenter` flags for entering the holder's user namespace. Root needs none.
-fn as_holder() -> &'static [&'static str] {
+fn user_namespace_flags() -> &'static [&'static str] {
     if rustix::process::geteuid().is_root() {
         &[]
     } else {
@@ -23,64 +27,77 @@ fn as_holder() -> &'static [&'static str] {
 }
 
 impl Namespace {
-    /// Creates a namespace.
+    /// Creates a network namespace. Unless the test runs as root, a new user namespace is created as well.
     pub fn new() -> Self {
-        Self::hold(needs::command(needs::unshare()))
+        Self::spawn_holder(prerequisites::command(prerequisites::unshare_prefix()))
     }
 
-    /// Creates a second namespace with the same user, so that the two can be connected.
-    pub fn beside(other: &Self) -> Self {
-        if as_holder().is_empty() {
+    /// Creates a network namespace in the same user namespace as `other`, so that a veth pair can connect the two.
+    pub fn sibling_of(other: &Self) -> Self {
+        if user_namespace_flags().is_empty() {
             return Self::new();
         }
-        let mut command = needs::command(&["nsenter", "--target", &other.id().to_string()]);
-        command.args(as_holder()).arg("unshare");
-        Self::hold(command)
+        let mut command =
+            prerequisites::command(&["nsenter", "--target", &other.holder_pid().to_string()]);
+        command.args(user_namespace_flags()).arg("unshare");
+        Self::spawn_holder(command)
     }
 
-    fn hold(mut unshare: Command) -> Self {
+    /// Starts the holder process and waits until it has entered a new network namespace.
+    fn spawn_holder(mut unshare: Command) -> Self {
         let command = unshare.args(["--net", "sleep", "600"]).stdin(Stdio::null());
-        let mut holder = Killed(command.spawn().expect("it runs"));
-        let ours = std::fs::read_link("/proc/self/ns/net").expect("a namespace");
-        let link = format!("/proc/{}/ns/net", holder.id());
+        let mut holder = ChildGuard(command.spawn().expect("failed to run the command"));
+        let test_netns = std::fs::read_link("/proc/self/ns/net")
+            .expect("failed to read the test's network namespace");
+        let link_path = format!("/proc/{}/ns/net", holder.id());
         wait_for("a network namespace", || {
-            let ended = holder.try_wait().expect("a status");
-            assert_eq!(ended, None, "no network namespace could be made");
-            std::fs::read_link(&link).is_ok_and(|theirs| theirs != ours)
+            let exit_status = holder.try_wait().expect("a status");
+            assert_eq!(exit_status, None, "failed to create a network namespace");
+            std::fs::read_link(&link_path).is_ok_and(|holder_netns| holder_netns != test_netns)
         });
         let namespace = Self { holder };
         namespace.ip("link set lo up");
         namespace
     }
 
-    /// The ID of the holder process.
-    pub fn id(&self) -> u32 {
+    /// The process ID of the holder, by which `nsenter` and `ip` identify the namespace.
+    pub fn holder_pid(&self) -> u32 {
         self.holder.id()
     }
 
     /// Builds a command that runs in the namespace. `nsenter` execs the command, so the process ID is preserved.
-    pub fn command(&self, words: &[&str]) -> Command {
-        let mut command = needs::command(&["nsenter", "--net", "--target", &self.id().to_string()]);
-        command.args(as_holder());
-        command.arg(needs::program(words[0])).args(&words[1..]);
+    pub fn command(&self, argv: &[&str]) -> Command {
+        let mut command = prerequisites::command(&[
+            "nsenter",
+            "--net",
+            "--target",
+            &self.holder_pid().to_string(),
+        ]);
+        command.args(user_namespace_flags());
+        command
+            .arg(prerequisites::find_binary(argv[0]))
+            .args(&argv[1..]);
         command
     }
 
     /// Runs a command in the namespace, asserts success, and returns its output.
-    pub fn run(&self, words: &[&str]) -> String {
-        let output = self.command(words).output().expect("it runs");
-        let said = String::from_utf8_lossy(&output.stderr);
-        assert!(output.status.success(), "{words:?} (as root): {said}");
+    pub fn run(&self, argv: &[&str]) -> String {
+        let output = self
+            .command(argv)
+            .output()
+            .expect("failed to run the command");
+        let stderr = String::from_utf8_lossy(&output.stderr);
+        assert!(output.status.success(), "{argv:?} (as root): {stderr}");
         String::from_utf8_lossy(&output.stdout).into_owned()
     }
 
     /// Runs `ip` in the namespace, asserts success, and returns its output.
-    pub fn ip(&self, arguments: &str) -> String {
-        let words: Vec<&str> = ["ip"].into_iter().chain(arguments.split(' ')).collect();
-        self.run(&words)
+    pub fn ip(&self, args: &str) -> String {
+        let argv: Vec<&str> = ["ip"].into_iter().chain(args.split(' ')).collect();
+        self.run(&argv)
     }
 
-    /// Creates an interface that is up but not connected.
+    /// Creates an interface that is up but leads nowhere: both ends of its veth pair stay in this namespace.
     pub fn add_interface(&self, name: &str) {
         self.ip(&format!("link add {name} type veth peer name {name}-peer"));
         self.ip(&format!("link set {name} up"));
@@ -89,58 +106,68 @@ impl Namespace {
 }
 
 /// The last line that both Serf and serfling print before they start serving.
-const RUNNING: &str = "Log data will now stream in";
+const READY_BANNER: &str = "Log data will now stream in";
 
-/// An agent in a namespace, with exactly the given flags. Killed when dropped.
-pub struct AgentInside {
-    kind: Kind,
-    child: Killed,
-    log: PathBuf,
-    _folder: tempfile::TempDir,
+/// An agent that runs in a network namespace. Unlike `Agent`, it gets no default flags. The process is killed on
+/// drop.
+pub struct NamespacedAgent {
+    kind: AgentKind,
+    child: ChildGuard,
+    log_path: PathBuf,
+    _dir: tempfile::TempDir,
 }
 
-impl AgentInside {
-    pub fn start(namespace: &Namespace, kind: Kind, flags: &[&str]) -> Self {
-        Self::start_by(namespace, &[], kind, flags)
+impl NamespacedAgent {
+    pub fn start(namespace: &Namespace, kind: AgentKind, flags: &[&str]) -> Self {
+        Self::start_wrapped(namespace, &[], kind, flags)
     }
 
     /// Starts an agent through a wrapper command that execs it.
-    pub fn start_by(namespace: &Namespace, by: &[&str], kind: Kind, flags: &[&str]) -> Self {
-        let folder = tempfile::tempdir().expect("a folder");
-        let log = folder.path().join("log");
-        let file = File::create(&log).expect("a log file");
-        let mut command = namespace.command(&[by, &[kind.program(), "agent"]].concat());
+    pub fn start_wrapped(
+        namespace: &Namespace,
+        wrapper: &[&str],
+        kind: AgentKind,
+        flags: &[&str],
+    ) -> Self {
+        let dir = tempfile::tempdir().expect("failed to create a temporary directory");
+        let log_path = dir.path().join("log");
+        let log_file = File::create(&log_path).expect("failed to create the log file");
+        let mut command = namespace.command(&[wrapper, &[kind.binary(), "agent"]].concat());
         command.args(flags).stdin(Stdio::null());
         command
-            .stdout(file.try_clone().expect("a second handle"))
-            .stderr(file);
+            .stdout(
+                log_file
+                    .try_clone()
+                    .expect("failed to duplicate the log file descriptor"),
+            )
+            .stderr(log_file);
         Self {
             kind,
-            child: Killed(command.spawn().expect("nsenter runs")),
-            log,
-            _folder: folder,
+            child: ChildGuard(command.spawn().expect("failed to run nsenter")),
+            log_path,
+            _dir: dir,
         }
     }
 
     /// The agent's process ID.
-    pub fn id(&self) -> u32 {
+    pub fn pid(&self) -> u32 {
         self.child.id()
     }
 
-    /// The agent's complete output.
+    /// Returns everything that the agent has written to standard output and standard error so far.
     pub fn log(&self) -> String {
-        super::agent::read_log(self.kind, self.child.id(), &self.log)
+        super::agent::read_log(self.kind, self.child.id(), &self.log_path)
     }
 
     /// Waits until the agent is serving or has exited. Returns whether it is serving.
-    pub fn serves(&mut self) -> bool {
-        let mut serves = false;
-        wait_for("the agent serves, or ends", || {
-            let ended = self.child.try_wait().expect("a status").is_some();
-            serves = self.log().contains(RUNNING);
-            serves || ended
+    pub fn wait_until_serving(&mut self) -> bool {
+        let mut is_serving = false;
+        wait_for("the agent is serving or has exited", || {
+            let has_exited = self.child.try_wait().expect("a status").is_some();
+            is_serving = self.log().contains(READY_BANNER);
+            is_serving || has_exited
         });
-        serves
+        is_serving
     }
 
     pub fn signal(&self, signal: rustix::process::Signal) {
@@ -152,8 +179,9 @@ impl AgentInside {
         self.child.try_wait().expect("a status").is_none()
     }
 
-    pub fn wait_log(&self, text: &str) {
-        let found = std::panic::catch_unwind(|| wait_for(text, || self.log().contains(text)));
-        assert!(found.is_ok(), "{text:?} is not in the log: {}", self.log());
+    /// Waits until the log contains `text`. On timeout, panics with the whole log.
+    pub fn wait_for_log(&self, text: &str) {
+        let result = std::panic::catch_unwind(|| wait_for(text, || self.log().contains(text)));
+        assert!(result.is_ok(), "{text:?} is not in the log: {}", self.log());
     }
 }

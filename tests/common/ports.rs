@@ -8,40 +8,45 @@ use std::net::{TcpListener, UdpSocket};
 use std::sync::Mutex;
 
 /// The range lies above common service ports and below the ephemeral ranges of Linux (32768), the BSDs and macOS (49152).
-const FIRST: u16 = 20_000;
-const END: u16 = 32_000;
+const PORT_RANGE_START: u16 = 20_000;
+const PORT_RANGE_END: u16 = 32_000;
 
 /// The ports reserved by this process.
-struct Taken {
-    next: u16,
-    locks: Vec<File>,
+struct Reservations {
+    next_port: u16,
+    lock_files: Vec<File>,
 }
 
-static TAKEN: Mutex<Option<Taken>> = Mutex::new(None);
+static RESERVATIONS: Mutex<Option<Reservations>> = Mutex::new(None);
 
 /// Reserves a port that is free for both TCP and UDP, for the lifetime of this process.
 pub(crate) fn free_port() -> u16 {
-    let mut taken = TAKEN.lock().expect("no panic while a port is taken");
-    let taken = taken.get_or_insert_with(|| Taken {
-        // Concurrent test binaries start at different ports.
-        next: FIRST + (std::process::id() % 113) as u16 * 100,
-        locks: Vec::new(),
+    let mut reservations = RESERVATIONS.lock().expect("port reservations are poisoned");
+    let reservations = reservations.get_or_insert_with(|| Reservations {
+        // Start at an offset derived from the process ID, so that concurrent test binaries rarely compete for the
+        // same ports. 113 blocks of 100 ports fit into the range.
+        next_port: PORT_RANGE_START + (std::process::id() % 113) as u16 * 100,
+        lock_files: Vec::new(),
     });
-    for _ in FIRST..END {
-        let port = taken.next;
-        taken.next = if port + 1 < END { port + 1 } else { FIRST };
-        let path = std::env::temp_dir().join(format!("serfling-test-port-{port}.lock"));
+    for _ in PORT_RANGE_START..PORT_RANGE_END {
+        let port = reservations.next_port;
+        reservations.next_port = if port + 1 < PORT_RANGE_END {
+            port + 1
+        } else {
+            PORT_RANGE_START
+        };
+        let lock_path = std::env::temp_dir().join(format!("serfling-test-port-{port}.lock"));
         // Opening fails if another user owns the file.
-        let Ok(file) = File::options().create(true).append(true).open(path) else {
+        let Ok(lock_file) = File::options().create(true).append(true).open(lock_path) else {
             continue;
         };
-        let free = file.try_lock().is_ok()
+        let is_free = lock_file.try_lock().is_ok()
             && TcpListener::bind(("127.0.0.1", port)).is_ok()
             && UdpSocket::bind(("127.0.0.1", port)).is_ok();
-        if free {
-            taken.locks.push(file);
+        if is_free {
+            reservations.lock_files.push(lock_file);
             return port;
         }
     }
-    panic!("no port from {FIRST} to {END} is free");
+    panic!("no port from {PORT_RANGE_START} to {PORT_RANGE_END} is free");
 }

@@ -1,4 +1,4 @@
-//! An RPC client that gives tests full control over the bytes on the wire.
+//! A low-level RPC client that gives tests full control over the bytes on the wire, including malformed requests.
 
 use std::io::{ErrorKind, Read, Write};
 use std::net::TcpStream;
@@ -6,19 +6,21 @@ use std::time::{Duration, Instant};
 
 use rmpv::Value;
 
-use super::PATIENCE;
+use super::TEST_TIMEOUT;
 
-/// A raw RPC client.
+/// A blocking RPC client that works with untyped MessagePack values.
 pub struct RawClient {
     pub stream: TcpStream,
     /// Received bytes that have not been decoded.
-    pub inbox: Vec<u8>,
+    pub read_buffer: Vec<u8>,
+    /// The sequence number (`Seq`) of the most recent request.
     pub seq: u64,
 }
 
-/// A received object, decoded and as bytes.
-pub type Object = (Value, Vec<u8>);
+/// A received MessagePack object: its decoded value and its raw bytes.
+pub type RawObject = (Value, Vec<u8>);
 
+/// Builds a MessagePack map with string keys, preserving the order of `pairs`.
 pub fn map<const N: usize>(pairs: [(&str, Value); N]) -> Value {
     Value::Map(
         pairs
@@ -30,33 +32,36 @@ pub fn map<const N: usize>(pairs: [(&str, Value); N]) -> Value {
 
 pub fn encode(value: &Value) -> Vec<u8> {
     let mut bytes = Vec::new();
-    rmpv::encode::write_value(&mut bytes, value).expect("memory");
+    rmpv::encode::write_value(&mut bytes, value).expect("writing to a Vec cannot fail");
     bytes
 }
 
-pub fn request(command: &str, seq: u64, body: Option<&Value>) -> Vec<u8> {
+/// Encodes a request header, followed by the body if there is one.
+pub fn encode_request(command: &str, seq: u64, body: Option<&Value>) -> Vec<u8> {
     let mut bytes = encode(&map([("Command", command.into()), ("Seq", seq.into())]));
     bytes.extend(body.map(encode).unwrap_or_default());
     bytes
 }
 
-/// A field of a map.
+/// Looks up `key` in a MessagePack map.
 pub fn field<'a>(value: &'a Value, key: &str) -> Option<&'a Value> {
     value
         .as_map()?
         .iter()
-        .find(|(have, _)| have.as_str() == Some(key))
+        .find(|(name, _)| name.as_str() == Some(key))
         .map(|(_, value)| value)
 }
 
-pub fn text(value: &Value, key: &str) -> String {
+/// Returns a string field of a MessagePack map. Panics if the field is missing or has another type.
+pub fn str_field(value: &Value, key: &str) -> String {
     field(value, key)
         .and_then(Value::as_str)
         .unwrap_or_else(|| panic!("{key} of {value:?}"))
         .to_owned()
 }
 
-pub fn number(value: &Value, key: &str) -> u64 {
+/// Returns an unsigned integer field of a MessagePack map. Panics if the field is missing or has another type.
+pub fn u64_field(value: &Value, key: &str) -> u64 {
     field(value, key)
         .and_then(Value::as_u64)
         .unwrap_or_else(|| panic!("{key} of {value:?}"))
@@ -68,71 +73,79 @@ impl RawClient {
         stream.set_nodelay(true).ok()?;
         Some(Self {
             stream,
-            inbox: Vec::new(),
+            read_buffer: Vec::new(),
             seq: 0,
         })
     }
 
     pub fn connect(port: u16) -> Self {
-        Self::try_connect(port).expect("a connection")
+        Self::try_connect(port).expect("failed to connect to the agent")
     }
 
+    /// Sends a version 1 handshake. Returns whether any response arrived.
     pub fn try_handshake(&mut self) -> bool {
-        let bytes = request("handshake", 0, Some(&map([("Version", 1.into())])));
-        self.stream.write_all(&bytes).is_ok() && self.try_read(PATIENCE).is_some()
+        let bytes = encode_request("handshake", 0, Some(&map([("Version", 1.into())])));
+        self.stream.write_all(&bytes).is_ok() && self.try_read(TEST_TIMEOUT).is_some()
     }
 
     pub fn send_raw(&mut self, bytes: &[u8]) {
-        self.stream.write_all(bytes).expect("the agent takes it");
+        self.stream
+            .write_all(bytes)
+            .expect("failed to write to the agent");
     }
 
-    /// Sends a request; returns its Seq.
+    /// Sends a request and returns its sequence number.
     pub fn send(&mut self, command: &str, body: Option<Value>) -> u64 {
         self.seq += 1;
-        self.send_raw(&request(command, self.seq, body.as_ref()));
+        self.send_raw(&encode_request(command, self.seq, body.as_ref()));
         self.seq
     }
 
     /// Reads the next object. Returns `None` on timeout or if the connection closes.
-    pub fn try_read(&mut self, timeout: Duration) -> Option<Object> {
+    pub fn try_read(&mut self, timeout: Duration) -> Option<RawObject> {
         let deadline = Instant::now() + timeout;
         loop {
             if let Some(object) = self.take_object() {
                 return Some(object);
             }
-            let left = deadline.saturating_duration_since(Instant::now());
-            if left.is_zero() {
+            let remaining = deadline.saturating_duration_since(Instant::now());
+            if remaining.is_zero() {
                 return None;
             }
-            self.stream.set_read_timeout(Some(left)).expect("a timeout");
+            self.stream
+                .set_read_timeout(Some(remaining))
+                .expect("a timeout");
             let mut buffer = [0; 65536];
             match self.stream.read(&mut buffer) {
                 Ok(0) => return None,
-                Ok(count) => self.inbox.extend_from_slice(&buffer[..count]),
+                Ok(len) => self.read_buffer.extend_from_slice(&buffer[..len]),
                 Err(error) if error.kind() == ErrorKind::Interrupted => {}
                 Err(_) => return None,
             }
         }
     }
 
-    fn take_object(&mut self) -> Option<Object> {
-        let mut rest = &self.inbox[..];
-        let value = rmpv::decode::read_value(&mut rest).ok()?;
-        let length = self.inbox.len() - rest.len();
-        let bytes = self.inbox.drain(..length).collect();
+    /// Removes and returns the first buffered object, or `None` if it is still incomplete.
+    fn take_object(&mut self) -> Option<RawObject> {
+        let mut unread = &self.read_buffer[..];
+        let value = rmpv::decode::read_value(&mut unread).ok()?;
+        let len = self.read_buffer.len() - unread.len();
+        let bytes = self.read_buffer.drain(..len).collect();
         Some((value, bytes))
     }
 
-    /// The next object.
-    pub fn read(&mut self) -> Object {
-        self.try_read(PATIENCE).expect("an object")
+    /// Reads the next object. Panics on timeout or if the connection closes.
+    pub fn read(&mut self) -> RawObject {
+        self.try_read(TEST_TIMEOUT)
+            .expect("the read timed out or the connection closed")
     }
 
-    /// Sends a request. Returns the next header, and a body if the command's response has one.
+    /// Sends a request and reads its response: the header, and the body if the command has one. No stream record may
+    /// arrive in between.
     pub fn call(&mut self, command: &str, body: Option<Value>) -> (Value, Option<Value>) {
         let seq = self.send(command, body);
         let header = self.read().0;
-        assert_eq!(number(&header, "Seq"), seq);
+        assert_eq!(u64_field(&header, "Seq"), seq);
         let has_body = matches!(
             command,
             "join"
@@ -149,29 +162,30 @@ impl RawClient {
         (header, body)
     }
 
-    /// Sends a request that must succeed. Returns the body.
-    pub fn ok(&mut self, command: &str, body: Option<Value>) -> Option<Value> {
+    /// Like `call`, but asserts that the response has no error and returns only the body.
+    pub fn call_ok(&mut self, command: &str, body: Option<Value>) -> Option<Value> {
         let (header, body) = self.call(command, body);
-        assert_eq!(text(&header, "Error"), "", "{command}");
+        assert_eq!(str_field(&header, "Error"), "", "{command}");
         body
     }
 
-    /// A value of `stats`.
-    pub fn stat(&mut self, section: &str, key: &str) -> u64 {
-        let body = self.ok("stats", None).expect("a body");
-        text(field(&body, section).expect("a section"), key)
+    /// Requests `stats` and returns one numeric value.
+    pub fn fetch_stat(&mut self, section: &str, key: &str) -> u64 {
+        let body = self.call_ok("stats", None).expect("a body");
+        str_field(field(&body, section).expect("a section"), key)
             .parse()
             .expect("a number")
     }
 
-    /// Whether the agent closes the connection without sending anything more.
-    pub fn is_ended(&mut self) -> bool {
+    /// Blocks until the connection closes or more data arrives. Returns whether the agent closed it without sending
+    /// anything more.
+    pub fn wait_for_close(&mut self) -> bool {
         self.stream
-            .set_read_timeout(Some(PATIENCE))
+            .set_read_timeout(Some(TEST_TIMEOUT))
             .expect("a timeout");
         let mut buffer = [0; 1024];
         match self.stream.read(&mut buffer) {
-            Ok(count) => count == 0,
+            Ok(len) => len == 0,
             Err(error) => error.kind() == ErrorKind::ConnectionReset,
         }
     }

@@ -12,68 +12,69 @@ use rustix::process::{Pid, Signal, kill_process};
 use rustix::pty::{OpenptFlags, grantpt, openpt, ptsname, unlockpt};
 use rustix::termios::{LocalModes, Winsize, tcgetattr, tcsetwinsize};
 
-use super::agent::Kind;
-use super::{PATIENCE, wait_for};
+use super::agent::AgentKind;
+use super::{TEST_TIMEOUT, wait_for};
 
 const ROWS: u16 = 24;
 const COLUMNS: u16 = 80;
 
-/// A child process on a pseudo-terminal. Killed when dropped.
+/// A serfling process attached to an 80x24 pseudo-terminal. The process is killed on drop.
 pub struct Terminal {
+    /// The master side of the pseudo-terminal. Writes are keystrokes, and reads are the child's output.
     pub keyboard: File,
     /// The child's side of the terminal, kept open so that its settings can be read after the child exits.
-    program_end: OwnedFd,
+    slave: OwnedFd,
     pub child: Child,
     pub emulator: vt100::Parser,
-    /// All bytes that were written to the terminal.
-    written: Vec<u8>,
+    /// All bytes that the child has written to the terminal, including escape sequences.
+    raw_output: Vec<u8>,
 }
 
 impl Terminal {
     /// Runs serfling on a new terminal.
-    pub fn run(arguments: &[&str], rpc_port: u16) -> Self {
-        Self::run_with(arguments, rpc_port, None, &[])
+    pub fn spawn(args: &[&str], rpc_port: u16) -> Self {
+        Self::spawn_with(args, rpc_port, None, &[])
     }
 
     /// Runs serfling on a new terminal with extra environment variables, optionally redirecting standard output.
-    pub fn run_with(
-        arguments: &[&str],
+    pub fn spawn_with(
+        args: &[&str],
         rpc_port: u16,
         stdout: Option<File>,
-        variables: &[(&str, &str)],
+        env_vars: &[(&str, &str)],
     ) -> Self {
         let master =
             openpt(OpenptFlags::RDWR | OpenptFlags::NOCTTY | OpenptFlags::CLOEXEC).unwrap();
         grantpt(&master).unwrap();
         unlockpt(&master).unwrap();
-        let name = ptsname(&master, Vec::new()).unwrap();
+        let slave_path = ptsname(&master, Vec::new()).unwrap();
         let flags = OFlags::RDWR | OFlags::NOCTTY | OFlags::CLOEXEC;
-        let program_end = rustix::fs::open(name.as_c_str(), flags, Mode::empty()).unwrap();
+        let slave = rustix::fs::open(slave_path.as_c_str(), flags, Mode::empty()).unwrap();
         resize(&master, ROWS, COLUMNS);
         rustix::fs::fcntl_setfl(&master, OFlags::RDWR | OFlags::NONBLOCK).unwrap();
-        let end = || program_end.try_clone().unwrap();
-        let child = Command::new(Kind::Serfling.program())
-            .args(arguments)
+        let clone_slave = || slave.try_clone().unwrap();
+        let child = Command::new(AgentKind::Serfling.binary())
+            .args(args)
             .env("SERF_RPC_ADDR", format!("127.0.0.1:{rpc_port}"))
             .env("TERM", "xterm-256color")
             .env_remove("SERF_RPC_AUTH")
             .env_remove("NO_COLOR")
-            .envs(variables.iter().copied())
-            .stdin(end())
-            .stdout(stdout.map_or_else(|| Stdio::from(end()), Stdio::from))
-            .stderr(end())
+            .envs(env_vars.iter().copied())
+            .stdin(clone_slave())
+            .stdout(stdout.map_or_else(|| Stdio::from(clone_slave()), Stdio::from))
+            .stderr(clone_slave())
             .spawn()
             .unwrap();
         Self {
             keyboard: master.into(),
-            program_end,
+            slave,
             child,
-            emulator: vt100::Parser::new(cells(ROWS), cells(COLUMNS), 0),
-            written: Vec::new(),
+            emulator: vt100::Parser::new(nonzero_dimension(ROWS), nonzero_dimension(COLUMNS), 0),
+            raw_output: Vec::new(),
         }
     }
 
-    pub fn press(&mut self, keys: &[u8]) {
+    pub fn send_keys(&mut self, keys: &[u8]) {
         self.keyboard.write_all(keys).unwrap();
     }
 
@@ -83,56 +84,58 @@ impl Terminal {
     }
 
     /// Feeds pending output to the emulator.
-    fn read(&mut self) {
+    fn pump_output(&mut self) {
         let mut buffer = [0; 65536];
-        while let Ok(count) = self.keyboard.read(&mut buffer) {
-            self.emulator.process(&buffer[..count]);
-            self.written.extend_from_slice(&buffer[..count]);
+        while let Ok(len) = self.keyboard.read(&mut buffer) {
+            self.emulator.process(&buffer[..len]);
+            self.raw_output.extend_from_slice(&buffer[..len]);
         }
     }
 
-    /// The text on the screen.
+    /// Processes pending output and returns the text on the screen.
     pub fn screen(&mut self) -> String {
-        self.read();
+        self.pump_output();
         self.emulator.screen().contents()
     }
 
-    /// Waits until the screen contains all these texts.
-    pub fn wait_text(&mut self, texts: &[&str]) {
-        let deadline = Instant::now() + PATIENCE;
+    /// Waits until the screen contains all of `texts`.
+    pub fn wait_for_text(&mut self, texts: &[&str]) {
+        let deadline = Instant::now() + TEST_TIMEOUT;
         loop {
-            let ended = self.child.try_wait().unwrap();
+            let exit_status = self.child.try_wait().unwrap();
             let screen = self.screen();
             if texts.iter().all(|text| screen.contains(text)) {
                 return;
             }
             assert!(
-                ended.is_none() && Instant::now() < deadline,
-                "{texts:?} is not on the screen ({ended:?}), but\n{screen}"
+                exit_status.is_none() && Instant::now() < deadline,
+                "{texts:?} is not on the screen ({exit_status:?}), but\n{screen}"
             );
             std::thread::sleep(Duration::from_millis(5));
         }
     }
 
-    pub fn wait_exit(&mut self) -> ExitStatus {
+    /// Waits for the child to exit, reading its output meanwhile so that it cannot block on a full terminal buffer.
+    pub fn wait_for_exit(&mut self) -> ExitStatus {
         let mut status = None;
-        wait_for("the program ends", || {
-            self.read();
+        wait_for("the process exits", || {
+            self.pump_output();
             status = self.child.try_wait().unwrap();
             status.is_some()
         });
-        self.read();
+        self.pump_output();
         status.unwrap()
     }
 
-    /// Whether the terminal edits and echoes lines, as it must before and after a program in raw mode.
+    /// Whether the terminal is in cooked mode (line editing, echo and signals), which a full-screen program must
+    /// restore on exit.
     pub fn is_cooked(&self) -> bool {
-        let modes = tcgetattr(&self.program_end).unwrap().local_modes;
+        let modes = tcgetattr(&self.slave).unwrap().local_modes;
         modes.contains(LocalModes::ICANON | LocalModes::ECHO | LocalModes::ISIG)
     }
 
-    pub fn written_text(&self) -> String {
-        String::from_utf8_lossy(&self.written).into_owned()
+    pub fn raw_output_text(&self) -> String {
+        String::from_utf8_lossy(&self.raw_output).into_owned()
     }
 }
 
@@ -143,10 +146,11 @@ impl Drop for Terminal {
     }
 }
 
-pub fn cells(count: u16) -> NonZero<u16> {
+pub fn nonzero_dimension(count: u16) -> NonZero<u16> {
     NonZero::new(count).unwrap()
 }
 
+/// Sets the window size of a pseudo-terminal.
 pub fn resize(terminal: impl AsFd, rows: u16, columns: u16) {
     let size = Winsize {
         ws_row: rows,

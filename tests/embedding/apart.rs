@@ -1,4 +1,8 @@
-//! Runs the examples and test applications as separate processes, as users do, so that they can receive signals.
+//! Runs the examples and test applications in child processes, so that tests can send them signals and check their
+//! exit status.
+//!
+//! The examples are compiled into this test binary as modules. `ExampleProcess` re-executes the binary with a filter
+//! that selects only the `example` test, which then runs the example named in `EXAMPLE_VAR`.
 
 use std::io::{BufRead, BufReader, Write};
 use std::net::TcpStream;
@@ -7,42 +11,45 @@ use std::sync::mpsc::{Receiver, channel};
 
 use rustix::process::Signal;
 
+use super::applications;
 use super::examples::{
     embed_leader, embed_mio, embed_node, embed_sensors, embed_tokio, watch_members,
 };
-use super::programs;
-use crate::common::{Killed, PATIENCE, agent, ports, wait_for};
+use crate::common::{ChildGuard, TEST_TIMEOUT, agent, ports, wait_for};
 
-/// Tells a child process of this test binary which example to run: its name and arguments.
-const VARIABLE: &str = "SERFLING_TEST_EXAMPLE";
+/// The environment variable that holds the name and arguments of the example for a child process to run, separated
+/// by spaces.
+const EXAMPLE_VAR: &str = "SERFLING_TEST_EXAMPLE";
 
-/// A running example. Killed when dropped.
-pub(crate) struct Apart {
-    child: Killed,
+/// An example running in a child process, which is killed on drop.
+pub(crate) struct ExampleProcess {
+    child: ChildGuard,
+    /// The lines of the child's standard output, forwarded by a reader thread.
     lines: Receiver<String>,
 }
 
-impl Apart {
+impl ExampleProcess {
     /// Starts an example, given its name and arguments.
-    pub(crate) fn start(words: &[&str]) -> Self {
+    pub(crate) fn start(args: &[&str]) -> Self {
         let mut command = Command::new(std::env::current_exe().unwrap());
         command
             .args(["--exact", "apart::example"])
-            .env(VARIABLE, words.join(" "))
+            .env(EXAMPLE_VAR, args.join(" "))
             .stdin(Stdio::null())
             .stdout(Stdio::piped());
-        let mut child = Killed(command.spawn().unwrap());
-        let output = BufReader::new(child.stdout.take().unwrap());
+        let mut child = ChildGuard(command.spawn().unwrap());
+        let stdout = BufReader::new(child.stdout.take().unwrap());
         let (sender, lines) = channel();
         std::thread::spawn(move || {
-            let mut lines = output.lines().map_while(Result::ok);
+            let mut lines = stdout.lines().map_while(Result::ok);
             lines.try_for_each(|line| sender.send(line))
         });
         Self { child, lines }
     }
 
-    /// Starts an example that listens for RPC clients. Returns it with its address.
-    pub(crate) fn serve(name: &str) -> (Self, String) {
+    /// Starts an example that serves RPC clients, and waits until it listens. Returns the process and its RPC
+    /// address.
+    pub(crate) fn start_server(name: &str) -> (Self, String) {
         let address = format!("127.0.0.1:{}", ports::free_port());
         let mut example = Self::start(&[name, &address]);
         wait_for("the example to listen", || {
@@ -53,30 +60,28 @@ impl Apart {
     }
 
     /// Waits until the example prints this line.
-    pub(crate) fn await_line(&self, wanted: &str) {
-        self.lines_until(wanted);
+    pub(crate) fn wait_for_line(&self, expected: &str) {
+        self.read_lines_until(expected);
     }
 
-    /// Waits for `wanted` and returns the lines printed before it.
-    pub(crate) fn lines_until(&self, wanted: &str) -> Vec<String> {
-        let next = || self.lines.recv_timeout(PATIENCE).expect(wanted);
-        std::iter::from_fn(|| Some(next()).filter(|line| line != wanted)).collect()
+    /// Waits for `expected` and returns the lines printed before it.
+    pub(crate) fn read_lines_until(&self, expected: &str) -> Vec<String> {
+        let next_line = || self.lines.recv_timeout(TEST_TIMEOUT).expect(expected);
+        std::iter::from_fn(|| Some(next_line()).filter(|line| line != expected)).collect()
     }
 
     /// The remaining output until the example exits.
-    pub(crate) fn rest(&self) -> Vec<String> {
+    pub(crate) fn read_remaining_lines(&self) -> Vec<String> {
         self.lines.iter().collect()
     }
 
-    /// Sends a signal to the example.
     pub(crate) fn signal(&self, signal: Signal) {
         agent::signal(self.child.id(), signal);
     }
 
-    /// Waits for the example to exit.
-    pub(crate) fn wait(&mut self) -> ExitStatus {
+    pub(crate) fn wait_for_exit(&mut self) -> ExitStatus {
         let mut status = None;
-        wait_for("the example ends", || {
+        wait_for("the example exits", || {
             status = self.child.try_wait().unwrap();
             status.is_some()
         });
@@ -87,21 +92,22 @@ impl Apart {
 /// The entry point of an example's child process. In a normal test run, it does nothing.
 #[test]
 fn example() {
-    let Ok(words) = std::env::var(VARIABLE) else {
+    let Ok(args) = std::env::var(EXAMPLE_VAR) else {
         return;
     };
     serfling::reactor::raise_descriptor_limit().unwrap();
-    // The test harness may have printed a partial line.
+    // The test harness may have printed a partial line. End it, so that the example's first line can be matched
+    // exactly.
     println!();
-    let (words, out): (Vec<&str>, &mut dyn Write) =
-        (words.split(' ').collect(), &mut std::io::stdout());
-    let ended = match words[..] {
+    let (args, out): (Vec<&str>, &mut dyn Write) =
+        (args.split(' ').collect(), &mut std::io::stdout());
+    let result = match args[..] {
         ["embed_mio", address] => embed_mio::serve(&address.parse().unwrap()),
         ["embed_tokio", address] => embed_tokio::serve(&address.parse().unwrap()),
         ["embed_sensors", address] => embed_sensors::serve(&address.parse().unwrap()),
-        ["embed_node", name, address, ref member @ ..] => {
-            let member = member.first().map(|member| (*member).to_owned());
-            embed_node::run(name, address, member, out)
+        ["embed_node", name, address, ref seed @ ..] => {
+            let seed = seed.first().map(|seed| (*seed).to_owned());
+            embed_node::run(name, address, seed, out)
         }
         ["embed_leader", name, address, ref seeds @ ..] => {
             let seeds = seeds.iter().map(|seed| (*seed).to_owned());
@@ -111,8 +117,8 @@ fn example() {
             let agent = serfling::client::Options::new(agent.parse().unwrap());
             watch_members::watch(&agent, out)
         }
-        ["meter", address, seed] => programs::meter(address, seed, out),
-        _ => panic!("{words:?}"),
+        ["meter", address, seed] => applications::run_meter(address, seed, out),
+        _ => panic!("{args:?}"),
     };
-    ended.unwrap();
+    result.unwrap();
 }

@@ -1,4 +1,5 @@
-//! Tests of the library embedded in a host application.
+//! Tests of serfling as a library: a server embedded in a host application, custom backends, the blocking client,
+//! and the programs in `examples/`.
 
 #![allow(
     clippy::duplicate_mod,
@@ -9,12 +10,12 @@
 )]
 
 mod apart;
+mod applications;
 #[path = "../common/mod.rs"]
 mod common;
 mod examples;
-mod nested;
-mod programs;
+mod host_loop;
 mod serf_commands;
 mod server;
-mod turns;
+mod time_slices;
 mod values;

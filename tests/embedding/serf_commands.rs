@@ -1,20 +1,22 @@
-//! Runs every command of Serf's CLI against a custom backend. Each command must terminate and print complete results.
+//! Runs every command of Serf's CLI against the examples that implement a custom backend instead of gossip. Each
+//! command must terminate and print complete results.
 
 use std::io::{BufRead, BufReader};
 use std::process::{Command, Output, Stdio};
 
-use super::apart::Apart;
-use crate::common::{Killed, needs, wait_for};
+use super::apart::ExampleProcess;
+use crate::common::{ChildGuard, prerequisites, wait_for};
 
-/// Number of members of `embed_sensors`, the gateway included.
-const MEMBERS: usize = 1000;
+/// Number of members in the `embed_sensors` example, including its gateway.
+const MEMBER_COUNT: usize = 1000;
 
-/// Runs a Serf command, which must exit on its own.
-fn serf(address: &str, words: &str) -> (String, bool) {
-    let mut command = Command::new(needs::program("timeout"));
+/// Runs a Serf command under `timeout(1)`, and fails if it does not exit on its own. Returns its combined output and
+/// whether it succeeded.
+fn run_serf(address: &str, args: &str) -> (String, bool) {
+    let mut command = Command::new(prerequisites::find_binary("timeout"));
     command
-        .args(["100", &needs::program("serf")])
-        .args(words.split(' '))
+        .args(["100", &prerequisites::find_binary("serf")])
+        .args(args.split(' '))
         .env("SERF_RPC_ADDR", address)
         .env_remove("SERF_RPC_AUTH");
     let Output {
@@ -22,29 +24,30 @@ fn serf(address: &str, words: &str) -> (String, bool) {
         stdout,
         stderr,
     } = command.output().unwrap();
-    assert_ne!(status.code(), Some(124), "serf {words} does not end");
-    let said = [stdout, stderr].concat();
-    (String::from_utf8(said).unwrap(), status.success())
+    assert_ne!(status.code(), Some(124), "serf {args} timed out");
+    let output = [stdout, stderr].concat();
+    (String::from_utf8(output).unwrap(), status.success())
 }
 
-/// Runs commands, checking for each whether it succeeds and that its output contains the expected text.
-fn check(address: &str, commands: &[(&str, bool, &str)]) {
-    for (words, succeeds, expected) in commands {
-        let (said, success) = serf(address, words);
-        assert!(said.contains(expected), "serf {words}: {said}");
-        assert_eq!(success, *succeeds, "serf {words}: {said}");
+/// Runs commands in order. Each entry has the arguments, whether the command must succeed, and text that its output
+/// must contain.
+fn assert_commands(address: &str, commands: &[(&str, bool, &str)]) {
+    for (args, should_succeed, expected_text) in commands {
+        let (output, succeeded) = run_serf(address, args);
+        assert!(output.contains(expected_text), "serf {args}: {output}");
+        assert_eq!(succeeded, *should_succeed, "serf {args}: {output}");
     }
 }
 
 #[test]
 #[ignore = "needs serf"]
-fn every_command_returns_and_no_answer_is_lost() {
-    let (mut sensors, address) = Apart::serve("embed_sensors");
-    let count = |words: &str| serf(&address, words).0.lines().count();
-    assert_eq!(count("members"), MEMBERS);
-    assert_eq!(count("members -tag site=north -status alive"), 499);
-    assert_eq!(count("members -name sensor-00."), 9);
-    check(
+fn every_command_completes_with_full_results() {
+    let (mut sensors, address) = ExampleProcess::start_server("embed_sensors");
+    let line_count = |args: &str| run_serf(&address, args).0.lines().count();
+    assert_eq!(line_count("members"), MEMBER_COUNT);
+    assert_eq!(line_count("members -tag site=north -status alive"), 499);
+    assert_eq!(line_count("members -name sensor-00."), 9);
+    assert_commands(
         &address,
         &[
             ("info", true, "name = gateway"),
@@ -109,45 +112,47 @@ fn every_command_returns_and_no_answer_is_lost() {
             ("leave", true, "Graceful leave complete"),
         ],
     );
-    assert!(sensors.wait().success());
+    assert!(sensors.wait_for_exit().success());
 }
 
 #[test]
 #[ignore = "needs serf"]
 fn monitor_shows_events_until_the_application_exits() {
-    let (mut sensors, address) = Apart::serve("embed_sensors");
-    let mut command = Command::new(needs::program("serf"));
+    let (mut sensors, address) = ExampleProcess::start_server("embed_sensors");
+    let mut command = Command::new(prerequisites::find_binary("serf"));
     command.args(["monitor", "-rpc-addr", &address]);
     let monitor = command.stdout(Stdio::piped()).spawn().unwrap();
-    let mut monitor = Killed(monitor);
-    let output = BufReader::new(monitor.stdout.take().unwrap());
-    let mut lines = output.lines().map(Result::unwrap);
-    // The monitor subscribes at an unknown time after it starts, so keep joining new members.
-    let join = |host: u32| {
-        let sensor = std::net::Ipv4Addr::from(0x0a00_0900 + host);
-        serf(&address, &format!("join {sensor}")).1
+    let mut monitor = ChildGuard(monitor);
+    let stdout = BufReader::new(monitor.stdout.take().unwrap());
+    let mut lines = stdout.lines().map(Result::unwrap);
+    // The monitor subscribes at an unknown time after it starts, so keep joining new members, from 10.0.9.1 upward,
+    // until it prints an event.
+    let join_sensor = |host_number: u32| {
+        let sensor_ip = std::net::Ipv4Addr::from(0x0a00_0900 + host_number);
+        run_serf(&address, &format!("join {sensor_ip}")).1
     };
-    let mut told = (1..).map(join);
-    let events = std::thread::scope(|scope| {
-        let seen = scope.spawn(|| lines.find(|line| line.contains("member-join")));
-        wait_for("an event", || {
-            told.next() == Some(true) && seen.is_finished()
+    let mut join_results = (1..).map(join_sensor);
+    let join_line = std::thread::scope(|scope| {
+        let reader_thread = scope.spawn(|| lines.find(|line| line.contains("member-join")));
+        wait_for("the monitor prints an event", || {
+            join_results.next() == Some(true) && reader_thread.is_finished()
         });
-        seen.join().unwrap()
+        reader_thread.join().unwrap()
     });
-    assert!(events.is_some());
-    check(&address, &[("leave", true, "Graceful leave complete")]);
-    let last = lines.find(|line| line.contains("Remote side ended the monitor!"));
-    assert!(last.is_some());
-    assert!(sensors.wait().success());
+    assert!(join_line.is_some());
+    assert_commands(&address, &[("leave", true, "Graceful leave complete")]);
+    let closing_line = lines.find(|line| line.contains("Remote side ended the monitor!"));
+    assert!(closing_line.is_some());
+    assert!(sensors.wait_for_exit().success());
 }
 
-/// The backend rejects every operation except leave.
+/// The backend of `embed_mio` rejects every operation except leave. Its error must reach the CLI, and events and
+/// queries must still work.
 #[test]
 #[ignore = "needs serf"]
-fn every_rejected_command_returns() {
-    let (mut host, address) = Apart::serve("embed_mio");
-    check(
+fn rejected_commands_fail_with_backend_error() {
+    let (mut host, address) = ExampleProcess::start_server("embed_mio");
+    assert_commands(
         &address,
         &[
             ("join 10.0.9.9", false, "not in this cluster"),
@@ -179,5 +184,5 @@ fn every_rejected_command_returns() {
             ("leave", true, "Graceful leave complete"),
         ],
     );
-    assert!(host.wait().success());
+    assert!(host.wait_for_exit().success());
 }

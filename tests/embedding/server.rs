@@ -1,4 +1,4 @@
-//! An embedded server with the blocking client: shutdown, client calls, and configuration validation.
+//! Tests of an embedded server with the blocking client: shutdown, client calls, and configuration validation.
 
 use std::sync::Arc;
 use std::thread::JoinHandle;
@@ -8,30 +8,31 @@ use serfling::client::{Client, ClientError, Options, QueryReply, StreamEvent};
 use serfling::gossip::Timing;
 use serfling::http::{self, HttpServer};
 use serfling::log_ring::LogRing;
-use serfling::model::{KeyOperation, QueryRequest, RpcFigures};
+use serfling::model::{KeyOperation, QueryRequest, RpcStats};
 use serfling::node::{Handle, Server};
 use serfling::reactor::system_random;
 use serfling::rpc::Config;
 use serfling::serf::{Coalescer, Serf, SerfConfig};
 
-use crate::common::lone::{lone_config, lone_node};
+use crate::common::lone::{standalone_config, standalone_node};
 
-fn server(config: Config) -> (Server<Serf>, String) {
-    let cluster = lone_node(Instant::now(), lone_config("host"));
+fn bind_server(config: Config) -> (Server<Serf>, String) {
+    let cluster = standalone_node(Instant::now(), standalone_config("host"));
     let mut server = Server::new(config, cluster, Arc::new(LogRing::new())).unwrap();
     let address = server.listen(&"127.0.0.1:0".parse().unwrap()).unwrap();
     (server, address.to_string())
 }
 
-/// Runs a server on its own thread, for black-box tests.
-fn serve(config: Config) -> (String, Handle<Serf>, JoinHandle<RpcFigures>) {
-    let (mut server, address) = server(config);
-    let stopper = server.handle();
-    let thread = std::thread::spawn(move || {
+/// Runs a server on its own thread. Returns its RPC address, its handle, and the thread, whose result is the session
+/// gauges after shutdown.
+fn spawn_server(config: Config) -> (String, Handle<Serf>, JoinHandle<RpcStats>) {
+    let (mut server, address) = bind_server(config);
+    let handle = server.handle();
+    let server_thread = std::thread::spawn(move || {
         server.run().unwrap();
         server.node().sessions().gauges()
     });
-    (address, stopper, thread)
+    (address, handle, server_thread)
 }
 
 fn connect(address: &str) -> Client {
@@ -39,15 +40,15 @@ fn connect(address: &str) -> Client {
 }
 
 #[test]
-fn shutdown_twice_is_harmless_and_frees_everything() {
-    let (address, stopper, thread) = serve(Config::default());
+fn repeated_stop_is_harmless_and_frees_all_sessions() {
+    let (address, handle, server_thread) = spawn_server(Config::default());
     let mut client = connect(&address);
     client.stream("").unwrap();
     client.monitor("debug").unwrap();
-    stopper.stop();
-    stopper.stop();
-    assert_eq!(thread.join().unwrap(), RpcFigures::default());
-    stopper.stop();
+    handle.stop();
+    handle.stop();
+    assert_eq!(server_thread.join().unwrap(), RpcStats::default());
+    handle.stop();
     assert!(matches!(client.members(), Err(ClientError::Closed)));
     assert!(matches!(
         Client::connect(&Options::new(address.parse().unwrap())),
@@ -57,25 +58,25 @@ fn shutdown_twice_is_harmless_and_frees_everything() {
 
 #[test]
 fn client_multiplexes_subscriptions_and_requests() {
-    let (address, stopper, thread) = serve(Config::default());
-    let mut asker = connect(&address);
-    let mut answerer = connect(&address);
-    let queries = answerer.stream("query:load").unwrap();
-    let events = asker.stream("user").unwrap();
+    let (address, handle, server_thread) = spawn_server(Config::default());
+    let mut requester = connect(&address);
+    let mut responder = connect(&address);
+    let queries = responder.stream("query:load").unwrap();
+    let events = requester.stream("user").unwrap();
     let mut request = QueryRequest::default();
     request.name = "load".into();
     request.request_ack = true;
     request.timeout = Some(Duration::from_secs(3));
-    let replies = asker.query(&request).unwrap();
+    let replies = requester.query(&request).unwrap();
     for number in 0..10 {
-        asker.user_event("e", &[number], false).unwrap();
+        requester.user_event("e", &[number], false).unwrap();
     }
-    let Some(StreamEvent::Query { id, name, .. }) = answerer.next(&queries, None).unwrap() else {
+    let Some(StreamEvent::Query { id, name, .. }) = responder.next(&queries, None).unwrap() else {
         panic!()
     };
     assert_eq!((id, name.as_str()), (1, "load"));
-    answerer.respond(id, b"0.5").unwrap();
-    let replies: Vec<_> = asker.records(&replies).map(Result::unwrap).collect();
+    responder.respond(id, b"0.5").unwrap();
+    let replies: Vec<_> = requester.records(&replies).map(Result::unwrap).collect();
     let from = "host".to_owned();
     let payload = b"0.5".to_vec();
     assert_eq!(
@@ -86,33 +87,37 @@ fn client_multiplexes_subscriptions_and_requests() {
             QueryReply::Done
         ]
     );
-    let kept: Vec<_> =
-        std::iter::from_fn(|| asker.next(&events, Some(Duration::ZERO)).unwrap()).collect();
-    assert_eq!(kept.len(), 10, "what came in between is kept");
-    let moment = Some(Duration::from_millis(10));
-    assert_eq!(asker.next(&events, moment).unwrap(), None);
-    assert!(!asker.wait(moment).unwrap());
-    asker.stop(events).unwrap();
-    assert!(
-        matches!(answerer.respond(99, b""), Err(ClientError::Agent(text)) if text == "No pending queries matching ID")
+    let buffered_events: Vec<_> =
+        std::iter::from_fn(|| requester.next(&events, Some(Duration::ZERO)).unwrap()).collect();
+    assert_eq!(
+        buffered_events.len(),
+        10,
+        "records of other subscriptions are buffered"
     );
-    stopper.stop();
-    thread.join().unwrap();
+    let short_timeout = Some(Duration::from_millis(10));
+    assert_eq!(requester.next(&events, short_timeout).unwrap(), None);
+    assert!(!requester.wait(short_timeout).unwrap());
+    requester.stop(events).unwrap();
+    assert!(
+        matches!(responder.respond(99, b""), Err(ClientError::Agent(message)) if message == "No pending queries matching ID")
+    );
+    handle.stop();
+    server_thread.join().unwrap();
 }
 
 #[test]
 fn every_client_method_works() {
-    let (address, stopper, thread) = serve(Config::default());
+    let (address, handle, server_thread) = spawn_server(Config::default());
     let mut client = connect(&address);
     client
         .update_tags(&[("role", "web"), ("x", "1")], &["y"])
         .unwrap();
-    let found = client
+    let matching_members = client
         .members_filtered(&[("role", "we.")], "alive", "h.*")
         .unwrap();
-    assert_eq!(found[0].tags.get("x"), Some("1"));
+    assert_eq!(matching_members[0].tags.get("x"), Some("1"));
     assert!(
-        matches!(client.members_filtered(&[], "(", ""), Err(ClientError::Agent(text)) if text.contains("regex"))
+        matches!(client.members_filtered(&[], "(", ""), Err(ClientError::Agent(message)) if message.contains("regex"))
     );
     client.force_leave("nobody", true).unwrap();
     assert_eq!(client.join::<&str>(&[], false).unwrap().count, 0);
@@ -136,21 +141,23 @@ fn every_client_method_works() {
     assert!(
         client.coordinate("host").unwrap().is_some() && client.coordinate("zz").unwrap().is_none()
     );
-    let log = client.monitor("info").unwrap();
+    let monitor = client.monitor("info").unwrap();
     assert_eq!(
-        client.next(&log, Some(Duration::from_millis(10))).unwrap(),
+        client
+            .next(&monitor, Some(Duration::from_millis(10)))
+            .unwrap(),
         None
     );
     client.leave().unwrap();
-    thread.join().unwrap();
-    drop(stopper);
+    server_thread.join().unwrap();
+    drop(handle);
 }
 
 #[test]
 fn unix_socket_with_auth_token_works() {
-    let folder = tempfile::tempdir().unwrap();
-    let address = format!("unix://{}", folder.path().join("s").display());
-    let cluster = lone_node(Instant::now(), lone_config("host"));
+    let dir = tempfile::tempdir().unwrap();
+    let address = format!("unix://{}", dir.path().join("s").display());
+    let cluster = standalone_node(Instant::now(), standalone_config("host"));
     let mut config = Config::default();
     config.auth_key = Some("secret".into());
     let mut server = Server::new(config, cluster, Arc::new(LogRing::new())).unwrap();
@@ -159,25 +166,26 @@ fn unix_socket_with_auth_token_works() {
         server.listen(&address.parse().unwrap()).is_err(),
         "a live socket is not taken over"
     );
-    let stopper = server.handle();
-    let thread = std::thread::spawn(move || server.run().unwrap());
+    let handle = server.handle();
+    let server_thread = std::thread::spawn(move || server.run().unwrap());
     assert!(matches!(
         connect(&address).members(),
-        Err(ClientError::Agent(text)) if text == "Authentication required"
+        Err(ClientError::Agent(message)) if message == "Authentication required"
     ));
     assert!(Client::connect(&Options::new(address.parse().unwrap()).auth_key("wrong")).is_err());
     let mut client =
         Client::connect(&Options::new(address.parse().unwrap()).auth_key("secret")).unwrap();
     assert_eq!(client.members().unwrap().len(), 1);
-    stopper.stop();
-    thread.join().unwrap();
+    handle.stop();
+    server_thread.join().unwrap();
 }
 
-/// Makes a valid configuration invalid.
-type Spoil<C> = fn(&mut C);
+/// A function that makes a valid configuration invalid.
+type ConfigMutation<C> = fn(&mut C);
 
-/// Builds a table row that assigns an invalid value to a field.
-macro_rules! spoil {
+/// Builds a row for `assert_rejected`: a field's name, and a closure that assigns it an invalid value. The prefix
+/// `gossip:` selects a field of `config.gossip`, which errors name without that prefix.
+macro_rules! invalidate {
     ($($field:ident).+ = $value:expr) => {
         (stringify!($($field).+), |config| config.$($field).+ = $value)
     };
@@ -186,30 +194,31 @@ macro_rules! spoil {
     };
 }
 
-/// Asserts that `make` rejects every row with an error that names the field.
-fn check_refused<C, E: std::fmt::Display>(
-    rows: &[(&str, Spoil<C>)],
+/// Applies each row's mutation to a fresh valid configuration, and asserts that `build` rejects the result with an
+/// error that starts with the field's name.
+fn assert_rejected<C, E: std::fmt::Display>(
+    rows: &[(&str, ConfigMutation<C>)],
     config: impl Fn() -> C,
-    make: impl Fn(C) -> Result<(), E>,
+    build: impl Fn(C) -> Result<(), E>,
 ) {
-    assert!(make(config()).is_ok());
-    for (number, (field, spoil)) in rows.iter().enumerate() {
+    assert!(build(config()).is_ok());
+    for (index, (field, invalidate)) in rows.iter().enumerate() {
         let mut config = config();
-        spoil(&mut config);
-        let Err(error) = make(config) else {
-            panic!("row {number}, {field}: it is taken")
+        invalidate(&mut config);
+        let Err(error) = build(config) else {
+            panic!("row {index}, {field}: the invalid value was accepted")
         };
-        let named = error.to_string().starts_with(&format!("{field}: "));
-        assert!(named, "row {number}, {field}: {error}");
+        let mentions_field = error.to_string().starts_with(&format!("{field}: "));
+        assert!(mentions_field, "row {index}, {field}: {error}");
     }
 }
 
 #[test]
 fn invalid_node_config_is_rejected_with_field_name() {
     const HUNDRED_YEARS: Duration = Duration::from_secs(100 * 365 * 24 * 60 * 60);
-    let rows: &[(&str, Spoil<SerfConfig>)] = &[
+    let rows: &[(&str, ConfigMutation<SerfConfig>)] = &[
         ("name", |config| config.name.clear()),
-        spoil!(name = "n".repeat(1401)),
+        invalidate!(name = "n".repeat(1401)),
         ("name", |config| config.name.push('\n')),
         ("advertise", |config| config.advertise.set_port(0)),
         ("advertise", |config| {
@@ -221,49 +230,49 @@ fn invalid_node_config_is_rejected_with_field_name() {
         ("advertise", |config| {
             config.advertise.set_ip([224, 0, 0, 1].into())
         }),
-        spoil!(protocol = 1),
-        spoil!(protocol = 6),
-        spoil!(user_event_bytes_max = 0),
-        spoil!(user_event_bytes_max = 9217),
-        spoil!(query_bytes_max = 0),
-        spoil!(query_response_bytes_max = 0),
-        spoil!(reconnect_timeout = Duration::MAX),
-        spoil!(tombstone_timeout = Duration::MAX),
-        spoil!(broadcast_timeout = Duration::ZERO),
-        spoil!(broadcast_timeout = Duration::MAX),
+        invalidate!(protocol = 1),
+        invalidate!(protocol = 6),
+        invalidate!(user_event_bytes_max = 0),
+        invalidate!(user_event_bytes_max = 9217),
+        invalidate!(query_bytes_max = 0),
+        invalidate!(query_response_bytes_max = 0),
+        invalidate!(reconnect_timeout = Duration::MAX),
+        invalidate!(tombstone_timeout = Duration::MAX),
+        invalidate!(broadcast_timeout = Duration::ZERO),
+        invalidate!(broadcast_timeout = Duration::MAX),
         ("coalescer.period", |config| {
             config.coalescer = Some(Coalescer::new(Duration::MAX, Duration::from_secs(1)));
         }),
         ("coalescer.quiescent", |config| {
             config.coalescer = Some(Coalescer::new(Duration::from_secs(1), Duration::MAX));
         }),
-        spoil!(received_queries_max = 0),
-        spoil!(gossip: allowed_cidrs = vec!["10.0.0.0/8".parse().unwrap()]),
-        spoil!(gossip: unverified.count = 0),
-        spoil!(gossip: unverified.bytes = usize::MAX),
-        spoil!(snapshot_path = Some("/nobody/opened/it".into())),
-        spoil!(gossip: timing.probe_interval = Duration::ZERO),
-        spoil!(gossip: timing.probe_interval = HUNDRED_YEARS),
-        spoil!(gossip: timing.probe_timeout = Duration::MAX),
+        invalidate!(received_queries_max = 0),
+        invalidate!(gossip: allowed_cidrs = vec!["10.0.0.0/8".parse().unwrap()]),
+        invalidate!(gossip: unverified.count = 0),
+        invalidate!(gossip: unverified.bytes = usize::MAX),
+        invalidate!(snapshot_path = Some("/nobody/opened/it".into())),
+        invalidate!(gossip: timing.probe_interval = Duration::ZERO),
+        invalidate!(gossip: timing.probe_interval = HUNDRED_YEARS),
+        invalidate!(gossip: timing.probe_timeout = Duration::MAX),
         ("timing.probe_timeout", |config| {
             config.gossip.timing.probe_timeout = config.gossip.timing.probe_interval;
         }),
-        spoil!(gossip: timing.gossip_interval = Duration::from_nanos(1)),
-        spoil!(gossip: timing.push_pull_interval = Duration::MAX),
-        spoil!(gossip: timing.stream_timeout = Duration::MAX),
-        spoil!(gossip: timing.gossip_to_the_dead = Duration::MAX),
-        spoil!(gossip: timing.suspicion_mult = u32::MAX),
-        spoil!(gossip: timing.suspicion_max_mult = 0),
-        spoil!(gossip: timing.retransmit_mult = u32::MAX),
-        spoil!(gossip: timing.awareness_max = u32::MAX),
-        spoil!(gossip: timing.gossip_nodes = 0),
-        spoil!(gossip: timing.indirect_checks = usize::MAX),
+        invalidate!(gossip: timing.gossip_interval = Duration::from_nanos(1)),
+        invalidate!(gossip: timing.push_pull_interval = Duration::MAX),
+        invalidate!(gossip: timing.stream_timeout = Duration::MAX),
+        invalidate!(gossip: timing.gossip_to_the_dead = Duration::MAX),
+        invalidate!(gossip: timing.suspicion_mult = u32::MAX),
+        invalidate!(gossip: timing.suspicion_max_mult = 0),
+        invalidate!(gossip: timing.retransmit_mult = u32::MAX),
+        invalidate!(gossip: timing.awareness_max = u32::MAX),
+        invalidate!(gossip: timing.gossip_nodes = 0),
+        invalidate!(gossip: timing.indirect_checks = usize::MAX),
     ];
     let config = || SerfConfig::new("host", ([127, 0, 0, 1], 7946).into());
-    check_refused(rows, config, |config| {
+    assert_rejected(rows, config, |config| {
         Serf::new(Instant::now(), config, system_random()).map(drop)
     });
-    let rows: &[(&str, Spoil<SerfConfig>)] = &[
+    let rows: &[(&str, ConfigMutation<SerfConfig>)] = &[
         ("seeds", |config| config.gossip.seeds.push(String::new())),
         ("seeds", |config| {
             config.gossip.seeds.push("10.0.0.1:gossip".into())
@@ -271,8 +280,8 @@ fn invalid_node_config_is_rejected_with_field_name() {
         ("seeds", |config| config.gossip.seeds.push("no host".into())),
         ("seeds", |config| config.gossip.seeds.push("host\n".into())),
     ];
-    let any_port = || SerfConfig::new("host", ([127, 0, 0, 1], 0).into());
-    check_refused(rows, any_port, |config| {
+    let config_with_any_port = || SerfConfig::new("host", ([127, 0, 0, 1], 0).into());
+    assert_rejected(rows, config_with_any_port, |config| {
         Server::serf(config, Config::default()).map(drop)
     });
     for timing in [Timing::LAN, Timing::WAN, Timing::LOCAL] {
@@ -284,25 +293,26 @@ fn invalid_node_config_is_rejected_with_field_name() {
 
 #[test]
 fn invalid_server_config_is_rejected_with_field_name() {
-    let rows: &[(&str, Spoil<Config>)] = &[
-        spoil!(auth_key = Some("".into())),
-        spoil!(clients_max = 0),
-        spoil!(handshakes_max = 0),
-        spoil!(filters_max = 0),
-        spoil!(queries_max = 0),
-        spoil!(request_bytes_max = 0),
-        spoil!(outbox_bytes_max = 0),
-        spoil!(memory_bytes_max = 0),
-        spoil!(handshake_timeout = Duration::ZERO),
-        spoil!(handshake_timeout = Duration::MAX),
+    let rows: &[(&str, ConfigMutation<Config>)] = &[
+        invalidate!(auth_key = Some("".into())),
+        invalidate!(clients_max = 0),
+        invalidate!(handshakes_max = 0),
+        invalidate!(filters_max = 0),
+        invalidate!(queries_max = 0),
+        invalidate!(request_bytes_max = 0),
+        invalidate!(outbox_bytes_max = 0),
+        invalidate!(memory_bytes_max = 0),
+        invalidate!(handshake_timeout = Duration::ZERO),
+        invalidate!(handshake_timeout = Duration::MAX),
     ];
-    check_refused(rows, Config::default, |config| {
-        let cluster = lone_node(Instant::now(), lone_config("host"));
+    assert_rejected(rows, Config::default, |config| {
+        let cluster = standalone_node(Instant::now(), standalone_config("host"));
         Server::new(config, cluster, Arc::new(LogRing::new())).map(drop)
     });
-    let rows: &[(&str, Spoil<http::Config>)] =
-        &[("host_names", |config| config.host_names.push(String::new()))];
-    check_refused(rows, http::Config::default, |config| {
+    let rows: &[(&str, ConfigMutation<http::Config>)] = &[("host_names", |config| {
+        config.local_host_names.push(String::new())
+    })];
+    assert_rejected(rows, http::Config::default, |config| {
         HttpServer::new(Instant::now(), config).map(drop)
     });
 }

@@ -1,4 +1,5 @@
-//! The value types that an application reads from a node and puts into its configuration.
+//! Tests of the value types that an application reads from a node or puts into its configuration: members, tags and
+//! keys. They must be convenient to use and serialize, and their debug output must not reveal secrets.
 
 use std::iter::from_fn;
 use std::sync::Arc;
@@ -10,30 +11,30 @@ use serde_json::json;
 use serfling::cluster::{Cluster, Output};
 use serfling::gossip::{Key, Keyring};
 use serfling::model::{
-    Event, KeyOperation, Member, MemberEvent, MemberEventKind, Operation, Outcome, Tags,
+    Event, KeyOperation, Member, MemberEvent, MemberEventKind, Operation, OperationOutcome, Tags,
 };
 use serfling::node::{NodeEvent, Server, UNPOLLED_EVENTS_MAX};
 use serfling::rpc::Config;
 use serfling::serf::{Serf, SerfConfig};
 
 use super::examples::embed_mio::fleet::Fleet;
-use crate::common::PATIENCE;
-use crate::common::lone::lone_config;
+use crate::common::TEST_TIMEOUT;
+use crate::common::lone::standalone_config;
 
-fn config() -> SerfConfig {
+fn host_config() -> SerfConfig {
     SerfConfig::new("host", "127.0.0.1:0".parse().unwrap())
 }
 
 #[test]
 fn members_can_be_looked_up_iterated_and_serialized() {
-    let mut config = config();
+    let mut config = host_config();
     config.tags = [("role", "web")].into();
     let mut server = Server::serf(config, Config::default()).unwrap();
     let serf = server.node().cluster();
     let member: Member = serf.member("host").unwrap();
     assert_eq!(serf.member("nobody"), None);
-    for each in serf.members() {
-        assert_eq!(each, member);
+    for listed_member in serf.members() {
+        assert_eq!(listed_member, member);
     }
     assert_eq!(
         format!("{} {}", member.name.clone(), member.status),
@@ -42,91 +43,95 @@ fn members_can_be_looked_up_iterated_and_serialized() {
     for (key, value) in &member.tags {
         assert_eq!((key, value), ("role", "web"));
     }
-    let written = json!({
+    let expected_json = json!({
         "name": "host", "addr": "127.0.0.1", "port": member.port, "tags": {"role": "web"}, "status": "alive"
     });
-    assert_eq!(serde_json::to_value(&member).unwrap(), written);
+    assert_eq!(serde_json::to_value(&member).unwrap(), expected_json);
     let event = Event::Member(MemberEvent {
         kind: MemberEventKind::Join,
         members: vec![member.clone()],
     });
     let event = serde_json::to_value(&event).unwrap();
-    let written = json!({"Member": {"kind": "member-join", "members": [written]}});
-    assert_eq!(event, written);
+    let expected_json = json!({"Member": {"kind": "member-join", "members": [expected_json]}});
+    assert_eq!(event, expected_json);
     let handle = server.handle();
-    let node = std::thread::spawn(move || server.run());
+    let server_thread = std::thread::spawn(move || server.run());
     let members = handle.call(|serf, _| serf.members()).unwrap();
     assert_eq!(members.wait().unwrap(), [member]);
     handle.stop();
-    node.join().unwrap().unwrap();
+    server_thread.join().unwrap().unwrap();
 }
 
-/// Runs an operation to completion.
-fn carry_out(server: &mut Server<Serf>, operation: Operation) -> Outcome {
-    let begin = Instant::now();
-    let started = server.with_cluster(|serf, now| serf.start(now, operation));
-    while begin.elapsed() < PATIENCE {
+/// Starts an operation and drives the event loop until it completes. Returns its result.
+fn run_operation(server: &mut Server<Serf>, operation: Operation) -> OperationOutcome {
+    let started_at = Instant::now();
+    let started_id = server.with_cluster(|serf, now| serf.start(now, operation));
+    while started_at.elapsed() < TEST_TIMEOUT {
         server.turn(None).unwrap();
         while let Some(event) = server.poll_event() {
             match event {
                 NodeEvent::Output(Output::Completed {
                     operation_id,
                     outcome,
-                }) if operation_id == started => return outcome,
+                }) if operation_id == started_id => return outcome,
                 _ => {}
             }
         }
     }
-    panic!("no end of the operation");
+    panic!("the operation did not complete");
 }
 
 #[test]
 fn keys_and_tags_round_trip_and_keys_are_never_printed() {
-    let folder = tempfile::tempdir().unwrap();
-    let (keyring_file, tags_file) = (folder.path().join("keyring"), folder.path().join("tags"));
-    let [first, second] = [1, 2].map(|byte| Key::new(&[byte; 16]).unwrap());
-    assert_eq!(first.to_base64().parse::<Key>().unwrap(), first);
-    let mut config = config();
-    config.gossip.envelope.keyring = Some(Keyring::new(first.clone()));
+    let dir = tempfile::tempdir().unwrap();
+    let (keyring_file, tags_file) = (dir.path().join("keyring"), dir.path().join("tags"));
+    let [initial_key, installed_key] = [1, 2].map(|byte| Key::new(&[byte; 16]).unwrap());
+    assert_eq!(initial_key.to_base64().parse::<Key>().unwrap(), initial_key);
+    let mut config = host_config();
+    config.gossip.envelope.keyring = Some(Keyring::new(initial_key.clone()));
     config.keyring_file = Some(keyring_file.clone());
     config.tags_file = Some(tags_file.clone());
-    let mut printed = format!("{config:?}");
+    let mut debug_output = format!("{config:?}");
     let mut server = Server::serf(config, Config::default()).unwrap();
     let tags = Tags::from([("role", "web")]);
     for operation in [
-        Operation::Key(KeyOperation::Install(second.to_base64())),
+        Operation::Key(KeyOperation::Install(installed_key.to_base64())),
         Operation::Key(KeyOperation::List),
         Operation::SetTags(tags.clone()),
     ] {
-        printed += &format!("{operation:?}");
-        printed += &format!("{:?}", carry_out(&mut server, operation));
+        debug_output += &format!("{operation:?}");
+        debug_output += &format!("{:?}", run_operation(&mut server, operation));
     }
-    let read = |path| std::fs::read_to_string(path).unwrap();
-    let ring: Keyring = serde_json::from_str(&read(keyring_file)).unwrap();
-    assert_eq!(ring.keys(), [first.clone(), second.clone()]);
-    let kept: Tags = serde_json::from_str(&read(tags_file)).unwrap();
-    assert_eq!(kept, tags);
-    // A bare key instead of a list. The error must not echo the key.
-    let wrong = format!("\"{}\"", first.to_base64());
-    printed += &serde_json::from_str::<Keyring>(&wrong)
+    let read_file = |path| std::fs::read_to_string(path).unwrap();
+    let keyring: Keyring = serde_json::from_str(&read_file(keyring_file)).unwrap();
+    assert_eq!(keyring.keys(), [initial_key.clone(), installed_key.clone()]);
+    let stored_tags: Tags = serde_json::from_str(&read_file(tags_file)).unwrap();
+    assert_eq!(stored_tags, tags);
+    // Parse a bare key where a list is expected. The error message must not echo the key.
+    let invalid_json = format!("\"{}\"", initial_key.to_base64());
+    debug_output += &serde_json::from_str::<Keyring>(&invalid_json)
         .unwrap_err()
         .to_string();
-    printed += &format!("{ring:?} {:?}", server.node().cluster());
-    for key in [first, second] {
-        for form in [key.to_base64(), format!("{:?}", key.as_bytes())] {
-            assert!(!printed.contains(&form), "{printed}");
+    debug_output += &format!("{keyring:?} {:?}", server.node().cluster());
+    for key in [initial_key, installed_key] {
+        for encoding in [key.to_base64(), format!("{:?}", key.as_bytes())] {
+            assert!(!debug_output.contains(&encoding), "{debug_output}");
         }
     }
 }
 
+/// Two nodes that differ only in their random seed must have the same debug output.
 #[test]
 fn node_debug_output_does_not_leak_rng_state() {
     let now = Instant::now();
-    let [one, other] = [1, 2].map(|seed| {
-        let random = StdRng::seed_from_u64(seed);
-        format!("{:?}", Serf::new(now, lone_config("host"), random).unwrap())
+    let [first_output, second_output] = [1, 2].map(|seed| {
+        let rng = StdRng::seed_from_u64(seed);
+        format!(
+            "{:?}",
+            Serf::new(now, standalone_config("host"), rng).unwrap()
+        )
     });
-    assert_eq!(one, other);
+    assert_eq!(first_output, second_output);
 }
 
 #[test]

@@ -6,8 +6,8 @@ use std::time::Duration;
 use rustix::process::Signal;
 use serde_json::Value;
 
-use crate::common::agent::Kind::{self, Serfling};
-use crate::stage::{Host, Network, Node, PATIENCE, together, until};
+use crate::common::agent::AgentKind::{self, Serfling};
+use crate::testbed::{Host, Network, Node, TEST_TIMEOUT, wait_for_cluster, wait_until};
 
 /// The index of `db`, the member that most faults affect.
 pub(crate) const DB: usize = 3;
@@ -27,7 +27,7 @@ pub(crate) struct Cluster<'a> {
 
 /// Runs `test` on a converged cluster. `db_kind` selects the implementation of db, and all agents get `flags`.
 pub(crate) fn with_cluster<T>(
-    db_kind: Kind,
+    db_kind: AgentKind,
     flags: &str,
     test: impl FnOnce(&mut Cluster<'_>) -> T,
 ) -> T {
@@ -40,7 +40,7 @@ pub(crate) fn with_cluster<T>(
         ("db", db_kind),
     ];
     let nodes = hosts.iter().zip(members).map(|(host, (name, kind))| {
-        let snapshot = net.snapshot(name);
+        let snapshot = net.snapshot_path(name);
         host.start(
             kind,
             name,
@@ -52,7 +52,7 @@ pub(crate) fn with_cluster<T>(
         hosts: &hosts,
         nodes: nodes.collect(),
     };
-    together(PATIENCE, &cluster.all_nodes());
+    wait_for_cluster(TEST_TIMEOUT, &cluster.all_nodes());
     test(&mut cluster)
 }
 
@@ -72,7 +72,9 @@ impl Cluster<'_> {
     /// Sends db a signal that ends it, and waits for it to exit.
     pub(crate) fn stop_db(&self, signal: Signal) {
         self.db().agent.signal(signal);
-        until("db has exited", PATIENCE, &[], || !self.db().is_running());
+        wait_until("db has exited", TEST_TIMEOUT, &[], || {
+            !self.db().is_running()
+        });
     }
 
     /// Starts an agent on db's host, in place of the one that has exited.
@@ -82,12 +84,12 @@ impl Cluster<'_> {
 
     /// Starts db again from its snapshot.
     pub(crate) fn restart_db(&mut self, flags: &str) {
-        let snapshot = self.net.snapshot("db");
+        let snapshot = self.net.snapshot_path("db");
         self.replace_db("db", &format!("{JOIN_FLAGS} {flags} -snapshot={snapshot}"));
     }
 
     pub(crate) fn disconnect_db(&self) {
-        self.net.cut(&[self.db_host()]);
+        self.net.partition(&[self.db_host()]);
     }
 
     /// Simulates CPU starvation, in which db runs for about a twentieth of the time.
@@ -101,16 +103,16 @@ impl Cluster<'_> {
     /// Waits until all other members have declared db failed.
     pub(crate) fn wait_for_failure(&self) {
         for node in &self.nodes[..DB] {
-            node.wait_log("EventMemberFailed: db");
+            node.wait_for_log("EventMemberFailed: db");
         }
     }
 
     /// Waits until all other members list db as alive.
     pub(crate) fn wait_for_recovery(&self) {
-        until("db has recovered", PATIENCE, &self.all_nodes(), || {
+        wait_until("db has recovered", TEST_TIMEOUT, &self.all_nodes(), || {
             self.nodes[..DB]
                 .iter()
-                .all(|node| node.alive().contains("db"))
+                .all(|node| node.alive_members().contains("db"))
         });
     }
 }
@@ -127,8 +129,8 @@ pub(crate) fn suspend(nodes: &[&Node<'_>], duration: Duration) {
 
 /// Changes a host's address from `old` to 10.0.0.9.
 pub(crate) fn renumber(host: &Host, old: &str) {
-    host.inside.ip(&format!("address del {old}/24 dev eth0"));
-    host.inside.ip("address add 10.0.0.9/24 dev eth0");
+    host.namespace.ip(&format!("address del {old}/24 dev eth0"));
+    host.namespace.ip("address add 10.0.0.9/24 dev eth0");
 }
 
 /// Appends an nftables rule for the `input` or `output` hook of a host. Loopback traffic is unaffected.
@@ -142,7 +144,7 @@ fn add_firewall_rule(host: &Host, hook: &str, rule: &str) {
         "add table inet fault; add chain inet fault {hook} {{ type filter hook {hook} priority 0; }}; \
          add rule inet fault {hook} {interface} eth0 {rule}"
     );
-    host.inside.run(&["nft", &script]);
+    host.namespace.run(&["nft", &script]);
 }
 
 /// Drops the packets that match an nftables expression at one hook, `input` or `output`.
@@ -169,8 +171,8 @@ pub(crate) fn reject_inbound(host: &Host) {
 
 /// Runs `serfling why` on a host, and returns its standard output and standard error.
 pub(crate) fn why_text(host: &Host, args: &[&str]) -> String {
-    let command = [&[Serfling.program(), "why"], args].concat();
-    let output = host.inside.command(&command).output().unwrap();
+    let command = [&[Serfling.binary(), "why"], args].concat();
+    let output = host.namespace.command(&command).output().unwrap();
     String::from_utf8([output.stdout, output.stderr].concat()).unwrap()
 }
 

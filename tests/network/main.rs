@@ -15,31 +15,31 @@
 macro_rules! test_with_and_without_serf {
     ($($scenario:ident),+ $(,)?) => {$(
         mod $scenario {
-            use crate::common::agent::Kind;
+            use crate::common::agent::AgentKind;
 
             #[test]
             #[ignore = "needs namespaces"]
             fn serfling_only() {
-                super::$scenario(Kind::Serfling);
+                super::$scenario(AgentKind::Serfling);
             }
 
             #[test]
             #[ignore = "needs namespaces, serf"]
             fn with_serf() {
-                super::$scenario(Kind::Reference);
+                super::$scenario(AgentKind::GoSerf);
             }
         }
     )+};
 }
 
+mod address_changes;
+mod address_reuse;
 #[path = "../common/mod.rs"]
 mod common;
+mod conflicts;
 mod faults;
-mod found_again;
-mod moves;
-mod shared;
-mod stage;
-mod star;
-mod strangers;
+mod hub_and_spoke;
+mod recovery;
+mod testbed;
 mod why;
 mod why_matrix;

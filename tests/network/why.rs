@@ -6,12 +6,12 @@ use std::time::Duration;
 use rustix::process::Signal;
 use serde_json::Value;
 
-use crate::common::agent::Kind::{self, Serfling};
+use crate::common::agent::AgentKind::{self, Serfling};
 use crate::faults::{
     Cluster, DB, JOIN_FLAGS, KEY_FLAGS, drop_at, drop_packets, drop_randomly, latest_causes,
     reject_inbound, renumber, suspend, why_json, why_text, with_cluster,
 };
-use crate::stage::{Host, Network, Node, PATIENCE, together, until};
+use crate::testbed::{Host, Network, Node, TEST_TIMEOUT, wait_for_cluster, wait_until};
 
 /// Causes that `why` may report before it has enough evidence. The last five can also be true on a busy test machine, which may
 /// stall any member.
@@ -60,7 +60,7 @@ fn wait_for_cause_with(
     stimulate: impl Fn(),
 ) -> Value {
     let (mut diagnosis, mut previous) = (Value::Null, Value::Null);
-    until(cause, DIAGNOSIS_TIMEOUT, nodes, || {
+    wait_until(cause, DIAGNOSIS_TIMEOUT, nodes, || {
         stimulate();
         diagnosis = why_json(host, subject);
         if diagnosis["verdict"] != previous {
@@ -88,7 +88,7 @@ fn diagnose(cause: &str, inject: impl FnOnce(&mut Cluster<'_>)) -> Value {
 
 /// Like [`diagnose`], with the given implementation for db and flags for all agents.
 fn diagnose_with(
-    db_kind: Kind,
+    db_kind: AgentKind,
     flags: &str,
     cause: &str,
     inject: impl FnOnce(&mut Cluster<'_>),
@@ -110,17 +110,17 @@ test_with_and_without_serf!(
     suspended_agent_is_unresponsive
 );
 
-fn disconnected_host_is_unreachable(kind: Kind) {
+fn disconnected_host_is_unreachable(kind: AgentKind) {
     diagnose_with(kind, "", "unreachable", |cluster| cluster.disconnect_db());
 }
 
-fn killed_agent_is_stopped(kind: Kind) {
+fn killed_agent_is_stopped(kind: AgentKind) {
     diagnose_with(kind, "", "agent-stopped", |cluster| {
         cluster.stop_db(Signal::KILL);
         let log_line = "db has failed: the host was up but refused";
-        until(
+        wait_until(
             "the cause is logged",
-            PATIENCE,
+            TEST_TIMEOUT,
             &cluster.all_nodes(),
             || {
                 cluster.nodes[..DB]
@@ -131,7 +131,7 @@ fn killed_agent_is_stopped(kind: Kind) {
     });
 }
 
-fn suspended_agent_is_unresponsive(kind: Kind) {
+fn suspended_agent_is_unresponsive(kind: AgentKind) {
     diagnose_with(kind, "", "agent-unresponsive", |cluster| {
         cluster.db().agent.signal(Signal::STOP);
     });
@@ -144,7 +144,7 @@ fn kill_is_diagnosed_in_cluster_of_two() {
     let [host_a, host_b] = net.hosts();
     let a = host_a.start(Serfling, "a", "");
     let b = host_b.start(Serfling, "b", JOIN_FLAGS);
-    together(PATIENCE, &[&a, &b]);
+    wait_for_cluster(TEST_TIMEOUT, &[&a, &b]);
     b.agent.signal(Signal::KILL);
     wait_for_cause(&host_a, "b", "agent-stopped", &[&a, &b]);
 }
@@ -157,9 +157,12 @@ fn node_that_never_joined_is_identified_by_key_mismatch() {
     let a = host_a.start(Serfling, "a", KEY_FLAGS[0]);
     let b = host_b.start(Serfling, "b", &format!("{JOIN_FLAGS} {}", KEY_FLAGS[1]));
     wait_for_cause(&host_b, "b", "key-mismatch", &[&a, &b]);
-    until("the hint lists b's address", PATIENCE, &[&a, &b], || {
-        why_text(&host_a, &["b"]).contains("10.0.0.2 (encryption key mismatch)")
-    });
+    wait_until(
+        "the hint lists b's address",
+        TEST_TIMEOUT,
+        &[&a, &b],
+        || why_text(&host_a, &["b"]).contains("10.0.0.2 (encryption key mismatch)"),
+    );
 }
 
 /// With the WAN profile, it takes half a minute to declare a member failed.
@@ -168,9 +171,9 @@ fn node_that_never_joined_is_identified_by_key_mismatch() {
 fn restart_before_failure_is_detected() {
     let diagnosis = diagnose_with(Serfling, "-profile=wan", "agent-stopped", |cluster| {
         cluster.stop_db(Signal::KILL);
-        cluster.nodes[0].wait_log("Suspect db has failed");
+        cluster.nodes[0].wait_for_log("Suspect db has failed");
         cluster.replace_db("db", JOIN_FLAGS);
-        cluster.db().wait_log("agent: Join completed");
+        cluster.db().wait_for_log("agent: Join completed");
     });
     assert_eq!(diagnosis["failures"], 0, "{diagnosis:#}");
 }
@@ -212,7 +215,7 @@ fn blocked_udp_is_diagnosed_with_and_without_name() {
         drop_packets(cluster.db_host(), "meta l4proto udp");
         let nodes = cluster.all_nodes();
         wait_for_cause(&cluster.hosts[0], "db", "udp-blocked", &nodes);
-        until("the summary lists db", DIAGNOSIS_TIMEOUT, &nodes, || {
+        wait_until("the summary lists db", DIAGNOSIS_TIMEOUT, &nodes, || {
             let summary = why_text(&cluster.hosts[0], &[]);
             summary.contains("\ndb is alive.") && summary.contains("UDP is blocked")
         });
@@ -234,7 +237,7 @@ fn mtu_black_hole_is_diagnosed() {
         drop_packets(cluster.db_host(), "meta length gt 500");
         // A ping is large only if it piggybacks pending broadcasts, and those drain quickly.
         let command = format!("event -coalesce=false filler {}", "x".repeat(400));
-        let send_events = || (0..10).for_each(|_| drop(cluster.nodes[0].ask(&command)));
+        let send_events = || (0..10).for_each(|_| drop(cluster.nodes[0].run_cli(&command)));
         let (cause, nodes) = ("large-packets-dropped", cluster.all_nodes());
         wait_for_cause_with(&cluster.hosts[0], "db", cause, &nodes, send_events);
     });
@@ -311,7 +314,7 @@ fn stale_advertise_address_is_diagnosed() {
     let a = host_a.start(Serfling, "a", "");
     let b = host_b.start(Serfling, "b", JOIN_FLAGS);
     let c = host_c.start(Serfling, "c", &format!("{JOIN_FLAGS} -advertise=10.0.0.3"));
-    together(PATIENCE, &[&a, &b, &c]);
+    wait_for_cluster(TEST_TIMEOUT, &[&a, &b, &c]);
     renumber(&host_c, "10.0.0.3");
     wait_for_cause(&host_a, "c", "address-mismatch", &[&a, &b, &c]);
 }
@@ -349,7 +352,7 @@ fn return_on_blocked_port_is_diagnosed() {
             "meta l4proto { tcp, udp } th dport 7999",
         );
         cluster.replace_db("db", "-retry-join=10.0.0.1:7946 -bind=0.0.0.0:7999");
-        until(
+        wait_until(
             "the new port is implicated",
             DIAGNOSIS_TIMEOUT,
             &cluster.all_nodes(),
@@ -366,7 +369,7 @@ fn return_on_blocked_port_is_diagnosed() {
 #[ignore = "needs namespaces"]
 fn wrong_key_is_attributed_to_same_node_on_both_sides() {
     with_cluster(Serfling, KEY_FLAGS[0], |cluster| {
-        cluster.net.kill(&cluster.nodes[DB..]);
+        cluster.net.kill_after_snapshot(&cluster.nodes[DB..]);
         cluster.restart_db(KEY_FLAGS[1]);
         let nodes = cluster.all_nodes();
         let diagnosis = wait_for_cause(&cluster.hosts[0], "db", "key-mismatch", &nodes);
@@ -387,7 +390,7 @@ fn removal_identifies_member_that_ran_force_leave() {
     let diagnosis = diagnose("removed", |cluster| {
         cluster.stop_db(Signal::KILL);
         cluster.wait_for_failure();
-        cluster.nodes[1].ask("force-leave db");
+        cluster.nodes[1].run_cli("force-leave db");
     });
     assert_contains(&diagnosis["verdict"], "n2");
 }
@@ -404,7 +407,7 @@ fn duplicate_name_is_reported() {
     diagnose("name-conflict", |cluster| {
         let host = cluster.net.host("10.0.0.5");
         let duplicate = host.start(Serfling, "db", JOIN_FLAGS);
-        until("the duplicate exits", PATIENCE, &[], || {
+        wait_until("the duplicate exits", TEST_TIMEOUT, &[], || {
             !duplicate.is_running()
         });
     });
@@ -417,12 +420,12 @@ fn repeated_failures_are_counted() {
         for round in 1..=3 {
             if round > 1 {
                 cluster.replace_db("db", JOIN_FLAGS);
-                together(PATIENCE, &cluster.all_nodes());
+                wait_for_cluster(TEST_TIMEOUT, &cluster.all_nodes());
             }
             cluster.stop_db(Signal::KILL);
-            until(
+            wait_until(
                 "db has failed again",
-                PATIENCE,
+                TEST_TIMEOUT,
                 &cluster.all_nodes(),
                 || {
                     let log = cluster.nodes[0].agent.log();

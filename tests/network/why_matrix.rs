@@ -13,13 +13,13 @@ use std::time::{Duration, Instant};
 
 use rustix::process::Signal;
 
-use crate::common::Killed;
-use crate::common::agent::Kind::{Reference, Serfling};
+use crate::common::ChildGuard;
+use crate::common::agent::AgentKind::{GoSerf, Serfling};
 use crate::faults::{
     Cluster, DB, JOIN_FLAGS, KEY_FLAGS, drop_at, drop_packets, drop_randomly, latest_causes,
     reject_inbound, renumber, suspend, why_json, why_text, with_cluster,
 };
-use crate::stage::{Host, Network, PATIENCE, together, until};
+use crate::testbed::{Host, Network, TEST_TIMEOUT, wait_for_cluster, wait_until};
 
 /// The index of the healthy member that is asked.
 const N1: usize = 0;
@@ -136,7 +136,7 @@ fn power_cut() {
         cluster.stop_db(Signal::KILL);
         check(cluster, "db", &[(N1, &["host-down"])]);
         cluster.net.heal();
-        cluster.db_host().boot();
+        cluster.db_host().simulate_reboot();
         cluster.restart_db("");
         cluster.wait_for_recovery();
         check_on_both(cluster, "db", &["host-rebooted"]);
@@ -153,7 +153,7 @@ fn reboot() {
         check(cluster, "db", &[(N1, &["host-down", "agent-stopped"])]);
         cluster.net.heal();
         sleep(Duration::from_secs(5));
-        cluster.db_host().boot();
+        cluster.db_host().simulate_reboot();
         cluster.restart_db("");
         cluster.wait_for_recovery();
         check_on_both(cluster, "db", &["host-rebooted"]);
@@ -163,12 +163,12 @@ fn reboot() {
 #[test]
 #[ignore = "manual: takes minutes, and needs namespaces"]
 fn power_cut_of_serf_agent() {
-    with_cluster(Reference, "", |cluster| {
+    with_cluster(GoSerf, "", |cluster| {
         cluster.disconnect_db();
         cluster.stop_db(Signal::KILL);
         check(cluster, "db", &[(N1, &["host-down"])]);
         cluster.net.heal();
-        cluster.nodes[DB] = cluster.hosts[DB].start(Reference, "db", JOIN_FLAGS);
+        cluster.nodes[DB] = cluster.hosts[DB].start(GoSerf, "db", JOIN_FLAGS);
         cluster.wait_for_recovery();
         check(cluster, "db", &[(N1, &["host-down"])]);
     });
@@ -229,7 +229,7 @@ fn four_of_five_suspended() {
         let host = cluster.net.host("10.0.0.5");
         let healthy = host.start(Serfling, "n5", JOIN_FLAGS);
         let suspended = cluster.all_nodes();
-        together(PATIENCE, &[&suspended[..], &[&healthy]].concat());
+        wait_for_cluster(TEST_TIMEOUT, &[&suspended[..], &[&healthy]].concat());
         suspend(&suspended, Duration::from_secs(15));
         check_hosts(&[
             (&host, "n5", &["peers-stalled"]),
@@ -291,7 +291,7 @@ fn large_packets_dropped() {
         drop_packets(cluster.db_host(), "meta length gt 500");
         cluster
             .db()
-            .ask(&format!("tags -set x={}", "x".repeat(400)));
+            .run_cli(&format!("tags -set x={}", "x".repeat(400)));
         check_on_both(cluster, "db", &["large-packets-dropped", "healthy"]);
     });
 }
@@ -441,7 +441,7 @@ fn restarted_after_its_port_was_blocked() {
 #[ignore = "manual: takes minutes, and needs namespaces"]
 fn restarted_with_wrong_key() {
     with_cluster(Serfling, KEY_FLAGS[0], |cluster| {
-        cluster.net.kill(&cluster.nodes[DB..]);
+        cluster.net.kill_after_snapshot(&cluster.nodes[DB..]);
         cluster.wait_for_failure();
         cluster.restart_db(KEY_FLAGS[1]);
         check(
@@ -459,7 +459,7 @@ fn restarted_with_restrictive_allowed_cidrs() {
         cluster.stop_db(Signal::KILL);
         let flags = cluster
             .net
-            .config(r#"{"gossip_allowed_cidrs": ["10.0.0.4/32"]}"#);
+            .config_flag(r#"{"gossip_allowed_cidrs": ["10.0.0.4/32"]}"#);
         cluster.replace_db("db", &flags);
         check(cluster, "db", &[(N1, &["agent-rejects-peers"])]);
     });
@@ -507,7 +507,7 @@ fn name_shared_with_other_agent() {
     with_cluster(Serfling, "", |cluster| {
         let host = cluster.net.host("10.0.0.5");
         let duplicate = host.start(Serfling, "db", JOIN_FLAGS);
-        until("the duplicate exits", PATIENCE, &[], || {
+        wait_until("the duplicate exits", TEST_TIMEOUT, &[], || {
             !duplicate.is_running()
         });
         check_on_both(cluster, "db", &["name-conflict"]);
@@ -553,9 +553,9 @@ fn port_reused_by_web_server() {
         let mut command =
             cluster
                 .db_host()
-                .inside
+                .namespace
                 .command(&["python3", "-m", "http.server", "7946"]);
-        let _server = Killed(
+        let _server = ChildGuard(
             command
                 .stdout(Stdio::null())
                 .stderr(Stdio::null())
@@ -570,9 +570,11 @@ fn port_reused_by_web_server() {
 #[ignore = "manual: takes minutes, and needs namespaces"]
 fn partition_in_halves() {
     with_cluster(Serfling, "", |cluster| {
-        cluster.net.cut(&[&cluster.hosts[2], cluster.db_host()]);
+        cluster
+            .net
+            .partition(&[&cluster.hosts[2], cluster.db_host()]);
         // Until both members have been probed, a partition looks like a single disconnected host.
-        cluster.nodes[N1].wait_log("EventMemberFailed: ");
+        cluster.nodes[N1].wait_for_log("EventMemberFailed: ");
         check(
             cluster,
             "db",
@@ -591,7 +593,7 @@ fn partition_in_halves() {
 #[ignore = "manual: takes minutes, and needs namespaces"]
 fn asked_on_disconnected_member() {
     with_cluster(Serfling, "", |cluster| {
-        cluster.net.cut(&[&cluster.hosts[N1]]);
+        cluster.net.partition(&[&cluster.hosts[N1]]);
         check(cluster, "n3", &[(N1, &["isolated"])]);
     });
 }
@@ -603,8 +605,8 @@ fn one_of_two_disconnected() {
     let [host_a, host_b] = net.hosts();
     let a = host_a.start(Serfling, "a", "");
     let b = host_b.start(Serfling, "b", JOIN_FLAGS);
-    together(PATIENCE, &[&a, &b]);
-    net.cut(&[&host_b]);
+    wait_for_cluster(TEST_TIMEOUT, &[&a, &b]);
+    net.partition(&[&host_b]);
     check_hosts(&[
         (&host_a, "b", &["link-down"]),
         (&host_b, "a", &["observer-network"]),
@@ -652,7 +654,7 @@ fn removed() {
     with_cluster(Serfling, "", |cluster| {
         cluster.stop_db(Signal::KILL);
         cluster.wait_for_failure();
-        cluster.nodes[1].ask("force-leave db");
+        cluster.nodes[1].run_cli("force-leave db");
         check(cluster, "db", &[(N1, &["removed"])]);
     });
 }
@@ -663,7 +665,7 @@ fn pruned() {
     with_cluster(Serfling, "", |cluster| {
         cluster.stop_db(Signal::KILL);
         cluster.wait_for_failure();
-        cluster.nodes[1].ask("force-leave -prune db");
+        cluster.nodes[1].run_cli("force-leave -prune db");
         check(cluster, "db", &[(N1, &["removed"])]);
     });
 }
@@ -672,10 +674,12 @@ fn pruned() {
 #[ignore = "manual: takes minutes, and needs namespaces"]
 fn summary_groups_members_behind_partition() {
     with_cluster(Serfling, "", |cluster| {
-        cluster.net.cut(&[&cluster.hosts[2], cluster.db_host()]);
+        cluster
+            .net
+            .partition(&[&cluster.hosts[2], cluster.db_host()]);
         for node in &cluster.nodes[..2] {
-            node.wait_log("EventMemberFailed: db");
-            node.wait_log("EventMemberFailed: n3");
+            node.wait_for_log("EventMemberFailed: db");
+            node.wait_for_log("EventMemberFailed: n3");
         }
         let summary = why_text(&cluster.hosts[N1], &[]);
         println!("{summary}");

@@ -2,7 +2,7 @@
 //!
 //! Run `UPDATE=1 cargo test --test repository _page` to regenerate it.
 
-use serfling::agent::config::{KEY_GROUPS, Key, ValueKind};
+use serfling::agent::config::{OPTION_GROUPS, OptionSpec, ValueKind};
 
 use crate::reference_pages::{assert_current, markdown};
 
@@ -63,29 +63,29 @@ fn configuration_page_is_current() {
 
 fn page() -> String {
     let mut text = INTRODUCTION.to_owned();
-    for group in KEY_GROUPS {
+    for group in OPTION_GROUPS {
         text.push_str(&format!(
             "\n## {}\n\n| Option | Flag | Type | Default | Description | Since |\n|---|---|---|---|---|---|\n",
             group.title
         ));
-        for key in group.keys {
+        for key in group.options {
             text.push_str(&row(key));
         }
     }
     text
 }
 
-fn row(key: &Key) -> String {
+fn row(key: &OptionSpec) -> String {
     let flag = match key.flag {
         "" => String::new(),
         flag => format!("`-{flag}`"),
     };
-    let default = match (key.default, key.unset) {
-        ("", "") if key.kind == ValueKind::Switch => "`false`".to_owned(),
+    let default = match (key.default, key.unset_behavior) {
+        ("", "") if key.kind == ValueKind::Boolean => "`false`".to_owned(),
         ("", unset) => unset.to_owned(),
         (default, _) => format!("`{default}`"),
     };
-    let (path, meaning) = (key.path, markdown(key.meaning));
+    let (path, meaning) = (key.path, markdown(key.description));
     format!(
         "| `{path}` | {flag} | {} | {default} | {meaning}. | {} |\n",
         value(key),
@@ -94,11 +94,11 @@ fn row(key: &Key) -> String {
 }
 
 /// The type of the value in a configuration file.
-fn value(key: &Key) -> String {
-    if key.value.contains('|') {
-        return format!("`{}`", key.value.replace('|', "`, `"));
+fn value(key: &OptionSpec) -> String {
+    if key.placeholder.contains('|') {
+        return format!("`{}`", key.placeholder.replace('|', "`, `"));
     }
-    let text = match (key.kind, key.value) {
+    let text = match (key.kind, key.placeholder) {
         (ValueKind::Text, "LEVEL") => "`trace`, `debug`, `info`, `warn`, `err`",
         (ValueKind::Text, "ADDRESS") => "address",
         (ValueKind::Text, "PATH") => "path",
@@ -106,7 +106,7 @@ fn value(key: &Key) -> String {
         (ValueKind::Duration, _) => "duration",
         (ValueKind::Number, "BYTES") => "bytes",
         (ValueKind::Number, _) => "number",
-        (ValueKind::Switch, _) => "`true` or `false`",
+        (ValueKind::Boolean, _) => "`true` or `false`",
         (ValueKind::List, "ADDRESS...") => "list of addresses",
         (ValueKind::List, _) => "list of strings",
         (ValueKind::Map, _) => "object of strings",

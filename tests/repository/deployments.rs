@@ -3,9 +3,9 @@
 use std::os::unix::process::CommandExt;
 use std::process::Stdio;
 
-use crate::common::agent::path;
+use crate::common::agent::search_path;
 use crate::common::namespace::Namespace;
-use crate::common::{Group, wait_for};
+use crate::common::{ProcessGroupGuard, wait_for};
 
 const GUIDE: &str = include_str!("../../docs/deployments.md");
 
@@ -38,13 +38,13 @@ fn guide_deploys_exactly_once_to_every_node() {
     let mut command = namespace.command(&["dash", "-ec", &blocks("sh")]);
     command
         .current_dir(directory.path())
-        .env("PATH", path())
+        .env("PATH", search_path())
         .env_remove("SERF_RPC_ADDR")
         .env_remove("SERF_RPC_AUTH")
         .stdin(Stdio::null())
         .stderr(log.try_clone().unwrap())
         .stdout(log);
-    let mut shell = Group(command.process_group(0).spawn().unwrap());
+    let mut shell = ProcessGroupGuard(command.process_group(0).spawn().unwrap());
     let mut status = None;
     wait_for("the guide finishes", || {
         status = shell.0.try_wait().unwrap();

@@ -5,10 +5,10 @@ use std::os::unix::process::CommandExt;
 use std::path::{Path, PathBuf};
 use std::process::{Output, Stdio};
 
-use crate::common::agent::{Kind, path};
-use crate::common::mounts::with_own_mounts;
+use crate::common::agent::{AgentKind, search_path};
+use crate::common::mounts::run_in_mount_namespace;
 use crate::common::namespace::Namespace;
-use crate::common::{Group, Killed, needs, wait_for};
+use crate::common::{ChildGuard, ProcessGroupGuard, prerequisites, wait_for};
 
 /// Shells and flags for running a block without user settings, both with and without exiting on the first error.
 const SHELLS: [(&str, &str); 6] = [
@@ -184,7 +184,13 @@ fn three_node_tutorial_works_in_every_shell() {
 
 fn run_three_node_tutorial((program, flags): (&str, &str), block: &str) {
     let (namespace, dir) = (Namespace::new(), tempfile::tempdir().unwrap());
-    let output = shell(&namespace, (program, flags), block, dir.path(), &path());
+    let output = shell(
+        &namespace,
+        (program, flags),
+        block,
+        dir.path(),
+        &search_path(),
+    );
     let stdout = String::from_utf8_lossy(&output.stdout);
     let stderr = String::from_utf8_lossy(&output.stderr);
     assert!(
@@ -242,24 +248,33 @@ fn readme_quick_start_works() {
     let (namespace, dir) = (Namespace::new(), tempfile::tempdir().unwrap());
     let log = std::fs::File::create(dir.path().join("log")).unwrap();
     let mut command = namespace.command(&[
-        Kind::Serfling.program(),
+        AgentKind::Serfling.binary(),
         "agent",
         "-bind=127.0.0.1",
         "-http-addr=127.0.0.1",
     ]);
-    command.env("PATH", path()).stdin(Stdio::null()).stdout(log);
-    let mut agent = Killed(command.spawn().unwrap());
+    command
+        .env("PATH", search_path())
+        .stdin(Stdio::null())
+        .stdout(log);
+    let mut agent = ChildGuard(command.spawn().unwrap());
     shell(
         &namespace,
         ("dash", "-ec"),
         "serfling members -wait=1",
         dir.path(),
-        &path(),
+        &search_path(),
     );
     // The last command needs a terminal and has its own tests.
     let (_, commands) = readme_blocks[2].split_once("\n").unwrap();
     let (commands, _) = commands.split_once("serfling top").unwrap();
-    let output = shell(&namespace, ("dash", "-ec"), commands, dir.path(), &path());
+    let output = shell(
+        &namespace,
+        ("dash", "-ec"),
+        commands,
+        dir.path(),
+        &search_path(),
+    );
     let stdout = String::from_utf8_lossy(&output.stdout);
     assert!(
         output.status.success() && stdout.contains(" 127.0.0.1:7946  alive"),
@@ -282,7 +297,7 @@ fn readme_quick_start_works() {
 #[test]
 #[ignore = "needs namespaces"]
 fn readme_two_machine_setup_forms_a_cluster() {
-    with_own_mounts(
+    run_in_mount_namespace(
         "documentation::readme_two_machine_setup_forms_a_cluster",
         || {
             let (namespace, dir) = (Namespace::new(), tempfile::tempdir().unwrap());
@@ -309,10 +324,10 @@ fn readme_two_machine_setup_forms_a_cluster() {
             let mut command = namespace.command(&["dash", "-ec", &text]);
             command
                 .current_dir(dir.path())
-                .env("PATH", path())
+                .env("PATH", search_path())
                 .env("DIST", concat!(env!("CARGO_MANIFEST_DIR"), "/dist"))
                 .stdin(Stdio::null());
-            let _running = Group(command.process_group(0).spawn().unwrap());
+            let _running = ProcessGroupGuard(command.process_group(0).spawn().unwrap());
             wait_for("both machines join", || dir.path().join("joined").exists());
         },
     );
@@ -323,9 +338,9 @@ fn readme_two_machine_setup_forms_a_cluster() {
 #[ignore = "needs dig"]
 fn dns_guide_resolves_member_name() {
     for program in ["dig", "dnsmasq", "ping"] {
-        needs::program(program);
+        prerequisites::find_binary(program);
     }
-    with_own_mounts("documentation::dns_guide_resolves_member_name", || {
+    run_in_mount_namespace("documentation::dns_guide_resolves_member_name", || {
         let (namespace, dir) = (Namespace::new(), tempfile::tempdir().unwrap());
         namespace.add_interface("lan");
         namespace.ip("address add 10.7.0.1/24 dev lan");
@@ -345,9 +360,9 @@ fn dns_guide_resolves_member_name() {
         let mut command = namespace.command(&["dash", "-ec", &text]);
         command
             .current_dir(dir.path())
-            .env("PATH", path())
+            .env("PATH", search_path())
             .stdin(Stdio::null());
-        let _running = Group(command.process_group(0).spawn().unwrap());
+        let _running = ProcessGroupGuard(command.process_group(0).spawn().unwrap());
         wait_for("the name resolves", || dir.path().join("resolved").exists());
     });
 }
@@ -370,7 +385,7 @@ sudo() { \"$@\"; }
 #[test]
 #[ignore = "needs curl"]
 fn http_bench_and_upgrade_examples_work() {
-    needs::program("curl");
+    prerequisites::find_binary("curl");
     let requests = section_blocks(include_str!("../../docs/http.md"), "Examples")[0];
     let bench: Vec<_> = shell_blocks(include_str!("../../docs/bench.md")).collect();
     let verification = section_blocks(include_str!("../../docs/upgrade.md"), "Verify a node")[0];
@@ -393,7 +408,13 @@ fn http_bench_and_upgrade_examples_work() {
             .replace("sweep.svg members", "sweep.svg members || [ $? = 99 ]")
             .replace("-repeat=5", "-repeat=1 -duration=1s");
         let text = format!("{MIXED_CLUSTER}\n{shortened}");
-        let output = shell(&namespace, ("dash", "-ec"), &text, dir.path(), &path());
+        let output = shell(
+            &namespace,
+            ("dash", "-ec"),
+            &text,
+            dir.path(),
+            &search_path(),
+        );
         let stdout = String::from_utf8_lossy(&output.stdout);
         assert!(output.status.success(), "{block}: {output:?}");
         assert!(stdout.contains(expected), "{block}: {stdout}");
@@ -465,7 +486,7 @@ fn every_help_example_works() {
 }
 
 /// Starts the agents that a command's examples need, and waits until they are ready.
-fn start_cluster(namespace: &Namespace, dir: &Path, command: &str) -> Group {
+fn start_cluster(namespace: &Namespace, dir: &Path, command: &str) -> ProcessGroupGuard {
     let needs_agents = !matches!(
         command,
         "agent" | "completions" | "keygen" | "version" | "top"
@@ -478,13 +499,13 @@ fn start_cluster(namespace: &Namespace, dir: &Path, command: &str) -> Group {
     let mut setup = namespace.command(&["dash", "-ec", &format!("{script}\ntouch ready; wait")]);
     setup
         .current_dir(dir)
-        .env("PATH", path())
+        .env("PATH", search_path())
         .stdin(Stdio::null());
     setup
         .env_remove("SERF_RPC_ADDR")
         .env_remove("SERF_RPC_AUTH");
     setup.stdout(Stdio::null()).process_group(0);
-    let mut group = Group(setup.spawn().unwrap());
+    let mut group = ProcessGroupGuard(setup.spawn().unwrap());
     wait_for("the example cluster is ready", || {
         let failed = group
             .0
@@ -507,13 +528,13 @@ fn run_example(namespace: &Namespace, dir: &Path, line: &str) {
                 .any(|command| line.starts_with(command)) =>
         {
             wait_for(line, || {
-                shell(namespace, ("dash", "-c"), &text, dir, &path())
+                shell(namespace, ("dash", "-c"), &text, dir, &search_path())
                     .status
                     .success()
             })
         }
         Expected::ExitCode(code) => {
-            let output = shell(namespace, ("dash", "-c"), &text, dir, &path());
+            let output = shell(namespace, ("dash", "-c"), &text, dir, &search_path());
             assert_eq!(output.status.code(), Some(code), "{line}: {output:?}");
         }
         Expected::Output(needle) => {
@@ -521,10 +542,10 @@ fn run_example(namespace: &Namespace, dir: &Path, line: &str) {
             let mut command = namespace.command(&["dash", "-c", &text]);
             command
                 .current_dir(dir)
-                .env("PATH", path())
+                .env("PATH", search_path())
                 .stdin(Stdio::null())
                 .stdout(out);
-            let _running = Killed(command.spawn().unwrap());
+            let _running = ChildGuard(command.spawn().unwrap());
             let stdout = || std::fs::read_to_string(dir.join("out")).unwrap();
             wait_for(line, || stdout().contains(needle));
         }

@@ -4,7 +4,7 @@ use std::os::unix::fs::PermissionsExt;
 use std::path::Path;
 use std::time::Duration;
 
-use crate::common::agent::{Agent, Kind, free_port};
+use crate::common::agent::{Agent, AgentKind, free_port};
 use crate::common::wait_for;
 use serfling::client::QueryReply;
 use serfling::model::QueryRequest;
@@ -26,12 +26,15 @@ fn start_member(balancer: &Agent, name: &str, role: &str, port: u16) -> Agent {
         format!("-tag=port={port}"),
         "-profile=lan".to_owned(),
     ];
-    Agent::start(Kind::Serfling, &arguments.each_ref().map(String::as_str))
+    Agent::start(
+        AgentKind::Serfling,
+        &arguments.each_ref().map(String::as_str),
+    )
 }
 
 /// Starts the load balancer's agent. The recipe reads `head` in `directory`, writes `list`, and logs to `reloads`.
 fn start_balancer(
-    kind: Kind,
+    kind: AgentKind,
     format: &str,
     directory: &Path,
     ports: (u16, u16),
@@ -42,13 +45,13 @@ fn start_balancer(
          SERF_RPC_ADDR=127.0.0.1:{rpc} BALANCE_CLI={cli} BALANCE_FORMAT={format} BALANCE_HEAD={directory}/head \
          BALANCE_FILE={directory}/list BALANCE_RELOAD='cat {directory}/list >> {directory}/history; echo >> {directory}/reloads' {script}",
         rpc = ports.0,
-        cli = kind.program(),
+        cli = kind.binary(),
         directory = directory.display(),
         script = recipe("load-balancer/balance.sh")
     );
     // The profile `local` transmits a change twice, which may miss one of three peers until the next push/pull.
     let arguments = [&[&handler, "-tag=role=lb", "-profile=lan"], extra].concat();
-    Agent::start_at(kind, &arguments, ports)
+    Agent::start_on_ports(kind, &arguments, ports)
 }
 
 #[test]
@@ -58,18 +61,24 @@ fn load_balancer_drops_a_server_that_left_while_its_agent_was_stopped() {
     let path = |name: &str| directory.path().join(name);
     std::fs::write(path("head"), "").unwrap();
     let ports = (free_port(), free_port());
-    let mut first = start_balancer(Kind::Serfling, "haproxy", directory.path(), ports, &[]);
+    let mut first = start_balancer(AgentKind::Serfling, "haproxy", directory.path(), ports, &[]);
     let staying = start_member(&first, "web-1", "web", 8080);
     let mut leaving = start_member(&first, "web-2", "web", 8081);
     wait_for("both servers", || read(&path("history")).contains("web-2"));
     first.connect().leave().unwrap();
-    first.wait_exit();
+    first.wait_for_exit();
     leaving.connect().leave().unwrap();
-    leaving.wait_exit();
+    leaving.wait_for_exit();
 
     std::fs::remove_file(path("history")).unwrap();
     let join = format!("-join=127.0.0.1:{}", staying.gossip_port);
-    let _second = start_balancer(Kind::Serfling, "haproxy", directory.path(), ports, &[&join]);
+    let _second = start_balancer(
+        AgentKind::Serfling,
+        "haproxy",
+        directory.path(),
+        ports,
+        &[&join],
+    );
     wait_for("only the remaining server", || {
         read(&path("history")) == "    server web-1 127.0.0.1:8080 check\n"
     });
@@ -79,9 +88,9 @@ fn load_balancer_drops_a_server_that_left_while_its_agent_was_stopped() {
 #[ignore = "needs awk, serf"]
 fn load_balancer_lists_exactly_the_live_servers() {
     for (kind, format) in [
-        (Kind::Serfling, "haproxy"),
-        (Kind::Serfling, "nginx"),
-        (Kind::Reference, "haproxy"),
+        (AgentKind::Serfling, "haproxy"),
+        (AgentKind::Serfling, "nginx"),
+        (AgentKind::GoSerf, "haproxy"),
     ] {
         let dir = tempfile::tempdir().unwrap();
         let path = |name: &str| dir.path().join(name);
@@ -140,7 +149,7 @@ fn load_balancer_lists_exactly_the_live_servers() {
 #[test]
 #[ignore = "needs serf"]
 fn router_dispatches_to_handler_named_after_event() {
-    for kind in Kind::BOTH {
+    for kind in AgentKind::BOTH {
         let dir = tempfile::tempdir().unwrap();
         let handlers = dir.path().join("handlers");
         std::fs::create_dir(&handlers).unwrap();
@@ -175,7 +184,9 @@ fn router_dispatches_to_handler_named_after_event() {
         request.name = "uptime".into();
         request.timeout = Some(Duration::from_secs(15));
         let query = client.query(&request).unwrap();
-        let reply = client.next(&query, Some(crate::common::PATIENCE)).unwrap();
+        let reply = client
+            .next(&query, Some(crate::common::TEST_TIMEOUT))
+            .unwrap();
         let (from, payload) = ("n1".to_owned(), b"up since today\n".to_vec());
         assert_eq!(reply, Some(QueryReply::Response { from, payload }));
     }

@@ -9,8 +9,8 @@ use std::net::TcpStream;
 
 use serfling::cli::{self, CommandSpec};
 
-use crate::common::PATIENCE;
-use crate::common::agent::{Agent, Kind, free_port};
+use crate::common::TEST_TIMEOUT;
+use crate::common::agent::{Agent, AgentKind, free_port};
 
 /// Asserts that a file in `docs` has the expected content. With `UPDATE` set, writes the file first.
 pub(crate) fn assert_current(name: &str, expected: &str) {
@@ -67,14 +67,14 @@ fn command_section(command: &CommandSpec, usage: &str) -> String {
             format!("\n{}\n", markdown(paragraph))
         });
     }
-    for (title, flags) in command.groups() {
+    for (title, flags) in command.flag_groups() {
         let rows = flags.iter().map(|flag| (flag.syntax(), flag.description()));
         // The connection flags are documented once, at the top of the page.
         if title != CONNECTION_FLAGS {
             text.push_str(&table(title, rows));
         }
     }
-    for (title, items) in command.lists() {
+    for (title, items) in command.titled_lists() {
         let program = if title == "Examples" { "serfling " } else { "" };
         let row = |(term, text): (&str, &str)| (format!("{program}{term}"), text.to_owned());
         text.push_str(&table(title, items.into_iter().map(row)));
@@ -95,11 +95,11 @@ fn cli_page_is_current() {
     for CommandSpec { name, summary, .. } in cli::commands() {
         page.push_str(&format!("| [`{name}`](#{name}) | {summary}. |\n"));
     }
-    let program = cli::program().unwrap();
+    let program = cli::root_command().unwrap();
     page.push_str("\n## General usage\n");
     page.push_str(&command_section(program, &program.usage()));
     page.push_str("\nAll commands that connect to an agent also accept these flags:\n");
-    let mut groups = cli::commands().flat_map(CommandSpec::groups);
+    let mut groups = cli::commands().flat_map(CommandSpec::flag_groups);
     let (title, flags) = groups
         .find(|(title, _)| *title == CONNECTION_FLAGS)
         .unwrap();
@@ -158,11 +158,11 @@ fn labels(metric: &str) -> &'static str {
 
 fn scrape() -> String {
     let address = format!("127.0.0.1:{}", free_port());
-    let agent = Agent::start(Kind::Serfling, &[&format!("-metrics-addr={address}")]);
+    let agent = Agent::start(AgentKind::Serfling, &[&format!("-metrics-addr={address}")]);
     // A completed RPC call shows that the event loop is running.
     agent.connect().members().unwrap();
     let mut stream = TcpStream::connect(address).unwrap();
-    stream.set_read_timeout(Some(PATIENCE)).unwrap();
+    stream.set_read_timeout(Some(TEST_TIMEOUT)).unwrap();
     let request = b"GET /metrics HTTP/1.1\r\nHost: 127.0.0.1\r\nConnection: close\r\n\r\n";
     stream.write_all(request).unwrap();
     let mut response = String::new();

@@ -1,102 +1,109 @@
-//! Differential tests: runs the same RPC conversations against Serf and serfling, and compares the responses byte for byte.
+//! Differential tests: runs the same RPC conversations against Serf and serfling, and compares the responses byte
+//! for byte.
 //!
-//! The two agents run on the same ports, one after the other, so very little needs masking. Maps that Serf sends in random order
-//! (tags, keys, messages, statistics) are sorted on both sides, and statistics and log lines are compared by shape only. For an
-//! intended difference, the conversation specifies both responses.
+//! A conversation is a sequence of requests on one connection. It runs against Serf first, where a period of silence
+//! marks the end of each response. Serf's output then tells the test how much to expect from serfling. An "object"
+//! is one MessagePack value: a header or a body.
+//!
+//! The two agents use the same ports, so very little needs masking. Maps that Serf sends in random order (tags,
+//! keys, messages, statistics) are sorted on both sides, and statistics and log lines are compared by shape only.
+//! For an intended difference, the conversation specifies both responses.
 
 use std::sync::Mutex;
 use std::time::Duration;
 
 use rmpv::Value;
 
-use crate::common::agent::{Agent, Kind, Surroundings};
-use crate::common::raw::{RawClient, encode, field, map, request};
-use crate::common::{PATIENCE, wait_for};
+use crate::common::agent::{Agent, AgentKind, LaunchOptions};
+use crate::common::raw::{RawClient, encode, encode_request, field, map};
+use crate::common::{TEST_TIMEOUT, wait_for};
 
 /// How to start the agents for a conversation.
 #[derive(Clone, Copy)]
-struct Setup {
+struct AgentSetup {
     arguments: &'static [&'static str],
     config: Option<&'static str>,
 }
 
-const PLAIN: Setup = Setup {
+const DEFAULT_SETUP: AgentSetup = AgentSetup {
     arguments: &["-tag", "role=web", "-tag", "dc=east"],
     config: None,
 };
-const WITH_KEY: Setup = Setup {
+const AUTH_SETUP: AgentSetup = AgentSetup {
     arguments: &[],
     config: Some(r#"{"rpc_auth": "secret"}"#),
 };
-const ENCRYPTED: Setup = Setup {
+const ENCRYPTED_SETUP: AgentSetup = AgentSetup {
     arguments: &["-encrypt=AAAAAAAAAAAAAAAAAAAAAA=="],
     config: None,
 };
 
 /// Default time for which Serf must be silent before its response counts as complete.
-const SETTLE: Duration = Duration::from_millis(120);
-/// How long to wait for data that must not arrive.
-const QUIET: Duration = Duration::from_millis(40);
+const SILENCE_PERIOD: Duration = Duration::from_millis(120);
+/// How long to wait for unexpected extra data after a complete response.
+const EXTRA_DATA_TIMEOUT: Duration = Duration::from_millis(40);
 /// Number of concurrent conversations. They spend most of their time waiting.
-const AT_ONCE: usize = 4;
+const CONCURRENCY: usize = 4;
 
-/// A message to the agent.
+/// One message to the agent, and how to wait for its response.
 struct Step {
     name: String,
     bytes: Vec<u8>,
-    awaited: Awaited,
-    settle: Duration,
-    differs: Option<Difference>,
+    awaited: AwaitedOutput,
+    silence_period: Duration,
+    difference: Option<IntendedDifference>,
 }
 
 /// The output to await from Serf before the silence period starts.
 #[derive(Clone, Copy, PartialEq, Eq)]
-enum Awaited {
-    /// This many objects.
+enum AwaitedOutput {
+    /// At least this many MessagePack objects.
     Objects(usize),
-    /// The last record of a query.
-    Done,
+    /// The `done` record that ends a query.
+    QueryDone,
 }
 
-impl Awaited {
-    fn has_come(self, objects: &[Value]) -> bool {
+impl AwaitedOutput {
+    fn has_arrived(self, objects: &[Value]) -> bool {
         match self {
             Self::Objects(count) => objects.len() >= count,
-            Self::Done => objects
+            Self::QueryDone => objects
                 .iter()
                 .any(|object| field(object, "Type").and_then(Value::as_str) == Some("done")),
         }
     }
 }
 
-/// An intended difference. Each agent has a predicate on the received objects and on whether the connection was closed.
-struct Difference {
-    reference: fn(&[Value], bool) -> bool,
+/// A step at which the agents differ on purpose. Each agent's predicate gets the received objects and whether the
+/// connection was closed.
+struct IntendedDifference {
+    serf: fn(&[Value], bool) -> bool,
     serfling: fn(&[Value], bool) -> bool,
 }
 
-/// A conversation on one connection.
+/// The steps to run on one connection, with builder methods that add a step or modify the last one.
 #[derive(Default)]
-struct Script {
+struct Conversation {
     steps: Vec<Step>,
+    /// The sequence number of the last request added.
     seq: u64,
 }
 
-impl Script {
+impl Conversation {
     fn after_handshake() -> Self {
-        let mut script = Self::default();
-        script.call("handshake", Some(map([("Version", 1.into())])));
-        script
+        let mut conversation = Self::default();
+        conversation.call("handshake", Some(map([("Version", 1.into())])));
+        conversation
     }
 
-    fn raw(&mut self, name: &str, bytes: impl Into<Vec<u8>>) -> &mut Self {
+    fn send_raw(&mut self, name: &str, bytes: impl Into<Vec<u8>>) -> &mut Self {
         let name = name.to_owned();
         self.steps.push(Step {
             name,
             bytes: bytes.into(),
-            awaited: Awaited::Objects(1),
-            settle: SETTLE,
-            differs: None,
+            awaited: AwaitedOutput::Objects(1),
+            silence_period: SILENCE_PERIOD,
+            difference: None,
         });
         self
     }
@@ -107,17 +114,17 @@ impl Script {
             "{command} {}",
             body.as_ref().map_or(String::new(), ToString::to_string)
         );
-        let bytes = request(command, self.seq, body.as_ref());
-        self.raw(name.get(..name.len().min(160)).unwrap_or(command), bytes)
+        let bytes = encode_request(command, self.seq, body.as_ref());
+        self.send_raw(name.get(..name.len().min(160)).unwrap_or(command), bytes)
     }
 
-    /// Expects a stream record in addition to the previous step's response.
-    fn causes_record(&mut self) -> &mut Self {
-        self.awaits(Awaited::Objects(3))
+    /// Expects a stream record in addition to the previous step's response: three objects, counting both headers.
+    fn expect_record(&mut self) -> &mut Self {
+        self.wait_for_output(AwaitedOutput::Objects(3))
     }
 
     /// After the previous step, waits for `awaited` or for the connection to close.
-    fn awaits(&mut self, awaited: Awaited) -> &mut Self {
+    fn wait_for_output(&mut self, awaited: AwaitedOutput) -> &mut Self {
         if let Some(step) = self.steps.last_mut() {
             step.awaited = awaited;
         }
@@ -125,29 +132,26 @@ impl Script {
     }
 
     /// After the previous step, waits until the query completes.
-    fn until_done(&mut self) -> &mut Self {
-        self.awaits(Awaited::Done)
+    fn wait_for_query_done(&mut self) -> &mut Self {
+        self.wait_for_output(AwaitedOutput::QueryDone)
     }
 
     /// Sets the silence period of the previous step, for requests on which Serf is slow.
-    fn within(&mut self, settle: Duration) -> &mut Self {
+    fn with_silence_period(&mut self, silence_period: Duration) -> &mut Self {
         if let Some(step) = self.steps.last_mut() {
-            step.settle = settle;
+            step.silence_period = silence_period;
         }
         self
     }
 
     /// Marks the responses to the previous step as intentionally different.
-    fn differs(
+    fn expect_difference(
         &mut self,
-        reference: fn(&[Value], bool) -> bool,
+        serf: fn(&[Value], bool) -> bool,
         serfling: fn(&[Value], bool) -> bool,
     ) -> &mut Self {
         if let Some(step) = self.steps.last_mut() {
-            step.differs = Some(Difference {
-                reference,
-                serfling,
-            });
+            step.difference = Some(IntendedDifference { serf, serfling });
         }
         self
     }
@@ -155,22 +159,22 @@ impl Script {
 
 /// The agent's output for one step.
 #[derive(Debug, Clone, PartialEq)]
-struct Answer {
+struct StepOutput {
     objects: Vec<Value>,
-    ended: bool,
+    closed: bool,
 }
 
 /// Sorts data that Serf sends in random order, and removes values that differ each time.
-fn masked(value: &Value, within: &str) -> Value {
+fn normalize(value: &Value, parent_key: &str) -> Value {
     match value {
         Value::Map(pairs) => {
             let mut pairs: Vec<(Value, Value)> = pairs
                 .iter()
                 .map(|(key, value)| {
-                    let name = key.as_str().unwrap_or_default();
-                    let value = match name {
-                        "Log" => shape_of_line(value),
-                        _ => masked(value, name),
+                    let field_name = key.as_str().unwrap_or_default();
+                    let value = match field_name {
+                        "Log" => log_line_shape(value),
+                        _ => normalize(value, field_name),
                     };
                     (key.clone(), value)
                 })
@@ -179,17 +183,17 @@ fn masked(value: &Value, within: &str) -> Value {
             if is_stats {
                 return stats_shape(&pairs);
             }
-            if matches!(within, "Tags" | "Keys" | "Messages") {
+            if matches!(parent_key, "Tags" | "Keys" | "Messages") {
                 pairs.sort_by_key(|(key, _)| key.to_string());
             }
             Value::Map(pairs)
         }
-        Value::Array(items) => Value::Array(items.iter().map(|item| masked(item, "")).collect()),
+        Value::Array(items) => Value::Array(items.iter().map(|item| normalize(item, "")).collect()),
         Value::String(text) => {
-            // OS errors are worded differently.
+            // Go and Rust word resolver and regex errors differently, so keep only the prefix.
             let text = text.as_str().unwrap_or_default();
-            if let Some((start, _)) = text.split_once("lookup ") {
-                return format!("{start}lookup").into();
+            if let Some((prefix, _)) = text.split_once("lookup ") {
+                return format!("{prefix}lookup").into();
             }
             if text.starts_with("Failed to compile regex: ") {
                 return "Failed to compile regex".into();
@@ -200,168 +204,192 @@ fn masked(value: &Value, within: &str) -> Value {
     }
 }
 
-/// Serf's sections and keys, without values that depend on the time.
+/// Reduces a `stats` response to a sorted list of its fields, without the sections that only serfling has. Values
+/// are kept only where they are the same in every run.
 fn stats_shape(pairs: &[(Value, Value)]) -> Value {
     let mut shape = Vec::new();
     for (section, values) in pairs {
-        let name = section.as_str().unwrap_or_default();
-        let own = ["gossip", "handlers", "process", "refused"];
-        if name.starts_with("rpc") || own.contains(&name) {
+        let section_name = section.as_str().unwrap_or_default();
+        let serfling_sections = ["gossip", "handlers", "process", "refused"];
+        if section_name.starts_with("rpc") || serfling_sections.contains(&section_name) {
             continue;
         }
         for (key, value) in values.as_map().into_iter().flatten() {
             let key = key.as_str().unwrap_or_default();
-            let steady = matches!(
+            let is_stable = matches!(
                 key,
                 "os" | "arch" | "cpu_count" | "members" | "failed" | "left" | "encrypted" | "name"
-            ) || name == "tags"
+            ) || section_name == "tags"
                 || (key.ends_with("_time"));
-            let shown = if steady {
+            let stable_value = if is_stable {
                 value.to_string()
             } else {
                 String::new()
             };
-            shape.push(format!("{name}.{key}={shown}"));
+            shape.push(format!("{section_name}.{key}={stable_value}"));
         }
     }
     shape.sort();
     Value::Array(shape.into_iter().map(Value::from).collect())
 }
 
-/// The form of a line such as `2026/11/23 15:18:48 [INFO] agent: …`.
-fn shape_of_line(line: &Value) -> Value {
-    let shape =
+/// Checks that a log line has the form `2026/11/23 15:18:48 [INFO] agent: …`, and returns a placeholder for it.
+fn log_line_shape(line: &Value) -> Value {
+    let pattern =
         regex::Regex::new(r"^\d{4}/\d\d/\d\d \d\d:\d\d:\d\d \[(TRACE|DEBUG|INFO|WARN|ERR)\] \S")
-            .expect("a regex");
+            .expect("the pattern is valid");
     let line = line.as_str().unwrap_or_default();
-    assert!(shape.is_match(line), "{line}");
+    assert!(pattern.is_match(line), "{line}");
     "a line".into()
 }
 
-fn answers(agent: &Agent, script: &Script, expected: Option<&[Answer]>) -> Vec<Answer> {
+/// Runs a conversation and returns each step's output. `expected` holds Serf's outputs, if they are already known.
+fn run_conversation(
+    agent: &Agent,
+    conversation: &Conversation,
+    expected: Option<&[StepOutput]>,
+) -> Vec<StepOutput> {
     let mut client = RawClient::connect(agent.rpc_port);
-    let mut answers = Vec::new();
-    for (number, step) in script.steps.iter().enumerate() {
+    let mut outputs = Vec::new();
+    for (index, step) in conversation.steps.iter().enumerate() {
         use std::io::Write;
-        // This fails if the agent has closed the connection.
+        // Ignore write errors: the agent may have closed the connection, which is detected below.
         let _ = client.stream.write_all(&step.bytes);
         let mut objects = Vec::new();
         let expected = expected
-            .and_then(|expected| expected.get(number))
-            .filter(|_| step.differs.is_none());
+            .and_then(|expected| expected.get(index))
+            .filter(|_| step.difference.is_none());
         match expected {
-            // Serf's response determines how many objects to expect.
+            // For serfling, wait for as many objects as Serf sent, and then briefly for any extra ones.
             Some(expected) => {
                 while objects.len() < expected.objects.len()
-                    && let Some((value, _)) = client.try_read(PATIENCE)
+                    && let Some((value, _)) = client.try_read(TEST_TIMEOUT)
                 {
                     objects.push(value);
                 }
-                while let Some((value, _)) = client.try_read(QUIET) {
+                while let Some((value, _)) = client.try_read(EXTRA_DATA_TIMEOUT) {
                     objects.push(value);
                 }
             }
             None => {
-                let patience = |objects: &[Value]| {
-                    if step.awaited.has_come(objects) {
-                        step.settle
+                // The length of the response is unknown, so read until the agent has been silent for a while.
+                let timeout = |objects: &[Value]| {
+                    if step.awaited.has_arrived(objects) {
+                        step.silence_period
                     } else {
-                        PATIENCE
+                        TEST_TIMEOUT
                     }
                 };
-                while let Some((value, _)) = client.try_read(patience(&objects)) {
+                while let Some((value, _)) = client.try_read(timeout(&objects)) {
                     objects.push(value);
                     drop_reply_without_sender(&mut objects);
                 }
             }
         }
-        let ends = expected.is_some_and(|expected| expected.ended);
-        let ended = has_ended(&mut client, if ends { PATIENCE } else { QUIET });
-        answers.push(Answer { objects, ended });
+        let expects_close = expected.is_some_and(|expected| expected.closed);
+        let closed = is_closed_within(
+            &mut client,
+            if expects_close {
+                TEST_TIMEOUT
+            } else {
+                EXTRA_DATA_TIMEOUT
+            },
+        );
+        outputs.push(StepOutput { objects, closed });
     }
-    answers
+    outputs
 }
 
-/// At a query's deadline, Serf may report acks and responses with an empty sender, because it reads from channels that were
-/// closed just before its own timer fired.
+/// Removes the last record if it is an ack or response with an empty sender. Serf may report these at a query's
+/// deadline, because it reads from channels that were closed just before its own timer fired.
 fn drop_reply_without_sender(objects: &mut Vec<Value>) {
-    let slip = objects.last().is_some_and(|record| {
-        let kind = field(record, "Type").and_then(Value::as_str);
+    let is_spurious = objects.last().is_some_and(|record| {
+        let record_type = field(record, "Type").and_then(Value::as_str);
         let from = field(record, "From").and_then(Value::as_str);
-        matches!(kind, Some("ack" | "response")) && from == Some("")
+        matches!(record_type, Some("ack" | "response")) && from == Some("")
     });
-    if slip {
-        // The record and its header.
+    if is_spurious {
+        // Remove both the record and its header.
         objects.truncate(objects.len().saturating_sub(2));
     }
 }
 
 /// Whether the agent closes the connection within the given time.
-fn has_ended(client: &mut RawClient, within: Duration) -> bool {
+fn is_closed_within(client: &mut RawClient, timeout: Duration) -> bool {
     let mut byte = [0; 1];
     client
         .stream
-        .set_read_timeout(Some(within))
-        .expect("a timeout");
+        .set_read_timeout(Some(timeout))
+        .expect("failed to set the read timeout");
     match client.stream.peek(&mut byte) {
-        Ok(count) => count == 0,
+        Ok(len) => len == 0,
         Err(error) => error.kind() == std::io::ErrorKind::ConnectionReset,
     }
 }
 
 /// Runs the conversations against both agents and asserts that the responses match.
-fn compare(setup: Setup, scripts: &[(&str, Script)]) {
-    let compared: usize = scripts.iter().map(|(_, script)| script.steps.len()).sum();
-    let (waiting, failures) = (Mutex::new(scripts.iter()), Mutex::new(Vec::new()));
+fn assert_matches_serf(setup: AgentSetup, conversations: &[(&str, Conversation)]) {
+    let step_count: usize = conversations
+        .iter()
+        .map(|(_, conversation)| conversation.steps.len())
+        .sum();
+    let (pending, failures) = (Mutex::new(conversations.iter()), Mutex::new(Vec::new()));
     std::thread::scope(|scope| {
-        for _ in 0..AT_ONCE {
+        for _ in 0..CONCURRENCY {
             scope.spawn(|| {
-                while let Some((title, script)) = { waiting.lock().unwrap().next() } {
-                    let differences = differences(setup, title, script);
+                while let Some((title, conversation)) = { pending.lock().unwrap().next() } {
+                    let differences = find_differences(setup, title, conversation);
                     failures.lock().unwrap().extend(differences);
                 }
             });
         }
     });
     let failures = failures.into_inner().unwrap();
-    println!("{compared} exchanges compared");
+    println!("{step_count} exchanges compared");
     assert!(
         failures.is_empty(),
-        "{} of {compared} differ:\n{}",
+        "{} of {step_count} differ:\n{}",
         failures.len(),
         failures.join("\n")
     );
 }
 
-/// The steps of a conversation whose responses differ unintentionally.
-fn differences(setup: Setup, title: &str, script: &Script) -> Vec<String> {
-    let mut agent = Agent::start_with(Kind::Reference, setup.arguments, setup.config);
-    wait_join(&agent);
-    let reference = answers(&agent, script, None);
+/// Runs a conversation against both agents, and describes each step whose responses differ unintentionally.
+fn find_differences(setup: AgentSetup, title: &str, conversation: &Conversation) -> Vec<String> {
+    let mut agent = Agent::start_with_config(AgentKind::GoSerf, setup.arguments, setup.config);
+    wait_for_local_join(&agent);
+    let serf_outputs = run_conversation(&agent, conversation, None);
     let ports = (agent.rpc_port, agent.gossip_port);
-    agent.child.kill().expect("it is ended");
-    agent.wait_exit();
-    let agent = start_on(ports, setup);
-    wait_join(&agent);
-    let ours = answers(&agent, script, Some(&reference));
+    agent.child.kill().expect("failed to kill the agent");
+    agent.wait_for_exit();
+    let agent = start_serfling_on(ports, setup);
+    wait_for_local_join(&agent);
+    let serfling_output = run_conversation(&agent, conversation, Some(&serf_outputs));
     let mut failures = Vec::new();
-    for ((step, theirs), ours) in script.steps.iter().zip(&reference).zip(&ours) {
+    for ((step, serf_output), serfling_output) in conversation
+        .steps
+        .iter()
+        .zip(&serf_outputs)
+        .zip(&serfling_output)
+    {
         let name = format!("{title}: {}", step.name);
-        match &step.differs {
+        match &step.difference {
             Some(difference) => {
-                if !(difference.reference)(&theirs.objects, theirs.ended) {
+                if !(difference.serf)(&serf_output.objects, serf_output.closed) {
                     failures.push(format!(
-                        "{name}\n  the reference no longer differs so: {theirs:?}"
+                        "{name}\n  Serf does not show the intended difference: {serf_output:?}"
                     ));
                 }
-                if !(difference.serfling)(&ours.objects, ours.ended) {
-                    failures.push(format!("{name}\n  we do not differ so: {ours:?}"));
+                if !(difference.serfling)(&serfling_output.objects, serfling_output.closed) {
+                    failures.push(format!("{name}\n  serfling does not show the intended difference: {serfling_output:?}"));
                 }
             }
             None => {
-                if messages(theirs) != messages(ours) || theirs.ended != ours.ended {
+                if messages_by_seq(serf_output) != messages_by_seq(serfling_output)
+                    || serf_output.closed != serfling_output.closed
+                {
                     failures.push(format!(
-                        "{name}\n  reference: {theirs:?}\n  ours:      {ours:?}"
+                        "{name}\n  Serf:     {serf_output:?}\n  serfling: {serfling_output:?}"
                     ));
                 }
             }
@@ -371,23 +399,23 @@ fn differences(setup: Setup, title: &str, script: &Script) -> Vec<String> {
 }
 
 /// Waits until an agent has emitted its own join event, about a second after startup, so that no stream receives it.
-fn wait_join(agent: &Agent) {
-    wait_for("its own join", || {
+fn wait_for_local_join(agent: &Agent) {
+    wait_for("the local join event", || {
         agent.log().contains("Received event: member-join")
     });
 }
 
-/// The bytes of each message with its Seq, in the order of Seq: Serf may send a stream's record before or after
-/// the response to another request.
-fn messages(answer: &Answer) -> Vec<(Option<u64>, Vec<Vec<u8>>)> {
+/// Groups the normalized, encoded objects into messages and sorts them by `Seq`, because Serf may send a stream's
+/// record before or after the response to another request.
+fn messages_by_seq(output: &StepOutput) -> Vec<(Option<u64>, Vec<Vec<u8>>)> {
     let mut messages: Vec<(Option<u64>, Vec<Vec<u8>>)> = Vec::new();
-    for object in &answer.objects {
+    for object in &output.objects {
         let seq = field(object, "Seq").filter(|_| field(object, "Error").is_some());
         if seq.is_some() || messages.is_empty() {
             messages.push((seq.and_then(Value::as_u64), Vec::new()));
         }
         if let Some((_, objects)) = messages.last_mut() {
-            objects.push(encode(&masked(object, "")));
+            objects.push(encode(&normalize(object, "")));
         }
     }
     messages.sort_by_key(|(seq, _)| *seq);
@@ -395,27 +423,27 @@ fn messages(answer: &Answer) -> Vec<(Option<u64>, Vec<Vec<u8>>)> {
 }
 
 /// Starts serfling on the ports that Serf used.
-fn start_on((rpc_port, gossip_port): (u16, u16), setup: Setup) -> Agent {
-    let rpc = format!("-rpc-addr=127.0.0.1:{rpc_port}");
-    let bind = format!("-bind=127.0.0.1:{gossip_port}");
+fn start_serfling_on((rpc_port, gossip_port): (u16, u16), setup: AgentSetup) -> Agent {
+    let rpc_flag = format!("-rpc-addr=127.0.0.1:{rpc_port}");
+    let bind_flag = format!("-bind=127.0.0.1:{gossip_port}");
     let mut arguments = setup.arguments.to_vec();
-    arguments.extend([rpc.as_str(), bind.as_str()]);
+    arguments.extend([rpc_flag.as_str(), bind_flag.as_str()]);
     wait_for("the port is free again", || {
         std::net::TcpListener::bind(("127.0.0.1", rpc_port)).is_ok()
     });
-    let surroundings = Surroundings {
+    let environment = LaunchOptions {
         config: setup.config,
-        ..Surroundings::default()
+        ..LaunchOptions::default()
     };
-    let (folder, ports) = (tempfile::tempdir().unwrap(), (rpc_port, gossip_port));
-    Agent::start_in_environment(folder, Kind::Serfling, &arguments, surroundings, ports)
+    let (dir, ports) = (tempfile::tempdir().unwrap(), (rpc_port, gossip_port));
+    Agent::start_with_options(dir, AgentKind::Serfling, &arguments, environment, ports)
 }
 
-fn key(text: &str) -> Option<Value> {
-    Some(map([("Key", text.into())]))
+fn key_body(key: &str) -> Option<Value> {
+    Some(map([("Key", key.into())]))
 }
 
-fn tags(pairs: &[(&str, &str)]) -> Value {
+fn tag_map(pairs: &[(&str, &str)]) -> Value {
     Value::Map(
         pairs
             .iter()
@@ -424,15 +452,15 @@ fn tags(pairs: &[(&str, &str)]) -> Value {
     )
 }
 
-fn filter(name: &str, status: &str, by_tags: &[(&str, &str)]) -> Option<Value> {
+fn filter_body(name: &str, status: &str, tag_filters: &[(&str, &str)]) -> Option<Value> {
     Some(map([
         ("Name", name.into()),
         ("Status", status.into()),
-        ("Tags", tags(by_tags)),
+        ("Tags", tag_map(tag_filters)),
     ]))
 }
 
-fn event(name: &str, payload: usize, coalesce: bool) -> Option<Value> {
+fn event_body(name: &str, payload: usize, coalesce: bool) -> Option<Value> {
     let payload = if payload == 0 {
         Value::Nil
     } else {
@@ -445,13 +473,14 @@ fn event(name: &str, payload: usize, coalesce: bool) -> Option<Value> {
     ]))
 }
 
-fn query(name: &str, more: &[(&str, Value)]) -> Option<Value> {
+fn query_body(name: &str, extra_fields: &[(&str, Value)]) -> Option<Value> {
     let mut pairs = vec![("Name".into(), name.into())];
-    if !more.iter().any(|(key, _)| *key == "Timeout") {
+    if !extra_fields.iter().any(|(key, _)| *key == "Timeout") {
         pairs.push(("Timeout".into(), 1_500_000_000.into()));
     }
     pairs.extend(
-        more.iter()
+        extra_fields
+            .iter()
             .map(|(key, value)| ((*key).into(), value.clone())),
     );
     Some(Value::Map(pairs))
@@ -460,9 +489,9 @@ fn query(name: &str, more: &[(&str, Value)]) -> Option<Value> {
 #[test]
 #[ignore = "needs serf"]
 fn command_responses_match_serf() {
-    let mut members = Script::after_handshake();
+    let mut members = Conversation::after_handshake();
     members.call("members", None);
-    for (name, status, by_tags) in [
+    for (name, status, tag_filters) in [
         ("", "", &[][..]),
         ("n1", "alive", &[("role", "web")]),
         ("n.", "", &[("role", "w.*"), ("dc", "east")]),
@@ -473,7 +502,7 @@ fn command_responses_match_serf() {
         ("", "", &[("missing", "")]),
         ("", "", &[("role", "db")]),
     ] {
-        members.call("members-filtered", filter(name, status, by_tags));
+        members.call("members-filtered", filter_body(name, status, tag_filters));
     }
     members.call(
         "members-filtered",
@@ -488,7 +517,7 @@ fn command_responses_match_serf() {
     for node in ["n1", "zz", ""] {
         members.call("get-coordinate", Some(map([("Node", node.into())])));
     }
-    for (name, payload) in [
+    for (name, payload_len) in [
         ("e", 0),
         ("e", 10),
         ("", 0),
@@ -498,7 +527,7 @@ fn command_responses_match_serf() {
         ("e", 512),
         ("e", 5000),
     ] {
-        members.call("event", event(name, payload, false));
+        members.call("event", event_body(name, payload_len, false));
     }
     for node in ["nobody", "", "n1"] {
         for prune in [false, true] {
@@ -511,19 +540,19 @@ fn command_responses_match_serf() {
         }
     }
 
-    let mut join = Script::after_handshake();
-    let existing = |addresses: &[&str]| {
+    let mut join = Conversation::after_handshake();
+    let address_list = |addresses: &[&str]| {
         Value::Array(addresses.iter().map(|address| (*address).into()).collect())
     };
     for addresses in [&[][..], &["127.0.0.1:1"], &["127.0.0.1:1", "127.0.0.1:2"]] {
         join.call(
             "join",
             Some(map([
-                ("Existing", existing(addresses)),
+                ("Existing", address_list(addresses)),
                 ("Replay", false.into()),
             ])),
         );
-        join.within(Duration::from_millis(600));
+        join.with_silence_period(Duration::from_millis(600));
     }
     join.call(
         "join",
@@ -532,43 +561,43 @@ fn command_responses_match_serf() {
     join.call(
         "join",
         Some(map([
-            ("Existing", existing(&["nosuch.invalid:7946"])),
+            ("Existing", address_list(&["nosuch.invalid:7946"])),
             ("Replay", false.into()),
         ])),
     );
-    join.within(Duration::from_secs(3));
+    join.with_silence_period(Duration::from_secs(3));
 
-    let mut tagging = Script::after_handshake();
-    let deletions = |keys: &[&str]| Value::Array(keys.iter().map(|key| (*key).into()).collect());
-    for (set, delete) in [
+    let mut tags = Conversation::after_handshake();
+    let name_list = |keys: &[&str]| Value::Array(keys.iter().map(|key| (*key).into()).collect());
+    for (tags_to_set, tags_to_delete) in [
         (&[("a", "1")][..], &[][..]),
         (&[("a", "2"), ("b", "3")], &["b", "dc"]),
         (&[], &["a", "nothing"]),
         (&[], &[]),
         (&[("", "empty")], &[]),
     ] {
-        tagging.call(
+        tags.call(
             "tags",
             Some(map([
-                ("Tags", tags(set)),
-                ("DeleteTags", deletions(delete)),
+                ("Tags", tag_map(tags_to_set)),
+                ("DeleteTags", name_list(tags_to_delete)),
             ])),
         );
-        tagging.call("members", None);
+        tags.call("members", None);
     }
-    let large = "x".repeat(600);
-    tagging.call(
+    let oversized_value = "x".repeat(600);
+    tags.call(
         "tags",
         Some(map([
-            ("Tags", tags(&[("large", &large)])),
+            ("Tags", tag_map(&[("large", &oversized_value)])),
             ("DeleteTags", Value::Nil),
         ])),
     );
-    tagging.call("members", None);
+    tags.call("members", None);
 
-    let mut keys = Script::after_handshake();
+    let mut keys = Conversation::after_handshake();
     for command in ["install-key", "use-key", "remove-key"] {
-        for text in [
+        for key_text in [
             "",
             "AAAA",
             "AAAAAAAAAAAAAAAAAAAAAA==",
@@ -577,18 +606,18 @@ fn command_responses_match_serf() {
             "A===",
             "AAAA AAAA",
         ] {
-            keys.call(command, key(text))
-                .within(Duration::from_millis(250));
+            keys.call(command, key_body(key_text))
+                .with_silence_period(Duration::from_millis(250));
         }
     }
     keys.call("list-keys", None)
-        .within(Duration::from_millis(250));
-    compare(
-        PLAIN,
+        .with_silence_period(Duration::from_millis(250));
+    assert_matches_serf(
+        DEFAULT_SETUP,
         &[
             ("members", members),
             ("join", join),
-            ("tags", tagging),
+            ("tags", tags),
             ("keys", keys),
         ],
     );
@@ -597,67 +626,73 @@ fn command_responses_match_serf() {
 #[test]
 #[ignore = "needs serf"]
 fn handshake_and_auth_ordering_matches_serf() {
-    let version = |version: i64| Some(map([("Version", version.into())]));
-    let auth = |key: &str| Some(map([("AuthKey", key.into())]));
-    let mut scripts = Vec::new();
+    let version_body = |version_body: i64| Some(map([("Version", version_body.into())]));
+    let auth_body = |token: &str| Some(map([("AuthKey", token.into())]));
+    let mut conversations = Vec::new();
     for command in ["members", "stats", "leave", "nope"] {
-        let mut script = Script::default();
-        script.call(command, None);
-        scripts.push(("before the handshake", script));
+        let mut conversation = Conversation::default();
+        conversation.call(command, None);
+        conversations.push(("before the handshake", conversation));
     }
-    let mut script = Script::default();
-    script
-        .call("handshake", version(0))
-        .call("handshake", version(2))
-        .call("handshake", version(1));
-    script
-        .call("handshake", version(1))
-        .call("handshake", version(7));
-    script
-        .call("auth", auth(""))
-        .call("auth", auth("x"))
+    let mut conversation = Conversation::default();
+    conversation
+        .call("handshake", version_body(0))
+        .call("handshake", version_body(2))
+        .call("handshake", version_body(1));
+    conversation
+        .call("handshake", version_body(1))
+        .call("handshake", version_body(7));
+    conversation
+        .call("auth", auth_body(""))
+        .call("auth", auth_body("x"))
         .call("members", None);
-    script
+    conversation
         .call("stop", Some(map([("Stop", 99.into())])))
         .call("nope", None);
-    scripts.push(("handshake", script));
+    conversations.push(("handshake", conversation));
     for (name, bytes) in [
         ("a reserved byte", &b"\xc1"[..]),
         ("a number for a header", b"\x05"),
         ("a list for a header", b"\x91\x05"),
     ] {
-        let mut script = Script::after_handshake();
-        script.raw(name, bytes);
-        scripts.push(("garbage", script));
+        let mut conversation = Conversation::after_handshake();
+        conversation.send_raw(name, bytes);
+        conversations.push(("garbage", conversation));
     }
-    compare(PLAIN, &scripts);
+    assert_matches_serf(DEFAULT_SETUP, &conversations);
 
-    let mut script = Script::after_handshake();
+    let mut conversation = Conversation::after_handshake();
     for command in ["members", "stats", "list-keys", "leave"] {
-        script.call(command, None);
+        conversation.call(command, None);
     }
-    script
-        .call("auth", auth("wrong"))
-        .call("auth", auth(""))
+    conversation
+        .call("auth", auth_body("wrong"))
+        .call("auth", auth_body(""))
         .call("nope", None);
-    script.call("event", event("e", 1, false)).differs(
-        |objects, _| objects.len() == 2 && objects[0] == objects[1],
-        |objects, _| objects.len() == 1,
-    );
-    script
-        .call("auth", auth("secret"))
+    // Serf leaves the body of a rejected request unread, takes it for the next header, and so sends the error twice.
+    conversation
+        .call("event", event_body("e", 1, false))
+        .expect_difference(
+            |objects, _| objects.len() == 2 && objects[0] == objects[1],
+            |objects, _| objects.len() == 1,
+        );
+    conversation
+        .call("auth", auth_body("secret"))
         .call("members", None)
-        .call("auth", auth("wrong"))
+        .call("auth", auth_body("wrong"))
         .call("members", None);
-    let mut early = Script::default();
-    early.call("auth", auth("secret"));
-    compare(WITH_KEY, &[("auth", script), ("auth first", early)]);
+    let mut auth_first = Conversation::default();
+    auth_first.call("auth", auth_body("secret"));
+    assert_matches_serf(
+        AUTH_SETUP,
+        &[("auth", conversation), ("auth first", auth_first)],
+    );
 }
 
 #[test]
 #[ignore = "needs serf"]
 fn alternative_request_encodings_match_serf() {
-    let scripts = [
+    let conversations = [
         (
             "keys in another order",
             &b"\x82\xa3Seq\x05\xa7Command\xa7members"[..],
@@ -697,106 +732,108 @@ fn alternative_request_encodings_match_serf() {
         ("an empty body", b"\x82\xa7Command\xa5event\xa3Seq\x08\x80"),
     ]
     .map(|(name, bytes)| {
-        let mut script = Script::after_handshake();
-        script.raw(name, bytes);
-        (name, script)
+        let mut conversation = Conversation::after_handshake();
+        conversation.send_raw(name, bytes);
+        (name, conversation)
     });
-    compare(PLAIN, &scripts);
-    let mut split = Script::after_handshake();
-    split
-        .raw("half a request", b"\x82\xa7Command\xa7mem")
-        .awaits(Awaited::Objects(0))
-        .raw("and the other half", b"bers\xa3Seq\x03")
-        .raw(
+    assert_matches_serf(DEFAULT_SETUP, &conversations);
+    let mut fragmented = Conversation::after_handshake();
+    fragmented
+        .send_raw("half a request", b"\x82\xa7Command\xa7mem")
+        .wait_for_output(AwaitedOutput::Objects(0))
+        .send_raw("and the other half", b"bers\xa3Seq\x03")
+        .send_raw(
             "two requests at once",
             b"\x82\xa7Command\xa7members\xa3Seq\x01\x82\xa7Command\xa7members\xa3Seq\x02",
         )
-        .awaits(Awaited::Objects(4));
-    compare(PLAIN, &[("split", split)]);
+        .wait_for_output(AwaitedOutput::Objects(4));
+    assert_matches_serf(DEFAULT_SETUP, &[("split", fragmented)]);
 }
 
 #[test]
 #[ignore = "needs serf"]
 fn streams_monitors_and_queries_match_serf() {
-    let stream = |filter: &str| Some(map([("Type", filter.into())]));
-    let mut events = Script::after_handshake();
+    let stream_body = |filter: &str| Some(map([("Type", filter.into())]));
+    let mut events = Conversation::after_handshake();
     for filters in ["bogus", "user,", " user", "user:a,bogus", "member-"] {
-        events.call("stream", stream(filters));
+        events.call("stream", stream_body(filters));
     }
-    events.call("stream", stream("user:a,user:b,member-update"));
-    let again = events.seq;
-    events.raw(
+    events.call("stream", stream_body("user:a,user:b,member-update"));
+    let stream_seq = events.seq;
+    events.send_raw(
         "the same Seq again",
-        request("stream", again, stream("user").as_ref()),
+        encode_request("stream", stream_seq, stream_body("user").as_ref()),
     );
     events
-        .call("event", event("a", 3, false))
-        .causes_record()
-        .call("event", event("c", 3, false))
-        .call("event", event("b", 0, false))
-        .causes_record()
-        .call("event", event("a", 3, true))
-        .causes_record();
+        .call("event", event_body("a", 3, false))
+        .expect_record()
+        .call("event", event_body("c", 3, false))
+        .call("event", event_body("b", 0, false))
+        .expect_record()
+        .call("event", event_body("a", 3, true))
+        .expect_record();
     events.call(
         "tags",
         Some(map([
-            ("Tags", tags(&[("x", "1")])),
+            ("Tags", tag_map(&[("x", "1")])),
             ("DeleteTags", Value::Nil),
         ])),
     );
     events
-        .causes_record()
-        .call("stop", Some(map([("Stop", again.into())])))
-        .call("event", event("a", 3, false));
+        .expect_record()
+        .call("stop", Some(map([("Stop", stream_seq.into())])))
+        .call("event", event_body("a", 3, false));
 
-    let mut names = Script::after_handshake();
-    names
-        .call("stream", stream(""))
-        .call("event", event("a", 1, false))
-        .causes_record();
-    let change = map([("Tags", tags(&[("x", "1")])), ("DeleteTags", Value::Nil)]);
-    names.call("tags", Some(change)).causes_record();
+    let mut all_events = Conversation::after_handshake();
+    all_events
+        .call("stream", stream_body(""))
+        .call("event", event_body("a", 1, false))
+        .expect_record();
+    let tag_update = map([("Tags", tag_map(&[("x", "1")])), ("DeleteTags", Value::Nil)]);
+    all_events.call("tags", Some(tag_update)).expect_record();
 
-    let mut queries = Script::after_handshake();
-    queries.call("query", query("_serf_nope", &[]));
+    let mut queries = Conversation::after_handshake();
+    queries.call("query", query_body("_serf_nope", &[]));
     queries.call(
         "query",
-        query("_serf_ping", &[("Payload", Value::Binary(vec![1]))]),
+        query_body("_serf_ping", &[("Payload", Value::Binary(vec![1]))]),
     );
     queries.call(
         "query",
-        query("large", &[("Payload", Value::Binary(vec![1; 1024]))]),
+        query_body("large", &[("Payload", Value::Binary(vec![1; 1024]))]),
     );
-    let ack = ("RequestAck", true.into());
-    let role = |pattern: &str| ("FilterTags", tags(&[("role", pattern)]));
-    for (name, more) in [
+    let request_ack = ("RequestAck", true.into());
+    let role_filter = |pattern: &str| ("FilterTags", tag_map(&[("role", pattern)]));
+    for (name, extra_fields) in [
         ("q", vec![]),
-        ("_serf_ping", vec![ack.clone()]),
+        ("_serf_ping", vec![request_ack.clone()]),
         (
             "q",
             vec![("FilterNodes", Value::Array(vec!["other".into()]))],
         ),
-        ("q", vec![role("^db"), ack.clone()]),
-        ("q", vec![role("("), ack.clone()]),
-        ("q", vec![role("e"), ack.clone()]),
-        ("q", vec![("RelayFactor", 3.into()), ack]),
+        ("q", vec![role_filter("^db"), request_ack.clone()]),
+        ("q", vec![role_filter("("), request_ack.clone()]),
+        ("q", vec![role_filter("e"), request_ack.clone()]),
+        ("q", vec![("RelayFactor", 3.into()), request_ack]),
     ] {
-        queries.call("query", query(name, &more)).until_done();
+        queries
+            .call("query", query_body(name, &extra_fields))
+            .wait_for_query_done();
     }
 
-    let mut answers = Script::after_handshake();
-    let respond = |id: u64, payload: usize| {
+    let mut responses = Conversation::after_handshake();
+    let respond_body = |id: u64, payload_len: usize| {
         Some(map([
             ("ID", id.into()),
-            ("Payload", Value::Binary(vec![b'y'; payload])),
+            ("Payload", Value::Binary(vec![b'y'; payload_len])),
         ]))
     };
-    answers.call("respond", respond(1, 3));
-    answers.call("stream", stream("query:q"));
-    answers
+    responses.call("respond", respond_body(1, 3));
+    responses.call("stream", stream_body("query:q"));
+    responses
         .call(
             "query",
-            query(
+            query_body(
                 "q",
                 &[
                     ("Payload", Value::Binary(vec![1, 2])),
@@ -804,37 +841,43 @@ fn streams_monitors_and_queries_match_serf() {
                 ],
             ),
         )
-        .awaits(Awaited::Objects(3));
-    answers
-        .call("respond", respond(1, 1100))
-        .call("respond", respond(1, 3))
-        .awaits(Awaited::Objects(3));
-    answers.call("respond", respond(1, 3)).until_done();
-    answers
-        .call("respond", respond(1, 3))
-        .call("respond", respond(2, 3));
-    answers.call("query", query("other", &[])).until_done();
-    answers.call("query", query("q", &[])).until_done();
+        .wait_for_output(AwaitedOutput::Objects(3));
+    responses
+        .call("respond", respond_body(1, 1100))
+        .call("respond", respond_body(1, 3))
+        .wait_for_output(AwaitedOutput::Objects(3));
+    responses
+        .call("respond", respond_body(1, 3))
+        .wait_for_query_done();
+    responses
+        .call("respond", respond_body(1, 3))
+        .call("respond", respond_body(2, 3));
+    responses
+        .call("query", query_body("other", &[]))
+        .wait_for_query_done();
+    responses
+        .call("query", query_body("q", &[]))
+        .wait_for_query_done();
 
-    let mut monitor = Script::after_handshake();
+    let mut monitor = Conversation::after_handshake();
     let level = |level: &str| Some(map([("LogLevel", level.into())]));
-    for bad in ["bogus", "", "error", "information"] {
-        monitor.call("monitor", level(bad));
+    for invalid_level in ["bogus", "", "error", "information"] {
+        monitor.call("monitor", level(invalid_level));
     }
     monitor
         .call("monitor", level("err"))
         .call("monitor", level("debug"));
-    let seq = monitor.seq - 1;
+    let monitor_seq = monitor.seq - 1;
     monitor
-        .call("stop", Some(map([("Stop", seq.into())])))
+        .call("stop", Some(map([("Stop", monitor_seq.into())])))
         .call("monitor", level("Warn"));
-    compare(
-        PLAIN,
+    assert_matches_serf(
+        DEFAULT_SETUP,
         &[
             ("events", events),
-            ("all events", names),
+            ("all events", all_events),
             ("queries", queries),
-            ("answers", answers),
+            ("answers", responses),
             ("monitor", monitor),
         ],
     );
@@ -843,57 +886,65 @@ fn streams_monitors_and_queries_match_serf() {
 #[test]
 #[ignore = "needs serf"]
 fn key_commands_match_serf_with_encryption() {
-    let mut script = Script::after_handshake();
-    let (one, two) = (
+    let mut conversation = Conversation::after_handshake();
+    let (first_key, second_key) = (
         "AAAAAAAAAAAAAAAAAAAAAA==",
         "AQEBAQEBAQEBAQEBAQEBAQEBAQEBAQEBAQEBAQEBAQE=",
     );
-    let wait = Duration::from_millis(250);
-    script.call("list-keys", None).within(wait);
-    for (command, text) in [
+    let silence_period = Duration::from_millis(250);
+    conversation
+        .call("list-keys", None)
+        .with_silence_period(silence_period);
+    for (command, key) in [
         ("install-key", "AAAA"),
-        ("install-key", two),
-        ("install-key", two),
+        ("install-key", second_key),
+        ("install-key", second_key),
         ("use-key", "AgICAgICAgICAgICAgICAg=="),
-        ("remove-key", one),
-        ("use-key", two),
-        ("remove-key", two),
-        ("remove-key", one),
-        ("remove-key", one),
+        ("remove-key", first_key),
+        ("use-key", second_key),
+        ("remove-key", second_key),
+        ("remove-key", first_key),
+        ("remove-key", first_key),
     ] {
-        script.call(command, key(text)).within(wait);
-        script.call("list-keys", None).within(wait);
+        conversation
+            .call(command, key_body(key))
+            .with_silence_period(silence_period);
+        conversation
+            .call("list-keys", None)
+            .with_silence_period(silence_period);
     }
-    script.call("stats", None);
-    compare(ENCRYPTED, &[("keys", script)]);
+    conversation.call("stats", None);
+    assert_matches_serf(ENCRYPTED_SETUP, &[("keys", conversation)]);
 }
 
 #[test]
 #[ignore = "needs serf"]
 fn intended_differences_from_serf_hold() {
-    let mut anchored = Script::after_handshake();
-    anchored
-        .call("members-filtered", filter("n|zz", "", &[]))
-        .differs(
+    // Serf anchors `n|zz` as `^n|zz$`, which matches `n1`. serfling anchors the whole alternation.
+    let mut alternation = Conversation::after_handshake();
+    alternation
+        .call("members-filtered", filter_body("n|zz", "", &[]))
+        .expect_difference(
             |objects, _| objects[1].to_string().contains("n1"),
-            |objects, ended| !ended && !objects[1].to_string().contains("n1"),
+            |objects, closed| !closed && !objects[1].to_string().contains("n1"),
         );
-    let mut invalid = Script::after_handshake();
-    invalid
-        .call("members-filtered", filter("[", "", &[]))
-        .differs(
-            |objects, ended| objects.is_empty() && ended,
-            |objects, ended| {
+    // Serf closes the connection on an invalid pattern. serfling responds with an error.
+    let mut invalid_regex = Conversation::after_handshake();
+    invalid_regex
+        .call("members-filtered", filter_body("[", "", &[]))
+        .expect_difference(
+            |objects, closed| objects.is_empty() && closed,
+            |objects, closed| {
                 objects.len() == 2
                     && objects[0].to_string().contains("Failed to compile regex")
-                    && !ended
+                    && !closed
             },
         );
-    compare(
-        PLAIN,
+    assert_matches_serf(
+        DEFAULT_SETUP,
         &[
-            ("alternations are anchored whole", anchored),
-            ("a wrong expression is answered", invalid),
+            ("alternations are anchored whole", alternation),
+            ("a wrong expression is answered", invalid_regex),
         ],
     );
 }

@@ -1,266 +1,296 @@
-//! Compares regular expression semantics with Serf's.
+//! Differential tests of regular expression semantics: filters must match the same strings as they do with Go's
+//! `regexp` in Serf.
 //!
-//! For each regular expression, `table.json` lists the matching strings or the error. One test verifies the table against Serf,
-//! while the library's unit tests check serfling against the same table. A second test compares both implementations on random
-//! expressions. Serf evaluates the expressions as query filters: its event stream shows, in order, which queries pass, and its
-//! log contains the errors.
+//! For each pattern, `table.json` lists the sample strings that match, or the compile error. One test verifies the
+//! table against Serf, while the library's unit tests check serfling against the same table. A second test compares
+//! both implementations on random patterns.
+//!
+//! Serf has no command that evaluates a pattern, so the tests use query filters: its event stream shows which
+//! queries pass their filter, and its log contains the compile errors.
 
-mod made_up;
+mod generate;
 
 use rand::SeedableRng;
 use rand::rngs::StdRng;
 use rmpv::Value;
 use serfling::util::expression::{Anchors, Budget, Expression, Matcher};
 
-use crate::common::agent::{Agent, Kind};
-use crate::common::raw::{RawClient, field, map, text};
+use crate::common::agent::{Agent, AgentKind};
+use crate::common::raw::{RawClient, field, map, str_field};
 
-/// Number of random expressions.
-const MADE_UP: usize = 320;
+/// Default number of random patterns. The environment variables `MADE_UP` and `SEED` override the count and the
+/// seed.
+const RANDOM_REGEX_COUNT: usize = 320;
 
-/// The sample strings, and for each expression either its full-match and substring-match results or its error.
-fn table() -> (Vec<String>, Vec<Vec<String>>) {
+/// Loads the sample strings and the table's rows. A row holds a pattern, followed by either its full-match and
+/// substring-match masks or its compile error.
+fn load_table() -> (Vec<String>, Vec<Vec<String>>) {
     serde_json::from_str(include_str!("expressions/table.json")).unwrap()
 }
 
-/// Anchors an expression so that it matches only a whole string.
-fn whole(expression: &str) -> String {
-    let end = if ends_in_quotes(expression) {
+/// Anchors a pattern so that it matches only a whole string.
+fn anchor_fully(pattern: &str) -> String {
+    let quote_terminator = if ends_in_literal_quote(pattern) {
         r"\E"
     } else {
         ""
     };
-    format!(r"\A(?:{expression}{end})\z")
+    format!(r"\A(?:{pattern}{quote_terminator})\z")
 }
 
-fn ends_in_quotes(mut expression: &str) -> bool {
-    while let Some((_, escaped)) = expression.split_once('\\') {
+/// Whether the pattern ends inside a `\Q` literal that has no closing `\E`.
+fn ends_in_literal_quote(mut pattern: &str) -> bool {
+    while let Some((_, escaped)) = pattern.split_once('\\') {
         let mut rest = escaped.chars();
-        let quotes = rest.next() == Some('Q');
-        expression = rest.as_str();
-        if quotes {
-            let Some((_, rest)) = expression.split_once(r"\E") else {
+        let starts_quote = rest.next() == Some('Q');
+        pattern = rest.as_str();
+        if starts_quote {
+            let Some((_, rest)) = pattern.split_once(r"\E") else {
                 return true;
             };
-            expression = rest;
+            pattern = rest;
         }
     }
     false
 }
 
-/// A Serf agent that has the sample strings as tags, used to evaluate expressions.
-struct Reference {
+/// A Serf agent used as an oracle. Each sample string is the value of a tag that is named after its index.
+struct SerfEvaluator {
     agent: Agent,
-    asker: RawClient,
-    listener: RawClient,
-    texts: usize,
-    asked: usize,
+    requester: RawClient,
+    subscriber: RawClient,
+    /// Number of sample strings.
+    sample_count: usize,
+    evaluation_count: usize,
 }
 
-impl Reference {
-    fn start(texts: &[String]) -> Self {
-        let tags = texts.iter().enumerate();
-        let tags: Vec<String> = tags.map(|(at, text)| format!("-tag={at}={text}")).collect();
+impl SerfEvaluator {
+    fn start(samples: &[String]) -> Self {
+        let tags = samples.iter().enumerate();
+        let tags: Vec<String> = tags
+            .map(|(index, sample)| format!("-tag={index}={sample}"))
+            .collect();
         let tags: Vec<&str> = tags.iter().map(String::as_str).collect();
-        let agent = Agent::start(Kind::Reference, &tags);
-        let asker = agent.client();
-        let mut listener = agent.client();
-        listener.ok("stream", Some(map([("Type", "query".into())])));
+        let agent = Agent::start(AgentKind::GoSerf, &tags);
+        let requester = agent.raw_client();
+        let mut subscriber = agent.raw_client();
+        subscriber.call_ok("stream", Some(map([("Type", "query".into())])));
         // Serf activates the stream only after responding, but before it reads the next request.
-        listener.ok("stats", None);
+        subscriber.call_ok("stats", None);
         Self {
             agent,
-            asker,
-            listener,
-            texts: texts.len(),
-            asked: 0,
+            requester,
+            subscriber,
+            sample_count: samples.len(),
+            evaluation_count: 0,
         }
     }
 
-    /// The strings that an expression matches, as `x` or `.` for each. An expression that does not compile matches nothing.
-    fn matched(&mut self, expression: &str) -> String {
-        self.asked += 1;
-        let end = format!("end-{}", self.asked);
-        for at in 0..self.texts {
-            self.ask(&at.to_string(), Some((&at.to_string(), expression)));
+    /// Returns one character per sample: `x` if the pattern matches it, and `.` otherwise. A pattern that does not
+    /// compile matches nothing.
+    ///
+    /// Sends one filtered query per sample, and then an unfiltered query that marks the end of the results on the
+    /// stream.
+    fn match_mask(&mut self, pattern: &str) -> String {
+        self.evaluation_count += 1;
+        let sentinel_name = format!("end-{}", self.evaluation_count);
+        for index in 0..self.sample_count {
+            self.send_query(&index.to_string(), Some((&index.to_string(), pattern)));
         }
-        self.ask(&end, None);
-        for _ in 0..=self.texts {
-            let header = self.asker.read().0;
-            assert_eq!(text(&header, "Error"), "", "{expression}");
+        self.send_query(&sentinel_name, None);
+        for _ in 0..=self.sample_count {
+            let header = self.requester.read().0;
+            assert_eq!(str_field(&header, "Error"), "", "{pattern}");
         }
-        let mut matched = vec![b'.'; self.texts];
+        let mut mask = vec![b'.'; self.sample_count];
         loop {
-            let record = self.listener.read().0;
+            let record = self.subscriber.read().0;
             let Some(name) = field(&record, "Name").and_then(Value::as_str) else {
                 continue;
             };
             match name.parse::<usize>() {
-                Ok(at) => matched[at] = b'x',
-                Err(_) if name == end => return String::from_utf8(matched).unwrap(),
+                Ok(index) => mask[index] = b'x',
+                Err(_) if name == sentinel_name => return String::from_utf8(mask).unwrap(),
                 Err(_) => {}
             }
         }
     }
 
-    fn ask(&mut self, name: &str, filter: Option<(&str, &str)>) {
-        let filter = filter.map(|(tag, expression)| (tag.into(), expression.into()));
+    fn send_query(&mut self, name: &str, filter: Option<(&str, &str)>) {
+        let filter = filter.map(|(tag, pattern)| (tag.into(), pattern.into()));
         let request = map([
             ("Name", name.into()),
             ("FilterTags", Value::Map(filter.into_iter().collect())),
-            // Longer than any test, so that the deadline causes no record.
+            // Ten minutes is longer than any test, so no `done` record arrives between the responses.
             ("Timeout", 600_000_000_000_i64.into()),
         ]);
-        self.asker.send("query", Some(request));
+        self.requester.send("query", Some(request));
     }
 
-    /// The error of each expression in the log, if there is one.
-    fn errors(&self, expressions: &[String]) -> Vec<Option<String>> {
+    /// The compile error that the agent logged for each pattern, if any.
+    fn errors(&self, patterns: &[String]) -> Vec<Option<String>> {
         let log = self.agent.log();
         let mut errors = std::collections::HashMap::new();
         for line in log.lines() {
-            if let Some((_, failed)) = line.split_once("ailed to compile filter regex (")
-                && let Some((expression, error)) = failed.split_once("): error parsing regexp: ")
+            if let Some((_, message)) = line.split_once("ailed to compile filter regex (")
+                && let Some((pattern, error)) = message.split_once("): error parsing regexp: ")
             {
-                errors.insert(expression, format!("error parsing regexp: {error}"));
+                errors.insert(pattern, format!("error parsing regexp: {error}"));
             }
         }
-        let errors = expressions
+        let errors = patterns
             .iter()
-            .map(|expression| errors.get(&**expression).cloned());
+            .map(|pattern| errors.get(&**pattern).cloned());
         errors.collect()
     }
 }
 
-/// The strings that an expression matches in serfling, or the compile error.
-fn ours(expression: &str, anchors: Anchors, texts: &[String]) -> Result<String, String> {
-    let mut budget = Budget::request();
-    let compiled = Expression::compile(expression, anchors, &mut budget);
+/// Returns serfling's match mask for a pattern, in the format of `SerfEvaluator::match_mask`, or the compile error.
+fn evaluate_with_serfling(
+    pattern: &str,
+    anchors: Anchors,
+    samples: &[String],
+) -> Result<String, String> {
+    let mut budget = Budget::for_request();
+    let compiled = Expression::compile(pattern, anchors, &mut budget);
     let compiled = compiled.map_err(|error| error.to_string())?;
     let mut matcher = Matcher::default();
-    let matched = texts.iter().map(|text| {
-        let matched = matcher.matches(&compiled, text, &mut budget);
+    let matched = samples.iter().map(|sample| {
+        let matched = matcher.matches(&compiled, sample, &mut budget);
         if matched.unwrap() { 'x' } else { '.' }
     });
     Ok(matched.collect())
 }
 
-/// The full-match and substring-match results, or the error.
-type Answer = Result<(String, String), String>;
+/// A pattern's full-match mask and substring-match mask, or its compile error.
+type Evaluation = Result<(String, String), String>;
 
-/// Evaluates expressions with Serf.
-fn ask_all(texts: &[String], expressions: &[String]) -> Vec<Answer> {
+/// Evaluates patterns with Serf, starting a new agent for each batch.
+fn evaluate_with_serf(samples: &[String], patterns: &[String]) -> Vec<Evaluation> {
     // Serf slows down if too many queries wait to be broadcast.
-    const AT_ONCE: usize = 64;
-    let mut answers = Vec::new();
-    for expressions in expressions.chunks(AT_ONCE) {
-        let mut reference = Reference::start(texts);
-        let parts: Vec<String> = expressions
+    const BATCH_SIZE: usize = 64;
+    let mut evaluations = Vec::new();
+    for patterns in patterns.chunks(BATCH_SIZE) {
+        let mut evaluator = SerfEvaluator::start(samples);
+        let substring_matches: Vec<String> = patterns
             .iter()
-            .map(|expression| reference.matched(expression))
+            .map(|pattern| evaluator.match_mask(pattern))
             .collect();
-        let wholes: Vec<String> = expressions
+        let full_matches: Vec<String> = patterns
             .iter()
-            .map(|expression| reference.matched(&whole(expression)))
+            .map(|pattern| evaluator.match_mask(&anchor_fully(pattern)))
             .collect();
-        let all = parts
+        let results = substring_matches
             .into_iter()
-            .zip(wholes)
-            .zip(reference.errors(expressions));
-        answers.extend(all.map(|((part, whole), error)| error.map_or(Ok((whole, part)), Err)));
+            .zip(full_matches)
+            .zip(evaluator.errors(patterns));
+        evaluations.extend(
+            results.map(|((substring, full), error)| error.map_or(Ok((full, substring)), Err)),
+        );
     }
-    answers
+    evaluations
 }
 
-/// Whether either side rejects the expression for a reason documented in `serfling::util::expression`.
-fn differs_on_purpose(ours: &Answer, theirs: &Answer) -> bool {
-    let contains = |answer: &Answer, text| matches!(answer, Err(error) if error.contains(text));
-    contains(ours, "expression too large")
-        || contains(ours, "repetition operator missing")
-        || contains(theirs, "invalid repeat count")
+/// Whether either side rejects the pattern for a reason documented in `serfling::util::expression`.
+fn is_intended_difference(serfling_result: &Evaluation, serf_result: &Evaluation) -> bool {
+    let has_error =
+        |evaluation: &Evaluation, text| matches!(evaluation, Err(error) if error.contains(text));
+    has_error(serfling_result, "expression too large")
+        || has_error(serfling_result, "repetition operator missing")
+        || has_error(serf_result, "invalid repeat count")
 }
 
 /// Formats a row of `table.json`.
-fn line_of(expression: &str, answer: &Answer) -> String {
+fn format_row(pattern: &str, evaluation: &Evaluation) -> String {
     let quoted = |text: &str| serde_json::to_string(text).unwrap();
-    match answer {
-        Ok((whole, part)) => format!("[{}, \"{whole}\", \"{part}\"]", quoted(expression)),
-        Err(error) => format!("[{}, {}]", quoted(expression), quoted(error)),
+    match evaluation {
+        Ok((full, substring)) => format!("[{}, \"{full}\", \"{substring}\"]", quoted(pattern)),
+        Err(error) => format!("[{}, {}]", quoted(pattern), quoted(error)),
     }
 }
 
 #[test]
 #[ignore = "needs serf"]
 fn regex_table_matches_serf() {
-    let (texts, cases) = table();
-    assert!(cases.len() >= 60 && texts.len() >= 8);
-    let (expressions, said): (Vec<String>, Vec<_>) = cases
+    let (samples, rows) = load_table();
+    assert!(rows.len() >= 60 && samples.len() >= 8);
+    let (patterns, recorded): (Vec<String>, Vec<_>) = rows
         .iter()
-        .map(|case| match &case[..] {
-            [expression, whole, part] => (expression.clone(), Ok((whole.clone(), part.clone()))),
-            [expression, error] => (expression.clone(), Err(error.clone())),
-            _ => panic!("{case:?}"),
+        .map(|row| match &row[..] {
+            [pattern, full, substring] => (pattern.clone(), Ok((full.clone(), substring.clone()))),
+            [pattern, error] => (pattern.clone(), Err(error.clone())),
+            _ => panic!("{row:?}"),
         })
         .unzip();
-    let answers = ask_all(&texts, &expressions);
-    let lines = |answers: &[Answer]| -> String {
-        let lines = expressions.iter().zip(answers);
+    let evaluations = evaluate_with_serf(&samples, &patterns);
+    let lines = |evaluations: &[Evaluation]| -> String {
+        let lines = patterns.iter().zip(evaluations);
         lines
-            .map(|(expression, answer)| line_of(expression, answer) + ",\n")
+            .map(|(pattern, evaluation)| format_row(pattern, evaluation) + ",\n")
             .collect()
     };
     if std::env::var_os("RECORD_EXPRESSIONS").is_some() {
-        print!("{}", lines(&answers));
+        print!("{}", lines(&evaluations));
     }
-    let wrong: Vec<String> = expressions
+    let mismatches: Vec<String> = patterns
         .iter()
-        .zip(answers.iter().zip(&said))
-        .filter(|(_, (now, said))| now != said)
-        .map(|(expression, (now, _))| line_of(expression, now))
+        .zip(evaluations.iter().zip(&recorded))
+        .filter(|(_, (actual, recorded))| actual != recorded)
+        .map(|(pattern, (actual, _))| format_row(pattern, actual))
         .collect();
     assert!(
-        wrong.is_empty(),
-        "the reference says otherwise:\n{}",
-        wrong.join(",\n")
+        mismatches.is_empty(),
+        "Serf disagrees with the table:\n{}",
+        mismatches.join(",\n")
     );
 }
 
 #[test]
 #[ignore = "needs serf"]
 fn random_regexes_match_serf() {
-    let texts = table().0;
+    let samples = load_table().0;
     let count = std::env::var("MADE_UP")
         .ok()
         .and_then(|count| count.parse().ok())
-        .unwrap_or(MADE_UP);
+        .unwrap_or(RANDOM_REGEX_COUNT);
     let seed = std::env::var("SEED")
         .ok()
         .and_then(|count| count.parse().ok())
         .unwrap_or(1);
     let mut rng = StdRng::seed_from_u64(seed);
-    let expressions: Vec<String> = (0..count).map(|_| made_up::expression(&mut rng)).collect();
-    let answers = ask_all(&texts, &expressions);
-    let mut valid = 0;
-    let mut wrong = Vec::new();
-    for (expression, theirs) in expressions.iter().zip(&answers) {
-        let ours = ours(expression, Anchors::Both, &texts)
-            .and_then(|whole| Ok((whole, ours(expression, Anchors::None, &texts)?)));
-        valid += usize::from(theirs.is_ok());
-        let both_refuse = ours.is_err() && theirs.is_err();
-        if ours != *theirs && !both_refuse && !differs_on_purpose(&ours, theirs) {
-            wrong.push(format!(
+    let patterns: Vec<String> = (0..count)
+        .map(|_| generate::random_regex(&mut rng))
+        .collect();
+    let evaluations = evaluate_with_serf(&samples, &patterns);
+    let mut valid_count = 0;
+    let mut mismatches = Vec::new();
+    for (pattern, serf_result) in patterns.iter().zip(&evaluations) {
+        let serfling_result =
+            evaluate_with_serfling(pattern, Anchors::Both, &samples).and_then(|full| {
+                Ok((
+                    full,
+                    evaluate_with_serfling(pattern, Anchors::None, &samples)?,
+                ))
+            });
+        valid_count += usize::from(serf_result.is_ok());
+        let both_reject = serfling_result.is_err() && serf_result.is_err();
+        if serfling_result != *serf_result
+            && !both_reject
+            && !is_intended_difference(&serfling_result, serf_result)
+        {
+            mismatches.push(format!(
                 "theirs {}\nours   {}",
-                line_of(expression, theirs),
-                line_of(expression, &ours)
+                format_row(pattern, serf_result),
+                format_row(pattern, &serfling_result)
             ));
         }
     }
-    println!("{valid} of {count} are valid");
+    println!("{valid_count} of {count} are valid");
     assert!(
-        wrong.is_empty(),
+        mismatches.is_empty(),
         "{} differ:\n{}",
-        wrong.len(),
-        wrong.join("\n")
+        mismatches.len(),
+        mismatches.join("\n")
     );
-    assert!(valid > count / 3 && valid < count);
+    assert!(valid_count > count / 3 && valid_count < count);
 }

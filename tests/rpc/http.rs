@@ -1,56 +1,57 @@
-//! The HTTP API over real sockets, alongside RPC: responses of an agent with `http_addr`, and isolation from slow or malicious
-//! clients.
+//! Tests of the HTTP API over real sockets: cluster operations, event streams, authentication, and isolation from
+//! misbehaving clients.
 
 use std::io::{BufRead as _, BufReader, Read as _, Write as _};
 use std::net::{Shutdown, TcpStream};
 
 use serde_json::{Value, json};
 
-use crate::common::agent::{Agent, Kind, free_port};
-use crate::common::{PATIENCE, wait_for};
+use crate::common::agent::{Agent, AgentKind, free_port};
+use crate::common::{TEST_TIMEOUT, wait_for};
 
 /// An agent with an HTTP server.
-struct Served {
+struct HttpAgent {
     agent: Agent,
-    port: u16,
+    http_port: u16,
 }
 
-impl Served {
+impl HttpAgent {
     fn start(arguments: &[&str]) -> Self {
-        Self::start_with(arguments, None)
+        Self::start_with_config(arguments, None)
     }
 
-    fn start_with(arguments: &[&str], config: Option<&str>) -> Self {
-        let port = free_port();
-        let address = format!("-http-addr=127.0.0.1:{port}");
-        let arguments = [&[&*address], arguments].concat();
-        let agent = Agent::start_with(Kind::Serfling, &arguments, config);
-        Self { agent, port }
+    fn start_with_config(arguments: &[&str], config: Option<&str>) -> Self {
+        let http_port = free_port();
+        let http_flag = format!("-http-addr=127.0.0.1:{http_port}");
+        let arguments = [&[&*http_flag], arguments].concat();
+        let agent = Agent::start_with_config(AgentKind::Serfling, &arguments, config);
+        Self { agent, http_port }
     }
 
     fn connect(&self) -> TcpStream {
-        let stream = TcpStream::connect(("127.0.0.1", self.port)).unwrap();
-        stream.set_read_timeout(Some(PATIENCE)).unwrap();
+        let stream = TcpStream::connect(("127.0.0.1", self.http_port)).unwrap();
+        stream.set_read_timeout(Some(TEST_TIMEOUT)).unwrap();
         stream
     }
 
-    /// Sends a request on a new connection and reads the whole response.
-    fn ask(&self, line: &str, headers: &str, body: &str) -> (u16, String) {
+    /// Sends a request on a new connection. Returns the status code and the body.
+    fn request(&self, method_and_path: &str, headers: &str, body: &str) -> (u16, String) {
         let mut stream = self.connect();
-        let length = body.len();
+        let content_length = body.len();
         write!(
             stream,
-            "{line} HTTP/1.1\r\nHost: localhost\r\nConnection: close\r\nContent-Length: {length}\r\n{headers}\r\n{body}"
+            "{method_and_path} HTTP/1.1\r\nHost: localhost\r\nConnection: close\r\nContent-Length: {content_length}\r\n{headers}\r\n{body}"
         )
         .unwrap();
-        let mut answer = String::new();
-        stream.read_to_string(&mut answer).unwrap();
-        let (head, body) = answer.split_once("\r\n\r\n").unwrap();
+        let mut response = String::new();
+        stream.read_to_string(&mut response).unwrap();
+        let (head, body) = response.split_once("\r\n\r\n").unwrap();
+        // The status code follows `HTTP/1.1 `.
         (head[9..12].parse().unwrap(), body.to_owned())
     }
 
-    fn get(&self, path: &str) -> Value {
-        let (status, body) = self.ask(&format!("GET {path}"), "", "");
+    fn get_json(&self, path: &str) -> Value {
+        let (status, body) = self.request(&format!("GET {path}"), "", "");
         assert_eq!(status, 200, "{path}: {body}");
         serde_json::from_str(&body).unwrap()
     }
@@ -59,37 +60,43 @@ impl Served {
 #[test]
 #[ignore = "slow"]
 fn members_join_and_leave_over_http() {
-    let (first, mut second) = (Served::start(&[]), Served::start(&["-node=n2"]));
-    let address = format!("127.0.0.1:{}", first.agent.gossip_port);
-    let (status, body) = second.ask(&format!("PUT /v1/agent/join/{address}"), "", "");
+    let (first, mut second) = (HttpAgent::start(&[]), HttpAgent::start(&["-node=n2"]));
+    let seed_address = format!("127.0.0.1:{}", first.agent.gossip_port);
+    let (status, body) = second.request(&format!("PUT /v1/agent/join/{seed_address}"), "", "");
     assert_eq!((status, &*body), (200, "{\"Joined\":1}\n"));
     wait_for("both see two members", || {
-        [&first, &second]
-            .iter()
-            .all(|served| served.get("/v1/agent/members").as_array().unwrap().len() == 2)
+        [&first, &second].iter().all(|http_agent| {
+            http_agent
+                .get_json("/v1/agent/members")
+                .as_array()
+                .unwrap()
+                .len()
+                == 2
+        })
     });
-    let coordinates = first.get("/v1/coordinate/nodes");
+    let coordinates = first.get_json("/v1/coordinate/nodes");
     assert!(coordinates[0]["Coord"]["Vec"].is_array());
-    let (status, answers) = first.ask("PUT /v1/query/hello?timeout=5s", "", "");
-    let answers: Value = serde_json::from_str(&answers).unwrap();
+    let (status, replies) = first.request("PUT /v1/query/hello?timeout=5s", "", "");
+    let replies: Value = serde_json::from_str(&replies).unwrap();
     assert_eq!(status, 200);
-    assert_eq!(answers["Acks"].as_array().unwrap().len(), 2, "{answers}");
-    let (status, _) = second.ask("PUT /v1/agent/leave", "", "");
-    assert_eq!(status, 200, "the answer comes before the end");
-    assert_eq!(second.agent.wait_exit().code(), Some(0));
-    wait_for("the first knows that the second left", || {
-        let members = first.get("/v1/agent/members");
+    assert_eq!(replies["Acks"].as_array().unwrap().len(), 2, "{replies}");
+    let (status, _) = second.request("PUT /v1/agent/leave", "", "");
+    assert_eq!(status, 200, "the agent must respond before it exits");
+    assert_eq!(second.agent.wait_for_exit().code(), Some(0));
+    wait_for("n1 sees that n2 has left", || {
+        let members = first.get_json("/v1/agent/members");
         let mut members = members.as_array().unwrap().iter();
+        // Status 3 means that the member has left.
         members.any(|member| member["Name"] == "n2" && member["Status"] == 3)
     });
 }
 
-/// Reads a stream line by line while an RPC client sends events.
+/// An event sent over RPC must appear on an HTTP stream of server-sent events.
 #[test]
 #[ignore = "slow"]
-fn events_stream_beside_rpc() {
-    let served = Served::start(&["-event-handler=query:who=echo me"]);
-    let mut stream = served.connect();
+fn event_stream_receives_events_sent_over_rpc() {
+    let http_agent = HttpAgent::start(&["-event-handler=query:who=echo me"]);
+    let mut stream = http_agent.connect();
     write!(
         stream,
         "GET /v1/event/stream?event=user:deploy HTTP/1.1\r\nHost: ::1\r\n\r\n"
@@ -97,72 +104,84 @@ fn events_stream_beside_rpc() {
     .unwrap();
     let mut lines = BufReader::new(stream).lines().map(Result::unwrap);
     assert!(lines.any(|line| line == "event: hello"));
-    let mut client = served.agent.client();
-    let fired = crate::common::raw::map([
+    let mut client = http_agent.agent.raw_client();
+    let event_body = crate::common::raw::map([
         ("Name", "deploy".into()),
         ("Payload", rmpv::Value::Binary(b"1.2".to_vec())),
         ("Coalesce", false.into()),
     ]);
-    client.ok("event", Some(fired));
-    let data = lines.find(|line| line.starts_with("data: ") && line.contains("\"Event\""));
-    assert!(data.unwrap().contains("\"Text\":\"1.2\""));
-    let (_, answers) = served.ask("PUT /v1/query/who?timeout=5s", "", "");
-    let answers: Value = serde_json::from_str(&answers).unwrap();
+    client.call_ok("event", Some(event_body));
+    let data_line = lines.find(|line| line.starts_with("data: ") && line.contains("\"Event\""));
+    assert!(data_line.unwrap().contains("\"Text\":\"1.2\""));
+    let (_, replies) = http_agent.request("PUT /v1/query/who?timeout=5s", "", "");
+    let replies: Value = serde_json::from_str(&replies).unwrap();
     let expected = json!([{"Node": "n1", "Payload": "bWUK", "Text": "me\n"}]);
-    assert_eq!(answers["Responses"], expected);
+    assert_eq!(replies["Responses"], expected);
 }
 
 #[test]
 fn http_requires_rpc_token_and_rejects_cross_site_requests() {
-    let served = Served::start_with(&[], Some(r#"{"rpc_auth": "secret"}"#));
-    let ask = |headers: &str| served.ask("GET /v1/agent/members", headers, "").0;
-    assert_eq!(ask(""), 403);
-    assert_eq!(ask("Authorization: Bearer secret\r\n"), 200);
-    let key = "Authorization: Bearer secret\r\nSec-Fetch-Site: cross-site\r\n";
-    assert_eq!(served.ask("PUT /v1/agent/leave", key, "").0, 403);
-    let (status, page) = served.ask("GET /ui/", "", "");
+    let http_agent = HttpAgent::start_with_config(&[], Some(r#"{"rpc_auth": "secret"}"#));
+    let status_with = |headers: &str| http_agent.request("GET /v1/agent/members", headers, "").0;
+    assert_eq!(status_with(""), 403);
+    assert_eq!(status_with("Authorization: Bearer secret\r\n"), 200);
+    let cross_site_headers = "Authorization: Bearer secret\r\nSec-Fetch-Site: cross-site\r\n";
+    assert_eq!(
+        http_agent
+            .request("PUT /v1/agent/leave", cross_site_headers, "")
+            .0,
+        403
+    );
+    let (status, page) = http_agent.request("GET /ui/", "", "");
     assert!(status == 200 && page.contains("<title>serfling</title>"));
 }
 
 /// A client that half-closes its connection still gets a response, which `printf | nc` relies on.
 #[test]
-fn a_half_closed_connection_is_answered() {
-    let served = Served::start(&[]);
-    let mut stream = served.connect();
+fn half_closed_connection_gets_a_response() {
+    let http_agent = HttpAgent::start(&[]);
+    let mut stream = http_agent.connect();
     stream
         .write_all(b"GET /v1/agent/members HTTP/1.0\r\n\r\n")
         .unwrap();
     stream.shutdown(Shutdown::Write).unwrap();
-    let mut answer = String::new();
-    stream.read_to_string(&mut answer).unwrap();
-    assert!(answer.starts_with("HTTP/1.1 200 OK") && answer.ends_with("]\n"));
+    let mut response = String::new();
+    stream.read_to_string(&mut response).unwrap();
+    assert!(response.starts_with("HTTP/1.1 200 OK") && response.ends_with("]\n"));
 }
 
-/// When file descriptors are scarce, idle unauthenticated connections evict each other, never authenticated clients.
+/// When file descriptors are scarce, the agent must evict idle unauthenticated connections, and never authenticated
+/// clients.
 #[test]
 fn connection_flood_does_not_lock_out_authenticated_clients() {
-    let (port, metrics_port) = (free_port(), free_port());
-    let addresses = [
-        format!("-http-addr=127.0.0.1:{port}"),
+    let (http_port, metrics_port) = (free_port(), free_port());
+    let address_flags = [
+        format!("-http-addr=127.0.0.1:{http_port}"),
         format!("-metrics-addr=127.0.0.1:{metrics_port}"),
     ];
-    let addresses = addresses.each_ref().map(String::as_str);
+    let address_flags = address_flags.each_ref().map(String::as_str);
     let config = Some(r#"{"rpc_auth": "secret"}"#);
-    let agent = Agent::start_limited(&addresses, config, 64);
-    let served = Served { agent, port };
-    let ports = [served.agent.rpc_port, port, metrics_port];
-    let silent: Vec<_> = (0..120)
-        .map(|at| TcpStream::connect(("127.0.0.1", ports[at % 3])).unwrap())
+    let agent = Agent::start_with_fd_limit(&address_flags, config, 64);
+    let http_agent = HttpAgent { agent, http_port };
+    let ports = [http_agent.agent.rpc_port, http_port, metrics_port];
+    let idle_connections: Vec<_> = (0..120)
+        .map(|index| TcpStream::connect(("127.0.0.1", ports[index % 3])).unwrap())
         .collect();
-    let key = "Authorization: Bearer secret\r\n";
-    let mut client = served.agent.client();
-    let auth = crate::common::raw::map([("AuthKey", "secret".into())]);
-    client.ok("auth", Some(auth));
+    let auth_header = "Authorization: Bearer secret\r\n";
+    let mut client = http_agent.agent.raw_client();
+    let auth_body = crate::common::raw::map([("AuthKey", "secret".into())]);
+    client.call_ok("auth", Some(auth_body));
     for _ in 0..10 {
-        assert_eq!(served.ask("GET /v1/agent/members", key, "").0, 200);
+        assert_eq!(
+            http_agent
+                .request("GET /v1/agent/members", auth_header, "")
+                .0,
+            200
+        );
     }
-    // The authenticated clients did not have to wait for the idle connections to time out.
-    assert_eq!(client.stat("rpc", "handshake_timeouts"), 0);
-    assert!(client.stat("rpc", "clients_evicted") > 50);
-    drop(silent);
+    // Eviction made room for the authenticated clients. They did not have to wait for the idle connections to time
+    // out.
+    assert_eq!(client.fetch_stat("rpc", "handshake_timeouts"), 0);
+    assert!(client.fetch_stat("rpc", "clients_evicted") > 50);
+    drop(idle_connections);
 }

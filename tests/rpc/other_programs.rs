@@ -1,5 +1,8 @@
-//! Interoperability with software that knows nothing about Serf, configured as its users would: a Consul client, nginx, etcd's
-//! DNS discovery, and BusyBox.
+//! Interoperability tests with software that knows nothing about Serf: a Consul client, nginx, etcd's DNS discovery,
+//! and BusyBox.
+//!
+//! Configurations and commands are extracted from `docs/http.md` and `docs/dns.md`, so these tests also verify the
+//! documentation.
 
 use std::fs::File;
 use std::net::TcpStream;
@@ -9,81 +12,99 @@ use std::process::Stdio;
 
 use serde_json::{Value, json};
 
-use crate::common::agent::{Agent, Kind, free_port, path};
-use crate::common::mounts::with_own_mounts;
+use crate::common::agent::{Agent, AgentKind, free_port, search_path};
+use crate::common::mounts::run_in_mount_namespace;
 use crate::common::namespace::Namespace;
-use crate::common::{Group, Killed, needs, tempdir_in_memory, wait_for};
+use crate::common::{ChildGuard, ProcessGroupGuard, prerequisites, tempdir_in_memory, wait_for};
 use crate::python_clients::python_command;
 
-const DNS: &str = include_str!("../../docs/dns.md");
-const HTTP: &str = include_str!("../../docs/http.md");
+const DNS_DOC: &str = include_str!("../../docs/dns.md");
+const HTTP_DOC: &str = include_str!("../../docs/http.md");
 
-/// The rest of the first code block that starts with `beginning`.
-fn block(page: &'static str, beginning: &str) -> &'static str {
-    let (_, block) = page.split_once(beginning).expect("the page has it");
+/// The text between the first occurrence of `marker` and the next code fence.
+fn code_block_after(page: &'static str, marker: &str) -> &'static str {
+    let (_, block) = page
+        .split_once(marker)
+        .expect("the page lacks the code block");
     block.split("```").next().unwrap_or_default()
 }
 
-/// The responses that `consul_watches.py` has received for a list.
-fn watched(lines: &Path, list: &str) -> Vec<Value> {
-    let text = std::fs::read_to_string(lines).unwrap();
+/// Reads the responses that `consul_watches.py` has logged for one of the lists that it watches.
+fn read_watch_responses(log: &Path, list_name: &str) -> Vec<Value> {
+    let content = std::fs::read_to_string(log).unwrap();
     // The last line may be incomplete.
-    let lines = text
+    let log = content
         .split_inclusive('\n')
         .filter(|line| line.ends_with('\n'));
-    let answers = lines.map(|line| serde_json::from_str::<Value>(line).unwrap());
-    answers.filter(|answer| answer["list"] == list).collect()
+    let responses = log.map(|line| serde_json::from_str::<Value>(line).unwrap());
+    responses
+        .filter(|response| response["list"] == list_name)
+        .collect()
 }
 
-/// A blocking query returns promptly on every change, even if changes occur faster than the client polls, and blocks otherwise.
+/// A Consul-style blocking query must return after every change, even if changes occur faster than the client polls,
+/// and must block otherwise.
 #[test]
 #[ignore = "needs Python client libraries"]
 fn py_consul_watches_lists() {
     const LISTS: [&str; 3] = ["members", "coordinates", "targets"];
-    const CHANGES: usize = 30;
+    const CHANGE_COUNT: usize = 30;
     let port = free_port();
-    let address = format!("-http-addr=127.0.0.1:{port}");
-    let agent = Agent::start(Kind::Serfling, &[&address]);
-    let lines = agent.folder().join("answers");
+    let http_flag = format!("-http-addr=127.0.0.1:{port}");
+    let agent = Agent::start(AgentKind::Serfling, &[&http_flag]);
+    let output_path = agent.dir().join("answers");
     let mut command = python_command("consul_watches.py", &[&port.to_string()]);
-    command.stdout(File::create(&lines).unwrap());
-    let _watches = Killed(command.spawn().unwrap());
-    let last_says = |list: &str, text: &str| {
-        let answers = watched(&lines, list);
-        let last = answers.last().map(|answer| answer["items"].to_string());
-        last.is_some_and(|items| items.contains(text))
+    command.stdout(File::create(&output_path).unwrap());
+    let _watch_process = ChildGuard(command.spawn().unwrap());
+    let latest_contains = |list_name: &str, expected: &str| {
+        let responses = read_watch_responses(&output_path, list_name);
+        let last = responses
+            .last()
+            .map(|response| response["items"].to_string());
+        last.is_some_and(|items| items.contains(expected))
     };
-    for list in LISTS {
-        wait_for(list, || last_says(list, "n1"));
+    for list_name in LISTS {
+        wait_for(list_name, || latest_contains(list_name, "n1"));
     }
     // A lone node does not broadcast its tags, so these updates complete immediately.
     let mut client = agent.connect();
-    for number in 1..=CHANGES {
+    for number in 1..=CHANGE_COUNT {
         client
             .update_tags(&[("build", &format!("b{number}."))], &[])
             .unwrap();
     }
-    for list in ["members", "targets"] {
-        let last = format!("b{CHANGES}.");
-        wait_for(&format!("{last} is in {list}"), || last_says(list, &last));
+    for list_name in ["members", "targets"] {
+        let last = format!("b{CHANGE_COUNT}.");
+        wait_for(&format!("{last} is in {list_name}"), || {
+            latest_contains(list_name, &last)
+        });
     }
-    let _second = Agent::join(Kind::Serfling, &agent, "n2");
-    for list in LISTS {
-        wait_for(&format!("n2 is in {list}"), || last_says(list, "n2"));
+    let _peer = Agent::join(AgentKind::Serfling, &agent, "n2");
+    for list_name in LISTS {
+        wait_for(&format!("n2 is in {list_name}"), || {
+            latest_contains(list_name, "n2")
+        });
     }
-    for list in LISTS {
-        let answers = watched(&lines, list);
-        let mut pairs = answers.windows(2);
-        let is_new = |pair: &[Value]| pair[0]["index"] != pair[1]["index"];
-        assert!(pairs.all(is_new), "{list}: an answer without a change");
-        // On a busy machine, members may fail and recover in the meantime.
-        let count = answers.len();
-        assert!(count < 3 * CHANGES, "{list}: {count} answers");
+    for list_name in LISTS {
+        let responses = read_watch_responses(&output_path, list_name);
+        let mut pairs = responses.windows(2);
+        let has_new_index = |pair: &[Value]| pair[0]["index"] != pair[1]["index"];
+        assert!(
+            pairs.all(has_new_index),
+            "{list_name}: a response without a change"
+        );
+        // The bound is loose, because on a busy machine members may fail and recover in the meantime.
+        let response_count = responses.len();
+        assert!(
+            response_count < 3 * CHANGE_COUNT,
+            "{list_name}: {response_count} responses"
+        );
     }
 }
 
-/// An nginx configuration that needs no root and runs in a single process, so that the test can kill it.
-const NGINX: &str = r#"
+/// An nginx configuration that needs no root and runs in a single process, so that the test can kill it. `PORT` and
+/// `RECIPE` are placeholders for the listening port and the documented snippet.
+const NGINX_CONFIG: &str = r#"
 daemon off;
 master_process off;
 pid nginx.pid;
@@ -102,8 +123,9 @@ http {
 }
 "#;
 
-/// Headers that a browser sends from the status page behind a proxy. It omits `Sec-Fetch-Site` over plain HTTP.
-const BROWSER: [&str; 4] = [
+/// curl arguments for the headers that a browser sends from the status page behind a proxy. Browsers omit
+/// `Sec-Fetch-Site` over plain HTTP.
+const BROWSER_HEADERS: [&str; 4] = [
     "-HHost: ops.example.com",
     "-HOrigin: http://ops.example.com",
     "-HUser-Agent: Mozilla/5.0",
@@ -114,49 +136,59 @@ const BROWSER: [&str; 4] = [
 #[test]
 #[ignore = "needs nginx"]
 fn status_page_works_behind_nginx() {
-    for key in [None, Some("agent's")] {
-        page_works_behind_nginx(key);
+    for auth_token in [None, Some("agent's")] {
+        assert_page_works_behind_nginx(auth_token);
     }
 }
 
-fn page_works_behind_nginx(key: Option<&str>) {
-    let (agent_port, port) = (free_port(), free_port());
-    let mut config: Value = serde_json::from_str(block(HTTP, "```json\n")).unwrap();
+fn assert_page_works_behind_nginx(auth_token: Option<&str>) {
+    let (agent_port, proxy_port) = (free_port(), free_port());
+    let mut config: Value = serde_json::from_str(code_block_after(HTTP_DOC, "```json\n")).unwrap();
     config["http_addr"] = json!(format!("127.0.0.1:{agent_port}"));
-    if let Some(key) = key {
-        config["rpc_auth"] = json!(key);
+    if let Some(auth_token) = auth_token {
+        config["rpc_auth"] = json!(auth_token);
     }
-    let agent = Agent::start_with(Kind::Serfling, &[], Some(&config.to_string()));
+    let agent = Agent::start_with_config(AgentKind::Serfling, &[], Some(&config.to_string()));
 
-    let folder = tempfile::tempdir().unwrap();
-    let passwords = folder.path().join("operators");
-    std::fs::write(&passwords, "ann:{PLAIN}proxy's\n").unwrap();
-    let recipe = block(HTTP, "```nginx\n")
-        .replace("/etc/nginx/operators", &passwords.display().to_string())
+    let dir = tempfile::tempdir().unwrap();
+    let password_file = dir.path().join("operators");
+    std::fs::write(&password_file, "ann:{PLAIN}proxy's\n").unwrap();
+    let snippet = code_block_after(HTTP_DOC, "```nginx\n")
+        .replace("/etc/nginx/operators", &password_file.display().to_string())
         .replace("127.0.0.1:7374", &format!("127.0.0.1:{agent_port}"));
-    let text = NGINX.replace("PORT", &port.to_string());
-    let text = text.replace("RECIPE", &recipe);
-    std::fs::write(folder.path().join("nginx.conf"), text).unwrap();
-    let mut nginx = needs::command(&["nginx", "-e", "stderr", "-c", "nginx.conf", "-p"]);
-    let _nginx = Killed(nginx.arg(folder.path()).spawn().unwrap());
-    wait_for("nginx", || TcpStream::connect(("127.0.0.1", port)).is_ok());
+    let nginx_config = NGINX_CONFIG.replace("PORT", &proxy_port.to_string());
+    let nginx_config = nginx_config.replace("RECIPE", &snippet);
+    std::fs::write(dir.path().join("nginx.conf"), nginx_config).unwrap();
+    let mut nginx = prerequisites::command(&["nginx", "-e", "stderr", "-c", "nginx.conf", "-p"]);
+    let _nginx = ChildGuard(nginx.arg(dir.path()).spawn().unwrap());
+    wait_for("nginx", || {
+        TcpStream::connect(("127.0.0.1", proxy_port)).is_ok()
+    });
 
-    let ask = |path: &str, more: &[&str]| {
-        let mut curl = needs::command(&["curl", "--silent", "--write-out", "\n%{http_code}"]);
-        curl.args(BROWSER).args(more);
-        let output = curl.arg(format!("http://127.0.0.1:{port}/serf/{path}"));
-        let said = String::from_utf8(output.output().unwrap().stdout).unwrap();
-        let (body, status) = said.rsplit_once('\n').unwrap();
+    let request = |path: &str, extra_args: &[&str]| {
+        let mut curl =
+            prerequisites::command(&["curl", "--silent", "--write-out", "\n%{http_code}"]);
+        curl.args(BROWSER_HEADERS).args(extra_args);
+        let output = curl.arg(format!("http://127.0.0.1:{proxy_port}/serf/{path}"));
+        let stdout = String::from_utf8(output.output().unwrap().stdout).unwrap();
+        let (body, status) = stdout.rsplit_once('\n').unwrap();
         (status.to_owned(), body.to_owned())
     };
-    assert_eq!(ask("ui/", &[]).0, "401", "the proxy asks for a password");
-    let user = "-uann:proxy's";
-    let (status, page) = ask("", &[user, "-L"]);
+    assert_eq!(
+        request("ui/", &[]).0,
+        "401",
+        "the proxy asks for a password"
+    );
+    let user_flag = "-uann:proxy's";
+    let (status, page) = request("", &[user_flag, "-L"]);
     assert!(status == "200" && page.contains("<title>serfling</title>"));
-    let token = key.map(|key| format!("-HX-Consul-Token: {key}"));
-    let permitted: Vec<&str> = [user].into_iter().chain(token.as_deref()).collect();
-    let fired = [&*permitted, &["-XPUT", "-d1.4.2"]].concat();
-    let (status, body) = ask("v1/event/fire/deploy", &fired);
+    let token_header = auth_token.map(|auth_token| format!("-HX-Consul-Token: {auth_token}"));
+    let credentials: Vec<&str> = [user_flag]
+        .into_iter()
+        .chain(token_header.as_deref())
+        .collect();
+    let event_args = [&*credentials, &["-XPUT", "-d1.4.2"]].concat();
+    let (status, body) = request("v1/event/fire/deploy", &event_args);
     assert_eq!(status, "200", "{body}");
     wait_for("the event is logged", || {
         agent.log().contains("user-event: deploy")
@@ -166,17 +198,19 @@ fn page_works_behind_nginx(key: Option<&str>) {
         ("v1/agent/members", "\"n1\""),
         ("v1/event/stream?replay&once", "\"1.4.2\""),
     ] {
-        let (status, body) = ask(path, &permitted);
+        let (status, body) = request(path, &credentials);
         assert!(status == "200" && body.contains(expected), "{path}: {body}");
-        if key.is_some() {
-            // Browsers would attribute a 401 to the proxy and forget its password.
-            assert_eq!(ask(path, &[user]).0, "403", "{path}");
+        if auth_token.is_some() {
+            // A missing auth token must give 403. Browsers would attribute a 401 to the proxy and discard its
+            // password.
+            assert_eq!(request(path, &[user_flag]).0, "403", "{path}");
         }
     }
 }
 
-/// Simulates three machines with a private network and `/etc`. `db1` is the name server for all of them.
-const MACHINES: &str = "
+/// A shell script that simulates three hosts, `db1` to `db3`, with a private network and `/etc`. The agent on `db1`
+/// is the name server for all of them.
+const HOST_SETUP_SCRIPT: &str = "
 mkdir etc
 echo nameserver 127.0.0.1 >etc/resolv.conf
 echo hosts: files dns >etc/nsswitch.conf
@@ -196,23 +230,25 @@ start 3 -rpc-addr=10.0.0.3:7373
 serfling members -wait=3 -timeout=60s
 ";
 
-/// Runs a script on the simulated machines, after checking that `programs` are installed. Background processes are killed
-/// afterwards.
-fn on_machines(test: &str, programs: &[&str], script: &str) {
-    for program in programs {
-        needs::program(program);
+/// Runs `script` on the simulated hosts, after checking that the required binaries are installed. Background
+/// processes are killed afterwards.
+fn run_on_simulated_hosts(test_name: &str, binaries: &[&str], script: &str) {
+    for binary in binaries {
+        prerequisites::find_binary(binary);
     }
-    with_own_mounts(&format!("other_programs::{test}"), || {
-        let (namespace, folder) = (Namespace::new(), tempdir_in_memory());
-        let text = format!("{MACHINES}\n{script}\ntouch done\nwait");
-        let mut command = namespace.command(&["dash", "-ec", &text]);
-        command.env("PATH", path()).env_remove("SERF_RPC_ADDR");
-        command.current_dir(folder.path()).stdin(Stdio::null());
-        let mut running = Group(command.process_group(0).spawn().unwrap());
+    run_in_mount_namespace(&format!("other_programs::{test_name}"), || {
+        let (namespace, dir) = (Namespace::new(), tempdir_in_memory());
+        let full_script = format!("{HOST_SETUP_SCRIPT}\n{script}\ntouch done\nwait");
+        let mut command = namespace.command(&["dash", "-ec", &full_script]);
+        command
+            .env("PATH", search_path())
+            .env_remove("SERF_RPC_ADDR");
+        command.current_dir(dir.path()).stdin(Stdio::null());
+        let mut shell = ProcessGroupGuard(command.process_group(0).spawn().unwrap());
         wait_for("the script is done", || {
-            let ended = running.0.try_wait().unwrap();
-            assert_eq!(ended, None, "the script has failed");
-            folder.path().join("done").exists()
+            let exit_status = shell.0.try_wait().unwrap();
+            assert_eq!(exit_status, None, "the script has failed");
+            dir.path().join("done").exists()
         });
     });
 }
@@ -220,37 +256,37 @@ fn on_machines(test: &str, programs: &[&str], script: &str) {
 #[test]
 #[ignore = "needs etcd"]
 fn etcd_finds_its_members() {
-    let (_, recipe) = DNS.split_once("\n## Use with etcd\n").unwrap();
-    let recipe = block(recipe, "```sh\n");
-    let start = |number: u32| {
-        let recipe = recipe.replace("db1", &format!("db{number}"));
-        let recipe = recipe.replace("10.0.0.1:", &format!("10.0.0.{number}:"));
-        format!("(\n{recipe}) &\n")
+    let (_, snippet) = DNS_DOC.split_once("\n## Use with etcd\n").unwrap();
+    let snippet = code_block_after(snippet, "```sh\n");
+    let start_command = |number: u32| {
+        let snippet = snippet.replace("db1", &format!("db{number}"));
+        let snippet = snippet.replace("10.0.0.1:", &format!("10.0.0.{number}:"));
+        format!("(\n{snippet}) &\n")
     };
-    let all: String = (1..=3).map(start).collect();
+    let start_commands: String = (1..=3).map(start_command).collect();
     let checks = "
         for number in 1 2 3; do
             until curl --silent http://10.0.0.$number:2379/health | grep true; do sleep 0.1; done
         done
         curl --silent --data {} http://10.0.0.1:2379/v3/cluster/member/list >members
         for number in 1 2 3; do grep https://db$number.node members; done";
-    let script = format!("{all}{checks}");
-    on_machines("etcd_finds_its_members", &["etcd", "curl"], &script);
+    let script = format!("{start_commands}{checks}");
+    run_on_simulated_hosts("etcd_finds_its_members", &["etcd", "curl"], &script);
 }
 
 #[test]
 #[ignore = "needs busybox"]
 fn busybox_finds_a_member_and_sends_an_event() {
-    let (_, wget) = HTTP.split_once("`wget -").unwrap();
-    let (wget, _) = wget.split_once('`').unwrap();
+    let (_, wget_args) = HTTP_DOC.split_once("`wget -").unwrap();
+    let (wget_args, _) = wget_args.split_once('`').unwrap();
     let script = format!(
         "busybox nslookup db2.node.serf >found
         grep 10.0.0.2 found
         agent=http://127.0.0.1:7374
-        busybox wget -{wget}
+        busybox wget -{wget_args}
         busybox wget -qO- \"$agent/v1/event/stream?replay&once\" >events
         grep 1.4.2 events"
     );
-    let test = "busybox_finds_a_member_and_sends_an_event";
-    on_machines(test, &["busybox"], &script);
+    let test_name = "busybox_finds_a_member_and_sends_an_event";
+    run_on_simulated_hosts(test_name, &["busybox"], &script);
 }

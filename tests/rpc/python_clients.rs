@@ -1,78 +1,84 @@
-//! Runs Serf clients from PyPI against both agents and compares the results.
+//! Runs unmodified Serf client libraries from PyPI, `serfclient` and `asyncserf`, against both agents and compares
+//! the results.
+//!
+//! Each script in `tests/rpc/python` makes a series of calls and prints the results as JSON.
 
 use std::process::Command;
 
-use crate::common::agent::{Agent, Kind};
-use crate::common::needs;
+use crate::common::agent::{Agent, AgentKind};
+use crate::common::prerequisites;
 
-/// Builds a command that runs a script in the Python environment that has the clients.
+/// Builds a command that runs a script from `tests/rpc/python` in the Python environment that has the client
+/// libraries.
 pub(crate) fn python_command(script: &str, arguments: &[&str]) -> Command {
     let path = format!("{}/tests/rpc/python/{script}", env!("CARGO_MANIFEST_DIR"));
-    let mut command = Command::new(needs::program("python-clients"));
+    let mut command = Command::new(prerequisites::find_binary("python-clients"));
     command.arg(path).args(arguments);
     command.env("PYTHONDONTWRITEBYTECODE", "1");
     command
 }
 
 /// Runs a script to completion and parses its output as JSON.
-fn python(script: &str, arguments: &[&str]) -> serde_json::Value {
+fn run_python(script: &str, arguments: &[&str]) -> serde_json::Value {
     let output = python_command(script, arguments).output().unwrap();
-    let said = String::from_utf8_lossy(&output.stderr);
-    assert!(output.status.success(), "{script}: {said}");
-    serde_json::from_slice(&output.stdout).unwrap_or_else(|error| panic!("{error}: {said}"))
+    let stderr = String::from_utf8_lossy(&output.stderr);
+    assert!(output.status.success(), "{script}: {stderr}");
+    serde_json::from_slice(&output.stdout).unwrap_or_else(|error| panic!("{error}: {stderr}"))
 }
 
-/// Removes ports, which differ between agents.
-fn without_ports(value: &mut serde_json::Value) {
+/// Recursively removes `Port` fields, whose values differ between agents.
+fn remove_ports(value: &mut serde_json::Value) {
     match value {
-        serde_json::Value::Object(pairs) => {
-            pairs.remove("Port");
-            pairs.values_mut().for_each(without_ports);
+        serde_json::Value::Object(fields) => {
+            fields.remove("Port");
+            fields.values_mut().for_each(remove_ports);
         }
-        serde_json::Value::Array(items) => items.iter_mut().for_each(without_ports),
+        serde_json::Value::Array(items) => items.iter_mut().for_each(remove_ports),
         _ => {}
     }
 }
 
-fn same_with_both(
+/// Runs a script against a Serf agent and a serfling agent, asserts that the results are equal, and returns the
+/// result.
+fn run_against_both_agents(
     script: &str,
     flags: &[&str],
     config: Option<&str>,
-    more: &[&str],
+    script_args: &[&str],
 ) -> serde_json::Value {
-    let [theirs, ours] = Kind::BOTH.map(|kind| {
-        let agent = Agent::start_with(
+    let [serf_result, serfling_result] = AgentKind::BOTH.map(|kind| {
+        let agent = Agent::start_with_config(
             kind,
             &[&["-tag", "role=web", "-tag", "dc=east"], flags].concat(),
             config,
         );
         let port = agent.rpc_port.to_string();
-        let mut result = python(script, &[&[port.as_str()], more].concat());
-        without_ports(&mut result);
+        let mut result = run_python(script, &[&[port.as_str()], script_args].concat());
+        remove_ports(&mut result);
         result
     });
-    assert_eq!(ours, theirs);
-    ours
+    assert_eq!(serfling_result, serf_result);
+    serfling_result
 }
 
 #[test]
 #[ignore = "needs serf"]
 fn serfclient_results_match_serf() {
-    let seen = same_with_both("serfclient_calls.py", &[], None, &[]);
-    assert_eq!(seen["records"].as_array().unwrap().len(), 3, "{seen}");
+    let result = run_against_both_agents("serfclient_calls.py", &[], None, &[]);
+    assert_eq!(result["records"].as_array().unwrap().len(), 3, "{result}");
 }
 
 #[test]
 #[ignore = "needs serf"]
 fn asyncserf_results_match_serf() {
-    let seen = same_with_both("asyncserf_calls.py", &[], None, &[]);
-    assert_eq!(seen["records"].as_array().unwrap().len(), 3, "{seen}");
+    let result = run_against_both_agents("asyncserf_calls.py", &[], None, &[]);
+    assert_eq!(result["records"].as_array().unwrap().len(), 3, "{result}");
 }
 
 #[test]
 #[ignore = "needs serf"]
 fn asyncserf_authenticates() {
-    same_with_both(
+    run_against_both_agents(
         "asyncserf_calls.py",
         &[],
         Some(r#"{"rpc_auth": "secret"}"#),
@@ -83,11 +89,11 @@ fn asyncserf_authenticates() {
 #[test]
 #[ignore = "needs serf"]
 fn asyncserf_lists_keys() {
-    let seen = same_with_both(
+    let result = run_against_both_agents(
         "asyncserf_calls.py",
         &["-encrypt=AAAAAAAAAAAAAAAAAAAAAA=="],
         None,
         &["encrypted"],
     );
-    assert_eq!(seen["list keys"]["NumResp"], "1", "{seen}");
+    assert_eq!(result["list keys"]["NumResp"], "1", "{result}");
 }

@@ -10,45 +10,49 @@ use regex::{Captures, Regex};
 use rmpv::Value;
 use serde_json::Value as Json;
 
-use crate::common::agent::{Agent, Kind};
-use crate::common::needs;
+use crate::common::agent::{Agent, AgentKind};
+use crate::common::prerequisites;
 use crate::common::raw::{RawClient, encode, field, map};
 
-const PAGE: &str = include_str!("../../docs/rpc.md");
-const TOKEN: &str = "s3cret";
-/// Examples that mention this address get a second agent in its place.
+const RPC_DOC: &str = include_str!("../../docs/rpc.md");
+const AUTH_TOKEN: &str = "s3cret";
+/// A placeholder address in the examples. If an example mentions it, the test starts a second agent and substitutes
+/// that agent's address.
 const PEER_ADDRESS: &str = "10.0.0.2:7946";
 /// Matches any value, any further fields of a map, or any part of a string.
 const WILDCARD: &str = "...";
 /// The key of the JSON object that represents a `b"…"` literal.
-const BINARY: &str = "$bin";
+const BINARY_KEY: &str = "$bin";
 
 /// Starts the agent that the page describes under "Notation".
-fn start_agent(kind: Kind, name: &str) -> Agent {
+fn start_agent(kind: AgentKind, name: &str) -> Agent {
     let config = serde_json::json!({
-        "rpc_auth": TOKEN,
+        "rpc_auth": AUTH_TOKEN,
         "encrypt_key": "pUqJrVyVRj5jsiYEkM/tFQYfWyJIv4s3XkvDwy7Cu5s=",
         "tags": {"role": "web"},
     });
-    Agent::start_with(kind, &[&format!("-node={name}")], Some(&config.to_string()))
+    Agent::start_with_config(kind, &[&format!("-node={name}")], Some(&config.to_string()))
 }
 
 fn code_blocks<'a>(text: &'a str, language: &str) -> Vec<&'a str> {
     let fence = format!("```{language}\n");
-    let starts = text.split(&fence).skip(1);
-    starts.filter_map(|rest| rest.split("```").next()).collect()
+    let block_starts = text.split(&fence).skip(1);
+    block_starts
+        .filter_map(|rest| rest.split("```").next())
+        .collect()
 }
 
-/// Parses one object in the page's notation by rewriting it as JSON.
-fn parse(text: &str) -> Json {
-    let tokens = Regex::new(r#"(b?)("(?:[^"\\]|\\.)*")|\.\.\.\}|\.\.\."#).unwrap();
-    let json = tokens.replace_all(text, |token: &Captures<'_>| {
+/// Parses one object in the page's notation by rewriting it as JSON. A `b"…"` literal becomes an object with
+/// `BINARY_KEY`, and a bare `...` becomes a `WILDCARD` value or key.
+fn parse_notation(text: &str) -> Json {
+    let token_pattern = Regex::new(r#"(b?)("(?:[^"\\]|\\.)*")|\.\.\.\}|\.\.\."#).unwrap();
+    let json = token_pattern.replace_all(text, |token: &Captures<'_>| {
         let start = token.get(0).unwrap().start();
         let is_value = text[..start].trim_end().ends_with(':');
         match (token.get(1), token.get(2)) {
             (Some(prefix), Some(string)) if !prefix.is_empty() => {
                 let string = string.as_str().replace("\\x", "\\u00");
-                format!(r#"{{"{BINARY}": {string}}}"#)
+                format!(r#"{{"{BINARY_KEY}": {string}}}"#)
             }
             (_, Some(string)) => string.as_str().to_owned(),
             _ if is_value => token[0].replace(WILDCARD, r#""...""#),
@@ -65,18 +69,19 @@ fn to_msgpack(json: &Json) -> Value {
         Json::Number(number) => number.as_u64().expect("an unsigned integer").into(),
         Json::String(text) => text.as_str().into(),
         Json::Array(items) => Value::Array(items.iter().map(to_msgpack).collect()),
-        Json::Object(fields) => match fields.get(BINARY).and_then(Json::as_str) {
+        Json::Object(fields) => match fields.get(BINARY_KEY).and_then(Json::as_str) {
             Some(text) => Value::Binary(text.chars().map(|c| u8::try_from(c).unwrap()).collect()),
             None => {
-                let entry =
+                let to_entry =
                     |(key, value): (&String, &Json)| (key.as_str().into(), to_msgpack(value));
-                Value::Map(fields.iter().map(entry).collect())
+                Value::Map(fields.iter().map(to_entry).collect())
             }
         },
     }
 }
 
-fn matches(expected: &Json, actual: &Value) -> bool {
+/// Whether a received value matches an object from the page, which may contain wildcards.
+fn matches_pattern(expected: &Json, actual: &Value) -> bool {
     match (expected, actual) {
         (Json::String(pattern), _) if pattern == WILDCARD => true,
         (Json::String(pattern), Value::String(text)) => {
@@ -87,29 +92,32 @@ fn matches(expected: &Json, actual: &Value) -> bool {
         (Json::Array(expected), Value::Array(actual)) => {
             let mut pairs = expected.iter().zip(actual);
             expected.len() == actual.len()
-                && pairs.all(|(expected, actual)| matches(expected, actual))
+                && pairs.all(|(expected, actual)| matches_pattern(expected, actual))
         }
-        (Json::Object(fields), Value::Map(entries)) if !fields.contains_key(BINARY) => {
-            let is_complete = fields.contains_key(WILDCARD) || fields.len() == entries.len();
-            let mut named = fields.iter().filter(|(key, _)| *key != WILDCARD);
-            is_complete
-                && named.all(|(key, expected)| {
-                    field(actual, key).is_some_and(|actual| matches(expected, actual))
+        (Json::Object(fields), Value::Map(entries)) if !fields.contains_key(BINARY_KEY) => {
+            let has_no_extra_fields =
+                fields.contains_key(WILDCARD) || fields.len() == entries.len();
+            let mut explicit_fields = fields.iter().filter(|(key, _)| *key != WILDCARD);
+            has_no_extra_fields
+                && explicit_fields.all(|(key, expected)| {
+                    field(actual, key).is_some_and(|actual| matches_pattern(expected, actual))
                 })
         }
         _ => to_msgpack(expected) == *actual,
     }
 }
 
-/// Sorts received objects by `Seq`, because the protocol does not order records relative to other requests' responses.
-struct Connection {
+/// Queues received objects by `Seq`, because the protocol does not order a stream's records relative to the
+/// responses to other requests.
+struct SeqDemultiplexer {
     client: RawClient,
     /// The `Seq` of the most recently received header, to which the next body belongs.
     current_seq: u64,
     received: HashMap<u64, VecDeque<Value>>,
 }
 
-impl Connection {
+impl SeqDemultiplexer {
+    /// Returns the next header or body for `seq`, and queues any objects for other requests that arrive first.
     fn next_object(&mut self, seq: u64) -> Value {
         loop {
             if let Some(object) = self.received.entry(seq).or_default().pop_front() {
@@ -125,7 +133,9 @@ impl Connection {
     }
 }
 
-fn replay(kind: Kind, example: &str) {
+/// Replays a transcript against a fresh agent: sends each `>` line, and checks each `<` line against the next object
+/// received. The handshake and authentication are implicit unless the example shows them.
+fn replay_example(kind: AgentKind, example: &str) {
     let agent = start_agent(kind, "web-1");
     let peer = example.contains(PEER_ADDRESS);
     let peer = peer.then(|| start_agent(kind, "db-1"));
@@ -136,9 +146,9 @@ fn replay(kind: Kind, example: &str) {
     let mut client = RawClient::connect(agent.rpc_port);
     if !example.contains(r#""handshake""#) {
         assert!(client.try_handshake());
-        client.ok("auth", Some(map([("AuthKey", TOKEN.into())])));
+        client.call_ok("auth", Some(map([("AuthKey", AUTH_TOKEN.into())])));
     }
-    let mut connection = Connection {
+    let mut connection = SeqDemultiplexer {
         client,
         current_seq: 0,
         received: HashMap::new(),
@@ -149,13 +159,13 @@ fn replay(kind: Kind, example: &str) {
         match line.split_at(1) {
             (">", object) => connection
                 .client
-                .send_raw(&encode(&to_msgpack(&parse(object)))),
+                .send_raw(&encode(&to_msgpack(&parse_notation(object)))),
             ("<", object) => {
-                let expected = parse(object);
+                let expected = parse_notation(object);
                 seq = expected["Seq"].as_u64().unwrap_or(seq);
                 let actual = connection.next_object(seq);
                 assert!(
-                    matches(&expected, &actual),
+                    matches_pattern(&expected, &actual),
                     "{kind:?} sent {actual}\ninstead of {object}\nin this example:\n{example}"
                 );
             }
@@ -167,37 +177,37 @@ fn replay(kind: Kind, example: &str) {
 #[test]
 #[ignore = "slow"]
 fn examples_match_serfling() {
-    for example in code_blocks(PAGE, "rpc") {
-        replay(Kind::Serfling, example);
+    for example in code_blocks(RPC_DOC, "rpc") {
+        replay_example(AgentKind::Serfling, example);
     }
 }
 
 #[test]
 #[ignore = "needs serf"]
 fn standard_examples_match_serf() {
-    let (standard, _) = PAGE.split_once("\n## Extensions\n").unwrap();
-    for example in code_blocks(standard, "rpc") {
+    let (standard_part, _) = RPC_DOC.split_once("\n## Extensions\n").unwrap();
+    for example in code_blocks(standard_part, "rpc") {
         // Serf may exit before it has sent the response to `leave`.
         if !example.contains(r#""Command": "leave""#) {
-            replay(Kind::Reference, example);
+            replay_example(AgentKind::GoSerf, example);
         }
     }
 }
 
 #[test]
 fn hex_dump_matches_the_wire() {
-    let dump = code_blocks(PAGE, "hex")[0];
-    let bytes = |direction: &str| -> Vec<u8> {
+    let dump = code_blocks(RPC_DOC, "hex")[0];
+    let bytes_in_direction = |direction: &str| -> Vec<u8> {
         let lines = dump.lines().filter_map(|line| line.strip_prefix(direction));
         // Two spaces separate the bytes from the annotation.
         let digits = lines.flat_map(|line| line.split("  ").next().unwrap().split(' '));
-        let byte = |digits| u8::from_str_radix(digits, 16).unwrap();
-        digits.map(byte).collect()
+        let parse_byte = |digits| u8::from_str_radix(digits, 16).unwrap();
+        digits.map(parse_byte).collect()
     };
-    let agent = start_agent(Kind::Serfling, "web-1");
+    let agent = start_agent(AgentKind::Serfling, "web-1");
     let mut client = RawClient::connect(agent.rpc_port);
-    client.send_raw(&bytes("> "));
-    assert_eq!(client.read().1, bytes("< "));
+    client.send_raw(&bytes_in_direction("> "));
+    assert_eq!(client.read().1, bytes_in_direction("< "));
 }
 
 #[test]
@@ -206,15 +216,15 @@ fn every_command_has_a_table_row_and_an_example() {
     for command in serfling::wire::rpc::Command::ALL {
         let name = command.name();
         let row_start = format!("| [`{name}`](#{name}) |");
-        let row = PAGE.lines().find(|line| line.starts_with(&row_start));
+        let row = RPC_DOC.lines().find(|line| line.starts_with(&row_start));
         let cells: Vec<_> = row.expect(name).split('|').map(str::trim).collect();
-        let bodies = [command.request_has_body(), command.response_has_body()];
-        assert_eq!(cells[3..5], bodies.map(yes_or_no), "{name}");
+        let has_bodies = [command.request_has_body(), command.response_has_body()];
+        assert_eq!(cells[3..5], has_bodies.map(yes_or_no), "{name}");
 
-        let (_, section) = PAGE.split_once(&format!("\n### {name}\n")).expect(name);
+        let (_, section) = RPC_DOC.split_once(&format!("\n### {name}\n")).expect(name);
         let section = section.split("\n### ").next().unwrap();
-        let request = format!(r#"> {{"Command": "{name}","#);
-        assert!(section.contains(&request), "{name} has no example");
+        let example_prefix = format!(r#"> {{"Command": "{name}","#);
+        assert!(section.contains(&example_prefix), "{name} has no example");
     }
 }
 
@@ -222,12 +232,12 @@ fn every_command_has_a_table_row_and_an_example() {
 #[ignore = "needs serf"]
 fn python_example_works_with_both_agents() {
     let script = concat!(env!("CARGO_MANIFEST_DIR"), "/examples/python/client.py");
-    for kind in Kind::BOTH {
+    for kind in AgentKind::BOTH {
         let agent = start_agent(kind, "web-1");
-        let output = Command::new(needs::program("python-clients"))
+        let output = Command::new(prerequisites::find_binary("python-clients"))
             .arg(script)
             .env("SERF_RPC_ADDR", format!("127.0.0.1:{}", agent.rpc_port))
-            .env("SERF_RPC_AUTH", TOKEN)
+            .env("SERF_RPC_AUTH", AUTH_TOKEN)
             .output()
             .unwrap();
         assert!(output.status.success(), "{kind:?}: {output:?}");

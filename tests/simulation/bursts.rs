@@ -4,20 +4,20 @@ use std::time::Duration;
 
 use serfling::cluster::Cluster;
 
-use super::world::World;
-use super::{SECOND, cluster, heard};
+use super::simulator::Simulation;
+use super::{SECOND, converged_cluster, delivery_counts};
 
-const NODES: usize = 100;
+const NODE_COUNT: usize = 100;
 
-/// A cluster in which every node has probed every other node.
-fn settled(seed: u64) -> World {
-    let mut world = cluster(seed, NODES);
-    world.run(2 * NODES as u32 * SECOND);
-    world
+/// Starts a cluster and runs it until every node has probed every other node.
+fn warmed_up_cluster(seed: u64) -> Simulation {
+    let mut sim = converged_cluster(seed, NODE_COUNT);
+    sim.run(2 * NODE_COUNT as u32 * SECOND);
+    sim
 }
 
-fn send(world: &mut World, name: &str) {
-    world.with(7, |serf, now| {
+fn send_event(sim: &mut Simulation, name: &str) {
+    sim.with_serf(7, |serf, now| {
         serf.user_event(now, name, b"1.2.3", false).unwrap();
     });
 }
@@ -25,30 +25,31 @@ fn send(world: &mut World, name: &str) {
 #[test]
 #[cfg_attr(not(optimized), ignore = "slow")]
 fn each_event_of_a_burst_reaches_all_nodes_in_one_hop() {
-    let mut world = settled(81);
-    let before = world.packets;
-    for number in 0..10 {
-        let name = format!("deploy-{number}");
-        send(&mut world, &name);
-        world.run(Duration::from_millis(10));
-        assert_eq!(heard(&mut world, &name), [1; NODES], "{name}");
+    let mut sim = warmed_up_cluster(81);
+    let packets_before = sim.packets_sent;
+    for index in 0..10 {
+        let name = format!("deploy-{index}");
+        send_event(&mut sim, &name);
+        sim.run(Duration::from_millis(10));
+        assert_eq!(delivery_counts(&mut sim, &name), [1; NODE_COUNT], "{name}");
     }
-    // Ten direct sends, and a round of three packets from each node.
-    let packets = (world.packets - before) as usize;
-    assert!(packets < 14 * NODES, "{packets}");
+    // Each node receives ten packets directly from the sender and gossips one round of three packets, for 13 per
+    // node.
+    let packet_count = (sim.packets_sent - packets_before) as usize;
+    assert!(packet_count < 14 * NODE_COUNT, "{packet_count}");
 }
 
-/// Each event is the latest one, so no later event reveals the loss.
+/// Events are two seconds apart, so the loss must be detected without a later event that reveals the gap.
 #[test]
 #[cfg_attr(not(optimized), ignore = "slow")]
 fn lost_direct_send_is_repaired_within_a_second() {
-    let mut world = settled(82);
-    world.network.loss = 0.1;
-    for number in 0..20 {
-        let name = format!("deploy-{number}");
-        send(&mut world, &name);
-        world.run(SECOND);
-        assert_eq!(heard(&mut world, &name), [1; NODES], "{name}");
-        world.run(SECOND);
+    let mut sim = warmed_up_cluster(82);
+    sim.network.loss_rate = 0.1;
+    for index in 0..20 {
+        let name = format!("deploy-{index}");
+        send_event(&mut sim, &name);
+        sim.run(SECOND);
+        assert_eq!(delivery_counts(&mut sim, &name), [1; NODE_COUNT], "{name}");
+        sim.run(SECOND);
     }
 }

@@ -1,13 +1,19 @@
-//! Seeded chaos testing. Clients connect, send requests, stall and disconnect. Nodes crash, restart, pause and leave. The
-//! network drops, delays and corrupts packets, and partitions. Then all faults stop, and the cluster must recover completely.
+//! Seeded chaos testing of a simulated cluster.
+//!
+//! Clients connect, send requests, stall and disconnect. Nodes crash, restart, pause and leave. The network drops,
+//! delays and corrupts packets, and partitions. Invariants are checked after every event. Finally all faults stop,
+//! and the cluster must recover completely.
+//!
+//! An *operator* is the simulated administrator who starts agents, issues joins and leaves, and rotates encryption
+//! keys.
 
 mod checks;
 mod churn;
+mod client_io;
 mod faults;
-mod keys;
+mod foreign_nodes;
+mod key_rotation;
 mod operator;
-mod reading;
-mod strangers;
 mod workload;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -21,298 +27,325 @@ use serfling::rpc::SessionId;
 
 pub(crate) use churn::run as run_churn;
 
-use crate::client::Client;
-use crate::history::History;
+use crate::client::SimClient;
+use crate::history::HistoryChecker;
 use crate::ledger::{Ledger, ProcessId};
-use crate::world::World;
+use crate::simulator::Simulation;
 
-use self::keys::Keys;
+use self::key_rotation::KeyOperator;
 
 const SECOND: Duration = Duration::from_secs(1);
-/// Time between random decisions.
+/// Simulated time between two rounds of random client actions and faults.
 const TICK: Duration = Duration::from_millis(100);
 
 /// Longest time that an event spends in the send queue (50 ms) and on the network (200 ms), if nothing is lost.
 const TRANSIT_MAX: Duration = Duration::from_millis(250);
 
-/// The settings of a simulation.
+/// The parameters of a chaos run. The seed also selects the `FaultProfile`.
 #[derive(Debug, Clone, Copy)]
-pub(crate) struct Options {
+pub(crate) struct ChaosOptions {
     pub(crate) seed: u64,
-    pub(crate) nodes: usize,
-    pub(crate) time: Duration,
-    /// Whether to print every event.
+    pub(crate) node_count: usize,
+    pub(crate) duration: Duration,
+    /// Whether to print every fault and membership event.
     pub(crate) trace: bool,
 }
 
-/// The statistics of a run.
+/// Counters that summarize a chaos run.
 #[derive(Debug, Default, Clone, Copy, PartialEq, Eq)]
-pub(crate) struct Summary {
-    pub(crate) packets: u64,
-    pub(crate) bytes: u64,
-    pub(crate) requests: u64,
-    pub(crate) records: u64,
-    pub(crate) faults: u64,
-    /// Number of deliveries of user events, and the sum of all loss reports.
-    pub(crate) deliveries: u64,
-    pub(crate) lost: u64,
-    /// Number of key rotations, and of nodes whose keyring had to be repaired.
-    pub(crate) rotations: u64,
-    pub(crate) repairs: u64,
+pub(crate) struct ChaosSummary {
+    pub(crate) packets_sent: u64,
+    pub(crate) bytes_sent: u64,
+    pub(crate) request_count: u64,
+    pub(crate) record_count: u64,
+    pub(crate) fault_count: u64,
+    /// Number of user event deliveries, summed over all nodes.
+    pub(crate) delivery_count: u64,
+    /// Number of events that nodes have reported as lost.
+    pub(crate) lost_events: u64,
+    /// Number of completed key rotations.
+    pub(crate) key_rotations: u64,
+    /// Number of nodes that had to be restarted because a rotation left them with outdated keys.
+    pub(crate) keyring_repairs: u64,
     /// Number of nodes that restarted at a different address.
-    pub(crate) moves: u64,
+    pub(crate) address_changes: u64,
     /// Number of addresses that were reassigned to nodes of another cluster.
-    pub(crate) reused: u64,
+    pub(crate) reused_addrs: u64,
     /// Number of members that were temporarily cloned on a second machine.
     pub(crate) clones: u64,
     /// Number of nodes that rejoined using only their snapshot.
-    pub(crate) returns: u64,
+    pub(crate) snapshot_rejoins: u64,
     /// Number of queries to which the node's own handler responded as required.
-    pub(crate) handled: u64,
-    pub(crate) rest: Duration,
+    pub(crate) handled_queries: u64,
+    /// How long the cluster took to recover after the faults stopped.
+    pub(crate) recovery_time: Duration,
 }
 
-/// The kinds of faults in a period.
+/// Selects the kinds of faults that a run injects.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum Weather {
+enum FaultProfile {
     /// No faults. No node may be reported as failed.
-    Calm,
+    NoFaults,
     /// Packets are lost, duplicated, corrupted and delayed; streams are slow and break.
     Lossy,
     /// The network partitions, and processes pause.
-    Divided,
+    Partitioned,
     /// All of the above, and processes crash.
-    Stormy,
+    AllFaults,
     /// A few faults of all kinds per minute, while nodes come and go.
-    Changing,
+    Churn,
 }
 
-/// A scheduled action that ends a fault.
+/// An action that is scheduled for later, usually to end a fault.
 #[derive(Debug, Clone, Copy)]
-enum Later {
+enum DeferredAction {
     Resume(ProcessId),
-    Heal,
-    Clear,
-    MakeRoom(usize),
+    HealPartition,
+    RestoreNetwork,
+    FreeDiskSpace(usize),
     Start(usize),
     Stop(ProcessId),
-    /// A new node leaves permanently.
+    /// Removes a temporary node permanently.
     Retire(ProcessId),
     Join(ProcessId),
     /// The operator checks whether a started node has rejoined the cluster unaided.
-    Look(ProcessId),
-    /// This address is reassigned to a node of another cluster.
-    Reuse(SocketAddr),
+    CheckRejoin(ProcessId),
+    /// Reassigns a released address to a node of the second cluster.
+    ReuseAddress(SocketAddr),
 }
 
-pub(crate) struct Chaos {
-    world: World,
+/// The state of one chaos run: the simulated cluster, its clients, and the checkers that observe both.
+pub(crate) struct ChaosRun {
+    sim: Simulation,
     rng: StdRng,
-    options: Options,
-    weather: Weather,
-    clients: BTreeMap<(usize, SessionId), Client>,
+    options: ChaosOptions,
+    profile: FaultProfile,
+    clients: BTreeMap<(usize, SessionId), SimClient>,
     ledger: Ledger,
-    history: History,
-    later: Vec<(Instant, Later)>,
-    /// Joins that operators retry until they succeed.
-    joins: BTreeSet<(ProcessId, OperationId)>,
-    /// Leaves that operators started.
-    leaves: BTreeSet<(ProcessId, OperationId)>,
-    /// Names of events that were sent but not yet accepted, by client and Seq.
-    sending: BTreeMap<(usize, SessionId, u64), String>,
+    history: HistoryChecker,
+    deferred_actions: Vec<(Instant, DeferredAction)>,
+    /// Joins in progress. The operator retries a join that fails.
+    pending_joins: BTreeSet<(ProcessId, OperationId)>,
+    /// Leaves in progress. The operator stops the process once its leave completes.
+    pending_leaves: BTreeSet<(ProcessId, OperationId)>,
+    /// Names of user events whose `event` request awaits a response, keyed by node, session and sequence number.
+    pending_events: BTreeMap<(usize, SessionId, u64), String>,
     /// Key rotation state, if encryption is enabled.
-    keys: Option<Keys>,
+    key_operator: Option<KeyOperator>,
     /// Processes that must rejoin using only their snapshot.
-    alone: BTreeSet<ProcessId>,
-    /// Processes whose files may be incomplete: their disk was full, they were paused, or they are leaving.
-    unsound: BTreeSet<ProcessId>,
-    auth_key: Option<String>,
+    rejoining_unaided: BTreeSet<ProcessId>,
+    /// Processes whose files may be incomplete, because their disk is slow or was full, they were paused, or they
+    /// are leaving.
+    unreliable_disks: BTreeSet<ProcessId>,
+    auth_token: Option<String>,
     /// Nodes that have left permanently.
-    retired: BTreeSet<usize>,
-    /// Number of nodes so far.
-    nodes: usize,
-    /// How long nodes remember failed and left members.
+    retired_nodes: BTreeSet<usize>,
+    /// Number of nodes created so far, including temporary nodes.
+    nodes_created: usize,
+    /// How long nodes retain failed and left members. `None` keeps the default timeouts.
     retention: Option<Duration>,
-    numbers: u64,
-    peers: u64,
-    divided: bool,
-    resting: bool,
-    summary: Summary,
+    /// Makes the names of events and queries unique.
+    next_name_id: u64,
+    next_peer_id: u64,
+    is_partitioned: bool,
+    /// Whether fault injection has stopped so that the cluster can recover.
+    is_recovering: bool,
+    summary: ChaosSummary,
 }
 
-/// Runs the simulation for one seed.
-pub(crate) fn run(options: Options) -> Summary {
-    let mut chaos = Chaos::new(options);
-    chaos.start_strangers();
-    if chaos.weather == Weather::Divided {
+/// Runs the chaos simulation for one seed. Panics if an invariant is violated.
+pub(crate) fn run(options: ChaosOptions) -> ChaosSummary {
+    let mut chaos = ChaosRun::new(options);
+    chaos.start_foreign_cluster();
+    if chaos.profile == FaultProfile::Partitioned {
         // Partition first, so that parts of the cluster have never met.
-        chaos.divide();
+        chaos.partition_network();
     }
-    chaos.start_all();
-    let end = chaos.world.now + options.time;
-    while chaos.world.now < end {
-        chaos.act();
-        chaos.pass(TICK);
+    chaos.start_all_nodes();
+    let end = chaos.sim.now + options.duration;
+    while chaos.sim.now < end {
+        chaos.inject_random_faults();
+        chaos.advance(TICK);
     }
-    chaos.rest();
-    chaos.clone_one();
-    chaos.go_quiet();
-    chaos.count();
+    chaos.heal_and_recover();
+    chaos.assert_clone_is_evicted();
+    chaos.assert_state_released();
+    chaos.record_traffic();
     chaos.summary
 }
 
-impl Chaos {
-    fn new(options: Options) -> Self {
+impl ChaosRun {
+    fn new(options: ChaosOptions) -> Self {
         let mut rng = StdRng::seed_from_u64(options.seed ^ 0x5eed);
-        let weather = [
-            Weather::Calm,
-            Weather::Lossy,
-            Weather::Divided,
-            Weather::Stormy,
+        let profile = [
+            FaultProfile::NoFaults,
+            FaultProfile::Lossy,
+            FaultProfile::Partitioned,
+            FaultProfile::AllFaults,
         ][(options.seed % 4) as usize];
-        let mut world = World::new(options.seed);
-        let encrypted = rng.random::<bool>();
-        world.network.encrypted = encrypted;
-        world.stream_delays = Some(Vec::new());
-        let auth_key = rng.random::<bool>().then(|| "secret".to_owned());
+        let mut sim = Simulation::new(options.seed);
+        let is_encrypted = rng.random::<bool>();
+        sim.network.is_encrypted = is_encrypted;
+        sim.stream_delays = Some(Vec::new());
+        let auth_token = rng.random::<bool>().then(|| "secret".to_owned());
         Self {
-            world,
+            sim,
             options,
-            weather,
+            profile,
             clients: BTreeMap::new(),
             ledger: Ledger::default(),
-            history: History::new(TRANSIT_MAX),
-            later: Vec::new(),
-            joins: BTreeSet::new(),
-            leaves: BTreeSet::new(),
-            sending: BTreeMap::new(),
-            keys: encrypted.then(|| Keys::new(&mut rng, weather)),
-            alone: BTreeSet::new(),
-            unsound: BTreeSet::new(),
-            auth_key,
-            retired: BTreeSet::new(),
-            nodes: options.nodes,
+            history: HistoryChecker::new(TRANSIT_MAX),
+            deferred_actions: Vec::new(),
+            pending_joins: BTreeSet::new(),
+            pending_leaves: BTreeSet::new(),
+            pending_events: BTreeMap::new(),
+            key_operator: is_encrypted.then(|| KeyOperator::new(&mut rng, profile)),
+            rejoining_unaided: BTreeSet::new(),
+            unreliable_disks: BTreeSet::new(),
+            auth_token,
+            retired_nodes: BTreeSet::new(),
+            nodes_created: options.node_count,
             retention: None,
-            numbers: 0,
-            peers: 0,
-            divided: false,
-            resting: false,
-            summary: Summary::default(),
+            next_name_id: 0,
+            next_peer_id: 0,
+            is_partitioned: false,
+            is_recovering: false,
+            summary: ChaosSummary::default(),
             rng,
         }
     }
 
-    fn count(&mut self) {
-        self.summary.packets = self.world.packets;
-        self.summary.bytes = self.world.bytes;
+    fn record_traffic(&mut self) {
+        self.summary.packets_sent = self.sim.packets_sent;
+        self.summary.bytes_sent = self.sim.bytes_sent;
     }
 
-    fn trace(&self, what: std::fmt::Arguments<'_>) {
+    fn trace(&self, message: std::fmt::Arguments<'_>) {
         if self.options.trace {
-            println!("[{:?}] {what}", self.world.now);
+            println!("[{:?}] {message}", self.sim.now);
         }
     }
 
-    fn start_all(&mut self) {
-        for node in 0..self.options.nodes {
-            self.start(node);
-            self.pass(Duration::from_millis(50));
+    fn start_all_nodes(&mut self) {
+        for node in 0..self.options.node_count {
+            self.start_node(node);
+            self.advance(Duration::from_millis(50));
         }
-        self.pass(20 * SECOND);
+        self.advance(20 * SECOND);
     }
 
-    /// Advances the time and checks everything that happens.
-    fn pass(&mut self, time: Duration) {
-        let end = self.world.now + time;
-        while let Some(node) = self.world.step(end) {
-            self.observe(node);
+    /// Runs the simulation for `duration`, checking the invariants after every event, and then executes the deferred
+    /// actions that are due.
+    fn advance(&mut self, duration: Duration) {
+        let end = self.sim.now + duration;
+        while let Some(node) = self.sim.step(end) {
+            self.pump_and_check(node);
         }
-        self.world.now = end;
-        let mut due: Vec<_> = self.later.extract_if(.., |(at, _)| *at <= end).collect();
-        due.sort_by_key(|(at, _)| *at);
-        for (_, later) in due {
-            self.end_fault(later);
+        self.sim.now = end;
+        let mut due_actions: Vec<_> = self
+            .deferred_actions
+            .extract_if(.., |(at, _)| *at <= end)
+            .collect();
+        due_actions.sort_by_key(|(at, _)| *at);
+        for (_, action) in due_actions {
+            self.execute_deferred(action);
         }
-        let nodes: Vec<_> = self.world.running().collect();
-        nodes.into_iter().for_each(|node| self.observe(node));
+        let running_nodes: Vec<_> = self.sim.running_nodes().collect();
+        running_nodes
+            .into_iter()
+            .for_each(|node| self.pump_and_check(node));
     }
 
-    fn after(&mut self, time: Duration, later: Later) {
-        self.later.push((self.world.now + time, later));
+    fn schedule(&mut self, delay: Duration, action: DeferredAction) {
+        self.deferred_actions.push((self.sim.now + delay, action));
     }
 
-    fn id(&self, node: usize) -> Option<ProcessId> {
-        self.world.get(node).map(|process| (node, process.run))
+    fn process_id(&self, node: usize) -> Option<ProcessId> {
+        self.sim.get(node).map(|process| (node, process.run))
     }
 
-    fn runs(&self, id: ProcessId) -> bool {
-        self.id(id.0) == Some(id)
+    /// Whether this particular run of a node is still alive.
+    fn is_running(&self, id: ProcessId) -> bool {
+        self.process_id(id.0) == Some(id)
     }
 
-    fn up(&self, node: usize) -> bool {
-        self.world.get(node).is_some_and(|process| !process.paused)
+    /// Whether a node is running and not paused.
+    fn is_responsive(&self, node: usize) -> bool {
+        self.sim.get(node).is_some_and(|process| !process.is_paused)
     }
 
-    fn any_up(&mut self) -> Option<usize> {
-        let up: Vec<_> = self.world.running().filter(|node| self.up(*node)).collect();
-        (!up.is_empty()).then(|| up[self.rng.random_range(0..up.len())])
+    fn random_responsive_node(&mut self) -> Option<usize> {
+        let candidates: Vec<_> = self
+            .sim
+            .running_nodes()
+            .filter(|node| self.is_responsive(*node))
+            .collect();
+        (!candidates.is_empty()).then(|| candidates[self.rng.random_range(0..candidates.len())])
     }
 
-    fn chance(&mut self, share: f64) -> bool {
-        self.rng.random::<f64>() < share
+    /// Returns `true` with the given probability.
+    fn chance(&mut self, probability: f64) -> bool {
+        self.rng.random::<f64>() < probability
     }
 
-    fn seconds(&mut self, from: u64, to: u64) -> Duration {
-        Duration::from_millis(self.rng.random_range(from * 1000..=to * 1000))
+    fn random_duration(&mut self, min_secs: u64, max_secs: u64) -> Duration {
+        Duration::from_millis(self.rng.random_range(min_secs * 1000..=max_secs * 1000))
     }
 
-    fn end_fault(&mut self, later: Later) {
-        self.trace(format_args!("{later:?}"));
-        match later {
-            Later::Resume(id) if self.runs(id) => {
-                self.world.resume(id.0);
-                self.observe(id.0);
+    fn execute_deferred(&mut self, action: DeferredAction) {
+        self.trace(format_args!("{action:?}"));
+        match action {
+            DeferredAction::Resume(id) if self.is_running(id) => {
+                self.sim.resume(id.0);
+                self.pump_and_check(id.0);
             }
-            Later::Heal => {
-                self.world.network.heal();
-                self.divided = false;
+            DeferredAction::HealPartition => {
+                self.sim.network.heal();
+                self.is_partitioned = false;
             }
-            Later::Clear => self.calm_network(),
-            Later::MakeRoom(node) => {
-                if let Some(disk) = self.world.disks.get_mut(&node) {
-                    disk.full = false;
+            DeferredAction::RestoreNetwork => self.restore_network(),
+            DeferredAction::FreeDiskSpace(node) => {
+                if let Some(disk) = self.sim.disks.get_mut(&node) {
+                    disk.is_full = false;
                 }
             }
-            Later::Start(node) => {
-                if self.world.get(node).is_none() && !self.resting && !self.retired.contains(&node)
+            DeferredAction::Start(node) => {
+                if self.sim.get(node).is_none()
+                    && !self.is_recovering
+                    && !self.retired_nodes.contains(&node)
                 {
-                    self.start(node);
+                    self.start_node(node);
                 }
             }
-            Later::Stop(id) if self.runs(id) => {
-                self.kill(id.0);
+            DeferredAction::Stop(id) if self.is_running(id) => {
+                self.kill_node(id.0);
                 if self.chance(0.2) {
-                    self.readdress(id.0);
+                    self.change_address(id.0);
                 }
-                let after = self.seconds(5, 120);
-                self.after(after, Later::Start(id.0));
+                let delay = self.random_duration(5, 120);
+                self.schedule(delay, DeferredAction::Start(id.0));
             }
-            Later::Look(id) if self.runs(id) => self.look_for(id),
-            Later::Retire(id) if self.runs(id) => self.retire(id.0),
-            Later::Join(id) if self.runs(id) => self.operator_joins(id),
-            Later::Reuse(addr) => self.reuse(addr),
-            Later::Resume(_)
-            | Later::Stop(_)
-            | Later::Retire(_)
-            | Later::Join(_)
-            | Later::Look(_) => {}
+            DeferredAction::CheckRejoin(id) if self.is_running(id) => self.join_if_not_rejoined(id),
+            DeferredAction::Retire(id) if self.is_running(id) => self.retire(id.0),
+            DeferredAction::Join(id) if self.is_running(id) => self.join_random_peer(id),
+            DeferredAction::ReuseAddress(addr) => self.reuse_address(addr),
+            DeferredAction::Resume(_)
+            | DeferredAction::Stop(_)
+            | DeferredAction::Retire(_)
+            | DeferredAction::Join(_)
+            | DeferredAction::CheckRejoin(_) => {}
         }
     }
 
-    fn calm_network(&mut self) {
-        let network = &mut self.world.network;
-        network.delay = (Duration::from_micros(200), Duration::from_millis(3));
-        (network.loss, network.duplication, network.corruption) = (0.0, 0.0, 0.0);
-        (network.cuts, network.piece_bytes) = (0.0, usize::MAX);
+    /// Resets loss, delay, duplication, corruption and stream faults to their defaults. Partitions stay in place.
+    fn restore_network(&mut self) {
+        let network = &mut self.sim.network;
+        network.delay_range = (Duration::from_micros(200), Duration::from_millis(3));
+        (
+            network.loss_rate,
+            network.duplication_rate,
+            network.corruption_rate,
+        ) = (0.0, 0.0, 0.0);
+        (network.stream_reset_rate, network.chunk_bytes_max) = (0.0, usize::MAX);
     }
 }

@@ -1,7 +1,8 @@
 //! A simulated RPC client that validates every message from the server.
 //!
-//! Each request must get exactly one response, in order. Records must be well-formed and belong to an open subscription or query
-//! of this client.
+//! Each request must get exactly one response, in order. *Records* are the messages that the server pushes after the
+//! response to `stream`, `monitor` or `query`. Each record must be well-formed and belong to an open subscription or
+//! query of this client.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::time::{Duration, Instant};
@@ -10,67 +11,73 @@ use rmpv::Value;
 use serfling::util::msgpack::frame::Scanner;
 use serfling::wire::rpc::{Command, ResponseHeader};
 
-/// Limit for the size of a whole response, in bytes.
+/// Maximum size of a single MessagePack object from the server, in bytes.
 const FRAME_BYTES_MAX: usize = 16 * 1024 * 1024;
 
+/// Builds a MessagePack map with string keys.
 pub(crate) fn map<const N: usize>(pairs: [(&str, Value); N]) -> Value {
     let pairs = pairs.into_iter().map(|(key, value)| (key.into(), value));
     Value::Map(pairs.collect())
 }
 
+/// Returns the value of `key` in a MessagePack map. Panics if the key is missing.
 pub(crate) fn field<'a>(value: &'a Value, key: &str) -> &'a Value {
-    let pairs = value.as_map().unwrap_or_else(|| panic!("no map: {value}"));
-    let found = pairs.iter().find(|(have, _)| have.as_str() == Some(key));
-    &found.unwrap_or_else(|| panic!("no {key} in {value}")).1
+    let pairs = value
+        .as_map()
+        .unwrap_or_else(|| panic!("not a map: {value}"));
+    let entry = pairs.iter().find(|(name, _)| name.as_str() == Some(key));
+    &entry.unwrap_or_else(|| panic!("no {key} in {value}")).1
 }
 
-fn text<'a>(value: &'a Value, key: &str) -> &'a str {
+fn str_field<'a>(value: &'a Value, key: &str) -> &'a str {
     let text = field(value, key).as_str();
-    text.unwrap_or_else(|| panic!("{key} is no text in {value}"))
+    text.unwrap_or_else(|| panic!("{key} is not a string in {value}"))
 }
 
 /// A request that awaits its response.
 #[derive(Debug)]
-struct Waiting {
+struct PendingRequest {
     seq: u64,
     command: Command,
-    /// The stream that this request stops.
-    stops: Option<u64>,
+    /// For a `stop` request, the sequence number of the stream to stop.
+    stream_to_stop: Option<u64>,
 }
 
-/// A source of records.
+/// An open subscription or query, to which the server sends records.
 #[derive(Debug)]
 pub(crate) enum Subscription {
     /// A stream of the node's events.
     Events(EventStream),
+    /// A stream of the node's log lines.
     Monitor,
-    /// A query of this client.
-    Query(AskedQuery),
+    /// The acks and responses to a query that this client has sent.
+    Query(OutboundQuery),
 }
 
-/// A stream's position in the list of its node's events.
+/// The position of an event stream within the list of user events that its node has delivered.
 #[derive(Debug, Default)]
 pub(crate) struct EventStream {
-    /// The range of positions at which the stream may start, until the first record arrives.
-    pub(crate) starts: (usize, usize),
-    /// The next expected user event.
-    pub(crate) next: Option<usize>,
+    /// The inclusive range of positions at which the stream may start. The subscription takes effect at some point
+    /// between the request and its response.
+    pub(crate) start_range: (usize, usize),
+    /// The position of the next expected user event. `None` until the first record arrives.
+    pub(crate) next_index: Option<usize>,
 }
 
 /// A query that the client has sent.
 #[derive(Debug)]
-pub(crate) struct AskedQuery {
+pub(crate) struct OutboundQuery {
     name: String,
     timeout: Duration,
     /// The query's deadline, set once the server has accepted it.
-    until: Option<Instant>,
+    deadline: Option<Instant>,
     acks: BTreeSet<String>,
     responses: BTreeSet<String>,
 }
 
-/// A message that the client has received, for checks against the rest of the simulation.
+/// A decoded message that the caller must check against the state of the simulation.
 #[derive(Debug)]
-pub(crate) enum Read {
+pub(crate) enum ServerMessage {
     Response {
         seq: u64,
         command: Command,
@@ -87,7 +94,7 @@ pub(crate) enum Read {
         name: String,
     },
     /// A query has completed with acks and responses from these nodes.
-    Done {
+    QueryDone {
         name: String,
         timeout: Duration,
         acks: BTreeSet<String>,
@@ -95,188 +102,206 @@ pub(crate) enum Read {
     },
 }
 
-/// An RPC client.
+/// A simulated RPC client, connected to one run of one node.
 #[derive(Debug)]
-pub(crate) struct Client {
+pub(crate) struct SimClient {
     pub(crate) node: usize,
     pub(crate) run: u32,
-    inbox: Vec<u8>,
-    /// Requests that the server has not read.
-    pub(crate) unsent: Vec<u8>,
-    waiting: VecDeque<Waiting>,
+    read_buffer: Vec<u8>,
+    /// Encoded requests that the server has not read yet.
+    pub(crate) write_buffer: Vec<u8>,
+    pending_requests: VecDeque<PendingRequest>,
     pub(crate) subscriptions: BTreeMap<u64, Subscription>,
     next_seq: u64,
     /// Whether the client has stopped reading.
-    pub(crate) stalled: bool,
+    pub(crate) is_stalled: bool,
     /// Whether the client has ever stopped reading, in which case records may have been dropped.
     pub(crate) was_stalled: bool,
 }
 
-impl Client {
+impl SimClient {
     pub(crate) fn new(node: usize, run: u32) -> Self {
         let mut client = Self {
             node,
             run,
-            inbox: Vec::new(),
-            unsent: Vec::new(),
-            waiting: VecDeque::new(),
+            read_buffer: Vec::new(),
+            write_buffer: Vec::new(),
+            pending_requests: VecDeque::new(),
             subscriptions: BTreeMap::new(),
             next_seq: 0,
-            stalled: false,
+            is_stalled: false,
             was_stalled: false,
         };
-        client.ask(Command::Handshake, Some(map([("Version", 1.into())])));
+        client.send_request(Command::Handshake, Some(map([("Version", 1.into())])));
         client
     }
 
-    /// Queues a request and returns its Seq.
-    pub(crate) fn ask(&mut self, command: Command, body: Option<Value>) -> u64 {
+    /// Queues a request and returns its sequence number.
+    pub(crate) fn send_request(&mut self, command: Command, body: Option<Value>) -> u64 {
         let seq = self.next_seq;
         self.next_seq += 1;
         let header = map([("Command", command.name().into()), ("Seq", seq.into())]);
         for value in [Some(header), body].into_iter().flatten() {
-            rmpv::encode::write_value(&mut self.unsent, &value).expect("memory");
+            rmpv::encode::write_value(&mut self.write_buffer, &value)
+                .expect("writing to a Vec cannot fail");
         }
-        let stops = None;
-        self.waiting.push_back(Waiting {
+        let stream_to_stop = None;
+        self.pending_requests.push_back(PendingRequest {
             seq,
             command,
-            stops,
+            stream_to_stop,
         });
         seq
     }
 
-    pub(crate) fn subscribe(&mut self, told: usize) {
+    /// Subscribes to all events. `delivered_count` is the number of user events that the node has delivered so far,
+    /// which is the earliest position at which the stream may start.
+    pub(crate) fn subscribe(&mut self, delivered_count: usize) {
         let body = map([("Type", "*".into())]);
-        let seq = self.ask(Command::Stream, Some(body));
-        let starts = (told, usize::MAX);
-        let stream = EventStream { starts, next: None };
+        let seq = self.send_request(Command::Stream, Some(body));
+        let start_range = (delivered_count, usize::MAX);
+        let stream = EventStream {
+            start_range,
+            next_index: None,
+        };
         self.subscriptions.insert(seq, Subscription::Events(stream));
     }
 
     /// Stops an event stream, if one is open.
-    pub(crate) fn stop(&mut self) {
-        let open = |(seq, subscription): (&u64, &Subscription)| {
+    pub(crate) fn stop_stream(&mut self) {
+        let event_stream_seq = |(seq, subscription): (&u64, &Subscription)| {
             matches!(subscription, Subscription::Events(_)).then_some(*seq)
         };
-        if let Some(stop) = self.subscriptions.iter().find_map(open) {
-            self.ask(Command::Stop, Some(map([("Stop", stop.into())])));
-            if let Some(waiting) = self.waiting.back_mut() {
-                waiting.stops = Some(stop);
+        if let Some(stream_seq) = self.subscriptions.iter().find_map(event_stream_seq) {
+            self.send_request(Command::Stop, Some(map([("Stop", stream_seq.into())])));
+            if let Some(request) = self.pending_requests.back_mut() {
+                request.stream_to_stop = Some(stream_seq);
             }
         }
     }
 
-    pub(crate) fn monitor(&mut self) {
+    pub(crate) fn start_monitor(&mut self) {
         let body = map([("LogLevel", "DEBUG".into())]);
-        let seq = self.ask(Command::Monitor, Some(body));
+        let seq = self.send_request(Command::Monitor, Some(body));
         self.subscriptions.insert(seq, Subscription::Monitor);
     }
 
-    pub(crate) fn query(&mut self, timeout: Duration, name: &str, relay: u8) {
+    pub(crate) fn send_query(&mut self, timeout: Duration, name: &str, relay_factor: u8) {
         let body = map([
             ("Name", name.into()),
             ("RequestAck", true.into()),
-            ("RelayFactor", relay.into()),
+            ("RelayFactor", relay_factor.into()),
             ("Timeout", (timeout.as_nanos() as u64).into()),
             ("Payload", Value::Binary(b"?".to_vec())),
         ]);
-        let seq = self.ask(Command::Query, Some(body));
-        let query = AskedQuery {
+        let seq = self.send_request(Command::Query, Some(body));
+        let query = OutboundQuery {
             name: name.to_owned(),
             timeout,
-            until: None,
+            deadline: None,
             acks: BTreeSet::new(),
             responses: BTreeSet::new(),
         };
         self.subscriptions.insert(seq, Subscription::Query(query));
     }
 
-    /// Notes that the server has accepted a query.
-    pub(crate) fn query_taken(&mut self, now: Instant, seq: u64) {
+    /// Starts a query's timeout once the server has accepted the query.
+    pub(crate) fn on_query_accepted(&mut self, now: Instant, seq: u64) {
         if let Some(Subscription::Query(query)) = self.subscriptions.get_mut(&seq) {
-            query.until = Some(now + query.timeout);
+            query.deadline = Some(now + query.timeout);
         }
     }
 
     /// Number of requests without a response.
-    pub(crate) fn unanswered(&self) -> usize {
-        self.waiting.len()
+    pub(crate) fn pending_count(&self) -> usize {
+        self.pending_requests.len()
     }
 
-    /// Describes a request or query that should have completed by now. Queries are exempt if the client stalled and records were
-    /// dropped.
-    pub(crate) fn overdue(&self, now: Instant, dropped: u64) -> Option<String> {
-        if let Some(waiting) = self.waiting.front() {
-            return Some(format!("no response to {waiting:?}"));
+    /// Describes any request without a response, or else a query that is past its deadline. Queries are exempt if
+    /// the client has stalled and the server has dropped records, because the `done` record may be among them.
+    pub(crate) fn find_overdue(&self, now: Instant, dropped_count: u64) -> Option<String> {
+        if let Some(request) = self.pending_requests.front() {
+            return Some(format!("no response to {request:?}"));
         }
-        if self.was_stalled && dropped > 0 {
+        if self.was_stalled && dropped_count > 0 {
             return None;
         }
         self.subscriptions
             .values()
             .find_map(|subscription| match subscription {
-                Subscription::Query(query) if query.until.is_some_and(|until| until < now) => {
+                Subscription::Query(query)
+                    if query.deadline.is_some_and(|deadline| deadline < now) =>
+                {
                     Some(format!("the query {} is not done", query.name))
                 }
                 _ => None,
             })
     }
 
-    /// Adds bytes from the server, to be [read](Self::read).
-    pub(crate) fn take(&mut self, bytes: &[u8]) {
-        self.inbox.extend_from_slice(bytes);
+    /// Buffers bytes from the server for `next_message`.
+    pub(crate) fn receive_bytes(&mut self, bytes: &[u8]) {
+        self.read_buffer.extend_from_slice(bytes);
     }
 
-    /// The next message that needs a check.
-    pub(crate) fn read(&mut self) -> Option<Read> {
+    /// Returns the next complete message that the caller must check. Other records are validated and skipped.
+    pub(crate) fn next_message(&mut self) -> Option<ServerMessage> {
         loop {
-            if let Some(read) = self.read_one()? {
-                return Some(read);
+            if let Some(message) = self.decode_frame()? {
+                return Some(message);
             }
         }
     }
 
-    /// The length of the object at this position of the inbox, if it is complete.
-    fn frame(&self, at: usize) -> Option<usize> {
-        let rest = &self.inbox[at..];
-        let length = Scanner::new(FRAME_BYTES_MAX).scan(rest);
-        length.unwrap_or_else(|error| panic!("the server sends no MsgPack: {error}"))
+    /// Returns the length of the MessagePack object at `offset` in the read buffer, or `None` if the object is
+    /// incomplete.
+    fn frame_len(&self, offset: usize) -> Option<usize> {
+        let unread = &self.read_buffer[offset..];
+        let len = Scanner::new(FRAME_BYTES_MAX).scan(unread);
+        len.unwrap_or_else(|error| panic!("the server sent invalid MessagePack: {error}"))
     }
 
-    fn body(&self, at: usize) -> Option<(Value, usize)> {
-        let end = at + self.frame(at)?;
-        let value = rmpv::decode::read_value(&mut &self.inbox[at..end]).expect("MsgPack");
+    /// Decodes the object at `offset` and returns it with its end offset, or `None` if the object is incomplete.
+    fn decode_body(&self, offset: usize) -> Option<(Value, usize)> {
+        let end = offset + self.frame_len(offset)?;
+        let value = rmpv::decode::read_value(&mut &self.read_buffer[offset..end]).expect("MsgPack");
         Some((value, end))
     }
 
-    /// Reads a response or record, if it is complete.
-    fn read_one(&mut self) -> Option<Option<Read>> {
-        let end = self.frame(0)?;
+    /// Decodes one response or record. Returns `None` if it is incomplete, and `Some(None)` if the caller need not
+    /// check it.
+    fn decode_frame(&mut self) -> Option<Option<ServerMessage>> {
+        let end = self.frame_len(0)?;
         let header: ResponseHeader<'_> =
-            rmp_serde::from_slice(&self.inbox[..end]).expect("a header");
+            rmp_serde::from_slice(&self.read_buffer[..end]).expect("a header");
         let (seq, error) = (header.seq, header.error.into_owned());
-        let answers = self.waiting.front().filter(|waiting| waiting.seq == seq);
-        let Some(command) = answers.map(|waiting| waiting.command) else {
+        // Responses arrive in order, so a header that does not match the oldest pending request starts a record.
+        let request = self
+            .pending_requests
+            .front()
+            .filter(|pending| pending.seq == seq);
+        let Some(command) = request.map(|pending| pending.command) else {
             assert_eq!(error, "", "a record with an error");
-            let (body, end) = self.body(end)?;
-            self.inbox.drain(..end);
-            return Some(self.take_record(seq, &body));
+            let (body, end) = self.decode_body(end)?;
+            self.read_buffer.drain(..end);
+            return Some(self.handle_record(seq, &body));
         };
-        let (body, end) = match self.body(end) {
+        let (body, end) = match self.decode_body(end) {
             _ if !command.response_has_body() => (None, end),
             Some((body, end)) => (Some(body), end),
             None => return None,
         };
-        self.inbox.drain(..end);
-        let stopped = self.waiting.pop_front().and_then(|waiting| waiting.stops);
-        if let Some(stopped) = stopped {
-            self.subscriptions.remove(&stopped);
+        self.read_buffer.drain(..end);
+        let stopped_stream = self
+            .pending_requests
+            .pop_front()
+            .and_then(|pending| pending.stream_to_stop);
+        if let Some(stopped_stream) = stopped_stream {
+            self.subscriptions.remove(&stopped_stream);
         }
         if !error.is_empty() {
             self.subscriptions.remove(&seq);
         }
-        Some(Some(Read::Response {
+        Some(Some(ServerMessage::Response {
             seq,
             command,
             error,
@@ -284,27 +309,28 @@ impl Client {
         }))
     }
 
-    fn take_record(&mut self, seq: u64, body: &Value) -> Option<Read> {
-        let waiting = &self.waiting;
+    /// Validates a record against its subscription. Returns a message if the caller must check it further.
+    fn handle_record(&mut self, seq: u64, body: &Value) -> Option<ServerMessage> {
+        let pending_requests = &self.pending_requests;
         let subscription = self.subscriptions.get_mut(&seq).unwrap_or_else(|| {
-            panic!("a record for {seq}, which is not open; {waiting:?} wait: {body}")
+            panic!("a record for {seq}, which is not open; pending {pending_requests:?}: {body}")
         });
         match subscription {
-            Subscription::Events(_) => read_event(seq, body),
+            Subscription::Events(_) => parse_event(seq, body),
             Subscription::Monitor => {
-                text(body, "Log");
+                str_field(body, "Log");
                 None
             }
             Subscription::Query(query) => {
-                let from = text(body, "From").to_owned();
+                let from = str_field(body, "From").to_owned();
                 let payload = match field(body, "Payload") {
                     Value::Nil => &[],
                     Value::Binary(bytes) => &bytes[..],
                     Value::String(text) => text.as_bytes(),
-                    other => panic!("a payload that is none: {other}"),
+                    other => panic!("invalid payload: {other}"),
                 };
                 let name = &query.name;
-                match text(body, "Type") {
+                match str_field(body, "Type") {
                     "ack" => {
                         assert_eq!(payload, b"", "{name}");
                         assert!(query.acks.insert(from), "{name} acknowledged twice: {body}");
@@ -313,7 +339,7 @@ impl Client {
                         assert_eq!(payload, format!("{name} {from}").as_bytes(), "{name}");
                         assert!(
                             query.responses.insert(from),
-                            "{name} answered twice: {body}"
+                            "{name} responded twice: {body}"
                         );
                     }
                     "done" => {
@@ -321,7 +347,7 @@ impl Client {
                         let responses = std::mem::take(&mut query.responses);
                         let (name, timeout) = (name.clone(), query.timeout);
                         self.subscriptions.remove(&seq);
-                        return Some(Read::Done {
+                        return Some(ServerMessage::QueryDone {
                             name,
                             timeout,
                             acks,
@@ -336,26 +362,28 @@ impl Client {
     }
 }
 
-fn read_event(seq: u64, body: &Value) -> Option<Read> {
+/// Validates an event record. Returns user events and queries; member events are only checked for their required
+/// fields.
+fn parse_event(seq: u64, body: &Value) -> Option<ServerMessage> {
     let ltime = || field(body, "LTime").as_u64().expect("a Lamport time");
-    match text(body, "Event") {
-        "user" => Some(Read::UserEvent {
+    match str_field(body, "Event") {
+        "user" => Some(ServerMessage::UserEvent {
             seq,
             ltime: ltime(),
-            name: text(body, "Name").to_owned(),
+            name: str_field(body, "Name").to_owned(),
         }),
         "query" => {
             ltime();
             let id = field(body, "ID").as_u64().expect("an ID");
-            let name = text(body, "Name").to_owned();
-            Some(Read::Query { id, name })
+            let name = str_field(body, "Name").to_owned();
+            Some(ServerMessage::Query { id, name })
         }
         "member-join" | "member-leave" | "member-failed" | "member-update" | "member-reap" => {
             let members = field(body, "Members").as_array().expect("a list");
-            assert!(!members.is_empty(), "an event of nobody");
+            assert!(!members.is_empty(), "a member event without members");
             for member in members {
-                text(member, "Name");
-                text(member, "Status");
+                str_field(member, "Name");
+                str_field(member, "Status");
             }
             None
         }

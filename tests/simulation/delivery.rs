@@ -1,4 +1,8 @@
-//! The delivery guarantees for user events, one fault at a time. The [`History`] checker watches every test.
+//! Tests the delivery guarantees for user events, one fault at a time. Every test also runs the history checker,
+//! which catches duplicate, reordered and stale deliveries.
+//!
+//! Each node tracks its position in each sender's event sequence with a *cursor*, and fetches missing events from a
+//! peer's event history in a *sync*.
 
 mod horizon;
 mod leave;
@@ -7,161 +11,170 @@ use std::time::Duration;
 
 use serfling::cluster::{Cluster, Output};
 use serfling::gossip::internals::{Key, Keyring};
-use serfling::model::{Event, Operation, Outcome, QueryRequest, StatValue};
+use serfling::model::{Event, Operation, OperationOutcome, QueryRequest, StatValue};
 use serfling::node::NodeEvent;
 use serfling::rpc;
 use serfling::serf::SerfConfig;
 
 use super::SECOND;
-use super::history::History;
-use super::world::{Owner, World};
+use super::history::HistoryChecker;
+use super::simulator::{AgentDriver, Simulation};
 
 const MILLISECOND: Duration = Duration::from_millis(1);
 
-/// A cluster whose nodes have snapshots.
+/// A simulated cluster with snapshots, whose events are fed to a history checker.
 struct Scenario {
-    world: World,
-    history: History,
+    sim: Simulation,
+    history: HistoryChecker,
     configure: fn(&mut SerfConfig),
-    /// The nodes that have received a query.
-    queried: Vec<usize>,
-    sent: usize,
+    /// The receiving node of each query delivery so far.
+    query_receivers: Vec<usize>,
+    /// Number of events sent so far, which makes their names unique.
+    sent_count: usize,
 }
 
-fn encrypt(config: &mut SerfConfig) {
+fn enable_encryption(config: &mut SerfConfig) {
     config.gossip.envelope.keyring = Some(Keyring::new(Key::new(&[7; 16]).unwrap()));
 }
 
 impl Scenario {
-    fn new(seed: u64, count: usize) -> Self {
-        Self::with(seed, count, |_| {})
+    fn new(seed: u64, node_count: usize) -> Self {
+        Self::with_config(seed, node_count, |_| {})
     }
 
-    fn with(seed: u64, count: usize, configure: fn(&mut SerfConfig)) -> Self {
-        let mut world = World::new(seed);
-        world.journal = Some(Vec::new());
-        world.stream_delays = Some(Vec::new());
+    fn with_config(seed: u64, node_count: usize, configure: fn(&mut SerfConfig)) -> Self {
+        let mut sim = Simulation::new(seed);
+        sim.journal = Some(Vec::new());
+        sim.stream_delays = Some(Vec::new());
         let mut scenario = Self {
-            world,
-            history: History::new(10 * MILLISECOND),
+            sim,
+            history: HistoryChecker::new(10 * MILLISECOND),
             configure,
-            queried: Vec::new(),
-            sent: 0,
+            query_receivers: Vec::new(),
+            sent_count: 0,
         };
-        for node in 0..count {
-            scenario.start(node);
+        for node in 0..node_count {
+            scenario.start_node(node);
             if node > 0 {
-                scenario.world.join(node, 0);
+                scenario.sim.join(node, 0);
             }
         }
-        scenario.world.run_until(60 * SECOND, World::converged);
+        scenario
+            .sim
+            .run_until(60 * SECOND, Simulation::is_converged);
         scenario.run(3 * SECOND);
         scenario
     }
 
-    fn start(&mut self, node: usize) {
-        self.check();
-        let mut config = self.world.config(node);
+    fn start_node(&mut self, node: usize) {
+        self.drain_and_check_journal();
+        let mut config = self.sim.config(node);
         (self.configure)(&mut config);
-        let now = self.world.now;
-        self.world
+        let now = self.sim.now;
+        self.sim
             .disks
             .entry(node)
             .or_default()
-            .configure(now, &mut config);
+            .load_into_config(now, &mut config);
         let recovered = config.snapshot.as_ref().unwrap().recovered().clone();
-        self.world
-            .spawn_with(node, config, rpc::Config::default(), Owner::config());
+        self.sim.spawn_with(
+            node,
+            config,
+            rpc::Config::default(),
+            AgentDriver::default_config(),
+        );
         self.history
-            .start((node, self.world.node(node).run), now, &recovered);
+            .record_start((node, self.sim.node(node).run), now, &recovered);
     }
 
-    /// Stops a node without a leave, as SIGTERM does.
-    fn stop(&mut self, node: usize) {
-        self.world.with(node, |serf, now| {
+    /// Shuts a node down without leaving the cluster, as SIGTERM does. Its snapshot is flushed.
+    fn stop_node(&mut self, node: usize) {
+        self.sim.with_serf(node, |serf, now| {
             serf.shutdown(now);
             serf.flush_snapshot(now);
         });
-        self.check();
-        self.history.end(node, Some(self.world.now));
-        self.world.kill(node);
+        self.drain_and_check_journal();
+        self.history.record_exit(node, Some(self.sim.now));
+        self.sim.kill(node);
     }
 
     /// Kills a node and deletes its files.
-    fn destroy(&mut self, node: usize) {
-        self.check();
-        self.history.end(node, None);
-        self.world.kill(node);
-        self.world.disks.remove(&node);
+    fn destroy_node(&mut self, node: usize) {
+        self.drain_and_check_journal();
+        self.history.record_exit(node, None);
+        self.sim.kill(node);
+        self.sim.disks.remove(&node);
     }
 
-    fn check(&mut self) {
-        let delays = self.world.stream_delays.get_or_insert_default();
+    /// Drains the journal into the history checker.
+    fn drain_and_check_journal(&mut self) {
+        let delays = self.sim.stream_delays.get_or_insert_default();
         self.history.record_stream_delays(delays);
-        for told in self.world.journal.replace(Vec::new()).unwrap() {
-            if matches!(told.event, NodeEvent::Event(Event::Query(_))) {
-                self.queried.push(told.node);
+        for entry in self.sim.journal.replace(Vec::new()).unwrap() {
+            if matches!(entry.event, NodeEvent::Event(Event::Query(_))) {
+                self.query_receivers.push(entry.node);
             }
-            let run = self.world.node(told.node).run;
-            self.history.observe((told.node, run), told.at, &told.event);
+            let run = self.sim.node(entry.node).run;
+            self.history
+                .record_node_event((entry.node, run), entry.at, &entry.event);
         }
     }
 
-    fn run(&mut self, time: Duration) {
-        self.world.run(time);
-        self.check();
+    fn run(&mut self, duration: Duration) {
+        self.sim.run(duration);
+        self.drain_and_check_journal();
     }
 
-    /// Sends an event once the node accepts one, and returns its name.
-    fn send_sized(&mut self, node: usize, bytes: usize) -> String {
-        while !self.world.serf(node).has_room_for_event() {
+    /// Waits until the node has capacity, sends an event, and returns the event's name.
+    fn send_event_of_size(&mut self, node: usize, payload_len: usize) -> String {
+        while !self.sim.serf(node).has_event_capacity() {
             self.run(MILLISECOND);
         }
-        self.sent += 1;
-        let name = format!("e{}", self.sent);
-        let payload = vec![b'x'; bytes];
-        self.world.with(node, |serf, now| {
+        self.sent_count += 1;
+        let name = format!("e{}", self.sent_count);
+        let payload = vec![b'x'; payload_len];
+        self.sim.with_serf(node, |serf, now| {
             serf.user_event(now, &name, &payload, false).unwrap()
         });
         name
     }
 
-    fn send(&mut self, node: usize) -> String {
-        self.send_sized(node, 64)
+    fn send_event(&mut self, node: usize) -> String {
+        self.send_event_of_size(node, 64)
     }
 
-    /// Sends `count` events from each of the nodes, one per `interval`.
-    fn stream(&mut self, nodes: &[usize], count: usize, interval: Duration) {
-        for _ in 0..count {
-            nodes.iter().for_each(|node| drop(self.send(*node)));
+    /// Sends `event_count` events from each of the `senders`, one per `interval`.
+    fn send_at_interval(&mut self, senders: &[usize], event_count: usize, interval: Duration) {
+        for _ in 0..event_count {
+            senders.iter().for_each(|node| drop(self.send_event(*node)));
             self.run(interval);
         }
     }
 
-    fn query(&mut self, node: usize) {
-        self.world.with(node, |serf, now| {
+    fn send_query(&mut self, node: usize) {
+        self.sim.with_serf(node, |serf, now| {
             serf.query(now, QueryRequest::new("load")).unwrap()
         });
     }
 
-    /// Runs for `time`. Then every running node must have delivered all events that it is owed, and have reported no loss.
+    /// Runs for `duration`, then asserts that no running node has missed an event or reported a loss.
     #[track_caller]
-    fn assert_complete_after(&mut self, time: Duration) {
-        self.run(time);
-        assert_eq!(self.history.unreported_loss(), None);
-        assert_eq!(self.history.totals.reported, 0);
+    fn assert_complete_after(&mut self, duration: Duration) {
+        self.run(duration);
+        assert_eq!(self.history.find_unreported_loss(), None);
+        assert_eq!(self.history.totals.reported_lost, 0);
     }
 
     /// Makes a node leave, and returns the outcome.
-    fn leave(&mut self, node: usize) -> Outcome {
+    fn leave(&mut self, node: usize) -> OperationOutcome {
         let leave = self
-            .world
-            .with(node, |serf, now| serf.start(now, Operation::Leave));
-        let outcome = |world: &World| {
-            let mut journal = world.journal.iter().flatten();
-            journal.find_map(|told| match &told.event {
-                _ if told.node != node => None,
-                NodeEvent::Left => Some(Outcome::Left),
+            .sim
+            .with_serf(node, |serf, now| serf.start(now, Operation::Leave));
+        let outcome = |sim: &Simulation| {
+            let mut journal = sim.journal.iter().flatten();
+            journal.find_map(|entry| match &entry.event {
+                _ if entry.node != node => None,
+                NodeEvent::Left => Some(OperationOutcome::Left),
                 NodeEvent::Output(Output::Completed {
                     operation_id,
                     outcome,
@@ -169,19 +182,22 @@ impl Scenario {
                 _ => None,
             })
         };
-        self.world
-            .run_until(30 * SECOND, |world| outcome(world).is_some());
-        outcome(&self.world).unwrap()
+        self.sim
+            .run_until(30 * SECOND, |sim| outcome(sim).is_some());
+        outcome(&self.sim).unwrap()
     }
 
+    /// Returns the value of one of a node's named counters.
     fn counter(&self, node: usize, name: &str) -> u64 {
-        let mut found = None;
-        self.world.serf(node).visit_counters(&mut |key, value| {
-            if let (true, StatValue::Count(count)) = (key == name, value) {
-                found = Some(count);
-            }
-        });
-        found.unwrap()
+        let mut result = None;
+        self.sim
+            .serf(node)
+            .visit_counters(&mut |counter_name, value| {
+                if let (true, StatValue::Count(count)) = (counter_name == name, value) {
+                    result = Some(count);
+                }
+            });
+        result.unwrap()
     }
 }
 
@@ -190,21 +206,21 @@ impl Scenario {
 fn long_burst_arrives_in_order_despite_loss_and_reordering() {
     for loss in [0.0, 0.1] {
         let mut scenario = Scenario::new(1, 4);
-        scenario.world.network.loss = loss;
+        scenario.sim.network.loss_rate = loss;
         for _ in 0..12_000 {
-            scenario.send(0);
+            scenario.send_event(0);
         }
         scenario.assert_complete_after(20 * SECOND);
-        assert_eq!(scenario.history.delivered(3), 12_000);
+        assert_eq!(scenario.history.delivered_count(3), 12_000);
     }
 }
 
 #[test]
 fn small_event_does_not_overtake_a_large_one() {
-    let mut scenario = Scenario::with(2, 3, |config| config.user_event_bytes_max = 9216);
+    let mut scenario = Scenario::with_config(2, 3, |config| config.user_event_bytes_max = 9216);
     for _ in 0..5 {
-        scenario.send_sized(0, 9000);
-        scenario.send(0);
+        scenario.send_event_of_size(0, 9000);
+        scenario.send_event(0);
     }
     scenario.assert_complete_after(SECOND);
 }
@@ -213,84 +229,87 @@ fn small_event_does_not_overtake_a_large_one() {
 #[cfg_attr(not(optimized), ignore = "slow")]
 fn both_sides_of_a_partition_catch_up() {
     let mut scenario = Scenario::new(3, 8);
-    scenario.send(0);
-    (0..4).for_each(|node| scenario.world.network.put(node, 2));
+    scenario.send_event(0);
+    (0..4).for_each(|node| scenario.sim.network.set_partitions(node, 2));
     // Node 7 sends its first event during the partition.
-    scenario.stream(&[0, 7], 1200, 50 * MILLISECOND);
-    scenario.world.network.heal();
-    scenario.world.run_until(60 * SECOND, World::converged);
+    scenario.send_at_interval(&[0, 7], 1200, 50 * MILLISECOND);
+    scenario.sim.network.heal();
+    scenario
+        .sim
+        .run_until(60 * SECOND, Simulation::is_converged);
     scenario.assert_complete_after(10 * SECOND);
-    assert_eq!(scenario.history.delivered(2), 2401);
+    assert_eq!(scenario.history.delivered_count(2), 2401);
 }
 
 #[test]
 #[cfg_attr(not(optimized), ignore = "slow")]
 fn paused_node_catches_up() {
     let mut scenario = Scenario::new(4, 3);
-    scenario.send(0);
-    scenario.world.pause(2);
-    scenario.stream(&[0], 1200, 50 * MILLISECOND);
-    scenario.world.resume(2);
+    scenario.send_event(0);
+    scenario.sim.pause(2);
+    scenario.send_at_interval(&[0], 1200, 50 * MILLISECOND);
+    scenario.sim.resume(2);
     scenario.assert_complete_after(10 * SECOND);
-    assert_eq!(scenario.history.delivered(2), 1201);
+    assert_eq!(scenario.history.delivered_count(2), 1201);
 }
 
+/// The lost event is the sender's last, so no later event reveals the gap.
 #[test]
-fn last_event_is_repaired_although_no_later_one_reveals_the_gap() {
+fn tail_loss_is_repaired() {
     let mut scenario = Scenario::new(5, 5);
-    scenario.send(0);
+    scenario.send_event(0);
     scenario.run(SECOND);
-    scenario.world.network.put(4, 2);
-    scenario.send(0);
+    scenario.sim.network.set_partitions(4, 2);
+    scenario.send_event(0);
     scenario.run(3 * SECOND);
-    scenario.world.network.heal();
+    scenario.sim.network.heal();
     scenario.assert_complete_after(4 * SECOND);
 }
 
 #[test]
 #[cfg_attr(not(optimized), ignore = "slow")]
-fn node_that_was_down_with_a_snapshot_gets_exactly_what_it_missed() {
+fn restarted_node_receives_exactly_the_missed_events() {
     let mut scenario = Scenario::new(6, 3);
-    scenario.stream(&[0, 2], 10, MILLISECOND);
-    scenario.stop(2);
-    // Node 1 is a sender of which the snapshot has no cursor.
-    scenario.stream(&[0, 1], 350, 340 * MILLISECOND);
-    scenario.start(2);
-    // As `retry_join` does.
-    scenario.world.join(2, 0);
+    scenario.send_at_interval(&[0, 2], 10, MILLISECOND);
+    scenario.stop_node(2);
+    // Node 1 has not sent any events yet, so the snapshot has no cursor for it.
+    scenario.send_at_interval(&[0, 1], 350, 340 * MILLISECOND);
+    scenario.start_node(2);
+    // Join explicitly, as `retry_join` would.
+    scenario.sim.join(2, 0);
     scenario.assert_complete_after(3 * SECOND);
-    assert_eq!(scenario.history.delivered(2), 720);
+    assert_eq!(scenario.history.delivered_count(2), 720);
 }
 
 #[test]
 fn node_whose_peers_left_before_it_stopped_catches_up() {
     let mut scenario = Scenario::new(6, 2);
     scenario
-        .world
-        .with(0, |serf, now| serf.start(now, Operation::Leave));
+        .sim
+        .with_serf(0, |serf, now| serf.start(now, Operation::Leave));
     scenario.run(10 * SECOND);
-    scenario.destroy(0);
-    scenario.stop(1);
-    scenario.start(0);
-    scenario.stream(&[0], 5, 3 * SECOND);
-    scenario.start(1);
-    scenario.world.join(1, 0);
+    scenario.destroy_node(0);
+    scenario.stop_node(1);
+    scenario.start_node(0);
+    scenario.send_at_interval(&[0], 5, 3 * SECOND);
+    scenario.start_node(1);
+    scenario.sim.join(1, 0);
     scenario.assert_complete_after(3 * SECOND);
-    assert_eq!(scenario.history.delivered(1), 5);
+    assert_eq!(scenario.history.delivered_count(1), 5);
 }
 
 #[test]
 fn catch_up_keeps_the_order_between_senders() {
     let mut scenario = Scenario::new(7, 3);
-    scenario.stop(2);
+    scenario.stop_node(2);
     for _ in 0..10 {
-        scenario.stream(&[0], 1, SECOND);
-        scenario.stream(&[1], 1, SECOND);
+        scenario.send_at_interval(&[0], 1, SECOND);
+        scenario.send_at_interval(&[1], 1, SECOND);
     }
-    scenario.start(2);
-    scenario.world.run(3 * SECOND);
-    let journal = scenario.world.journal.iter().flatten();
-    let ltimes = journal.filter_map(|told| match &told.event {
+    scenario.start_node(2);
+    scenario.sim.run(3 * SECOND);
+    let journal = scenario.sim.journal.iter().flatten();
+    let ltimes = journal.filter_map(|entry| match &entry.event {
         NodeEvent::Event(Event::User(event)) => Some(event.ltime),
         _ => None,
     });
@@ -300,177 +319,188 @@ fn catch_up_keeps_the_order_between_senders() {
 #[test]
 #[cfg_attr(not(optimized), ignore = "slow")]
 fn evicted_events_are_reported_and_a_quiet_sender_loses_none() {
-    let mut scenario = Scenario::with(8, 4, |config| config.event_history_bytes_max = 20_000);
-    scenario.stream(&[0, 1], 1, SECOND);
-    scenario.stop(3);
-    scenario.stream(&[1], 10, 100 * MILLISECOND);
-    scenario.stream(&[0], 1000, 30 * MILLISECOND);
+    let mut scenario =
+        Scenario::with_config(8, 4, |config| config.event_history_bytes_max = 20_000);
+    scenario.send_at_interval(&[0, 1], 1, SECOND);
+    scenario.stop_node(3);
+    scenario.send_at_interval(&[1], 10, 100 * MILLISECOND);
+    scenario.send_at_interval(&[0], 1000, 30 * MILLISECOND);
     assert!(scenario.counter(0, "event_history_bytes") <= 20_000);
-    scenario.start(3);
+    scenario.start_node(3);
     scenario.run(5 * SECOND);
     let history = &scenario.history;
-    let lost = history.reported(3, 0);
-    assert!((800..1000).contains(&lost), "{lost}");
-    assert_eq!(history.delivered(3) as u64 + lost, 1012);
-    assert_eq!(scenario.counter(3, "events_lost"), lost);
+    let lost_count = history.reported_lost_count(3, 0);
+    assert!((800..1000).contains(&lost_count), "{lost_count}");
+    // Each of the 2 + 10 + 1000 events is either delivered or reported as lost.
+    assert_eq!(history.delivered_count(3) as u64 + lost_count, 1012);
+    assert_eq!(scenario.counter(3, "events_lost"), lost_count);
 }
 
 #[test]
-fn nodes_without_a_history_deliver_in_order_and_report_what_they_miss() {
-    let mut scenario = Scenario::with(9, 3, |config| config.event_history_bytes_max = 0);
-    scenario.stream(&[0], 50, MILLISECOND);
+fn disabled_history_keeps_order_and_reports_losses() {
+    let mut scenario = Scenario::with_config(9, 3, |config| config.event_history_bytes_max = 0);
+    scenario.send_at_interval(&[0], 50, MILLISECOND);
     scenario.assert_complete_after(5 * SECOND);
-    scenario.stop(2);
-    scenario.stream(&[0], 7, SECOND);
+    scenario.stop_node(2);
+    scenario.send_at_interval(&[0], 7, SECOND);
     scenario.run(15 * SECOND);
-    scenario.start(2);
+    scenario.start_node(2);
     scenario.run(5 * SECOND);
-    assert_eq!(scenario.history.reported(2, 0), 7);
+    assert_eq!(scenario.history.reported_lost_count(2, 0), 7);
     assert_eq!(scenario.counter(0, "event_history_bytes"), 0);
 }
 
 #[test]
-fn unrepairable_gap_delays_only_its_sender_and_for_30_seconds() {
+fn unrepairable_gap_blocks_only_its_sender_for_30_seconds() {
     let mut scenario = Scenario::new(10, 3);
-    scenario.stream(&[0, 1], 1, SECOND);
-    (0..3).for_each(|node| scenario.world.network.block_connections(node));
-    scenario.world.network.put(2, 2);
-    scenario.send(0);
+    scenario.send_at_interval(&[0, 1], 1, SECOND);
+    (0..3).for_each(|node| scenario.sim.network.block_outbound_tcp(node));
+    scenario.sim.network.set_partitions(2, 2);
+    scenario.send_event(0);
     scenario.run(3 * SECOND);
-    scenario.world.network.put(2, 1);
-    let (delayed, other) = (scenario.send(0), scenario.send(1));
+    scenario.sim.network.set_partitions(2, 1);
+    let (delayed, unaffected) = (scenario.send_event(0), scenario.send_event(1));
     scenario.run(SECOND);
-    assert!(scenario.history.delivered_at(2, &other).is_some());
+    assert!(scenario.history.delivered_at(2, &unaffected).is_some());
     assert_eq!(scenario.history.delivered_at(2, &delayed), None);
     scenario.run(29 * SECOND + 10 * MILLISECOND);
     assert!(scenario.history.delivered_at(2, &delayed).is_some());
-    assert_eq!(scenario.history.reported(2, 0), 1);
+    assert_eq!(scenario.history.reported_lost_count(2, 0), 1);
 }
 
 #[test]
 #[cfg_attr(not(optimized), ignore = "slow")]
 fn node_that_cannot_open_connections_catches_up() {
-    let mut scenario = Scenario::with(11, 4, encrypt);
-    scenario.world.network.block_connections(0);
-    scenario.world.network.put(0, 2);
-    scenario.stream(&[1], 1000, 2 * MILLISECOND);
+    let mut scenario = Scenario::with_config(11, 4, enable_encryption);
+    scenario.sim.network.block_outbound_tcp(0);
+    scenario.sim.network.set_partitions(0, 2);
+    scenario.send_at_interval(&[1], 1000, 2 * MILLISECOND);
     scenario.run(SECOND);
-    scenario.world.network.put(0, 1);
+    scenario.sim.network.set_partitions(0, 1);
     scenario.assert_complete_after(20 * SECOND);
 }
 
 #[test]
 fn encrypted_seed_that_cannot_open_connections_delivers_events_and_queries() {
-    let mut scenario = Scenario::with(12, 1, encrypt);
-    scenario.world.network.block_connections(0);
-    scenario.start(1);
-    scenario.world.join(1, 0);
-    scenario.world.run_until(5 * SECOND, World::converged);
-    let event = scenario.send(1);
-    scenario.query(1);
+    let mut scenario = Scenario::with_config(12, 1, enable_encryption);
+    scenario.sim.network.block_outbound_tcp(0);
+    scenario.start_node(1);
+    scenario.sim.join(1, 0);
+    scenario.sim.run_until(5 * SECOND, Simulation::is_converged);
+    let event = scenario.send_event(1);
+    scenario.send_query(1);
     scenario.run(SECOND);
     assert!(scenario.history.delivered_at(0, &event).is_some());
-    assert!(scenario.queried.contains(&0));
+    assert!(scenario.query_receivers.contains(&0));
 }
 
 #[test]
-fn encrypted_node_that_has_just_restarted_delivers_new_events_and_queries_only() {
+fn restarted_encrypted_node_delivers_only_new_events_and_queries() {
     for seed in 0..4 {
-        let mut scenario = Scenario::with(seed, 3, encrypt);
-        scenario.stream(&[1], 5, 20 * MILLISECOND);
-        scenario.destroy(0);
-        scenario.start(0);
+        let mut scenario = Scenario::with_config(seed, 3, enable_encryption);
+        scenario.send_at_interval(&[1], 5, 20 * MILLISECOND);
+        scenario.destroy_node(0);
+        scenario.start_node(0);
         scenario.run(MILLISECOND);
-        let event = scenario.send(1);
-        scenario.query(2);
+        let event = scenario.send_event(1);
+        scenario.send_query(2);
         scenario.run(5 * SECOND);
         assert!(
             scenario.history.delivered_at(0, &event).is_some(),
             "seed {seed}"
         );
-        assert!(scenario.queried.contains(&0), "seed {seed}");
+        assert!(scenario.query_receivers.contains(&0), "seed {seed}");
     }
 }
 
 #[test]
-fn lone_encrypted_server_gets_the_events_of_jobs_behind_nat() {
-    let mut scenario = Scenario::with(13, 1, encrypt);
-    for job in 1..4 {
-        scenario.world.network.mask(job);
-        scenario.start(job);
-        scenario.world.join(job, 0);
-        scenario.stream(&[job], 3, Duration::ZERO);
-        scenario.query(job);
+fn encrypted_server_receives_events_from_short_lived_nodes_behind_nat() {
+    let mut scenario = Scenario::with_config(13, 1, enable_encryption);
+    for job_node in 1..4 {
+        scenario.sim.network.put_behind_nat(job_node);
+        scenario.start_node(job_node);
+        scenario.sim.join(job_node, 0);
+        scenario.send_at_interval(&[job_node], 3, Duration::ZERO);
+        scenario.send_query(job_node);
         scenario
-            .world
-            .with(job, |serf, now| serf.start(now, Operation::Leave));
+            .sim
+            .with_serf(job_node, |serf, now| serf.start(now, Operation::Leave));
         scenario.run(4 * SECOND);
-        scenario.destroy(job);
-        assert_eq!(scenario.history.delivered(0), 3 * job);
+        scenario.destroy_node(job_node);
+        assert_eq!(scenario.history.delivered_count(0), 3 * job_node);
         assert_eq!(
-            scenario.queried.iter().filter(|node| **node == 0).count(),
-            job
+            scenario
+                .query_receivers
+                .iter()
+                .filter(|node| **node == 0)
+                .count(),
+            job_node
         );
     }
 }
 
-/// Every node misses a few direct sends, which gossip or a sync has to repair.
+/// Every node misses about one of the packets that the sender sends directly. Gossip or a sync has to repair each
+/// gap.
 #[test]
 #[cfg_attr(not(optimized), ignore = "slow")]
 fn loss_in_a_large_cluster_causes_few_syncs() {
     let mut scenario = Scenario::new(22, 100);
     scenario.run(10 * SECOND);
-    scenario.world.network.loss = 0.01;
-    scenario.stream(&[0], 100, 100 * MILLISECOND);
+    scenario.sim.network.loss_rate = 0.01;
+    scenario.send_at_interval(&[0], 100, 100 * MILLISECOND);
     scenario.assert_complete_after(5 * SECOND);
-    let syncs = (0..100).map(|node| scenario.counter(node, "event_syncs"));
-    let syncs: u64 = syncs.sum();
-    println!("{syncs} syncs for about 100 lost packets");
-    assert!(syncs < 300, "{syncs}");
+    let sync_count = (0..100).map(|node| scenario.counter(node, "event_syncs"));
+    let sync_count: u64 = sync_count.sum();
+    println!("{sync_count} syncs for about 100 lost packets");
+    assert!(sync_count < 300, "{sync_count}");
 }
 
 #[test]
 #[cfg_attr(not(optimized), ignore = "slow")]
 fn old_events_cost_no_bytes_in_joins_and_push_pulls() {
-    let bytes = [0, 512].map(|events| {
+    let bytes_by_case = [0, 512].map(|event_count| {
         let mut scenario = Scenario::new(19, 3);
-        for _ in 0..events {
-            scenario.send_sized(0, 400);
+        for _ in 0..event_count {
+            scenario.send_event_of_size(0, 400);
         }
         scenario.run(60 * SECOND);
         let stream_bytes = |scenario: &Scenario| {
-            let nodes = scenario.world.running();
+            let nodes = scenario.sim.running_nodes();
             nodes
                 .map(|node| scenario.counter(node, "stream_bytes_out"))
                 .sum::<u64>()
         };
-        let before = stream_bytes(&scenario);
-        scenario.start(3);
-        scenario.world.join(3, 0);
-        scenario.world.join(1, 2);
+        let bytes_before = stream_bytes(&scenario);
+        scenario.start_node(3);
+        scenario.sim.join(3, 0);
+        scenario.sim.join(1, 2);
         scenario.run(400 * SECOND);
-        stream_bytes(&scenario) - before
+        stream_bytes(&scenario) - bytes_before
     });
-    assert!(bytes[1] < 2 * bytes[0] + 2000, "{bytes:?}");
+    assert!(
+        bytes_by_case[1] < 2 * bytes_by_case[0] + 2000,
+        "{bytes_by_case:?}"
+    );
 }
 
+/// Each restart of node 2 counts as a new sender, so 1,100 restarts overflow the table of 1,024 senders.
 #[test]
 #[cfg_attr(not(optimized), ignore = "slow")]
-fn forgotten_origins_are_not_delivered_again() {
+fn events_of_evicted_senders_are_not_redelivered() {
     let mut scenario = Scenario::new(20, 2);
     for _ in 0..1100 {
-        scenario.start(2);
-        scenario.world.join(2, 0);
+        scenario.start_node(2);
+        scenario.sim.join(2, 0);
         scenario.run(30 * MILLISECOND);
-        scenario.send(2);
+        scenario.send_event(2);
         scenario.run(30 * MILLISECOND);
-        scenario.destroy(2);
+        scenario.destroy_node(2);
     }
-    scenario.stop(1);
-    scenario.start(1);
+    scenario.stop_node(1);
+    scenario.start_node(1);
     scenario.assert_complete_after(120 * SECOND);
     assert_eq!(
-        [0, 1].map(|node| scenario.history.delivered(node)),
+        [0, 1].map(|node| scenario.history.delivered_count(node)),
         [1100; 2]
     );
     assert_eq!(scenario.counter(0, "event_senders"), 1024);
@@ -484,7 +514,7 @@ fn sync_rate_figures() {
     let count = std::env::var("NODES").map_or(100, |count| count.parse().unwrap());
     let mut scenario = Scenario::new(1, count);
     scenario.run(10 * SECOND);
-    scenario.world.network.loss = 0.01;
+    scenario.sim.network.loss_rate = 0.01;
     let syncs = |scenario: &Scenario| -> u64 {
         (0..count)
             .map(|node| scenario.counter(node, "event_syncs"))
@@ -492,7 +522,7 @@ fn sync_rate_figures() {
     };
     for rate in [1, 10, 100] {
         let before = syncs(&scenario);
-        scenario.stream(&[0], (rate * SECONDS) as usize, SECOND / rate);
+        scenario.send_at_interval(&[0], (rate * SECONDS) as usize, SECOND / rate);
         let per_second = (syncs(&scenario) - before) as f64 / f64::from(SECONDS);
         println!("{count} nodes, {rate} events per second: {per_second} syncs per second in total");
         scenario.assert_complete_after(15 * SECOND);

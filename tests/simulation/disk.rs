@@ -1,4 +1,5 @@
-//! The simulated disk of a node, and the state in which a crash leaves it.
+//! An in-memory disk for a simulated node. It can fill up, respond slowly, and lose unsynced data in a power
+//! failure.
 
 #![allow(dead_code, reason = "each test binary uses only part of this module")]
 
@@ -12,73 +13,74 @@ use serfling::model::Tags;
 use serfling::serf::internals::{AfterLeave, Snapshot, SnapshotCommand};
 use serfling::serf::{FileCommand, SerfConfig};
 
-/// The files of one node.
+/// One node's snapshot, keyring and tags files.
 #[derive(Debug, Default, Clone)]
 pub(crate) struct Disk {
     snapshot: Vec<u8>,
     /// Number of snapshot bytes that are guaranteed to survive a power failure.
-    synced: usize,
+    synced_len: usize,
+    /// The contents of the keyring file, as JSON.
     pub(crate) keyring: Option<String>,
     pub(crate) tags: Option<Tags>,
-    /// Whether the disk is full.
-    pub(crate) full: bool,
-    /// Maximum write latency.
-    pub(crate) slow: Duration,
+    /// Whether the disk is full, so that every write fails.
+    pub(crate) is_full: bool,
+    /// Upper bound of the random latency of a write. Zero makes writes complete immediately.
+    pub(crate) latency_max: Duration,
 }
 
 impl Disk {
-    /// Executes a file command.
-    pub(crate) fn carry_out(&mut self, command: FileCommand) -> std::io::Result<()> {
-        if self.full {
+    /// Applies a node's file command. Fails if the disk is full.
+    pub(crate) fn execute(&mut self, command: FileCommand) -> std::io::Result<()> {
+        if self.is_full {
             return Err(std::io::Error::other("no space left on device"));
         }
         match command {
-            FileCommand::Snapshot(command) => self.keep(command),
-            FileCommand::Keyring(ring) => self.keyring = Some(ring.to_json()),
+            FileCommand::Snapshot(command) => self.apply_snapshot_command(command),
+            FileCommand::Keyring(keyring) => self.keyring = Some(keyring.to_json()),
             FileCommand::Tags(tags) => self.tags = Some(tags),
         }
         Ok(())
     }
 
-    fn keep(&mut self, command: SnapshotCommand) {
+    fn apply_snapshot_command(&mut self, command: SnapshotCommand) {
         match command {
             SnapshotCommand::Append(lines) => self.snapshot.extend(lines),
             SnapshotCommand::Replace(lines) => {
                 self.snapshot = lines;
-                self.synced = self.snapshot.len();
+                self.synced_len = self.snapshot.len();
             }
-            SnapshotCommand::Sync => self.synced = self.snapshot.len(),
+            SnapshotCommand::Sync => self.synced_len = self.snapshot.len(),
         }
     }
 
     /// Simulates a torn write after a power failure: unsynced data is truncated and may be replaced by zeros.
-    pub(crate) fn tear(&mut self, rng: &mut StdRng) {
-        let cut = rng.random_range(self.synced..=self.snapshot.len());
-        let lost = self.snapshot.len() - cut;
-        self.snapshot.truncate(cut);
+    pub(crate) fn tear_snapshot(&mut self, rng: &mut StdRng) {
+        let kept_len = rng.random_range(self.synced_len..=self.snapshot.len());
+        let lost_len = self.snapshot.len() - kept_len;
+        self.snapshot.truncate(kept_len);
         if rng.random::<bool>() {
-            self.snapshot.resize(cut + lost, 0);
+            self.snapshot.resize(kept_len + lost_len, 0);
         }
-        self.synced = self.snapshot.len();
+        self.synced_len = self.snapshot.len();
     }
 
-    /// The addresses of other nodes in the snapshot.
-    pub(crate) fn others(&self, name: &str) -> Vec<SocketAddr> {
+    /// Returns the addresses of all nodes in the snapshot except `local_name`.
+    pub(crate) fn peer_addrs(&self, local_name: &str) -> Vec<SocketAddr> {
         let snapshot = Snapshot::new(Instant::now(), &self.snapshot, AfterLeave::StayAway);
-        let known = snapshot.recovered();
-        let others = known.alive.iter().chain(&known.failed);
-        others
-            .filter(|(other, _)| ***other != *name)
+        let recovered = snapshot.recovered();
+        let peer_addrs = recovered.alive.iter().chain(&recovered.failed);
+        peer_addrs
+            .filter(|(peer, _)| ***peer != *local_name)
             .map(|(_, addr)| *addr)
             .collect()
     }
 
     /// The memory allocated for the snapshot, in bytes.
-    pub(crate) fn snapshot_bytes(&self) -> usize {
+    pub(crate) fn snapshot_capacity(&self) -> usize {
         self.snapshot.capacity()
     }
 
-    /// Deletes all files except the keyring, which the operator restores.
+    /// Simulates replacing the disk: all files are lost except the keyring, which an operator would restore.
     pub(crate) fn wipe(&mut self) {
         let keyring = self.keyring.take();
         *self = Self {
@@ -87,8 +89,8 @@ impl Disk {
         };
     }
 
-    /// Configures a node to start with these files.
-    pub(crate) fn configure(&self, now: Instant, config: &mut SerfConfig) {
+    /// Loads the snapshot, keyring and tags into `config`, as the agent does at startup.
+    pub(crate) fn load_into_config(&self, now: Instant, config: &mut SerfConfig) {
         let snapshot = Snapshot::new(now, &self.snapshot, AfterLeave::StayAway);
         config.snapshot = Some(snapshot);
         config.keyring_file = Some("keyring".into());

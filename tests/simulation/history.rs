@@ -1,7 +1,12 @@
-//! Checks a history of user events against `docs/guarantees.md`: what senders accepted versus what each node delivered.
+//! Checks a history of user events against `docs/guarantees.md`, by comparing what senders accepted with what each
+//! node delivered.
 //!
-//! Duplicate, reordered and stale deliveries fail immediately. Losses can only be judged once the cluster has recovered, by
-//! [`History::unreported_loss`]. Events are identified by their names, and a sender delivers its own event first, when it accepts it.
+//! Duplicate, reordered and stale deliveries fail immediately. Losses can be judged only after the cluster has
+//! recovered, by `find_unreported_loss`. Events are identified by their names. A sender delivers its own event as
+//! soon as it accepts the event, so the first delivery of a name identifies the sender.
+//!
+//! A node's *horizon* is the time before which events are too old for the node to deliver, normally the time of its
+//! first start. A node is *owed* every event that was accepted after its first contact with the cluster.
 
 #![allow(dead_code, reason = "each test binary uses only part of this module")]
 
@@ -14,131 +19,143 @@ use serfling::model::Event;
 use serfling::node::NodeEvent;
 use serfling::serf::Recovered;
 
-/// Identifies a process by node number and run number.
+/// Identifies one process of a node, as `(node index, run number)`.
 pub(crate) type ProcessId = (usize, u32);
 
 /// Lifetime of an event in a node's rumor queue, with the LAN profile.
 const RUMOR_LIFETIME: Duration = Duration::from_secs(10);
 
-/// An accepted event.
+/// An event that its sender has accepted.
 #[derive(Debug)]
-struct Accepted {
+struct AcceptedEvent {
     name: String,
     sender: ProcessId,
-    at: Instant,
+    accepted_at: Instant,
     /// When the event last reached a node while gossip may have carried it.
     last_arrival: Instant,
 }
 
 /// Whether a node has delivered an event.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum Mark {
-    No,
-    /// In an earlier run, whose snapshot may not have recorded it.
+enum DeliveryState {
+    Undelivered,
+    /// Delivered in an earlier run, whose snapshot may not have recorded it. Redelivery is allowed.
     Unsaved,
-    /// In an earlier run, whose snapshot has recorded it.
+    /// Delivered in an earlier run, whose snapshot has recorded it.
     Saved,
-    /// In the current run, at this time.
-    At(Instant),
+    /// Delivered in the current run, at this time.
+    DeliveredAt(Instant),
 }
 
-/// A node, over all the runs that its snapshot connects.
+/// What one node has delivered. The state carries over restarts as long as the node's snapshot survives.
 #[derive(Debug)]
-struct Receiver {
-    /// `None` while the node is down.
+struct ReceiverState {
+    /// The number of the current run, or `None` while the node is down.
     run: Option<u32>,
-    /// The earliest possible horizon. `None` if the node may replay.
+    /// A lower bound for the node's horizon. `None` if the node may deliver events of any age.
     horizon: Option<Instant>,
-    /// The first contact with another node. All later events are owed to the node.
+    /// The time of the node's first contact with another node. The node is owed all later events.
     owed_since: Option<Instant>,
-    /// By the index of the event.
-    marks: Vec<Mark>,
+    /// The delivery state of each event, by event index.
+    deliveries: Vec<DeliveryState>,
     /// The index of the last event that the current run has delivered, by sender.
-    last: BTreeMap<ProcessId, usize>,
+    last_index_by_sender: BTreeMap<ProcessId, usize>,
     /// Number of events that the node has reported as lost, by the sender's name.
-    reported: HashMap<String, u64>,
+    reported_lost: HashMap<String, u64>,
 }
 
-impl Receiver {
-    fn mark(&self, index: usize) -> Mark {
-        self.marks.get(index).copied().unwrap_or(Mark::No)
+impl ReceiverState {
+    fn delivery_state(&self, index: usize) -> DeliveryState {
+        self.deliveries
+            .get(index)
+            .copied()
+            .unwrap_or(DeliveryState::Undelivered)
     }
 }
 
-/// Totals of a history.
+/// Counts summed over all nodes.
 #[derive(Debug, Default, Clone, Copy, PartialEq, Eq)]
-pub(crate) struct Totals {
-    pub(crate) delivered: u64,
+pub(crate) struct HistoryTotals {
+    pub(crate) delivered_count: u64,
     /// Sum of the counts in all loss reports.
-    pub(crate) reported: u64,
+    pub(crate) reported_lost: u64,
 }
 
+/// Records every accepted and delivered user event, and panics when a delivery violates a guarantee.
 #[derive(Debug)]
-pub(crate) struct History {
+pub(crate) struct HistoryChecker {
     /// The time that an event may spend in transit, beyond the delays that the checker knows of.
     tolerance: Duration,
-    /// The periods during which a process was paused, by their start. Its queues and socket buffer hold events meanwhile.
+    /// The periods during which a process was paused, ordered by start time. A paused process holds events in its
+    /// queues and socket buffer, which extends their transit time.
     pauses: Vec<Range<Instant>>,
     /// The periods during which stream data was delayed by retransmission. A sync makes its events look newer by that delay.
     stream_delays: Vec<Range<Instant>>,
-    events: Vec<Accepted>,
-    indexes: HashMap<String, usize>,
-    receivers: BTreeMap<usize, Receiver>,
-    pub(crate) totals: Totals,
+    events: Vec<AcceptedEvent>,
+    index_by_name: HashMap<String, usize>,
+    receivers: BTreeMap<usize, ReceiverState>,
+    pub(crate) totals: HistoryTotals,
 }
 
-impl History {
+impl HistoryChecker {
     pub(crate) fn new(tolerance: Duration) -> Self {
         Self {
             tolerance,
             pauses: Vec::new(),
             stream_delays: Vec::new(),
             events: Vec::new(),
-            indexes: HashMap::new(),
+            index_by_name: HashMap::new(),
             receivers: BTreeMap::new(),
-            totals: Totals::default(),
+            totals: HistoryTotals::default(),
         }
     }
 
     /// Records the start of a process, with the content of its snapshot.
-    pub(crate) fn start(&mut self, (node, run): ProcessId, now: Instant, snapshot: &Recovered) {
-        let mut listed = snapshot.alive.keys().chain(snapshot.failed.keys());
-        let has_others = listed.any(|name| **name != format!("n{node}"));
-        let earlier = self.receivers.remove(&node);
-        let mut receiver = match earlier {
-            Some(earlier) if snapshot.horizon.is_some() => earlier,
-            // A snapshot without a horizon makes the node fetch older events, but promises none.
-            _ => Receiver {
+    pub(crate) fn record_start(
+        &mut self,
+        (node, run): ProcessId,
+        now: Instant,
+        snapshot: &Recovered,
+    ) {
+        let mut snapshot_members = snapshot.alive.keys().chain(snapshot.failed.keys());
+        let has_peers = snapshot_members.any(|name| **name != format!("n{node}"));
+        let previous_state = self.receivers.remove(&node);
+        let mut receiver = match previous_state {
+            Some(previous_state) if snapshot.horizon.is_some() => previous_state,
+            // Without a horizon in its snapshot, the node starts afresh. If the snapshot lists peers or senders, the
+            // node may fetch older events but is not required to.
+            _ => ReceiverState {
                 run: None,
-                horizon: (!has_others && snapshot.cursors.is_empty()).then_some(now),
+                horizon: (!has_peers && snapshot.cursors.is_empty()).then_some(now),
                 owed_since: None,
-                marks: Vec::new(),
-                last: BTreeMap::new(),
-                reported: HashMap::new(),
+                deliveries: Vec::new(),
+                last_index_by_sender: BTreeMap::new(),
+                reported_lost: HashMap::new(),
             },
         };
         receiver.run = Some(run);
         self.receivers.insert(node, receiver);
     }
 
-    /// Records the end of a process. Its snapshot has recorded the deliveries up to `saved_until`.
-    pub(crate) fn end(&mut self, node: usize, saved_until: Option<Instant>) {
+    /// Records the exit of a process whose snapshot contains its deliveries up to `saved_until`. With `None`, any
+    /// event may be redelivered.
+    pub(crate) fn record_exit(&mut self, node: usize, saved_until: Option<Instant>) {
         let Some(receiver) = self.receivers.get_mut(&node) else {
             return;
         };
-        (receiver.run, receiver.last) = (None, BTreeMap::new());
-        for mark in &mut receiver.marks {
-            *mark = match *mark {
-                Mark::No => Mark::No,
-                Mark::At(at) if Some(at) <= saved_until => Mark::Saved,
-                Mark::Saved if saved_until.is_some() => Mark::Saved,
-                _ => Mark::Unsaved,
+        (receiver.run, receiver.last_index_by_sender) = (None, BTreeMap::new());
+        for state in &mut receiver.deliveries {
+            *state = match *state {
+                DeliveryState::Undelivered => DeliveryState::Undelivered,
+                DeliveryState::DeliveredAt(at) if Some(at) <= saved_until => DeliveryState::Saved,
+                DeliveryState::Saved if saved_until.is_some() => DeliveryState::Saved,
+                _ => DeliveryState::Unsaved,
             };
         }
     }
 
-    /// Records that a process is paused from now on.
-    pub(crate) fn note_pause(&mut self, period: Range<Instant>) {
+    /// Records a pause that starts now.
+    pub(crate) fn record_pause(&mut self, period: Range<Instant>) {
         self.pauses.push(period);
     }
 
@@ -149,11 +166,11 @@ impl History {
 
     /// The latest time that any node can believe an event was sent at. A node knows only when the event arrived, so it errs by the
     /// time that the event actually spent in gossip queues, at paused nodes, and in a sync.
-    fn latest_apparent_time(&self, event: &Accepted) -> Instant {
+    fn latest_apparent_time(&self, event: &AcceptedEvent) -> Instant {
         let delays = self
             .stream_delays
             .iter()
-            .filter(|delay| delay.end > event.at);
+            .filter(|delay| delay.end > event.accepted_at);
         let sync_delay = delays.map(|delay| delay.end - delay.start).max();
         let mut time = event.last_arrival + self.tolerance;
         for pause in &self.pauses {
@@ -164,7 +181,7 @@ impl History {
         time + sync_delay.unwrap_or_default()
     }
 
-    /// Records that a node was told to replay old events.
+    /// Records that a node has joined with replay, which allows it to deliver old events.
     pub(crate) fn allow_replay(&mut self, node: usize) {
         self.receivers
             .get_mut(&node)
@@ -173,119 +190,141 @@ impl History {
     }
 
     /// Records and checks an event of a process. Coalesced events are exempt from the guarantees.
-    pub(crate) fn observe(&mut self, id: ProcessId, now: Instant, event: &NodeEvent) {
+    pub(crate) fn record_node_event(&mut self, id: ProcessId, now: Instant, event: &NodeEvent) {
         let receiver = self.receivers.get_mut(&id.0).expect("the node was started");
         match event {
             NodeEvent::Event(Event::User(event)) if !event.coalesce => {
-                self.deliver(id, now, &event.name)
+                self.record_delivery(id, now, &event.name)
             }
             NodeEvent::Event(Event::Member(event)) => {
-                let own = format!("n{}", id.0);
-                if event.members.iter().any(|member| *member.name != *own) {
+                let local_name = format!("n{}", id.0);
+                if event
+                    .members
+                    .iter()
+                    .any(|member| *member.name != *local_name)
+                {
                     receiver.owed_since.get_or_insert(now);
                 }
             }
             NodeEvent::Output(Output::EventsLost { sender, count }) => {
-                *receiver.reported.entry(sender.to_string()).or_default() += count;
-                self.totals.reported += count;
+                *receiver
+                    .reported_lost
+                    .entry(sender.to_string())
+                    .or_default() += count;
+                self.totals.reported_lost += count;
             }
             _ => {}
         }
     }
 
-    fn deliver(&mut self, id: ProcessId, now: Instant, name: &str) {
-        let index = *self.indexes.entry(name.to_owned()).or_insert_with(|| {
-            let (name, sender, at) = (name.to_owned(), id, now);
-            self.events.push(Accepted {
-                name,
-                sender,
-                at,
-                last_arrival: at,
+    fn record_delivery(&mut self, id: ProcessId, now: Instant, name: &str) {
+        let index = *self
+            .index_by_name
+            .entry(name.to_owned())
+            .or_insert_with(|| {
+                let (name, sender, accepted_at) = (name.to_owned(), id, now);
+                self.events.push(AcceptedEvent {
+                    name,
+                    sender,
+                    accepted_at,
+                    last_arrival: accepted_at,
+                });
+                self.events.len() - 1
             });
-            self.events.len() - 1
-        });
         let event = &self.events[index];
         if let Some(horizon) = self.receivers[&id.0]
             .horizon
-            .filter(|horizon| *horizon > event.at)
+            .filter(|horizon| *horizon > event.accepted_at)
         {
             assert!(
                 horizon <= self.latest_apparent_time(event),
                 "stale: {id:?} delivers {event:?}, which precedes its horizon by {:?}",
-                horizon - event.at
+                horizon - event.accepted_at
             );
         }
         let receiver = self.receivers.get_mut(&id.0).expect("the node was started");
-        let mark = receiver.mark(index);
+        let state = receiver.delivery_state(index);
         assert!(
-            matches!(mark, Mark::No | Mark::Unsaved),
-            "duplicate: {id:?} delivers {event:?} again ({mark:?})"
+            matches!(state, DeliveryState::Undelivered | DeliveryState::Unsaved),
+            "duplicate: {id:?} delivers {event:?} again ({state:?})"
         );
-        if let Some(last) = receiver.last.insert(event.sender, index) {
-            let last_event = &self.events[last];
+        if let Some(last_index) = receiver.last_index_by_sender.insert(event.sender, index) {
+            let last_event = &self.events[last_index];
             assert!(
-                last < index,
+                last_index < index,
                 "reordered: {id:?} delivers {event:?} after {last_event:?}"
             );
         }
-        if receiver.marks.len() <= index {
-            receiver.marks.resize(index + 1, Mark::No);
+        if receiver.deliveries.len() <= index {
+            receiver
+                .deliveries
+                .resize(index + 1, DeliveryState::Undelivered);
         }
-        receiver.marks[index] = Mark::At(now);
-        self.totals.delivered += 1;
-        if now <= event.at + RUMOR_LIFETIME {
+        receiver.deliveries[index] = DeliveryState::DeliveredAt(now);
+        self.totals.delivered_count += 1;
+        if now <= event.accepted_at + RUMOR_LIFETIME {
             self.events[index].last_arrival = now;
         }
     }
 
-    /// Number of events that a node has delivered, in all the runs that its snapshot connects.
-    pub(crate) fn delivered(&self, node: usize) -> usize {
-        let marks = self.receivers[&node].marks.iter();
-        marks.filter(|mark| **mark != Mark::No).count()
+    /// Number of events that a node has delivered, across restarts that kept its snapshot.
+    pub(crate) fn delivered_count(&self, node: usize) -> usize {
+        let states = self.receivers[&node].deliveries.iter();
+        states
+            .filter(|state| **state != DeliveryState::Undelivered)
+            .count()
     }
 
     /// When a node delivered an event in its current run.
     pub(crate) fn delivered_at(&self, node: usize, name: &str) -> Option<Instant> {
-        match self.receivers[&node].mark(*self.indexes.get(name)?) {
-            Mark::At(at) => Some(at),
+        match self.receivers[&node].delivery_state(*self.index_by_name.get(name)?) {
+            DeliveryState::DeliveredAt(at) => Some(at),
             _ => None,
         }
     }
 
     /// Number of a sender's events that a node has reported as lost.
-    pub(crate) fn reported(&self, node: usize, sender: usize) -> u64 {
-        let reported = self.receivers[&node].reported.get(&format!("n{sender}"));
-        reported.copied().unwrap_or(0)
+    pub(crate) fn reported_lost_count(&self, node: usize, sender: usize) -> u64 {
+        let count = self.receivers[&node]
+            .reported_lost
+            .get(&format!("n{sender}"));
+        count.copied().unwrap_or(0)
     }
 
-    /// Describes events that a running node is owed, but has neither delivered nor reported as lost. An event that no running node
-    /// has passed is not owed, because its sender crashed before anybody learned of it.
-    pub(crate) fn unreported_loss(&self) -> Option<String> {
-        let running = || {
+    /// Describes events that a running node is owed, but has neither delivered nor reported as lost.
+    ///
+    /// An event is not owed if no running node has delivered it or a later event of the same sender, because the
+    /// sender may have crashed before transmitting it.
+    pub(crate) fn find_unreported_loss(&self) -> Option<String> {
+        let running_receivers = || {
             self.receivers
                 .iter()
                 .filter(|(_, receiver)| receiver.run.is_some())
         };
-        let mut known = BTreeMap::new();
-        for (sender, last) in running().flat_map(|(_, receiver)| &receiver.last) {
-            let known = known.entry(*sender).or_insert(*last);
-            *known = (*known).max(*last);
+        // For each sender, find the latest event that any running node has delivered.
+        let mut highest_index = BTreeMap::new();
+        for (sender, last_index) in
+            running_receivers().flat_map(|(_, receiver)| &receiver.last_index_by_sender)
+        {
+            let highest_index = highest_index.entry(*sender).or_insert(*last_index);
+            *highest_index = (*highest_index).max(*last_index);
         }
-        running().find_map(|(node, receiver)| {
+        running_receivers().find_map(|(node, receiver)| {
             let owed_since = receiver.owed_since?;
-            let mut missing: BTreeMap<usize, Vec<&Accepted>> = BTreeMap::new();
+            let mut missing_by_sender: BTreeMap<usize, Vec<&AcceptedEvent>> = BTreeMap::new();
             for (index, event) in self.events.iter().enumerate() {
-                let is_owed = event.at > owed_since && known.get(&event.sender) >= Some(&index);
-                if is_owed && receiver.mark(index) == Mark::No {
-                    missing.entry(event.sender.0).or_default().push(event);
+                let is_owed = event.accepted_at > owed_since && highest_index.get(&event.sender) >= Some(&index);
+                if is_owed && receiver.delivery_state(index) == DeliveryState::Undelivered {
+                    missing_by_sender.entry(event.sender.0).or_default().push(event);
                 }
             }
-            let unnamed = receiver.reported.get("").copied().unwrap_or(0);
-            missing.into_iter().find_map(|(sender, events)| {
-                let (count, reported) = (events.len() as u64, self.reported(*node, sender) + unnamed);
-                let first = events[0];
-                (count > reported).then(|| {
-                    format!("lost: n{node} lacks {count} events of n{sender} and has reported {reported}; the first is {first:?}")
+            // A loss report with an empty sender name may cover events of any sender.
+            let unattributed_count = receiver.reported_lost.get("").copied().unwrap_or(0);
+            missing_by_sender.into_iter().find_map(|(sender, events)| {
+                let (missing_count, reported_count) = (events.len() as u64, self.reported_lost_count(*node, sender) + unattributed_count);
+                let first_missing = events[0];
+                (missing_count > reported_count).then(|| {
+                    format!("lost: n{node} lacks {missing_count} events of n{sender} and has reported {reported_count}; the first is {first_missing:?}")
                 })
             })
         })

@@ -1,104 +1,117 @@
-//! Key rotation while nodes are running, partitioned or restarting.
+//! Encryption key rotation while nodes are running, partitioned or restarting. A rotation installs the new key,
+//! makes it primary, and removes the old key.
 
 use serfling::cluster::{Cluster, Output};
 use serfling::gossip::internals::{Key, Keyring};
-use serfling::model::{ClusterError, KeyOperation, KeyReport, MemberStatus, Operation, Outcome};
+use serfling::model::{
+    ClusterError, KeyOperation, KeyReport, MemberStatus, Operation, OperationOutcome,
+};
 use serfling::node::NodeEvent;
 
-use super::world::World;
-use super::{SECOND, blamed};
+use super::simulator::Simulation;
+use super::{SECOND, reported_any_failure};
 
-const COUNT: usize = 8;
+const NODE_COUNT: usize = 8;
 
-fn key(number: u8) -> Key {
-    Key::new(&[number; 32]).unwrap()
+fn test_key(id: u8) -> Key {
+    Key::new(&[id; 32]).unwrap()
 }
 
-fn ring(keys: &[u8]) -> Keyring {
-    let mut ring = Keyring::new(key(keys[0]));
-    keys[1..]
-        .iter()
-        .for_each(|number| ring.install(key(*number)).expect("there is room"));
-    ring
+/// Builds a keyring from test key IDs. The first key is primary.
+fn keyring_from_ids(key_ids: &[u8]) -> Keyring {
+    let mut keyring = Keyring::new(test_key(key_ids[0]));
+    key_ids[1..].iter().for_each(|id| {
+        keyring
+            .install(test_key(*id))
+            .expect("the keyring has capacity")
+    });
+    keyring
 }
 
 /// Writes a node's keyring file.
-fn give(world: &mut World, node: usize, keys: &[u8]) {
-    world.disks.entry(node).or_default().keyring = Some(ring(keys).to_json());
+fn write_keyring_file(sim: &mut Simulation, node: usize, key_ids: &[u8]) {
+    sim.disks.entry(node).or_default().keyring = Some(keyring_from_ids(key_ids).to_json());
 }
 
-/// An idle cluster that uses the first key.
-fn cluster(seed: u64) -> World {
-    let mut world = World::new(seed);
-    world.network.encrypted = true;
-    (0..COUNT).for_each(|node| give(&mut world, node, &[1]));
-    world.start_from_disks(COUNT);
-    world
+/// Starts a converged cluster that is encrypted with key 1.
+fn encrypted_cluster(seed: u64) -> Simulation {
+    let mut sim = Simulation::new(seed);
+    sim.network.is_encrypted = true;
+    (0..NODE_COUNT).for_each(|node| write_keyring_file(&mut sim, node, &[1]));
+    sim.start_from_disks(NODE_COUNT);
+    sim
 }
 
 /// Starts a cluster-wide key operation and waits for its result.
-fn work(
-    world: &mut World,
+fn run_key_operation(
+    sim: &mut Simulation,
     node: usize,
     operation: KeyOperation,
 ) -> (KeyReport, Option<ClusterError>) {
-    let operation_id = world.with(node, |serf, now| serf.start(now, Operation::Key(operation)));
-    let done = |told: &NodeEvent| match told {
+    let operation_id = sim.with_serf(node, |serf, now| serf.start(now, Operation::Key(operation)));
+    let completed = |event: &NodeEvent| match event {
         NodeEvent::Output(Output::Completed {
-            operation_id: done,
-            outcome: Outcome::Keys { report, error },
-        }) if *done == operation_id => Some((report.clone(), error.clone())),
+            operation_id: completed,
+            outcome: OperationOutcome::Keys { report, error },
+        }) if *completed == operation_id => Some((report.clone(), error.clone())),
         _ => None,
     };
-    world.run_until(60 * SECOND, |world| {
-        let told = &world.get(node).unwrap().told;
-        told.iter().any(|told| done(told).is_some())
+    sim.run_until(60 * SECOND, |sim| {
+        let event = &sim.get(node).unwrap().events;
+        event.iter().any(|event| completed(event).is_some())
     });
-    world.node(node).told.iter().find_map(done).unwrap()
+    sim.node(node).events.iter().find_map(completed).unwrap()
 }
 
-fn install(number: u8) -> KeyOperation {
-    KeyOperation::Install(key(number).to_base64())
+fn install_key_op(id: u8) -> KeyOperation {
+    KeyOperation::Install(test_key(id).to_base64())
 }
 
-fn make_primary(number: u8) -> KeyOperation {
-    KeyOperation::Use(key(number).to_base64())
+fn use_key_op(id: u8) -> KeyOperation {
+    KeyOperation::Use(test_key(id).to_base64())
 }
 
-fn remove(number: u8) -> KeyOperation {
-    KeyOperation::Remove(key(number).to_base64())
+fn remove_key_op(id: u8) -> KeyOperation {
+    KeyOperation::Remove(test_key(id).to_base64())
 }
 
-/// Retries an operation until all nodes have applied it, because gossip occasionally misses a node at this cluster size.
-fn retry_key_operation(world: &mut World, node: usize, operation: &KeyOperation, count: usize) {
-    let count = count as u64;
+/// Retries a key operation until `node_count` nodes have applied it, because gossip occasionally misses a node at
+/// this cluster size.
+fn retry_key_operation(
+    sim: &mut Simulation,
+    node: usize,
+    operation: &KeyOperation,
+    node_count: usize,
+) {
+    let node_count = node_count as u64;
     for _ in 0..5 {
-        let (report, error) = work(world, node, operation.clone());
-        assert_eq!((report.nodes, report.errors), (count, 0));
-        if report.responses == count {
+        let (report, error) = run_key_operation(sim, node, operation.clone());
+        assert_eq!((report.nodes, report.errors), (node_count, 0));
+        if report.responses == node_count {
             assert_eq!(error, None);
             return;
         }
     }
-    panic!("it is never done");
+    panic!("the key operation did not reach every node");
 }
 
-fn assert_no_failures_reported(world: &mut World) {
-    for node in 0..COUNT {
-        assert!(!blamed(world, node, 0), "n{node}");
+fn assert_no_failures_reported(sim: &mut Simulation) {
+    for node in 0..NODE_COUNT {
+        assert!(!reported_any_failure(sim, node, 0), "n{node}");
     }
 }
 
-fn assert_all_keyrings(world: &World, keys: &[u8]) {
-    for node in 0..COUNT {
+/// Asserts that every node has exactly these keys, primary first, both in memory and on disk.
+fn assert_all_keyrings(sim: &Simulation, key_ids: &[u8]) {
+    for node in 0..NODE_COUNT {
         assert_eq!(
-            world.serf(node).gossip().keyring(),
-            Some(&ring(keys)),
+            sim.serf(node).gossip().keyring(),
+            Some(&keyring_from_ids(key_ids)),
             "n{node}"
         );
         assert_eq!(
-            world.disks[&node].keyring,
-            Some(ring(keys).to_json()),
+            sim.disks[&node].keyring,
+            Some(keyring_from_ids(key_ids).to_json()),
             "n{node}"
         );
     }
@@ -107,50 +120,59 @@ fn assert_all_keyrings(world: &World, keys: &[u8]) {
 #[test]
 #[cfg_attr(not(optimized), ignore = "slow")]
 fn key_rotation_causes_no_failures() {
-    let mut world = cluster(1);
-    retry_key_operation(&mut world, 0, &install(2), COUNT);
-    assert_all_keyrings(&world, &[1, 2]);
-    retry_key_operation(&mut world, 1, &make_primary(2), COUNT);
-    assert_all_keyrings(&world, &[2, 1]);
+    let mut sim = encrypted_cluster(1);
+    retry_key_operation(&mut sim, 0, &install_key_op(2), NODE_COUNT);
+    assert_all_keyrings(&sim, &[1, 2]);
+    retry_key_operation(&mut sim, 1, &use_key_op(2), NODE_COUNT);
+    assert_all_keyrings(&sim, &[2, 1]);
     // The primary key cannot be removed, so every node reports an error.
-    let (report, error) = work(&mut world, 2, remove(2));
+    let (report, error) = run_key_operation(&mut sim, 2, remove_key_op(2));
     assert_eq!(report.errors, report.responses);
     assert!(error.is_some());
-    retry_key_operation(&mut world, 3, &remove(1), COUNT);
-    assert_all_keyrings(&world, &[2]);
-    world.run(60 * SECOND);
-    assert!(world.converged());
-    assert_no_failures_reported(&mut world);
+    retry_key_operation(&mut sim, 3, &remove_key_op(1), NODE_COUNT);
+    assert_all_keyrings(&sim, &[2]);
+    sim.run(60 * SECOND);
+    assert!(sim.is_converged());
+    assert_no_failures_reported(&mut sim);
 }
 
 #[test]
 fn key_rotation_survives_restarts_between_steps() {
-    let mut world = cluster(2);
-    for (victim, operation) in [(5, install(2)), (6, make_primary(2)), (7, remove(1))] {
-        retry_key_operation(&mut world, 0, &operation, COUNT);
-        world.kill(victim);
-        world.spawn_from_disk(victim);
+    let mut sim = encrypted_cluster(2);
+    for (restarted_node, operation) in [
+        (5, install_key_op(2)),
+        (6, use_key_op(2)),
+        (7, remove_key_op(1)),
+    ] {
+        retry_key_operation(&mut sim, 0, &operation, NODE_COUNT);
+        sim.kill(restarted_node);
+        sim.spawn_from_disk(restarted_node);
         // The node rejoins using its snapshot.
-        world.run_until(60 * SECOND, World::converged);
+        sim.run_until(60 * SECOND, Simulation::is_converged);
     }
-    assert_all_keyrings(&world, &[2]);
+    assert_all_keyrings(&sim, &[2]);
 }
 
-/// Asserts that a node with the wrong keys and the rest of the cluster see each other as failed, and that its retries do no
-/// harm.
-fn assert_stays_isolated(world: &mut World, outcast: usize) {
-    let others: Vec<_> = (0..COUNT).filter(|node| *node != outcast).collect();
-    world.run_until(120 * SECOND, |world| {
-        others.iter().all(|other| {
-            world.status(*other, outcast) == Some(MemberStatus::Failed)
-                && world.status(outcast, *other) == Some(MemberStatus::Failed)
+/// Asserts that a node with outdated keys and the rest of the cluster see each other as failed, and that the node's
+/// reconnect attempts do not disturb the remaining members.
+fn assert_stays_isolated(sim: &mut Simulation, isolated_node: usize) {
+    let majority: Vec<_> = (0..NODE_COUNT)
+        .filter(|node| *node != isolated_node)
+        .collect();
+    sim.run_until(120 * SECOND, |sim| {
+        majority.iter().all(|peer| {
+            sim.status(*peer, isolated_node) == Some(MemberStatus::Failed)
+                && sim.status(isolated_node, *peer) == Some(MemberStatus::Failed)
         })
     });
-    world.run(120 * SECOND);
-    for one in &others {
-        assert_eq!(world.status(*one, outcast), Some(MemberStatus::Failed));
-        for other in &others {
-            assert_eq!(world.status(*one, *other), Some(MemberStatus::Alive));
+    sim.run(120 * SECOND);
+    for observer in &majority {
+        assert_eq!(
+            sim.status(*observer, isolated_node),
+            Some(MemberStatus::Failed)
+        );
+        for peer in &majority {
+            assert_eq!(sim.status(*observer, *peer), Some(MemberStatus::Alive));
         }
     }
 }
@@ -158,27 +180,27 @@ fn assert_stays_isolated(world: &mut World, outcast: usize) {
 #[test]
 #[cfg_attr(not(optimized), ignore = "slow")]
 fn node_partitioned_during_rotation_needs_new_key_to_rejoin() {
-    let mut world = cluster(4);
-    world.network.put(6, 2);
-    world.run_until(60 * SECOND, |world| {
-        world.status(0, 6) == Some(MemberStatus::Failed)
+    let mut sim = encrypted_cluster(4);
+    sim.network.set_partitions(6, 2);
+    sim.run_until(60 * SECOND, |sim| {
+        sim.status(0, 6) == Some(MemberStatus::Failed)
     });
-    world.run(10 * SECOND);
-    for operation in [install(2), make_primary(2), remove(1)] {
-        retry_key_operation(&mut world, 0, &operation, COUNT - 1);
+    sim.run(10 * SECOND);
+    for operation in [install_key_op(2), use_key_op(2), remove_key_op(1)] {
+        retry_key_operation(&mut sim, 0, &operation, NODE_COUNT - 1);
     }
-    world.network.heal();
-    assert_stays_isolated(&mut world, 6);
+    sim.network.heal();
+    assert_stays_isolated(&mut sim, 6);
     // The isolated node's user event reaches no other node.
-    world.with(6, |serf, now| {
+    sim.with_serf(6, |serf, now| {
         serf.user_event(now, "secret", b"", false).unwrap()
     });
-    world.run(30 * SECOND);
-    let heard = super::heard(&mut world, "secret");
-    assert_eq!(heard.iter().sum::<usize>(), 1, "{heard:?}");
-    world.kill(6);
-    give(&mut world, 6, &[2]);
-    world.spawn_from_disk(6);
-    world.run_until(60 * SECOND, World::converged);
-    assert_all_keyrings(&world, &[2]);
+    sim.run(30 * SECOND);
+    let counts = super::delivery_counts(&mut sim, "secret");
+    assert_eq!(counts.iter().sum::<usize>(), 1, "{counts:?}");
+    sim.kill(6);
+    write_keyring_file(&mut sim, 6, &[2]);
+    sim.spawn_from_disk(6);
+    sim.run_until(60 * SECOND, Simulation::is_converged);
+    assert_all_keyrings(&sim, &[2]);
 }

@@ -9,37 +9,39 @@ use serfling::serf::Serf;
 
 pub(crate) use crate::history::ProcessId;
 
-/// The record of a process.
+/// The deliveries and clocks of one process.
 #[derive(Debug, Default)]
-pub(crate) struct Process {
-    /// Delivered user events in order, including coalesced events.
-    pub(crate) told: Vec<(u64, String)>,
-    /// The names of coalesced events, which the history checker ignores.
-    coalesced: BTreeSet<String>,
-    /// The member, event and query clocks.
+pub(crate) struct ProcessRecord {
+    /// The Lamport time and name of each delivered user event, in order, including coalesced events.
+    pub(crate) delivered_events: Vec<(u64, String)>,
+    /// The names of the delivered events that allow coalescing. The history checker ignores such events, so
+    /// duplicates are detected here.
+    coalesced_names: BTreeSet<String>,
+    /// The member, event and query Lamport clocks at the previous check.
     clocks: [u64; 3],
 }
 
 /// The records of all running processes.
 #[derive(Debug, Default)]
 pub(crate) struct Ledger {
-    pub(crate) processes: BTreeMap<ProcessId, Process>,
+    pub(crate) processes: BTreeMap<ProcessId, ProcessRecord>,
 }
 
 impl Ledger {
-    pub(crate) fn process(&mut self, id: ProcessId) -> &mut Process {
+    pub(crate) fn record_mut(&mut self, id: ProcessId) -> &mut ProcessRecord {
         self.processes.get_mut(&id).expect("the process is running")
     }
 
-    /// Forgets the delivered events. No client may be reading a stream.
-    pub(crate) fn settle(&mut self) {
-        for process in self.processes.values_mut() {
-            (process.told, process.coalesced) = Default::default();
+    /// Clears the delivered events to bound memory use. No client may have an open stream, because streams hold
+    /// indexes into these lists.
+    pub(crate) fn clear_deliveries(&mut self) {
+        for record in self.processes.values_mut() {
+            (record.delivered_events, record.coalesced_names) = Default::default();
         }
     }
 
-    /// Records an event that a process has delivered.
-    pub(crate) fn told(&mut self, id: ProcessId, event: &Event) {
+    /// Records a user event that a process has delivered. Other kinds of events are ignored.
+    pub(crate) fn record_event(&mut self, id: ProcessId, event: &Event) {
         let Event::User(UserEvent {
             ltime,
             name,
@@ -49,30 +51,30 @@ impl Ledger {
         else {
             return;
         };
-        let process = self.process(id);
+        let record = self.record_mut(id);
         assert!(
-            !coalesce || process.coalesced.insert(name.clone()),
+            !coalesce || record.coalesced_names.insert(name.clone()),
             "duplicate: {id:?} delivers {name} again"
         );
-        process.told.push((*ltime, name.clone()));
+        record.delivered_events.push((*ltime, name.clone()));
     }
 
-    /// Checks that a process's Lamport clocks are monotonic.
+    /// Asserts that none of a process's Lamport clocks has decreased since the previous call.
     pub(crate) fn assert_clocks_monotonic(&mut self, id: ProcessId, serf: &Serf) {
-        const NAMES: [&str; 3] = ["member_time", "event_time", "query_time"];
+        const CLOCK_NAMES: [&str; 3] = ["member_time", "event_time", "query_time"];
         let mut clocks = [0; 3];
-        serf.visit_stats(&mut |name, figure| {
-            if let Some(which) = NAMES.iter().position(|clock| *clock == name)
-                && let StatValue::Count(time) = figure
+        serf.visit_stats(&mut |name, value| {
+            if let Some(index) = CLOCK_NAMES.iter().position(|clock| *clock == name)
+                && let StatValue::Count(ltime) = value
             {
-                clocks[which] = time;
+                clocks[index] = ltime;
             }
         });
-        let before = std::mem::replace(&mut self.process(id).clocks, clocks);
-        for ((name, before), now) in NAMES.iter().zip(before).zip(clocks) {
+        let previous = std::mem::replace(&mut self.record_mut(id).clocks, clocks);
+        for ((name, previous), current) in CLOCK_NAMES.iter().zip(previous).zip(clocks) {
             assert!(
-                now >= before,
-                "{name} of {id:?} went back from {before} to {now}"
+                current >= previous,
+                "{name} of {id:?} went back from {previous} to {current}"
             );
         }
     }

@@ -1,4 +1,5 @@
-//! Deterministic simulation of whole clusters in one process, with a simulated network and clock.
+//! Tests that run whole clusters in one process, on a deterministic simulated network and clock. Each test drives a
+//! `Simulation`.
 
 #![allow(
     clippy::expect_used,
@@ -7,28 +8,28 @@
     reason = "a test fails by panicking"
 )]
 
-mod agenda;
 mod backpressure;
 mod bursts;
-mod busy;
-mod contacts;
+mod connectivity;
 mod delivery;
 mod disk;
-mod figures;
+mod event_queue;
+mod failure_causes;
 mod history;
+mod hub_and_spoke;
 mod keyrings;
+mod latency;
+mod measurements;
 mod membership;
 mod merges;
 mod network;
 mod outcomes;
-mod outsiders;
 mod profiles;
-mod reach;
 mod reconnect;
-mod returns;
-mod star;
-mod why;
-mod world;
+mod restarts;
+mod seeds;
+mod simulator;
+mod spoofing;
 
 use std::time::Duration;
 
@@ -36,104 +37,104 @@ use serfling::cluster::{Cluster, Output};
 use serfling::model::{Event, MemberEventKind, MemberStatus, Operation};
 use serfling::node::NodeEvent;
 
-use self::world::World;
+use self::simulator::Simulation;
 
 const SECOND: Duration = Duration::from_secs(1);
 
-/// An idle cluster whose nodes joined the first one.
-fn cluster(seed: u64, count: usize) -> World {
-    let mut world = World::new(seed);
-    world.spawn(0);
-    for node in 1..count {
-        world.spawn(node);
-        world.join(node, 0);
-        world.run(Duration::from_millis(20));
+/// Starts `node_count` nodes that join node 0, and runs until they have converged. `seed` is the random seed.
+fn converged_cluster(seed: u64, node_count: usize) -> Simulation {
+    let mut sim = Simulation::new(seed);
+    sim.spawn(0);
+    for node in 1..node_count {
+        sim.spawn(node);
+        sim.join(node, 0);
+        sim.run(Duration::from_millis(20));
     }
-    // A push/pull informs nodes that gossip has missed.
-    world.run_until(90 * SECOND, World::converged);
-    world
+    // Allow time for a periodic push/pull to update any node that gossip has missed.
+    sim.run_until(90 * SECOND, Simulation::is_converged);
+    sim
 }
 
-/// Number of times that each running node has reported a user event.
-fn heard(world: &mut World, name: &str) -> Vec<usize> {
-    let nodes: Vec<_> = world.running().collect();
-    let is_it = |told: &&NodeEvent| matches!(told, NodeEvent::Event(Event::User(event)) if event.name == name);
+/// For each running node, how many times it has delivered the user event `name`.
+fn delivery_counts(sim: &mut Simulation, name: &str) -> Vec<usize> {
+    let nodes: Vec<_> = sim.running_nodes().collect();
+    let is_match = |event: &&NodeEvent| matches!(event, NodeEvent::Event(Event::User(event)) if event.name == name);
     nodes
         .into_iter()
-        .map(|node| world.node(node).told.iter().filter(is_it).count())
+        .map(|node| sim.node(node).events.iter().filter(is_match).count())
         .collect()
 }
 
-/// How often a node has reported that a member failed.
-fn failures(world: &mut World, node: usize, of: usize) -> usize {
-    let name = format!("n{of}");
-    let is_it = |told: &&NodeEvent| matches!(told, NodeEvent::Event(Event::Member(event)) if event.kind == MemberEventKind::Failed && event.members.iter().any(|member| *member.name == *name));
-    world.node(node).told.iter().filter(is_it).count()
+/// How many times `node` has reported `subject` as failed.
+fn failure_count(sim: &mut Simulation, node: usize, subject: usize) -> usize {
+    let name = format!("n{subject}");
+    let is_match = |event: &&NodeEvent| matches!(event, NodeEvent::Event(Event::Member(event)) if event.kind == MemberEventKind::Failed && event.members.iter().any(|member| *member.name == *name));
+    sim.node(node).events.iter().filter(is_match).count()
 }
 
 /// Whether a node was evicted after losing a name conflict.
-fn is_evicted(world: &World, node: usize) -> bool {
-    let mut told = world.get(node).unwrap().told.iter();
-    told.any(|told| matches!(told, NodeEvent::Output(Output::Evicted { .. })))
+fn is_evicted(sim: &Simulation, node: usize) -> bool {
+    let mut events = sim.get(node).unwrap().events.iter();
+    events.any(|events| matches!(events, NodeEvent::Output(Output::Evicted { .. })))
 }
 
-/// Whether a node has reported any member failure, ignoring its first `after` events.
-fn blamed(world: &mut World, node: usize, after: usize) -> bool {
-    world.node(node).told[after..].iter().any(|told| {
-        matches!(told, NodeEvent::Event(Event::Member(event)) if event.kind == MemberEventKind::Failed)
+/// Whether a node has reported any member as failed, ignoring its first `consecutive_skip_count` events.
+fn reported_any_failure(sim: &mut Simulation, node: usize, skip_count: usize) -> bool {
+    sim.node(node).events[skip_count..].iter().any(|event| {
+        matches!(event, NodeEvent::Event(Event::Member(event)) if event.kind == MemberEventKind::Failed)
     })
 }
 
 #[test]
 #[cfg_attr(not(optimized), ignore = "slow")]
 fn hundred_nodes_join_deliver_events_and_detect_failures() {
-    let mut world = cluster(1, 100);
-    // An event reaches every node once.
-    world.with(7, |serf, now| {
+    let mut sim = converged_cluster(1, 100);
+    // A user event reaches every node exactly once.
+    sim.with_serf(7, |serf, now| {
         serf.user_event(now, "deploy", b"1.2.3", false).unwrap();
     });
-    world.run(5 * SECOND);
-    assert_eq!(heard(&mut world, "deploy"), vec![1; 100]);
+    sim.run(5 * SECOND);
+    assert_eq!(delivery_counts(&mut sim, "deploy"), vec![1; 100]);
     // Crashes are detected within the suspicion timeout for 100 nodes, plus one full probe round.
     for node in [13, 42, 77] {
-        world.kill(node);
+        sim.kill(node);
     }
     for node in [13, 42, 77] {
-        world.run_until(70 * SECOND, |world| {
-            world.all_believe(node, MemberStatus::Failed)
+        sim.run_until(70 * SECOND, |sim| {
+            sim.all_report_status(node, MemberStatus::Failed)
         });
     }
-    assert!(world.converged());
+    assert!(sim.is_converged());
     // One node restarts and rejoins.
-    world.spawn(42);
-    world.join(42, 3);
-    world.run_until(30 * SECOND, World::converged);
+    sim.spawn(42);
+    sim.join(42, 3);
+    sim.run_until(30 * SECOND, Simulation::is_converged);
 }
 
 #[test]
 #[cfg_attr(not(optimized), ignore = "slow")]
 fn simulation_is_deterministic_per_seed() {
-    let run = |seed| {
-        let mut world = cluster(seed, 20);
-        world.kill(3);
-        world.run(20 * SECOND);
-        (world.packets, world.bytes)
+    let traffic_for_seed = |seed| {
+        let mut sim = converged_cluster(seed, 20);
+        sim.kill(3);
+        sim.run(20 * SECOND);
+        (sim.packets_sent, sim.bytes_sent)
     };
-    assert_eq!(run(5), run(5));
-    assert_ne!(run(5), run(6));
+    assert_eq!(traffic_for_seed(5), traffic_for_seed(5));
+    assert_ne!(traffic_for_seed(5), traffic_for_seed(6));
 }
 
 #[test]
 #[cfg_attr(not(optimized), ignore = "slow")]
 fn no_false_failures_at_5_percent_loss() {
-    let mut world = cluster(2, 30);
-    world.network.loss = 0.05;
-    world.run(120 * SECOND);
-    assert!(world.converged());
+    let mut sim = converged_cluster(2, 30);
+    sim.network.loss_rate = 0.05;
+    sim.run(120 * SECOND);
+    assert!(sim.is_converged());
     for node in 0..30 {
         assert!(
-            !blamed(&mut world, node, 0),
-            "n{node} took somebody for failed"
+            !reported_any_failure(&mut sim, node, 0),
+            "n{node} reported a false failure"
         );
     }
 }
@@ -141,23 +142,23 @@ fn no_false_failures_at_5_percent_loss() {
 #[test]
 #[cfg_attr(not(optimized), ignore = "slow")]
 fn pruned_node_is_not_resurrected() {
-    let mut world = cluster(8, 10);
-    world.kill(9);
-    world.run_until(60 * SECOND, |world| {
-        world.all_believe(9, MemberStatus::Failed)
+    let mut sim = converged_cluster(8, 10);
+    sim.kill(9);
+    sim.run_until(60 * SECOND, |sim| {
+        sim.all_report_status(9, MemberStatus::Failed)
     });
-    world.with(0, |serf, now| {
+    sim.with_serf(0, |serf, now| {
         let (node, prune) = ("n9".into(), true);
         serf.start(now, Operation::ForceLeave { node, prune });
     });
-    world.run(10 * SECOND);
+    sim.run(10 * SECOND);
     for node in 0..9 {
-        assert_eq!(world.status(node, 9), None);
+        assert_eq!(sim.status(node, 9), None);
     }
     // Push/pull does not resurrect the node.
-    world.run(300 * SECOND);
+    sim.run(300 * SECOND);
     for node in 0..9 {
-        assert_eq!(world.status(node, 9), None);
+        assert_eq!(sim.status(node, 9), None);
     }
 }
 
@@ -165,116 +166,121 @@ fn pruned_node_is_not_resurrected() {
 #[test]
 #[cfg_attr(not(optimized), ignore = "slow")]
 fn pruned_running_node_is_never_reported_failed() {
-    let mut world = cluster(8, 10);
-    // A join intent that is still in flight would be concurrent with the prune, and win.
-    world.run(5 * SECOND);
-    let before = world.node(3).told.len();
-    world.with(0, |serf, now| {
+    let mut sim = converged_cluster(8, 10);
+    // Let the join intents finish spreading. An intent that is still in flight would be concurrent with the prune
+    // and override it.
+    sim.run(5 * SECOND);
+    let events_before = sim.node(3).events.len();
+    sim.with_serf(0, |serf, now| {
         let (node, prune) = ("n9".into(), true);
         serf.start(now, Operation::ForceLeave { node, prune });
     });
-    let is_away = |world: &World| (0..9).all(|node| world.status(node, 9).is_none());
-    world.run_until(3 * SECOND, is_away);
-    world.run(120 * SECOND);
-    assert!(is_away(&world));
-    world.kill(9);
-    world.run(60 * SECOND);
-    assert!(is_away(&world));
-    assert!(!blamed(&mut world, 3, before));
+    let is_pruned = |sim: &Simulation| (0..9).all(|node| sim.status(node, 9).is_none());
+    sim.run_until(3 * SECOND, is_pruned);
+    sim.run(120 * SECOND);
+    assert!(is_pruned(&sim));
+    sim.kill(9);
+    sim.run(60 * SECOND);
+    assert!(is_pruned(&sim));
+    assert!(!reported_any_failure(&mut sim, 3, events_before));
 }
 
 #[test]
 fn resumed_node_reports_no_failures_and_catches_up() {
-    let mut world = cluster(5, 10);
-    world.pause(5);
-    world.run_until(60 * SECOND, |world| {
+    let mut sim = converged_cluster(5, 10);
+    sim.pause(5);
+    sim.run_until(60 * SECOND, |sim| {
         (0..10)
             .filter(|node| *node != 5)
-            .all(|node| world.status(node, 5) == Some(MemberStatus::Failed))
+            .all(|node| sim.status(node, 5) == Some(MemberStatus::Failed))
     });
-    world.with(0, |serf, now| {
+    sim.with_serf(0, |serf, now| {
         serf.user_event(now, "deploy", b"", false).unwrap();
     });
-    world.run(10 * SECOND);
-    let before = world.node(5).told.len();
-    world.resume(5);
-    world.run_until(120 * SECOND, World::converged);
-    assert!(!blamed(&mut world, 5, before));
-    // The event arrives before the next periodic push/pull.
-    world.run(5 * SECOND);
-    assert_eq!(heard(&mut world, "deploy"), [1; 10]);
+    sim.run(10 * SECOND);
+    let events_before = sim.node(5).events.len();
+    sim.resume(5);
+    sim.run_until(120 * SECOND, Simulation::is_converged);
+    assert!(!reported_any_failure(&mut sim, 5, events_before));
+    // The missed event arrives before the next periodic push/pull is due.
+    sim.run(5 * SECOND);
+    assert_eq!(delivery_counts(&mut sim, "deploy"), [1; 10]);
 }
 
 /// Covers partitions of one to ten minutes, with both even and uneven splits.
 #[test]
 #[cfg_attr(not(optimized), ignore = "slow")]
 fn healed_partition_converges_within_the_reconnect_interval() {
-    for (seed, count, apart, minutes) in [(6, 40, 20, 1), (7, 20, 3, 10), (8, 12, 6, 2)] {
-        let mut world = cluster(seed, count);
-        (0..apart).for_each(|node| world.network.put(node, 2));
-        world.run(minutes * 60 * SECOND);
-        assert_eq!(world.status(0, count - 1), Some(MemberStatus::Failed));
-        assert_eq!(world.status(count - 1, 0), Some(MemberStatus::Failed));
-        world.network.heal();
-        let took = world.run_until(30 * SECOND, World::converged);
-        println!("{count} nodes converged {took:?} after the partition healed");
+    for (seed, node_count, isolated_count, minutes) in
+        [(6, 40, 20, 1), (7, 20, 3, 10), (8, 12, 6, 2)]
+    {
+        let mut sim = converged_cluster(seed, node_count);
+        (0..isolated_count).for_each(|node| sim.network.set_partitions(node, 2));
+        sim.run(minutes * 60 * SECOND);
+        assert_eq!(sim.status(0, node_count - 1), Some(MemberStatus::Failed));
+        assert_eq!(sim.status(node_count - 1, 0), Some(MemberStatus::Failed));
+        sim.network.heal();
+        let elapsed = sim.run_until(30 * SECOND, Simulation::is_converged);
+        println!("{node_count} nodes converged {elapsed:?} after the partition healed");
     }
 }
 
-/// A node sends its own events immediately, even if it has just gossiped.
+/// A node sends its own events immediately, even if it has just gossiped. For comparison, the test also prints the
+/// latency of a model of Serf's tick-based gossip.
 #[test]
 #[cfg_attr(not(optimized), ignore = "slow")]
 fn event_latency_stays_low_under_load() {
-    // In the largest cluster most nodes have not probed each other yet.
-    for (count, rates, median, most) in [
+    // Rates are in events per second. The largest cluster has looser limits, because most of its nodes have not
+    // probed each other yet.
+    for (node_count, rates, p50_ms_max, p90_ms_max) in [
         (2, &[1, 3, 10, 50][..], 5.0, 25.0),
         (5, &[1, 3, 10, 50], 5.0, 25.0),
         (20, &[1, 3, 10, 50], 5.0, 25.0),
         (100, &[1], 30.0, 100.0),
     ] {
-        let mut world = cluster(11, count);
-        // Wait until every node has probed every other node.
-        world.run(40 * SECOND);
+        let mut sim = converged_cluster(11, node_count);
+        // In the smaller clusters, this is long enough for every node to probe every other node.
+        sim.run(40 * SECOND);
         for rate in rates {
             let rate = f64::from(*rate);
-            let busy = busy::measure(&mut world, 0, rate, 100);
-            let reference = busy::by_ticks(count, rate, 100);
-            let figures = format!(
-                "{count} nodes, {rate} events a second: last after {:.1} ms, 90 % {:.1} ms, worst {:.1} ms, {:.0} packets a second; by \
+            let measured = latency::measure_latency(&mut sim, 0, rate, 100);
+            let baseline = latency::model_go_serf_latency(node_count, rate, 100);
+            let report = format!(
+                "{node_count} nodes, {rate} events a second: last after {:.1} ms, 90 % {:.1} ms, worst {:.1} ms, {:.0} packets a second; by \
                  ticks {:.1} ms, 90 % {:.1} ms, {:.0} packets",
-                busy.share(0.5),
-                busy.share(0.9),
-                busy.share(1.0),
-                busy.packets,
-                reference.share(0.5),
-                reference.share(0.9),
-                reference.packets
+                measured.quantile(0.5),
+                measured.quantile(0.9),
+                measured.quantile(1.0),
+                measured.packets_per_sec,
+                baseline.quantile(0.5),
+                baseline.quantile(0.9),
+                baseline.packets_per_sec
             );
-            println!("{figures}");
-            assert_eq!(busy.missing, 0, "{figures}");
+            println!("{report}");
+            assert_eq!(measured.incomplete_count, 0, "{report}");
             assert!(
-                busy.share(0.5) <= median && busy.share(0.9) <= most,
-                "{figures}"
+                measured.quantile(0.5) <= p50_ms_max && measured.quantile(0.9) <= p90_ms_max,
+                "{report}"
             );
         }
     }
 }
 
-/// All packets that carry an event may be lost. Later events reveal the gap, which is repaired before the next periodic
-/// push/pull.
+/// Every packet that carries a given event may be lost. Later events reveal the gap in the sequence, and the
+/// receiver repairs it before the next periodic push/pull.
 #[test]
 #[cfg_attr(not(optimized), ignore = "slow")]
 fn lost_events_are_repaired_within_seconds() {
-    for (seed, count) in [(51, 2), (53, 3), (54, 10)] {
-        let mut world = cluster(seed, count);
-        world.network.loss = 0.1;
+    for (seed, node_count) in [(51, 2), (53, 3), (54, 10)] {
+        let mut sim = converged_cluster(seed, node_count);
+        sim.network.loss_rate = 0.1;
         for _ in 0..1000 {
-            world.with(0, |serf, now| {
+            sim.with_serf(0, |serf, now| {
                 serf.user_event(now, "reading", &[0; 64], false).unwrap();
             });
-            world.run(Duration::from_millis(10));
+            sim.run(Duration::from_millis(10));
         }
-        world.run(5 * SECOND);
-        assert_eq!(heard(&mut world, "reading"), vec![1000; count]);
+        sim.run(5 * SECOND);
+        assert_eq!(delivery_counts(&mut sim, "reading"), vec![1000; node_count]);
     }
 }

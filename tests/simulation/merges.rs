@@ -1,4 +1,4 @@
-//! Encrypted clusters merge while events and queries are in flight, and none may be lost.
+//! Two encrypted clusters merge. No event or query that is sent while the merge propagates may be lost.
 
 use std::time::Duration;
 
@@ -9,26 +9,31 @@ use serfling::model::{Operation, QueryRequest};
 use serfling::rpc;
 
 use super::SECOND;
-use super::world::{Owner, World};
+use super::simulator::{AgentDriver, Simulation};
 
-/// Starts a cluster of these nodes, which join the first of them.
-fn start(world: &mut World, nodes: std::ops::Range<usize>) {
-    let first = nodes.start;
+/// Starts `nodes` with a shared encryption key and joins them to the first one.
+fn start_encrypted_cluster(sim: &mut Simulation, nodes: std::ops::Range<usize>) {
+    let first_node = nodes.start;
     for node in nodes {
-        let mut config = world.config(node);
+        let mut config = sim.config(node);
         let key = Key::new(&[7; 16]).unwrap();
         config.gossip.envelope.keyring = Some(Keyring::new(key));
-        world.spawn_with(node, config, rpc::Config::default(), Owner::config());
-        if node > first {
-            world.join(node, first);
+        sim.spawn_with(
+            node,
+            config,
+            rpc::Config::default(),
+            AgentDriver::default_config(),
+        );
+        if node > first_node {
+            sim.join(node, first_node);
         }
     }
-    world.run(5 * SECOND);
+    sim.run(5 * SECOND);
 }
 
-/// Sends an event and a query of this name.
-fn tell(world: &mut World, node: usize, name: &str) {
-    world.with(node, |serf, now| {
+/// Sends a user event and a query, both named `name`.
+fn send_event_and_query(sim: &mut Simulation, node: usize, name: &str) {
+    sim.with_serf(node, |serf, now| {
         serf.user_event(now, name, b"", false).unwrap();
         let name = name.to_owned();
         let mut request = QueryRequest::default();
@@ -39,39 +44,41 @@ fn tell(world: &mut World, node: usize, name: &str) {
 
 #[test]
 #[cfg_attr(not(optimized), ignore = "slow")]
-fn nothing_is_lost_when_clusters_merge() {
-    for (seed, sizes) in (0..).zip([[1, 1], [1, 4], [4, 1], [5, 6], [5, 6]]) {
-        let mut world = World::new(seed);
-        world.network.encrypted = true;
-        let count = sizes[0] + sizes[1];
-        start(&mut world, 0..sizes[0]);
-        start(&mut world, sizes[0]..count);
+fn cluster_merge_loses_no_events_or_queries() {
+    for (seed, cluster_sizes) in (0..).zip([[1, 1], [1, 4], [4, 1], [5, 6], [5, 6]]) {
+        let mut sim = Simulation::new(seed);
+        sim.network.is_encrypted = true;
+        let node_count = cluster_sizes[0] + cluster_sizes[1];
+        start_encrypted_cluster(&mut sim, 0..cluster_sizes[0]);
+        start_encrypted_cluster(&mut sim, cluster_sizes[0]..node_count);
         // Make the Lamport clocks of the two clusters diverge.
-        (0..5).for_each(|_| tell(&mut world, 0, "early"));
-        world.run(SECOND);
-        let joins = world.rng.random_range(sizes[0]..count);
-        let other = world.rng.random_range(0..sizes[0]);
-        // Without replay, the node would also skip events of its own cluster, whose clock is behind.
-        let (addresses, replay) = (vec![World::addr(other).to_string()], true);
-        world.with(joins, |serf, now| {
+        (0..5).for_each(|_| send_event_and_query(&mut sim, 0, "early"));
+        sim.run(SECOND);
+        let joiner = sim.rng.random_range(cluster_sizes[0]..node_count);
+        let target = sim.rng.random_range(0..cluster_sizes[0]);
+        // Join with replay. Otherwise the joining node would also skip new events of its own cluster, whose Lamport
+        // clock is behind.
+        let (addresses, replay) = (vec![Simulation::initial_addr(target).to_string()], true);
+        sim.with_serf(joiner, |serf, now| {
             serf.start(now, Operation::Join { addresses, replay })
         });
-        world.run_until(10 * SECOND, |world| {
-            world.status(joins, other).is_some() && world.status(other, joins).is_some()
+        sim.run_until(10 * SECOND, |sim| {
+            sim.status(joiner, target).is_some() && sim.status(target, joiner).is_some()
         });
-        let names: Vec<_> = (0..30).map(|number| format!("late{number}.")).collect();
+        let names: Vec<_> = (0..30).map(|index| format!("late{index}.")).collect();
         for name in &names {
-            let node = world.rng.random_range(0..count);
-            tell(&mut world, node, name);
-            world.run(Duration::from_millis(20));
+            let node = sim.rng.random_range(0..node_count);
+            send_event_and_query(&mut sim, node, name);
+            sim.run(Duration::from_millis(20));
         }
-        world.run(40 * SECOND);
-        for node in 0..count {
-            let told = &world.get(node).unwrap().told;
-            let told: Vec<_> = told.iter().map(|told| format!("{told:?}")).collect();
+        sim.run(40 * SECOND);
+        for node in 0..node_count {
+            let events = &sim.get(node).unwrap().events;
+            let events: Vec<_> = events.iter().map(|events| format!("{events:?}")).collect();
             for name in &names {
-                let times = told.iter().filter(|told| told.contains(name)).count();
-                assert_eq!(times, 2, "n{node} of {sizes:?}, {name}");
+                // Each name must appear twice: once as an event and once as a query.
+                let delivery_count = events.iter().filter(|events| events.contains(name)).count();
+                assert_eq!(delivery_count, 2, "n{node} of {cluster_sizes:?}, {name}");
             }
         }
     }

@@ -1,6 +1,6 @@
 //! The simulated network: connectivity, latency, and loss of packets and stream segments.
 //!
-//! Lost packets are not retransmitted. Lost stream segments are, as in TCP: see [`Network::retransmission`].
+//! Lost packets are not retransmitted. Lost stream segments are, as in TCP: see [`Network::sample_retransmission_delay`].
 
 #![allow(dead_code, reason = "each test binary uses only part of this module")]
 
@@ -11,13 +11,13 @@ use rand::RngExt;
 use rand::rngs::StdRng;
 
 /// First byte of a packet that carries a checksum, which makes corruption detectable.
-const HAS_CHECKSUM: u8 = 12;
+const CHECKSUM_MARKER: u8 = 12;
 
 /// Initial retransmission timeout for a SYN (RFC 6298, and Linux).
-pub(crate) const OPENING_TIMEOUT: Duration = Duration::from_secs(1);
+pub(crate) const SYN_RTO: Duration = Duration::from_secs(1);
 /// Retransmission timeout for a segment. This is Linux's minimum, because simulated round trips are short.
-pub(crate) const SEGMENT_TIMEOUT: Duration = Duration::from_millis(200);
-/// Number of transmissions before the sender gives up. Nodes time out a stream much earlier.
+pub(crate) const SEGMENT_RTO: Duration = Duration::from_millis(200);
+/// Number of transmissions of a segment before the sender gives up. Nodes time out a stream much earlier.
 const TRANSMISSIONS_MAX: u32 = 8;
 /// Maximum segment size on Ethernet, in bytes.
 const SEGMENT_BYTES_MAX: usize = 1448;
@@ -25,166 +25,181 @@ const SEGMENT_BYTES_MAX: usize = 1448;
 /// The properties of the network. Probabilities range from 0 to 1.
 #[derive(Debug, Clone)]
 pub(crate) struct Network {
-    /// The range of a packet's random delay. A wide range reorders packets.
-    pub(crate) delay: (Duration, Duration),
+    /// The minimum and maximum one-way delay of a packet. A wide range reorders packets.
+    pub(crate) delay_range: (Duration, Duration),
     /// Probability that a packet or stream segment is lost.
-    pub(crate) loss: f64,
+    pub(crate) loss_rate: f64,
     /// Probability that a packet is duplicated.
-    pub(crate) duplication: f64,
+    pub(crate) duplication_rate: f64,
     /// Probability that a packet is corrupted. Applies only if the receiver can detect corruption.
-    pub(crate) corruption: f64,
-    /// Probability that a stream breaks, per chunk.
-    pub(crate) cuts: f64,
+    pub(crate) corruption_rate: f64,
+    /// Probability, per delivered chunk, that a stream is reset.
+    pub(crate) stream_reset_rate: f64,
     /// Maximum size of a delivered stream chunk, in bytes.
-    pub(crate) piece_bytes: usize,
+    pub(crate) chunk_bytes_max: usize,
     /// For each node, a bit mask of the partitions it belongs to. Nodes that share a partition can reach each other. Nodes
     /// without an entry are in the first partition.
-    islands: Vec<u8>,
+    partition_masks: Vec<u8>,
     /// Blocked directed links, as `(from, to)`.
-    deaf: HashSet<(usize, usize)>,
+    blocked_links: HashSet<(usize, usize)>,
     /// Nodes behind NAT, which can send packets and open streams but receive no packets or inbound connections.
-    masked: HashSet<usize>,
+    behind_nat: HashSet<usize>,
     /// Nodes whose UDP traffic is blocked in both directions.
-    no_packets: HashSet<usize>,
+    udp_blocked: HashSet<usize>,
     /// Nodes that cannot open TCP connections.
-    no_connections: HashSet<usize>,
+    outbound_tcp_blocked: HashSet<usize>,
     /// Whether packets are encrypted, which makes all corruption detectable.
-    pub(crate) encrypted: bool,
+    pub(crate) is_encrypted: bool,
 }
 
 impl Network {
     pub(crate) fn new() -> Self {
         Self {
-            delay: (Duration::from_micros(200), Duration::from_millis(3)),
-            loss: 0.0,
-            duplication: 0.0,
-            corruption: 0.0,
-            cuts: 0.0,
-            piece_bytes: usize::MAX,
-            islands: Vec::new(),
-            deaf: HashSet::new(),
-            masked: HashSet::new(),
-            no_packets: HashSet::new(),
-            no_connections: HashSet::new(),
-            encrypted: false,
+            delay_range: (Duration::from_micros(200), Duration::from_millis(3)),
+            loss_rate: 0.0,
+            duplication_rate: 0.0,
+            corruption_rate: 0.0,
+            stream_reset_rate: 0.0,
+            chunk_bytes_max: usize::MAX,
+            partition_masks: Vec::new(),
+            blocked_links: HashSet::new(),
+            behind_nat: HashSet::new(),
+            udp_blocked: HashSet::new(),
+            outbound_tcp_blocked: HashSet::new(),
+            is_encrypted: false,
         }
     }
 
-    /// Assigns a node to the partitions in the bit mask `islands`.
-    pub(crate) fn put(&mut self, node: usize, islands: u8) {
-        if self.islands.len() <= node {
-            self.islands.resize(node + 1, 1);
+    /// Assigns a node to the partitions whose bits are set in `mask`. All nodes start with mask 1, so mask 2 moves a
+    /// node to the other side of a partition and mask 3 makes it a bridge between both sides.
+    pub(crate) fn set_partitions(&mut self, node: usize, mask: u8) {
+        if self.partition_masks.len() <= node {
+            self.partition_masks.resize(node + 1, 1);
         }
-        self.islands[node] = islands;
+        self.partition_masks[node] = mask;
     }
 
     /// Blocks one direction between two nodes.
-    pub(crate) fn block(&mut self, from: usize, to: usize) {
-        self.deaf.insert((from, to));
+    pub(crate) fn block_link(&mut self, from: usize, to: usize) {
+        self.blocked_links.insert((from, to));
     }
 
     /// Blocks packets, but not streams, from and to a node.
-    pub(crate) fn block_packets(&mut self, node: usize) {
-        self.no_packets.insert(node);
+    pub(crate) fn block_udp(&mut self, node: usize) {
+        self.udp_blocked.insert(node);
     }
 
     /// Blocks the TCP connections that a node opens, but not those that it accepts.
-    pub(crate) fn block_connections(&mut self, node: usize) {
-        self.no_connections.insert(node);
+    pub(crate) fn block_outbound_tcp(&mut self, node: usize) {
+        self.outbound_tcp_blocked.insert(node);
     }
 
-    pub(crate) fn may_connect(&self, from: usize, to: usize) -> bool {
-        !self.no_connections.contains(&from) && !self.is_masked(to)
+    /// Whether firewalls and NAT allow `from` to open a TCP connection to `to`. Partitions are checked by
+    /// `is_reachable`.
+    pub(crate) fn can_connect(&self, from: usize, to: usize) -> bool {
+        !self.outbound_tcp_blocked.contains(&from) && !self.is_behind_nat(to)
     }
 
-    /// Puts a node behind NAT.
-    pub(crate) fn mask(&mut self, node: usize) {
-        self.masked.insert(node);
+    /// Puts a node behind NAT, so that it receives no packets or inbound connections.
+    pub(crate) fn put_behind_nat(&mut self, node: usize) {
+        self.behind_nat.insert(node);
     }
 
-    pub(crate) fn is_masked(&self, node: usize) -> bool {
-        self.masked.contains(&node)
+    pub(crate) fn is_behind_nat(&self, node: usize) -> bool {
+        self.behind_nat.contains(&node)
     }
 
-    /// Removes all partitions and blocks.
+    /// Removes all partitions, firewall rules and NAT. Loss and delay are unchanged.
     pub(crate) fn heal(&mut self) {
-        self.islands.clear();
-        self.deaf.clear();
-        self.masked.clear();
-        self.no_packets.clear();
-        self.no_connections.clear();
+        self.partition_masks.clear();
+        self.blocked_links.clear();
+        self.behind_nat.clear();
+        self.udp_blocked.clear();
+        self.outbound_tcp_blocked.clear();
     }
 
-    pub(crate) fn passes(&self, from: usize, to: usize) -> bool {
-        let islands = |node: usize| self.islands.get(node).copied().unwrap_or(1);
-        islands(from) & islands(to) != 0 && !self.deaf.contains(&(from, to))
+    pub(crate) fn is_reachable(&self, from: usize, to: usize) -> bool {
+        let mask_of = |node: usize| self.partition_masks.get(node).copied().unwrap_or(1);
+        mask_of(from) & mask_of(to) != 0 && !self.blocked_links.contains(&(from, to))
     }
 
-    pub(crate) fn packets_pass(&self, from: usize, to: usize) -> bool {
-        self.passes(from, to)
-            && !self.is_masked(to)
-            && ![from, to].iter().any(|node| self.no_packets.contains(node))
+    pub(crate) fn is_udp_reachable(&self, from: usize, to: usize) -> bool {
+        self.is_reachable(from, to)
+            && !self.is_behind_nat(to)
+            && ![from, to]
+                .iter()
+                .any(|node| self.udp_blocked.contains(node))
     }
 
-    /// The delay of each copy of a packet that arrives.
-    pub(crate) fn arrivals(&self, rng: &mut StdRng) -> impl Iterator<Item = Duration> + use<> {
-        let times = match () {
-            () if rng.random::<f64>() < self.loss => 0,
-            () if rng.random::<f64>() < self.duplication => 2,
+    /// Returns the delay of each copy of a packet: none if it is lost, and two if it is duplicated.
+    pub(crate) fn sample_packet_delays(
+        &self,
+        rng: &mut StdRng,
+    ) -> impl Iterator<Item = Duration> + use<> {
+        let copy_count = match () {
+            () if rng.random::<f64>() < self.loss_rate => 0,
+            () if rng.random::<f64>() < self.duplication_rate => 2,
             () => 1,
         };
-        let (shortest, longest) = self.delay;
-        let delays: Vec<_> = (0..times)
-            .map(|_| rng.random_range(shortest..=longest))
+        let (delay_min, delay_max) = self.delay_range;
+        let delays: Vec<_> = (0..copy_count)
+            .map(|_| rng.random_range(delay_min..=delay_max))
             .collect();
         delays.into_iter()
     }
 
-    /// The extra delay that loss adds to stream data. Retransmission uses exponential backoff, starting at `timeout`. Returns
-    /// `None` if the sender gives up.
+    /// Samples the extra delay that loss adds to stream data. Retransmission uses exponential backoff, starting at
+    /// `initial_rto`. Returns `None` if the sender gives up.
     ///
-    /// A lost ack causes no delay, because the receiver already has the data. Each segment waits for its own timeout, as if the
-    /// window were always open. Real TCP often recovers sooner when more data follows, but most streams here have only one or
-    /// two segments.
-    pub(crate) fn retransmission(&self, rng: &mut StdRng, timeout: Duration) -> Option<Duration> {
-        let mut late = Duration::ZERO;
-        for times in 0..TRANSMISSIONS_MAX {
-            if !self.loses(rng) {
-                return Some(late);
+    /// A lost ack causes no delay, because the receiver already has the data. Each segment waits for its own
+    /// timeout, as if the window were always open. Real TCP often recovers sooner when more data follows, but most
+    /// streams here have only one or two segments.
+    pub(crate) fn sample_retransmission_delay(
+        &self,
+        rng: &mut StdRng,
+        initial_rto: Duration,
+    ) -> Option<Duration> {
+        let mut total_delay = Duration::ZERO;
+        for attempt in 0..TRANSMISSIONS_MAX {
+            if !self.sample_loss(rng) {
+                return Some(total_delay);
             }
-            late += timeout * 2_u32.pow(times);
+            total_delay += initial_rto * 2_u32.pow(attempt);
         }
         None
     }
 
-    /// Whether a packet is lost.
-    pub(crate) fn loses(&self, rng: &mut StdRng) -> bool {
-        self.loss > 0.0 && rng.random::<f64>() < self.loss
+    /// Randomly decides whether a packet is lost.
+    pub(crate) fn sample_loss(&self, rng: &mut StdRng) -> bool {
+        self.loss_rate > 0.0 && rng.random::<f64>() < self.loss_rate
     }
 
     /// The size of the chunks that are delivered or lost as a unit.
-    pub(crate) fn piece_bytes(&self) -> usize {
-        let segment = if self.loss > 0.0 {
+    pub(crate) fn effective_chunk_bytes(&self) -> usize {
+        let segment_max = if self.loss_rate > 0.0 {
             SEGMENT_BYTES_MAX
         } else {
             usize::MAX
         };
-        self.piece_bytes.clamp(1, segment)
+        self.chunk_bytes_max.clamp(1, segment_max)
     }
 
-    /// Randomly corrupts a packet, provided that the receiver can detect it.
-    pub(crate) fn touch(&self, rng: &mut StdRng, packet: &mut Vec<u8>) {
-        let can_tell = self.encrypted || packet.first() == Some(&HAS_CHECKSUM);
-        if !can_tell || rng.random::<f64>() >= self.corruption {
+    /// Randomly truncates a packet or flips one of its bits. Only packets with a checksum or encryption are
+    /// corrupted, because the receiver could not detect corruption otherwise.
+    pub(crate) fn maybe_corrupt(&self, rng: &mut StdRng, packet: &mut Vec<u8>) {
+        let is_detectable = self.is_encrypted || packet.first() == Some(&CHECKSUM_MARKER);
+        if !is_detectable || rng.random::<f64>() >= self.corruption_rate {
             return;
         }
         if rng.random::<bool>() {
             packet.truncate(rng.random_range(0..packet.len()));
-            // Keep the checksum marker, because the remainder could parse as a different packet.
-            packet.truncate(if self.encrypted { packet.len() } else { 3 });
+            // Cut a plaintext packet inside its checksum header, so that the remainder cannot parse as a different
+            // packet.
+            packet.truncate(if self.is_encrypted { packet.len() } else { 3 });
         } else if packet.len() > 5 {
-            let at = rng.random_range(5..packet.len());
-            packet[at] ^= 1 << rng.random_range(0..8);
+            // Leave the first five bytes intact: the marker and the 32-bit checksum.
+            let offset = rng.random_range(5..packet.len());
+            packet[offset] ^= 1 << rng.random_range(0..8);
         }
     }
 }

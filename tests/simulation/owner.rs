@@ -1,48 +1,52 @@
-//! Runs the agent's `Program` in a simulated process and records the node's events.
+//! Runs the agent's `AgentCore` in a simulated process and records the node's events.
 
 use std::sync::OnceLock;
 use std::time::Instant;
 
-use serfling::agent::config::{Config, Pipes, Settings};
-use serfling::agent::program::{Command, Program};
+use serfling::agent::agent_core::{AgentCommand, AgentCore};
+use serfling::agent::config::{Config, PipePolicy, Settings};
 use serfling::node::{Node, NodeEvent};
 use serfling::serf::Serf;
 
-/// The agent's program, with a record of its events.
-pub(crate) struct Owner {
-    pub(crate) program: Program,
-    /// The events since the last call of [`take_told`](Self::take_told).
-    told: Vec<NodeEvent>,
+/// Feeds a node's events to the agent's `AgentCore`, as the real event loop does, and keeps a copy of them.
+pub(crate) struct AgentDriver {
+    pub(crate) program: AgentCore,
+    /// The events recorded since the last call to `take_events`. Child process events are not recorded.
+    events: Vec<NodeEvent>,
 }
 
-impl Owner {
+impl AgentDriver {
     pub(crate) fn new(now: Instant, config: Config, node: &mut Node<Serf>) -> Self {
         Self {
-            program: Program::new(now, config, node),
-            told: Vec::new(),
+            program: AgentCore::new(now, config, node),
+            events: Vec::new(),
         }
     }
 
-    /// The configuration of an agent without joins and handlers.
-    pub(crate) fn config() -> Config {
+    /// Returns the default agent configuration, which has no join addresses and no event handlers.
+    pub(crate) fn default_config() -> Config {
         static CONFIG: OnceLock<Config> = OnceLock::new();
         let load = || {
-            let loaded = Config::load(Settings::default(), &[], Pipes::Refuse);
-            loaded.expect("the defaults are right").0
+            let loaded = Config::load(Settings::default(), &[], PipePolicy::Reject);
+            loaded.expect("the default configuration is valid").0
         };
         CONFIG.get_or_init(load).clone()
     }
 
-    /// The events since the last call.
-    pub(crate) fn take_told(&mut self) -> Vec<NodeEvent> {
-        std::mem::take(&mut self.told)
+    /// Takes the events recorded since the last call.
+    pub(crate) fn take_events(&mut self) -> Vec<NodeEvent> {
+        std::mem::take(&mut self.events)
     }
 
-    /// Passes the node's events to the program. Returns its next command.
-    pub(crate) fn react(&mut self, now: Instant, node: &mut Node<Serf>) -> Option<Command> {
+    /// Passes the node's pending events to the `AgentCore`, then returns its next command.
+    pub(crate) fn poll_command(
+        &mut self,
+        now: Instant,
+        node: &mut Node<Serf>,
+    ) -> Option<AgentCommand> {
         while let Some(event) = node.poll_event() {
             if !matches!(event, NodeEvent::Child(..)) {
-                self.told.push(event.clone());
+                self.events.push(event.clone());
             }
             self.program.handle_event(now, event, node);
         }

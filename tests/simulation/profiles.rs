@@ -1,6 +1,6 @@
-//! What the `metered` and `fast` profiles promise, in encrypted clusters.
+//! Checks the traffic and failure detection bounds of the `metered` and `fast` profiles, in encrypted clusters.
 //!
-//! `cargo test --profile simulation --test simulation profiles -- --ignored --nocapture` prints the figures of
+//! `cargo test --profile simulation --test simulation profiles -- --ignored --nocapture` prints the measurements in
 //! `docs/small-hosts.md`.
 
 use std::time::Duration;
@@ -11,108 +11,124 @@ use serfling::model::{Event, MemberEventKind, MemberStatus};
 use serfling::node::NodeEvent;
 use serfling::rpc;
 
-use crate::world::{Owner, World};
-use crate::{SECOND, heard};
+use crate::simulator::{AgentDriver, Simulation};
+use crate::{SECOND, delivery_counts};
 
 const HOUR: Duration = Duration::from_secs(3600);
-/// IPv4 and UDP headers.
-const PACKET_OVERHEAD: u64 = 28;
-/// The headers of a short TCP connection: twelve segments of 52 bytes, and the options of the handshake.
-const STREAM_OVERHEAD: u64 = 640;
+/// The size of the IPv4 and UDP headers of a packet.
+const PACKET_OVERHEAD_BYTES: u64 = 28;
+/// The header overhead of a short TCP connection: twelve segments with 52 header bytes each, plus the handshake's
+/// options.
+const STREAM_OVERHEAD_BYTES: u64 = 640;
 
-fn cluster(seed: u64, count: usize, timing: &Timing) -> World {
-    let mut world = World::new(seed);
-    world.network.encrypted = true;
-    for node in 0..count {
-        let mut config = world.config(node);
+fn cluster_with_profile(seed: u64, node_count: usize, timing: &Timing) -> Simulation {
+    let mut sim = Simulation::new(seed);
+    sim.network.is_encrypted = true;
+    for node in 0..node_count {
+        let mut config = sim.config(node);
         config.gossip.timing = timing.clone();
         config.gossip.envelope.keyring = Some(Keyring::new(Key::new(&[1; 32]).unwrap()));
         config.coordinates = *timing != Timing::METERED;
-        world.spawn_with(node, config, rpc::Config::default(), Owner::config());
+        sim.spawn_with(
+            node,
+            config,
+            rpc::Config::default(),
+            AgentDriver::default_config(),
+        );
         if node > 0 {
-            world.join(node, 0);
+            sim.join(node, 0);
         }
-        world.run(SECOND / 10);
+        sim.run(SECOND / 10);
     }
-    world.run_until(120 * SECOND, World::converged);
-    world.run(30 * SECOND);
-    world
+    sim.run_until(120 * SECOND, Simulation::is_converged);
+    sim.run(30 * SECOND);
+    sim
 }
 
-/// Megabytes that each node sends and receives in 30 days, including IP headers, extrapolated from `time`.
-fn monthly_megabytes(world: &mut World, time: Duration) -> f64 {
-    let sent = |world: &World| {
-        world.bytes + PACKET_OVERHEAD * world.packets + STREAM_OVERHEAD * world.accepted
+/// Megabytes that each node sends and receives in 30 days, including IP headers, extrapolated from a run of
+/// `duration`.
+fn measure_monthly_megabytes(sim: &mut Simulation, duration: Duration) -> f64 {
+    let wire_bytes = |sim: &Simulation| {
+        sim.bytes_sent
+            + PACKET_OVERHEAD_BYTES * sim.packets_sent
+            + STREAM_OVERHEAD_BYTES * sim.accepted_stream_count
     };
-    let before = sent(world);
-    world.run(time);
-    let per_node = 2.0 * (sent(world) - before) as f64 / world.count() as f64;
-    per_node * (720 * HOUR).div_duration_f64(time) / 1e6
+    let bytes_before = wire_bytes(sim);
+    sim.run(duration);
+    // Each byte counts twice: once for its sender and once for its receiver.
+    let bytes_per_node = 2.0 * (wire_bytes(sim) - bytes_before) as f64 / sim.running_count() as f64;
+    bytes_per_node * (720 * HOUR).div_duration_f64(duration) / 1e6
 }
 
-fn send_events(world: &mut World, count: usize) {
-    for number in 0..count {
-        world.with(0, |serf, now| {
-            let payload = format!("{number:0100}");
+fn send_events(sim: &mut Simulation, event_count: usize) {
+    for index in 0..event_count {
+        sim.with_serf(0, |serf, now| {
+            let payload = format!("{index:0100}");
             serf.user_event(now, "deploy", payload.as_bytes(), false)
                 .unwrap();
         });
-        world.run(SECOND / 10);
+        sim.run(SECOND / 10);
     }
-    world.run(60 * SECOND);
+    sim.run(60 * SECOND);
 }
 
-/// The time from the crash of a node until all others have declared it failed.
-fn detection_time(seed: u64, count: usize, timing: &Timing) -> Duration {
-    let mut world = cluster(seed, count, timing);
-    world.run(timing.probe_interval.mul_f64(seed as f64 * 0.37 % 5.0));
-    world.kill(1);
-    world.run_until(HOUR, |world| world.all_believe(1, MemberStatus::Failed))
+/// Crashes a node and returns the time until all other nodes have declared it failed.
+fn measure_detection_time(seed: u64, node_count: usize, timing: &Timing) -> Duration {
+    let mut sim = cluster_with_profile(seed, node_count, timing);
+    // Vary the crash time with the seed, so that it falls at different points of the probe cycle.
+    sim.run(timing.probe_interval.mul_f64(seed as f64 * 0.37 % 5.0));
+    sim.kill(1);
+    sim.run_until(HOUR, |sim| sim.all_report_status(1, MemberStatus::Failed))
 }
 
-/// How many failures of live members node 0 reports during `time`.
-fn false_failures(count: usize, timing: &Timing, loss: f64, time: Duration) -> usize {
-    let mut world = cluster(1, count, timing);
-    world.network.loss = loss;
-    world.run(time);
-    let failed = world.node(0).told.iter().map(|told| match told {
+/// Runs a healthy cluster with packet loss for `duration`, and returns how many member failures node 0 has reported.
+fn count_false_failures(
+    node_count: usize,
+    timing: &Timing,
+    loss: f64,
+    duration: Duration,
+) -> usize {
+    let mut sim = cluster_with_profile(1, node_count, timing);
+    sim.network.loss_rate = loss;
+    sim.run(duration);
+    let failed_counts = sim.node(0).events.iter().map(|event| match event {
         NodeEvent::Event(Event::Member(event)) if event.kind == MemberEventKind::Failed => {
             event.members.len()
         }
         _ => 0,
     });
-    failed.sum()
+    failed_counts.sum()
 }
 
 #[test]
 #[cfg_attr(not(optimized), ignore = "slow")]
 fn metered_cluster_stays_below_50_mb_a_month_after_events() {
-    for count in [5, 20] {
-        let mut world = cluster(1, count, &Timing::METERED);
-        send_events(&mut world, 512);
-        let megabytes = monthly_megabytes(&mut world, 6 * HOUR);
-        assert!(megabytes < 50.0, "{count} nodes: {megabytes} MB");
+    for node_count in [5, 20] {
+        let mut sim = cluster_with_profile(1, node_count, &Timing::METERED);
+        send_events(&mut sim, 512);
+        let megabytes = measure_monthly_megabytes(&mut sim, 6 * HOUR);
+        assert!(megabytes < 50.0, "{node_count} nodes: {megabytes} MB");
     }
 }
 
 #[test]
 #[cfg_attr(not(optimized), ignore = "slow")]
 fn metered_cluster_delivers_events_immediately() {
-    let mut world = cluster(1, 20, &Timing::METERED);
-    world.with(3, |serf, now| {
+    let mut sim = cluster_with_profile(1, 20, &Timing::METERED);
+    sim.with_serf(3, |serf, now| {
         serf.user_event(now, "deploy", b"", false).unwrap()
     });
-    world.run(SECOND / 20);
-    assert_eq!(heard(&mut world, "deploy"), [1; 20]);
+    sim.run(SECOND / 20);
+    assert_eq!(delivery_counts(&mut sim, "deploy"), [1; 20]);
 }
 
 #[test]
 #[cfg_attr(not(optimized), ignore = "slow")]
-fn crash_is_detected_within_the_time_of_the_profile() {
+fn crash_is_detected_within_profile_limit() {
     for (timing, limit) in [(Timing::METERED, 240 * SECOND), (Timing::FAST, SECOND)] {
-        for (seed, count) in [(1, 2), (2, 5), (3, 5), (4, 20)] {
-            let time = detection_time(seed, count, &timing);
-            assert!(time < limit, "{count} nodes: {time:?}");
+        for (seed, node_count) in [(1, 2), (2, 5), (3, 5), (4, 20)] {
+            let elapsed = measure_detection_time(seed, node_count, &timing);
+            assert!(elapsed < limit, "{node_count} nodes: {elapsed:?}");
         }
     }
 }
@@ -120,31 +136,34 @@ fn crash_is_detected_within_the_time_of_the_profile() {
 #[test]
 #[cfg_attr(not(optimized), ignore = "slow")]
 fn fast_cluster_reports_no_failure_at_5_percent_loss() {
-    assert_eq!(false_failures(5, &Timing::FAST, 0.05, 120 * SECOND), 0);
+    assert_eq!(
+        count_false_failures(5, &Timing::FAST, 0.05, 120 * SECOND),
+        0
+    );
 }
 
 #[test]
 #[ignore = "manual: prints measurements"]
-fn traffic_and_detection_figures() {
+fn measure_traffic_and_detection_time() {
     for (name, timing) in [
         ("lan", Timing::LAN),
         ("wan", Timing::WAN),
         ("metered", Timing::METERED),
         ("fast", Timing::FAST),
     ] {
-        for count in [5, 20] {
-            let mut world = cluster(1, count, &timing);
-            let time = 20 * timing.push_pull_interval;
-            let idle = monthly_megabytes(&mut world, time);
-            send_events(&mut world, 512);
-            let later = monthly_megabytes(&mut world, time);
-            let mut times: Vec<_> = (0..50)
-                .map(|seed| detection_time(seed, count, &timing))
+        for node_count in [5, 20] {
+            let mut sim = cluster_with_profile(1, node_count, &timing);
+            let duration = 20 * timing.push_pull_interval;
+            let idle_megabytes = measure_monthly_megabytes(&mut sim, duration);
+            send_events(&mut sim, 512);
+            let megabytes_after_events = measure_monthly_megabytes(&mut sim, duration);
+            let mut detection_times: Vec<_> = (0..50)
+                .map(|seed| measure_detection_time(seed, node_count, &timing))
                 .collect();
-            times.sort();
+            detection_times.sort();
             println!(
-                "{name}, {count} nodes: {idle:.0} MB a month, {later:.0} MB after 512 events; crash detected after {:.2?} (median), {:.2?} (worst of 50)",
-                times[25], times[49]
+                "{name}, {node_count} nodes: {idle_megabytes:.0} MB a month, {megabytes_after_events:.0} MB after 512 events; crash detected after {:.2?} (median), {:.2?} (worst of 50)",
+                detection_times[25], detection_times[49]
             );
         }
     }
@@ -152,10 +171,10 @@ fn traffic_and_detection_figures() {
 
 #[test]
 #[ignore = "manual: prints measurements"]
-fn false_positive_figures() {
+fn measure_false_positives() {
     for loss in [0.05, 0.1, 0.2, 0.3] {
         let counts = [Timing::FAST, Timing::LAN, Timing::METERED]
-            .map(|timing| false_failures(10, &timing, loss, HOUR / 6));
+            .map(|timing| count_false_failures(10, &timing, loss, HOUR / 6));
         println!(
             "10 nodes, loss {loss}: false failures in ten minutes for fast, lan and metered: {counts:?}"
         );

@@ -1,4 +1,8 @@
-//! Reconnecting: seeds never merge clusters, unreachable targets cost little, and partitions heal.
+//! Reconnect attempts to seeds and departed members: retrying a seed never merges clusters, unreachable targets cost
+//! little traffic, and partitions heal.
+//!
+//! A *seed* is an address or host name that a node is configured to join. In the simulator, `host-N` resolves to
+//! node N.
 
 use std::ops::Range;
 use std::time::Duration;
@@ -12,31 +16,41 @@ use serfling::rpc;
 use serfling::serf::{Coalescer, SerfConfig};
 
 use super::SECOND;
-use super::world::{Owner, World};
+use super::simulator::{AgentDriver, Simulation};
 
 const MINUTE: Duration = Duration::from_secs(60);
 
-/// Starts nodes with a common seed list.
-fn start(world: &mut World, nodes: Range<usize>, seeds: &[&str], change: impl Fn(&mut SerfConfig)) {
+/// Starts `nodes` with the same seed list. `configure` adjusts each node's configuration.
+fn start_nodes(
+    sim: &mut Simulation,
+    nodes: Range<usize>,
+    seeds: &[&str],
+    configure: impl Fn(&mut SerfConfig),
+) {
     for node in nodes {
-        let mut config = world.config(node);
+        let mut config = sim.config(node);
         config.gossip.seeds = seeds.iter().map(|seed| (*seed).to_owned()).collect();
-        change(&mut config);
-        world.spawn_with(node, config, rpc::Config::default(), Owner::config());
+        configure(&mut config);
+        sim.spawn_with(
+            node,
+            config,
+            rpc::Config::default(),
+            AgentDriver::default_config(),
+        );
     }
 }
 
-fn leave(world: &mut World, node: usize) {
-    world.with(node, |serf, now| serf.start(now, Operation::Leave));
-    world.run(5 * SECOND);
-    world.kill(node);
+fn leave_and_stop(sim: &mut Simulation, node: usize) {
+    sim.with_serf(node, |serf, now| serf.start(now, Operation::Leave));
+    sim.run(5 * SECOND);
+    sim.kill(node);
 }
 
-/// Asserts that the running nodes in `0..4` and those in `4..8` have never heard of each other.
-fn assert_separate(world: &World) {
-    for node in world.running() {
-        for other in (0..8).filter(|other| other / 4 != node / 4) {
-            assert_eq!(world.status(node, other), None, "n{node} lists n{other}");
+/// Asserts that no running node in `0..4` lists a node in `4..8`, and vice versa.
+fn assert_clusters_separate(sim: &Simulation) {
+    for node in sim.running_nodes() {
+        for peer in (0..8).filter(|peer| peer / 4 != node / 4) {
+            assert_eq!(sim.status(node, peer), None, "n{node} lists n{peer}");
         }
     }
 }
@@ -44,115 +58,118 @@ fn assert_separate(world: &World) {
 #[test]
 #[cfg_attr(not(optimized), ignore = "slow")]
 fn reassigned_seed_address_does_not_merge_clusters() {
-    let seed_addr = World::addr(0).to_string();
-    for (rng_seed, graceful) in [(1, true), (2, false), (3, true), (4, false)] {
-        let mut world = World::new(rng_seed);
-        start(&mut world, 0..4, &[&seed_addr], |config| {
+    let seed_addr = Simulation::initial_addr(0).to_string();
+    for (rng_seed, is_graceful) in [(1, true), (2, false), (3, true), (4, false)] {
+        let mut sim = Simulation::new(rng_seed);
+        start_nodes(&mut sim, 0..4, &[&seed_addr], |config| {
             (config.reconnect_timeout, config.tombstone_timeout) = (MINUTE, MINUTE);
         });
-        start(&mut world, 4..7, &["host-4"], |_| {});
-        world.run(30 * SECOND);
-        if graceful {
-            leave(&mut world, 0);
+        start_nodes(&mut sim, 4..7, &["host-4"], |_| {});
+        sim.run(30 * SECOND);
+        if is_graceful {
+            leave_and_stop(&mut sim, 0);
         } else {
-            world.kill(0);
+            sim.kill(0);
         }
-        world.run(MINUTE);
-        world.place(7, World::addr(0));
-        start(&mut world, 7..8, &["host-4"], |_| {});
-        world.run(10 * MINUTE);
-        assert_separate(&world);
-        assert_eq!(world.status(4, 7), Some(MemberStatus::Alive));
+        sim.run(MINUTE);
+        sim.assign_address(7, Simulation::initial_addr(0));
+        start_nodes(&mut sim, 7..8, &["host-4"], |_| {});
+        sim.run(10 * MINUTE);
+        assert_clusters_separate(&sim);
+        assert_eq!(sim.status(4, 7), Some(MemberStatus::Alive));
     }
 }
 
 #[test]
 #[cfg_attr(not(optimized), ignore = "slow")]
 fn seed_name_switched_to_another_cluster_does_not_merge_them() {
-    for shared_key in [false, true] {
-        let mut world = World::new(1);
-        world.network.encrypted = shared_key;
-        let keyring = shared_key.then(|| Keyring::new(Key::new(&[7; 16]).unwrap()));
+    for has_shared_key in [false, true] {
+        let mut sim = Simulation::new(1);
+        sim.network.is_encrypted = has_shared_key;
+        let keyring = has_shared_key.then(|| Keyring::new(Key::new(&[7; 16]).unwrap()));
         let configure = |config: &mut SerfConfig| config.gossip.envelope.keyring = keyring.clone();
-        world.hosts.insert("seed.example", 0);
-        start(&mut world, 0..4, &["seed.example"], configure);
-        world.run(30 * SECOND);
-        world.hosts.insert("seed.example", 4);
-        start(&mut world, 4..8, &["seed.example"], configure);
-        world.run(10 * MINUTE);
-        assert_separate(&world);
-        if !shared_key {
-            // The old cluster is being shut down.
-            leave(&mut world, 0);
-            world.run(10 * MINUTE);
-            assert_separate(&world);
+        sim.dns_records.insert("seed.example", 0);
+        start_nodes(&mut sim, 0..4, &["seed.example"], configure);
+        sim.run(30 * SECOND);
+        sim.dns_records.insert("seed.example", 4);
+        start_nodes(&mut sim, 4..8, &["seed.example"], configure);
+        sim.run(10 * MINUTE);
+        assert_clusters_separate(&sim);
+        if !has_shared_key {
+            // Nor may the clusters merge when the old seed leaves.
+            leave_and_stop(&mut sim, 0);
+            sim.run(10 * MINUTE);
+            assert_clusters_separate(&sim);
         }
     }
 }
 
+/// Node 3 is a seed that starts late and joins the cluster itself. After it has left, its peers must not join the
+/// foreign node that inherits its address.
 #[test]
 #[cfg_attr(not(optimized), ignore = "slow")]
 fn seed_that_joined_this_node_first_counts_as_reached() {
-    let seeds = [0, 3].map(|node| World::addr(node).to_string());
-    let mut world = World::new(1);
-    start(&mut world, 0..3, &[&seeds[0], &seeds[1]], |_| {});
-    start(&mut world, 4..7, &["host-4"], |_| {});
-    world.run(5 * MINUTE);
-    start(&mut world, 3..4, &[&seeds[0]], |_| {});
-    world.run(3 * SECOND);
-    leave(&mut world, 3);
-    world.run(MINUTE);
-    world.place(7, World::addr(3));
-    start(&mut world, 7..8, &["host-4"], |_| {});
-    world.run(10 * MINUTE);
-    assert_separate(&world);
+    let seeds = [0, 3].map(|node| Simulation::initial_addr(node).to_string());
+    let mut sim = Simulation::new(1);
+    start_nodes(&mut sim, 0..3, &[&seeds[0], &seeds[1]], |_| {});
+    start_nodes(&mut sim, 4..7, &["host-4"], |_| {});
+    sim.run(5 * MINUTE);
+    start_nodes(&mut sim, 3..4, &[&seeds[0]], |_| {});
+    sim.run(3 * SECOND);
+    leave_and_stop(&mut sim, 3);
+    sim.run(MINUTE);
+    sim.assign_address(7, Simulation::initial_addr(3));
+    start_nodes(&mut sim, 7..8, &["host-4"], |_| {});
+    sim.run(10 * MINUTE);
+    assert_clusters_separate(&sim);
 }
 
 #[test]
 fn replacement_seed_is_joined_by_a_lone_node_or_a_labeled_cluster() {
-    for (nodes, label) in [(2, ""), (4, "production")] {
-        let mut world = World::new(1);
-        world.hosts.insert("seed.example", 0);
+    for (node_count, label) in [(2, ""), (4, "production")] {
+        let mut sim = Simulation::new(1);
+        sim.dns_records.insert("seed.example", 0);
         let configure =
             |config: &mut SerfConfig| config.gossip.envelope.label = Label::new(label).unwrap();
-        start(&mut world, 0..nodes, &["seed.example"], configure);
-        world.run_until(MINUTE, World::converged);
-        world.run(5 * SECOND);
-        leave(&mut world, 0);
-        world.hosts.insert("seed.example", 9);
-        start(&mut world, 9..10, &[], configure);
-        world.run_until(15 * SECOND, World::converged);
+        start_nodes(&mut sim, 0..node_count, &["seed.example"], configure);
+        sim.run_until(MINUTE, Simulation::is_converged);
+        sim.run(5 * SECOND);
+        leave_and_stop(&mut sim, 0);
+        sim.dns_records.insert("seed.example", 9);
+        start_nodes(&mut sim, 9..10, &[], configure);
+        sim.run_until(15 * SECOND, Simulation::is_converged);
     }
 }
 
-/// Lets the backoff reach its ceiling, then returns how fast `counter` grows per 30 seconds.
-fn long_run_rate(world: &mut World, counter: impl Fn(&World) -> u64) -> f64 {
-    world.run(10 * MINUTE);
-    let before = counter(world);
-    world.run(50 * MINUTE);
-    (counter(world) - before) as f64 / 100.0
+/// Lets the backoff reach its ceiling, then returns the average growth of `counter` per 30 seconds, measured over
+/// 100 such intervals.
+fn steady_state_rate(sim: &mut Simulation, counter: impl Fn(&Simulation) -> u64) -> f64 {
+    sim.run(10 * MINUTE);
+    let count_before = counter(sim);
+    sim.run(50 * MINUTE);
+    (counter(sim) - count_before) as f64 / 100.0
 }
 
 #[test]
 #[cfg_attr(not(optimized), ignore = "slow")]
 fn nonexistent_seed_names_cost_one_lookup_per_interval() {
-    let mut world = World::new(1);
+    let mut sim = Simulation::new(1);
     let seeds = ["host-0", "a", "b", "c", "d", "e", "f", "g"];
-    start(&mut world, 0..3, &seeds, |_| {});
-    let rate = long_run_rate(&mut world, |world| world.lookups);
+    start_nodes(&mut sim, 0..3, &seeds, |_| {});
+    let rate = steady_state_rate(&mut sim, |sim| sim.lookup_count);
     assert!((6.0..9.0).contains(&rate), "{rate} lookups per 30 s");
 }
 
 #[test]
 #[cfg_attr(not(optimized), ignore = "slow")]
 fn departed_members_cost_about_one_ping_per_interval() {
-    for (survivors, limit) in [(1, 7.0), (3, 21.0), (20, 30.0)] {
-        let mut world = super::cluster(1, survivors + 20);
-        (survivors..survivors + 20).for_each(|node| world.kill(node));
-        let rate = long_run_rate(&mut world, |world| world.unanswerable);
+    for (survivor_count, rate_max) in [(1, 7.0), (3, 21.0), (20, 30.0)] {
+        let mut sim = super::converged_cluster(1, survivor_count + 20);
+        (survivor_count..survivor_count + 20).for_each(|node| sim.kill(node));
+        let rate = steady_state_rate(&mut sim, |sim| sim.sends_to_dead_addrs);
         assert!(
-            (3.0..limit).contains(&rate),
-            "{survivors} nodes: {rate} attempts per 30 s"
+            (3.0..rate_max).contains(&rate),
+            "{survivor_count} nodes: {rate} attempts per 30 s"
         );
     }
 }
@@ -160,32 +177,35 @@ fn departed_members_cost_about_one_ping_per_interval() {
 #[test]
 #[cfg_attr(not(optimized), ignore = "slow")]
 fn dead_seed_costs_one_attempt_per_interval_of_the_profile() {
-    let seeds = [0, 99].map(|node| World::addr(node).to_string());
-    for (timing, expected) in [(Timing::LAN, 0.9..1.3), (Timing::WAN, 0.45..0.65)] {
-        let mut world = World::new(1);
-        start(&mut world, 0..5, &[&seeds[0], &seeds[1]], |config| {
+    let seeds = [0, 99].map(|node| Simulation::initial_addr(node).to_string());
+    for (timing, expected_rate) in [(Timing::LAN, 0.9..1.3), (Timing::WAN, 0.45..0.65)] {
+        let mut sim = Simulation::new(1);
+        start_nodes(&mut sim, 0..5, &[&seeds[0], &seeds[1]], |config| {
             config.gossip.timing = timing.clone();
         });
-        let rate = long_run_rate(&mut world, |world| world.unanswerable);
-        assert!(expected.contains(&rate), "{rate} attempts per 30 s");
+        let rate = steady_state_rate(&mut sim, |sim| sim.sends_to_dead_addrs);
+        assert!(expected_rate.contains(&rate), "{rate} attempts per 30 s");
     }
 }
 
 #[test]
 #[cfg_attr(not(optimized), ignore = "slow")]
 fn partition_heals_in_a_fraction_of_its_duration() {
-    for (nodes, isolated) in [(2, 1), (3, 1), (6, 3), (16, 1), (16, 8)] {
-        for (duration, limit) in [(20, 8), (60, 15), (600, 40)] {
-            let mut slowest = Duration::ZERO;
+    for (node_count, isolated_count) in [(2, 1), (3, 1), (6, 3), (16, 1), (16, 8)] {
+        for (partition_secs, heal_secs_max) in [(20, 8), (60, 15), (600, 40)] {
+            let mut slowest_heal = Duration::ZERO;
             for rng_seed in 0..3 {
-                let mut world = super::cluster(rng_seed, nodes);
-                (0..isolated).for_each(|node| world.network.put(node, 2));
-                world.run(duration * SECOND);
-                world.network.heal();
-                slowest = slowest.max(world.run_until(5 * MINUTE, World::converged));
+                let mut sim = super::converged_cluster(rng_seed, node_count);
+                (0..isolated_count).for_each(|node| sim.network.set_partitions(node, 2));
+                sim.run(partition_secs * SECOND);
+                sim.network.heal();
+                slowest_heal =
+                    slowest_heal.max(sim.run_until(5 * MINUTE, Simulation::is_converged));
             }
-            println!("{isolated} of {nodes} nodes cut off for {duration} s: healed in {slowest:?}");
-            assert!(slowest <= limit * SECOND);
+            println!(
+                "{isolated_count} of {node_count} nodes cut off for {partition_secs} s: healed in {slowest_heal:?}"
+            );
+            assert!(slowest_heal <= heal_secs_max * SECOND);
         }
     }
 }
@@ -193,28 +213,35 @@ fn partition_heals_in_a_fraction_of_its_duration() {
 #[test]
 #[cfg_attr(not(optimized), ignore = "slow")]
 fn restarted_node_reconnects_immediately_after_a_long_absence() {
-    let mut world = World::new(1);
-    world.start_from_disks(5);
-    world.kill(4);
-    world.run(30 * MINUTE);
-    world.spawn_from_disk(4);
-    world.run_until(2 * SECOND, World::converged);
+    let mut sim = Simulation::new(1);
+    sim.start_from_disks(5);
+    sim.kill(4);
+    sim.run(30 * MINUTE);
+    sim.spawn_from_disk(4);
+    sim.run_until(2 * SECOND, Simulation::is_converged);
 }
 
+/// The first run retries the snapshot's members until `reconnect_timeout` expires. The second run must not retry
+/// them again.
 #[test]
-fn snapshot_members_past_reconnect_timeout_stay_forgotten_after_a_restart() {
-    let mut world = World::new(1);
-    world.start_from_disks(3);
-    (0..3).for_each(|node| world.kill(node));
+fn expired_snapshot_members_are_not_retried_after_restart() {
+    let mut sim = Simulation::new(1);
+    sim.start_from_disks(3);
+    (0..3).for_each(|node| sim.kill(node));
     for expect_attempts in [true, false] {
-        let mut config = world.config(0);
-        world.disks[&0].configure(world.now, &mut config);
+        let mut config = sim.config(0);
+        sim.disks[&0].load_into_config(sim.now, &mut config);
         config.reconnect_timeout = MINUTE;
-        let before = world.unanswerable;
-        world.spawn_with(0, config, rpc::Config::default(), Owner::config());
-        world.run(2 * MINUTE);
-        assert_eq!(world.unanswerable > before, expect_attempts);
-        world.kill(0);
+        let attempts_before = sim.sends_to_dead_addrs;
+        sim.spawn_with(
+            0,
+            config,
+            rpc::Config::default(),
+            AgentDriver::default_config(),
+        );
+        sim.run(2 * MINUTE);
+        assert_eq!(sim.sends_to_dead_addrs > attempts_before, expect_attempts);
+        sim.kill(0);
     }
 }
 
@@ -222,34 +249,36 @@ fn snapshot_members_past_reconnect_timeout_stay_forgotten_after_a_restart() {
 #[cfg_attr(not(optimized), ignore = "slow")]
 fn address_change_is_reported_as_a_departure_and_a_join() {
     use MemberEventKind::{Failed, Join, Leave};
-    for (graceful, departure) in [(false, Failed), (true, Leave)] {
-        let mut world = World::new(1);
-        let coalesce = |config: &mut SerfConfig| config.coalescer = Some(Coalescer::default());
-        start(&mut world, 0..4, &["host-0"], coalesce);
-        world.run(MINUTE);
-        world.node(0).told.clear();
-        if graceful {
-            world.with(3, |serf, now| serf.start(now, Operation::Leave));
-            world.run_until(MINUTE, |world| {
-                world.status(0, 3) == Some(MemberStatus::Left)
-            });
+    for (is_graceful, departure_kind) in [(false, Failed), (true, Leave)] {
+        let mut sim = Simulation::new(1);
+        let enable_coalescing =
+            |config: &mut SerfConfig| config.coalescer = Some(Coalescer::default());
+        start_nodes(&mut sim, 0..4, &["host-0"], enable_coalescing);
+        sim.run(MINUTE);
+        sim.node(0).events.clear();
+        if is_graceful {
+            sim.with_serf(3, |serf, now| serf.start(now, Operation::Leave));
+            sim.run_until(MINUTE, |sim| sim.status(0, 3) == Some(MemberStatus::Left));
         }
-        world.kill(3);
-        world.readdress(3);
-        start(&mut world, 3..4, &[], coalesce);
-        world.join(3, 0);
-        world.run_until(5 * SECOND, World::converged);
-        world.run(MINUTE);
-        let mut reported = Vec::new();
-        for told in &world.node(0).told {
-            if let NodeEvent::Event(Event::Member(event)) = told {
+        sim.kill(3);
+        sim.change_address(3);
+        start_nodes(&mut sim, 3..4, &[], enable_coalescing);
+        sim.join(3, 0);
+        sim.run_until(5 * SECOND, Simulation::is_converged);
+        sim.run(MINUTE);
+        let mut reported_events = Vec::new();
+        for node_event in &sim.node(0).events {
+            if let NodeEvent::Event(Event::Member(event)) = node_event {
                 let members = event.members.iter();
-                reported.extend(members.map(|member| (event.kind, member.socket_addr())));
+                reported_events.extend(members.map(|member| (event.kind, member.socket_addr())));
             }
         }
         assert_eq!(
-            reported,
-            [(departure, World::addr(3)), (Join, world.address(3))]
+            reported_events,
+            [
+                (departure_kind, Simulation::initial_addr(3)),
+                (Join, sim.current_addr(3))
+            ]
         );
     }
 }

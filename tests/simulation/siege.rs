@@ -1,9 +1,11 @@
-//! Simulates a cluster under attack by a non-member without the encryption key, a key holder, an RPC client, or a malicious
-//! member. During the attack, queries and key operations must complete and memory must stay bounded. Afterwards, all live
-//! members must be seen as alive.
+//! Simulates a cluster under sustained attack (the runner's `--siege` mode).
 //!
-//! These runs are separate from the chaos simulation, which accounts for every failure, event and packet. That accounting is
-//! impossible when messages are forged.
+//! The attacker is a non-member without the encryption key, a key holder, a malicious member, or an RPC client.
+//! During the attack, legitimate queries and key operations must complete and memory must stay bounded. Afterwards,
+//! every node must list all real members as alive.
+//!
+//! These runs are separate from the chaos simulation, which accounts for every failure, event and packet. That
+//! accounting is impossible when messages are forged.
 
 mod attacks;
 
@@ -15,273 +17,311 @@ use rand::{RngExt, SeedableRng};
 use serfling::cluster::{Cluster, Output};
 use serfling::gossip::internals::{EnvelopeConfig, Key, Keyring};
 use serfling::model::{
-    Event, KeyOperation, MemberEventKind, MemberStatus, Operation, OperationId, Outcome, QueryId,
-    QueryRequest,
+    Event, KeyOperation, MemberEventKind, MemberStatus, Operation, OperationId, OperationOutcome,
+    QueryId, QueryRequest,
 };
 use serfling::node::NodeEvent;
 use serfling::rpc::{self, Peer, Service, SessionId};
 
-use crate::chaos::{Options, Summary};
-use crate::world::{Owner, World};
+use crate::chaos::{ChaosOptions, ChaosSummary};
+use crate::simulator::{AgentDriver, Simulation};
 
 use self::attacks::Attacker;
 
 const SECOND: Duration = Duration::from_secs(1);
 const TICK: Duration = Duration::from_millis(100);
 /// Number of attacked nodes. A majority must ack each query despite packet loss.
-const NODES: usize = 5;
-/// Low limits, so that the attacks reach them.
+const NODE_COUNT: usize = 5;
+/// Limits on members that have not yet acked a ping. They are set low so that the attacks reach them.
 const UNVERIFIED_MAX: usize = 64;
 const UNVERIFIED_BYTES_MAX: usize = 256 * 1024;
-const RECEIVED_MAX: usize = 64;
-const ASKED_MAX: usize = 64;
+const INBOUND_QUERIES_MAX: usize = 64;
+const OUTBOUND_QUERIES_MAX: usize = 64;
 /// Maximum number of attack messages per tick. The nodes rebroadcast many of them, as gossip capacity allows.
-const ATTACKS_MAX: usize = 10;
-/// Time limit for recovery after the attack: suspicions and some push/pulls.
-const SIEGE_RECOVERY_MAX: Duration = Duration::from_secs(300);
+const ATTACKS_PER_TICK_MAX: usize = 10;
+/// Time limit for recovery after the attack, long enough for suspicions to expire and for several push/pulls.
+const RECOVERY_TIME_MAX: Duration = Duration::from_secs(300);
 
-/// The attacker.
+/// The attacker's level of access.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum Kind {
+enum AttackerKind {
     /// Sends unencrypted packets to an encrypted cluster.
-    Stranger,
-    /// Sends packets that all nodes accept.
-    Insider,
+    Keyless,
+    /// Has the encryption key, if there is one, so all nodes accept its packets.
+    KeyHolder,
     /// A member that acks pings and sends forged messages.
-    Liar,
+    MaliciousMember,
     /// A client on the RPC port.
-    Client,
+    RpcClient,
 }
 
-struct Siege {
-    world: World,
+/// The state of one attack simulation: the cluster, the attacker, and the legitimate requests that measure
+/// availability.
+struct AttackRun {
+    sim: Simulation,
     rng: StdRng,
-    options: Options,
-    kind: Kind,
+    options: ChaosOptions,
+    kind: AttackerKind,
     attacker: Attacker,
+    /// The node and session of the attacking RPC client, if there is one.
     client: Option<(usize, SessionId)>,
-    /// The bystander's current query, and the nodes that have acked it.
-    asked: Option<(usize, QueryId, BTreeSet<String>)>,
-    keys: Option<(usize, OperationId)>,
-    asked_times: u64,
+    /// The current legitimate query: its sender, its ID, and the nodes that have acked it.
+    pending_query: Option<(usize, QueryId, BTreeSet<String>)>,
+    /// The `list-keys` operation in progress, and the node that started it.
+    pending_key_list: Option<(usize, OperationId)>,
+    queries_sent: u64,
     /// Number of queries that a majority of nodes acked.
-    answered: u64,
-    lists_asked: u64,
-    listed: u64,
+    queries_acked: u64,
+    key_lists_sent: u64,
+    key_lists_completed: u64,
     /// Whether the attack has ended and the cluster has recovered.
-    over: bool,
+    has_recovered: bool,
 }
 
-/// Runs the simulation for one seed.
-pub(crate) fn run(options: Options) -> Summary {
-    let mut siege = Siege::new(options);
-    siege.begin();
-    // The rest of the run takes longer than the attack.
-    let end = siege.world.now + options.time / 2;
-    let mut ticks = 0_u32;
-    while siege.world.now < end {
-        siege.attack();
-        if ticks.is_multiple_of(30) {
-            siege.ask();
+/// Runs the attack simulation for one seed, which also selects the `AttackerKind`.
+pub(crate) fn run(options: ChaosOptions) -> ChaosSummary {
+    let mut attack_run = AttackRun::new(options);
+    attack_run.start_cluster();
+    // Attack for only half the time, because setup and recovery take longer than the attack.
+    let end = attack_run.sim.now + options.duration / 2;
+    let mut tick_count = 0_u32;
+    while attack_run.sim.now < end {
+        attack_run.attack_for_one_tick();
+        if tick_count.is_multiple_of(30) {
+            attack_run.send_legitimate_requests();
         }
-        ticks += 1;
-        siege.pass(TICK);
+        tick_count += 1;
+        attack_run.advance(TICK);
     }
-    siege.rest();
-    Summary {
-        packets: siege.world.packets,
-        bytes: siege.world.bytes,
-        requests: siege.answered,
-        records: siege.listed,
-        ..Summary::default()
+    attack_run.stop_attack_and_recover();
+    ChaosSummary {
+        packets_sent: attack_run.sim.packets_sent,
+        bytes_sent: attack_run.sim.bytes_sent,
+        request_count: attack_run.queries_acked,
+        record_count: attack_run.key_lists_completed,
+        ..ChaosSummary::default()
     }
 }
 
-impl Siege {
-    fn new(options: Options) -> Self {
+impl AttackRun {
+    fn new(options: ChaosOptions) -> Self {
         let mut rng = StdRng::seed_from_u64(options.seed ^ 0x51e9e);
-        let kinds = [Kind::Stranger, Kind::Insider, Kind::Liar, Kind::Client];
+        let kinds = [
+            AttackerKind::Keyless,
+            AttackerKind::KeyHolder,
+            AttackerKind::MaliciousMember,
+            AttackerKind::RpcClient,
+        ];
         let kind = kinds[(options.seed % 4) as usize];
-        let encrypted = kind == Kind::Stranger || rng.random();
+        let is_encrypted = kind == AttackerKind::Keyless || rng.random();
         let mut envelope = EnvelopeConfig::default();
-        envelope.keyring = encrypted.then(|| Keyring::new(Key::new(&[7; 16]).expect("a key")));
-        let mut world = World::new(options.seed);
-        world.network.encrypted = encrypted;
+        envelope.keyring = is_encrypted.then(|| Keyring::new(Key::new(&[7; 16]).expect("a key")));
+        let mut sim = Simulation::new(options.seed);
+        sim.network.is_encrypted = is_encrypted;
         Self {
-            attacker: Attacker::new(envelope.clone(), kind == Kind::Stranger, NODES),
-            world,
+            attacker: Attacker::new(envelope.clone(), kind == AttackerKind::Keyless, NODE_COUNT),
+            sim,
             options,
             kind,
             client: None,
-            asked: None,
-            keys: None,
-            asked_times: 0,
-            answered: 0,
-            lists_asked: 0,
-            listed: 0,
-            over: false,
+            pending_query: None,
+            pending_key_list: None,
+            queries_sent: 0,
+            queries_acked: 0,
+            key_lists_sent: 0,
+            key_lists_completed: 0,
+            has_recovered: false,
             rng,
         }
     }
 
-    fn begin(&mut self) {
-        for node in 0..NODES {
-            let mut config = self.world.config(node);
+    fn start_cluster(&mut self) {
+        for node in 0..NODE_COUNT {
+            let mut config = self.sim.config(node);
             config.gossip.envelope = self.attacker.envelope_config();
             config.gossip.unverified.count = UNVERIFIED_MAX;
             config.gossip.unverified.bytes = UNVERIFIED_BYTES_MAX;
-            config.received_queries_max = RECEIVED_MAX;
-            let mut rpc = rpc::Config::default();
-            rpc.outbox_bytes_max = 128 * 1024;
-            rpc.queries_max = ASKED_MAX;
-            self.world.spawn_with(node, config, rpc, Owner::config());
+            config.received_queries_max = INBOUND_QUERIES_MAX;
+            let mut rpc_config = rpc::Config::default();
+            rpc_config.outbox_bytes_max = 128 * 1024;
+            rpc_config.queries_max = OUTBOUND_QUERIES_MAX;
+            self.sim
+                .spawn_with(node, config, rpc_config, AgentDriver::default_config());
             if node > 0 {
-                self.world.join(node, 0);
+                self.sim.join(node, 0);
             }
-            self.pass(TICK);
+            self.advance(TICK);
         }
-        self.world.run_until(90 * SECOND, World::converged);
-        // By now all queries have ended.
-        self.pass(10 * SECOND);
-        if self.kind == Kind::Liar {
-            self.world.outsider = Some(NODES);
-            let alive = self.attacker.alive(1, b"");
+        self.sim.run_until(90 * SECOND, Simulation::is_converged);
+        // Let any queries from startup complete.
+        self.advance(10 * SECOND);
+        if self.kind == AttackerKind::MaliciousMember {
+            self.sim.attacker_node = Some(NODE_COUNT);
+            let alive = self.attacker.alive_message(1, b"");
             self.inject(0, &alive);
         }
-        if self.kind == Kind::Client {
-            let now = self.world.now;
-            let hub = &mut self.world.node(0).hub;
-            let id = hub.accept(now, Peer::Unix(1), Service::Rpc);
-            self.client = Some((0, id));
-            self.client_says(&attacks::hello());
+        if self.kind == AttackerKind::RpcClient {
+            let now = self.sim.now;
+            let core = &mut self.sim.node(0).core;
+            let session_id = core.accept(now, Peer::Unix(1), Service::Rpc);
+            self.client = Some((0, session_id));
+            self.send_client_bytes(&attacks::encode_handshake());
         }
     }
 
     /// Sends a message to a node, spoofing a member's source address.
     fn inject(&mut self, node: usize, message: &[u8]) {
         let packet = self.attacker.seal(message);
-        let from = World::addr(0);
-        self.world.inject(node, from, packet);
+        let from = Simulation::initial_addr(0);
+        self.sim.inject_packet(node, from, packet);
     }
 
-    fn attack(&mut self) {
-        if self.kind == Kind::Client {
-            let requests = attacks::requests(&mut self.rng);
-            return self.client_says(&requests);
+    fn attack_for_one_tick(&mut self) {
+        if self.kind == AttackerKind::RpcClient {
+            let requests = attacks::encode_expensive_requests(&mut self.rng);
+            return self.send_client_bytes(&requests);
         }
-        if self.kind == Kind::Liar {
-            for (node, heard) in std::mem::take(&mut self.world.overheard) {
-                for answer in self.attacker.answers(&mut self.rng, &heard) {
-                    self.inject(node, &answer);
+        if self.kind == AttackerKind::MaliciousMember {
+            for (node, packet) in std::mem::take(&mut self.sim.captured_packets) {
+                for response in self.attacker.respond_to(&mut self.rng, &packet) {
+                    self.inject(node, &response);
                 }
             }
         }
-        for _ in 0..self.rng.random_range(1..ATTACKS_MAX) {
-            let node = self.rng.random_range(0..NODES);
-            let message = self.attacker.message(&mut self.rng);
+        for _ in 0..self.rng.random_range(1..ATTACKS_PER_TICK_MAX) {
+            let node = self.rng.random_range(0..NODE_COUNT);
+            let message = self.attacker.random_message(&mut self.rng);
             self.inject(node, &message);
         }
     }
 
-    /// Sends client input if the node is reading, and drains all output.
-    fn client_says(&mut self, bytes: &[u8]) {
-        let Some((node, id)) = self.client else {
+    /// Sends bytes from the attacking RPC client if the node accepts input, and discards all responses.
+    fn send_client_bytes(&mut self, bytes: &[u8]) {
+        let Some((node, session_id)) = self.client else {
             return;
         };
-        let now = self.world.now;
-        let mut gathered = rpc::GatherBuffer::default();
-        let hub = &mut self.world.node(node).hub;
-        if hub.connections().wants_read(id) {
-            hub.handle_bytes(now, id, bytes);
+        let now = self.sim.now;
+        let mut gather_buffer = rpc::GatherBuffer::default();
+        let core = &mut self.sim.node(node).core;
+        if core.connections().wants_read(session_id) {
+            core.handle_client_bytes(now, session_id, bytes);
         }
         loop {
-            let pending = hub.connections().pending(id, &mut gathered).len();
-            hub.connections_mut().handle_sent(id, pending);
-            if pending == 0 && hub.connections_mut().handle_flushed(id) == rpc::Flushed::Keep {
+            let pending_len = core
+                .connections()
+                .next_write_bytes(session_id, &mut gather_buffer)
+                .len();
+            core.connections_mut().handle_sent(session_id, pending_len);
+            if pending_len == 0
+                && core.connections_mut().handle_flushed(session_id) == rpc::FlushAction::KeepOpen
+            {
                 break;
             }
         }
-        self.world.settle(node);
+        self.sim.process_pending(node);
     }
 
-    /// A bystander sends a query and lists the keys.
-    fn ask(&mut self) {
-        let node = self.rng.random_range(1..NODES);
+    /// Sends a query and a key listing from a random node, to check that the cluster stays available.
+    fn send_legitimate_requests(&mut self) {
+        let node = self.rng.random_range(1..NODE_COUNT);
         let mut request = QueryRequest::default();
         request.name = "bystander".to_owned();
         request.request_ack = true;
         request.timeout = Some(2 * SECOND);
-        let query = self.world.with(node, |serf, now| serf.query(now, request));
-        self.asked = Some((node, query.expect("it is small"), BTreeSet::new()));
-        self.asked_times += 1;
-        // With many spoofed members, a key operation waits a long time for responses.
-        if self.keys.is_none() {
-            let list = Operation::Key(KeyOperation::List);
-            let operation_id = self.world.with(node, |serf, now| serf.start(now, list));
-            self.keys = Some((node, operation_id));
-            self.lists_asked += 1;
+        let query_result = self
+            .sim
+            .with_serf(node, |serf, now| serf.query(now, request));
+        self.pending_query = Some((
+            node,
+            query_result.expect("the query is within the size limit"),
+            BTreeSet::new(),
+        ));
+        self.queries_sent += 1;
+        // Run only one key operation at a time, because it can wait a long time for responses from spoofed members.
+        if self.pending_key_list.is_none() {
+            let list_keys = Operation::Key(KeyOperation::List);
+            let operation_id = self
+                .sim
+                .with_serf(node, |serf, now| serf.start(now, list_keys));
+            self.pending_key_list = Some((node, operation_id));
+            self.key_lists_sent += 1;
         }
     }
 
-    /// Advances the time and checks everything that happens.
-    fn pass(&mut self, time: Duration) {
-        let end = self.world.now + time;
-        while let Some(node) = self.world.step(end) {
-            self.observe(node);
+    /// Runs the simulation for `duration`, checking every event, and then asserts that each node's state is bounded.
+    fn advance(&mut self, duration: Duration) {
+        let end = self.sim.now + duration;
+        while let Some(node) = self.sim.step(end) {
+            self.drain_node_events(node);
         }
-        self.world.now = end;
-        for node in 0..self.world.count() {
-            self.observe(node);
-            self.check_bounds(node);
+        self.sim.now = end;
+        for node in 0..self.sim.running_count() {
+            self.drain_node_events(node);
+            self.assert_state_bounded(node);
         }
     }
 
-    fn observe(&mut self, node: usize) {
-        let Some(process) = self.world.get_mut(node) else {
+    fn drain_node_events(&mut self, node: usize) {
+        let Some(process) = self.sim.get_mut(node) else {
             return;
         };
-        let mut told = std::mem::take(&mut process.told);
-        told.extend(process.take_told());
-        for event in told {
-            self.hear(node, event);
+        let mut events = std::mem::take(&mut process.events);
+        events.extend(process.take_events());
+        for event in events {
+            self.handle_node_event(node, event);
         }
-        if let Some((at, id)) = self.client.filter(|(at, _)| *at == node) {
-            let closed = self.world.node(at).closed.contains(&id);
-            assert!(!closed, "a client that followed the protocol was closed");
+        if let Some((client_node, session_id)) =
+            self.client.filter(|(client_node, _)| *client_node == node)
+        {
+            let is_closed = self
+                .sim
+                .node(client_node)
+                .closed_sessions
+                .contains(&session_id);
+            assert!(!is_closed, "a client that followed the protocol was closed");
         }
     }
 
-    fn hear(&mut self, node: usize, event: NodeEvent) {
+    fn handle_node_event(&mut self, node: usize, event: NodeEvent) {
         match event {
             NodeEvent::Output(Output::Evicted { reason }) => panic!("n{node} is evicted: {reason}"),
             NodeEvent::Event(Event::Member(event)) if event.kind == MemberEventKind::Failed => {
-                let lives = |name: &str| (0..NODES).any(|node| name == format!("n{node}"));
-                let blamed = event.members.iter().any(|member| lives(&member.name));
+                let is_real_node =
+                    |name: &str| (0..NODE_COUNT).any(|node| name == format!("n{node}"));
+                let reports_real_node = event
+                    .members
+                    .iter()
+                    .any(|member| is_real_node(&member.name));
                 // If the nodes accept the attacker's messages, false claims appear until they are refuted.
-                let believed = matches!(self.kind, Kind::Insider | Kind::Liar);
+                let accepts_forgeries = matches!(
+                    self.kind,
+                    AttackerKind::KeyHolder | AttackerKind::MaliciousMember
+                );
                 assert!(
-                    !blamed || believed,
-                    "n{node} takes a living node for failed"
+                    !reports_real_node || accepts_forgeries,
+                    "n{node} reported a live node as failed"
                 );
             }
             NodeEvent::Output(Output::QueryAck { query, from }) => {
-                if let Some((asker, asked, answered)) = &mut self.asked
-                    && (*asker, *asked) == (node, query)
+                if let Some((requester, query_id, acks)) = &mut self.pending_query
+                    && (*requester, *query_id) == (node, query)
                 {
-                    answered.insert(from);
+                    acks.insert(from);
                 }
             }
             NodeEvent::Output(Output::QueryDone { query }) => {
-                let is_it = |(asker, asked, _): &mut (usize, QueryId, BTreeSet<String>)| {
-                    (*asker, *asked) == (node, query)
-                };
-                if let Some((_, _, answered)) = self.asked.take_if(is_it) {
-                    let nodes = (0..NODES).filter(|node| answered.contains(&format!("n{node}")));
-                    let count = nodes.count();
-                    self.answered += u64::from(count > NODES / 2);
+                let is_pending =
+                    |(requester, query_id, _): &mut (usize, QueryId, BTreeSet<String>)| {
+                        (*requester, *query_id) == (node, query)
+                    };
+                if let Some((_, _, acks)) = self.pending_query.take_if(is_pending) {
+                    let acking_nodes =
+                        (0..NODE_COUNT).filter(|node| acks.contains(&format!("n{node}")));
+                    let ack_count = acking_nodes.count();
+                    self.queries_acked += u64::from(ack_count > NODE_COUNT / 2);
                     assert!(
-                        !self.over || count == NODES,
-                        "n{node} hears of {count} nodes only, when all is over"
+                        !self.has_recovered || ack_count == NODE_COUNT,
+                        "n{node} received only {ack_count} acks after recovery"
                     );
                 }
             }
@@ -290,17 +330,17 @@ impl Siege {
                 outcome,
             }) => {
                 if self
-                    .keys
-                    .take_if(|keys| *keys == (node, operation_id))
+                    .pending_key_list
+                    .take_if(|pending| *pending == (node, operation_id))
                     .is_some()
-                    && let Outcome::Keys { report, .. } = outcome
-                    && self.world.network.encrypted
+                    && let OperationOutcome::Keys { report, .. } = outcome
+                    && self.sim.network.is_encrypted
                 {
-                    let heard = report.responses;
-                    self.listed += u64::from(heard > NODES as u64 / 2);
+                    let response_count = report.responses;
+                    self.key_lists_completed += u64::from(response_count > NODE_COUNT as u64 / 2);
                     assert!(
-                        !self.over || heard == NODES as u64,
-                        "{heard} nodes tell of their keys, when all is over"
+                        !self.has_recovered || response_count == NODE_COUNT as u64,
+                        "only {response_count} nodes listed their keys after recovery"
                     );
                 }
             }
@@ -308,75 +348,83 @@ impl Siege {
         }
     }
 
-    /// Checks that a node's state stays within its bounds.
-    fn check_bounds(&mut self, node: usize) {
-        let process = self.world.node(node);
-        let (serf, rpc) = (process.hub.cluster(), process.hub.sessions());
-        let (held, clients) = (serf.gauges(), rpc.gauges());
-        let unverified = serf.gossip().unverified();
+    /// Asserts that the attack has not grown a node's member, query and relay tables beyond their limits.
+    fn assert_state_bounded(&mut self, node: usize) {
+        let process = self.sim.node(node);
+        let (serf, sessions) = (process.core.cluster(), process.core.sessions());
+        let (gauges, rpc_gauges) = (serf.gauges(), sessions.gauges());
+        let unverified_count = serf.gossip().unverified_count();
         assert!(
-            unverified <= UNVERIFIED_MAX,
-            "n{node} knows {unverified} unverified nodes"
+            unverified_count <= UNVERIFIED_MAX,
+            "n{node} knows {unverified_count} unverified nodes"
         );
         assert!(
-            held.gossip.nodes <= UNVERIFIED_MAX + NODES + 1,
-            "n{node}: {held:?}"
+            gauges.gossip.nodes <= UNVERIFIED_MAX + NODE_COUNT + 1,
+            "n{node}: {gauges:?}"
         );
-        let queries = RECEIVED_MAX + 1024 + ASKED_MAX + 8;
-        assert!(held.held <= queries + 1024, "n{node}: {held:?}");
+        let queries_max = INBOUND_QUERIES_MAX + 1024 + OUTBOUND_QUERIES_MAX + 8;
         assert!(
-            clients.active_queries as usize <= ASKED_MAX,
-            "n{node}: {clients:?}"
+            gauges.pending_items <= queries_max + 1024,
+            "n{node}: {gauges:?}"
         );
-        assert!(held.gossip.relays <= 1024, "n{node}: {held:?}");
+        assert!(
+            rpc_gauges.active_queries as usize <= OUTBOUND_QUERIES_MAX,
+            "n{node}: {rpc_gauges:?}"
+        );
+        assert!(gauges.gossip.relays <= 1024, "n{node}: {gauges:?}");
     }
 
-    /// Ends the attack. Soon all live members must be seen as alive by every node.
-    fn rest(&mut self) {
+    /// Stops the attack, and checks that the cluster recovers and that it stayed available throughout.
+    fn stop_attack_and_recover(&mut self) {
         self.client = None;
-        if let Some(gone) = self.attacker.leave() {
-            for node in 0..NODES {
-                self.inject(node, &gone);
+        if let Some(leave_message) = self.attacker.leave_message() {
+            for node in 0..NODE_COUNT {
+                self.inject(node, &leave_message);
             }
         }
-        let begin = self.world.now;
-        while let Some(wrong) = self.disbelief() {
-            let waited = self.world.now - begin;
+        let start = self.sim.now;
+        while let Some(problem) = self.find_member_not_alive() {
+            let elapsed = self.sim.now - start;
             assert!(
-                waited < SIEGE_RECOVERY_MAX,
-                "the cluster did not recover: {wrong}"
+                elapsed < RECOVERY_TIME_MAX,
+                "the cluster did not recover: {problem}"
             );
-            self.pass(SECOND);
+            self.advance(SECOND);
         }
         if self.options.trace {
-            println!("{:?}: well after {:?}", self.kind, self.world.now - begin);
+            println!("{:?}: well after {:?}", self.kind, self.sim.now - start);
         }
-        // The last query may still be open.
-        let (asked, answered) = (self.asked_times - 1, self.answered);
+        // Exclude the last query and the last key operation, which may still be in progress.
+        let (sent, acked) = (self.queries_sent - 1, self.queries_acked);
         assert!(
-            answered >= asked,
-            "{answered} of {asked} queries were answered"
+            acked >= sent,
+            "{acked} of {sent} queries were acked by a majority"
         );
-        let (asked, listed) = (self.lists_asked - 1, self.listed);
+        let (sent, completed) = (self.key_lists_sent - 1, self.key_lists_completed);
         assert!(
-            listed >= asked || !self.world.network.encrypted,
-            "{listed} of {asked} lists of keys were answered"
+            completed >= sent || !self.sim.network.is_encrypted,
+            "{completed} of {sent} key listings completed"
         );
-        // First wait until the attacker's messages have left the queues.
-        self.pass(30 * SECOND);
-        self.over = true;
-        self.ask();
-        self.pass(20 * SECOND);
-        assert_eq!((&self.asked, self.keys), (&None, None), "it is not done");
+        // Let the attacker's messages drain from the queues. After that, every node must respond to legitimate
+        // requests.
+        self.advance(30 * SECOND);
+        self.has_recovered = true;
+        self.send_legitimate_requests();
+        self.advance(20 * SECOND);
+        assert_eq!(
+            (&self.pending_query, self.pending_key_list),
+            (&None, None),
+            "requests are still pending"
+        );
     }
 
-    /// Describes a node with a wrong view of a live member, if any.
-    fn disbelief(&self) -> Option<String> {
-        let pairs = (0..NODES).flat_map(|node| (0..NODES).map(move |other| (node, other)));
-        let mut wrong = pairs
-            .filter(|(node, other)| self.world.status(*node, *other) != Some(MemberStatus::Alive));
-        let (node, other) = wrong.next()?;
-        let status = self.world.status(node, other);
-        Some(format!("n{node} sees n{other} as {status:?}"))
+    /// Describes a node that does not list one of the real members as alive, if any.
+    fn find_member_not_alive(&self) -> Option<String> {
+        let pairs = (0..NODE_COUNT).flat_map(|node| (0..NODE_COUNT).map(move |peer| (node, peer)));
+        let mut not_alive =
+            pairs.filter(|(node, peer)| self.sim.status(*node, *peer) != Some(MemberStatus::Alive));
+        let (node, peer) = not_alive.next()?;
+        let status = self.sim.status(node, peer);
+        Some(format!("n{node} sees n{peer} as {status:?}"))
     }
 }

@@ -1,4 +1,5 @@
-//! The simulation runner. It runs a few seeds as part of the test suite, or any number on demand. See `--help`.
+//! The command-line runner for the randomized simulations: chaos (the default), churn (a soak test) and siege
+//! (attacks). It runs a few seeds as part of the test suite, or any number on demand. See `--help`.
 //!
 //! A failing seed is printed with the command that reproduces it.
 
@@ -9,22 +10,22 @@
     reason = "a test fails by panicking"
 )]
 
-mod agenda;
 mod chaos;
 mod client;
 mod disk;
+mod event_queue;
 mod history;
 mod ledger;
 mod network;
 mod siege;
-mod world;
+mod simulator;
 
 use std::ops::Range;
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::process::ExitCode;
 use std::time::{Duration, Instant};
 
-use self::chaos::{Options, Summary};
+use self::chaos::{ChaosOptions, ChaosSummary};
 
 const HELP: &str = "\
 cargo test --profile simulation --test simulate -- [options]
@@ -38,44 +39,46 @@ cargo test --profile simulation --test simulate -- [options]
   --trace           print what happens
 Of every four seeds one is calm, one lossy, one divided, one stormy.";
 
-struct Arguments {
+struct Args {
     seeds: Range<u64>,
-    nodes: usize,
+    node_count: usize,
     minutes: u64,
-    churn: bool,
-    siege: bool,
-    first: bool,
+    is_churn: bool,
+    is_siege: bool,
+    fail_fast: bool,
     trace: bool,
 }
 
-fn number(value: Option<String>) -> u64 {
+fn parse_number(value: Option<String>) -> u64 {
     let number = value.and_then(|value| value.parse().ok());
     number.unwrap_or_else(|| panic!("a number is expected\n{HELP}"))
 }
 
-/// The arguments; `None` after printing the help.
-fn arguments() -> Option<Option<Arguments>> {
-    let mut arguments = USUAL;
-    let mut asked = false;
-    let mut words = std::env::args().skip(1);
-    while let Some(word) = words.next() {
-        asked |= word.starts_with("--");
-        match word.as_str() {
+/// Parses the command line. Returns `None` after printing the help, and `Some(None)` if no options were given, which
+/// selects the default runs.
+fn parse_args() -> Option<Option<Args>> {
+    let mut args = DEFAULT_ARGS;
+    let mut has_options = false;
+    let mut tokens = std::env::args().skip(1);
+    while let Some(token) = tokens.next() {
+        has_options |= token.starts_with("--");
+        match token.as_str() {
             "--seed" => {
-                let seed = number(words.next());
-                arguments.seeds = seed..seed + 1;
+                let seed = parse_number(tokens.next());
+                args.seeds = seed..seed + 1;
             }
             "--seeds" => {
-                let range = words.next().unwrap_or_default();
-                let (from, to) = range.split_once("..").unwrap_or_default();
-                arguments.seeds = number(Some(from.to_owned()))..number(Some(to.to_owned()));
+                let range = tokens.next().unwrap_or_default();
+                let (start, end) = range.split_once("..").unwrap_or_default();
+                args.seeds =
+                    parse_number(Some(start.to_owned()))..parse_number(Some(end.to_owned()));
             }
-            "--nodes" => arguments.nodes = number(words.next()) as usize,
-            "--minutes" => arguments.minutes = number(words.next()),
-            "--churn" => arguments.churn = true,
-            "--siege" => arguments.siege = true,
-            "--first" => arguments.first = true,
-            "--trace" => arguments.trace = true,
+            "--nodes" => args.node_count = parse_number(tokens.next()) as usize,
+            "--minutes" => args.minutes = parse_number(tokens.next()),
+            "--churn" => args.is_churn = true,
+            "--siege" => args.is_siege = true,
+            "--first" => args.fail_fast = true,
+            "--trace" => args.trace = true,
             "--help" => {
                 println!("{HELP}");
                 return None;
@@ -84,130 +87,141 @@ fn arguments() -> Option<Option<Arguments>> {
             _ => {}
         }
     }
-    Some(asked.then_some(arguments))
+    Some(has_options.then_some(args))
 }
 
-/// The default run.
-const USUAL: Arguments = Arguments {
+/// The defaults for all options. Without options, the runner executes these chaos seeds and then the churn and siege
+/// defaults.
+const DEFAULT_ARGS: Args = Args {
     seeds: 0..4,
-    nodes: 8,
+    node_count: 8,
     minutes: 1,
-    churn: false,
-    siege: false,
-    first: false,
+    is_churn: false,
+    is_siege: false,
+    fail_fast: false,
     trace: false,
 };
-const USUAL_CHURN: Arguments = Arguments {
+const DEFAULT_CHURN_ARGS: Args = Args {
     seeds: 0..1,
     minutes: 20,
-    churn: true,
-    ..USUAL
+    is_churn: true,
+    ..DEFAULT_ARGS
 };
-const USUAL_SIEGE: Arguments = Arguments {
-    siege: true,
-    ..USUAL
+const DEFAULT_SIEGE_ARGS: Args = Args {
+    is_siege: true,
+    ..DEFAULT_ARGS
 };
 
 fn main() -> ExitCode {
-    let Some(arguments) = arguments() else {
+    let Some(args) = parse_args() else {
         return ExitCode::SUCCESS;
     };
-    let well = match arguments {
-        Some(arguments) => run(&arguments),
+    // The non-short-circuiting `&` runs all three modes even if one fails.
+    let all_passed = match args {
+        Some(args) => run_seeds(&args),
         // Without optimization, the default run would take a minute.
-        None if !cfg!(optimized) => run(&Arguments {
+        None if !cfg!(optimized) => run_seeds(&Args {
             seeds: 0..1,
-            ..USUAL
+            ..DEFAULT_ARGS
         }),
-        None => run(&USUAL) & run(&USUAL_CHURN) & run(&USUAL_SIEGE),
+        None => {
+            run_seeds(&DEFAULT_ARGS)
+                & run_seeds(&DEFAULT_CHURN_ARGS)
+                & run_seeds(&DEFAULT_SIEGE_ARGS)
+        }
     };
-    if well {
+    if all_passed {
         ExitCode::SUCCESS
     } else {
         ExitCode::FAILURE
     }
 }
 
-/// Runs seeds. Returns whether all succeeded.
-fn run(arguments: &Arguments) -> bool {
-    let begin = Instant::now();
-    let Arguments { nodes, minutes, .. } = *arguments;
-    let churn = match arguments {
-        Arguments { churn: true, .. } => " --churn",
-        Arguments { siege: true, .. } => " --siege",
+/// Runs every selected seed and prints a summary. Returns whether all seeds passed.
+fn run_seeds(args: &Args) -> bool {
+    let start = Instant::now();
+    let Args {
+        node_count,
+        minutes,
+        ..
+    } = *args;
+    let mode_flag = match args {
+        Args { is_churn: true, .. } => " --churn",
+        Args { is_siege: true, .. } => " --siege",
         _ => "",
     };
-    let mut total = Summary::default();
-    let (mut count, mut failed) = (0, 0);
-    for seed in arguments.seeds.clone() {
-        let options = Options {
+    let mut total = ChaosSummary::default();
+    let (mut seed_count, mut failed_count) = (0, 0);
+    for seed in args.seeds.clone() {
+        let options = ChaosOptions {
             seed,
-            nodes,
-            time: Duration::from_secs(60 * minutes),
-            trace: arguments.trace,
+            node_count,
+            duration: Duration::from_secs(60 * minutes),
+            trace: args.trace,
         };
         let run_seed = || {
-            if arguments.siege {
+            if args.is_siege {
                 siege::run(options)
-            } else if arguments.churn {
+            } else if args.is_churn {
                 chaos::run_churn(options)
             } else {
                 chaos::run(options)
             }
         };
-        count += 1;
+        seed_count += 1;
         match catch_unwind(AssertUnwindSafe(run_seed)) {
-            Ok(summary) => add(&mut total, summary),
+            Ok(summary) => accumulate(&mut total, summary),
             Err(_) => {
-                failed += 1;
+                failed_count += 1;
                 println!(
                     "SEED {seed} FAILED; again: cargo test --profile simulation --test simulate -- \
-                     --seed {seed} --nodes {nodes} --minutes {minutes}{churn} --trace"
+                     --seed {seed} --nodes {node_count} --minutes {minutes}{mode_flag} --trace"
                 );
-                if arguments.first {
+                if args.fail_fast {
                     break;
                 }
             }
         }
     }
     println!(
-        "{count} seeds of {nodes} nodes and {minutes} min{churn} in {:.0} s, {failed} failed: {} packets, {} MiB, {} \
+        "{seed_count} seeds of {node_count} nodes and {minutes} min{mode_flag} in {:.0} s, {failed_count} failed: {} packets, {} MiB, {} \
          requests, {} records, {} faults, {} events delivered ({} reported as lost), {} keys replaced ({} nodes \
          given them), {} moves ({} addresses reused by strangers), {} clones, {} returns by snapshot alone, {} queries answered by handlers, at most {} s until all was well",
-        begin.elapsed().as_secs_f64(),
-        total.packets,
-        total.bytes >> 20,
-        total.requests,
-        total.records,
-        total.faults,
-        total.deliveries,
-        total.lost,
-        total.rotations,
-        total.repairs,
-        total.moves,
-        total.reused,
+        start.elapsed().as_secs_f64(),
+        total.packets_sent,
+        total.bytes_sent >> 20,
+        total.request_count,
+        total.record_count,
+        total.fault_count,
+        total.delivery_count,
+        total.lost_events,
+        total.key_rotations,
+        total.keyring_repairs,
+        total.address_changes,
+        total.reused_addrs,
         total.clones,
-        total.returns,
-        total.handled,
-        total.rest.as_secs(),
+        total.snapshot_rejoins,
+        total.handled_queries,
+        total.recovery_time.as_secs(),
     );
-    failed == 0
+    failed_count == 0
 }
 
-fn add(total: &mut Summary, run: Summary) {
-    total.packets += run.packets;
-    total.bytes += run.bytes;
-    total.requests += run.requests;
-    total.records += run.records;
-    total.faults += run.faults;
-    total.deliveries += run.deliveries;
-    total.lost += run.lost;
-    total.rotations += run.rotations;
-    total.repairs += run.repairs;
-    total.moves += run.moves;
-    total.reused += run.reused;
-    total.clones += run.clones;
-    total.returns += run.returns;
-    total.handled += run.handled;
-    total.rest = total.rest.max(run.rest);
+/// Adds a run's counters to `total`, and keeps the longest recovery time.
+fn accumulate(total: &mut ChaosSummary, summary: ChaosSummary) {
+    total.packets_sent += summary.packets_sent;
+    total.bytes_sent += summary.bytes_sent;
+    total.request_count += summary.request_count;
+    total.record_count += summary.record_count;
+    total.fault_count += summary.fault_count;
+    total.delivery_count += summary.delivery_count;
+    total.lost_events += summary.lost_events;
+    total.key_rotations += summary.key_rotations;
+    total.keyring_repairs += summary.keyring_repairs;
+    total.address_changes += summary.address_changes;
+    total.reused_addrs += summary.reused_addrs;
+    total.clones += summary.clones;
+    total.snapshot_rejoins += summary.snapshot_rejoins;
+    total.handled_queries += summary.handled_queries;
+    total.recovery_time = total.recovery_time.max(summary.recovery_time);
 }

@@ -6,144 +6,181 @@ use std::time::{Duration, Instant};
 use rand::RngExt;
 use serfling::model::{NetworkEvent, StreamId};
 
-use super::{Delivery, World};
-use crate::network::{OPENING_TIMEOUT, SEGMENT_TIMEOUT};
+use super::{Input, Simulation};
+use crate::network::{SEGMENT_RTO, SYN_RTO};
 
 /// One end of a stream.
-pub(super) struct End {
-    /// The other end, if the stream is open.
+pub(super) struct StreamEnd {
+    /// The node and stream ID of the other end. `None` while the connection is being established.
     peer: Option<(usize, StreamId)>,
-    /// The arrival time of the last piece that was sent. Later pieces must not arrive earlier.
-    arrives: Instant,
+    /// The arrival time of the last chunk that was sent. Later chunks must not arrive earlier.
+    last_arrival: Instant,
     /// Whether the stream is broken and delivers no more data.
-    broken: bool,
+    is_broken: bool,
 }
 
-fn reset() -> Option<String> {
+fn reset_error() -> Option<String> {
     Some("connection reset by peer".to_owned())
 }
 
-impl World {
-    /// Creates a node's end of a stream. `arrives` is the earliest time at which the other end can receive something.
-    fn put_end(
+impl Simulation {
+    /// Creates a node's end of a stream. `last_arrival` is the earliest time at which the other end can receive
+    /// data.
+    fn insert_stream_end(
         &mut self,
-        end: (usize, StreamId),
+        key: (usize, StreamId),
         peer: Option<(usize, StreamId)>,
-        arrives: Instant,
+        last_arrival: Instant,
     ) {
-        let broken = false;
-        let state = End {
+        let is_broken = false;
+        let end = StreamEnd {
             peer,
-            arrives,
-            broken,
+            last_arrival,
+            is_broken,
         };
-        self.streams.insert(end, state);
+        self.streams.insert(key, end);
     }
 
     /// Opens a stream for a node. A connection attempt to an unused address gets no response.
     pub(super) fn connect(&mut self, node: usize, stream: StreamId, to: SocketAddr) {
-        self.put_end((node, stream), None, self.now);
-        let other = self.reachable(node, to);
-        let Some(other) = other.filter(|other| self.network.may_connect(node, *other)) else {
+        self.insert_stream_end((node, stream), None, self.now);
+        let peer_node = self.route(node, to);
+        let Some(peer_node) =
+            peer_node.filter(|peer_node| self.network.can_connect(node, *peer_node))
+        else {
             return;
         };
-        if let Some(late) = self.network.retransmission(&mut self.rng, OPENING_TIMEOUT) {
-            let open = Delivery::Open { from: node, stream };
-            self.deliver(other, self.network.delay.1 + late, open);
+        if let Some(retransmission_delay) = self
+            .network
+            .sample_retransmission_delay(&mut self.rng, SYN_RTO)
+        {
+            let connection = Input::IncomingConnection { from: node, stream };
+            self.deliver_after(
+                peer_node,
+                self.network.delay_range.1 + retransmission_delay,
+                connection,
+            );
         }
     }
 
     /// Refuses a connection because no process is listening.
-    pub(super) fn refuse(&mut self, opener: usize, stream: StreamId) {
-        if let Some(late) = self.network.retransmission(&mut self.rng, OPENING_TIMEOUT) {
-            let delay = self.network.delay.1 + late;
-            self.deliver(opener, delay, Delivery::Refused(stream));
+    pub(super) fn refuse_connection(&mut self, initiator: usize, stream: StreamId) {
+        if let Some(retransmission_delay) = self
+            .network
+            .sample_retransmission_delay(&mut self.rng, SYN_RTO)
+        {
+            let delay = self.network.delay_range.1 + retransmission_delay;
+            self.deliver_after(initiator, delay, Input::Refused(stream));
         }
     }
 
-    /// Accepts a stream, if its opener still waits for it and can be reached.
-    pub(super) fn accept(&mut self, node: usize, opener: usize, stream: StreamId) {
-        let waits = self.streams.get(&(opener, stream));
-        if waits.is_none_or(|end| end.peer.is_some()) || !self.network.passes(node, opener) {
+    /// Accepts a connection, provided that its initiator is still connecting and is reachable.
+    pub(super) fn accept(&mut self, node: usize, initiator: usize, stream: StreamId) {
+        let initiator_end = self.streams.get(&(initiator, stream));
+        if initiator_end.is_none_or(|end| end.peer.is_some())
+            || !self.network.is_reachable(node, initiator)
+        {
             return;
         }
-        let late = self.network.retransmission(&mut self.rng, OPENING_TIMEOUT);
-        let Some(late) = late else { return };
-        let here = StreamId::accepted(self.accepted);
-        self.accepted += 1;
-        let opened = self.now + self.network.delay.1 + late;
-        self.put_end((node, here), Some((opener, stream)), opened);
-        self.put_end((opener, stream), Some((node, here)), self.now);
-        let (now, from) = (self.now, self.seen_at(opener));
-        let accepted = NetworkEvent::Accepted { stream: here, from };
-        self.node(node).hub.handle_network(now, accepted);
-        self.deliver_at(opener, opened, Delivery::Opened(stream));
+        let retransmission_delay = self
+            .network
+            .sample_retransmission_delay(&mut self.rng, SYN_RTO);
+        let Some(retransmission_delay) = retransmission_delay else {
+            return;
+        };
+        let local_stream = StreamId::inbound(self.accepted_stream_count);
+        self.accepted_stream_count += 1;
+        let opened_at = self.now + self.network.delay_range.1 + retransmission_delay;
+        self.insert_stream_end((node, local_stream), Some((initiator, stream)), opened_at);
+        self.insert_stream_end((initiator, stream), Some((node, local_stream)), self.now);
+        let (now, from) = (self.now, self.source_addr(initiator));
+        let accepted = NetworkEvent::Accepted {
+            stream: local_stream,
+            from,
+        };
+        self.node(node).core.handle_network(now, accepted);
+        self.deliver_at(initiator, opened_at, Input::Connected(stream));
     }
 
-    /// Sends bytes on a stream.
-    pub(super) fn write(&mut self, node: usize, stream: StreamId, bytes: &[u8]) {
-        self.bytes += bytes.len() as u64;
-        for piece in bytes.chunks(self.network.piece_bytes()) {
-            let (shortest, longest) = self.network.delay;
-            let delay = self.rng.random_range(shortest..=longest);
-            let cut = self.network.cuts > 0.0 && self.rng.random::<f64>() < self.network.cuts;
+    /// Sends bytes on a stream in chunks. Each chunk may be delayed, or may break the stream.
+    pub(super) fn write_stream(&mut self, node: usize, stream: StreamId, bytes: &[u8]) {
+        self.bytes_sent += bytes.len() as u64;
+        for chunk in bytes.chunks(self.network.effective_chunk_bytes()) {
+            let (delay_min, delay_max) = self.network.delay_range;
+            let delay = self.rng.random_range(delay_min..=delay_max);
+            let should_reset = self.network.stream_reset_rate > 0.0
+                && self.rng.random::<f64>() < self.network.stream_reset_rate;
             let Some(end) = self.streams.get_mut(&(node, stream)) else {
                 return;
             };
-            let Some((other, there)) = end.peer else {
+            let Some((peer_node, peer_stream)) = end.peer else {
                 return;
             };
-            let late = self.network.retransmission(&mut self.rng, SEGMENT_TIMEOUT);
-            end.broken |= late.is_none() || !self.network.passes(node, other);
-            if end.broken {
+            let retransmission_delay = self
+                .network
+                .sample_retransmission_delay(&mut self.rng, SEGMENT_RTO);
+            end.is_broken |=
+                retransmission_delay.is_none() || !self.network.is_reachable(node, peer_node);
+            if end.is_broken {
                 return;
             }
-            end.arrives = end.arrives.max(self.now + delay + late.unwrap_or_default());
-            let arrives = end.arrives;
+            end.last_arrival = end
+                .last_arrival
+                .max(self.now + delay + retransmission_delay.unwrap_or_default());
+            let last_arrival = end.last_arrival;
             if let Some(delays) = &mut self.stream_delays
-                && late > Some(Duration::ZERO)
+                && retransmission_delay > Some(Duration::ZERO)
             {
-                delays.push(self.now..arrives);
+                delays.push(self.now..last_arrival);
             }
-            if cut {
-                self.end_stream(node, stream, reset());
-                self.deliver(node, longest, Delivery::Ended(stream, reset()));
+            if should_reset {
+                self.close_stream(node, stream, reset_error());
+                self.deliver_after(node, delay_max, Input::Closed(stream, reset_error()));
                 return;
             }
-            self.deliver_at(other, arrives, Delivery::Bytes(there, piece.to_vec()));
+            self.deliver_at(
+                peer_node,
+                last_arrival,
+                Input::Received(peer_stream, chunk.to_vec()),
+            );
         }
     }
 
-    /// Closes one end of a stream. The peer is notified after all data has arrived. A FIN is retransmitted; a reset is not.
-    pub(super) fn end_stream(&mut self, node: usize, stream: StreamId, error: Option<String>) {
+    /// Closes one end of a stream, with a reset if `error` is set. The peer is notified after all data has arrived.
+    /// A lost FIN is retransmitted, but a lost reset is not.
+    pub(super) fn close_stream(&mut self, node: usize, stream: StreamId, error: Option<String>) {
         let Some(end) = self.streams.remove(&(node, stream)) else {
             return;
         };
-        let Some((other, there)) = end.peer else {
+        let Some((peer_node, peer_stream)) = end.peer else {
             return;
         };
-        if end.broken || !self.network.passes(node, other) {
+        if end.is_broken || !self.network.is_reachable(node, peer_node) {
             return;
         }
-        let late = match error {
-            Some(_) if self.network.loses(&mut self.rng) => None,
+        let retransmission_delay = match error {
+            Some(_) if self.network.sample_loss(&mut self.rng) => None,
             Some(_) => Some(Duration::ZERO),
-            None => self.network.retransmission(&mut self.rng, SEGMENT_TIMEOUT),
+            None => self
+                .network
+                .sample_retransmission_delay(&mut self.rng, SEGMENT_RTO),
         };
-        if let Some(late) = late {
-            let at = end.arrives.max(self.now + self.network.delay.1 + late);
-            self.deliver_at(other, at, Delivery::Ended(there, error));
+        if let Some(retransmission_delay) = retransmission_delay {
+            let closed_at = end
+                .last_arrival
+                .max(self.now + self.network.delay_range.1 + retransmission_delay);
+            self.deliver_at(peer_node, closed_at, Input::Closed(peer_stream, error));
         }
     }
 
-    /// Closes all streams of a dead node.
-    pub(super) fn end_streams(&mut self, node: usize) {
+    /// Resets all streams of a killed node.
+    pub(super) fn reset_all_streams(&mut self, node: usize) {
         let mut ends: Vec<_> = self.streams.keys().copied().collect();
         ends.retain(|(owner, _)| *owner == node);
-        // Sort to keep runs deterministic.
+        // Sort, because `HashMap` iteration order would make the simulation nondeterministic.
         ends.sort_by_key(|(_, stream)| format!("{stream:?}"));
         for (_, stream) in ends {
-            self.end_stream(node, stream, reset());
+            self.close_stream(node, stream, reset_error());
         }
     }
 }

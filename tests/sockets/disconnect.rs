@@ -1,37 +1,39 @@
-//! Checks that a client disconnect is not logged as an error, however the OS reports it. Windows reports most disconnects as a
-//! reset (`WSAECONNRESET` from `WSARecv`), and the Serf agent does not log those either (`cmd/serf/command/agent/ipc.go`,
-//! `handleClient`). Every OS reports a reset if a client closes with unread responses.
+//! Checks that a client disconnect is not logged as an error, however the OS reports it.
+//!
+//! Windows reports most disconnects as a reset (`WSAECONNRESET` from `WSARecv`), and the Serf agent does not log
+//! those either (`cmd/serf/command/agent/ipc.go`, `handleClient`). The test provokes a reset portably, by closing a
+//! client that has unread responses.
 
 use std::cell::RefCell;
 use std::io::Write;
 use std::net::TcpStream;
 
-use serfling::model::RpcFigures;
+use serfling::model::RpcStats;
 use serfling::node::Server;
 
 use super::fleet::Fleet;
-use super::{HANDSHAKE, listen, turn_until};
+use super::{HANDSHAKE, bind_server, turn_until};
 
 /// `{"Command": "stream", "Seq": 1} {"Type": "*"}`
-const STREAM: &[u8] = b"\x82\xa7Command\xa6stream\xa3Seq\x01\x81\xa4Type\xa1*";
+const STREAM_REQUEST: &[u8] = b"\x82\xa7Command\xa6stream\xa3Seq\x01\x81\xa4Type\xa1*";
 /// `{"Command": "monitor", "Seq": 2} {"LogLevel": "WARN"}`
-const MONITOR: &[u8] = b"\x82\xa7Command\xa7monitor\xa3Seq\x02\x81\xa8LogLevel\xa4WARN";
+const MONITOR_REQUEST: &[u8] = b"\x82\xa7Command\xa7monitor\xa3Seq\x02\x81\xa8LogLevel\xa4WARN";
 
 thread_local! {
-    /// The log lines of this thread, which excludes those of other tests.
-    static LINES: RefCell<Vec<(log::Level, String)>> = const { RefCell::new(Vec::new()) };
+    /// The lines logged on this thread. Keeping them per thread excludes those of concurrent tests.
+    static CAPTURED_LINES: RefCell<Vec<(log::Level, String)>> = const { RefCell::new(Vec::new()) };
 }
 
-struct Kept;
+struct CapturingLogger;
 
-impl log::Log for Kept {
+impl log::Log for CapturingLogger {
     fn enabled(&self, _: &log::Metadata<'_>) -> bool {
         true
     }
 
     fn log(&self, record: &log::Record<'_>) {
         let line = (record.level(), record.args().to_string());
-        LINES.with_borrow_mut(|lines| lines.push(line));
+        CAPTURED_LINES.with_borrow_mut(|lines| lines.push(line));
     }
 
     fn flush(&self) {}
@@ -39,34 +41,34 @@ impl log::Log for Kept {
 
 #[test]
 fn connection_reset_logs_no_error_and_frees_state() {
-    log::set_logger(&Kept).unwrap();
+    log::set_logger(&CapturingLogger).unwrap();
     log::set_max_level(log::LevelFilter::Debug);
-    let (mut server, address) = listen();
+    let (mut server, address) = bind_server();
     let gauges = |server: &Server<Fleet>| server.node().sessions().gauges();
 
     let mut client = TcpStream::connect(address).unwrap();
     client
-        .write_all(&[HANDSHAKE, STREAM, MONITOR].concat())
+        .write_all(&[HANDSHAKE, STREAM_REQUEST, MONITOR_REQUEST].concat())
         .unwrap();
     turn_until(&mut server, "the client subscribes", |server| {
         gauges(server).monitors == 1
     });
     assert_eq!((gauges(&server).clients, gauges(&server).streams), (1, 1));
-    // Closing with unread data makes the OS reset the connection.
+    // Wait for a response without consuming it. Closing with unread data makes the OS reset the connection.
     client.peek(&mut [0]).unwrap();
     drop(client);
-    turn_until(&mut server, "nothing is left of the client", |server| {
-        gauges(server) == RpcFigures::default()
+    turn_until(&mut server, "the client's state is freed", |server| {
+        gauges(server) == RpcStats::default()
     });
 
-    let lines = LINES.take();
-    let mut texts = lines.iter().map(|(_, line)| line);
+    let log_lines = CAPTURED_LINES.take();
+    let mut messages = log_lines.iter().map(|(_, line)| line);
     // Wine consumes the reset itself, so the application sees only an end of stream.
     assert!(
-        texts.any(|line| line.contains("Connection closed")) || cfg!(windows),
-        "the system reported no reset: {lines:?}"
+        messages.any(|line| line.contains("Connection closed")) || cfg!(windows),
+        "the system reported no reset: {log_lines:?}"
     );
-    let errors: Vec<_> = lines
+    let errors: Vec<_> = log_lines
         .iter()
         .filter(|(level, _)| *level <= log::Level::Warn)
         .collect();

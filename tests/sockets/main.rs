@@ -26,23 +26,28 @@ use serfling::rpc::Config;
 use fleet::Fleet;
 
 /// Timeout for any wait. It is generous because the machine may be under load.
-const PATIENCE: Duration = Duration::from_secs(60);
+const TEST_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// `{"Command": "handshake", "Seq": 0} {"Version": 1}`
 const HANDSHAKE: &[u8] = b"\x82\xa7Command\xa9handshake\xa3Seq\x00\x81\xa7Version\x01";
 
-/// A server with its address.
-fn listen() -> (Server<Fleet>, String) {
+/// Creates a server that listens on a free port. Returns the server and its address.
+fn bind_server() -> (Server<Fleet>, String) {
     let cluster = Fleet::new("host");
     let mut server = Server::new(Config::default(), cluster, Default::default()).unwrap();
     let address = server.listen(&"127.0.0.1:0".parse().unwrap()).unwrap();
     (server, address.to_string())
 }
 
-fn turn_until<C: Cluster>(server: &mut Server<C>, what: &str, holds: impl Fn(&Server<C>) -> bool) {
-    let began = Instant::now();
-    while !holds(server) {
-        assert!(began.elapsed() < PATIENCE, "{what}");
+/// Runs event loop iterations until `condition` holds. Panics with `description` on timeout.
+fn turn_until<C: Cluster>(
+    server: &mut Server<C>,
+    description: &str,
+    condition: impl Fn(&Server<C>) -> bool,
+) {
+    let started = Instant::now();
+    while !condition(server) {
+        assert!(started.elapsed() < TEST_TIMEOUT, "{description}");
         server.turn(Some(Duration::from_millis(10))).unwrap();
     }
 }

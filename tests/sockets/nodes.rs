@@ -1,4 +1,5 @@
-//! Serf nodes communicating over real UDP and TCP sockets.
+//! Smoke test of the gossip transport on each platform: two embedded nodes join, exchange an event and leave over
+//! real UDP and TCP sockets.
 
 use std::cell::Cell;
 use std::time::{Duration, Instant};
@@ -9,12 +10,12 @@ use serfling::model::{Event, MemberStatus, Operation};
 use serfling::node::{NodeEvent, Server};
 use serfling::serf::{Serf, SerfConfig};
 
-use super::PATIENCE;
+use super::TEST_TIMEOUT;
 
-/// Too large for a packet, so the event is sent over TCP.
-const EVENT_BYTES: usize = 5000;
+/// A payload size that is too large for a UDP packet, so that the event is sent over TCP.
+const LARGE_PAYLOAD_BYTES: usize = 5000;
 
-fn start(name: &str, seeds: &[String]) -> Server<Serf> {
+fn start_node(name: &str, seeds: &[String]) -> Server<Serf> {
     let mut config = SerfConfig::new(name, "127.0.0.1:0".parse().unwrap());
     config.gossip.seeds = seeds.to_vec();
     config.user_event_bytes_max = 9000;
@@ -23,15 +24,20 @@ fn start(name: &str, seeds: &[String]) -> Server<Serf> {
     server
 }
 
-/// Drives the nodes until one of them emits a matching event.
-fn await_event(nodes: &mut [&mut Server<Serf>], what: &str, wanted: impl Fn(&NodeEvent) -> bool) {
-    let began = Instant::now();
+/// Runs the nodes' event loops in turn until one of them emits a matching event. Panics with `description` on
+/// timeout.
+fn turn_until_event(
+    nodes: &mut [&mut Server<Serf>],
+    description: &str,
+    is_match: impl Fn(&NodeEvent) -> bool,
+) {
+    let started = Instant::now();
     loop {
-        assert!(began.elapsed() < PATIENCE, "{what}");
+        assert!(started.elapsed() < TEST_TIMEOUT, "{description}");
         for node in &mut *nodes {
             node.turn(Some(Duration::from_millis(5))).unwrap();
             while let Some(event) = node.poll_event() {
-                if wanted(&event) {
+                if is_match(&event) {
                     return;
                 }
             }
@@ -40,44 +46,51 @@ fn await_event(nodes: &mut [&mut Server<Serf>], what: &str, wanted: impl Fn(&Nod
 }
 
 #[test]
-fn nodes_join_talk_and_leave() {
-    // Nothing listens on this port.
-    let shut = "127.0.0.1:1";
-    let mut first = start("first", &[]);
-    let address = first.node().cluster().local().socket_addr().to_string();
-    let mut second = start("second", &[shut.into(), address]);
-    await_event(
+fn nodes_join_exchange_large_event_and_leave() {
+    // Nothing listens on this port. The second node must report that seed as failed, and still join through the
+    // other.
+    let closed_address = "127.0.0.1:1";
+    let mut first = start_node("first", &[]);
+    let seed_address = first.node().cluster().local().socket_addr().to_string();
+    let mut second = start_node("second", &[closed_address.into(), seed_address]);
+    turn_until_event(
         &mut [&mut second],
         "a dead seed fails",
-        |event| matches!(event, NodeEvent::Output(Output::SeedFailed { seed, .. }) if &**seed == shut),
+        |event| matches!(event, NodeEvent::Output(Output::SeedFailed { seed, .. }) if &**seed == closed_address),
     );
-    let began = Instant::now();
+    let started = Instant::now();
     let is_alone = |node: &Server<Serf>| node.node().cluster().member_count() == 1;
     while is_alone(&first) || is_alone(&second) {
-        assert!(began.elapsed() < PATIENCE, "they meet");
+        assert!(
+            started.elapsed() < TEST_TIMEOUT,
+            "the nodes did not join in time"
+        );
         for node in [&mut first, &mut second] {
             node.turn(Some(Duration::from_millis(5))).unwrap();
         }
     }
     first.with_cluster(|serf, now| {
-        let payload = vec![b'x'; EVENT_BYTES];
+        let payload = vec![b'x'; LARGE_PAYLOAD_BYTES];
         serf.user_event(now, "large", &payload, false).unwrap();
     });
-    let is_large = |event: &NodeEvent| matches!(event, NodeEvent::Event(Event::User(event)) if event.payload.len() == EVENT_BYTES);
+    let is_large_event = |event: &NodeEvent| matches!(event, NodeEvent::Event(Event::User(event)) if event.payload.len() == LARGE_PAYLOAD_BYTES);
     // The sender delivers the event too, so the receiver's copy is the second one.
-    for what in ["the sender's large event", "the receiver's large event"] {
-        await_event(&mut [&mut first, &mut second], what, is_large);
+    for description in ["the sender's large event", "the receiver's large event"] {
+        turn_until_event(&mut [&mut first, &mut second], description, is_large_event);
     }
     second.leave();
-    let began = Instant::now();
-    let has_left = |node: &Server<Serf>| {
+    let started = Instant::now();
+    let sees_left_member = |node: &Server<Serf>| {
         let members = node.node().cluster().members();
         members
             .iter()
             .any(|member| member.status == MemberStatus::Left)
     };
-    while !second.is_stopped() || !has_left(&first) {
-        assert!(began.elapsed() < PATIENCE, "it leaves");
+    while !second.is_stopped() || !sees_left_member(&first) {
+        assert!(
+            started.elapsed() < TEST_TIMEOUT,
+            "the node did not leave in time"
+        );
         for node in [&mut first, &mut second] {
             node.turn(Some(Duration::from_millis(5))).unwrap();
         }
@@ -97,7 +110,7 @@ fn large_encrypted_history_is_replayed_to_a_joining_node() {
     });
     first.with_cluster(|serf, now| {
         for index in 0..EVENT_COUNT {
-            serf.user_event(now, "large", &[index as u8; EVENT_BYTES], false)
+            serf.user_event(now, "large", &[index as u8; LARGE_PAYLOAD_BYTES], false)
                 .unwrap();
         }
     });
@@ -113,7 +126,7 @@ fn large_encrypted_history_is_replayed_to_a_joining_node() {
         )
     });
     let received = Cell::new(0);
-    await_event(
+    turn_until_event(
         &mut [&mut first, &mut second],
         "all events are replayed",
         |event| {

@@ -1,4 +1,4 @@
-//! Every request gets a response, even if the request arrives in fragments or the client reads late.
+//! Checks that every RPC request gets a response, even if the request arrives in fragments or the client reads late.
 
 use std::io::{Read, Write};
 use std::net::{Shutdown, TcpStream};
@@ -8,20 +8,20 @@ use std::time::Duration;
 
 use serfling::client::{Client, ClientError, Options};
 use serfling::model::Member;
-use serfling::node::{Exit, Handle};
+use serfling::node::{ExitReason, Handle};
 
 use super::fleet::Fleet;
-use super::{HANDSHAKE, PATIENCE, listen, turn_until};
+use super::{HANDSHAKE, TEST_TIMEOUT, bind_server, turn_until};
 
 /// The handshake response: `{"Seq": 0, "Error": ""}`.
-const GREETED: &[u8] = b"\x82\xa5Error\xa0\xa3Seq\x00";
+const HANDSHAKE_RESPONSE: &[u8] = b"\x82\xa5Error\xa0\xa3Seq\x00";
 
-/// A server on its own thread.
-fn serve() -> (String, Handle<Fleet>, JoinHandle<Exit>) {
-    let (mut server, address) = listen();
+/// Runs a server on its own thread. Returns its RPC address, its handle and the thread.
+fn spawn_server() -> (String, Handle<Fleet>, JoinHandle<ExitReason>) {
+    let (mut server, address) = bind_server();
     let handle = server.handle();
-    let thread = thread::spawn(move || server.run().unwrap());
-    (address, handle, thread)
+    let server_thread = thread::spawn(move || server.run().unwrap());
+    (address, handle, server_thread)
 }
 
 fn connect(address: &str) -> Client {
@@ -29,86 +29,92 @@ fn connect(address: &str) -> Client {
 }
 
 #[test]
-fn each_request_of_a_connection_is_answered() {
-    let (address, server, thread) = serve();
+fn every_request_on_a_connection_gets_a_response() {
+    let (address, handle, server_thread) = spawn_server();
     let mut clients = [connect(&address), connect(&address)];
     for _ in 0..100 {
         for client in &mut clients {
             assert_eq!(client.members().unwrap().len(), 1);
         }
     }
-    server.stop();
-    thread.join().unwrap();
+    handle.stop();
+    server_thread.join().unwrap();
 }
 
 #[test]
-fn a_request_may_arrive_in_parts_before_the_end_of_input() {
-    let (address, server, thread) = serve();
+fn fragmented_request_before_half_close_gets_a_response() {
+    let (address, handle, server_thread) = spawn_server();
     let mut client = TcpStream::connect(&address).unwrap();
     client.set_nodelay(true).unwrap();
-    client.set_read_timeout(Some(PATIENCE)).unwrap();
+    client.set_read_timeout(Some(TEST_TIMEOUT)).unwrap();
     for byte in HANDSHAKE {
         client.write_all(&[*byte]).unwrap();
         thread::yield_now();
     }
     client.shutdown(Shutdown::Write).unwrap();
-    let mut answer = Vec::new();
-    client.read_to_end(&mut answer).unwrap();
-    assert_eq!(answer, GREETED);
-    server.stop();
-    thread.join().unwrap();
+    let mut response = Vec::new();
+    client.read_to_end(&mut response).unwrap();
+    assert_eq!(response, HANDSHAKE_RESPONSE);
+    handle.stop();
+    server_thread.join().unwrap();
 }
 
 /// The responses exceed the socket buffers, so the server must wait for the socket to become writable.
 #[test]
 #[ignore = "slow"]
-fn a_client_that_reads_late_gets_every_answer() {
-    const MEMBERS: usize = 2000;
-    const REQUESTS: usize = 100;
-    let (mut server, address) = listen();
+fn slow_reader_gets_every_response() {
+    const MEMBER_COUNT: usize = 2000;
+    const REQUEST_COUNT: usize = 100;
+    let (mut server, address) = bind_server();
     server.with_cluster(|fleet, _| {
-        for number in 1..MEMBERS {
+        for number in 1..MEMBER_COUNT {
             let name = format!("truck-{number}");
             fleet.put(Member::alive(name, [10, 0, 0, 1].into(), 7946));
         }
     });
-    let (sender, receiver) = channel();
+    // The client pipelines all requests, and starts reading only once the server's writes have blocked.
+    let (start_reading_tx, start_reading_rx) = channel();
     let client = thread::spawn(move || {
         let mut client = connect(&address);
-        let ask = |_| client.begin_members().unwrap();
-        let answers: Vec<_> = (0..REQUESTS).map(ask).collect();
-        receiver.recv().unwrap();
-        for answer in answers {
-            let members = client.next(&answer, Some(PATIENCE)).unwrap().unwrap();
-            assert_eq!(members.len(), MEMBERS);
+        let begin_request = |_| client.begin_members().unwrap();
+        let pending_responses: Vec<_> = (0..REQUEST_COUNT).map(begin_request).collect();
+        start_reading_rx.recv().unwrap();
+        for response in pending_responses {
+            let members = client.next(&response, Some(TEST_TIMEOUT)).unwrap().unwrap();
+            assert_eq!(members.len(), MEMBER_COUNT);
         }
     });
-    turn_until(&mut server, "no more answers fit", |server| {
-        let waiting = server.node().sessions().figures().response_bytes;
-        waiting > 0 && server.poll_timeout() != Some(Duration::ZERO)
+    turn_until(&mut server, "the socket buffers are full", |server| {
+        let queued_bytes = server.node().sessions().rpc_stats().response_bytes;
+        queued_bytes > 0 && server.poll_timeout() != Some(Duration::ZERO)
     });
-    sender.send(()).unwrap();
-    turn_until(&mut server, "all are read", |_| client.is_finished());
+    start_reading_tx.send(()).unwrap();
+    turn_until(&mut server, "the client has read all responses", |_| {
+        client.is_finished()
+    });
     client.join().unwrap();
 }
 
 #[test]
 fn client_distinguishes_timeout_from_close() {
-    let (address, server, thread) = serve();
+    let (address, handle, server_thread) = spawn_server();
     let mut client = connect(&address);
     let events = client.stream("user").unwrap();
-    let moment = Some(Duration::from_millis(10));
-    assert_eq!(client.next(&events, moment).unwrap(), None);
-    assert!(!client.wait(moment).unwrap());
-    server.user_event("tick", "", false).unwrap();
-    assert!(client.next(&events, Some(PATIENCE)).unwrap().is_some());
-    server.stop();
-    thread.join().unwrap();
-    let ended = client.next(&events, Some(PATIENCE)).unwrap_err();
-    assert!(matches!(ended, ClientError::Closed), "{ended:?}");
-    let refused = Client::connect(&Options::new(address.parse().unwrap())).unwrap_err();
+    let short_timeout = Some(Duration::from_millis(10));
+    assert_eq!(client.next(&events, short_timeout).unwrap(), None);
+    assert!(!client.wait(short_timeout).unwrap());
+    handle.user_event("tick", "", false).unwrap();
+    assert!(client.next(&events, Some(TEST_TIMEOUT)).unwrap().is_some());
+    handle.stop();
+    server_thread.join().unwrap();
+    let close_error = client.next(&events, Some(TEST_TIMEOUT)).unwrap_err();
     assert!(
-        matches!(refused, ClientError::Connect { .. }),
-        "{refused:?}"
+        matches!(close_error, ClientError::Closed),
+        "{close_error:?}"
+    );
+    let connect_error = Client::connect(&Options::new(address.parse().unwrap())).unwrap_err();
+    assert!(
+        matches!(connect_error, ClientError::Connect { .. }),
+        "{connect_error:?}"
     );
 }

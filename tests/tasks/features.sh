@@ -6,11 +6,11 @@
 # Columns: features, maximum number of crates including this one, and crates that must not be among them.
 sockets='mio|rustix|signal-hook'
 daemon='jiff|serde_json|ratatui|if-addrs'
-while read -r features count_max forbidden; do
+while read -r features capacity forbidden; do
   crates=$(cargo tree --locked -e normal --no-default-features --features "$features" --prefix none --format '{p}' |
     cut -d' ' -f1 | sort -u)
   count=$(wc -l <<<"$crates")
-  [ "$count" -le "$count_max" ] || fail "feature set $features has $count crates; the limit is $count_max"
+  [ "$count" -le "$capacity" ] || fail "feature set $features has $count crates; the limit is $capacity"
   if found=$(grep -Ex "$forbidden" <<<"$crates"); then fail "feature set $features must not depend on: $found"; fi
   printf '%-14s %3s crates\n' "$features" "$count"
 done <<END

@@ -1,4 +1,7 @@
-//! Errors in configuration values and files. The caller adds the option name, or the file name and line number.
+//! Errors in configuration values and files.
+//!
+//! The messages are shown to users. They do not say where the error occurred; the caller prepends the option name,
+//! or the file name and line number.
 
 use std::fmt::Display;
 use std::path::PathBuf;
@@ -16,7 +19,7 @@ use crate::util::address::AddrError;
 pub enum ValueError {
     /// The value is not a duration in Go's syntax, is negative, or is too long.
     #[error("invalid duration {0:?}; use a number with a unit, such as 500ms, 30s or 1h30m")]
-    Duration(String),
+    InvalidDuration(String),
     /// The value is not a number in the allowed range.
     #[error("must be between {min} and {max}, got {value}")]
     OutOfRange {
@@ -27,20 +30,20 @@ pub enum ValueError {
         /// The largest allowed value.
         max: String,
     },
-    /// The value is not one of the allowed words.
+    /// The value is not one of the allowed choices.
     #[error("must be one of {}, got {value:?}", .choices.replace('|', ", "))]
     UnknownChoice {
         /// The rejected value.
         value: String,
-        /// The allowed words, separated by `|`.
+        /// The allowed choices, separated by `|`.
         choices: &'static str,
     },
     /// An encryption key is not valid base64. The message omits the key, which is a secret.
     #[error("the key is not valid base64; generate one with `serfling keygen`")]
-    KeyEncoding,
-    /// An encryption key has the wrong length, in bytes.
+    InvalidKeyEncoding,
+    /// An encryption key has an unsupported length. Holds the actual length in bytes.
     #[error("the key must be 16, 24 or 32 bytes, got {0}; generate one with `serfling keygen`")]
-    KeyLength(usize),
+    InvalidKeyLength(usize),
 }
 
 impl ValueError {
@@ -95,7 +98,7 @@ pub enum OptionError {
 
 /// An error in the contents of a configuration file.
 #[derive(Debug, thiserror::Error)]
-pub enum FileError {
+pub enum ConfigFileError {
     #[error("the file is empty; an empty configuration is written as {{}}")]
     Empty,
     #[error(
@@ -103,21 +106,21 @@ pub enum FileError {
     )]
     NotJson,
     #[error("invalid JSON: comments are not allowed")]
-    Comment,
-    #[error("invalid JSON: {}", without_position(.0))]
+    ContainsComment,
+    #[error("invalid JSON: {}", message_without_position(.0))]
     Syntax(serde_json::Error),
     #[error("expected a JSON object")]
     NotAnObject,
     #[error("{0:?} is set twice")]
-    Duplicate(&'static str),
-    /// The message omits the value, which may be a secret.
+    DuplicateOption(&'static str),
+    /// The value has the wrong JSON type. The message omits the value, which may be a secret.
     #[error("expected {expected} for {option:?}")]
     WrongType {
         option: String,
         expected: &'static str,
     },
     #[error("{option:?}: {source}")]
-    Value { option: String, source: ValueError },
+    InvalidValue { option: String, source: ValueError },
     #[error("unknown option {name:?}{}", .suggestion.map(|name| format!("; did you mean {name:?}?")).unwrap_or_default())]
     UnknownOption {
         name: String,
@@ -125,21 +128,24 @@ pub enum FileError {
     },
 }
 
-impl FileError {
-    /// Explains why `text` failed to parse. The parser's own message is only useful if the author meant to write plain JSON.
-    pub(super) fn from_syntax(text: &str, error: serde_json::Error) -> Self {
+impl ConfigFileError {
+    /// Diagnoses why `text` is not valid JSON.
+    ///
+    /// The parser's own message would be confusing for an empty file, a file in another format, or JSON with
+    /// comments, so those cases get errors of their own.
+    pub(super) fn from_parse_error(text: &str, error: serde_json::Error) -> Self {
         let is_comment = |text: &str| {
             ["#", "//", "/*"]
                 .iter()
-                .any(|start| text.starts_with(start))
+                .any(|marker| text.starts_with(marker))
         };
         let mut lines = text.lines().map(str::trim_start);
-        let first = lines.find(|line| !line.is_empty() && !is_comment(line));
+        let first_content_line = lines.find(|line| !line.is_empty() && !is_comment(line));
         let line = text.lines().nth(error.line().saturating_sub(1));
-        let at_error = line.and_then(|line| line.get(error.column().saturating_sub(1)..));
-        match first {
-            Some(first) if !first.starts_with('{') => Self::NotJson,
-            _ if at_error.is_some_and(is_comment) => Self::Comment,
+        let text_at_error = line.and_then(|line| line.get(error.column().saturating_sub(1)..));
+        match first_content_line {
+            Some(first_content_line) if !first_content_line.starts_with('{') => Self::NotJson,
+            _ if text_at_error.is_some_and(is_comment) => Self::ContainsComment,
             None => Self::Empty,
             Some(_) => Self::Syntax(error),
         }
@@ -147,7 +153,7 @@ impl FileError {
 }
 
 /// Formats a parser error without its position, which the caller prints in front of the message.
-fn without_position(error: &serde_json::Error) -> String {
+fn message_without_position(error: &serde_json::Error) -> String {
     let position = format!(" at line {} column {}", error.line(), error.column());
     error.to_string().replace(&position, "")
 }

@@ -1,6 +1,7 @@
-//! Timing profiles: named presets for the timing options.
+//! Timing profiles: named presets that adapt the protocol's timing to a kind of network.
 //!
-//! A profile only supplies defaults. An option that is set in a file overrides the profile, whichever comes first.
+//! A profile only supplies defaults. An option that is set explicitly overrides the profile, regardless of the order
+//! of the files.
 
 use std::fmt;
 use std::str::FromStr;
@@ -10,16 +11,16 @@ use crate::gossip::Timing;
 /// A preset for the timing options.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub enum Profile {
-    /// A local network.
+    /// For a local network. This is the default.
     #[default]
     Lan,
-    /// The internet.
+    /// For nodes that communicate over the internet.
     Wan,
-    /// A single host.
+    /// For nodes that all run on one host.
     Local,
-    /// Links that are billed by volume.
+    /// For links that are billed by volume. Minimizes idle traffic.
     Metered,
-    /// Failure detection within a second on a local network.
+    /// For a local network on which failures must be detected within a second.
     Fast,
 }
 
@@ -52,13 +53,14 @@ impl Profile {
         }
     }
 
-    /// The options outside of [`Timing`] that this profile presets, with their values.
-    pub(super) const fn other_presets(self) -> &'static [(&'static str, &'static str)] {
+    /// Returns the defaults that this profile changes in addition to [`Timing`], as pairs of option name and value.
+    pub(super) const fn option_overrides(self) -> &'static [(&'static str, &'static str)] {
         match self {
             Self::Lan | Self::Wan | Self::Local => &[],
-            // A coordinate more than doubles the size of an ack, and would take hours to converge at this probe rate.
+            // A network coordinate more than doubles the size of an ack, and would take hours to converge at this
+            // probe rate.
             Self::Metered => &[("disable_coordinates", "true")],
-            // Coalescing alone would delay a failure by a second.
+            // Coalescing member events would delay the report of a failure by at least a second.
             Self::Fast => &[("coalesce_period", "0s")],
         }
     }

@@ -1,19 +1,19 @@
 //! The table of configuration options, and the unparsed [`Settings`] from one source (a file or the command line).
 //!
-//! The table is the single definition of every option. It generates the fields of [`Config`], the file and flag parsers, help,
-//! the man page and `docs/configuration.md`. A row looks like this:
+//! The table is the single definition of every option. It generates the fields of [`Config`], the file and flag
+//! parsers, help, the man page and `docs/configuration.md`. A row looks like this:
 //!
 //! ```text
 //! /// The description, as plain text without backticks.
 //! "option_name" -"flag"="PLACEHOLDER" => field: type = "default", since "0.1.0";
 //! ```
 //!
-//! The flag, default and version are optional. The field's type determines the JSON type; see [`ValueKind`]. `by f` parses the
-//! value with `f`, and `unset "…"` describes the behavior of an option without a fixed default.
+//! The flag, default and version are optional. The field's type determines the JSON type; see [`ValueKind`]. `by f`
+//! parses the value with `f`, and `unset_behavior "…"` describes an option without a fixed default.
 //!
-//! Merging follows Serf (`MergeConfig` in hashicorp/serf's `cmd/serf/command/agent/config.go`): lists are appended, maps are
-//! merged, and any other value overrides an earlier one unless it is empty, zero or false. Unlike Serf, serfling honors
-//! `enable_compression` and `validate_node_names` in files.
+//! Merging follows Serf (`MergeConfig` in hashicorp/serf's `cmd/serf/command/agent/config.go`): lists are appended,
+//! maps are merged, and any other value overrides an earlier one unless it is empty, zero or false. Unlike Serf,
+//! serfling honors `enable_compression` and `validate_node_names` in files.
 
 use std::collections::BTreeMap;
 use std::convert::Infallible;
@@ -27,52 +27,53 @@ use serde_json::json;
 use super::error::OptionError;
 use super::profile::Profile;
 use super::{
-    DURATION_MIN, EventScript, Protocol, Report, ValueError, encrypt_key, format_duration,
-    gossip_addr, log_level, parse_duration, rpc_addr,
+    CollectorProtocol, ConfigReport, DURATION_MIN, EventScript, ValueError, format_duration,
+    parse_duration, parse_encrypt_key, parse_gossip_addr, parse_log_level, parse_rpc_addr,
 };
 use crate::agent::syslog::Facility;
 use crate::gossip::codec::envelope::Label;
 use crate::gossip::codec::keyring;
 use crate::gossip::codec::packet::PACKET_BYTES_RANGE;
 use crate::model::{Cidr, Tags};
-use crate::util::address::{AddrParts, DEFAULT_HTTP_PORT, RpcAddr};
+use crate::util::address::{DEFAULT_HTTP_PORT, HostPort, RpcAddr};
 use crate::util::log_ring::Level;
 use crate::util::secret::Secret;
 use crate::util::sort;
 
 /// A group of options in the documentation.
 #[derive(Debug, Clone, Copy)]
-pub struct KeyGroup {
+pub struct OptionGroup {
     /// The heading in help and documentation.
     pub title: &'static str,
     /// The options in the group.
-    pub keys: &'static [Key],
+    pub options: &'static [OptionSpec],
 }
 
 /// The definition of a configuration option.
 #[derive(Debug, Clone, Copy)]
-pub struct Key {
-    /// The option name. A dot separates a nested object from a key in it.
+pub struct OptionSpec {
+    /// The option's name in configuration files. Options in a nested object have a dotted name, such as
+    /// `mdns.interface`.
     pub path: &'static str,
     /// The corresponding command-line flag, or empty if there is none.
     pub flag: &'static str,
     /// The value placeholder in help, such as `ADDRESS` or `BYTES`. Empty for a boolean.
-    pub value: &'static str,
+    pub placeholder: &'static str,
     /// The type of the value in configuration files.
     pub kind: ValueKind,
     /// Whether the flag's value may be invalid UTF-8, as node names and tags may.
-    pub takes_any_bytes: bool,
-    /// Whether zero is a value of its own. For other options it means "not set", as in Serf.
+    pub allows_non_utf8: bool,
+    /// Whether zero is a meaningful value for this option. For other options, zero means "not set", as in Serf.
     pub keeps_zero: bool,
     /// The default as it would be written in a file, or empty if there is none. If a boolean defaults to `true`, its flag
     /// sets it to `false`.
     pub default: &'static str,
     /// Describes the behavior when the option is not set and has no fixed default.
-    pub unset: &'static str,
+    pub unset_behavior: &'static str,
     /// The serfling version that added the option. Empty for Serf's options.
     pub since: &'static str,
     /// The description, without a final period.
-    pub meaning: &'static str,
+    pub description: &'static str,
 }
 
 /// The type of a value in configuration files.
@@ -87,7 +88,7 @@ pub enum ValueKind {
     /// An integer.
     Number,
     /// A boolean.
-    Switch,
+    Boolean,
     /// A list of strings. The flag can be repeated.
     List,
     /// An object with string values. The flag can be repeated.
@@ -95,7 +96,7 @@ pub enum ValueKind {
 }
 
 /// Strips the leading space and the final period from a doc comment.
-const fn sentence(doc: &'static str) -> &'static str {
+const fn trim_doc_comment(doc: &'static str) -> &'static str {
     let doc = doc.trim_ascii();
     match doc.as_bytes() {
         [.., b'.'] => doc.split_at(doc.len() - 1).0,
@@ -106,34 +107,39 @@ const fn sentence(doc: &'static str) -> &'static str {
 /// Parses a field's value, using the row's parser if it has one.
 macro_rules! read {
     ($settings:ident, $defaults:ident, $report:ident, $key:literal) => {
-        $settings.read($key, $defaults, $report, Value::read)
+        $settings.read($key, $defaults, $report, FromSettings::read)
     };
     ($settings:ident, $defaults:ident, $report:ident, $key:literal, $parse:expr) => {
-        $settings.read($key, $defaults, $report, |texts| one(texts, $parse))
+        $settings.read($key, $defaults, $report, |values| {
+            parse_scalar(values, $parse)
+        })
     };
 }
 
+/// Generates `OPTION_GROUPS`, `Config` and the parser of `Config` from the rows of the option table. Besides the
+/// syntax in the module documentation, a row can have `any bytes` to allow non-UTF-8 flag values, and `keeps zero`
+/// to make zero a meaningful value.
 macro_rules! settings {
     ($($title:literal {$(
         $(#[doc = $doc:literal])*
         $key:literal $(-$flag:literal)? $(= $value:literal)? => $field:ident: $type:ty $(= $default:literal)?
-        $(, by $parse:expr)? $(, any $bytes:ident)? $(, keeps $zero:ident)? $(, unset $unset:literal)?
+        $(, by $parse:expr)? $(, any $bytes:ident)? $(, keeps $zero:ident)? $(, unset_behavior $unset:literal)?
         $(, since $since:literal)?;
     )*})*) => {
         /// All options, in documentation order.
-        pub const KEY_GROUPS: &[KeyGroup] = &[$(KeyGroup {
+        pub const OPTION_GROUPS: &[OptionGroup] = &[$(OptionGroup {
             title: $title,
-            keys: &[$(Key {
+            options: &[$(OptionSpec {
                 path: $key,
                 flag: concat!($($flag)?),
-                value: concat!($($value)?),
-                kind: <$type as Form>::KIND,
-                takes_any_bytes: !concat!($(stringify!($bytes))?).is_empty(),
+                placeholder: concat!($($value)?),
+                kind: <$type as HasValueKind>::KIND,
+                allows_non_utf8: !concat!($(stringify!($bytes))?).is_empty(),
                 keeps_zero: !concat!($(stringify!($zero))?).is_empty(),
                 default: concat!($($default)?),
-                unset: concat!($($unset)?),
+                unset_behavior: concat!($($unset)?),
                 since: concat!($($since)?),
-                meaning: sentence(concat!($($doc),*)),
+                description: trim_doc_comment(concat!($($doc),*)),
             },)*],
         },)*];
 
@@ -142,16 +148,16 @@ macro_rules! settings {
         pub struct Config {
             /// The unparsed settings, including defaults.
             pub settings: Settings,
-            /// The statsd and statsite sinks.
-            pub collectors: Vec<(Protocol, AddrParts)>,
+            /// The statsd and statsite servers that metrics are sent to.
+            pub collectors: Vec<(CollectorProtocol, HostPort)>,
             /// The syslog facility, or `None` if syslog is disabled.
             pub syslog: Option<Facility>,
             $($($(#[doc = $doc])* pub $field: $type,)*)*
         }
 
         impl Config {
-            /// Parses the settings.
-            pub(super) fn of(settings: Settings, defaults: &Settings, report: &mut Report) -> Self {
+            /// Parses each option's value into its field. Invalid values are added to `report`.
+            pub(super) fn of(settings: Settings, defaults: &Settings, report: &mut ConfigReport) -> Self {
                 Self {
                     collectors: Vec::new(),
                     syslog: None,
@@ -166,14 +172,14 @@ macro_rules! settings {
 settings! {
     "Node" {
         /// Name of this node. Must be unique in the cluster.
-        "node_name" -"node"="NAME" => node_name: String, any bytes, unset "the hostname";
+        "node_name" -"node"="NAME" => node_name: String, any bytes, unset_behavior "the hostname";
         /// Address to listen on for gossip, over both UDP and TCP.
-        "bind" -"bind"="ADDRESS" => bind: AddrParts = "0.0.0.0:7946", by gossip_addr;
+        "bind" -"bind"="ADDRESS" => bind: HostPort = "0.0.0.0:7946", by parse_gossip_addr;
         /// Network interface to use for gossip. The agent follows changes of the interface's address.
         "interface" -"iface"="INTERFACE" => interface: Option<String>;
         /// Address or hostname that other nodes use to reach this node, if it differs from the bind address (for example, behind
         /// NAT). A hostname is resolved again every minute.
-        "advertise" -"advertise"="ADDRESS" => advertise: Option<AddrParts>, by |text| gossip_addr(text).map(Some), unset "the bind address";
+        "advertise" -"advertise"="ADDRESS" => advertise: Option<HostPort>, by |text| parse_gossip_addr(text).map(Some), unset_behavior "the bind address";
         /// Tag to attach to this node, as a key/value pair.
         "tags" -"tag"="KEY=VALUE..." => tags: Tags, any bytes;
         /// File in which to persist tags that are changed at runtime. Cannot be combined with tags.
@@ -184,7 +190,7 @@ settings! {
         /// minimal idle traffic, or fast for failure detection within a second.
         "profile" -"profile"="lan|wan|local|metered|fast" => profile: Profile = "lan", by str::parse;
         /// Serf protocol version to use, from 2 to 5.
-        "protocol" -"protocol"="N" => protocol: u8 = "5", by |text| within(text, 2, 5);
+        "protocol" -"protocol"="N" => protocol: u8 = "5", by |text| parse_in_range(text, 2, 5);
         /// Require this node's name to contain only letters, digits, dashes and dots.
         "validate_node_names" => validate_node_names: bool;
         /// Keep running if another node has the same name. By default, the members resolve the conflict by majority vote and the
@@ -205,7 +211,7 @@ settings! {
         /// Time to wait between retry_join attempts. The minimum is 1s.
         "retry_interval" -"retry-interval"="DURATION" => retry_interval: Duration = "30s";
         /// Maximum number of retry_join attempts before the agent exits.
-        "retry_max_attempts" -"retry-max"="N" => retry_max_attempts: Option<usize>, unset "no limit";
+        "retry_max_attempts" -"retry-max"="N" => retry_max_attempts: Option<usize>, unset_behavior "no limit";
         /// Replay past user events when joining at startup.
         "replay_on_join" -"replay" => replay_on_join: bool;
         /// File in which to save known members, so that the agent can rejoin the cluster after a restart.
@@ -223,7 +229,7 @@ settings! {
         /// tripled for 100 or more. The minimum is 1s.
         "broadcast_timeout" -"broadcast-timeout"="DURATION" => broadcast_timeout: Duration = "5s";
         /// Maximum time between attempts to reconnect to a failed member or a seed. Attempts back off exponentially up to this value.
-        "reconnect_interval" ="DURATION" => reconnect_interval: Duration, unset "30s; 60s with the wan profile, 5m with metered";
+        "reconnect_interval" ="DURATION" => reconnect_interval: Duration, unset_behavior "30s; 60s with the wan profile, 5m with metered";
         /// How long failed nodes stay in the member list.
         "reconnect_timeout" ="DURATION" => reconnect_timeout: Duration = "24h";
         /// How long nodes that have left stay in the member list.
@@ -233,25 +239,25 @@ settings! {
     }
     "Timing" {
         /// Time between failure detection probes. Each probe checks one member.
-        "probe_interval" ="DURATION" => probe_interval: Duration, keeps zero, unset "set by the profile", since "0.1.0";
+        "probe_interval" ="DURATION" => probe_interval: Duration, keeps zero, unset_behavior "set by the profile", since "0.1.0";
         /// Time to wait for an ack before probing indirectly. Must be shorter than probe_interval, and should be longer than the
         /// round-trip time.
-        "probe_timeout" ="DURATION" => probe_timeout: Duration, keeps zero, unset "set by the profile", since "0.1.0";
+        "probe_timeout" ="DURATION" => probe_timeout: Duration, keeps zero, unset_behavior "set by the profile", since "0.1.0";
         /// Number of probe intervals that a suspect member has to refute the suspicion, scaled by the logarithm of the cluster size.
-        "suspicion_mult" ="N" => suspicion_mult: u32, by |text| within(text, 1, 1000), keeps zero, unset "set by the profile", since "0.1.0";
+        "suspicion_mult" ="N" => suspicion_mult: u32, by |text| parse_in_range(text, 1, 1000), keeps zero, unset_behavior "set by the profile", since "0.1.0";
         /// Time between gossip rounds. Nothing is sent while there are no updates.
-        "gossip_interval" ="DURATION" => gossip_interval: Duration, keeps zero, unset "set by the profile", since "0.1.0";
+        "gossip_interval" ="DURATION" => gossip_interval: Duration, keeps zero, unset_behavior "set by the profile", since "0.1.0";
         /// Number of members that each gossip round is sent to.
-        "gossip_nodes" ="N" => gossip_nodes: usize, by |text| within(text, 1, 1000), keeps zero, unset "set by the profile", since "0.1.0";
+        "gossip_nodes" ="N" => gossip_nodes: usize, by |text| parse_in_range(text, 1, 1000), keeps zero, unset_behavior "set by the profile", since "0.1.0";
         /// Number of times that an update is gossiped, scaled by the logarithm of the cluster size.
-        "retransmit_mult" ="N" => retransmit_mult: u32, by |text| within(text, 1, 1000), keeps zero, unset "set by the profile", since "0.1.0";
+        "retransmit_mult" ="N" => retransmit_mult: u32, by |text| parse_in_range(text, 1, 1000), keeps zero, unset_behavior "set by the profile", since "0.1.0";
         /// Maximum bytes per second for sending this node's events and queries, summed over all members, 1024 to 1073741824. Above
         /// this rate, events wait and queries are rejected.
-        "broadcast_rate" ="BYTES" => broadcast_rate: usize, by |text| within(text, 1024, 1073741824), keeps zero, unset "set by the profile", since "0.1.0";
+        "broadcast_rate" ="BYTES" => broadcast_rate: usize, by |text| parse_in_range(text, 1024, 1073741824), keeps zero, unset_behavior "set by the profile", since "0.1.0";
         /// Time between full state exchanges over TCP. It grows with the cluster size above 32 nodes.
-        "push_pull_interval" ="DURATION" => push_pull_interval: Duration, keeps zero, unset "set by the profile", since "0.1.0";
+        "push_pull_interval" ="DURATION" => push_pull_interval: Duration, keeps zero, unset_behavior "set by the profile", since "0.1.0";
         /// Maximum UDP payload of gossip, from 548 to 8972. Should not exceed the path MTU minus the IP and UDP headers.
-        "packet_bytes" ="BYTES" => packet_bytes: usize = "1232", by |text| within(text, *PACKET_BYTES_RANGE.start(), *PACKET_BYTES_RANGE.end()), keeps zero, since "0.1.0";
+        "packet_bytes" ="BYTES" => packet_bytes: usize = "1232", by |text| parse_in_range(text, *PACKET_BYTES_RANGE.start(), *PACKET_BYTES_RANGE.end()), keeps zero, since "0.1.0";
         /// Maximum time for which member events are coalesced. 0s disables coalescing, as the fast profile does.
         "coalesce_period" ="DURATION" => coalesce_period: Duration = "3s", keeps zero, since "0.1.0";
         /// Coalesced member events are delivered early if no further one occurs for this long.
@@ -265,10 +271,10 @@ settings! {
         /// Key for gossip encryption: 16, 24 or 32 bytes, encoded in base64. Use the keygen command to generate one. Keys
         /// installed later are saved in keyring_file. Changing encrypt_key to a key that the node has not seen before replaces
         /// the saved keys.
-        "encrypt_key" -"encrypt"="KEY" => encrypt_key: Option<keyring::Key>, by encrypt_key;
+        "encrypt_key" -"encrypt"="KEY" => encrypt_key: Option<keyring::Key>, by parse_encrypt_key;
         /// File from which encryption keys are loaded and to which changes are saved, as a JSON array. If encrypt_key is also
         /// set, the agent creates the file, in a format that Serf cannot read.
-        "keyring_file" -"keyring-file"="PATH" => keyring_file: Option<PathBuf>, unset "snapshot_path plus .keyring, if encrypt_key is set";
+        "keyring_file" -"keyring-file"="PATH" => keyring_file: Option<PathBuf>, unset_behavior "snapshot_path plus .keyring, if encrypt_key is set";
         /// Reject unencrypted gossip when encryption is enabled.
         "encrypt_verify_incoming" => encrypt_verify_incoming: bool = "true", since "0.1.0";
         /// Encrypt outgoing gossip when encryption is enabled.
@@ -276,7 +282,7 @@ settings! {
         /// Label that keeps clusters on the same network separate. Traffic with a different label or no label is rejected.
         "gossip_label" -"gossip-label"="LABEL" => gossip_label: Label, by Label::new, since "0.1.0";
         /// Network from which nodes are accepted, such as 10.0.0.0/8. Nodes in other networks are rejected.
-        "gossip_allowed_cidrs" -"gossip-allowed-cidr"="CIDR..." => gossip_allowed_cidrs: Vec<Cidr>, unset "all networks", since "0.1.0";
+        "gossip_allowed_cidrs" -"gossip-allowed-cidr"="CIDR..." => gossip_allowed_cidrs: Vec<Cidr>, unset_behavior "all networks", since "0.1.0";
     }
     "Events and queries" {
         /// Shell command to run when an event occurs. The optional filter is a comma-separated list of event types, such as
@@ -286,7 +292,7 @@ settings! {
         /// time, in order.
         "handler_max_delay" -"handler-max-delay"="DURATION" => handler_max_delay: Duration = "15s", since "0.1.0";
         /// Maximum run time of an event handler. When it expires, the handler and its child processes are killed.
-        "handler_timeout" -"handler-timeout"="DURATION" => handler_timeout: Duration, unset "no limit", since "0.1.0";
+        "handler_timeout" -"handler-timeout"="DURATION" => handler_timeout: Duration, unset_behavior "no limit", since "0.1.0";
         /// Log a handler's standard error instead of including it in the query response.
         "handler_stdout_only" -"handler-stdout-only" => handler_stdout_only: bool, since "0.1.0";
         /// Complete a query as soon as all nodes have responded, instead of waiting for the timeout.
@@ -294,7 +300,7 @@ settings! {
     }
     "RPC" {
         /// Address to listen on for RPC clients, including the CLI: host:port, unix:/path, or off to disable RPC.
-        "rpc_addr" -"rpc-addr"="ADDRESS" => rpc_addr: Option<RpcAddr> = "127.0.0.1:7373", by rpc_addr;
+        "rpc_addr" -"rpc-addr"="ADDRESS" => rpc_addr: Option<RpcAddr> = "127.0.0.1:7373", by parse_rpc_addr;
         /// Auth token that RPC clients must send. Can also be set with the SERF_RPC_AUTH environment variable. There is no flag,
         /// because command lines are visible to other users.
         "rpc_auth" ="TOKEN" => rpc_auth: Secret;
@@ -303,12 +309,12 @@ settings! {
     }
     "HTTP, logging and metrics" {
         /// Address to listen on for the HTTP API and the status page (/ui/): host:port or unix:/path. The default port is 7374.
-        "http_addr" -"http-addr"="ADDRESS" => http_addr: Option<RpcAddr>, by |text| RpcAddr::parse_with(text, DEFAULT_HTTP_PORT).map(Some), since "0.1.0";
+        "http_addr" -"http-addr"="ADDRESS" => http_addr: Option<RpcAddr>, by |text| RpcAddr::parse_with_default_port(text, DEFAULT_HTTP_PORT).map(Some), since "0.1.0";
         /// Hostnames under which a reverse proxy serves the status page, such as serf.example.com. Browsers can use these names
         /// without an auth token.
         "http_allowed_names" ="NAME..." => http_allowed_names: Vec<String>, since "0.1.0";
         /// Minimum log level: trace, debug, info, warn or err.
-        "log_level" -"log-level"="LEVEL" => log_level: Option<Level> = "info", by log_level;
+        "log_level" -"log-level"="LEVEL" => log_level: Option<Level> = "info", by parse_log_level;
         /// Write logs as JSON, one object per line.
         "log_json" -"log-json" => log_json: bool, since "0.1.0";
         /// Also send logs to syslog.
@@ -316,7 +322,7 @@ settings! {
         /// Syslog facility to log to.
         "syslog_facility" ="FACILITY" => syslog_facility: String = "LOCAL0";
         /// Address to listen on for Prometheus metrics (/metrics). The default port is 9946.
-        "metrics_addr" -"metrics-addr"="ADDRESS" => metrics_addr: Option<AddrParts>, by |text| AddrParts::parse(text, 9946).map(Some), since "0.1.0";
+        "metrics_addr" -"metrics-addr"="ADDRESS" => metrics_addr: Option<HostPort>, by |text| HostPort::parse(text, 9946).map(Some), since "0.1.0";
         /// Address of a statsite server to send metrics to, over TCP.
         "statsite_addr" ="ADDRESS" => statsite_addr: Option<String>;
         /// Address of a statsd server to send metrics to, over UDP.
@@ -324,7 +330,7 @@ settings! {
     }
     "DNS" {
         /// Address to listen on for DNS queries about members, such as web1.node.serf. The default port is 7353.
-        "dns_addr" -"dns-addr"="ADDRESS" => dns_addr: Option<AddrParts>, by |text| AddrParts::parse(text, 7353).map(Some), since "0.1.0";
+        "dns_addr" -"dns-addr"="ADDRESS" => dns_addr: Option<HostPort>, by |text| HostPort::parse(text, 7353).map(Some), since "0.1.0";
         /// Domain under which member names are served.
         "dns_domain" -"dns-domain"="DOMAIN" => dns_domain: String = "serf", since "0.1.0";
         /// TTL of DNS records, in whole seconds.
@@ -332,7 +338,7 @@ settings! {
     }
     "Multicast DNS" {
         /// Network interface to use for multicast DNS.
-        "mdns.interface" -"mdns-iface"="INTERFACE" => mdns_interface: Option<String>, unset "the gossip interface";
+        "mdns.interface" -"mdns-iface"="INTERFACE" => mdns_interface: Option<String>, unset_behavior "the gossip interface";
         /// Disable IPv4 for multicast DNS.
         "mdns.disable_ipv4" -"mdns-disable-ipv4" => mdns_disable_ipv4: bool;
         /// Disable IPv6 for multicast DNS.
@@ -341,63 +347,67 @@ settings! {
     "Limits" {
         /// Memory that the agent may use, at least 6291456. The limits of all queues and buffers are derived from it, and the agent
         /// sheds load when it reaches one.
-        "memory_budget_bytes" -"memory-budget"="BYTES" => memory_budget_bytes: Option<usize>, unset "the cgroup's limit or a quarter of system memory, whichever is less", since "0.1.0";
+        "memory_budget_bytes" -"memory-budget"="BYTES" => memory_budget_bytes: Option<usize>, unset_behavior "the cgroup's limit or a quarter of system memory, whichever is less", since "0.1.0";
         /// Maximum size of a user event's name and payload, up to 9216. Must be the same on all nodes.
-        "user_event_size_limit" ="BYTES" => user_event_size_limit: usize = "512", by |text| within(text, 1, 9216);
+        "user_event_size_limit" ="BYTES" => user_event_size_limit: usize = "512", by |text| parse_in_range(text, 1, 9216);
         /// Maximum size of a query, up to 65507.
         "query_size_limit" ="BYTES" => query_size_limit: usize = "1024";
         /// Maximum size of a query response, up to 65507.
         "query_response_size_limit" ="BYTES" => query_response_size_limit: usize = "1024";
         /// Maximum number of open incoming queries, from 64 to 1000000. At the limit, the oldest query from the busiest sender is
         /// dropped.
-        "received_queries_max" ="N" => received_queries_max: usize, by |text| within(text, 64, 1000000), unset "derived from the memory budget, up to 8192", since "0.1.0";
+        "received_queries_max" ="N" => received_queries_max: usize, by |text| parse_in_range(text, 64, 1000000), unset_behavior "derived from the memory budget, up to 8192", since "0.1.0";
         /// Memory limit for recent user events, from which other nodes catch up after an outage, from 0 to 1073741824.
-        "event_history_bytes" ="BYTES" => event_history_bytes: usize, by |text| within(text, 0, 1073741824), keeps zero, unset "derived from the memory budget, up to 4194304 or half of broadcast_rate", since "0.1.0";
+        "event_history_bytes" ="BYTES" => event_history_bytes: usize, by |text| parse_in_range(text, 0, 1073741824), keeps zero, unset_behavior "derived from the memory budget, up to 4194304 or half of broadcast_rate", since "0.1.0";
         /// Maximum number of members that this node has heard about but not yet reached, from 256 to 1000000. Must be larger than
         /// the cluster.
-        "unverified_nodes_max" ="N" => unverified_nodes_max: usize, by |text| within(text, 256, 1000000), unset "derived from the memory budget, up to 16384", since "0.1.0";
+        "unverified_nodes_max" ="N" => unverified_nodes_max: usize, by |text| parse_in_range(text, 256, 1000000), unset_behavior "derived from the memory budget, up to 16384", since "0.1.0";
         /// Maximum number of concurrent client connections.
-        "rpc_max_clients" -"rpc-max-clients"="N" => rpc_max_clients: usize, unset "derived from the memory budget, up to 65536", since "0.1.0";
+        "rpc_max_clients" -"rpc-max-clients"="N" => rpc_max_clients: usize, unset_behavior "derived from the memory budget, up to 65536", since "0.1.0";
         /// Time within which a new client must complete the handshake and authenticate.
         "rpc_handshake_timeout" -"rpc-handshake-timeout"="DURATION" => rpc_handshake_timeout: Duration = "10s", since "0.1.0";
         /// Maximum number of unauthenticated connections, from 1 to 65536. At the limit, the oldest one is closed.
-        "rpc_max_handshakes" ="N" => rpc_max_handshakes: usize, by |text| within(text, 1, 65536), unset "derived from the memory budget, up to 1024", since "0.1.0";
+        "rpc_max_handshakes" ="N" => rpc_max_handshakes: usize, by |text| parse_in_range(text, 1, 65536), unset_behavior "derived from the memory budget, up to 1024", since "0.1.0";
         /// Maximum number of event filters per client, from 1 to 1000000.
-        "rpc_filters_max" ="N" => rpc_filters_max: usize, by |text| within(text, 1, 1000000), unset "derived from the memory budget, up to 4096", since "0.1.0";
+        "rpc_filters_max" ="N" => rpc_filters_max: usize, by |text| parse_in_range(text, 1, 1000000), unset_behavior "derived from the memory budget, up to 4096", since "0.1.0";
         /// Memory limit for the events queued for one client. When it is exceeded, rpc_overflow applies.
-        "rpc_queue_bytes" ="BYTES" => rpc_queue_bytes: usize, unset "derived from the memory budget, up to 4194304", since "0.1.0";
+        "rpc_queue_bytes" ="BYTES" => rpc_queue_bytes: usize, unset_behavior "derived from the memory budget, up to 4194304", since "0.1.0";
         /// Memory limit for all data queued for clients. When it is exceeded, clients that are not reading are disconnected and
         /// the oldest events are dropped.
-        "rpc_memory_bytes" ="BYTES" => rpc_memory_bytes: usize, unset "derived from the memory budget, up to 8388608", since "0.1.0";
+        "rpc_memory_bytes" ="BYTES" => rpc_memory_bytes: usize, unset_behavior "derived from the memory budget, up to 8388608", since "0.1.0";
         /// What to do when a client's event queue is full: drop events or disconnect the client.
-        "rpc_overflow" ="drop|disconnect" => rpc_overflow: String = "drop", by |text| one_of(text, "drop|disconnect"), since "0.1.0";
+        "rpc_overflow" ="drop|disconnect" => rpc_overflow: String = "drop", by |text| parse_choice(text, "drop|disconnect"), since "0.1.0";
         /// Maximum number of members with per-member metrics. Failed members take priority.
         "metrics_members_max" ="N" => metrics_members_max: usize = "100", since "0.1.0";
     }
 }
 
 /// Returns all options.
-pub(crate) fn keys() -> impl Iterator<Item = &'static Key> {
-    KEY_GROUPS.iter().flat_map(|group| group.keys)
+pub(crate) fn all_options() -> impl Iterator<Item = &'static OptionSpec> {
+    OPTION_GROUPS.iter().flat_map(|group| group.options)
 }
 
-impl Key {
-    /// Validates and normalizes a duration. Serf accepts negative durations for its own options; they become the shortest
-    /// positive duration.
+impl OptionSpec {
+    /// Validates and normalizes a duration. Serf accepts negative durations for its own options; they become the
+    /// shortest positive duration.
     ///
     /// # Errors
-    /// The input is not a valid duration.
-    pub fn duration(&self, text: &str) -> Result<String, ValueError> {
-        let opposite = text.strip_prefix('-').filter(|_| self.since.is_empty());
-        let time = match opposite.map(parse_duration) {
-            Some(Ok(time)) => time.min(DURATION_MIN),
+    ///
+    /// Fails if the input is not a valid duration.
+    pub fn normalize_duration(&self, text: &str) -> Result<String, ValueError> {
+        let negated = text.strip_prefix('-').filter(|_| self.since.is_empty());
+        let duration = match negated.map(parse_duration) {
+            Some(Ok(duration)) => duration.min(DURATION_MIN),
             _ => parse_duration(text)?,
         };
-        Ok(format_duration(time))
+        Ok(format_duration(duration))
     }
 }
 
-/// The unparsed values from a file or the command line, by option name. A map is stored as alternating keys and values.
+/// Unparsed option values from a file, the command line or a merge of several sources, keyed by option name.
+///
+/// Each option has a list of strings: one for a scalar, and alternating keys and values for a map. All strings are
+/// stored as `Secret`s, so that no key or token can appear in debug output.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Settings(BTreeMap<&'static str, Vec<Secret>>);
 
@@ -405,28 +415,34 @@ impl Settings {
     /// Returns the default settings.
     pub fn defaults() -> Self {
         let mut settings = Self::default();
-        for key in keys().filter(|key| !key.default.is_empty()) {
-            settings.set(key, [key.default]);
+        for option in all_options().filter(|option| !option.default.is_empty()) {
+            settings.set(option, [option.default]);
         }
         settings
     }
 
-    /// Sets an option. As in Serf, empty, zero and false mean "not set", unless the option defaults to true or keeps zero.
-    pub fn set(&mut self, key: &'static Key, texts: impl IntoIterator<Item = impl Into<Secret>>) {
-        let texts: Vec<Secret> = texts.into_iter().map(Into::into).collect();
-        let is_void = match (&texts[..], key.kind) {
-            (texts, ValueKind::List | ValueKind::Map) => texts.is_empty(),
+    /// Sets an option, or unsets it if the value is empty, zero or false, as in Serf.
+    ///
+    /// False is kept for an option that defaults to true, and zero for an option for which it is meaningful.
+    pub fn set(
+        &mut self,
+        option: &'static OptionSpec,
+        values: impl IntoIterator<Item = impl Into<Secret>>,
+    ) {
+        let values: Vec<Secret> = values.into_iter().map(Into::into).collect();
+        let is_unset = match (&values[..], option.kind) {
+            (values, ValueKind::List | ValueKind::Map) => values.is_empty(),
             ([text], _) => match text.as_str() {
                 "" => true,
-                "0" | "0s" => !key.keeps_zero,
-                text => text == "false" && key.default != "true",
+                "0" | "0s" => !option.keeps_zero,
+                text => text == "false" && option.default != "true",
             },
             _ => true,
         };
-        if is_void {
-            self.0.remove(key.path);
+        if is_unset {
+            self.0.remove(option.path);
         } else {
-            self.0.insert(key.path, texts);
+            self.0.insert(option.path, values);
         }
     }
 
@@ -435,53 +451,55 @@ impl Settings {
         self.0.get(path)?.last().map(Secret::as_str)
     }
 
-    /// Whether any value contains `path` other than as the prefix of a longer name.
-    pub(super) fn mentions(&self, path: &str) -> bool {
-        let survives_deadline = |char: char| char.is_alphanumeric() || "._-+~".contains(char);
+    /// Whether any value contains `path`, for example as part of an event handler's command. An occurrence that is
+    /// only the prefix of a longer file name does not count.
+    pub(super) fn mentions_path(&self, path: &str) -> bool {
+        let is_name_char = |char: char| char.is_alphanumeric() || "._-+~".contains(char);
         self.0.values().flatten().any(|value| {
-            let mut rests = value.as_str().split(path).skip(1);
-            rests.any(|rest| !rest.starts_with(survives_deadline))
+            let mut suffixes = value.as_str().split(path).skip(1);
+            suffixes.any(|suffix| !suffix.starts_with(is_name_char))
         })
     }
 
     /// Replaces the value of a scalar option.
-    pub(super) fn put(&mut self, path: &'static str, text: impl Into<Secret>) {
+    pub(super) fn set_scalar(&mut self, path: &'static str, text: impl Into<Secret>) {
         self.0.insert(path, vec![text.into()]);
     }
 
-    /// Adds the settings of `later`, which override or extend these.
+    /// Merges `later` into these settings. Its lists and maps are appended, and its scalars replace the existing
+    /// values.
     pub fn merge(&mut self, later: Self) {
-        for key in keys() {
-            let Some(later) = later.0.get(key.path) else {
+        for option in all_options() {
+            let Some(later) = later.0.get(option.path) else {
                 continue;
             };
-            let texts = self.0.entry(key.path).or_default();
-            if !matches!(key.kind, ValueKind::List | ValueKind::Map) {
-                texts.clear();
+            let values = self.0.entry(option.path).or_default();
+            if !matches!(option.kind, ValueKind::List | ValueKind::Map) {
+                values.clear();
             }
-            texts.extend_from_slice(later);
+            values.extend_from_slice(later);
         }
     }
 
     /// Returns the options whose values differ.
-    pub fn differing(&self, other: &Self) -> Vec<&'static str> {
-        let paths = keys().map(|key| key.path);
+    pub fn differing_options(&self, other: &Self) -> Vec<&'static str> {
+        let paths = all_options().map(|option| option.path);
         paths
             .filter(|path| self.0.get(path) != other.0.get(path))
             .collect()
     }
 
     /// Returns the effective configuration as JSON that is valid in a configuration file. Secrets are omitted.
-    pub fn in_force(&self) -> serde_json::Value {
-        let mut shown = json!({});
-        for key in keys().filter(|key| key.kind != ValueKind::Secret) {
-            let texts = self.0.get(key.path).into_iter().flatten();
-            let texts: Vec<&str> = texts.map(Secret::as_str).collect();
-            let value = match (key.kind, &texts[..]) {
-                (ValueKind::Switch, texts) => json!(texts == ["true"]),
-                (ValueKind::List, texts) => json!(texts),
-                (ValueKind::Map, texts) => {
-                    let (pairs, _) = texts.as_chunks::<2>();
+    pub fn to_effective_json(&self) -> serde_json::Value {
+        let mut json = json!({});
+        for option in all_options().filter(|option| option.kind != ValueKind::Secret) {
+            let values = self.0.get(option.path).into_iter().flatten();
+            let values: Vec<&str> = values.map(Secret::as_str).collect();
+            let value = match (option.kind, &values[..]) {
+                (ValueKind::Boolean, values) => json!(values == ["true"]),
+                (ValueKind::List, values) => json!(values),
+                (ValueKind::Map, values) => {
+                    let (pairs, _) = values.as_chunks::<2>();
                     let pairs = pairs.iter().map(|[name, value]| (*name, *value));
                     json!(sort::collect::<_, BTreeMap<_, _>>(pairs))
                 }
@@ -489,61 +507,64 @@ impl Settings {
                 (_, [text]) => json!(text),
                 _ => continue,
             };
-            match key.path.split_once('.') {
-                Some((object, name)) => shown[object][name] = value,
-                None => shown[key.path] = value,
+            match option.path.split_once('.') {
+                Some((object, name)) => json[object][name] = value,
+                None => json[option.path] = value,
             }
         }
-        shown
+        json
     }
 
-    /// Parses a value, or reports why it is invalid. An invalid number is replaced by its default, because 0 could cause a
-    /// second, spurious error.
+    /// Parses the value of the option `path`, or reports why it is invalid.
+    ///
+    /// An unset or invalid option yields the type's default value. An invalid number yields the option's default
+    /// instead, because 0 could cause a second, spurious error.
     #[inline(never)]
     fn read<T: Default>(
         &self,
         path: &str,
         defaults: &Self,
-        report: &mut Report,
-        read: fn(&[Secret]) -> Result<T, ParseError>,
+        report: &mut ConfigReport,
+        parse: fn(&[Secret]) -> Result<T, ParseError>,
     ) -> T {
-        let value = self.0.get(path).map(|texts| read(texts)).transpose();
+        let value = self.0.get(path).map(|values| parse(values)).transpose();
         let value = value.unwrap_or_else(|error| {
-            report.refuse(path, OptionError::Parse(error));
-            keys().find(|key| key.path == path && key.kind == ValueKind::Number)?;
-            read(defaults.0.get(path)?).ok()
+            report.reject(path, OptionError::Parse(error));
+            all_options().find(|option| option.path == path && option.kind == ValueKind::Number)?;
+            parse(defaults.0.get(path)?).ok()
         });
         value.unwrap_or_default()
     }
 }
 
 /// Maps a field type to its type in configuration files.
-trait Form {
+trait HasValueKind {
     const KIND: ValueKind;
 }
 
-macro_rules! forms {
+/// Implements `HasValueKind` for each listed type.
+macro_rules! impl_has_value_kind {
     ($($kind:ident: $($type:ty)*;)*) => {$($(
-        impl Form for $type {
+        impl HasValueKind for $type {
             const KIND: ValueKind = ValueKind::$kind;
         }
     )*)*};
 }
 
-forms! {
-    Switch: bool;
+impl_has_value_kind! {
+    Boolean: bool;
     Number: u8 u32 usize;
     Duration: Duration;
     Map: Tags;
-    Text: String PathBuf AddrParts RpcAddr Label Level Profile;
+    Text: String PathBuf HostPort RpcAddr Label Level Profile;
     Secret: Secret keyring::Key;
 }
 
-impl<T> Form for Vec<T> {
+impl<T> HasValueKind for Vec<T> {
     const KIND: ValueKind = ValueKind::List;
 }
 
-impl<T: Form> Form for Option<T> {
+impl<T: HasValueKind> HasValueKind for Option<T> {
     const KIND: ValueKind = T::KIND;
 }
 
@@ -551,29 +572,33 @@ impl<T: Form> Form for Option<T> {
 pub(super) type ParseError = Box<dyn std::error::Error + Send + Sync>;
 
 /// A field type that can be parsed from settings.
-trait Value: Sized {
+trait FromSettings: Sized {
     /// Parses the option's strings, of which there is at least one.
-    fn read(texts: &[Secret]) -> Result<Self, ParseError>;
+    fn read(values: &[Secret]) -> Result<Self, ParseError>;
 }
 
-/// Parses a scalar value.
-fn one<T, E: Into<ParseError>>(
-    texts: &[Secret],
+/// Parses the value of a scalar option with `parse`.
+fn parse_scalar<T, E: Into<ParseError>>(
+    values: &[Secret],
     parse: impl FnOnce(&str) -> Result<T, E>,
 ) -> Result<T, ParseError> {
-    let text = texts.last().map_or("", Secret::as_str);
+    let text = values.last().map_or("", Secret::as_str);
     parse(text).map_err(Into::into)
 }
 
 /// Parses a number in an inclusive range.
-fn within<T: FromStr + PartialOrd + Display>(text: &str, min: T, max: T) -> Result<T, ValueError> {
+fn parse_in_range<T: FromStr + PartialOrd + Display>(
+    text: &str,
+    min: T,
+    max: T,
+) -> Result<T, ValueError> {
     let number = text.parse().ok();
     let number = number.filter(|number| (&min..=&max).contains(&number));
     number.ok_or_else(|| ValueError::out_of_range(text, min, max))
 }
 
 /// Accepts one of `choices`, which are separated by `|`.
-fn one_of(text: &str, choices: &'static str) -> Result<String, ValueError> {
+fn parse_choice(text: &str, choices: &'static str) -> Result<String, ValueError> {
     let value = text.to_owned();
     if choices.split('|').any(|choice| choice == text) {
         Ok(value)
@@ -584,9 +609,9 @@ fn one_of(text: &str, choices: &'static str) -> Result<String, ValueError> {
 
 macro_rules! values {
     ($($type:ty: $parse:expr,)*) => {$(
-        impl Value for $type {
-            fn read(texts: &[Secret]) -> Result<Self, ParseError> {
-                one(texts, $parse)
+        impl FromSettings for $type {
+            fn read(values: &[Secret]) -> Result<Self, ParseError> {
+                parse_scalar(values, $parse)
             }
         }
     )*};
@@ -600,25 +625,25 @@ values! {
     Duration: parse_duration,
 }
 
-impl<T: FromStr<Err: Into<ParseError>>> Value for Option<T> {
-    fn read(texts: &[Secret]) -> Result<Self, ParseError> {
-        one(texts, str::parse).map(Some)
+impl<T: FromStr<Err: Into<ParseError>>> FromSettings for Option<T> {
+    fn read(values: &[Secret]) -> Result<Self, ParseError> {
+        parse_scalar(values, str::parse).map(Some)
     }
 }
 
-impl<T: FromStr<Err: Into<ParseError>>> Value for Vec<T> {
-    fn read(texts: &[Secret]) -> Result<Self, ParseError> {
-        let read = |text: &Secret| text.as_str().parse().map_err(Into::into);
-        texts.iter().map(read).collect()
+impl<T: FromStr<Err: Into<ParseError>>> FromSettings for Vec<T> {
+    fn read(values: &[Secret]) -> Result<Self, ParseError> {
+        let parse = |text: &Secret| text.as_str().parse().map_err(Into::into);
+        values.iter().map(parse).collect()
     }
 }
 
-impl Value for Tags {
-    fn read(texts: &[Secret]) -> Result<Self, ParseError> {
-        let (pairs, _) = texts.as_chunks::<2>();
+impl FromSettings for Tags {
+    fn read(values: &[Secret]) -> Result<Self, ParseError> {
+        let (pairs, _) = values.as_chunks::<2>();
         let pairs = pairs
             .iter()
-            .map(|[key, value]| (key.as_str(), value.as_str()));
+            .map(|[name, value]| (name.as_str(), value.as_str()));
         Ok(pairs.collect())
     }
 }

@@ -15,10 +15,10 @@ use crate::util::log_ring::Level;
 use crate::{client, rpc};
 
 mod derived;
-mod wrong;
+mod invalid;
 
-/// Creates a directory with these files; returns it, and their paths in the same order.
-fn files(contents: &[&str]) -> (TempDir, Vec<PathBuf>) {
+/// Writes each string to a file in a temporary directory. Returns the directory and the paths, in the same order.
+fn write_config_files(contents: &[&str]) -> (TempDir, Vec<PathBuf>) {
     let directory = TempDir::new().unwrap();
     let paths = contents.iter().enumerate().map(|(i, content)| {
         let path = directory.path().join(format!("{i}.json"));
@@ -31,48 +31,49 @@ fn files(contents: &[&str]) -> (TempDir, Vec<PathBuf>) {
     (directory, paths)
 }
 
+/// Loads a configuration from one file per JSON string, without flags.
 fn load(contents: &[&str]) -> Result<(Config, Vec<String>), StartError> {
-    load_with(contents, Settings::default())
+    load_with_flags(contents, Settings::default())
 }
 
 /// Parses the settings in a JSON document.
-fn settings(json: &str) -> Settings {
-    let mut report = Report::default();
+fn parse_settings(json: &str) -> Settings {
+    let mut report = ConfigReport::default();
     let settings = Settings::from_json(Path::new("x"), json.as_bytes(), &mut report);
-    assert!(report.problems.is_empty(), "{json}");
+    assert!(report.errors.is_empty(), "{json}");
     settings
 }
 
-fn load_with(
+fn load_with_flags(
     contents: &[&str],
     command_line: Settings,
 ) -> Result<(Config, Vec<String>), StartError> {
-    let (_directory, paths) = files(contents);
-    Config::load(command_line, &paths, Pipes::Read)
+    let (_directory, paths) = write_config_files(contents);
+    Config::load(command_line, &paths, PipePolicy::Read)
 }
 
-/// The configuration of one valid file that causes no warning.
-fn config(json: &str) -> Config {
+/// Loads one file, and asserts that it causes no errors or warnings.
+fn load_valid(json: &str) -> Config {
     let (config, warnings) = load(&[json]).unwrap();
     assert_eq!(warnings, Vec::<String>::new(), "{json}");
     config
 }
 
-/// The error of one invalid file as the user sees it, without the directory.
-fn error(json: &str) -> String {
-    let (directory, paths) = files(&[json]);
-    let error = Config::load(Settings::default(), &paths, Pipes::Read).unwrap_err();
+/// Loads one invalid file, and returns the error message with the directory stripped.
+fn load_error(json: &str) -> String {
+    let (directory, paths) = write_config_files(&[json]);
+    let error = Config::load(Settings::default(), &paths, PipePolicy::Read).unwrap_err();
     let directory = directory.path().to_str().unwrap();
     error.to_string().replace(directory, "")
 }
 
-fn tag_list(tags: &Tags) -> Vec<(&str, &str)> {
+fn tag_pairs(tags: &Tags) -> Vec<(&str, &str)> {
     tags.iter().collect()
 }
 
 #[test]
 fn empty_config_uses_defaults() {
-    let config = config("{}");
+    let config = load_valid("{}");
     assert_eq!(config.node_name, host_name());
     assert!(!config.node_name.is_empty());
     assert_eq!(config.bind.to_string(), "0.0.0.0:7946");
@@ -100,41 +101,45 @@ fn empty_config_uses_defaults() {
 
 #[test]
 fn effective_config_round_trips_as_file() {
-    let text = r#"{"node_name": "n1", "tags": {"a": "b"}, "rpc_auth": "secret", "encrypt_key": "AAECAwQFBgcICQoLDA0ODw==",
+    let json = r#"{"node_name": "n1", "tags": {"a": "b"}, "rpc_auth": "secret", "encrypt_key": "AAECAwQFBgcICQoLDA0ODw==",
         "event_handlers": ["user:deploy,query=echo"], "retry_interval": "90s", "metrics_addr": "::1",
         "gossip_label": "blue"}"#;
-    let first = config(text);
-    let shown = serde_json::to_string(&first.settings.in_force()).unwrap();
+    let original = load_valid(json);
+    let rendered = serde_json::to_string(&original.settings.to_effective_json()).unwrap();
     assert!(
-        !shown.contains("secret") && !shown.contains("AAECAw"),
-        "{shown}"
+        !rendered.contains("secret") && !rendered.contains("AAECAw"),
+        "{rendered}"
     );
     for part in [r#""rpc_max_clients":65536"#, r#""gossip_label":"blue""#] {
-        assert!(shown.contains(part), "{shown}");
+        assert!(rendered.contains(part), "{rendered}");
     }
-    let again = config(&shown);
-    assert_eq!(again.settings.in_force(), first.settings.in_force());
-    assert_eq!(again.event_handlers, first.event_handlers);
+    let reloaded = load_valid(&rendered);
+    assert_eq!(
+        reloaded.settings.to_effective_json(),
+        original.settings.to_effective_json()
+    );
+    assert_eq!(reloaded.event_handlers, original.event_handlers);
 }
 
 #[test]
 fn debug_output_omits_secrets() {
-    let config = config(r#"{"rpc_auth": "opensesame", "encrypt_key": "AAECAwQFBgcICQoLDA0ODw=="}"#);
+    let config =
+        load_valid(r#"{"rpc_auth": "opensesame", "encrypt_key": "AAECAwQFBgcICQoLDA0ODw=="}"#);
     let rpc = rpc::Config {
         auth_key: Some(config.rpc_auth.clone()),
         ..rpc::Config::default()
     };
     let client = client::Options::new("unix:/s".parse().unwrap()).auth_key("opensesame");
     let operation = KeyOperation::Install("AAECAwQFBgcICQoLDA0ODw==".to_owned());
-    let shown = format!("{config:?} {rpc:?} {client:?} {operation:?}");
-    for key in ["opensesame", "AAECAw", "0, 1, 2, 3"] {
-        assert!(!shown.contains(key), "{key}: {shown}");
+    let rendered = format!("{config:?} {rpc:?} {client:?} {operation:?}");
+    for secret in ["opensesame", "AAECAw", "0, 1, 2, 3"] {
+        assert!(!rendered.contains(secret), "{secret}: {rendered}");
     }
 }
 
 #[test]
 fn every_option_in_a_file_is_applied() {
-    let given = r#"{
+    let input = r#"{
             "node_name": "n1", "disable_coordinates": true, "tags": {"role": "web", "dc": "east"},
             "bind": "[::1]:1000", "advertise": "10.0.0.1", "encrypt_key": "AAECAwQFBgcICQoLDA0ODw==",
             "log_level": "Debug", "rpc_addr": "unix:/run/serf", "rpc_auth": "secret", "rpc_max_clients": 10,
@@ -158,22 +163,25 @@ fn every_option_in_a_file_is_applied() {
             "statsd_addr": "127.0.0.1:8125", "broadcast_timeout": "10s", "validate_node_names": true
         }"#;
     // This configuration causes a warning, because some gossip is unencrypted.
-    let ((config, _), default) = (load(&[given]).unwrap(), config("{}"));
-    let given: serde_json::Map<_, _> = serde_json::from_str(given).unwrap();
-    let (shown, default) = (config.settings.in_force(), default.settings.in_force());
+    let ((config, _), defaults) = (load(&[input]).unwrap(), load_valid("{}"));
+    let input: serde_json::Map<_, _> = serde_json::from_str(input).unwrap();
+    let (rendered, defaults) = (
+        config.settings.to_effective_json(),
+        defaults.settings.to_effective_json(),
+    );
     let secrets = ["encrypt_key", "rpc_auth"];
-    for key in given.keys().filter(|key| !secrets.contains(&key.as_str())) {
-        assert_ne!(shown[key], default[key], "{key}");
+    for key in input.keys().filter(|key| !secrets.contains(&key.as_str())) {
+        assert_ne!(rendered[key], defaults[key], "{key}");
     }
-    assert_eq!(shown["mdns"], given["mdns"]);
-    assert_eq!(tag_list(&config.tags), [("dc", "east"), ("role", "web")]);
+    assert_eq!(rendered["mdns"], input["mdns"]);
+    assert_eq!(tag_pairs(&config.tags), [("dc", "east"), ("role", "web")]);
     let key = keyring::Key::new(&(0..16).collect::<Vec<_>>()).unwrap();
     assert_eq!(config.encrypt_key, Some(key));
     assert!(config.rpc_auth.matches(b"secret"));
     assert_eq!(config.syslog, Some(Facility::parse("LOCAL4").unwrap()));
     assert_eq!(config.retry_max_attempts, Some(5));
     assert!(!config.encrypt_verify_incoming && !config.enable_compression);
-    // Each address has a default port of its own.
+    // Each address has its own default port.
     for (address, expected) in [
         (config.bind.to_string(), "[::1]:1000"),
         (config.advertise.unwrap().to_string(), "10.0.0.1:7946"),
@@ -185,27 +193,27 @@ fn every_option_in_a_file_is_applied() {
         assert_eq!(address, expected);
     }
 
-    let files = self::config(r#"{"tags_file": "/t", "keyring_file": "/k"}"#);
-    assert_eq!(files.tags_file.as_deref(), Some(Path::new("/t")));
-    assert_eq!(files.keyring_file.as_deref(), Some(Path::new("/k")));
+    let file_config = load_valid(r#"{"tags_file": "/t", "keyring_file": "/k"}"#);
+    assert_eq!(file_config.tags_file.as_deref(), Some(Path::new("/t")));
+    assert_eq!(file_config.keyring_file.as_deref(), Some(Path::new("/k")));
 }
 
 #[test]
 fn option_names_ignore_case_but_tag_names_do_not() {
-    let config = config(r#"{"TAGS": {"a": "1", "A": "2"}, "Node_Name": "x", "MDNS": {}}"#);
+    let config = load_valid(r#"{"TAGS": {"a": "1", "A": "2"}, "Node_Name": "x", "MDNS": {}}"#);
     assert_eq!(config.node_name, "x");
-    assert_eq!(tag_list(&config.tags), [("A", "2"), ("a", "1")]);
+    assert_eq!(tag_pairs(&config.tags), [("A", "2"), ("a", "1")]);
 }
 
 #[test]
 fn null_means_not_set() {
-    let config = config(
+    let config = load_valid(
         r#"{"node_name": null, "protocol": null, "tags": {"a": null}, "start_join": null, "retry_interval": null,
             "leave_on_terminate": null, "mdns": null, "enable_compression": null, "advertise": ""}"#,
     );
     assert_eq!(config.node_name, host_name());
     assert_eq!(config.protocol, 5);
-    assert_eq!(tag_list(&config.tags), [("a", "")]);
+    assert_eq!(tag_pairs(&config.tags), [("a", "")]);
     assert!(config.enable_compression);
 }
 
@@ -224,12 +232,12 @@ fn numbers_are_truncated_and_saturated() {
     assert_eq!(config.broadcast_timeout, Duration::from_secs(1));
 }
 
-/// The Serf agent shows the same result in `serf info` for these files and flags.
+/// The expected values are what `serf info` shows for a Serf agent with the same files and flags.
 #[test]
-fn later_files_and_then_the_command_line_win() {
+fn later_files_and_flags_take_precedence() {
     let command_line =
-        settings(r#"{"event_handlers": ["query:q=z=1"], "role": "r2", "tags": {"b": "3"}}"#);
-    let (config, warnings) = load_with(
+        parse_settings(r#"{"event_handlers": ["query:q=z=1"], "role": "r2", "tags": {"b": "3"}}"#);
+    let (config, warnings) = load_with_flags(
         &[
             r#"{"tags": {"a": "1", "b": "1"}, "event_handlers": ["member-join,user:=x.sh"]}"#,
             r#"{"tags": {"a": "2"}, "event_handlers": ["y.sh"], "profile": "wan", "role": "r1"}"#,
@@ -238,7 +246,7 @@ fn later_files_and_then_the_command_line_win() {
     )
     .unwrap();
     assert_eq!(
-        tag_list(&config.tags),
+        tag_pairs(&config.tags),
         [("a", "2"), ("b", "3"), ("role", "r2")]
     );
     let expected = ["member-join,user:=x.sh", "y.sh", "query:q=z=1"];
@@ -254,29 +262,29 @@ fn later_files_and_then_the_command_line_win() {
 }
 
 #[test]
-fn rpc_can_be_switched_off() {
-    assert_eq!(config(r#"{"rpc_addr": "off"}"#).rpc_addr, None);
+fn rpc_addr_off_disables_rpc() {
+    assert_eq!(load_valid(r#"{"rpc_addr": "off"}"#).rpc_addr, None);
     // An agent on a host called `off` can still be configured.
-    let host = config(r#"{"rpc_addr": "off:7373"}"#).rpc_addr;
+    let host = load_valid(r#"{"rpc_addr": "off:7373"}"#).rpc_addr;
     assert_eq!(
         host.map(|addr| addr.to_string()).as_deref(),
         Some("off:7373")
     );
-    // The command line can switch it off, and on again.
+    // A flag can disable RPC, or enable it again.
     for (file, flag, expected) in [
         (r#"{"rpc_addr": "127.0.0.1:1"}"#, "off", None),
         (r#"{"rpc_addr": "off"}"#, "127.0.0.1:1", Some("127.0.0.1:1")),
     ] {
-        let (_directory, paths) = files(&[file]);
-        let flags = settings(&format!("{{\"rpc_addr\": {flag:?}}}"));
-        let (config, _) = Config::load(flags, &paths, Pipes::Read).unwrap();
+        let (_directory, paths) = write_config_files(&[file]);
+        let flags = parse_settings(&format!("{{\"rpc_addr\": {flag:?}}}"));
+        let (config, _) = Config::load(flags, &paths, PipePolicy::Read).unwrap();
         let rpc_addr = config.rpc_addr.map(|addr| addr.to_string());
         assert_eq!(rpc_addr.as_deref(), expected);
     }
 }
 
 #[test]
-fn empty_values_override_nothing() {
+fn empty_zero_and_false_do_not_override_earlier_values() {
     let first = r#"{"node_name": "a", "leave_on_terminate": true, "retry_max_attempts": 3, "retry_interval": "9s",
                     "start_join": ["x"], "mdns": {"disable_ipv6": true}, "enable_compression": false}"#;
     let second = r#"{"node_name": "", "leave_on_terminate": false, "retry_max_attempts": 0, "retry_interval": "0s",
@@ -291,7 +299,7 @@ fn empty_values_override_nothing() {
 }
 
 #[test]
-fn a_directory_is_read_by_file_name_and_one_level_deep() {
+fn directory_is_read_in_name_order_without_recursion() {
     let directory = TempDir::new().unwrap();
     let write = |name: &str, text: &str| fs::write(directory.path().join(name), text).unwrap();
     write("b.json", r#"{"node_name": "b", "start_join": ["b"]}"#);
@@ -300,12 +308,12 @@ fn a_directory_is_read_by_file_name_and_one_level_deep() {
     write("9.json", r#"{"start_join": ["9"]}"#);
     write("c.json.off", "no JSON");
     write("README", "no JSON");
-    // Emacs has a.json open.
+    // Emacs creates this dangling link as a lock while `a.json` is being edited.
     std::os::unix::fs::symlink("user@host.1:2", directory.path().join(".#a.json")).unwrap();
     fs::create_dir(directory.path().join("d.json")).unwrap();
     fs::write(directory.path().join("d.json/e.json"), "no JSON").unwrap();
     std::os::unix::fs::symlink("missing", directory.path().join("f.json")).unwrap();
-    let load = |paths: &[PathBuf]| Config::load(Settings::default(), paths, Pipes::Read);
+    let load = |paths: &[PathBuf]| Config::load(Settings::default(), paths, PipePolicy::Read);
 
     let dangling = load(&[directory.path().to_owned()]).unwrap_err();
     assert!(dangling.to_string().contains("f.json: No such file"));
@@ -319,8 +327,8 @@ fn a_directory_is_read_by_file_name_and_one_level_deep() {
 }
 
 #[test]
-fn durations_are_read_and_written_as_in_go() {
-    for (text, nanos, written) in [
+fn durations_use_go_syntax() {
+    for (text, nanos, formatted) in [
         ("0", Some(0), "0s"),
         ("1h30m", Some(5_400_000_000_000), "1h30m"),
         ("1.5s", Some(1_500_000_000), "1s500ms"),
@@ -339,76 +347,92 @@ fn durations_are_read_and_written_as_in_go() {
         ("5secs", None, ""),
         ("", None, ""),
     ] {
-        let time = parse_duration(text).ok();
-        assert_eq!(time, nanos.map(Duration::from_nanos), "{text:?}");
-        assert_eq!(time.map_or_else(String::new, format_duration), written);
+        let duration = parse_duration(text).ok();
+        assert_eq!(duration, nanos.map(Duration::from_nanos), "{text:?}");
+        assert_eq!(
+            duration.map_or_else(String::new, format_duration),
+            formatted
+        );
     }
 }
 
 #[test]
 fn encryption_keys_of_all_sizes_are_read() {
-    for bytes in [16, 24, 32] {
-        let key: Vec<u8> = (0..).take(bytes).collect();
-        let base64 = STANDARD.encode(&key);
+    for key_len in [16, 24, 32] {
+        let key_bytes: Vec<u8> = (0..).take(key_len).collect();
+        let base64 = STANDARD.encode(&key_bytes);
         let (head, tail) = base64.split_at(5);
-        for written in [base64.clone(), format!("{head}\\r\\n{tail}\\n")] {
-            let config = config(&format!(r#"{{"encrypt_key": "{written}"}}"#));
-            assert_eq!(config.encrypt_key, Some(keyring::Key::new(&key).unwrap()));
+        // Line breaks within the base64 text are ignored.
+        for encoded in [base64.clone(), format!("{head}\\r\\n{tail}\\n")] {
+            let config = load_valid(&format!(r#"{{"encrypt_key": "{encoded}"}}"#));
+            assert_eq!(
+                config.encrypt_key,
+                Some(keyring::Key::new(&key_bytes).unwrap())
+            );
         }
     }
 }
 
 #[test]
 fn option_table_defaults_are_valid() {
-    let given = Settings::defaults().differing(&Settings::default());
-    let mut stated = Vec::new();
-    for key in KEY_GROUPS.iter().flat_map(|group| group.keys) {
+    let options_set_by_defaults = Settings::defaults().differing_options(&Settings::default());
+    let mut options_with_default = Vec::new();
+    for option in OPTION_GROUPS.iter().flat_map(|group| group.options) {
         assert!(
-            !key.meaning.is_empty() && !key.meaning.ends_with('.'),
+            !option.description.is_empty() && !option.description.ends_with('.'),
             "{}",
-            key.path
+            option.path
         );
         assert!(
-            key.default.is_empty() || key.unset.is_empty(),
+            option.default.is_empty() || option.unset_behavior.is_empty(),
             "{}",
-            key.path
+            option.path
         );
-        if key.kind == ValueKind::Duration && !key.default.is_empty() {
-            assert_eq!(key.duration(key.default).as_deref(), Ok(key.default));
+        if option.kind == ValueKind::Duration && !option.default.is_empty() {
+            assert_eq!(
+                option.normalize_duration(option.default).as_deref(),
+                Ok(option.default)
+            );
         }
-        if !key.default.is_empty() {
-            stated.push(key.path);
+        if !option.default.is_empty() {
+            options_with_default.push(option.path);
         }
     }
-    assert_eq!(given, stated);
-    config("{}");
+    assert_eq!(options_set_by_defaults, options_with_default);
+    load_valid("{}");
 }
 
 #[test]
-fn an_agent_and_an_embedded_server_have_the_same_bounds() {
-    let (agent, embedded) = (config("{}"), rpc::Config::default());
+fn agent_defaults_match_embedded_rpc_limits() {
+    let (agent, embedded) = (load_valid("{}"), rpc::Config::default());
     assert_eq!(agent.rpc_max_clients, embedded.clients_max);
     assert_eq!(agent.rpc_max_handshakes, embedded.handshakes_max);
     assert_eq!(agent.rpc_filters_max, embedded.filters_max);
     assert_eq!(agent.rpc_handshake_timeout, embedded.handshake_timeout);
     assert_eq!(agent.rpc_queue_bytes, embedded.outbox_bytes_max);
     assert_eq!(rpc_config(&agent).overflow, embedded.overflow);
-    let strict = config(r#"{"rpc_overflow": "disconnect"}"#);
-    assert_eq!(rpc_config(&strict).overflow, rpc::Overflow::Disconnect);
+    let strict = load_valid(r#"{"rpc_overflow": "disconnect"}"#);
+    assert_eq!(
+        rpc_config(&strict).overflow,
+        rpc::OverflowPolicy::Disconnect
+    );
 }
 
 #[test]
 fn reload_changes_only_reconfigured_tags() {
-    let from = config(r#"{"tags": {"role": "web", "old": "1", "mine": "a"}}"#);
-    let to = config(r#"{"tags": {"role": "db", "new": "2"}}"#);
+    let old_config = load_valid(r#"{"tags": {"role": "web", "old": "1", "mine": "a"}}"#);
+    let new_config = load_valid(r#"{"tags": {"role": "db", "new": "2"}}"#);
     let tags = |pairs: &[(&str, &str)]| pairs.iter().copied().collect::<Tags>();
-    // Over RPC one tag was added, and one was changed.
-    let now = tags(&[("role", "web"), ("old", "1"), ("mine", "b"), ("rpc", "x")]);
+    // An RPC client has added one tag and changed another.
+    let current = tags(&[("role", "web"), ("old", "1"), ("mine", "b"), ("rpc", "x")]);
     let expected = tags(&[("role", "db"), ("new", "2"), ("mine", "b"), ("rpc", "x")]);
-    assert_eq!(from.changed_tags(&to, &now), Some(expected));
-    assert_eq!(to.changed_tags(&to, &now), None);
-    let with_file = config(r#"{"tags_file": "/x"}"#);
-    assert_eq!(with_file.changed_tags(&to, &now), None);
+    assert_eq!(
+        old_config.tags_after_reload(&new_config, &current),
+        Some(expected)
+    );
+    assert_eq!(new_config.tags_after_reload(&new_config, &current), None);
+    let with_file = load_valid(r#"{"tags_file": "/x"}"#);
+    assert_eq!(with_file.tags_after_reload(&new_config, &current), None);
 }
 
 #[test]
@@ -422,15 +446,16 @@ fn node_names_are_validated() {
 }
 
 proptest! {
-    /// Files are merged before the command line is added; this needs merging to be associative.
+    /// Files are merged with each other before they are merged with the defaults and the command line, which is only
+    /// correct if merging is associative.
     #[test]
     fn merging_is_associative(values in prop::array::uniform3(
         (prop::collection::vec("[ab]", 0..3), "[ab]?", any::<bool>(), 0..3_usize, prop::option::of(any::<bool>()))
     )) {
         let [a, b, c] = values.map(|(list, text, flag, number, compression)| {
             let tags: serde_json::Map<_, _> =
-                list.iter().map(|key| (key.clone(), text.clone().into())).collect();
-            settings(&serde_json::json!({
+                list.iter().map(|name| (name.clone(), text.clone().into())).collect();
+            parse_settings(&serde_json::json!({
                 "tags": tags, "start_join": list, "node_name": text, "leave_on_terminate": flag, "protocol": number,
                 "retry_interval": format!("{number}s"), "enable_compression": compression,
             }).to_string())

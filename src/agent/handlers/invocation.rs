@@ -94,7 +94,7 @@ pub(in crate::agent) fn child_spec(event: &Event, local: &Member) -> ChildSpec {
     }
     ChildSpec {
         environment,
-        input,
+        stdin: input,
         ..ChildSpec::default()
     }
 }
@@ -181,7 +181,7 @@ mod tests {
                 ("SERF_USER_LTIME", "7"),
             ]
         );
-        assert_eq!(invocation.input, b"v1\n");
+        assert_eq!(invocation.stdin, b"v1\n");
     }
 
     #[test]
@@ -196,7 +196,7 @@ mod tests {
         let invocation = child_spec(&event, &local());
         let expected = "me\t10.0.0.1\tweb\tdata-centre.1=é\0x,role=web\n\
                         a\\tb\\n\t10.0.0.2\tdb\trole=db,x=1\\n2\n";
-        assert_eq!(String::from_utf8(invocation.input).unwrap(), expected);
+        assert_eq!(String::from_utf8(invocation.stdin).unwrap(), expected);
     }
 
     #[test]

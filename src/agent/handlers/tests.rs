@@ -101,7 +101,7 @@ impl Fixture {
     }
 
     fn print(&mut self, job: u64, text: &str) {
-        let event = ChildEvent::Output(text.into());
+        let event = ChildEvent::Stdout(text.into());
         self.handlers.handle_child(self.now, job, event);
     }
 

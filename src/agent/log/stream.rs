@@ -1,13 +1,14 @@
-//! A non-blocking writer for standard output or standard error, so that a slow reader or disk cannot stall the agent.
+//! A non-blocking writer for standard output or standard error, so that a slow reader or disk cannot stall the
+//! agent.
 //!
-//! Lines are written directly if a pipe or socket accepts them without blocking. Otherwise, those lines and all that follow go
-//! to a writer thread, which is spawned on demand; most agents never need it. Regular files always use the thread, because a
-//! disk can hang without any indication. Waking the thread costs more than formatting a line, and hundreds of agents on one host
-//! may each log every event, so [non-urgent lines](Stream::push_later) are batched for [`DELAY`].
+//! Lines are written directly if a pipe or socket accepts them without blocking. Otherwise they are queued, along
+//! with all lines that follow, for a writer thread that is spawned on demand. Regular files always use the thread,
+//! because a write to a disk can block without warning. Waking the thread costs more than formatting a line, so
+//! [non-urgent lines](OutputStream::push_batched) are batched for [`BATCH_DELAY`].
 //!
-//! The buffer holds up to [`WAITING_BYTES_MAX`]. Lines that overflow the buffer or meet a full disk are dropped and counted, and
-//! a notice reports the count once writing resumes. Partial lines are never left behind. The stream's blocking mode is left
-//! unchanged, because it is shared with the parent process.
+//! The queue holds up to [`BUFFER_BYTES_MAX`]. If it overflows or the disk is full, lines are dropped and counted,
+//! and a notice reports the count once writing resumes. A partial line is never left behind. The stream itself is
+//! not switched to non-blocking mode, because the parent process shares that setting.
 
 use std::fs::File;
 use std::io::{self, ErrorKind, IsTerminal, Seek, SeekFrom, Write};
@@ -21,271 +22,292 @@ use rustix::event::{PollFd, PollFlags, poll};
 use rustix::net::{SendFlags, send};
 
 use crate::node::files::regular_file;
-use crate::util::log_ring::lock;
+use crate::util::log_ring::lock_ignoring_poison;
 
 /// Capacity of the line buffer, in bytes.
-const WAITING_BYTES_MAX: usize = 256 * 1024;
+const BUFFER_BYTES_MAX: usize = 256 * 1024;
 /// Maximum size of a direct write, in bytes. Pipe writes up to this size are atomic (`PIPE_BUF`).
-const DIRECT_BYTES_MAX: usize = 4096;
-/// How long lines are batched before the thread is woken, and the batch size in bytes that wakes it early.
-const DELAY: Duration = Duration::from_millis(100);
-const DELAYED_BYTES_MAX: usize = 16 * 1024;
+const DIRECT_WRITE_BYTES_MAX: usize = 4096;
+/// How long lines are batched before the writer thread is woken.
+const BATCH_DELAY: Duration = Duration::from_millis(100);
+/// A batch larger than this wakes the writer thread early.
+const BATCH_BYTES_MAX: usize = 16 * 1024;
 /// Stack size of the writer thread. Loading the time zone takes up to 264 KiB, on whichever thread needs the time first, and
 /// recurs every few minutes. Untouched stack pages cost no memory.
-pub(super) const STACK_BYTES: usize = 1024 * 1024;
+pub(super) const WRITER_STACK_BYTES: usize = 1024 * 1024;
 
-/// A standard stream.
-pub(super) struct Stream(Arc<Shared>);
+/// A handle to standard output or standard error whose writes never block.
+pub(super) struct OutputStream(Arc<StreamState>);
 
-/// Formats the notice about dropped lines.
-type Notice = dyn Fn(u64) -> String + Send + Sync;
+/// Formats the notice that reports the given number of dropped lines.
+type DropNoticeFn = dyn Fn(u64) -> String + Send + Sync;
 
-struct Shared {
+/// The state that the handle shares with the writer thread.
+struct StreamState {
     file: File,
-    direct: Direct,
-    notice: Box<Notice>,
-    waiting: Mutex<LineBuffer>,
+    direct_writer: DirectWriter,
+    format_drop_notice: Box<DropNoticeFn>,
+    buffer: Mutex<LineBuffer>,
     /// Signaled when lines are queued, and when the thread has finished a write.
-    changed: Condvar,
+    buffer_changed: Condvar,
 }
 
 /// How to write to the stream without blocking.
 #[derive(Debug)]
-enum Direct {
-    /// The same pipe or device, reopened because `O_NONBLOCK` belongs to the open file description.
+enum DirectWriter {
+    /// A second, non-blocking handle to the same pipe or device. It is reopened instead of duplicated, because
+    /// duplicates share the `O_NONBLOCK` flag.
     File(File),
+    /// A socket, which supports non-blocking sends with `MSG_DONTWAIT`.
     Socket,
     /// Non-blocking writes are not possible.
-    Never,
+    Unsupported,
 }
 
+/// The lines that wait for the writer thread, and the counts of dropped lines.
 #[derive(Default)]
 struct LineBuffer {
     /// Complete, newline-terminated lines.
     lines: Vec<u8>,
     /// Size of the lines that are being written, in bytes.
-    writing: usize,
-    /// Unreported drops: `missing` counts lines lost before the buffered lines, and `overflowed` counts lines lost after them.
-    missing: u64,
-    overflowed: u64,
-    dropped: u64,
-    has_thread: bool,
+    in_flight_bytes: usize,
+    /// The number of unreported lines that were dropped before the buffered lines. Their notice is written first.
+    unreported_before: u64,
+    /// The number of unreported lines that were dropped after the buffered lines. Their notice is written last.
+    unreported_after: u64,
+    dropped_count: u64,
+    has_writer_thread: bool,
     /// When to wake the thread for the current batch.
-    due: Option<Instant>,
-    /// Whether the stream has been dropped.
-    is_over: bool,
+    flush_at: Option<Instant>,
+    /// Whether the handle has been dropped, which tells the writer thread to exit once the buffer is empty.
+    is_closed: bool,
 }
 
-impl Stream {
-    /// Wraps a stream. `notice` formats the line that reports dropped lines.
+impl OutputStream {
+    /// Wraps a stream. `drop_notice` formats the line that reports dropped lines.
     pub(super) fn open(
         stream: impl AsFd,
-        notice: impl Fn(u64) -> String + Send + Sync + 'static,
+        drop_notice: impl Fn(u64) -> String + Send + Sync + 'static,
     ) -> io::Result<Self> {
         let file = File::from(stream.as_fd().try_clone_to_owned()?);
-        Ok(Self(Arc::new(Shared {
-            direct: Direct::of(&file),
+        Ok(Self(Arc::new(StreamState {
+            direct_writer: DirectWriter::for_file(&file),
             file,
-            notice: Box::new(notice),
-            waiting: Mutex::default(),
-            changed: Condvar::new(),
+            format_drop_notice: Box::new(drop_notice),
+            buffer: Mutex::default(),
+            buffer_changed: Condvar::new(),
         })))
     }
 
     /// Writes newline-terminated lines directly, queues them for the thread, or drops them if the buffer is full.
     pub(super) fn push(&self, lines: &str) {
-        if let Some(waiting) = self.write_or_keep(lines) {
-            self.wake(waiting);
+        if let Some(buffer) = self.write_or_queue(lines) {
+            self.wake_writer(buffer);
         }
     }
 
     /// Like `push`, but may delay waking the thread until [`poll_timeout`](Self::poll_timeout).
-    pub(super) fn push_later(&self, lines: &str) {
-        let Some(mut waiting) = self.write_or_keep(lines) else {
+    pub(super) fn push_batched(&self, lines: &str) {
+        let Some(mut buffer) = self.write_or_queue(lines) else {
             return;
         };
-        if waiting.lines.len() > DELAYED_BYTES_MAX {
-            self.wake(waiting);
+        if buffer.lines.len() > BATCH_BYTES_MAX {
+            self.wake_writer(buffer);
         } else {
-            waiting.due.get_or_insert_with(|| Instant::now() + DELAY);
+            buffer
+                .flush_at
+                .get_or_insert_with(|| Instant::now() + BATCH_DELAY);
         }
     }
 
     /// When to call [`handle_timeout`](Self::handle_timeout).
     pub(super) fn poll_timeout(&self) -> Option<Instant> {
-        lock(&self.0.waiting).due
+        lock_ignoring_poison(&self.0.buffer).flush_at
     }
 
     /// Wakes the thread if the current batch is due.
     pub(super) fn handle_timeout(&self, now: Instant) {
-        let waiting = lock(&self.0.waiting);
-        if waiting.due.is_some_and(|due| due <= now) {
-            self.wake(waiting);
+        let buffer = lock_ignoring_poison(&self.0.buffer);
+        if buffer.flush_at.is_some_and(|flush_at| flush_at <= now) {
+            self.wake_writer(buffer);
         }
     }
 
     /// Writes, drops or queues lines. Returns the lock guard only if lines were queued.
-    fn write_or_keep(&self, lines: &str) -> Option<MutexGuard<'_, LineBuffer>> {
+    fn write_or_queue(&self, lines: &str) -> Option<MutexGuard<'_, LineBuffer>> {
         let mut lines = lines.as_bytes();
-        let mut waiting = lock(&self.0.waiting);
-        if waiting.bytes() == 0 && waiting.missing + waiting.overflowed == 0 {
-            let written = self.0.direct.write(&self.0.file, lines);
+        let mut buffer = lock_ignoring_poison(&self.0.buffer);
+        // Write directly only if no earlier lines or notices are waiting, to preserve the order.
+        if buffer.pending_bytes() == 0 && buffer.unreported_before + buffer.unreported_after == 0 {
+            let written = self.0.direct_writer.write(&self.0.file, lines);
             lines = lines.get(written..).unwrap_or_default();
         }
         if lines.is_empty() {
             return None;
         }
-        if waiting.bytes() + lines.len() > WAITING_BYTES_MAX {
-            waiting.lose(count(lines));
+        if buffer.pending_bytes() + lines.len() > BUFFER_BYTES_MAX {
+            buffer.record_dropped(count_lines(lines));
             return None;
         }
-        waiting.lines.extend_from_slice(lines);
-        Some(waiting)
+        buffer.lines.extend_from_slice(lines);
+        Some(buffer)
     }
 
     /// Wakes the thread, spawning it if necessary. If spawning fails, the lines are dropped.
-    fn wake(&self, mut waiting: MutexGuard<'_, LineBuffer>) {
-        waiting.due = None;
-        if !waiting.has_thread && !waiting.lines.is_empty() {
-            waiting.has_thread = self.begin_thread().is_ok();
-            if !waiting.has_thread {
-                let lines = std::mem::take(&mut waiting.lines);
-                waiting.lose(count(&lines));
+    fn wake_writer(&self, mut buffer: MutexGuard<'_, LineBuffer>) {
+        buffer.flush_at = None;
+        if !buffer.has_writer_thread && !buffer.lines.is_empty() {
+            buffer.has_writer_thread = self.spawn_writer().is_ok();
+            if !buffer.has_writer_thread {
+                let lines = std::mem::take(&mut buffer.lines);
+                buffer.record_dropped(count_lines(&lines));
             }
         }
         // Unlock first, because the thread needs the lock as soon as it wakes.
-        drop(waiting);
-        self.0.changed.notify_all();
+        drop(buffer);
+        self.0.buffer_changed.notify_all();
     }
 
-    fn begin_thread(&self) -> io::Result<()> {
+    fn spawn_writer(&self) -> io::Result<()> {
         let thread = thread::Builder::new()
             .name("log".to_owned())
-            .stack_size(STACK_BYTES);
+            .stack_size(WRITER_STACK_BYTES);
         let shared = Arc::clone(&self.0);
-        thread.spawn(move || shared.write()).map(drop)
+        thread.spawn(move || shared.run_writer()).map(drop)
     }
 
-    /// Number of lines lost so far.
-    pub(super) fn dropped(&self) -> u64 {
-        lock(&self.0.waiting).dropped
+    /// Returns the total number of dropped lines.
+    pub(super) fn dropped_count(&self) -> u64 {
+        lock_ignoring_poison(&self.0.buffer).dropped_count
     }
 
     /// Waits until all lines are written, or until the deadline.
     pub(super) fn drain(&self, deadline: Instant) {
-        self.wake(lock(&self.0.waiting));
-        let left = deadline.saturating_duration_since(Instant::now());
-        let is_busy = |waiting: &mut LineBuffer| waiting.bytes() > 0;
-        let waiting = lock(&self.0.waiting);
-        drop(self.0.changed.wait_timeout_while(waiting, left, is_busy));
+        self.wake_writer(lock_ignoring_poison(&self.0.buffer));
+        let timeout = deadline.saturating_duration_since(Instant::now());
+        let is_busy = |buffer: &mut LineBuffer| buffer.pending_bytes() > 0;
+        let buffer = lock_ignoring_poison(&self.0.buffer);
+        drop(
+            self.0
+                .buffer_changed
+                .wait_timeout_while(buffer, timeout, is_busy),
+        );
     }
 }
 
-impl Drop for Stream {
+impl Drop for OutputStream {
     fn drop(&mut self) {
-        let mut waiting = lock(&self.0.waiting);
-        waiting.is_over = true;
-        self.wake(waiting);
+        let mut buffer = lock_ignoring_poison(&self.0.buffer);
+        buffer.is_closed = true;
+        self.wake_writer(buffer);
     }
 }
 
 impl LineBuffer {
     /// Size of all unwritten lines, in bytes.
-    fn bytes(&self) -> usize {
-        self.writing + self.lines.len()
+    fn pending_bytes(&self) -> usize {
+        self.in_flight_bytes + self.lines.len()
     }
 
-    /// Counts lines that are dropped after the buffered lines.
-    fn lose(&mut self, lines: u64) {
-        self.overflowed += lines;
-        self.dropped += lines;
+    /// Records that new lines were dropped, so that a notice follows the lines that are already buffered.
+    fn record_dropped(&mut self, line_count: u64) {
+        self.unreported_after += line_count;
+        self.dropped_count += line_count;
     }
 }
 
-/// The number of lines.
-fn count(lines: &[u8]) -> u64 {
+fn count_lines(lines: &[u8]) -> u64 {
     lines.iter().filter(|byte| **byte == b'\n').count() as u64
 }
 
-impl Direct {
-    fn of(file: &File) -> Self {
+impl DirectWriter {
+    fn for_file(file: &File) -> Self {
         let Ok(metadata) = file.metadata() else {
-            return Self::Never;
+            return Self::Unsupported;
         };
-        let kind = metadata.file_type();
-        if kind.is_socket() {
+        let file_type = metadata.file_type();
+        if file_type.is_socket() {
             return Self::Socket;
         }
-        // A terminal may accept only part of a line.
-        let is_stream = kind.is_fifo() || kind.is_char_device() && !file.is_terminal();
+        // Terminals are excluded, because a non-blocking write to a terminal may accept only part of a line.
+        let supports_direct_writes =
+            file_type.is_fifo() || file_type.is_char_device() && !file.is_terminal();
         let path = format!("/proc/self/fd/{}", file.as_raw_fd());
         let options = regular_file::nonblocking_options(File::options().write(true));
         // Reopening fails for another user's pipe.
-        let again = is_stream.then(|| options.open(path).ok()).flatten();
-        again.map_or(Self::Never, Self::File)
+        let reopened = supports_direct_writes
+            .then(|| options.open(path).ok())
+            .flatten();
+        reopened.map_or(Self::Unsupported, Self::File)
     }
 
     /// Writes without blocking, and returns the number of bytes written. Errors are ignored here, because the thread will hit
     /// the same error and count the loss.
     fn write(&self, stream: &File, lines: &[u8]) -> usize {
         let written = match self {
-            _ if lines.len() > DIRECT_BYTES_MAX => Ok(0),
+            _ if lines.len() > DIRECT_WRITE_BYTES_MAX => Ok(0),
             Self::File(file) => (&*file).write(lines),
             Self::Socket => {
                 let flags = SendFlags::DONTWAIT | SendFlags::NOSIGNAL;
                 send(stream, lines, flags).map_err(io::Error::from)
             }
-            Self::Never => Ok(0),
+            Self::Unsupported => Ok(0),
         };
         written.unwrap_or(0)
     }
 }
 
-impl Shared {
+impl StreamState {
     /// The writer thread's main loop.
-    fn write(&self) {
-        let mut waiting = lock(&self.waiting);
+    fn run_writer(&self) {
+        let mut buffer = lock_ignoring_poison(&self.buffer);
         loop {
-            let is_idle = |waiting: &mut LineBuffer| waiting.lines.is_empty() && !waiting.is_over;
-            let woken = self.changed.wait_while(waiting, is_idle);
-            waiting = woken.unwrap_or_else(PoisonError::into_inner);
-            let is_over = waiting.lines.is_empty();
-            let lines = std::mem::take(&mut waiting.lines);
-            waiting.due = None;
-            let overflowed = std::mem::take(&mut waiting.overflowed);
-            let missing = waiting.missing;
-            waiting.writing = lines.len();
-            drop(waiting);
-            let missing = self.tell(missing);
-            let lost = if missing == 0 {
-                self.put(&lines)
+            let is_idle = |buffer: &mut LineBuffer| buffer.lines.is_empty() && !buffer.is_closed;
+            let woken = self.buffer_changed.wait_while(buffer, is_idle);
+            buffer = woken.unwrap_or_else(PoisonError::into_inner);
+            // The wait ends with an empty buffer only if the stream is closed. One last pass then writes any pending
+            // notice.
+            let is_closed = buffer.lines.is_empty();
+            let lines = std::mem::take(&mut buffer.lines);
+            buffer.flush_at = None;
+            let overflow_count = std::mem::take(&mut buffer.unreported_after);
+            let unreported_count = buffer.unreported_before;
+            buffer.in_flight_bytes = lines.len();
+            drop(buffer);
+            // Lines must not overtake the notice about earlier drops, so they are dropped too if that notice cannot
+            // be written.
+            let unreported_count = self.write_drop_notice(unreported_count);
+            let lost_count = if unreported_count == 0 {
+                self.write_lines(&lines)
             } else {
-                count(&lines)
+                count_lines(&lines)
             };
-            let missing = self.tell(missing + lost + overflowed);
-            waiting = lock(&self.waiting);
-            waiting.writing = 0;
-            waiting.missing = missing;
-            waiting.dropped += lost;
-            self.changed.notify_all();
-            if is_over {
+            let unreported_count =
+                self.write_drop_notice(unreported_count + lost_count + overflow_count);
+            buffer = lock_ignoring_poison(&self.buffer);
+            buffer.in_flight_bytes = 0;
+            buffer.unreported_before = unreported_count;
+            buffer.dropped_count += lost_count;
+            self.buffer_changed.notify_all();
+            if is_closed {
                 return;
             }
         }
     }
 
-    /// Writes the notice about dropped lines. Returns the count that remains unreported.
-    fn tell(&self, missing: u64) -> u64 {
-        let told = missing == 0 || self.put((self.notice)(missing).as_bytes()) == 0;
-        if told { 0 } else { missing }
+    /// Writes a notice if any lines were dropped. Returns the number of dropped lines that remain unreported.
+    fn write_drop_notice(&self, unreported_count: u64) -> u64 {
+        let is_reported = unreported_count == 0
+            || self.write_lines((self.format_drop_notice)(unreported_count).as_bytes()) == 0;
+        if is_reported { 0 } else { unreported_count }
     }
 
-    /// Writes complete lines. Returns the number of lines that could not be written.
-    fn put(&self, lines: &[u8]) -> u64 {
-        let mut rest = lines;
-        while !rest.is_empty() {
-            match (&self.file).write(rest) {
-                Ok(written @ 1..) => rest = rest.get(written..).unwrap_or_default(),
+    /// Writes complete lines, blocking as necessary. Returns the number of lines that could not be written.
+    fn write_lines(&self, lines: &[u8]) -> u64 {
+        let mut remaining = lines;
+        while !remaining.is_empty() {
+            match (&self.file).write(remaining) {
+                Ok(written @ 1..) => remaining = remaining.get(written..).unwrap_or_default(),
                 Err(error) if error.kind() == ErrorKind::Interrupted => {}
                 Err(error) if error.kind() == ErrorKind::WouldBlock => {
                     let _ = poll(&mut [PollFd::new(&self.file, PollFlags::OUT)], None);
@@ -293,22 +315,25 @@ impl Shared {
                 Ok(_) | Err(_) => break,
             }
         }
-        let written = lines.get(..lines.len() - rest.len()).unwrap_or_default();
-        let whole = written.iter().rposition(|byte| *byte == b'\n');
-        let torn = written.len() - whole.map_or(0, |at| at + 1);
-        if torn > 0 {
-            // Truncating is safe, because other writers to the same file are out of space too.
-            let _ = self.cut(torn as u64);
+        let written = lines
+            .get(..lines.len() - remaining.len())
+            .unwrap_or_default();
+        let last_newline = written.iter().rposition(|byte| *byte == b'\n');
+        let partial_line_len = written.len() - last_newline.map_or(0, |index| index + 1);
+        if partial_line_len > 0 {
+            // Remove the partial line. This cannot cut off another process's output, because other writers to the
+            // file are out of space too.
+            let _ = self.truncate_tail(partial_line_len as u64);
         }
-        count(rest)
+        count_lines(remaining)
     }
 
-    /// Removes the last `bytes` bytes from the file.
-    fn cut(&self, bytes: u64) -> io::Result<()> {
-        let length = self.file.metadata()?.len();
-        self.file.set_len(length.saturating_sub(bytes))?;
+    /// Removes the last `byte_count` bytes from the file and moves the write position back accordingly.
+    fn truncate_tail(&self, byte_count: u64) -> io::Result<()> {
+        let file_len = self.file.metadata()?.len();
+        self.file.set_len(file_len.saturating_sub(byte_count))?;
         (&self.file)
-            .seek(SeekFrom::Current(-(bytes as i64)))
+            .seek(SeekFrom::Current(-(byte_count as i64)))
             .map(drop)
     }
 }

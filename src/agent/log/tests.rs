@@ -6,65 +6,65 @@ use ::log::Log as _;
 
 use super::*;
 
-/// A log that writes to a pipe.
-fn piped(json: bool) -> (LogControl, PipeReader) {
+/// Creates a logger that writes to a pipe.
+fn piped_logger(json: bool) -> (Logger, PipeReader) {
     let (reader, writer) = io::pipe().unwrap();
-    let stream = Stream::open(writer, move |count| notice(json, count)).unwrap();
-    (LogControl::new(stream, json, None), reader)
+    let stream = OutputStream::open(writer, move |count| format_drop_notice(json, count)).unwrap();
+    (Logger::new(stream, json, None), reader)
 }
 
-fn log(control: &LogControl, level: ::log::Level, text: &str) {
+fn log_at(logger: &Logger, level: ::log::Level, text: &str) {
     let mut record = ::log::Record::builder();
     record.target("serfling::agent").level(level);
-    control.log(&record.args(format_args!("{text}")).build());
+    logger.log(&record.args(format_args!("{text}")).build());
 }
 
-fn info(control: &LogControl, text: &str) {
-    log(control, ::log::Level::Info, text);
+fn log_info(logger: &Logger, text: &str) {
+    log_at(logger, ::log::Level::Info, text);
 }
 
 /// Drops the logger and returns everything that it wrote.
-fn written(control: LogControl, mut reader: PipeReader) -> String {
-    drop(control);
+fn collect_output(logger: Logger, mut reader: PipeReader) -> String {
+    drop(logger);
     let mut text = String::new();
     reader.read_to_string(&mut text).unwrap();
     text
 }
 
-/// The messages of the lines, without their times.
+/// Splits output into lines and strips the time and level from each.
 fn messages(text: &str) -> Vec<&str> {
-    text.lines().map(message_of).collect()
+    text.lines().map(strip_time_and_level).collect()
 }
 
 #[test]
 fn log_lines_are_ordered_and_indented_only_on_stdout() {
-    let (control, reader) = piped(false);
-    control.say("==> hello");
-    info(&control, "agent: one");
-    let ring = Arc::clone(&control.ring);
-    let text = written(control, reader);
-    let (own, line) = text.split_once('\n').unwrap();
-    assert_eq!(own, "==> hello");
+    let (logger, reader) = piped_logger(false);
+    logger.print_status("==> hello");
+    log_info(&logger, "agent: one");
+    let ring = Arc::clone(&logger.ring);
+    let text = collect_output(logger, reader);
+    let (status, line) = text.split_once('\n').unwrap();
+    assert_eq!(status, "==> hello");
     let line = line.strip_prefix("    ").unwrap();
     assert!(line.starts_with("20") && line.ends_with(" [INFO] agent: one\n"));
-    let kept = ring.since(0);
-    assert_eq!(format!("{}\n", kept.last().unwrap().text), line);
+    let ring_lines = ring.lines_since(0);
+    assert_eq!(format!("{}\n", ring_lines.last().unwrap().text), line);
 }
 
 #[test]
 #[ignore = "slow"]
-fn unread_lines_are_kept_up_to_a_limit_and_then_counted() {
+fn blocked_output_drops_and_reports_excess_lines() {
     for json in [false, true] {
-        let (control, reader) = piped(json);
+        let (logger, reader) = piped_logger(json);
         for number in 0..10_000 {
-            info(&control, &format!("agent: line {number}"));
+            log_info(&logger, &format!("agent: line {number}"));
         }
-        let dropped = control.dropped().0;
+        let dropped = logger.dropped_counts().0;
         assert!(dropped > 0);
-        // The wait for the reader times out.
-        control.drain();
-        let text = written(control, reader);
-        let notices = text.lines().filter_map(|line| {
+        // Nothing reads the pipe yet, so this must time out instead of blocking forever.
+        logger.drain();
+        let text = collect_output(logger, reader);
+        let notice_counts = text.lines().filter_map(|line| {
             let level = if json { r#""level":"WARN""# } else { "[WARN]" };
             let (_, count) = line.split_once("agent: Dropped ")?;
             let (count, rest) = count.split_once(' ')?;
@@ -72,57 +72,57 @@ fn unread_lines_are_kept_up_to_a_limit_and_then_counted() {
             assert!(rest.starts_with("log lines: standard output was blocked"));
             count.parse::<u64>().ok()
         });
-        let notices: Vec<u64> = notices.collect();
-        assert_eq!(notices.iter().sum::<u64>(), dropped);
-        let lines = text.lines().count() - notices.len();
-        assert_eq!(lines as u64, 10_000 - dropped);
+        let notice_counts: Vec<u64> = notice_counts.collect();
+        assert_eq!(notice_counts.iter().sum::<u64>(), dropped);
+        let written_count = text.lines().count() - notice_counts.len();
+        assert_eq!(written_count as u64, 10_000 - dropped);
     }
 }
 
 #[test]
 fn failed_log_writes_are_counted() {
-    let full = std::fs::File::options().write(true).open("/dev/full");
-    let stream = Stream::open(full.unwrap(), |_| String::new()).unwrap();
+    let dev_full = std::fs::File::options().write(true).open("/dev/full");
+    let stream = OutputStream::open(dev_full.unwrap(), |_| String::new()).unwrap();
     stream.push("one\ntwo\n");
     stream.drain(Instant::now() + Duration::from_secs(60));
-    assert_eq!(stream.dropped(), 2);
+    assert_eq!(stream.dropped_count(), 2);
 }
 
 #[test]
 fn file_output_is_batched_except_for_warnings() {
     let file = tempfile::NamedTempFile::new().unwrap();
-    let stream = Stream::open(file.as_file(), |_| String::new()).unwrap();
-    let control = LogControl::new(stream, false, None);
-    control.attend();
-    let text = || std::fs::read_to_string(file.path()).unwrap();
+    let stream = OutputStream::open(file.as_file(), |_| String::new()).unwrap();
+    let logger = Logger::new(stream, false, None);
+    logger.register_event_loop_thread();
+    let read_file = || std::fs::read_to_string(file.path()).unwrap();
     let drain = || {
-        control
-            .output
+        logger
+            .stdout
             .drain(Instant::now() + Duration::from_secs(60))
     };
-    info(&control, "agent: one");
-    let due = control.poll_timeout().unwrap();
-    info(&control, "agent: two");
-    control.handle_timeout(due - Duration::from_millis(1));
-    assert_eq!((control.poll_timeout(), &*text()), (Some(due), ""));
-    control.handle_timeout(due);
-    assert_eq!(control.poll_timeout(), None);
+    log_info(&logger, "agent: one");
+    let deadline = logger.poll_timeout().unwrap();
+    log_info(&logger, "agent: two");
+    logger.handle_timeout(deadline - Duration::from_millis(1));
+    assert_eq!((logger.poll_timeout(), &*read_file()), (Some(deadline), ""));
+    logger.handle_timeout(deadline);
+    assert_eq!(logger.poll_timeout(), None);
     drain();
-    assert_eq!(messages(&text()), ["agent: one", "agent: two"]);
+    assert_eq!(messages(&read_file()), ["agent: one", "agent: two"]);
 
-    info(&control, "agent: three");
-    log(&control, ::log::Level::Warn, "agent: four");
-    assert_eq!(control.poll_timeout(), None);
+    log_info(&logger, "agent: three");
+    log_at(&logger, ::log::Level::Warn, "agent: four");
+    assert_eq!(logger.poll_timeout(), None);
     drain();
-    info(&control, "agent: five");
+    log_info(&logger, "agent: five");
     drain();
     assert_eq!(
-        messages(&text())[2..],
+        messages(&read_file())[2..],
         ["agent: three", "agent: four", "agent: five"]
     );
     // Lines from other threads are not batched, because the event loop thread may be asleep.
-    thread::scope(|scope| scope.spawn(|| info(&control, "agent: six")).join()).unwrap();
-    assert_eq!(control.poll_timeout(), None);
+    thread::scope(|scope| scope.spawn(|| log_info(&logger, "agent: six")).join()).unwrap();
+    assert_eq!(logger.poll_timeout(), None);
 }
 
 #[test]
@@ -134,39 +134,42 @@ fn time_zones_are_found_by_name() {
         ("/usr/share/zoneinfo/Asia/Tokyo", "21:00"),
         ("UTC", "12:00"),
     ] {
-        let time = summer.to_zoned_datetime(time_zone(name));
+        let time = summer.to_zoned_datetime(load_time_zone(name));
         assert_eq!(time.strftime("%H:%M").to_string(), expected, "{name}");
     }
 }
 
 #[test]
 fn startup_lines_follow_banner() {
-    let (control, reader) = piped(false);
-    lock(&control.writing).gate = Gate::Holding(Vec::new());
-    info(&control, "agent: starting");
-    control.say("==> running");
-    control.release();
-    info(&control, "agent: one");
+    let (logger, reader) = piped_logger(false);
+    lock_ignoring_poison(&logger.writer).mode = OutputMode::Buffering(Vec::new());
+    log_info(&logger, "agent: starting");
+    logger.print_status("==> running");
+    logger.flush_startup_buffer();
+    log_info(&logger, "agent: one");
     let expected = ["==> running", "agent: starting", "agent: one"];
-    assert_eq!(messages(&written(control, reader)), expected);
+    assert_eq!(messages(&collect_output(logger, reader)), expected);
     // If the startup buffer overflows, no lines are lost.
-    let (control, reader) = piped(false);
-    lock(&control.writing).gate = Gate::Holding(Vec::new());
-    (0..=HELD_MAX).for_each(|_| info(&control, "agent: x"));
-    assert_eq!(messages(&written(control, reader)).len(), HELD_MAX + 1);
+    let (logger, reader) = piped_logger(false);
+    lock_ignoring_poison(&logger.writer).mode = OutputMode::Buffering(Vec::new());
+    (0..=STARTUP_LINES_MAX).for_each(|_| log_info(&logger, "agent: x"));
+    assert_eq!(
+        messages(&collect_output(logger, reader)).len(),
+        STARTUP_LINES_MAX + 1
+    );
 }
 
 #[test]
 fn failed_startup_prints_buffered_warnings() {
-    let (control, reader) = piped(false);
-    lock(&control.writing).gate = Gate::Holding(Vec::new());
-    info(&control, "agent: starting");
-    log(&control, ::log::Level::Warn, "agent: odd");
-    control.say_failure("==> no");
-    log(&control, ::log::Level::Warn, "agent: ended");
-    control.release();
+    let (logger, reader) = piped_logger(false);
+    lock_ignoring_poison(&logger.writer).mode = OutputMode::Buffering(Vec::new());
+    log_info(&logger, "agent: starting");
+    log_at(&logger, ::log::Level::Warn, "agent: odd");
+    logger.print_startup_failure("==> no");
+    log_at(&logger, ::log::Level::Warn, "agent: ended");
+    logger.flush_startup_buffer();
     let expected = ["agent: odd", "==> no"];
-    assert_eq!(messages(&written(control, reader)), expected);
+    assert_eq!(messages(&collect_output(logger, reader)), expected);
 }
 
 #[test]
@@ -174,10 +177,10 @@ fn log_lines_use_serf_format_or_json() {
     let now = Timestamp::from_millisecond(1_795_447_128_042).unwrap();
     let now = now.to_zoned_datetime(TimeZone::UTC);
     let text = format_args!("serf: [odd] \"name\"\n\x1b");
-    let shown = line(&now, Level::Warn, &text);
+    let formatted = format_line(&now, Level::Warn, &text);
     let expected = "2026/11/23 15:18:48 [WARN] serf: [odd] \"name\"\\n\\x1b";
-    assert_eq!(shown, expected);
-    let json = printed(true, &now, Level::Warn, Some(7), &shown);
+    assert_eq!(formatted, expected);
+    let json = format_for_stdout(true, &now, Level::Warn, Some(7), &formatted);
     let object: serde_json::Value = serde_json::from_str(&json).unwrap();
     assert_eq!(
         object,
@@ -188,24 +191,29 @@ fn log_lines_use_serf_format_or_json() {
             "client": 7,
         })
     );
-    let own = "\n==> Log data will now stream in:\n\n      Encrypted: false\n";
-    let own = own_as_json(&now, Level::Info, own);
+    let status = "\n==> Log data will now stream in:\n\n      Encrypted: false\n";
+    let status = status_to_json(&now, Level::Info, status);
     let message =
         |line| serde_json::from_str::<serde_json::Value>(line).unwrap()["message"].clone();
-    let messages: Vec<_> = own.lines().map(message).collect();
+    let messages: Vec<_> = status.lines().map(message).collect();
     assert_eq!(
         messages,
         ["Log data will now stream in:", "Encrypted: false"]
     );
-    let long = "é".repeat(LINE_BYTES_MAX);
-    let long = line(&now, Level::Warn, &format_args!("{long}"));
-    assert!(long.len() <= LINE_BYTES_MAX && long.ends_with(CUT_MARK));
+    let long_line = "é".repeat(LINE_BYTES_MAX);
+    let long_line = format_line(&now, Level::Warn, &format_args!("{long_line}"));
+    assert!(long_line.len() <= LINE_BYTES_MAX && long_line.ends_with(TRUNCATION_SUFFIX));
 }
 
-/// With a smaller stack, this test aborts the process when run alone.
+/// The drop notice may be the first use of the time zone, on the writer thread. If that thread's stack were too
+/// small, this test would abort the process when run on its own.
 #[test]
 fn log_thread_stack_suffices_to_load_time_zone() {
-    let thread = thread::Builder::new().stack_size(stream::STACK_BYTES);
-    let line = thread.spawn(|| notice(false, 3)).unwrap().join().unwrap();
+    let thread = thread::Builder::new().stack_size(stream::WRITER_STACK_BYTES);
+    let line = thread
+        .spawn(|| format_drop_notice(false, 3))
+        .unwrap()
+        .join()
+        .unwrap();
     assert!(line.contains("Dropped 3 log lines"), "{line}");
 }

@@ -1,196 +1,225 @@
-//! Formats the results of `bench`. Tables, CSV and thresholds all use the names of the JSON report, such as `response.p99`.
+//! Formats the results of `bench` as tables, CSV and HdrHistogram files.
+//!
+//! Tables, CSV columns and thresholds all identify a metric by its path in the JSON report, such as `response.p99`.
 
 use std::collections::BTreeMap;
 
 use serde::Serialize;
 use serde_json::Value;
 
-use crate::bench::{Figures, Latencies, Report};
-use crate::cli::output::columns;
+use crate::bench::{LatencySummary, PeriodStats, Report};
+use crate::cli::output::format_columns;
 use crate::client::Options;
 use crate::util::sort;
 
-/// Numbers by name.
-type Numbers = BTreeMap<String, f64>;
+/// Metric values, keyed by name.
+type MetricMap = BTreeMap<String, f64>;
 
-/// Flattens the numbers of a result, except those of the plan.
-pub(super) fn numbers(result: &impl Serialize) -> Numbers {
-    let mut numbers = Numbers::new();
+/// Serializes `result` and collects its numeric fields, using dotted names such as `response.p99` for nested fields.
+/// The `plan` field is skipped because it holds settings, not measurements.
+pub(super) fn flatten_metrics(result: &impl Serialize) -> MetricMap {
+    let mut metrics = MetricMap::new();
     let Ok(Value::Object(fields)) = serde_json::to_value(result) else {
-        return numbers;
+        return metrics;
     };
     for (name, value) in fields {
         match value {
-            Value::Object(times) if name != "plan" => {
-                let times = times.into_iter();
-                let named =
-                    times.filter_map(|(key, it)| Some((format!("{name}.{key}"), it.as_f64()?)));
-                numbers.extend(named);
+            Value::Object(nested_fields) if name != "plan" => {
+                let nested_fields = nested_fields.into_iter();
+                let qualified = nested_fields
+                    .filter_map(|(key, value)| Some((format!("{name}.{key}"), value.as_f64()?)));
+                metrics.extend(qualified);
             }
-            value => numbers.extend(value.as_f64().map(|number| (name, number))),
+            value => metrics.extend(value.as_f64().map(|number| (name, number))),
         }
     }
-    numbers
+    metrics
 }
 
-/// Median, lowest and highest of each number.
-fn spread(runs: &[Numbers]) -> [Numbers; 3] {
+/// Returns the median, minimum and maximum of each metric across `runs`. For an even number of runs, the median is
+/// the lower middle value.
+fn median_min_max(runs: &[MetricMap]) -> [MetricMap; 3] {
     let names = || runs.first().into_iter().flat_map(BTreeMap::keys);
-    [1, 0, 2].map(|half| {
-        let of_name = |name: &String| {
+    // Pick the values that lie 1/2 (median), 0/2 (minimum) and 2/2 (maximum) of the way through the sorted list.
+    [1, 0, 2].map(|half_steps| {
+        let select_value = |name: &String| {
             let mut values: Vec<f64> = runs
                 .iter()
                 .filter_map(|run| run.get(name).copied())
                 .collect();
             sort::by(&mut values, f64::total_cmp);
-            Some((name.clone(), *values.get((values.len() - 1) * half / 2)?))
+            Some((
+                name.clone(),
+                *values.get((values.len() - 1) * half_steps / 2)?,
+            ))
         };
-        sort::collect(names().filter_map(of_name))
+        sort::collect(names().filter_map(select_value))
     })
 }
 
-/// A table of one run and its workloads, of repeated runs and their spread, or of alternating runs on two agents. Ratios are
-/// taken within a round, so that slow changes in the machine's load cancel out.
-pub(super) fn describe(runs: &[Report], agents: usize) -> String {
-    let Some(first) = runs.first() else {
+/// Renders the results as a table with one row per metric.
+///
+/// The columns depend on the runs:
+///
+/// - A single run has a column for the total and one for each workload of a mix.
+/// - Repeated runs have the median, lowest and highest value.
+/// - A comparison, in which `runs` alternates between `agent_count` agents, has the medians of the first two agents
+///   and the median, lowest and highest ratio between them. Ratios are computed within each round, so that slow
+///   drift in host load cancels out.
+pub(super) fn render_table(runs: &[Report], agent_count: usize) -> String {
+    let Some(first_run) = runs.first() else {
         return String::new();
     };
-    let of_agent = |agent: usize| -> Vec<Numbers> {
-        let runs = runs.iter().skip(agent).step_by(agents);
-        runs.map(numbers).collect()
+    let agent_metrics = |agent_index: usize| -> Vec<MetricMap> {
+        let runs = runs.iter().skip(agent_index).step_by(agent_count);
+        runs.map(flatten_metrics).collect()
     };
-    let (title, heads, found): (_, Vec<&str>, Vec<Numbers>) = match runs {
-        [_, second, ..] if agents > 1 => {
-            let (a, b) = (of_agent(0), of_agent(1));
-            let ratio = |(a, b): (&Numbers, &Numbers)| {
+    let (title, headers, metric_columns): (_, Vec<&str>, Vec<MetricMap>) = match runs {
+        [_, second_run, ..] if agent_count > 1 => {
+            let (a, b) = (agent_metrics(0), agent_metrics(1));
+            let round_ratios = |(a, b): (&MetricMap, &MetricMap)| {
                 let ratios = a.iter().filter_map(|(name, a)| {
                     let b = b.get(name).filter(|b| **b > 0.0)?;
                     Some((name.clone(), a / b))
                 });
                 sort::collect(ratios)
             };
-            let ratios: Vec<Numbers> = a.iter().zip(&b).map(ratio).collect();
-            let medians = [a, b].map(|runs| spread(&runs)[0].clone());
-            let (a, b, rounds) = (address(first), address(second), runs.len() / agents);
+            let ratios: Vec<MetricMap> = a.iter().zip(&b).map(round_ratios).collect();
+            let medians = [a, b].map(|runs| median_min_max(&runs)[0].clone());
+            let (a, b, rounds) = (
+                format_agent_addresses(first_run),
+                format_agent_addresses(second_run),
+                runs.len() / agent_count,
+            );
             (
                 format!("A is {a}, B is {b}; medians of {rounds} rounds"),
                 vec!["A", "B", "A / B", "lowest", "highest"],
-                medians.into_iter().chain(spread(&ratios)).collect(),
+                medians.into_iter().chain(median_min_max(&ratios)).collect(),
             )
         }
         [run] => {
             let parts = run.parts.iter();
-            let heads = parts.clone().map(|part| &*part.workload);
+            let headers = parts.clone().map(|part| &*part.workload);
             (
-                address(run),
-                std::iter::once("all").chain(heads).collect(),
-                std::iter::once(numbers(run))
-                    .chain(parts.map(numbers))
+                format_agent_addresses(run),
+                std::iter::once("all").chain(headers).collect(),
+                std::iter::once(flatten_metrics(run))
+                    .chain(parts.map(flatten_metrics))
                     .collect(),
             )
         }
         _ => (
-            format!("{} runs at {}", runs.len(), address(first)),
+            format!(
+                "{} runs at {}",
+                runs.len(),
+                format_agent_addresses(first_run)
+            ),
             vec!["median", "lowest", "highest"],
-            spread(&of_agent(0)).into(),
+            median_min_max(&agent_metrics(0)).into(),
         ),
     };
-    let load = match first.plan.rate {
+    let load_description = match first_run.plan.rate {
         Some(rate) => format!("{rate}/s; µs from when due (response) and from when sent (service)"),
         None => "closed loop; response in µs".to_owned(),
     };
-    let (clients, depth) = (first.plan.clients, first.plan.depth);
-    let mut rows = vec![vec![first.workload.clone()]];
-    rows[0].extend(heads.into_iter().map(str::to_owned));
-    for name in found.first().into_iter().flat_map(BTreeMap::keys) {
-        let values = found.iter().map(|numbers| numbers.get(name).copied());
-        // Zeros are omitted, except where a zero is the result that the user is looking for.
+    let (clients, depth) = (first_run.plan.clients, first_run.plan.depth);
+    let mut rows = vec![vec![first_run.workload.clone()]];
+    rows[0].extend(headers.into_iter().map(str::to_owned));
+    for name in metric_columns.first().into_iter().flat_map(BTreeMap::keys) {
+        let values = metric_columns
+            .iter()
+            .map(|metrics| metrics.get(name).copied());
+        // Rows that are all zero are omitted, except for the delivery failure counters, where zero is an important
+        // result.
         let is_always_shown = match &**name {
             "lost" => true,
-            "duplicates" | "reordered" => first.plan.subscribers > 0,
+            "duplicates" | "reordered" => first_run.plan.subscribers > 0,
             _ => false,
         };
         if is_always_shown || values.clone().flatten().any(|value| value != 0.0) {
-            let cells = values.map(|value| value.map_or_else(String::new, cell));
+            let cells = values.map(|value| value.map_or_else(String::new, format_number));
             rows.push(std::iter::once(name.clone()).chain(cells).collect());
         }
     }
     format!(
-        "{title}\n{clients} clients with {depth} in flight, {load}\n\n{}",
-        columns(&rows)
+        "{title}\n{clients} clients with {depth} in flight, {load_description}\n\n{}",
+        format_columns(&rows)
     )
 }
 
-/// The agents of a run.
-fn address(run: &Report) -> String {
-    let list = |agents: &mut dyn Iterator<Item = &Options>| {
+/// Formats the addresses of a run's senders and listeners.
+fn format_agent_addresses(run: &Report) -> String {
+    let join_addresses = |agents: &mut dyn Iterator<Item = &Options>| {
         let addresses = agents.map(|agent| agent.address.to_string());
         addresses.collect::<Vec<_>>().join(", ")
     };
     let plan = &run.plan;
-    let senders = list(&mut std::iter::once(&plan.agent).chain(&plan.senders));
+    let senders = join_addresses(&mut std::iter::once(&plan.agent).chain(&plan.senders));
     match plan.listeners.is_empty() {
         true => senders,
-        false => format!("{senders} to {}", list(&mut plan.listeners.iter())),
+        false => format!(
+            "{senders} to {}",
+            join_addresses(&mut plan.listeners.iter())
+        ),
     }
 }
 
-/// Formats a number with about three significant digits.
-pub(super) fn cell(value: f64) -> String {
-    let digits = match value {
+/// Formats a number with two decimal places below 10, one below 1,000, and none for larger values and integers.
+pub(super) fn format_number(value: f64) -> String {
+    let decimal_places = match value {
         _ if value.fract() == 0.0 || value >= 1000.0 => 0,
         _ if value < 10.0 => 2,
         _ => 1,
     };
-    format!("{value:.digits$}")
+    format!("{value:.decimal_places$}")
 }
 
-/// Runs as CSV, with a row for each interval, or for each run if there are no intervals.
-pub(super) fn csv<'a>(runs: impl IntoIterator<Item = &'a Report>) -> String {
-    let mut text = String::new();
-    for (number, run) in (1..).zip(runs) {
+/// Renders one CSV row per interval, or per run if there are no intervals.
+pub(super) fn render_csv<'a>(runs: impl IntoIterator<Item = &'a Report>) -> String {
+    let mut csv = String::new();
+    for (run_number, run) in (1..).zip(runs) {
         let rows = match &run.intervals[..] {
-            [] => vec![numbers(run)],
-            intervals => intervals.iter().map(numbers).collect(),
+            [] => vec![flatten_metrics(run)],
+            intervals => intervals.iter().map(flatten_metrics).collect(),
         };
         for row in rows {
-            if text.is_empty() {
+            if csv.is_empty() {
                 let names: Vec<&str> = row.keys().map(String::as_str).collect();
-                text = format!("agent,workload,run,rate,{}", names.join(","));
+                csv = format!("agent,workload,run,rate,{}", names.join(","));
             }
-            let values: Vec<String> = row.into_values().map(cell).collect();
-            // A mix contains commas.
+            let values: Vec<String> = row.into_values().map(format_number).collect();
+            // The workload is quoted because a mix contains commas.
             let (address, workload) = (&run.plan.agent.address, &run.workload);
             let rate = run.plan.rate.map(|rate| rate.to_string());
             let rate = rate.unwrap_or_default();
-            text.push_str(&format!(
-                "\n{address},{workload:?},{number},{rate},{}",
+            csv.push_str(&format!(
+                "\n{address},{workload:?},{run_number},{rate},{}",
                 values.join(",")
             ));
         }
     }
-    text
+    csv
 }
 
-/// The line that is printed when an interval ends.
-pub(super) fn interval_line(interval: &Figures) -> String {
+/// Formats the line that is printed at the end of each interval.
+pub(super) fn format_interval(interval: &PeriodStats) -> String {
     let rate = interval
         .answered_per_second
         .max(interval.delivered_per_second);
-    let Latencies { p50, p99, max, .. } = interval.response;
+    let LatencySummary { p50, p99, max, .. } = interval.response;
     let until = interval.until_seconds;
     format!(
         "{until:>7.1} s  {rate:>9.0}/s  p50 {p50:>8.1} µs  p99 {p99:>8.1} µs  max {max:>8.1} µs"
     )
 }
 
-/// The latency distribution in HdrHistogram's `.hgrm` format, in microseconds.
-pub(super) fn hgrm(report: &Report) -> String {
+/// Renders the latency distribution in HdrHistogram's `.hgrm` format, in microseconds.
+pub(super) fn render_hgrm(report: &Report) -> String {
     let mut text = "Value Percentile TotalCount 1/(1-Percentile)\n\n".to_owned();
-    for (micros, count, share) in report.latencies.cumulative() {
-        let rest = 1.0 / (1.0 - share);
+    for (micros, count, quantile) in report.latencies.cumulative_distribution() {
+        let inverse_tail = 1.0 / (1.0 - quantile);
         text.push_str(&format!(
-            "{micros:12.3} {share:14.12} {count:10} {rest:14.2}\n"
+            "{micros:12.3} {quantile:14.12} {count:10} {inverse_tail:14.2}\n"
         ));
     }
     text

@@ -1,93 +1,107 @@
-//! `bench -sweep`: finds the highest sustainable rate, and reports the latency at each rate that it tried.
+//! `bench -sweep`: finds the highest request rate that an agent sustains, and reports the latency at each rate
+//! tried.
+//!
+//! A sweep consists of steps, each a short open-loop run at a fixed rate chosen by `RateSearch`. A rate is sustained
+//! if the agent keeps up without errors, the 99th percentile latency stays within the bound passed to `-sweep`, and
+//! all thresholds are met.
 
 use std::time::Duration;
 
 use serde::Serialize;
 
-use super::report::{self, cell};
-use super::{OutputFile, ReportFormat, Session, THRESHOLD_EXIT_STATUS, check_not_ended};
-use crate::bench::{Chart, Latencies, Plan, RateSearch, Report, Series, Warning};
+use super::report::{self, format_number};
+use super::{BenchSession, OutputFile, ReportFormat, THRESHOLD_EXIT_CODE, check_not_aborted};
+use crate::bench::{Chart, LatencySummary, Plan, RateSearch, Report, RunWarning, Series};
 use crate::cli::arguments::Arguments;
-use crate::cli::output::{columns, print, print_error, to_json};
+use crate::cli::output::{format_columns, print, print_error, to_json};
 use crate::cli::{CliError, Result};
 
-/// The default of `-rate`, at which the search starts.
+/// The rate of the first step in requests per second, unless `-rate` is set.
 pub(super) const START_RATE: u64 = 100;
 /// The default of `-duration` and `-timeout` for each step.
 pub(super) const STEP_DURATION: Duration = Duration::from_secs(3);
 
-/// The sweep of one agent.
+/// The latency-throughput curve of one agent.
 #[derive(Serialize)]
-struct Curve {
+struct LatencyCurve {
     agent: String,
     p99_bound_micros: f64,
-    /// In requests per second; `None` if no rate was sustained.
+    /// The highest sustained rate in requests per second, or `None` if every step failed.
     highest_sustained_rate: Option<u64>,
-    /// Whether the search finished, so that the next higher step is known to fail.
+    /// Whether the search ran to completion. If it did not, `highest_sustained_rate` is only a lower bound.
     is_complete: bool,
-    /// In ascending order of rate.
-    steps: Vec<Step>,
+    /// The steps that were run, sorted by ascending rate.
+    steps: Vec<SweepStep>,
 }
 
+/// The result of one run at a fixed rate.
 #[derive(Serialize)]
-struct Step {
+struct SweepStep {
     rate: u64,
     sustained: bool,
     #[serde(flatten)]
     run: Report,
 }
 
+/// Sweeps each plan and prints the results. The exit code reports a failure if the first plan sustained no rate.
 pub(super) fn run(
-    session: &Session,
+    session: &BenchSession,
     arguments: &Arguments,
     plans: &[Plan],
-    bound: Duration,
+    p99_bound: Duration,
 ) -> Result {
-    let plot = OutputFile::open(arguments, "plot")?;
+    let plot_file = OutputFile::open(arguments, "plot")?;
     session.warm_up(arguments, plans)?;
-    let curves = plans.iter().map(|plan| search(session, plan, bound));
+    let curves = plans
+        .iter()
+        .map(|plan| sweep_rates(session, plan, p99_bound));
     let curves = curves.collect::<Result<Vec<_>>>()?;
     let runs = curves.iter().flat_map(|curve| &curve.steps);
     let mut runs = runs.map(|step| &step.run);
     print(&match (session.format, &curves[..]) {
-        (ReportFormat::Csv, _) => report::csv(runs.clone()),
+        (ReportFormat::Csv, _) => report::render_csv(runs.clone()),
         (ReportFormat::Json, [curve]) => to_json(curve)?,
         (ReportFormat::Json, curves) => to_json(&curves)?,
         (ReportFormat::Text, curves) => {
-            let tables = curves.iter().map(|curve| curve.describe(bound));
+            let tables = curves.iter().map(|curve| curve.render_table(p99_bound));
             tables.collect::<Vec<_>>().join("\n\n")
         }
     });
-    if let Some(file) = plot {
-        file.write(&chart(&curves, &plans[0]).to_string())?;
+    if let Some(file) = plot_file {
+        file.write(&build_chart(&curves, &plans[0]).to_string())?;
     }
     for curve in &curves {
-        // Only the step that ended the search decides whether the generator distorted the result.
-        let limiting = curve.steps.iter().filter(|step| !step.sustained).take(1);
-        for (rate, run) in limiting.map(|step| (step.rate, &step.run)) {
+        // The lowest failing rate determines the result, so only that step's warnings are printed. They reveal
+        // whether the load generator, and not the agent, was the bottleneck.
+        let first_failed_step = curve.steps.iter().filter(|step| !step.sustained).take(1);
+        for (rate, run) in first_failed_step.map(|step| (step.rate, &step.run)) {
             let warnings = run.warnings.iter();
-            for warning in warnings.filter(|it| !matches!(it, Warning::RateNotReached { .. })) {
+            for warning in
+                warnings.filter(|kind| !matches!(kind, RunWarning::RateNotReached { .. }))
+            {
                 print_error(&format!("Warning: at {rate}/s, {warning}"));
             }
         }
     }
-    runs.try_for_each(check_not_ended)?;
+    runs.try_for_each(check_not_aborted)?;
     match curves[0].highest_sustained_rate {
         Some(_) => Ok(()),
-        None => Err(CliError::Code(THRESHOLD_EXIT_STATUS)),
+        None => Err(CliError::Code(THRESHOLD_EXIT_CODE)),
     }
 }
 
-fn search(session: &Session, plan: &Plan, bound: Duration) -> Result<Curve> {
+/// Runs `plan` at varying rates until the search converges, a run is aborted, or the user interrupts.
+fn sweep_rates(session: &BenchSession, plan: &Plan, p99_bound: Duration) -> Result<LatencyCurve> {
     let mut search = RateSearch::new(plan.rate.unwrap_or(START_RATE));
-    let mut steps: Vec<Step> = Vec::new();
+    let mut steps: Vec<SweepStep> = Vec::new();
     while let Some(rate) = search.next_rate() {
-        let run = session.measure(&Plan {
+        let run = session.run_plan(&Plan {
             rate: Some(rate),
             ..plan.clone()
         });
         let run = match run {
-            // An agent that an earlier step has overloaded may not respond at all. The steps so far are still valid.
+            // An agent that was overloaded by an earlier step may stop responding altogether. Keep the steps
+            // measured so far.
             Err(error) if !steps.is_empty() => {
                 print_error(&format!("The sweep stopped at {rate}/s. {error}"));
                 break;
@@ -97,32 +111,33 @@ fn search(session: &Session, plan: &Plan, bound: Duration) -> Result<Curve> {
         if session.is_interrupted() {
             break;
         }
-        let sustained = run.is_sustained(bound) && session.violations(&run).is_empty();
-        let has_ended = run.ended.is_some();
-        let position = steps.partition_point(|step| step.rate < rate);
-        let step = Step {
+        let sustained =
+            run.is_sustained(p99_bound) && session.threshold_violations(&run).is_empty();
+        let was_aborted = run.ended.is_some();
+        let insert_index = steps.partition_point(|step| step.rate < rate);
+        let step = SweepStep {
             rate,
             sustained,
             run,
         };
-        steps.insert(position, step);
-        if has_ended {
+        steps.insert(insert_index, step);
+        if was_aborted {
             break;
         }
         search.record(rate, sustained);
     }
-    Ok(Curve {
+    Ok(LatencyCurve {
         agent: plan.agent.address.to_string(),
-        p99_bound_micros: bound.as_secs_f64() * 1e6,
-        highest_sustained_rate: search.highest_passed(),
+        p99_bound_micros: p99_bound.as_secs_f64() * 1e6,
+        highest_sustained_rate: search.highest_passing_rate(),
         is_complete: search.next_rate().is_none(),
         steps,
     })
 }
 
-impl Curve {
-    fn describe(&self, bound: Duration) -> String {
-        let heading = [
+impl LatencyCurve {
+    fn render_table(&self, p99_bound: Duration) -> String {
+        let header = [
             "rate",
             "achieved",
             "p50 µs",
@@ -135,8 +150,8 @@ impl Curve {
             "sustained",
         ];
         let rows = self.steps.iter().map(|step| {
-            let (figures, totals) = (&step.run.total, &step.run.totals);
-            let Latencies { p50, p99, max, .. } = figures.response;
+            let (stats, totals) = (&step.run.total, &step.run.totals);
+            let LatencySummary { p50, p99, max, .. } = stats.response;
             let counts = [
                 totals.errors,
                 totals.unanswered,
@@ -144,25 +159,25 @@ impl Curve {
                 totals.duplicates,
             ];
             let mut row = vec![step.rate.to_string()];
-            row.extend([figures.answered_per_second, p50, p99, max].map(cell));
+            row.extend([stats.answered_per_second, p50, p99, max].map(format_number));
             row.extend(counts.map(|count| count.to_string()));
             row.push(if step.sustained { "yes" } else { "no" }.to_owned());
             row
         });
-        let heading = heading.map(str::to_owned).to_vec();
-        let rows: Vec<_> = std::iter::once(heading).chain(rows).collect();
+        let header = header.map(str::to_owned).to_vec();
+        let rows: Vec<_> = std::iter::once(header).chain(rows).collect();
         let rate = match (self.highest_sustained_rate, self.is_complete) {
             (None, _) => "none".to_owned(),
             (Some(rate), true) => format!("{rate}/s"),
             (Some(rate), false) => format!("at least {rate}/s (the sweep is incomplete)"),
         };
-        let (agent, table) = (&self.agent, columns(&rows));
-        format!("{agent}\n\n{table}\n\nHighest sustained rate with p99 <= {bound:?}: {rate}")
+        let (agent, table) = (&self.agent, format_columns(&rows));
+        format!("{agent}\n\n{table}\n\nHighest sustained rate with p99 <= {p99_bound:?}: {rate}")
     }
 
-    fn series(&self, name: &str, statistic: fn(&Latencies) -> f64) -> Series {
-        let figures = self.steps.iter().map(|step| &step.run.total);
-        let points = figures.map(|it| (it.answered_per_second, statistic(&it.response)));
+    fn to_series(&self, name: &str, statistic: fn(&LatencySummary) -> f64) -> Series {
+        let stats = self.steps.iter().map(|step| &step.run.total);
+        let points = stats.map(|stats| (stats.answered_per_second, statistic(&stats.response)));
         Series {
             name: format!("{name}, {}", self.agent),
             points: points.collect(),
@@ -170,15 +185,15 @@ impl Curve {
     }
 }
 
-fn chart(curves: &[Curve], plan: &Plan) -> Chart {
+fn build_chart(curves: &[LatencyCurve], plan: &Plan) -> Chart {
     let series = curves.iter().flat_map(|curve| {
         [
-            curve.series("p99", |latencies| latencies.p99),
-            curve.series("p50", |latencies| latencies.p50),
+            curve.to_series("p99", |latencies| latencies.p99),
+            curve.to_series("p50", |latencies| latencies.p50),
         ]
     });
     Chart {
-        title: format!("Latency against throughput: {}", plan.mix_text()),
+        title: format!("Latency against throughput: {}", plan.format_mix()),
         throughput_label: "completed requests per second".to_owned(),
         latency_label: "latency".to_owned(),
         series: series.collect(),

@@ -1,9 +1,10 @@
-//! `top`: a live view of the cluster in the terminal, for agents of either kind.
+//! `top`: a live terminal dashboard of the cluster, for both serfling and Serf agents.
 //!
-//! [`state`] holds the data and reads no clock; [`view`] draws it; [`past`] has the events from before. One thread follows the agent, as it may wait for answers, and
-//! one reads the keyboard. The loop here draws their news, at most ten times a second.
+//! [`state`] holds the dashboard's data, [`view`] renders it, and [`backlog`] recovers earlier events from the
+//! agent's log. There are three threads: the agent loop makes blocking RPC calls, the input loop reads the keyboard,
+//! and the render loop draws when either of them wakes it, at most ten times per second.
 
-mod past;
+mod backlog;
 mod state;
 #[cfg(test)]
 mod tests;
@@ -25,26 +26,30 @@ use signal_hook::consts::{SIGHUP, SIGINT, SIGQUIT, SIGTERM};
 use self::state::State;
 use super::arguments::Arguments;
 use super::error::CommandError;
-use super::rpc::{options, watch_signals};
+use super::rpc::{client_options, register_signal_flag};
 use super::{Result, fail};
 use crate::client::{Client, ClientError, Options, ReconnectingStream, StreamUpdate};
 use crate::model::NodeName;
-use crate::util::log_ring::lock;
+use crate::util::log_ring::lock_ignoring_poison;
 
-/// Shortest time between two frames.
-const FRAME: Duration = Duration::from_millis(100);
-/// Time between requests of `stats`, and longest time between two frames: the age of the data grows even if nothing arrives.
-const ROUND: Duration = Duration::from_secs(1);
-/// The list of members is requested once in this many rounds, as there is no event for a leaving member.
-const MEMBERS_EVERY: u32 = 5;
-/// Number of coordinates that are requested in a round.
-const COORDINATES_MAX: usize = 64;
+const FRAME_INTERVAL_MIN: Duration = Duration::from_millis(100);
+/// The interval between polling rounds, each of which fetches the agent's stats.
+///
+/// This is also the longest interval between frames, because the displayed age of the data grows even if nothing
+/// arrives.
+const REFRESH_INTERVAL: Duration = Duration::from_secs(1);
+/// The number of polling rounds between fetches of the member list. Events alone are not enough, because no event
+/// announces the `leaving` status.
+const MEMBER_REFRESH_INTERVAL_ROUNDS: u32 = 5;
+/// The maximum number of peer coordinates fetched per polling round. Each one takes an RPC call.
+const COORDINATES_PER_ROUND_MAX: usize = 64;
 
-/// What wakes the loop: a key, or `None` if the state or the size of the terminal has changed.
-type News = Option<KeyCode>;
+/// A message that wakes the render loop: a key press, or `None` to just redraw because the state or the terminal
+/// size changed.
+type Wakeup = Option<KeyCode>;
 
 pub(super) fn run(arguments: &Arguments) -> Result {
-    let options = options(arguments)?;
+    let options = client_options(arguments)?;
     if !io::stdin().is_terminal() || !io::stdout().is_terminal() {
         return fail(CommandError::NoTerminal);
     }
@@ -53,150 +58,167 @@ pub(super) fn run(arguments: &Arguments) -> Result {
         ..options
     };
     let mut state = State::new(Instant::now(), &options.address.to_string());
-    // An error is for the usual screen.
-    let past = past::read(&mut Client::connect(&options)?)?;
-    let time = ZonedDateTime::now().datetime();
-    state.live.apply_past(Instant::now(), time, past);
+    // Connect before switching to the alternate screen, so that an error stays visible.
+    let past_events = backlog::fetch_past_events(&mut Client::connect(&options)?)?;
+    let wall_clock_now = ZonedDateTime::now().datetime();
+    state
+        .live
+        .apply_past_events(Instant::now(), wall_clock_now, past_events);
     let state = Arc::new(Mutex::new(state));
-    let (teller, news) = channel();
-    let followed = Arc::clone(&state);
-    let is_over = watch_signals(&[SIGINT, SIGTERM, SIGHUP, SIGQUIT])?;
-    let (keys, interrupted) = (teller.clone(), Arc::clone(&is_over));
-    let shown = ratatui::try_init().and_then(|mut terminal| {
-        thread::spawn(move || follow(&options, &followed, &teller));
-        thread::spawn(move || read_keys(&keys, &interrupted));
-        show(&mut terminal, &state, &news, &is_over)
+    let (wakeup_sender, wakeups) = channel();
+    let shared_state = Arc::clone(&state);
+    let should_quit = register_signal_flag(&[SIGINT, SIGTERM, SIGHUP, SIGQUIT])?;
+    let (key_sender, input_should_quit) = (wakeup_sender.clone(), Arc::clone(&should_quit));
+    let result = ratatui::try_init().and_then(|mut terminal| {
+        thread::spawn(move || run_agent_loop(&options, &shared_state, &wakeup_sender));
+        thread::spawn(move || run_input_loop(&key_sender, &input_should_quit));
+        run_render_loop(&mut terminal, &state, &wakeups, &should_quit)
     });
     // Report an error only after the terminal has been restored.
     ratatui::restore();
-    Ok(shown.map_err(CommandError::Terminal)?)
+    Ok(result.map_err(CommandError::Terminal)?)
 }
 
-/// Runs the view until the user ends it.
-fn show(
+/// Draws frames and handles keys until the user quits or the terminal closes.
+fn run_render_loop(
     terminal: &mut ratatui::DefaultTerminal,
     state: &Mutex<State>,
-    news: &Receiver<News>,
-    is_over: &AtomicBool,
+    wakeups: &Receiver<Wakeup>,
+    should_quit: &AtomicBool,
 ) -> io::Result<()> {
-    // Any text that is not empty switches colours off (no-color.org).
+    // Any non-empty value disables colors (no-color.org).
     let has_colors = std::env::var_os("NO_COLOR").is_none_or(|value| value.is_empty());
-    while !is_over.load(Ordering::Relaxed) && has_terminal() {
-        let now = Instant::now();
+    while !should_quit.load(Ordering::Relaxed) && is_terminal_open() {
+        let frame_started_at = Instant::now();
         terminal.draw(|frame| {
-            view::draw(frame, &lock(state), now);
+            view::draw(frame, &lock_ignoring_poison(state), frame_started_at);
             if !has_colors {
                 view::remove_colors(frame);
             }
         })?;
-        let mut next = news.recv_timeout(ROUND).ok();
-        if next.is_some() {
-            thread::sleep((now + FRAME).saturating_duration_since(Instant::now()));
+        let mut next_wakeup = wakeups.recv_timeout(REFRESH_INTERVAL).ok();
+        // Limit the frame rate: wait out the frame interval, then handle all wakeups that have accumulated.
+        if next_wakeup.is_some() {
+            thread::sleep(
+                (frame_started_at + FRAME_INTERVAL_MIN).saturating_duration_since(Instant::now()),
+            );
         }
-        while let Some(one) = next {
-            if let Some(key) = one
-                && !lock(state).handle_key(key)
+        while let Some(wakeup) = next_wakeup {
+            if let Some(key) = wakeup
+                && !lock_ignoring_poison(state).handle_key(key)
             {
                 return Ok(());
             }
-            next = news.try_recv().ok();
+            next_wakeup = wakeups.try_recv().ok();
         }
     }
     Ok(())
 }
 
-/// Whether the terminal is still there.
-fn has_terminal() -> bool {
+/// Whether the terminal is still connected, checked with a non-blocking `poll` for a hangup.
+fn is_terminal_open() -> bool {
     let stdin = io::stdin();
     let mut fds = [PollFd::new(&stdin, PollFlags::IN)];
-    let polled = poll(&mut fds, Some(&Timespec::default()));
-    polled.is_err() || !fds[0].revents().intersects(PollFlags::HUP | PollFlags::ERR)
+    let poll_result = poll(&mut fds, Some(&Timespec::default()));
+    poll_result.is_err() || !fds[0].revents().intersects(PollFlags::HUP | PollFlags::ERR)
 }
 
-fn read_keys(news: &Sender<News>, is_over: &AtomicBool) {
+/// Forwards terminal input to the render loop, and sets `should_quit` on Ctrl-C.
+fn run_input_loop(wakeups: &Sender<Wakeup>, should_quit: &AtomicBool) {
     while let Ok(event) = event::read() {
-        let told = match event {
+        let wakeup = match event {
             Event::Key(key) if key.modifiers.contains(KeyModifiers::CONTROL) => {
-                // In raw mode this is no signal.
-                is_over.fetch_or(key.code == KeyCode::Char('c'), Ordering::Relaxed);
+                // In raw mode, Ctrl-C arrives as a key instead of SIGINT.
+                should_quit.fetch_or(key.code == KeyCode::Char('c'), Ordering::Relaxed);
                 None
             }
             Event::Key(key) => Some(key.code),
             _ => None,
         };
-        if news.send(told).is_err() {
+        if wakeups.send(wakeup).is_err() {
             break;
         }
     }
 }
 
-/// Keeps the state up to date for ever. Events arrive on a stream; the rest is requested in rounds.
-fn follow(options: &Options, state: &Mutex<State>, news: &Sender<News>) -> Infallible {
+/// Keeps `state` up to date for the lifetime of the process. Events arrive on a stream, and everything else is
+/// polled once per `REFRESH_INTERVAL`.
+fn run_agent_loop(options: &Options, state: &Mutex<State>, wakeups: &Sender<Wakeup>) -> Infallible {
     let mut stream = ReconnectingStream::new(options, "*");
-    let (mut next_round, mut round, mut last_node) = (Instant::now(), 0, None);
+    let (mut next_round_at, mut round, mut coordinate_cursor) = (Instant::now(), 0, None);
     loop {
-        let left = next_round.saturating_duration_since(Instant::now());
-        match stream.next_update(Some(left)) {
+        let timeout = next_round_at.saturating_duration_since(Instant::now());
+        match stream.next_update(Some(timeout)) {
             Ok(Some(StreamUpdate::Connected)) => {
-                lock(state).lost = None;
+                lock_ignoring_poison(state).connection_error = None;
+                // Restart at round zero, so that the next poll fetches the member list.
                 round = 0;
             }
             Ok(Some(StreamUpdate::Event(event))) => {
-                let time = ZonedDateTime::now().datetime();
-                lock(state).live.apply_event(Instant::now(), time, &event);
+                let timestamp = ZonedDateTime::now().datetime();
+                lock_ignoring_poison(state)
+                    .live
+                    .apply_event(Instant::now(), timestamp, &event);
             }
             Ok(Some(StreamUpdate::Disconnected(error))) => {
-                lock(state).lost = Some(error.to_string());
+                lock_ignoring_poison(state).connection_error = Some(error.to_string());
             }
-            // The agent refuses it.
+            // The agent rejected the connection or the subscription.
             Err(error) => {
-                lock(state).lost = Some(error.to_string());
-                let _ = news.send(None);
-                thread::sleep(ROUND);
+                lock_ignoring_poison(state).connection_error = Some(error.to_string());
+                let _ = wakeups.send(None);
+                thread::sleep(REFRESH_INTERVAL);
             }
             Ok(_) => {}
         }
-        if next_round <= Instant::now() {
-            next_round = Instant::now() + ROUND;
+        if next_round_at <= Instant::now() {
+            next_round_at = Instant::now() + REFRESH_INTERVAL;
             let client = stream.client();
-            let asked = client.map(|client| refresh(client, state, round, &mut last_node));
-            if let Some(Err(error)) = asked {
-                lock(state).lost = Some(error.to_string());
+            let result =
+                client.map(|client| poll_agent(client, state, round, &mut coordinate_cursor));
+            if let Some(Err(error)) = result {
+                lock_ignoring_poison(state).connection_error = Some(error.to_string());
                 stream = ReconnectingStream::new(options, "*");
             }
             round += 1;
         }
-        // This fails at the end of the program.
-        let _ = news.send(None);
+        // Sending fails only while the process is exiting.
+        let _ = wakeups.send(None);
     }
 }
 
-/// Asks for counters, members and some of the coordinates.
-fn refresh(
+/// Runs one polling round: fetches the stats, the next batch of coordinates and, periodically, the member list.
+///
+/// `coordinate_cursor` is the last peer of the previous batch, so that successive rounds cycle through all peers.
+fn poll_agent(
     client: &mut Client,
     state: &Mutex<State>,
     round: u32,
-    last_node: &mut Option<NodeName>,
+    coordinate_cursor: &mut Option<NodeName>,
 ) -> Result<(), ClientError> {
-    if round.is_multiple_of(MEMBERS_EVERY) {
+    if round.is_multiple_of(MEMBER_REFRESH_INTERVAL_ROUNDS) {
         let members = client.members()?;
-        lock(state).live.apply_list(members);
+        lock_ignoring_poison(state).live.apply_members(members);
     }
     let stats = client.stats()?;
-    lock(state).live.apply_stats(Instant::now(), stats);
-    let (own, others) = {
-        let live = &lock(state).live;
-        let others = live.others_after(last_node.as_deref(), COORDINATES_MAX);
-        (live.own_name().map(Into::into), others)
+    lock_ignoring_poison(state)
+        .live
+        .apply_stats(Instant::now(), stats);
+    let (local_name, peers) = {
+        let live = &lock_ignoring_poison(state).live;
+        let peers = live.live_peers_after(coordinate_cursor.as_deref(), COORDINATES_PER_ROUND_MAX);
+        (live.local_name().map(Into::into), peers)
     };
-    *last_node = others.last().cloned();
-    for node in own.into_iter().chain(others) {
+    *coordinate_cursor = peers.last().cloned();
+    for node in local_name.into_iter().chain(peers) {
         let coordinate = match client.coordinate(&node) {
-            // For example, coordinates are switched off.
+            // The agent may reject the request, for example if coordinates are disabled. The RTT is then unknown.
             Err(ClientError::Agent(_)) => None,
             coordinate => coordinate?,
         };
-        lock(state).live.apply_coordinate(&node, coordinate);
+        lock_ignoring_poison(state)
+            .live
+            .apply_coordinate(&node, coordinate);
     }
     Ok(())
 }

@@ -8,10 +8,10 @@ use ratatui::style::{Color, Modifier, Style};
 use ratatui::text::{Line, Span, Text};
 use ratatui::widgets::{Block, Borders, Clear, Paragraph, Wrap};
 
-use super::state::{ClusterView, LogLine, Row, State, slowest};
+use super::state::{ClusterView, LogLine, MemberRow, State, slowest_client};
 use crate::agent::config::format_duration;
 use crate::agent::handlers::format_tags;
-use crate::cli::members::Failure;
+use crate::cli::members::FailureInfo;
 use crate::cli::printable;
 use crate::model::MemberStatus;
 
@@ -20,14 +20,15 @@ const UNKNOWN: &str = "-";
 /// A healthy agent responds every second, so data older than this is stale.
 const STALE_AFTER: Duration = Duration::from_secs(3);
 /// Below this terminal height, the header shrinks to one line.
-const HEIGHT_WITH_HEAD: u16 = 16;
+const FULL_HEADER_HEIGHT_MIN: u16 = 16;
 /// Number of lines needed for member details. If the log pane is smaller, the details also cover the member list.
 const DETAILS_HEIGHT: u16 = 6;
 
-/// The most important shortcuts fit in the first 40 columns.
-const KEYS: &str =
+/// The shortcut summary in the footer. The most important shortcuts come first, so that they fit a 40-column
+/// terminal.
+const SHORTCUTS: &str =
     "q quit  ? help  enter details  / filter  s sort  r reverse  p pause  tab events";
-/// Each line fits into 40 columns, border included.
+/// The text of the help popup. Including the border, it fits a 40-column terminal.
 const HELP: &str = "\
 Arrows  select (PgUp, PgDn: by page)
 Enter   show member details
@@ -43,7 +44,7 @@ RTT is estimated from the local node.
 A health score of 0 is healthy.
 - means not reported by the agent.";
 
-/// Implements `NO_COLOR`. Bold and dim styles are kept.
+/// Removes all colors from a rendered frame, for `NO_COLOR`. Bold and dim styles are kept.
 pub(super) fn remove_colors(frame: &mut Frame<'_>) {
     for cell in &mut frame.buffer_mut().content {
         (cell.fg, cell.bg) = (Color::Reset, Color::Reset);
@@ -53,38 +54,52 @@ pub(super) fn remove_colors(frame: &mut Frame<'_>) {
 /// Renders one frame.
 pub(super) fn draw(frame: &mut Frame<'_>, state: &State, now: Instant) {
     let area = frame.area();
-    let (head_height, foot_height) = match area.height {
+    // The full header has four lines, plus one for the latest diagnosed failure.
+    let (header_height, footer_height) = match area.height {
         0..3 => (0, 0),
-        3..HEIGHT_WITH_HEAD => (1, 1),
-        _ => (4 + u16::from(latest_failure(state).is_some()), 1),
+        3..FULL_HEADER_HEIGHT_MIN => (1, 1),
+        _ => (4 + u16::from(describe_latest_failure(state).is_some()), 1),
     };
-    let body = area.height - head_height - foot_height;
-    let log_height = if body < 8 { 0 } else { body * 2 / 5 };
-    let heights = [head_height, body - log_height, log_height, foot_height];
-    let parts = Layout::vertical(heights.map(Constraint::Length)).areas(area);
-    let [head_area, members_area, log_area, foot_area] = parts;
-    frame.render_widget(Paragraph::new(head(state, head_height)), head_area);
+    let body_height = area.height - header_height - footer_height;
+    // The event log gets 40% of the body, and is dropped if the body is too small to split.
+    let log_height = if body_height < 8 {
+        0
+    } else {
+        body_height * 2 / 5
+    };
+    let heights = [
+        header_height,
+        body_height - log_height,
+        log_height,
+        footer_height,
+    ];
+    let areas = Layout::vertical(heights.map(Constraint::Length)).areas(area);
+    let [header_area, members_area, log_area, footer_area] = areas;
+    frame.render_widget(
+        Paragraph::new(header_lines(state, header_height)),
+        header_area,
+    );
     draw_members(frame, state, members_area);
-    if !state.shows_details {
+    if !state.is_details_visible {
         draw_log(frame, state, log_area, now);
     } else if log_height < DETAILS_HEIGHT {
         draw_details(frame, state, members_area.union(log_area), now);
     } else {
         draw_details(frame, state, log_area, now);
     }
-    let heard_at = state.live.heard_at.unwrap_or(now);
-    let silence = now.saturating_duration_since(heard_at);
-    if silence >= STALE_AFTER || state.lost.is_some() {
-        draw_silence(frame, state, silence);
+    let received_at = state.live.received_at.unwrap_or(now);
+    let data_age = now.saturating_duration_since(received_at);
+    if data_age >= STALE_AFTER || state.connection_error.is_some() {
+        draw_stale_banner(frame, state, data_age);
     }
-    frame.render_widget(Paragraph::new(foot(state)), foot_area);
-    if state.shows_help {
+    frame.render_widget(Paragraph::new(footer_line(state)), footer_area);
+    if state.is_help_visible {
         draw_help(frame);
     }
 }
 
 /// Returns the offset and the slice of `lines` that fit in `height`, centered on the selection where possible.
-fn visible_part<T>(lines: &[T], selected: usize, height: u16) -> (usize, &[T]) {
+fn visible_window<T>(lines: &[T], selected: usize, height: u16) -> (usize, &[T]) {
     let height = usize::from(height);
     let start = selected
         .saturating_sub(height / 2)
@@ -93,28 +108,29 @@ fn visible_part<T>(lines: &[T], selected: usize, height: u16) -> (usize, &[T]) {
     (start, lines.get(start..end).unwrap_or_default())
 }
 
-/// Grays out the screen and shows the age of the data in the first line.
-fn draw_silence(frame: &mut Frame<'_>, state: &State, silence: Duration) {
+/// Grays out the screen and shows the age of the data in the first line, so that stale data is not mistaken for
+/// current.
+fn draw_stale_banner(frame: &mut Frame<'_>, state: &State, data_age: Duration) {
     let area = frame.area();
-    let grey = Style::from(Color::DarkGray)
+    let gray = Style::from(Color::DarkGray)
         .add_modifier(Modifier::DIM)
         .remove_modifier(Modifier::BOLD);
-    frame.buffer_mut().set_style(area, grey);
-    let name = state.live.own_name().unwrap_or("the agent");
-    let time = format_duration(Duration::from_secs(silence.as_secs()));
+    frame.buffer_mut().set_style(area, gray);
+    let name = state.live.local_name().unwrap_or("the agent");
+    let age = format_duration(Duration::from_secs(data_age.as_secs()));
     let text = format!(
-        "No response from {} for {time}; showing the last known state",
-        visible(name)
+        "No response from {} for {age}; showing the last known state",
+        sanitize(name)
     );
-    let first = area.rows().next().unwrap_or_default();
-    frame.render_widget(Clear, first);
+    let first_row = area.rows().next().unwrap_or_default();
+    frame.render_widget(Clear, first_row);
     let line = Line::styled(text, Style::from(Color::Red).add_modifier(Modifier::BOLD));
-    frame.render_widget(Paragraph::new(line), first);
+    frame.render_widget(Paragraph::new(line), first_row);
 }
 
 /// Formats the member counts, with failed members first and highlighted.
-fn counts(shown: &ClusterView) -> [Span<'static>; 2] {
-    let count = |status| shown.count(status);
+fn member_count_spans(cluster: &ClusterView) -> [Span<'static>; 2] {
+    let count = |status| cluster.count_with_status(status);
     let failed = count(MemberStatus::Failed);
     let style = (failed > 0).then(|| status_style(MemberStatus::Failed));
     let (alive, left) = (count(MemberStatus::Alive), count(MemberStatus::Left));
@@ -125,135 +141,152 @@ fn counts(shown: &ClusterView) -> [Span<'static>; 2] {
 }
 
 /// Describes the most recent failure whose cause the agent knows.
-fn latest_failure(state: &State) -> Option<String> {
-    let failures = Failure::all(&state.shown().stats);
-    let known = failures.iter().filter_map(|(name, failure)| {
+fn describe_latest_failure(state: &State) -> Option<String> {
+    let failures = FailureInfo::parse_all(&state.displayed_view().stats);
+    let diagnosed = failures.iter().filter_map(|(name, failure)| {
         Some((failure.failed_seconds, name, failure.failed_why.as_ref()?))
     });
-    let (_, name, why) = known.min()?;
-    Some(format!("{}: {}", visible(name), visible(why)))
+    let (_, name, cause) = diagnosed.min()?;
+    Some(format!("{}: {}", sanitize(name), sanitize(cause)))
 }
 
 /// Builds the header. With a height of one line, it has only the member counts and the node name.
-fn head(state: &State, height: u16) -> Vec<Line<'static>> {
-    let shown = state.shown();
-    let [failed, others] = counts(shown);
-    let name = visible(shown.own_name().unwrap_or(UNKNOWN));
+fn header_lines(state: &State, height: u16) -> Vec<Line<'static>> {
+    let cluster = state.displayed_view();
+    let [failed, other_counts] = member_count_spans(cluster);
+    let name = sanitize(cluster.local_name().unwrap_or(UNKNOWN));
     let name = Span::styled(name, Modifier::BOLD);
     if height == 1 {
-        return vec![vec![failed, others, "  ".into(), name].into()];
+        return vec![vec![failed, other_counts, "  ".into(), name].into()];
     }
-    let rate = |rate: Option<f64>| rate.map_or_else(|| UNKNOWN.to_owned(), |it| format!("{it:.1}"));
-    let [events, queries, packets_in, packets_out] = shown.rates().map(rate);
-    let stat = |section, key| visible(shown.stat(section, key).unwrap_or(UNKNOWN));
-    // The score says nothing about other members, so a good one is not highlighted.
-    let score = stat("serf", "health_score");
-    let style = (score != "0").then(|| Style::from(Color::Yellow));
-    let version = match shown.stat("process", "version") {
-        Some(version) => format!("serfling {}", visible(version)),
+    let rate = |rate: Option<f64>| {
+        rate.map_or_else(
+            || UNKNOWN.to_owned(),
+            |per_second| format!("{per_second:.1}"),
+        )
+    };
+    let [events, queries, packets_in, packets_out] = cluster.rates().map(rate);
+    let stat = |section, key| sanitize(cluster.stat(section, key).unwrap_or(UNKNOWN));
+    // The health score describes only the local node. A healthy score (0) is not colored, because that could suggest
+    // that the whole cluster is healthy.
+    let health_score = stat("serf", "health_score");
+    let style = (health_score != "0").then(|| Style::from(Color::Yellow));
+    let version = match cluster.stat("process", "version") {
+        Some(version) => format!("serfling {}", sanitize(version)),
         None => format!("runtime {}", stat("runtime", "version")),
     };
-    let first = vec![
+    let agent_line = vec![
         name,
-        format!(" at {}  {version}  ", visible(&state.address)).into(),
+        format!(" at {}  {version}  ", sanitize(&state.agent_address)).into(),
         Span::styled(
-            format!("local health score {score}"),
+            format!("local health score {health_score}"),
             style.unwrap_or_default(),
         ),
     ];
-    let missing = match shown.stat("gossip", "snapshot_missing") {
+    let unrejoined = match cluster.stat("gossip", "snapshot_missing") {
         None | Some("0") => String::new(),
-        Some(missing) => format!(" ({} not rejoined)", visible(missing)),
+        Some(unrejoined) => format!(" ({} not rejoined)", sanitize(unrejoined)),
     };
-    let second = vec![
-        format!("members {}: ", shown.members.len()).into(),
+    let members_line = vec![
+        format!("members {}: ", cluster.members.len()).into(),
         failed,
-        others,
-        Span::styled(missing, Color::Yellow),
+        other_counts,
+        Span::styled(unrejoined, Color::Yellow),
         format!("  events {events}/s  queries {queries}/s").into(),
     ];
-    let third = format!(
+    let drops_line = format!(
         "dropped: clients {}, handlers {}  events lost {}  packets {packets_in}/s in, {packets_out}/s out",
         stat("rpc", "dropped"),
         stat("handlers", "dropped"),
         stat("gossip", "events_lost"),
     );
-    let mut fourth = format!(
+    let mut queues_line = format!(
         "queued: events {}, queries {}  clients {}",
         stat("serf", "event_queue"),
         stat("serf", "query_queue"),
         stat("rpc", "clients")
     );
-    if let Some((peer, queued, dropped)) = slowest(&shown.stats) {
-        let peer = visible(peer);
-        fourth.push_str(&format!(
+    if let Some((peer, queued, dropped)) = slowest_client(&cluster.stats) {
+        let peer = sanitize(peer);
+        queues_line.push_str(&format!(
             ", slowest {peer}: {queued} bytes queued, {dropped} dropped"
         ));
     }
-    let why = latest_failure(state);
-    let why = why.map(|why| Line::styled(why, status_style(MemberStatus::Failed)));
-    let mut lines = vec![first.into(), second.into()];
-    lines.extend(why);
-    lines.extend([third.into(), fourth.into()]);
+    let cause = describe_latest_failure(state);
+    let cause = cause.map(|cause| Line::styled(cause, status_style(MemberStatus::Failed)));
+    let mut lines = vec![agent_line.into(), members_line.into()];
+    lines.extend(cause);
+    lines.extend([drops_line.into(), queues_line.into()]);
     lines
 }
 
 /// Renders one column of a member's row.
-type Cell<'a> = &'a dyn Fn(&Row) -> Span<'static>;
+type CellRenderer<'a> = &'a dyn Fn(&MemberRow) -> Span<'static>;
 
 fn draw_members(frame: &mut Frame<'_>, state: &State, area: Rect) {
     let (rows, selected) = state.members();
     // The pane title and the column headers take two lines.
-    let (start, shown) = visible_part(&rows, selected, area.height.saturating_sub(2));
-    let order = if state.is_reversed { ", reversed" } else { "" };
-    let (span, all, by) = (span_of(start, shown.len()), rows.len(), state.order());
-    let title = format!("Members {span} of {all}, by {by}{order}");
-    frame.render_widget(pane(title, !state.is_in_log), area);
-    let own = state.shown().own_name();
-    let name = |row: &Row| {
+    let (start, visible_rows) = visible_window(&rows, selected, area.height.saturating_sub(2));
+    let reversed_suffix = if state.is_reversed { ", reversed" } else { "" };
+    let (range, row_count, sort_order) = (
+        format_range(start, visible_rows.len()),
+        rows.len(),
+        state.sort_order_name(),
+    );
+    let title = format!("Members {range} of {row_count}, by {sort_order}{reversed_suffix}");
+    frame.render_widget(pane_block(title, !state.is_log_focused), area);
+    let local_name = state.displayed_view().local_name();
+    let name_cell = |row: &MemberRow| {
         // Color the name too, because a long name can push the status off a narrow terminal.
         let is_failed = row.member.status == MemberStatus::Failed;
         let style = is_failed.then(|| status_style(row.member.status));
-        Span::styled(visible(&row.member.name), style.unwrap_or_default())
+        Span::styled(sanitize(&row.member.name), style.unwrap_or_default())
     };
-    let status =
-        |row: &Row| Span::styled(row.member.status.as_str(), status_style(row.member.status));
-    let tags = |row: &Row| visible(&format_tags(&row.member)).into();
-    let rtt = |row: &Row| match row.rtt {
-        _ if own == Some(&*row.member.name) => format!("{:>9}", "local").into(),
-        Some(rtt) => format!("{:>9}", milliseconds(rtt)).into(),
+    let status_cell =
+        |row: &MemberRow| Span::styled(row.member.status.as_str(), status_style(row.member.status));
+    let tags_cell = |row: &MemberRow| sanitize(&format_tags(&row.member)).into();
+    let rtt = |row: &MemberRow| match row.rtt {
+        _ if local_name == Some(&*row.member.name) => format!("{:>9}", "local").into(),
+        Some(rtt) => format!("{:>9}", format_millis(rtt)).into(),
         None => format!("{UNKNOWN:>9}").into(),
     };
-    // Header, maximum width, minimum terminal width, and renderer.
-    let columns: [(&str, u16, u16, Cell<'_>); 5] = [
-        ("NAME", 28, 0, &name),
+    // Each column has a header, a maximum width, the minimum terminal width at which it is shown, and a cell
+    // renderer.
+    let columns: [(&str, u16, u16, CellRenderer<'_>); 5] = [
+        ("NAME", 28, 0, &name_cell),
         ("ADDRESS", 47, 64, &|row| {
             row.member.socket_addr().to_string().into()
         }),
-        ("STATUS ", 7, 0, &status),
+        ("STATUS ", 7, 0, &status_cell),
         ("      RTT", 9, 32, &rtt),
-        ("TAGS", u16::MAX, 32, &tags),
+        ("TAGS", u16::MAX, 32, &tags_cell),
     ];
-    let mut rest = area;
-    rest.y += 1;
-    for (head, widest, _, cell) in columns.into_iter().filter(|it| area.width >= it.2) {
-        let cells = shown.iter().map(|row| Line::from(cell(row)));
-        let lines = std::iter::once(Line::styled(head, Modifier::DIM)).chain(cells);
+    let mut remaining_area = area;
+    remaining_area.y += 1;
+    for (title, width_max, _, render_cell) in
+        columns.into_iter().filter(|column| area.width >= column.2)
+    {
+        let cells = visible_rows.iter().map(|row| Line::from(render_cell(row)));
+        let lines = std::iter::once(Line::styled(title, Modifier::DIM)).chain(cells);
         let column = Text::from_iter(lines);
         let width = u16::try_from(column.width())
             .unwrap_or(u16::MAX)
-            .min(widest);
-        let place = Rect { width, ..rest }.intersection(area);
-        frame.render_widget(column, place);
-        rest.x = rest.x.saturating_add(width).saturating_add(2);
+            .min(width_max);
+        let column_area = Rect {
+            width,
+            ..remaining_area
+        }
+        .intersection(area);
+        frame.render_widget(column, column_area);
+        remaining_area.x = remaining_area.x.saturating_add(width).saturating_add(2);
     }
-    if !state.is_in_log && !shown.is_empty() {
-        highlight(frame, area, 2 + selected - start);
+    if !state.is_log_focused && !visible_rows.is_empty() {
+        highlight_row(frame, area, 2 + selected - start);
     }
 }
 
 /// Highlights the selected row.
-fn highlight(frame: &mut Frame<'_>, area: Rect, row: usize) {
+fn highlight_row(frame: &mut Frame<'_>, area: Rect, row: usize) {
     let row = area.rows().nth(row).unwrap_or_default();
     frame.buffer_mut().set_style(row, Modifier::REVERSED);
 }
@@ -267,67 +300,77 @@ fn status_style(status: MemberStatus) -> Style {
     }
 }
 
-fn milliseconds(rtt: Duration) -> String {
+fn format_millis(rtt: Duration) -> String {
     format!("{:.2} ms", rtt.as_secs_f64() * 1000.0)
 }
 
-/// Renders the details of the selected member.
+/// Renders the selected member's details, followed by the member's most recent events.
 fn draw_details(frame: &mut Frame<'_>, state: &State, area: Rect, now: Instant) {
     let (rows, selected) = state.members();
-    let Some(Row { member, rtt }) = rows.get(selected) else {
+    let Some(MemberRow { member, rtt }) = rows.get(selected) else {
         return;
     };
-    let failures = Failure::all(&state.shown().stats);
+    let failures = FailureInfo::parse_all(&state.displayed_view().stats);
     let failure = failures.get(&*member.name);
-    let why = failure.and_then(|failure| failure.failed_why.clone());
+    let cause = failure.and_then(|failure| failure.failed_why.clone());
     let failure = failure.map_or_else(String::new, |failure| format!("  {failure}"));
     let versions = member.delegate;
     let (cur, min, max) = (versions.cur, versions.min, versions.max);
     let details = [
         ("address", member.socket_addr().to_string()),
-        ("rtt", rtt.map_or_else(|| UNKNOWN.to_owned(), milliseconds)),
+        ("rtt", rtt.map_or_else(|| UNKNOWN.to_owned(), format_millis)),
         ("protocol", format!("{cur} (supports {min} to {max})")),
     ];
-    let heads = std::iter::once("tags").chain(std::iter::repeat(""));
-    let tags = heads.zip(member.tags.iter());
-    let tags = tags.map(|(head, (key, value))| (head, format!("{key}={value}")));
+    let labels = std::iter::once("tags").chain(std::iter::repeat(""));
+    let tags = labels.zip(member.tags.iter());
+    let tags = tags.map(|(field, (key, value))| (field, format!("{key}={value}")));
     let label = |text: &str| Span::styled(format!("{text:<10}"), Modifier::DIM);
     let status = Span::styled(member.status.as_str(), status_style(member.status));
     let mut lines: Vec<Line<'_>> =
-        vec![vec![label("status"), status, visible(&failure).into()].into()];
-    let why = why.map(|why| ("cause", why));
-    let details = why.into_iter().chain(details).chain(tags);
-    lines.extend(details.map(|(head, text)| vec![label(head), visible(&text).into()].into()));
-    let of_member = |line: &&LogLine| {
+        vec![vec![label("status"), status, sanitize(&failure).into()].into()];
+    let cause = cause.map(|cause| ("cause", cause));
+    let details = cause.into_iter().chain(details).chain(tags);
+    lines.extend(details.map(|(field, text)| vec![label(field), sanitize(&text).into()].into()));
+    let mentions_member = |line: &&LogLine| {
         let mut names = line.text.split(", ");
-        line.kind.starts_with("member-") && names.any(|named| *named == *member.name)
+        line.kind.starts_with("member-") && names.any(|name| *name == *member.name)
     };
-    let latest = state.shown().log.iter().rev().filter(of_member);
+    let recent_events = state
+        .displayed_view()
+        .log
+        .iter()
+        .rev()
+        .filter(mentions_member);
     lines.extend(
-        latest
+        recent_events
             .take(area.height.into())
-            .map(|line| log_line(line, now)),
+            .map(|line| format_log_line(line, now)),
     );
     frame.render_widget(Clear, area);
-    let block = pane(visible(&member.name), true);
+    let block = pane_block(sanitize(&member.name), true);
     let lines = Paragraph::new(lines).wrap(Wrap { trim: false });
     frame.render_widget(lines.block(block), area);
 }
 
 fn draw_log(frame: &mut Frame<'_>, state: &State, area: Rect, now: Instant) {
     let (lines, selected) = state.log();
-    let (start, shown) = visible_part(&lines, selected, area.height.saturating_sub(1));
-    let title = format!("Events {} of {}", span_of(start, shown.len()), lines.len());
-    let lines = shown.iter().map(|line| log_line(line, now));
+    let (start, visible_lines) = visible_window(&lines, selected, area.height.saturating_sub(1));
+    let title = format!(
+        "Events {} of {}",
+        format_range(start, visible_lines.len()),
+        lines.len()
+    );
+    let lines = visible_lines.iter().map(|line| format_log_line(line, now));
     let lines = Paragraph::new(Text::from_iter(lines));
-    frame.render_widget(lines.block(pane(title, state.is_in_log)), area);
-    if state.is_in_log && !shown.is_empty() {
-        highlight(frame, area, 1 + selected - start);
+    frame.render_widget(lines.block(pane_block(title, state.is_log_focused)), area);
+    if state.is_log_focused && !visible_lines.is_empty() {
+        highlight_row(frame, area, 1 + selected - start);
     }
 }
 
-fn log_line(line: &LogLine, now: Instant) -> Line<'static> {
-    let format = match now.saturating_duration_since(line.heard_at) {
+/// Formats a line of the event log. Events that are at least a day old also show their date.
+fn format_log_line(line: &LogLine, now: Instant) -> Line<'static> {
+    let time_format = match now.saturating_duration_since(line.received_at) {
         age if age < Duration::from_secs(86_400) => "%H:%M:%S",
         _ => "%d %b %H:%M",
     };
@@ -338,31 +381,34 @@ fn log_line(line: &LogLine, now: Instant) -> Line<'static> {
         _ => Color::Reset,
     };
     vec![
-        Span::styled(line.at.strftime(format).to_string(), Modifier::DIM),
+        Span::styled(
+            line.timestamp.strftime(time_format).to_string(),
+            Modifier::DIM,
+        ),
         Span::styled(format!("  {:<13}  ", line.kind), color),
-        visible(&line.text).into(),
+        sanitize(&line.text).into(),
     ]
     .into()
 }
 
-fn foot(state: &State) -> Line<'static> {
-    if let Some(why) = &state.lost {
-        let text = format!("Connection lost, retrying: {}", visible(why));
+fn footer_line(state: &State) -> Line<'static> {
+    if let Some(error) = &state.connection_error {
+        let text = format!("Connection lost, retrying: {}", sanitize(error));
         return Line::styled(text, Style::from(Color::Red).add_modifier(Modifier::BOLD));
     }
-    if state.is_typing {
-        return format!("/{}_", visible(&state.filter)).into();
+    if state.is_editing_filter {
+        return format!("/{}_", sanitize(&state.filter)).into();
     }
     let mut spans = Vec::new();
-    if let Some(missed) = state.missed() {
-        let text = format!("paused ({missed} new)  ");
+    if let Some(new_event_count) = state.events_since_pause() {
+        let text = format!("paused ({new_event_count} new)  ");
         spans.push(Span::styled(text, Color::Yellow));
     }
     if !state.filter.is_empty() {
         let text = format!("filter {:?}  ", state.filter);
         spans.push(Span::styled(text, Color::Yellow));
     }
-    spans.push(Span::styled(KEYS, Modifier::DIM));
+    spans.push(Span::styled(SHORTCUTS, Modifier::DIM));
     spans.into()
 }
 
@@ -370,14 +416,14 @@ fn draw_help(frame: &mut Frame<'_>) {
     let area = frame.area();
     let lines = HELP.lines();
     let width = lines.clone().map(str::len).max().unwrap_or_default() + 2;
-    let size = |length: usize| Constraint::Max(u16::try_from(length).unwrap_or(u16::MAX));
-    let area = area.centered(size(width), size(lines.count() + 2));
+    let max_constraint = |length: usize| Constraint::Max(u16::try_from(length).unwrap_or(u16::MAX));
+    let area = area.centered(max_constraint(width), max_constraint(lines.count() + 2));
     frame.render_widget(Clear, area);
     let block = Block::bordered().title("Help");
     frame.render_widget(Paragraph::new(HELP).block(block), area);
 }
 
-fn pane(title: String, has_focus: bool) -> Block<'static> {
+fn pane_block(title: String, has_focus: bool) -> Block<'static> {
     let style = if has_focus {
         Modifier::BOLD
     } else {
@@ -389,15 +435,15 @@ fn pane(title: String, has_focus: bool) -> Block<'static> {
 }
 
 /// Formats the one-based range of visible items.
-fn span_of(before: usize, count: usize) -> String {
+fn format_range(offset: usize, count: usize) -> String {
     if count == 0 {
         "0".to_owned()
     } else {
-        format!("{}-{}", before + 1, before + count)
+        format!("{}-{}", offset + 1, offset + count)
     }
 }
 
 /// Escapes terminal control characters.
-fn visible(text: &str) -> String {
-    printable::cell(text).into_owned()
+fn sanitize(text: &str) -> String {
+    printable::escape_table_cell(text).into_owned()
 }

@@ -11,8 +11,8 @@ use super::advice::{cause_advice, cause_id, finding_advice, finding_id};
 use super::port_check::PortState;
 use super::timeline::{TimelineEntry, format_time, timeline};
 use crate::agent::config::format_duration;
-use crate::cli::output::some_names;
-use crate::cli::texts::fill;
+use crate::cli::messages::expand_binary_name;
+use crate::cli::output::summarize_names;
 use crate::gossip::diagnostics::journal::Observation;
 use crate::model::{Member, MemberStatus};
 use crate::util::printable;
@@ -137,7 +137,7 @@ impl Diagnosis {
                 .map(|entry| format!("  {}  {}", entry.time, entry.text)),
         );
         if !self.missing_reporters.is_empty() {
-            let names = some_names(self.missing_reporters.iter().map(String::as_str));
+            let names = summarize_names(self.missing_reporters.iter().map(String::as_str));
             lines.push(String::new());
             lines.push(format!(
                 "No report from {names}. Serf agents do not record failure causes, and responses can be lost."
@@ -159,7 +159,7 @@ impl Diagnosis {
             state: self.describe_state(now),
             cause: latest.map_or("healthy", finding_id),
             verdict: sentences.join(" "),
-            check: check.map(fill),
+            check: check.map(expand_binary_name),
             findings: (self.findings.iter())
                 .map(|finding| FindingJson::new(finding, now))
                 .collect(),
@@ -207,7 +207,7 @@ impl Diagnosis {
             .map(|report| &*report.reporter)
             .collect();
         if !dissenters.is_empty() {
-            let names = some_names(dissenters.into_iter());
+            let names = summarize_names(dissenters.into_iter());
             text.push_str(&format!(" Only some members consider it failed: {names}."));
         }
         text
@@ -283,13 +283,13 @@ impl FindingJson {
         let candidates = finding.candidates.iter().map(|cause| CandidateJson {
             cause: cause_id(cause),
             text: to_sentence(cause),
-            check: fill(cause_advice(cause)),
+            check: expand_binary_name(cause_advice(cause)),
         });
         Self {
             cause: finding_id(finding),
             time: format_time(now, finding.span.last_age),
             text: to_sentence(&finding.symptom),
-            check: finding_advice(finding).map(fill),
+            check: finding_advice(finding).map(expand_binary_name),
             candidates: candidates.collect(),
         }
     }
@@ -337,7 +337,7 @@ pub(super) fn format_summary(
         .count();
     let omitted_count = down.len() - diagnosed_count;
     if omitted_count > 0 {
-        paragraphs.push(fill(&format!(
+        paragraphs.push(expand_binary_name(&format!(
             "{omitted_count} more members have failed. Run `{{program}} why NAME` to diagnose each one."
         )));
     }
@@ -364,17 +364,22 @@ fn format_findings(findings: &[Finding], prefix: &str, now: &ZonedDateTime) -> V
             _ => Some("Possible causes:".to_owned()),
         });
         for cause in &finding.candidates {
-            let advice = fill(cause_advice(cause));
+            let advice = expand_binary_name(cause_advice(cause));
             lines.push(format!("  - {} Check {advice}.", to_sentence(cause)));
         }
-        lines.extend(finding_advice(finding).map(|advice| format!("Check {}.", fill(advice))));
+        lines.extend(
+            finding_advice(finding).map(|advice| format!("Check {}.", expand_binary_name(advice))),
+        );
     }
     lines
 }
 
 /// Joins lines after escaping them, so that a node name cannot forge a line.
 fn join_escaped(lines: &[String]) -> String {
-    let escaped: Vec<_> = lines.iter().map(|line| printable::line(line)).collect();
+    let escaped: Vec<_> = lines
+        .iter()
+        .map(|line| printable::escape_line(line))
+        .collect();
     escaped.join("\n")
 }
 

@@ -10,33 +10,33 @@ use crate::gossip::codec::extension::{Extensions, RecordType, push_record};
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct Digest {
     /// Number of live members, including the author. Saturates at 65,535.
-    pub(crate) count: u16,
+    pub(crate) member_count: u16,
     /// Wrapping sum of the [hashes](crate::gossip::membership::table::Node::hash) of the live members.
-    pub(crate) members: u32,
+    pub(crate) members_hash: u32,
     /// The delegate's summary of its own state.
-    pub(crate) delegate: u32,
+    pub(crate) delegate_hash: u32,
 }
 
 impl Digest {
     /// Appends the digest as an extension record.
-    pub(crate) fn push_to(self, records: &mut Vec<u8>) {
+    pub(crate) fn encode(self, records: &mut Vec<u8>) {
         let mut value = [0; 10];
-        value[..2].copy_from_slice(&self.count.to_be_bytes());
-        value[2..6].copy_from_slice(&self.members.to_be_bytes());
-        value[6..].copy_from_slice(&self.delegate.to_be_bytes());
+        value[..2].copy_from_slice(&self.member_count.to_be_bytes());
+        value[2..6].copy_from_slice(&self.members_hash.to_be_bytes());
+        value[6..].copy_from_slice(&self.delegate_hash.to_be_bytes());
         push_record(records, RecordType::MembershipDigest, &value);
     }
 
     /// Reads the digest among the records of an ack, if there is one.
-    pub(crate) fn read(extensions: Extensions<'_>) -> Option<Self> {
+    pub(crate) fn decode(extensions: Extensions<'_>) -> Option<Self> {
         let value = extensions.get(RecordType::MembershipDigest)?;
-        let (count, value) = value.split_first_chunk()?;
-        let (members, value) = value.split_first_chunk()?;
-        let (delegate, _) = value.split_first_chunk()?;
+        let (member_count, value) = value.split_first_chunk()?;
+        let (members_hash, value) = value.split_first_chunk()?;
+        let (delegate_hash, _) = value.split_first_chunk()?;
         Some(Self {
-            count: u16::from_be_bytes(*count),
-            members: u32::from_be_bytes(*members),
-            delegate: u32::from_be_bytes(*delegate),
+            member_count: u16::from_be_bytes(*member_count),
+            members_hash: u32::from_be_bytes(*members_hash),
+            delegate_hash: u32::from_be_bytes(*delegate_hash),
         })
     }
 }

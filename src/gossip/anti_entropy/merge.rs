@@ -1,244 +1,257 @@
-//! Applies the states that push/pulls deliver.
+//! Merges the remote states that push/pulls deliver into the membership table.
 //!
-//! A state can list thousands of nodes, so each event loop iteration merges one time slice of it. Merging is idempotent. Source:
-//! hashicorp/memberlist, `state.go` (`mergeState`). Differences from memberlist:
+//! A state can list thousands of nodes, so each event loop iteration merges for one time slice only. Merging is
+//! idempotent. Source: hashicorp/memberlist, `state.go` (`mergeState`). Differences from memberlist:
 //!
-//! - A node with an incompatible protocol version is ignored (see [`crate::gossip::membership::state`]), where memberlist rejects the
-//!   whole state.
-//! - New members are rebroadcast only if they come from a join. Other nodes that lack them find out from their own digests.
-//! - A node that was alone does not rebroadcast the members of the cluster that it joins, because the cluster knows them. Among
-//!   thousands of members, those rumors would fill its packets for minutes.
+//! - A node with an incompatible protocol version is ignored (see [`crate::gossip::membership::state`]), where
+//!   memberlist rejects the whole state.
+//! - New members are rebroadcast only if they come from a join. Other nodes detect missing members by comparing
+//!   digests.
+//! - A node that was alone does not rebroadcast the members of the cluster that it joins, because the cluster
+//!   already knows them. With thousands of members, those rumors would fill the node's packets for minutes.
 
 use std::collections::VecDeque;
 use std::net::SocketAddr;
 
-use crate::gossip::action::Exchange;
+use crate::gossip::action::PushPullKind;
 use crate::gossip::codec::message::{Claim, NodeState};
-use crate::gossip::codec::stream::PushPull;
+use crate::gossip::codec::stream::RemoteState;
 use crate::gossip::config::AdmissionError;
 use crate::gossip::context::Context;
 use crate::gossip::membership::state::Members;
 use crate::gossip::membership::table::Implementation;
-use crate::util::work::TimeSlice;
+use crate::util::time_slice::TimeSlice;
 
 /// Maximum number of incoming push/pulls in progress. memberlist's `maxPushPullRequests` is 128, which rejects many joins when
 /// hundreds of nodes start with the same seed.
 pub const PUSH_PULLS_MAX: usize = 400;
-/// Maximum number of member events per event loop iteration, from merging or from reaping. A new member costs ten times as much as
-/// a known one.
-pub const NEWS_PER_TURN: usize = 32;
+/// Maximum number of member events that merging or reaping emits per event loop iteration. Events are limited
+/// separately from time, because processing a new member costs ten times as much as processing a known one.
+pub const MEMBER_EVENTS_PER_ITERATION_MAX: usize = 32;
 /// Lower bound for the size of a valid node in a state, in bytes. The field names alone take 34.
 const NODE_BYTES_MIN: usize = 48;
-/// Small states, such as those of joining nodes, are merged in the same iteration up to this total in bytes, and at most 16 at a time.
-const MERGED_TOGETHER_BYTES: usize = 8 * 1024;
+/// Several small states, such as those of joining nodes, are merged in one iteration until their total size reaches
+/// this many bytes. Each state counts as at least a sixteenth of the limit, so a batch has at most 16 states.
+const MERGE_BATCH_BYTES_MAX: usize = 8 * 1024;
 
-/// The current pass over the nodes of a state.
+/// The current pass over the nodes of a state. A join takes two passes if a merge delegate is configured.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum Pass {
-    /// The merge delegate is asked about each node. If it rejects one, none is merged.
-    Admit,
-    /// The merge has not begun.
+enum MergePass {
+    /// The merge delegate is consulted about each node. If any node is rejected, nothing is merged.
+    Admission,
+    /// The state is admitted or needs no admission, but its merge has not begun.
     Pending,
-    /// The nodes are being merged. `was_alone`: this node knew only itself when the pass began.
+    /// The nodes are being merged. `was_alone` is true if this node knew no other node when the pass began.
     Merge { was_alone: bool },
 }
 
 /// A received state and the progress of its merge.
 pub(crate) struct Merge {
-    state: PushPull,
-    exchange: Exchange,
-    pass: Pass,
+    state: RemoteState,
+    kind: PushPullKind,
+    pass: MergePass,
     /// The address that this node dialed, if it started the push/pull.
-    dialed: Option<SocketAddr>,
+    dialed_addr: Option<SocketAddr>,
     /// The current time slice.
-    share: TimeSlice,
+    slice: TimeSlice,
     /// The slice also ends when this many events are waiting for the delegate.
-    events_limit: usize,
+    pending_events_max: usize,
 }
 
 /// A node of a state that is ready to be applied.
-pub(crate) struct Listed<'a> {
+pub(crate) struct RemoteNode<'a> {
     pub(crate) claim: Claim<'a>,
-    /// Whether this is the sender's own entry, and this node dialed the sender by name.
+    /// Whether the entry describes the member that this node chose for a periodic push/pull. That member is the
+    /// authority on its own state.
     pub(crate) is_authoritative: bool,
     /// Whether this node dialed the listed address, which verifies the member.
-    pub(crate) has_answered: bool,
+    pub(crate) is_verified: bool,
     /// The node's implementation, if the node is the sender of the state.
     pub(crate) implementation: Option<Implementation>,
 }
 
-/// The result of looking at one node of a state.
-pub(crate) enum Step<'a> {
+/// The result of examining one node of a state.
+pub(crate) enum MergeStep<'a> {
     /// Apply this node.
-    Apply(Listed<'a>),
+    Apply(RemoteNode<'a>),
     /// Continue with the next node.
-    Next,
+    Continue,
     /// Stop for this iteration.
-    Stop(Stop),
+    Stop(StopReason),
 }
 
-/// Why a time slice ends.
-pub(crate) enum Stop {
-    /// The slice is used up.
-    Pause,
+/// Why a merge stops for this iteration.
+pub(crate) enum StopReason {
+    /// The time slice has expired, or too many events are pending.
+    SliceExpired,
     /// The merge delegate rejected a node for this reason, so nothing is merged.
-    Refused(AdmissionError),
+    Rejected(AdmissionError),
     /// The pass is complete.
-    End,
+    PassComplete,
 }
 
 /// The queue of states to merge.
 #[derive(Default)]
-pub(crate) struct Merges {
+pub(crate) struct MergeQueue {
     queue: VecDeque<Merge>,
     /// Whether the delegate is still busy with an earlier state.
-    on_hold: bool,
+    is_paused: bool,
 }
 
-impl Merges {
+impl MergeQueue {
     /// Number of queued states.
     pub(crate) fn len(&self) -> usize {
         self.queue.len()
     }
 
     /// Size of the queued states in bytes.
-    pub(crate) fn held(&self) -> usize {
+    pub(crate) fn buffered_bytes(&self) -> usize {
         let merges = self.queue.iter();
-        merges.map(|merge| merge.state.held()).sum()
+        merges.map(|merge| merge.state.buffered_bytes()).sum()
     }
 
     /// Whether there is something to merge now.
     pub(crate) fn has_work(&self) -> bool {
-        !self.queue.is_empty() && !self.on_hold
+        !self.queue.is_empty() && !self.is_paused
     }
 
-    /// Whether the queue has no room for another state.
+    /// Whether the queue has no capacity for another state.
     pub(crate) fn is_full(&self) -> bool {
         self.queue.len() > PUSH_PULLS_MAX
     }
 
     /// Pauses or resumes merging.
-    pub(crate) const fn hold(&mut self, hold: bool) {
-        self.on_hold = hold;
+    pub(crate) const fn set_paused(&mut self, paused: bool) {
+        self.is_paused = paused;
     }
 
-    /// Queues a state. `dialed` is the sender's address if this node started the push/pull.
-    pub(crate) fn start(
+    /// Queues a state. `dialed_addr` is the sender's address if this node started the push/pull.
+    pub(crate) fn enqueue(
         &mut self,
         cx: &Context,
         members: &Members,
-        state: PushPull,
-        exchange: Exchange,
-        dialed: Option<SocketAddr>,
+        state: RemoteState,
+        kind: PushPullKind,
+        dialed_addr: Option<SocketAddr>,
     ) {
         let is_join = state.is_join()
             || matches!(
-                exchange,
-                Exchange::Join(_) | Exchange::First { joins: true, .. }
+                kind,
+                PushPullKind::Join(_) | PushPullKind::FirstContact { is_join: true, .. }
             );
         let pass = if is_join && members.admission.merge_delegate.is_some() {
-            Pass::Admit
+            MergePass::Admission
         } else {
-            Pass::Pending
+            MergePass::Pending
         };
         self.queue.push_back(Merge {
             state,
-            exchange,
+            kind,
             pass,
-            dialed,
-            share: cx.share(),
-            events_limit: 0,
+            dialed_addr,
+            slice: cx.time_slice(),
+            pending_events_max: 0,
         });
     }
 
-    /// Takes the next state and starts its time slice. `merged` accumulates the bytes taken in this iteration.
+    /// Dequeues the next state and starts its time slice. `merged_bytes` is the running total for this event loop
+    /// iteration. Returns `None` if that total has reached the batch limit, or if merging is paused or has nothing
+    /// to do.
     pub(crate) fn take_next(
         &mut self,
         cx: &Context,
         members: &mut Members,
-        merged: &mut usize,
+        merged_bytes: &mut usize,
     ) -> Option<Merge> {
-        if *merged >= MERGED_TOGETHER_BYTES || !self.has_work() {
+        if *merged_bytes >= MERGE_BATCH_BYTES_MAX || !self.has_work() {
             return None;
         }
         let mut merge = self.queue.pop_front()?;
-        *merged += merge.state.held().max(MERGED_TOGETHER_BYTES / 16);
-        if merge.pass == Pass::Pending {
-            let known = members.nodes.len();
-            merge.pass = Pass::Merge {
-                was_alone: known == 1,
+        *merged_bytes += merge.state.buffered_bytes().max(MERGE_BATCH_BYTES_MAX / 16);
+        if merge.pass == MergePass::Pending {
+            let known_count = members.nodes.len();
+            merge.pass = MergePass::Merge {
+                was_alone: known_count == 1,
             };
             // The node count in the header is untrusted, so the reservation follows the bytes received.
-            let nodes = merge.state.node_bytes() / NODE_BYTES_MIN;
-            let nodes = nodes.min(known + members.unverified_limits.count);
-            members.nodes.expect(nodes);
+            let node_count = merge.state.node_bytes() / NODE_BYTES_MIN;
+            let node_count = node_count.min(known_count + members.unverified_limits.count);
+            members.nodes.reserve_index(node_count);
         }
-        merge.share = cx.share().every(4);
-        merge.events_limit = cx.unpolled() + NEWS_PER_TURN;
+        merge.slice = cx.time_slice().check_every(4);
+        merge.pending_events_max = cx.pending_event_count() + MEMBER_EVENTS_PER_ITERATION_MAX;
         Some(merge)
     }
 
     /// Returns a partly merged state to the front of the queue.
-    pub(crate) fn put_back(&mut self, merge: Merge) {
+    pub(crate) fn requeue(&mut self, merge: Merge) {
         self.queue.push_front(merge);
     }
 
-    /// Ends a pass. Returns the exchange and its state, unless another pass follows.
-    pub(crate) fn end(&mut self, mut merge: Merge) -> Option<(Exchange, PushPull)> {
-        if merge.pass != Pass::Admit {
-            return Some((merge.exchange, merge.state));
+    /// Finishes a pass. After the admission pass, requeues the state for merging and returns `None`. After the merge
+    /// pass, returns the kind of push/pull and the state.
+    pub(crate) fn finish_pass(&mut self, mut merge: Merge) -> Option<(PushPullKind, RemoteState)> {
+        if merge.pass != MergePass::Admission {
+            return Some((merge.kind, merge.state));
         }
         merge.state.rewind();
-        merge.pass = Pass::Pending;
-        self.put_back(merge);
+        merge.pass = MergePass::Pending;
+        self.requeue(merge);
         None
     }
 }
 
 impl Merge {
-    /// Whether new members in this state are rebroadcast. `is_known_to_one`: this node has sent its state to at most one node.
-    pub(crate) fn spreads_new_members(&self, is_known_to_one: bool) -> bool {
-        match self.exchange {
-            Exchange::Join(_) => !is_known_to_one || self.pass != Pass::Merge { was_alone: true },
+    /// Whether to rebroadcast the members that this state introduces.
+    ///
+    /// Only joins cause rebroadcasts. A lone node that joins a cluster skips them, because the cluster already knows
+    /// its own members. That exception no longer holds once this node has sent its state to several peers, which may
+    /// not know each other.
+    pub(crate) fn should_rebroadcast_new_members(&self, has_sent_state_at_most_once: bool) -> bool {
+        match self.kind {
+            PushPullKind::Join(_) => {
+                !has_sent_state_at_most_once || self.pass != MergePass::Merge { was_alone: true }
+            }
             _ => self.state.is_join(),
         }
     }
 
-    /// Looks at the next node.
-    pub(crate) fn step(&mut self, cx: &mut Context, members: &Members) -> Step<'_> {
-        if self.share.is_over() || cx.unpolled() >= self.events_limit {
-            return Step::Stop(Stop::Pause);
+    /// Examines the next node of the state.
+    pub(crate) fn step(&mut self, cx: &mut Context, members: &Members) -> MergeStep<'_> {
+        if self.slice.is_expired() || cx.pending_event_count() >= self.pending_events_max {
+            return MergeStep::Stop(StopReason::SliceExpired);
         }
-        let implementation = Implementation::of(self.state.extensions());
-        let names_sender = implementation == Implementation::Serfling && self.state.is_at_start();
+        let implementation = Implementation::from_extensions(self.state.extensions());
+        // A serfling node lists itself first in its state.
+        let is_sender = implementation == Implementation::Serfling && self.state.is_at_start();
         let Some(node) = self.state.next_node() else {
-            return Step::Stop(Stop::End);
+            return MergeStep::Stop(StopReason::PassComplete);
         };
         // A malformed node does not invalidate the others.
         let Ok(claim) = node else {
             cx.counters.malformed += 1;
-            return Step::Next;
+            return MergeStep::Continue;
         };
-        if self.pass == Pass::Admit {
-            let verdict = claim.is_active().then(|| members.check_joining(&claim));
+        if self.pass == MergePass::Admission {
+            let verdict = claim.is_live().then(|| members.check_admission(&claim));
             return match verdict {
-                Some(Err(reason)) => Step::Stop(Stop::Refused(reason)),
-                _ => Step::Next,
+                Some(Err(reason)) => MergeStep::Stop(StopReason::Rejected(reason)),
+                _ => MergeStep::Continue,
             };
         }
-        let has_answered = claim.state == NodeState::Alive
-            && self.dialed.is_some()
-            && claim.socket_addr() == self.dialed;
-        Step::Apply(Listed {
-            is_authoritative: matches!(&self.exchange, Exchange::Periodic(name) if **name == *claim.node),
-            has_answered,
-            implementation: (names_sender || has_answered).then_some(implementation),
+        let is_verified = claim.state == NodeState::Alive
+            && self.dialed_addr.is_some()
+            && claim.socket_addr() == self.dialed_addr;
+        MergeStep::Apply(RemoteNode {
+            is_authoritative: matches!(&self.kind, PushPullKind::Periodic(name) if **name == *claim.node),
+            is_verified,
+            implementation: (is_sender || is_verified).then_some(implementation),
             claim,
         })
     }
 
-    /// Abandons the merge, and returns the exchange that it belonged to.
-    pub(crate) fn give_up(self) -> Exchange {
-        self.exchange
+    /// Abandons the merge, and returns the kind of push/pull that delivered the state.
+    pub(crate) fn into_kind(self) -> PushPullKind {
+        self.kind
     }
 }

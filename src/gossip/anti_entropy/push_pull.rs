@@ -1,8 +1,8 @@
 //! Serves the push/pulls that other nodes start, and encodes this node's state.
 //!
-//! A request is answered with this node's state, and then [merged](super::merge). Encoding is proportional to the cluster size, so
-//! there is at most one per event loop iteration, shared by all waiting requests. Source: hashicorp/memberlist, `net.go`
-//! (`handleConn`, `sendLocalState`).
+//! This node responds with its own state, and then [merges](super::merge) the state in the request. The cost of
+//! encoding is proportional to the cluster size, so there is at most one encoding per event loop iteration, shared
+//! by all waiting requests. Source: hashicorp/memberlist, `net.go` (`handleConn`, `sendLocalState`).
 
 use std::collections::{HashMap, VecDeque};
 use std::net::SocketAddr;
@@ -10,11 +10,11 @@ use std::time::Instant;
 
 use rand::seq::IndexedRandom;
 
-use crate::gossip::action::{Action, Exchange, Purpose};
-use crate::gossip::anti_entropy::merge::{Merges, PUSH_PULLS_MAX};
+use crate::gossip::action::{Action, PushPullKind, StreamPurpose};
+use crate::gossip::anti_entropy::merge::{MergeQueue, PUSH_PULLS_MAX};
 use crate::gossip::codec::extension::Extensions;
 use crate::gossip::codec::message::NodeState;
-use crate::gossip::codec::stream::{PushPull, encode_extended_push_pull};
+use crate::gossip::codec::stream::{RemoteState, encode_extended_push_pull};
 use crate::gossip::context::Context;
 use crate::gossip::diagnostics::rejections::Reason;
 use crate::gossip::event::GossipEvent;
@@ -22,248 +22,272 @@ use crate::gossip::membership::state::Members;
 use crate::gossip::membership::table::Node;
 use crate::model::{NodeName, StreamId};
 
-/// States larger than this, in bytes, are read, answered and merged in separate event loop iterations.
+/// For states larger than this, in bytes, reading, responding and merging take separate event loop iterations.
 const LARGE_STATE_BYTES: usize = 64 * 1024;
-/// Iterations that must begin after a large state was encoded, before the next one is. One of them is then free for clients, so no
-/// client waits for more than one encoding.
-const LARGE_STATE_COOLDOWN: u8 = 3;
+/// Number of iterations that must begin between two encodings of a large state. One of these iterations is free for
+/// clients, so no client waits for more than one encoding.
+const LARGE_STATE_COOLDOWN_ITERATIONS: u8 = 3;
 /// Largest node list that is searched for this node's name, in bytes: about 10,000 nodes, or two milliseconds.
-const LISTED_BYTES_MAX: usize = 1024 * 1024;
-/// Waiting requests are answered with the same encoded state up to this total, in bytes before compression.
-pub(crate) const SHARED_BYTES_MAX: usize = 1024 * 1024;
+const NAME_SEARCH_BYTES_MAX: usize = 1024 * 1024;
+/// Maximum total size of the responses that share one encoded state, in bytes before compression.
+pub(crate) const SHARED_STATE_BYTES_MAX: usize = 1024 * 1024;
 
 /// Number of failed push/pulls after which a new node trusts unsolicited states.
 const FAILED_PULLS_MAX: u8 = 5;
 /// Length of the prefix of a state that is searched for the sender, in bytes: about 100 nodes.
-const SEARCHED_BYTES: usize = 16 * 1024;
+const SENDER_SEARCH_BYTES_MAX: usize = 16 * 1024;
 
-/// An incoming push/pull that has not been answered yet.
-struct Request {
+/// An incoming push/pull that awaits its response.
+struct PendingRequest {
     from: SocketAddr,
-    state: PushPull,
+    state: RemoteState,
 }
 
-/// Whether this node has received a state that it requested itself.
+/// Progress of the first push/pull that this node initiates after it starts.
 ///
-/// An unsolicited state may be a replay, which would make a node that has just started accept old events and queries. Such a node
-/// therefore pulls a member's state first, and requests wait meanwhile. See also [`proofs`](crate::gossip::join::proofs).
+/// An unsolicited state may be a replay, which would make a node that has just started accept old events and
+/// queries. Such a node therefore pulls a member's state first, and requests wait meanwhile. See also
+/// [`nonce_challenge`](crate::gossip::join::nonce_challenge).
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 enum FirstContact {
     #[default]
-    None,
-    /// A pull is in progress. It has a deadline, because TCP may work in one direction only.
-    Asking(Instant),
-    Over,
+    NotStarted,
+    /// A pull is in progress until this deadline. The deadline is needed because TCP may work in one direction only.
+    Pulling(Instant),
+    Finished,
 }
 
 /// The incoming push/pulls, and the states that wait to be merged.
 #[derive(Default)]
-pub(crate) struct PushPulls {
-    pub(crate) merges: Merges,
+pub(crate) struct PushPullServer {
+    pub(crate) merges: MergeQueue,
     first_contact: FirstContact,
-    /// Whether this node has merged a state that it requested, or has given up on that.
-    is_told: bool,
-    /// Number of failed push/pulls with members that answer pings.
-    unasked: u8,
+    /// Set once this node has merged a state that it requested, or too many pulls have failed.
+    trusts_unsolicited_state: bool,
+    /// Number of failed push/pulls with members that ack pings.
+    failed_pull_count: u8,
     /// Number of times this node has sent its state.
-    states_sent: u64,
-    requests: HashMap<StreamId, Request>,
+    sent_state_count: u64,
+    requests: HashMap<StreamId, PendingRequest>,
     /// The requests for which no state has been encoded yet. They are served last in, first out, because under overload the oldest
     /// have timed out already.
-    waiting: VecDeque<StreamId>,
+    waiting_streams: VecDeque<StreamId>,
     /// Number of iterations that must begin before the next state is encoded for a request.
-    cooldown: u8,
+    cooldown_iterations: u8,
 }
 
-/// First contact.
-impl PushPulls {
-    /// When waiting requests are answered even though no member has sent its state.
+/// The first contact, which protects a newly started node from replayed states.
+impl PushPullServer {
+    /// The deadline of the first contact, after which waiting requests are served regardless.
     pub(crate) const fn poll_timeout(&self) -> Option<Instant> {
         match self.first_contact {
-            FirstContact::Asking(until) => Some(until),
+            FirstContact::Pulling(deadline) => Some(deadline),
             _ => None,
         }
     }
 
-    /// Ends the initial pull if its deadline has passed.
+    /// Gives up on the first contact if its deadline has passed.
     pub(crate) fn handle_timeout(&mut self, now: Instant) {
-        if self.poll_timeout().is_some_and(|until| until <= now) {
-            self.handle_first_contact();
+        if self.poll_timeout().is_some_and(|deadline| deadline <= now) {
+            self.finish_first_contact();
         }
     }
 
-    /// Handles a state that has been merged completely.
-    pub(crate) const fn handle_merged(&mut self, exchange: &Exchange) {
-        if !matches!(exchange, Exchange::Incoming(_)) {
-            self.is_told = true;
-            self.handle_first_contact();
+    /// Records that a state has been merged completely. A state that this node requested completes the first
+    /// contact.
+    pub(crate) const fn handle_merged(&mut self, kind: &PushPullKind) {
+        if !matches!(kind, PushPullKind::Incoming(_)) {
+            self.trusts_unsolicited_state = true;
+            self.finish_first_contact();
         }
     }
 }
 
-/// Requests.
-impl PushPulls {
-    /// Whether there is something to answer or to merge now.
+/// Serving inbound push/pulls.
+impl PushPullServer {
+    /// Whether a request can be served or a state merged now.
     pub(crate) fn has_work(&self) -> bool {
-        !self.waiting.is_empty() && !self.is_asking() || self.merges.has_work()
+        !self.waiting_streams.is_empty() && !self.is_pulling() || self.merges.has_work()
     }
 
     /// Whether requests have to wait for the first contact.
-    const fn is_asking(&self) -> bool {
-        matches!(self.first_contact, FirstContact::Asking(_))
+    const fn is_pulling(&self) -> bool {
+        matches!(self.first_contact, FirstContact::Pulling(_))
     }
 
-    /// Whether the partner of the next push/pull has to answer a [nonce challenge](crate::gossip::join::proofs) first.
-    pub(crate) fn needs_proof(&self, cx: &Context) -> bool {
-        !self.is_told && cx.envelope.keyring().is_some()
+    /// Whether the peer of the next push/pull has to pass a [nonce challenge](crate::gossip::join::nonce_challenge)
+    /// first.
+    pub(crate) fn needs_nonce_challenge(&self, cx: &Context) -> bool {
+        !self.trusts_unsolicited_state && cx.envelope.keyring().is_some()
     }
 
-    /// Handles a failed push/pull with a member that answers pings. A node without outgoing TCP eventually has to trust unsolicited
-    /// states.
+    /// Handles a failed push/pull with a member that acks pings. A node without outgoing TCP eventually has to trust
+    /// unsolicited states.
     pub(crate) const fn handle_failed_pull(&mut self) {
-        self.unasked = self.unasked.saturating_add(1);
-        if self.unasked >= FAILED_PULLS_MAX {
-            self.is_told = true;
+        self.failed_pull_count = self.failed_pull_count.saturating_add(1);
+        if self.failed_pull_count >= FAILED_PULLS_MAX {
+            self.trusts_unsolicited_state = true;
         }
     }
 
-    /// Ends the first contact, whether or not it has succeeded.
-    pub(crate) const fn handle_first_contact(&mut self) {
-        self.first_contact = FirstContact::Over;
+    /// Finishes the first contact, whether or not it has succeeded.
+    pub(crate) const fn finish_first_contact(&mut self) {
+        self.first_contact = FirstContact::Finished;
     }
 
     /// Bytes held for states that await a response or a merge.
-    pub(crate) fn held(&self) -> usize {
-        let requests = self.requests.values().map(|request| request.state.held());
-        requests.sum::<usize>() + self.merges.held()
+    pub(crate) fn buffered_bytes(&self) -> usize {
+        let requests = self
+            .requests
+            .values()
+            .map(|request| request.state.buffered_bytes());
+        requests.sum::<usize>() + self.merges.buffered_bytes()
     }
 
-    /// Whether this node has sent its state at most once.
-    pub(crate) const fn is_known_to_one(&self) -> bool {
-        self.states_sent <= 1
+    pub(crate) const fn has_sent_state_at_most_once(&self) -> bool {
+        self.sent_state_count <= 1
     }
 
-    /// Begins an event loop iteration.
-    pub(crate) const fn begin_turn(&mut self) {
-        self.cooldown = self.cooldown.saturating_sub(1);
+    /// Counts down the encoding cooldown at the start of an event loop iteration.
+    pub(crate) const fn begin_iteration(&mut self) {
+        self.cooldown_iterations = self.cooldown_iterations.saturating_sub(1);
     }
 
-    /// Records that this node has encoded a state of this size in bytes.
-    pub(crate) const fn handle_encoded(&mut self, bytes: usize) {
-        if bytes > LARGE_STATE_BYTES {
-            self.cooldown = LARGE_STATE_COOLDOWN;
+    /// Starts the cooldown if the state that this node has just encoded is large.
+    pub(crate) const fn record_encoded_size(&mut self, state_len: usize) {
+        if state_len > LARGE_STATE_BYTES {
+            self.cooldown_iterations = LARGE_STATE_COOLDOWN_ITERATIONS;
         }
     }
 
-    /// Requests the delegate's state for the latest waiting push/pull, once the cooldown is over.
-    pub(crate) fn ask_next(&mut self, cx: &mut Context) {
-        if self.cooldown == 0
-            && !self.is_asking()
-            && let Some(id) = self.waiting.pop_back()
+    /// Requests the delegate's state for the latest waiting push/pull, once the cooldown has expired.
+    pub(crate) fn request_local_state(&mut self, cx: &mut Context) {
+        if self.cooldown_iterations == 0
+            && !self.is_pulling()
+            && let Some(stream) = self.waiting_streams.pop_back()
         {
-            self.cooldown = 1;
-            cx.emit(GossipEvent::LocalStateRequested(id));
+            self.cooldown_iterations = 1;
+            cx.emit(GossipEvent::LocalStateRequested(stream));
         }
     }
 
-    /// Handles an incoming push/pull. `written` is the number of bytes that wait to be written to streams.
+    /// Queues an inbound push/pull for a response, or rejects it if it is misdirected or this node is overloaded.
+    /// `unsent_bytes` is the amount of output queued on all streams.
     pub(crate) fn handle_request(
         &mut self,
         cx: &mut Context,
         members: &Members,
-        (id, from): (StreamId, SocketAddr),
-        state: PushPull,
-        written: usize,
+        (stream, from): (StreamId, SocketAddr),
+        state: RemoteState,
+        unsent_bytes: usize,
     ) {
         // Anyone may join, or pull with an empty request. Any other request must list this node, or it was meant for the previous
         // owner of this address.
         let is_for_any_node = state.is_join() || state.nodes_left() == 0;
-        if !is_for_any_node && state.node_bytes() <= LISTED_BYTES_MAX && !state.lists(&members.name)
+        if !is_for_any_node
+            && state.node_bytes() <= NAME_SEARCH_BYTES_MAX
+            && !state.contains_node(&members.name)
         {
             let error = "the request is meant for a node that previously used this address";
-            return cx.act(Action::Refuse(id, Reason::NotAllowed, error));
+            return cx.queue_action(Action::RejectStream(stream, Reason::NotAllowed, error));
         }
-        if written > cx.memory.unsent_stream_bytes() {
+        if unsent_bytes > cx.memory.unsent_stream_bytes() {
             let error = "too much outbound data is queued";
-            return cx.act(Action::Refuse(id, Reason::TooMany, error));
+            return cx.queue_action(Action::RejectStream(stream, Reason::TooMany, error));
         }
-        if self.waiting.len() + self.merges.len() >= PUSH_PULLS_MAX {
-            let oldest = self.waiting.pop_front();
+        if self.waiting_streams.len() + self.merges.len() >= PUSH_PULLS_MAX {
+            // Shed the oldest request, which is the most likely to have timed out. If none is waiting, reject the
+            // new one.
+            let oldest = self.waiting_streams.pop_front();
             let error = "too many pending push/pull requests";
-            let refused = oldest.unwrap_or(id);
-            self.requests.remove(&refused);
-            cx.act(Action::Refuse(refused, Reason::TooMany, error));
+            let rejected_stream = oldest.unwrap_or(stream);
+            self.requests.remove(&rejected_stream);
+            cx.queue_action(Action::RejectStream(
+                rejected_stream,
+                Reason::TooMany,
+                error,
+            ));
             if oldest.is_none() {
                 return;
             }
         }
-        if self.first_contact == FirstContact::None
-            && let Some((name, to)) = member_to_ask(cx, members, &state, from)
+        if self.first_contact == FirstContact::NotStarted
+            && let Some((name, to)) = choose_first_contact(cx, members, &state, from)
         {
-            let joins = state.is_join();
-            self.first_contact = FirstContact::Asking(cx.now + 2 * cx.timing.probe_timeout);
-            cx.open(to, Purpose::Exchange(Exchange::First { joins, name }));
+            let is_join = state.is_join();
+            self.first_contact = FirstContact::Pulling(cx.now + 2 * cx.timing.probe_timeout);
+            cx.open_stream(
+                to,
+                StreamPurpose::PushPull(PushPullKind::FirstContact { is_join, name }),
+            );
         }
-        let large = state.held() > LARGE_STATE_BYTES;
-        self.requests.insert(id, Request { from, state });
-        self.waiting.push_back(id);
-        if !large {
-            self.ask_next(cx);
+        let is_large = state.buffered_bytes() > LARGE_STATE_BYTES;
+        self.requests.insert(stream, PendingRequest { from, state });
+        self.waiting_streams.push_back(stream);
+        if !is_large {
+            self.request_local_state(cx);
         }
     }
 
     /// Whether the request on this stream is a join; `None` if the stream has no request.
-    pub(crate) fn joins(&self, id: StreamId) -> Option<bool> {
-        let request = self.requests.get(&id)?;
+    pub(crate) fn is_join(&self, stream: StreamId) -> Option<bool> {
+        let request = self.requests.get(&stream)?;
         Some(request.state.is_join())
     }
 
     /// Records that this node's state was sent on a stream. Returns the request, if the other node started the push/pull.
-    pub(crate) fn take_answered(&mut self, id: StreamId) -> Option<(SocketAddr, PushPull)> {
-        self.states_sent += 1;
-        let request = self.requests.remove(&id)?;
+    pub(crate) fn complete_request(
+        &mut self,
+        stream: StreamId,
+    ) -> Option<(SocketAddr, RemoteState)> {
+        self.sent_state_count += 1;
+        let request = self.requests.remove(&stream)?;
         Some((request.from, request.state))
     }
 
     /// The peer's state in the inbound push/pull on this stream.
-    pub(crate) fn request(&self, id: StreamId) -> Option<&PushPull> {
-        self.requests.get(&id).map(|request| &request.state)
+    pub(crate) fn request(&self, stream: StreamId) -> Option<&RemoteState> {
+        self.requests.get(&stream).map(|request| &request.state)
     }
 
-    /// Dequeues the next waiting request if `is_alike` accepts it.
-    pub(crate) fn next_if(&mut self, is_alike: impl FnOnce(&PushPull) -> bool) -> Option<StreamId> {
-        let next = *self.waiting.back()?;
-        is_alike(self.request(next)?).then(|| self.waiting.pop_back())?
+    /// Dequeues the next waiting request if `predicate` accepts its state.
+    pub(crate) fn pop_waiting_if(
+        &mut self,
+        predicate: impl FnOnce(&RemoteState) -> bool,
+    ) -> Option<StreamId> {
+        let next = *self.waiting_streams.back()?;
+        predicate(self.request(next)?).then(|| self.waiting_streams.pop_back())?
     }
 }
 
 /// Chooses the member for the first contact: the sender of this state if its address matches, otherwise a random one.
-fn member_to_ask(
+fn choose_first_contact(
     cx: &mut Context,
     members: &Members,
-    state: &PushPull,
+    state: &RemoteState,
     from: SocketAddr,
 ) -> Option<(NodeName, SocketAddr)> {
-    let mut others = Vec::new();
-    for node in state.nodes_within(SEARCHED_BYTES) {
+    let mut candidates = Vec::new();
+    for node in state.nodes_within(SENDER_SEARCH_BYTES_MAX) {
         let claim = node.ok();
-        let living = claim.filter(|claim| claim.state == NodeState::Alive);
-        let place = living.and_then(|claim| Some(((*claim.node).into(), claim.socket_addr()?)));
-        others.extend(place.filter(|(_, at)| *at != members.advertise));
+        let alive_claim = claim.filter(|claim| claim.state == NodeState::Alive);
+        let candidate =
+            alive_claim.and_then(|claim| Some(((*claim.node).into(), claim.socket_addr()?)));
+        candidates.extend(candidate.filter(|(_, addr)| *addr != members.advertise_addr));
     }
-    let sender = others.iter().find(|(_, at)| at.ip() == from.ip());
-    sender.or_else(|| others.choose(&mut cx.rng)).cloned()
+    let sender = candidates.iter().find(|(_, addr)| addr.ip() == from.ip());
+    sender.or_else(|| candidates.choose(&mut cx.rng)).cloned()
 }
 
 /// Encodes this node's state: all known nodes that other agents accept, and the delegate's part.
-pub(crate) fn encode_state(members: &Members, join: bool, user_state: &[u8]) -> Vec<u8> {
+pub(crate) fn encode_state(members: &Members, is_join: bool, user_state: &[u8]) -> Vec<u8> {
     // The local node comes first, which identifies the sender and survives truncation of the list.
     let nodes = members.nodes.iter();
-    let nodes = nodes.filter(|node| node.info.name != members.name && node.can_be_sent());
+    let nodes = nodes.filter(|node| node.info.name != members.name && node.has_versions());
     let nodes = std::iter::once(members.nodes.local())
         .chain(nodes)
         .map(Node::claim);
     let mut state = Vec::new();
-    encode_extended_push_pull(join, Extensions::EMPTY, nodes, user_state, &mut state);
+    encode_extended_push_pull(is_join, Extensions::EMPTY, nodes, user_state, &mut state);
     state
 }

@@ -14,28 +14,28 @@ pub(super) const BLOCK_BYTES: usize = 16;
 
 /// An AES-GCM instance with an expanded key schedule.
 pub(super) trait Cipher: Send + Sync {
-    /// Encrypts in place and returns the tag. Fails only above 64 GiB.
-    fn encrypt(&self, nonce: &Nonce<U12>, extra: &[u8], text: &mut [u8]) -> Option<Tag>;
+    /// Encrypts in place and returns the tag, which also covers the associated data `aad`. Fails only above 64 GiB.
+    fn encrypt(&self, nonce: &Nonce<U12>, aad: &[u8], buffer: &mut [u8]) -> Option<Tag>;
 
-    /// Decrypts in place if the tag is correct. Otherwise leaves the text unchanged.
-    fn decrypt(&self, nonce: &Nonce<U12>, extra: &[u8], text: &mut [u8], tag: &Tag) -> bool;
+    /// Decrypts in place if the tag is correct. Otherwise leaves the buffer unchanged and returns false.
+    fn decrypt(&self, nonce: &Nonce<U12>, aad: &[u8], buffer: &mut [u8], tag: &Tag) -> bool;
 }
 
 impl<C: AeadInOut<NonceSize = U12, TagSize = U16> + Send + Sync> Cipher for C {
-    fn encrypt(&self, nonce: &Nonce<U12>, extra: &[u8], text: &mut [u8]) -> Option<Tag> {
-        let text = InOutBuf::from(text);
-        self.encrypt_inout_detached(nonce, extra, text).ok()
+    fn encrypt(&self, nonce: &Nonce<U12>, aad: &[u8], buffer: &mut [u8]) -> Option<Tag> {
+        let buffer = InOutBuf::from(buffer);
+        self.encrypt_inout_detached(nonce, aad, buffer).ok()
     }
 
-    fn decrypt(&self, nonce: &Nonce<U12>, extra: &[u8], text: &mut [u8], tag: &Tag) -> bool {
-        let text = InOutBuf::from(text);
-        let result = self.decrypt_inout_detached(nonce, extra, text, tag);
+    fn decrypt(&self, nonce: &Nonce<U12>, aad: &[u8], buffer: &mut [u8], tag: &Tag) -> bool {
+        let buffer = InOutBuf::from(buffer);
+        let result = self.decrypt_inout_detached(nonce, aad, buffer, tag);
         result.is_ok()
     }
 }
 
 /// Creates an AES-GCM instance. Returns `None` unless the key is 16, 24 or 32 bytes long.
-pub(super) fn cipher(key: &[u8]) -> Option<Arc<dyn Cipher>> {
+pub(super) fn new_cipher(key: &[u8]) -> Option<Arc<dyn Cipher>> {
     Some(match key.len() {
         16 => Arc::new(AesGcm::<Aes128, U12>::new_from_slice(key).ok()?),
         24 => Arc::new(AesGcm::<Aes192, U12>::new_from_slice(key).ok()?),
@@ -46,8 +46,8 @@ pub(super) fn cipher(key: &[u8]) -> Option<Arc<dyn Cipher>> {
 /// Key fingerprint: the GCM tag of an empty message, which identifies the key without revealing it. Returns `None` if the key
 /// length is invalid.
 pub(super) fn fingerprint(key: &[u8]) -> Option<String> {
-    // A message's random nonce collides with the all-zero nonce with probability 2^-96.
-    let tag = cipher(key)?.encrypt(&Nonce::<U12>::default(), b"fingerprint", &mut []);
+    // A fixed nonce is safe here: a message's random nonce equals the all-zero nonce with probability 2^-96.
+    let tag = new_cipher(key)?.encrypt(&Nonce::<U12>::default(), b"fingerprint", &mut []);
     wipe_stack();
     Some(base64::engine::general_purpose::STANDARD.encode(tag?))
 }

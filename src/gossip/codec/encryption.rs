@@ -18,7 +18,7 @@ use aes_gcm::aes::cipher::consts::U12;
 use aes_gcm::{Nonce, Tag};
 use rand::CryptoRng;
 
-use super::cipher::{BLOCK_BYTES, Cipher, cipher, wipe_stack};
+use super::cipher::{BLOCK_BYTES, Cipher, new_cipher, wipe_stack};
 use super::keyring::{Key, Keyring};
 use crate::model::Task;
 
@@ -26,7 +26,7 @@ const VERSION_BYTES: usize = 1;
 const NONCE_BYTES: usize = 12;
 const TAG_BYTES: usize = 16;
 
-/// Format of a payload. The number is the payload's first byte.
+/// The format of an encrypted payload. The discriminant is the payload's first byte.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 #[repr(u8)]
 #[non_exhaustive]
@@ -39,12 +39,12 @@ pub enum EncryptionVersion {
 }
 
 impl EncryptionVersion {
-    /// Length of the payload for a plaintext of `length` bytes.
-    pub(in crate::gossip) const fn encrypted_len(self, length: usize) -> usize {
-        let bytes = VERSION_BYTES + NONCE_BYTES + TAG_BYTES + length;
+    /// Length of the encrypted payload for a plaintext of `plaintext_len` bytes.
+    pub(in crate::gossip) const fn encrypted_len(self, plaintext_len: usize) -> usize {
+        let unpadded_len = VERSION_BYTES + NONCE_BYTES + TAG_BYTES + plaintext_len;
         match self {
-            Self::Padded => bytes + padding(length),
-            Self::Plain => bytes,
+            Self::Padded => unpadded_len + padding_len(plaintext_len),
+            Self::Plain => unpadded_len,
         }
     }
 
@@ -55,8 +55,8 @@ impl EncryptionVersion {
 }
 
 /// Number of padding bytes. A plaintext of whole blocks gets a full block of padding.
-const fn padding(length: usize) -> usize {
-    BLOCK_BYTES - length % BLOCK_BYTES
+const fn padding_len(plaintext_len: usize) -> usize {
+    BLOCK_BYTES - plaintext_len % BLOCK_BYTES
 }
 
 /// Why a payload could not be decrypted.
@@ -73,15 +73,15 @@ pub enum DecryptError {
     TooSmall(usize),
     /// The payload is corrupt, or was encrypted with a different key or label.
     #[error("No installed keys could decrypt the message")]
-    Keys,
+    NoMatchingKey,
     /// The padding is invalid.
     #[error("the message has invalid padding")]
     Padding,
 }
 
-/// The parts of an encrypted payload.
+/// The fields of an encrypted payload that surround the ciphertext.
 #[derive(Debug, Clone, Copy)]
-struct Payload {
+struct PayloadLayout {
     version: EncryptionVersion,
     nonce: [u8; NONCE_BYTES],
     tag: [u8; TAG_BYTES],
@@ -89,8 +89,8 @@ struct Payload {
     length: usize,
 }
 
-impl Payload {
-    fn read(payload: &[u8]) -> Result<Self, DecryptError> {
+impl PayloadLayout {
+    fn parse(payload: &[u8]) -> Result<Self, DecryptError> {
         let (&version, rest) = payload.split_first().ok_or(DecryptError::Empty)?;
         let version = match version {
             0 => EncryptionVersion::Padded,
@@ -110,31 +110,31 @@ impl Payload {
     }
 
     /// Position of the ciphertext in the payload, and of the plaintext after decryption in place.
-    const fn text(&self) -> Range<usize> {
+    const fn ciphertext_range(&self) -> Range<usize> {
         VERSION_BYTES + NONCE_BYTES..self.length - TAG_BYTES
     }
 
     /// Length of the plaintext without its padding.
-    fn unpad(&self, text: &[u8]) -> Result<usize, DecryptError> {
+    fn unpadded_len(&self, plaintext: &[u8]) -> Result<usize, DecryptError> {
         if self.version == EncryptionVersion::Plain {
-            return Ok(text.len());
+            return Ok(plaintext.len());
         }
-        let padding = text.last().map_or(0, |&last| usize::from(last));
-        if padding == 0 || padding > BLOCK_BYTES.min(text.len()) {
+        let pad_len = plaintext.last().map_or(0, |&last| usize::from(last));
+        if pad_len == 0 || pad_len > BLOCK_BYTES.min(plaintext.len()) {
             return Err(DecryptError::Padding);
         }
-        Ok(text.len() - padding)
+        Ok(plaintext.len() - pad_len)
     }
 }
 
 /// A keyring with expanded key schedules.
 pub(in crate::gossip) struct Ciphers {
-    ring: Keyring,
+    keyring: Keyring,
     /// One cipher per key, in keyring order.
     ciphers: Vec<Arc<dyn Cipher>>,
     /// Index of the secondary key that most recently decrypted a payload. During a key rotation, that key is likely to be needed
     /// again.
-    last: Cell<usize>,
+    last_secondary_index: Cell<usize>,
 }
 
 impl fmt::Debug for Ciphers {
@@ -145,54 +145,53 @@ impl fmt::Debug for Ciphers {
 }
 
 impl Ciphers {
-    pub(in crate::gossip) fn new(ring: Keyring) -> Self {
-        let ciphers = ring
+    pub(in crate::gossip) fn new(keyring: Keyring) -> Self {
+        let ciphers = keyring
             .keys()
             .iter()
             .map(Key::as_bytes)
-            .filter_map(cipher)
+            .filter_map(new_cipher)
             .collect();
         wipe_stack();
         Self {
-            ring,
+            keyring,
             ciphers,
-            last: Cell::new(1),
+            last_secondary_index: Cell::new(1),
         }
     }
 
-    /// The keyring.
-    pub(in crate::gossip) const fn ring(&self) -> &Keyring {
-        &self.ring
+    pub(in crate::gossip) const fn keyring(&self) -> &Keyring {
+        &self.keyring
     }
 
-    /// Appends `text`, encrypted with the primary key. `extra` is the associated data.
+    /// Appends `plaintext`, encrypted with the primary key. `aad` is the associated data.
     ///
     /// `rng` must be cryptographically secure, because nonce reuse reveals GCM's authentication key.
     pub(in crate::gossip) fn encrypt<R: CryptoRng + ?Sized>(
         &self,
         version: EncryptionVersion,
-        extra: &[u8],
-        text: &[u8],
+        aad: &[u8],
+        plaintext: &[u8],
         rng: &mut R,
         out: &mut Vec<u8>,
     ) {
-        let plaintext = Plaintext::append(version, text, rng, out);
-        plaintext.encrypt(self.ciphers.first(), extra, out);
+        let plaintext = Plaintext::append(version, plaintext, rng, out);
+        plaintext.encrypt(self.ciphers.first(), aad, out);
     }
 
     /// Like [`encrypt`](Self::encrypt), but defers the encryption to a task. The task's output is `out` with the payload appended.
     pub(in crate::gossip) fn encryption_task<R: CryptoRng + ?Sized>(
         &self,
         version: EncryptionVersion,
-        extra: Vec<u8>,
-        text: &[u8],
+        aad: Vec<u8>,
+        plaintext: &[u8],
         rng: &mut R,
         mut out: Vec<u8>,
     ) -> Task {
-        let plaintext = Plaintext::append(version, text, rng, &mut out);
+        let plaintext = Plaintext::append(version, plaintext, rng, &mut out);
         let primary = self.ciphers.first().cloned();
         Task::new(out, move |out| {
-            plaintext.encrypt(primary.as_ref(), &extra, out);
+            plaintext.encrypt(primary.as_ref(), &aad, out);
             wipe_stack();
             true
         })
@@ -201,35 +200,37 @@ impl Ciphers {
     /// Decrypts into `out`, which is cleared first, with any key of the ring.
     pub(in crate::gossip) fn decrypt(
         &self,
-        extra: &[u8],
+        aad: &[u8],
         payload: &[u8],
         out: &mut Vec<u8>,
     ) -> Result<(), DecryptError> {
         out.clear();
-        let parts = Payload::read(payload)?;
-        let nonce = Nonce::<U12>::from(parts.nonce);
-        let tag = Tag::from(parts.tag);
-        out.extend_from_slice(payload.get(parts.text()).unwrap_or_default());
-        let right = self.order().find(|at| {
-            let cipher = self.ciphers.get(*at);
-            cipher.is_some_and(|cipher| cipher.decrypt(&nonce, extra, out, &tag))
+        let layout = PayloadLayout::parse(payload)?;
+        let nonce = Nonce::<U12>::from(layout.nonce);
+        let tag = Tag::from(layout.tag);
+        out.extend_from_slice(payload.get(layout.ciphertext_range()).unwrap_or_default());
+        let matching_index = self.trial_order().find(|index| {
+            let cipher = self.ciphers.get(*index);
+            cipher.is_some_and(|cipher| cipher.decrypt(&nonce, aad, out, &tag))
         });
-        if let Some(other) = right.filter(|at| *at > 0) {
-            self.last.set(other);
+        if let Some(secondary_index) = matching_index.filter(|index| *index > 0) {
+            self.last_secondary_index.set(secondary_index);
         }
-        let length = right.ok_or(DecryptError::Keys);
-        let length = length.and_then(|_| parts.unpad(out));
-        out.truncate(*length.as_ref().unwrap_or(&0));
-        length.map(drop)
+        let plaintext_len = matching_index.ok_or(DecryptError::NoMatchingKey);
+        let plaintext_len = plaintext_len.and_then(|_| layout.unpadded_len(out));
+        out.truncate(*plaintext_len.as_ref().unwrap_or(&0));
+        plaintext_len.map(drop)
     }
 
     /// Key indices in trial order: the primary key, the most recently successful secondary key, then the rest.
-    fn order(&self) -> impl Iterator<Item = usize> + use<> {
-        let last = self.last.get();
-        let count = self.ciphers.len();
-        let others = (1..count).filter(move |at| *at != last);
-        let first = [0, last].into_iter().filter(move |at| *at < count);
-        first.chain(others)
+    fn trial_order(&self) -> impl Iterator<Item = usize> + use<> {
+        let last_secondary_index = self.last_secondary_index.get();
+        let key_count = self.ciphers.len();
+        let remaining = (1..key_count).filter(move |index| *index != last_secondary_index);
+        let preferred = [0, last_secondary_index]
+            .into_iter()
+            .filter(move |index| *index < key_count);
+        preferred.chain(remaining)
     }
 }
 
@@ -244,30 +245,30 @@ impl Plaintext {
     /// Appends the version, a random nonce and the padded text, and reserves space for the tag.
     fn append<R: CryptoRng + ?Sized>(
         version: EncryptionVersion,
-        text: &[u8],
+        plaintext: &[u8],
         rng: &mut R,
         out: &mut Vec<u8>,
     ) -> Self {
         let mut nonce = Nonce::<U12>::default();
         rng.fill_bytes(&mut nonce);
-        out.reserve(version.encrypted_len(text.len()));
+        out.reserve(version.encrypted_len(plaintext.len()));
         out.push(version as u8);
         out.extend_from_slice(&nonce);
         let start = out.len();
-        out.extend_from_slice(text);
+        out.extend_from_slice(plaintext);
         if version == EncryptionVersion::Padded {
-            let padding = padding(text.len());
+            let padding = padding_len(plaintext.len());
             out.resize(out.len() + padding, padding as u8);
         }
         Self { nonce, start }
     }
 
     /// Encrypts the text in place and appends the tag.
-    fn encrypt(&self, cipher: Option<&Arc<dyn Cipher>>, extra: &[u8], out: &mut Vec<u8>) {
-        let text = out.get_mut(self.start..).unwrap_or_default();
-        match cipher.and_then(|cipher| cipher.encrypt(&self.nonce, extra, text)) {
+    fn encrypt(&self, cipher: Option<&Arc<dyn Cipher>>, aad: &[u8], out: &mut Vec<u8>) {
+        let plaintext = out.get_mut(self.start..).unwrap_or_default();
+        match cipher.and_then(|cipher| cipher.encrypt(&self.nonce, aad, plaintext)) {
             Some(tag) => out.extend_from_slice(&tag),
-            // The plaintext must never be sent.
+            // Encryption failed, so remove the plaintext, which must never be sent.
             None => out.truncate(self.start),
         }
     }
@@ -275,30 +276,33 @@ impl Plaintext {
 
 /// Trial decryption of a payload in place, one key at a time, so that the caller can yield or give up between keys.
 pub(in crate::gossip) struct Decryption {
-    payload: Payload,
+    layout: PayloadLayout,
     /// Position of the ciphertext in the caller's buffer.
-    text: Range<usize>,
-    extra: Vec<u8>,
+    plaintext: Range<usize>,
+    aad: Vec<u8>,
     /// The keys that have not failed yet, in reverse trial order.
     candidates: Vec<Arc<dyn Cipher>>,
 }
 
 impl Decryption {
-    /// Prepares to decrypt `payload`, which starts at offset `start` of the caller's buffer. `extra` is the associated data.
+    /// Prepares to decrypt `payload`, which starts at offset `start` of the caller's buffer. `aad` is the associated data.
     pub(in crate::gossip) fn new(
         ciphers: &Ciphers,
-        extra: Vec<u8>,
+        aad: Vec<u8>,
         payload: &[u8],
         start: usize,
     ) -> Result<Self, DecryptError> {
-        let payload = Payload::read(payload)?;
-        let candidates = ciphers.order().filter_map(|at| ciphers.ciphers.get(at));
+        let payload = PayloadLayout::parse(payload)?;
+        let candidates = ciphers
+            .trial_order()
+            .filter_map(|index| ciphers.ciphers.get(index));
         let mut candidates: Vec<_> = candidates.cloned().collect();
         candidates.reverse();
         Ok(Self {
-            payload,
-            text: start + payload.text().start..start + payload.text().end,
-            extra,
+            layout: payload,
+            plaintext: start + payload.ciphertext_range().start
+                ..start + payload.ciphertext_range().end,
+            aad,
             candidates,
         })
     }
@@ -307,10 +311,10 @@ impl Decryption {
     /// returns true. Otherwise the buffer stays unchanged. Pass the result to [`conclude`](Self::conclude).
     pub(in crate::gossip) fn attempt(&self) -> impl Fn(&mut [u8]) -> bool + Send + Sync + use<> {
         let cipher = self.candidates.last().cloned();
-        let (nonce, tag) = (self.payload.nonce.into(), self.payload.tag.into());
-        let (text, extra) = (self.text.clone(), self.extra.clone());
-        move |buffer| match (&cipher, buffer.get_mut(text.clone())) {
-            (Some(cipher), Some(text)) => cipher.decrypt(&nonce, &extra, text, &tag),
+        let (nonce, tag) = (self.layout.nonce.into(), self.layout.tag.into());
+        let (plaintext, aad) = (self.plaintext.clone(), self.aad.clone());
+        move |buffer| match (&cipher, buffer.get_mut(plaintext.clone())) {
+            (Some(cipher), Some(plaintext)) => cipher.decrypt(&nonce, &aad, plaintext, &tag),
             _ => false,
         }
     }
@@ -332,13 +336,13 @@ impl Decryption {
         buffer: &[u8],
     ) -> Result<Option<Range<usize>>, DecryptError> {
         if is_authentic {
-            let text = buffer.get(self.text.clone()).unwrap_or_default();
-            let length = self.payload.unpad(text)?;
-            return Ok(Some(self.text.start..self.text.start + length));
+            let plaintext = buffer.get(self.plaintext.clone()).unwrap_or_default();
+            let length = self.layout.unpadded_len(plaintext)?;
+            return Ok(Some(self.plaintext.start..self.plaintext.start + length));
         }
         self.candidates.pop();
         if self.candidates.is_empty() {
-            return Err(DecryptError::Keys);
+            return Err(DecryptError::NoMatchingKey);
         }
         Ok(None)
     }
@@ -357,33 +361,33 @@ mod tests {
     }
 
     fn ciphers(keys: &[Key]) -> Ciphers {
-        let mut ring = Keyring::new(keys[0].clone());
+        let mut keyring = Keyring::new(keys[0].clone());
         for key in keys {
-            ring.install(key.clone()).unwrap();
+            keyring.install(key.clone()).unwrap();
         }
-        Ciphers::new(ring)
+        Ciphers::new(keyring)
     }
 
-    fn encrypted(key: Key, version: EncryptionVersion, extra: &[u8], text: &[u8]) -> Vec<u8> {
+    fn encrypt_with(key: Key, version: EncryptionVersion, aad: &[u8], plaintext: &[u8]) -> Vec<u8> {
         let mut payload = b"before".to_vec();
         let mut rng = StdRng::seed_from_u64(1);
-        ciphers(&[key]).encrypt(version, extra, text, &mut rng, &mut payload);
+        ciphers(&[key]).encrypt(version, aad, plaintext, &mut rng, &mut payload);
         payload.split_off(6)
     }
 
     /// Decrypts with one task per key.
     fn decrypt_in_tasks(
         ciphers: &Ciphers,
-        extra: &[u8],
+        aad: &[u8],
         payload: &[u8],
     ) -> Result<Vec<u8>, DecryptError> {
         let mut buffer = [b"before", payload].concat();
-        let mut decryption = Decryption::new(ciphers, extra.to_vec(), payload, 6)?;
+        let mut decryption = Decryption::new(ciphers, aad.to_vec(), payload, 6)?;
         loop {
             let output = decryption.task(buffer).run();
             buffer = output.bytes;
-            if let Some(text) = decryption.conclude(output.succeeded, &buffer)? {
-                return Ok(buffer[text].to_vec());
+            if let Some(plaintext) = decryption.conclude(output.succeeded, &buffer)? {
+                return Ok(buffer[plaintext].to_vec());
             }
         }
     }
@@ -391,43 +395,43 @@ mod tests {
     proptest! {
         #[test]
         fn tasks_agree_with_direct_encryption_and_decryption(
-            text in proptest::collection::vec(any::<u8>(), 0..300),
-            extra in proptest::collection::vec(any::<u8>(), 0..40),
+            plaintext in proptest::collection::vec(any::<u8>(), 0..300),
+            aad in proptest::collection::vec(any::<u8>(), 0..40),
             length in prop_oneof![Just(16), Just(24), Just(32)],
             padded in any::<bool>(),
-            place in 0usize..4,
-            damage in proptest::option::of((any::<prop::sample::Index>(), 0u8..8)),
+            key_position in 0usize..4,
+            corruption in proptest::option::of((any::<prop::sample::Index>(), 0u8..8)),
         ) {
-            let right = key(length, 1);
+            let matching_index = key(length, 1);
             let mut keys: Vec<Key> = (2..5).map(|byte| key(32, byte)).collect();
-            let strangers = ciphers(&keys);
-            keys.insert(place, right.clone());
+            let unrelated_ciphers = ciphers(&keys);
+            keys.insert(key_position, matching_index.clone());
             let version = if padded { EncryptionVersion::Padded } else { EncryptionVersion::Plain };
-            let mut payload = encrypted(right.clone(), version, &extra, &text);
+            let mut payload = encrypt_with(matching_index.clone(), version, &aad, &plaintext);
             let mut rng = StdRng::seed_from_u64(1);
-            let task = ciphers(&[right]).encryption_task(version, extra.clone(), &text, &mut rng, b"before".to_vec());
+            let task = ciphers(&[matching_index]).encryption_task(version, aad.clone(), &plaintext, &mut rng, b"before".to_vec());
             prop_assert_eq!(task.run().bytes, [b"before", &payload[..]].concat());
-            prop_assert_eq!(payload.len(), version.encrypted_len(text.len()));
-            prop_assert!(payload.len() <= text.len() + version.overhead());
-            if let Some((at, bit)) = damage {
+            prop_assert_eq!(payload.len(), version.encrypted_len(plaintext.len()));
+            prop_assert!(payload.len() <= plaintext.len() + version.overhead());
+            if let Some((index, bit)) = corruption {
                 // The tag does not cover the version, which comes first.
-                let at = 1 + at.index(payload.len() - 1);
-                payload[at] ^= 1 << bit;
+                let index = 1 + index.index(payload.len() - 1);
+                payload[index] ^= 1 << bit;
             }
             let ciphers = ciphers(&keys);
             let mut out = b"left over".to_vec();
-            let whole = ciphers.decrypt(&extra, &payload, &mut out).map(|()| out.clone());
-            let result = decrypt_in_tasks(&ciphers, &extra, &payload);
-            prop_assert_eq!(&result, &whole);
-            if damage.is_none() {
-                prop_assert_eq!(result, Ok(text));
-                let other = [&extra[..], b"x"].concat();
-                prop_assert_eq!(ciphers.decrypt(&other, &payload, &mut out), Err(DecryptError::Keys));
-                prop_assert_eq!(strangers.decrypt(&extra, &payload, &mut out), Err(DecryptError::Keys));
+            let one_shot = ciphers.decrypt(&aad, &payload, &mut out).map(|()| out.clone());
+            let result = decrypt_in_tasks(&ciphers, &aad, &payload);
+            prop_assert_eq!(&result, &one_shot);
+            if corruption.is_none() {
+                prop_assert_eq!(result, Ok(plaintext));
+                let other = [&aad[..], b"x"].concat();
+                prop_assert_eq!(ciphers.decrypt(&other, &payload, &mut out), Err(DecryptError::NoMatchingKey));
+                prop_assert_eq!(unrelated_ciphers.decrypt(&aad, &payload, &mut out), Err(DecryptError::NoMatchingKey));
             } else {
                 prop_assert!(result.is_err());
             }
-            prop_assert!(whole.is_ok() || out.is_empty());
+            prop_assert!(one_shot.is_ok() || out.is_empty());
         }
     }
 
@@ -437,36 +441,43 @@ mod tests {
             |payload: &[u8]| ciphers(&[key(16, 1)]).decrypt(b"", payload, &mut Vec::new());
         assert_eq!(decrypt(b""), Err(DecryptError::Empty));
         assert_eq!(decrypt(&[2; 60]), Err(DecryptError::Version(2)));
+        // The shortest payload has 29 bytes (version, nonce and tag), or 45 with the padding block of version 0.
         assert_eq!(decrypt(&[1; 28]), Err(DecryptError::TooSmall(28)));
-        assert_eq!(decrypt(&[1; 29]), Err(DecryptError::Keys));
+        assert_eq!(decrypt(&[1; 29]), Err(DecryptError::NoMatchingKey));
         assert_eq!(decrypt(&[0; 44]), Err(DecryptError::TooSmall(44)));
-        assert_eq!(decrypt(&[0; 45]), Err(DecryptError::Keys));
+        assert_eq!(decrypt(&[0; 45]), Err(DecryptError::NoMatchingKey));
     }
 
     #[test]
     fn last_successful_key_is_tried_second() {
         let keys = [1, 2, 3, 4].map(|byte| key(16, byte));
         let ciphers = ciphers(&keys);
-        for (right, order) in [
+        for (matching_index, order) in [
             (0, [0, 1, 2, 3]),
             (3, [0, 3, 1, 2]),
             (0, [0, 3, 1, 2]),
             (2, [0, 2, 1, 3]),
         ] {
-            let payload = encrypted(keys[right].clone(), EncryptionVersion::Plain, b"", b"text");
+            let payload = encrypt_with(
+                keys[matching_index].clone(),
+                EncryptionVersion::Plain,
+                b"",
+                b"text",
+            );
             let decrypted = ciphers.decrypt(b"", &payload, &mut Vec::new());
             assert_eq!(decrypted, Ok(()));
-            assert!(ciphers.order().eq(order), "{right}");
+            assert!(ciphers.trial_order().eq(order), "{matching_index}");
         }
     }
 
     #[test]
     fn invalid_padding_is_rejected() {
         for last in [0, 17, 255] {
-            let mut text = [7; 16];
-            text[15] = last;
-            let mut payload = encrypted(key(16, 1), EncryptionVersion::Plain, b"", &text);
-            // The tag does not cover the version byte. Payloads of version 0 have at least two blocks here.
+            let mut plaintext = [7; 16];
+            plaintext[15] = last;
+            let mut payload = encrypt_with(key(16, 1), EncryptionVersion::Plain, b"", &plaintext);
+            // The tag does not cover the version byte, so changing it makes the last plaintext byte the padding
+            // length.
             payload[0] = 0;
             let result = ciphers(&[key(16, 1)]).decrypt(b"", &payload, &mut Vec::new());
             assert_eq!(result, Err(DecryptError::Padding), "{last}");
@@ -474,7 +485,7 @@ mod tests {
     }
 
     #[test]
-    fn keys_are_not_shown() {
+    fn debug_output_omits_keys() {
         assert_eq!(format!("{:?}", ciphers(&[key(16, 1)])), "Ciphers(1)");
     }
 }

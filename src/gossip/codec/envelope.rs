@@ -1,12 +1,12 @@
 //! The envelope of packets and streams: label, encryption and compression.
 //!
 //! An [`Envelope`] holds the settings; `packet` and `stream` apply them. The label separates clusters that share a
-//! network. It comes first, unencrypted, and is covered by the tag of an encrypted payload. A node with keys rejects
-//! unencrypted data, unless configured otherwise.
+//! network. It comes first, unencrypted, and is covered by the tag of an encrypted payload. A node with encryption
+//! keys rejects unencrypted data, unless configured otherwise.
 //!
-//! A message of type `compress` contains another one, compressed with LZW. The format is that of Go's `compress/lzw`,
-//! least significant bit first, with 8-bit literals. The size is checked during decompression, because a few bytes can
-//! expand to a great many.
+//! A message of type `compress` contains another message, compressed with LZW. The format is that of Go's
+//! `compress/lzw`, least significant bit first, with 8-bit literals. The output size is checked during
+//! decompression, to defend against decompression bombs.
 //!
 //! Source: hashicorp/memberlist, `label.go`, `net.go`, `util.go` and `config.go` (`GossipVerifyIncoming`,
 //! `GossipVerifyOutgoing`, `SkipInboundLabelCheck`, `EnableCompression`).
@@ -50,17 +50,19 @@ pub enum LabelError {
     Mismatch(String),
     /// There is a label although a proxy should have removed it.
     #[error("unexpected double label header")]
-    Double,
+    Duplicate,
 }
 
-/// Separates clusters that share a network. Empty for none.
+/// A cluster name that prefixes all traffic, so that clusters which share a network reject each other's messages.
+/// The empty label adds no header.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Label(Box<str>);
 
 impl Label {
-    /// Creates a label.
+    /// Validates the length of a label. An empty string means no label.
     ///
-    /// # Errors [`LabelError::TooLong`].
+    /// # Errors
+    /// Returns [`LabelError::TooLong`] if `text` exceeds 255 bytes.
     pub fn new(text: &str) -> Result<Self, LabelError> {
         if text.len() > LABEL_BYTES_MAX {
             return Err(LabelError::TooLong(text.len()));
@@ -104,7 +106,8 @@ pub struct EnvelopeConfig {
     pub encryption: EncryptionVersion,
     /// Whether to compress messages if that makes them smaller.
     pub compress: bool,
-    /// Size up to which UDP payloads are filled, in bytes: 548 to 8972. Longer events and queries are sent over streams.
+    /// Target size of UDP payloads, from 548 to 8972 bytes. Events and queries that do not fit are sent over
+    /// streams.
     pub packet_bytes: usize,
     /// Whether a node with keys rejects unencrypted data.
     pub verify_incoming: bool,
@@ -115,7 +118,7 @@ pub struct EnvelopeConfig {
 }
 
 impl Default for EnvelopeConfig {
-    /// memberlist's defaults.
+    /// memberlist's defaults, except for a smaller packet size that avoids fragmentation.
     fn default() -> Self {
         Self {
             label: Label::default(),
@@ -139,7 +142,7 @@ pub struct Envelope {
 }
 
 impl Envelope {
-    /// Creates an envelope with these settings.
+    /// Creates an envelope, and expands the key schedules of the configured keyring.
     pub fn new(mut config: EnvelopeConfig) -> Self {
         let ciphers = config.keyring.take().map(Ciphers::new);
         Self { config, ciphers }
@@ -147,7 +150,7 @@ impl Envelope {
 
     /// The encryption keys.
     pub fn keyring(&self) -> Option<&Keyring> {
-        self.ciphers.as_ref().map(Ciphers::ring)
+        self.ciphers.as_ref().map(Ciphers::keyring)
     }
 
     /// Whether nodes without this cluster's label or encryption key are rejected.
@@ -171,9 +174,9 @@ impl Envelope {
         self.ciphers().filter(|_| self.config.verify_outgoing)
     }
 
-    /// Checks the label at the start of received data, or that there is none. Returns the data after it; `None` if the
-    /// label is incomplete.
-    pub(in crate::gossip) fn take_label<'a>(
+    /// Checks that received data starts with this cluster's label, or with no label if none is configured. Returns
+    /// the data after the label header, or `None` if the header is incomplete.
+    pub(in crate::gossip) fn strip_label<'a>(
         &self,
         bytes: &'a [u8],
     ) -> Result<Option<&'a [u8]>, LabelError> {
@@ -181,9 +184,9 @@ impl Envelope {
             [kind, label @ ..] if *kind == MessageType::HasLabel as u8 => match label {
                 [] => return Ok(None),
                 [0, ..] => return Err(LabelError::Empty),
-                [length, rest @ ..] => match rest.split_at_checked(usize::from(*length)) {
+                [label_len, rest @ ..] => match rest.split_at_checked(usize::from(*label_len)) {
                     Some(_) if self.config.skip_inbound_label_check => {
-                        return Err(LabelError::Double);
+                        return Err(LabelError::Duplicate);
                     }
                     Some(parts) => parts,
                     None => return Ok(None),
@@ -200,11 +203,11 @@ impl Envelope {
     }
 }
 
-/// LZW, the only algorithm.
+/// The wire code of LZW, the only compression algorithm that memberlist defines.
 const ALGORITHM_LZW: u8 = 0;
 const LITERAL_BITS: u8 = 8;
 /// Maximum growth of the output buffer per step, in bytes.
-const CHUNK_BYTES_MAX: usize = 64 * 1024;
+const OUTPUT_CHUNK_BYTES_MAX: usize = 64 * 1024;
 
 /// Why a compressed message could not be decompressed.
 #[derive(Debug, thiserror::Error)]
@@ -217,7 +220,7 @@ pub enum DecompressError {
     Algorithm(u8),
     /// The data is corrupt or truncated.
     #[error("the compressed data is corrupt")]
-    Damaged,
+    Corrupt,
     /// The result is larger than this limit, in bytes.
     #[error("decompressed message is larger than limit ({0})")]
     TooLarge(usize),
@@ -229,7 +232,7 @@ pub enum DecompressError {
 /// The body of a `compress` message. It can be megabytes long, so unknown fields are rejected rather than skipped.
 #[derive(Default, Deserialize)]
 #[serde(default, rename_all = "PascalCase", deny_unknown_fields)]
-struct Compressed<'a> {
+struct CompressedBody<'a> {
     #[serde(deserialize_with = "or_zero")]
     algo: u8,
     #[serde(borrow)]
@@ -243,37 +246,37 @@ thread_local! {
     static DECODER: Cell<Option<Decoder>> = const { Cell::new(None) };
 }
 
-/// Compresses `message`, or returns `None` if the result would not be smaller. `keep` caches the encoder for the next call;
-/// callers clear it for large messages, which grow the tables.
-pub(in crate::gossip) fn compress(message: &[u8], keep: bool) -> Option<Vec<u8>> {
-    let new = || Encoder::new(BitOrder::Lsb, LITERAL_BITS);
-    let mut encoder = ENCODER.take().unwrap_or_else(new);
-    let packed = encoder.encode(message).ok()?;
-    if keep {
+/// Compresses `message`, or returns `None` if the result would not be smaller. `cache_tables` keeps the encoder for
+/// the next call; callers pass false for large messages, which grow the tables.
+pub(in crate::gossip) fn compress(message: &[u8], cache_tables: bool) -> Option<Vec<u8>> {
+    let new_encoder = || Encoder::new(BitOrder::Lsb, LITERAL_BITS);
+    let mut encoder = ENCODER.take().unwrap_or_else(new_encoder);
+    let lzw_data = encoder.encode(message).ok()?;
+    if cache_tables {
         encoder.reset();
         ENCODER.set(Some(encoder));
     }
-    wrap_compressed(&packed, message.len())
+    wrap_compressed(&lzw_data, message.len())
 }
 
-/// Wraps LZW data in a `compress` message. Returns `None` unless the result is shorter than the original of `plain_bytes`.
-fn wrap_compressed(packed: &[u8], plain_bytes: usize) -> Option<Vec<u8>> {
-    let mut out = Vec::with_capacity(packed.len() + 16);
+/// Wraps LZW data in a `compress` message. Returns `None` unless the result is shorter than `original_len`.
+fn wrap_compressed(lzw_data: &[u8], original_len: usize) -> Option<Vec<u8>> {
+    let mut out = Vec::with_capacity(lzw_data.len() + 16);
     out.push(MessageType::Compress as u8);
     let mut writer = RawWriter(&mut out);
-    writer.map(2).word("Algo").uint(ALGORITHM_LZW.into());
-    writer.word("Buf").bytes(packed);
-    (out.len() < plain_bytes).then_some(out)
+    writer.map(2).static_str("Algo").uint(ALGORITHM_LZW.into());
+    writer.static_str("Buf").bytes(lzw_data);
+    (out.len() < original_len).then_some(out)
 }
 
 /// Compresses a message incrementally, so that a large message does not stall the event loop.
 pub(in crate::gossip) struct Compression {
-    /// Created by the first step, because its tables are large and many messages may wait.
+    /// Created lazily by the first step, because the encoder's tables are large and many messages may be queued.
     encoder: Option<Encoder>,
     message: Vec<u8>,
     /// Bytes of the message that the encoder has consumed.
-    consumed: usize,
-    packed: Vec<u8>,
+    consumed_len: usize,
+    lzw_data: Vec<u8>,
 }
 
 impl Compression {
@@ -281,21 +284,25 @@ impl Compression {
         Self {
             encoder: None,
             message,
-            consumed: 0,
-            packed: Vec::new(),
+            consumed_len: 0,
+            lzw_data: Vec::new(),
         }
     }
 
     /// Length of the uncompressed message, in bytes.
-    pub(in crate::gossip) const fn message_bytes(&self) -> usize {
+    pub(in crate::gossip) const fn message_len(&self) -> usize {
         self.message.len()
     }
 
-    /// Compresses up to `bytes` more. After the last step, returns the compressed message, or the original if that is shorter.
-    pub(in crate::gossip) fn step(&mut self, bytes: usize) -> Option<Vec<u8>> {
-        let new = || Encoder::new(BitOrder::Lsb, LITERAL_BITS);
-        let encoder = self.encoder.get_or_insert_with(new);
-        let end = self.message.len().min(self.consumed.saturating_add(bytes));
+    /// Compresses up to `step_len` more bytes. After the last step, returns the compressed message, or the original
+    /// if that is shorter.
+    pub(in crate::gossip) fn step(&mut self, step_len: usize) -> Option<Vec<u8>> {
+        let new_encoder = || Encoder::new(BitOrder::Lsb, LITERAL_BITS);
+        let encoder = self.encoder.get_or_insert_with(new_encoder);
+        let end = self
+            .message
+            .len()
+            .min(self.consumed_len.saturating_add(step_len));
         let is_last = end == self.message.len();
         if is_last {
             encoder.finish();
@@ -303,15 +310,15 @@ impl Compression {
         // weezl's `into_vec` adapter never returns unless the input is finished, so the encoder is driven by hand.
         let mut buffer = [0; 4096];
         let compressed = loop {
-            let input = self.message.get(self.consumed..end).unwrap_or_default();
-            let step = encoder.encode_bytes(input, &mut buffer);
-            self.consumed += step.consumed_in;
-            self.packed
-                .extend(buffer.get(..step.consumed_out).unwrap_or_default());
-            match step.status {
-                Ok(LzwStatus::Done) => break wrap_compressed(&self.packed, self.message.len()),
-                Ok(_) if !is_last && self.consumed == end => return None,
-                Ok(_) if step.consumed_in + step.consumed_out > 0 => {}
+            let input = self.message.get(self.consumed_len..end).unwrap_or_default();
+            let progress = encoder.encode_bytes(input, &mut buffer);
+            self.consumed_len += progress.consumed_in;
+            self.lzw_data
+                .extend(buffer.get(..progress.consumed_out).unwrap_or_default());
+            match progress.status {
+                Ok(LzwStatus::Done) => break wrap_compressed(&self.lzw_data, self.message.len()),
+                Ok(_) if !is_last && self.consumed_len == end => return None,
+                Ok(_) if progress.consumed_in + progress.consumed_out > 0 => {}
                 Ok(_) | Err(_) => break None,
             }
         };
@@ -319,21 +326,22 @@ impl Compression {
     }
 }
 
-/// Decompresses the body of a compressed message into `out`, which is cleared first. The limit is `bytes_max`.
+/// Decompresses the body of a `compress` message into `out`, which is cleared first. Fails if the result exceeds
+/// `bytes_max`. `cache_tables` keeps the decoder for the next call.
 pub(in crate::gossip) fn decompress(
     body: &[u8],
     bytes_max: usize,
     out: &mut Vec<u8>,
-    keep: bool,
+    cache_tables: bool,
 ) -> Result<(), DecompressError> {
     out.clear();
-    let mut unpacking = Decompression::new(body, bytes_max)?;
-    std::mem::swap(out, &mut unpacking.out);
-    let result = unpacking.step(body, usize::MAX);
-    *out = unpacking.out;
-    if keep {
-        unpacking.decoder.reset();
-        DECODER.set(Some(unpacking.decoder));
+    let mut decompression = Decompression::new(body, bytes_max)?;
+    std::mem::swap(out, &mut decompression.out);
+    let result = decompression.step(body, usize::MAX);
+    *out = decompression.out;
+    if cache_tables {
+        decompression.decoder.reset();
+        DECODER.set(Some(decompression.decoder));
     }
     result.map(drop)
 }
@@ -342,7 +350,7 @@ pub(in crate::gossip) fn decompress(
 pub(in crate::gossip) struct Decompression {
     decoder: Decoder,
     /// Position of the remaining compressed data in the body.
-    packed: Range<usize>,
+    lzw_data: Range<usize>,
     /// The decompressed bytes.
     pub(in crate::gossip) out: Vec<u8>,
     bytes_max: usize,
@@ -351,51 +359,52 @@ pub(in crate::gossip) struct Decompression {
 impl Decompression {
     /// Starts to decompress the body of a compressed message.
     pub(in crate::gossip) fn new(body: &[u8], bytes_max: usize) -> Result<Self, DecompressError> {
-        let compressed: Compressed<'_> =
+        let compressed: CompressedBody<'_> =
             msgpack::decode(body).map_err(DecompressError::Malformed)?;
         if compressed.algo != ALGORITHM_LZW {
             return Err(DecompressError::Algorithm(compressed.algo));
         }
-        let packed = compressed.buf.0;
-        // Unless it is empty, `packed` is a subslice of `body`.
-        let start = (packed.as_ptr() as usize).saturating_sub(body.as_ptr() as usize);
-        let new = || Decoder::new(BitOrder::Lsb, LITERAL_BITS);
+        let lzw_data = compressed.buf.0;
+        // Store offsets rather than a borrow. Unless it is empty, `lzw_data` is a subslice of `body`, so the pointer
+        // difference is its offset.
+        let start = (lzw_data.as_ptr() as usize).saturating_sub(body.as_ptr() as usize);
+        let new_decoder = || Decoder::new(BitOrder::Lsb, LITERAL_BITS);
         Ok(Self {
-            decoder: DECODER.take().unwrap_or_else(new),
-            packed: start..start + packed.len(),
+            decoder: DECODER.take().unwrap_or_else(new_decoder),
+            lzw_data: start..start + lzw_data.len(),
             out: Vec::new(),
             bytes_max,
         })
     }
 
-    /// Decompresses about `bytes` more. `body` must be the same as in [`new`](Self::new). Returns whether it is
-    /// complete.
+    /// Decompresses about `step_len` more bytes. `body` must be the same as in [`new`](Self::new). Returns whether
+    /// the decompression is complete.
     pub(in crate::gossip) fn step(
         &mut self,
         body: &[u8],
-        bytes: usize,
+        step_len: usize,
     ) -> Result<bool, DecompressError> {
-        let end = self.out.len().saturating_add(bytes);
+        let end = self.out.len().saturating_add(step_len);
         while self.out.len() < end {
-            let filled = self.out.len();
-            // One byte above the limit shows that the result is too large.
-            let room = filled.clamp(4096, CHUNK_BYTES_MAX);
-            let room = room.min(self.bytes_max + 1 - filled);
-            self.out.resize(filled + room, 0);
-            let free = self.out.get_mut(filled..).unwrap_or_default();
-            let packed = body.get(self.packed.clone()).unwrap_or_default();
-            let step = self.decoder.decode_bytes(packed, free);
-            self.out.truncate(filled + step.consumed_out);
-            self.packed.start += step.consumed_in;
+            let filled_len = self.out.len();
+            // Allow one byte above the limit, to detect an oversized result.
+            let chunk_len = filled_len.clamp(4096, OUTPUT_CHUNK_BYTES_MAX);
+            let chunk_len = chunk_len.min(self.bytes_max + 1 - filled_len);
+            self.out.resize(filled_len + chunk_len, 0);
+            let chunk = self.out.get_mut(filled_len..).unwrap_or_default();
+            let lzw_data = body.get(self.lzw_data.clone()).unwrap_or_default();
+            let progress = self.decoder.decode_bytes(lzw_data, chunk);
+            self.out.truncate(filled_len + progress.consumed_out);
+            self.lzw_data.start += progress.consumed_in;
             if self.out.len() > self.bytes_max {
                 return Err(DecompressError::TooLarge(self.bytes_max));
             }
-            match step.status {
+            match progress.status {
                 Ok(LzwStatus::Done) if self.out.is_empty() => return Err(DecompressError::Empty),
                 Ok(LzwStatus::Done) => return Ok(true),
-                Ok(LzwStatus::Ok) if step.consumed_in + step.consumed_out > 0 => {}
+                Ok(LzwStatus::Ok) if progress.consumed_in + progress.consumed_out > 0 => {}
                 Ok(LzwStatus::Ok | LzwStatus::NoProgress) | Err(_) => {
-                    return Err(DecompressError::Damaged);
+                    return Err(DecompressError::Corrupt);
                 }
             }
         }
@@ -413,23 +422,23 @@ mod tests {
     use crate::gossip::codec::keyring::Key;
     use crate::gossip::codec::packet::PacketScratch;
 
-    fn pack(message: &[u8]) -> Vec<u8> {
-        let packed = Encoder::new(BitOrder::Lsb, LITERAL_BITS)
+    fn compress_body(message: &[u8]) -> Vec<u8> {
+        let lzw_data = Encoder::new(BitOrder::Lsb, LITERAL_BITS)
             .encode(message)
             .unwrap();
         let mut body = b"\x82\xa4Algo\x00\xa3Buf".to_vec();
-        RawWriter(&mut body).bytes(&packed);
+        RawWriter(&mut body).bytes(&lzw_data);
         body
     }
 
-    fn unpack(body: &[u8], bytes_max: usize) -> Result<Vec<u8>, DecompressError> {
+    fn decompress_body(body: &[u8], bytes_max: usize) -> Result<Vec<u8>, DecompressError> {
         let mut out = b"left over".to_vec();
         decompress(body, bytes_max, &mut out, true).map(|()| out)
     }
 
     #[test]
     fn decompression_bomb_stops_at_limit() {
-        let bomb = pack(&vec![0; 1 << 24]);
+        let bomb = compress_body(&vec![0; 1 << 24]);
         assert!(bomb.len() < 1 << 15);
         let mut out = Vec::new();
         let result = decompress(&bomb, 1 << 16, &mut out, true);
@@ -438,38 +447,41 @@ mod tests {
     }
 
     #[test]
-    fn the_limit_is_exact() {
-        let body = pack(&[7; 10_000]);
-        assert_eq!(unpack(&body, 10_000).unwrap(), [7; 10_000]);
+    fn decompression_limit_is_exact() {
+        let body = compress_body(&[7; 10_000]);
+        assert_eq!(decompress_body(&body, 10_000).unwrap(), [7; 10_000]);
         assert!(matches!(
-            unpack(&body, 9_999),
+            decompress_body(&body, 9_999),
             Err(DecompressError::TooLarge(9_999))
         ));
     }
 
     #[test]
-    fn errors_of_decompression_are_distinguished() {
+    fn decompression_errors_are_distinguished() {
         assert!(matches!(
-            unpack(&pack(b""), 100),
+            decompress_body(&compress_body(b""), 100),
             Err(DecompressError::Empty)
         ));
         assert!(matches!(
-            unpack(b"\x82\xa4Algo\x01\xa3Buf\xa0", 100),
+            decompress_body(b"\x82\xa4Algo\x01\xa3Buf\xa0", 100),
             Err(DecompressError::Algorithm(1))
         ));
         assert!(matches!(
-            unpack(b"\x82\xa4Algo\x00\xa3Buf\xa0", 100),
-            Err(DecompressError::Damaged)
+            decompress_body(b"\x82\xa4Algo\x00\xa3Buf\xa0", 100),
+            Err(DecompressError::Corrupt)
         ));
         assert!(matches!(
-            unpack(b"\xc1", 100),
+            decompress_body(b"\xc1", 100),
             Err(DecompressError::Malformed(_))
         ));
-        let mut torn = pack(b"torn in the middle");
-        let length = torn.len();
-        torn[length - 1] = 0;
-        torn[length - 2] = 0;
-        assert!(matches!(unpack(&torn, 100), Err(DecompressError::Damaged)));
+        let mut corrupted = compress_body(b"torn in the middle");
+        let length = corrupted.len();
+        corrupted[length - 1] = 0;
+        corrupted[length - 2] = 0;
+        assert!(matches!(
+            decompress_body(&corrupted, 100),
+            Err(DecompressError::Corrupt)
+        ));
     }
 
     #[test]
@@ -478,13 +490,13 @@ mod tests {
         let message = b"again and ".repeat(50);
         let compressed = compress(&message, true).unwrap();
         assert_eq!(compressed[0], MessageType::Compress as u8);
-        assert_eq!(unpack(&compressed[1..], 1000).unwrap(), message);
+        assert_eq!(decompress_body(&compressed[1..], 1000).unwrap(), message);
     }
 
     #[test]
     fn lzw_tables_are_not_cached_with_encryption() {
         for keyring in [None, Some(Keyring::new(Key::new(&[1; 16]).unwrap()))] {
-            let is_plain = keyring.is_none();
+            let is_unencrypted = keyring.is_none();
             let envelope = Envelope::new(EnvelopeConfig {
                 keyring,
                 ..EnvelopeConfig::default()
@@ -497,8 +509,8 @@ mod tests {
                 .unwrap();
             let mut scratch = PacketScratch::default();
             envelope.open_packet(&sealed[0], &mut scratch).unwrap();
-            assert_eq!(ENCODER.take().is_some(), is_plain);
-            assert_eq!(DECODER.take().is_some(), is_plain);
+            assert_eq!(ENCODER.take().is_some(), is_unencrypted);
+            assert_eq!(DECODER.take().is_some(), is_unencrypted);
         }
     }
 
@@ -506,32 +518,32 @@ mod tests {
         #![proptest_config(ProptestConfig::with_cases(64))]
         #[test]
         fn compression_round_trips(message in proptest::collection::vec(0u8..8, 1..20_000)) {
-            let body = pack(&message);
+            let body = compress_body(&message);
             // Neither an aborted decompression nor the previous message affects the result.
-            prop_assert!(unpack(&body, message.len() / 2).is_err());
+            prop_assert!(decompress_body(&body, message.len() / 2).is_err());
             if let Some(compressed) = compress(&message, true) {
                 prop_assert_eq!(&compressed[1..], &body);
             }
-            prop_assert_eq!(unpack(&body, 20_000).unwrap(), message);
+            prop_assert_eq!(decompress_body(&body, 20_000).unwrap(), message);
         }
 
         #[test]
-        fn incremental_compression_matches_one_shot(message in proptest::collection::vec(0u8..8, 1..20_000), bytes in 1usize..30_000) {
+        fn incremental_compression_matches_one_shot(message in proptest::collection::vec(0u8..8, 1..20_000), step_len in 1usize..30_000) {
             let mut compression = Compression::new(message.clone());
-            let result = (0..message.len().div_ceil(bytes)).find_map(|_| compression.step(bytes));
+            let result = (0..message.len().div_ceil(step_len)).find_map(|_| compression.step(step_len));
             prop_assert_eq!(result, Some(compress(&message, false).unwrap_or(message)));
         }
 
         #[test]
-        fn incremental_decompression_matches_one_shot(message in proptest::collection::vec(0u8..8, 1..20_000), bytes in 1usize..30_000) {
-            let body = pack(&message);
-            let mut unpacking = Decompression::new(&body, 20_000).unwrap();
+        fn incremental_decompression_matches_one_shot(message in proptest::collection::vec(0u8..8, 1..20_000), step_len in 1usize..30_000) {
+            let body = compress_body(&message);
+            let mut decompression = Decompression::new(&body, 20_000).unwrap();
             let mut calls = 1;
-            while !unpacking.step(&body, bytes).unwrap() {
+            while !decompression.step(&body, step_len).unwrap() {
                 calls += 1;
-                prop_assert!(unpacking.out.len() <= calls * (bytes + CHUNK_BYTES_MAX));
+                prop_assert!(decompression.out.len() <= calls * (step_len + OUTPUT_CHUNK_BYTES_MAX));
             }
-            prop_assert_eq!(unpacking.out, message);
+            prop_assert_eq!(decompression.out, message);
         }
     }
 }

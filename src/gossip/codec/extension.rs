@@ -29,7 +29,7 @@ pub enum RecordType {
     // Membership.
     /// In an ack: a summary of the responder's membership table.
     MembershipDigest = 1,
-    /// In a suspect message: how the suspecting node's TCP ping ended.
+    /// In a suspect message: the outcome of the suspecting node's TCP ping.
     TcpOutcome = 2,
     /// In a join intent: the node is joining now, rather than refuting a leave.
     Joining = 3,
@@ -42,19 +42,20 @@ pub enum RecordType {
     // Event delivery.
     /// In an event: its origin and sequence number.
     EventId = 16,
-    /// In an event, a Serf state or a challenge response: the name of the node that created it.
+    /// In an event, a Serf state or a challenge response: the name of the node that created the message.
     Sender = 17,
-    /// In a Serf state or a challenge response: the Lamport floors for a node that has just started.
+    /// In a Serf state or a challenge response: the Lamport times below which a newly started node ignores messages.
     Floors = 18,
     /// In a challenge response: the ID of the key operation that the node is running.
     KeyOperation = 19,
-    /// In an ack or a Serf state: a cursor that has moved recently.
+    /// In an ack or a Serf state: a recently advanced cursor, which is the sender's position in one origin's
+    /// sequence of events.
     Head = 20,
-    /// In an ack or a Serf state: a hash of all cursors that are not listed as heads.
+    /// In an ack or a Serf state: a hash of all cursors that are not listed in `Head` records.
     CursorDigest = 21,
-    /// In an ack or a Serf state: asks the receiver to open an event sync.
+    /// In an ack or a Serf state: a request that the receiver start an event sync.
     SyncWanted = 22,
-    /// In a Serf state: which events without an ID the sender wants in the answer.
+    /// In a Serf state: which events without an ID the sender wants in the response.
     EventsWanted = 23,
     /// In a Serf state: the events are meant for a Serf agent, and some have had their IDs removed.
     IdsStripped = 24,
@@ -71,7 +72,7 @@ pub enum RecordType {
     ExitCode = 35,
     /// In an outcome: a human-readable explanation.
     OutcomeReason = 36,
-    // Dissemination.
+    // Dissemination has no record types yet.
 }
 
 impl From<RecordType> for u8 {
@@ -118,26 +119,26 @@ impl<'a> Extensions<'a> {
 
     /// The values of all records of this type, in order. A truncated record ends the sequence.
     pub fn get_all(self, kind: impl Into<u8>) -> impl Iterator<Item = &'a [u8]> {
-        let wanted = kind.into();
-        let mut rest = self.as_bytes();
+        let target_kind = kind.into();
+        let mut remaining = self.as_bytes();
         let records = std::iter::from_fn(move || {
-            let ([kind, length], tail) = rest.split_first_chunk()?;
+            let ([kind, length], tail) = remaining.split_first_chunk()?;
             let (value, tail) = tail.split_at_checked(usize::from(*length))?;
-            rest = tail;
+            remaining = tail;
             Some((*kind, value))
         });
-        records.filter_map(move |(kind, value)| (kind == wanted).then_some(value))
+        records.filter_map(move |(kind, value)| (kind == target_kind).then_some(value))
     }
 
     /// The number of map entries that [`write`](Self::write) appends: 0 or 1.
-    pub(crate) fn map_entries(self) -> usize {
+    pub(crate) fn map_entry_count(self) -> usize {
         usize::from(self.is_present())
     }
 
     /// Appends the map entry, if there is one. Call it last, since map keys are sorted.
     pub(crate) fn write(self, writer: &mut RawWriter<'_>) {
         if let Some(records) = self.0 {
-            writer.word("X").bytes(records);
+            writer.static_str("X").bytes(records);
         }
     }
 }
@@ -168,8 +169,8 @@ pub(crate) fn test_vector(name: &str) -> Vec<u8> {
     let mut lines = include_str!("../../../docs/protocol.md").lines();
     let row = lines.find(|line| line.starts_with(&format!("| `{name}` |")));
     let hex = row.unwrap().rsplit('`').nth(1).unwrap();
-    let byte = |at| u8::from_str_radix(&hex[at..at + 2], 16).unwrap();
-    (0..hex.len()).step_by(2).map(byte).collect()
+    let parse_byte = |offset| u8::from_str_radix(&hex[offset..offset + 2], 16).unwrap();
+    (0..hex.len()).step_by(2).map(parse_byte).collect()
 }
 
 #[cfg(test)]

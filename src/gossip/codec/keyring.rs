@@ -17,7 +17,7 @@ use super::cipher::fingerprint;
 use crate::model::agent_error::{KEY_IS_PRIMARY, KEY_NOT_INSTALLED};
 
 /// Base64 as Go decodes it: trailing bits before the padding are ignored.
-const STANDARD: GeneralPurpose = GeneralPurpose::new(
+const GO_BASE64: GeneralPurpose = GeneralPurpose::new(
     &ALPHABET,
     GeneralPurposeConfig::new().with_decode_allow_trailing_bits(true),
 );
@@ -30,14 +30,15 @@ pub const KEYS_MAX: usize = 64;
 pub struct Key(Zeroizing<Box<[u8]>>);
 
 impl Key {
-    /// Creates a key.
+    /// Copies `bytes` into a new key.
     ///
-    /// # Errors [`KeyringError::Size`].
+    /// # Errors
+    /// Returns [`KeyringError::InvalidSize`] unless the length is 16, 24 or 32 bytes.
     pub fn new(bytes: &[u8]) -> Result<Self, KeyringError> {
         if matches!(bytes.len(), 16 | 24 | 32) {
             Ok(Self(Zeroizing::new(bytes.into())))
         } else {
-            Err(KeyringError::Size)
+            Err(KeyringError::InvalidSize)
         }
     }
 
@@ -48,7 +49,7 @@ impl Key {
 
     /// The key in base64.
     pub fn to_base64(&self) -> String {
-        STANDARD.encode(self.as_bytes())
+        GO_BASE64.encode(self.as_bytes())
     }
 }
 
@@ -83,37 +84,37 @@ impl fmt::Debug for Key {
 pub enum KeyringError {
     /// The length is not valid for AES.
     #[error("key size must be 16, 24 or 32 bytes")]
-    Size,
+    InvalidSize,
     /// The keyring is full.
     #[error("The keyring is full ({KEYS_MAX} keys); remove a key that is no longer used")]
     Full,
     /// The key is not installed, so it can't be made primary.
     #[error("{KEY_NOT_INSTALLED}")]
-    Unknown,
+    NotInstalled,
     /// The primary key cannot be removed.
     #[error("{KEY_IS_PRIMARY}")]
-    Primary,
+    RemovingPrimary,
 }
 
 /// The keys of a node. There is always a primary key.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Keyring {
-    /// The primary key first.
+    /// The installed keys. The first is the primary key.
     keys: Vec<Key>,
     /// Fingerprint of the configured key that the keyring was seeded with, to be stored in the keyring file. The key itself may
     /// have been removed since.
-    seed: Option<String>,
-    /// Fingerprints of the last [`KEYS_MAX`] removed keys. Tracked only if `seed` is set.
-    removed: Vec<String>,
+    seed_fingerprint: Option<String>,
+    /// Fingerprints of the last [`KEYS_MAX`] removed keys. Tracked only for a seeded keyring.
+    removed_fingerprints: Vec<String>,
 }
 
 impl Keyring {
-    /// Creates a ring with one key.
+    /// Creates a keyring with only a primary key.
     pub fn new(primary: Key) -> Self {
         Self {
             keys: vec![primary],
-            seed: None,
-            removed: Vec::new(),
+            seed_fingerprint: None,
+            removed_fingerprints: Vec::new(),
         }
     }
 
@@ -121,31 +122,34 @@ impl Keyring {
     /// rotation in the cluster can be distinguished from a configuration change.
     pub fn seeded(key: Key) -> Self {
         Self {
-            seed: fingerprint(key.as_bytes()),
+            seed_fingerprint: fingerprint(key.as_bytes()),
             ..Self::new(key)
         }
     }
 
     /// Reconciles a keyring loaded from a file with the configured `key`.
     ///
-    /// If `key` differs from the seed, the user has changed the configuration. An installed key then becomes primary, and an
-    /// unknown key replaces the whole keyring. A key that the cluster has removed is ignored, because the configuration predates
-    /// the last rotation.
+    /// If `key` differs from the seed (the configured key that the keyring was created from), the user has changed
+    /// the configuration. An installed key then becomes primary, and an unknown key replaces the whole keyring. A
+    /// key that the cluster has removed is ignored, because the configuration predates the last rotation.
     ///
     /// # Errors
-    /// [`KeyringError::Unknown`] if the keyring has no seed and does not contain `key`.
-    pub fn resume(mut self, key: Key) -> Result<Self, KeyringError> {
-        let (seed, is_known) = (fingerprint(key.as_bytes()), self.keys.contains(&key));
-        let was_removed = seed.as_ref().is_some_and(|it| self.removed.contains(it));
-        match &self.seed {
-            Some(_) if self.seed == seed => {}
-            Some(_) if is_known => self.make_primary(key.as_bytes())?,
+    /// Returns [`KeyringError::NotInstalled`] if the keyring has no seed and does not contain `key`.
+    pub fn reconcile(mut self, key: Key) -> Result<Self, KeyringError> {
+        let (key_fingerprint, is_installed) =
+            (fingerprint(key.as_bytes()), self.keys.contains(&key));
+        let was_removed = key_fingerprint
+            .as_ref()
+            .is_some_and(|candidate| self.removed_fingerprints.contains(candidate));
+        match &self.seed_fingerprint {
+            Some(_) if self.seed_fingerprint == key_fingerprint => {}
+            Some(_) if is_installed => self.make_primary(key.as_bytes())?,
             Some(_) if was_removed => {}
             Some(_) => return Ok(Self::seeded(key)),
-            None if is_known => {}
-            None => return Err(KeyringError::Unknown),
+            None if is_installed => {}
+            None => return Err(KeyringError::NotInstalled),
         }
-        self.seed = seed;
+        self.seed_fingerprint = key_fingerprint;
         Ok(self)
     }
 
@@ -156,7 +160,8 @@ impl Keyring {
 
     /// Adds a key for decryption. A key that is already installed keeps its position.
     ///
-    /// # Errors [`KeyringError::Full`].
+    /// # Errors
+    /// Returns [`KeyringError::Full`] if the keyring already has the maximum number of keys.
     pub fn install(&mut self, key: Key) -> Result<(), KeyringError> {
         if self.keys.contains(&key) {
             return Ok(());
@@ -168,33 +173,39 @@ impl Keyring {
         Ok(())
     }
 
-    /// Makes an installed key the primary one.
+    /// Makes an installed key the primary key.
     ///
     /// # Errors
-    /// [`KeyringError::Unknown`].
+    /// Returns [`KeyringError::NotInstalled`] if the key is not installed.
     pub fn make_primary(&mut self, key: &[u8]) -> Result<(), KeyringError> {
-        let at = self
+        let index = self
             .keys
             .iter()
-            .position(|have| have.as_bytes() == key)
-            .ok_or(KeyringError::Unknown)?;
-        let key = self.keys.remove(at);
+            .position(|installed| installed.as_bytes() == key)
+            .ok_or(KeyringError::NotInstalled)?;
+        let key = self.keys.remove(index);
         self.keys.insert(0, key);
         Ok(())
     }
 
     /// Removes a key. It is not an error if the key is missing.
     ///
-    /// # Errors [`KeyringError::Primary`].
+    /// # Errors
+    /// Returns [`KeyringError::RemovingPrimary`] if the key is the primary key.
     pub fn remove(&mut self, key: &[u8]) -> Result<(), KeyringError> {
-        match self.keys.iter().position(|have| have.as_bytes() == key) {
-            Some(0) => Err(KeyringError::Primary),
-            Some(at) => {
-                let key = self.keys.remove(at);
-                if self.seed.is_some() {
-                    self.removed.extend(fingerprint(key.as_bytes()));
-                    self.removed
-                        .drain(..self.removed.len().saturating_sub(KEYS_MAX));
+        match self
+            .keys
+            .iter()
+            .position(|installed| installed.as_bytes() == key)
+        {
+            Some(0) => Err(KeyringError::RemovingPrimary),
+            Some(index) => {
+                let key = self.keys.remove(index);
+                if self.seed_fingerprint.is_some() {
+                    self.removed_fingerprints
+                        .extend(fingerprint(key.as_bytes()));
+                    self.removed_fingerprints
+                        .drain(..self.removed_fingerprints.len().saturating_sub(KEYS_MAX));
                 }
                 Ok(())
             }
@@ -203,7 +214,7 @@ impl Keyring {
     }
 }
 
-/// Why a keyring file can't be used. The error never contains its keys.
+/// Why a keyring file cannot be used. The error never contains key material.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
 pub enum KeyringFileError {
@@ -229,13 +240,13 @@ pub enum KeyringFileError {
 }
 
 impl Keyring {
-    /// Parses a keyring file: a JSON array of base64 keys, starting with the primary key. A seeded keyring wraps the array in an
-    /// object that also holds the fingerprints of the seed and of removed keys.
+    /// Parses a keyring file: a JSON array of base64 keys, starting with the primary key. A seeded keyring wraps the
+    /// array in an object that also holds the fingerprints of the seed and of removed keys.
     ///
     /// # Errors
-    /// [`KeyringFileError`].
+    /// Returns a [`KeyringFileError`] if the JSON or a key is invalid, or if there are no keys or too many.
     #[cfg(feature = "cli")]
-    pub fn from_json(text: &str) -> Result<Self, KeyringFileError> {
+    pub fn from_json(json: &str) -> Result<Self, KeyringFileError> {
         #[derive(serde::Deserialize)]
         struct Seeded {
             begun_with: String,
@@ -243,82 +254,93 @@ impl Keyring {
             removed: Vec<String>,
             keys: Vec<String>,
         }
-        let wrong = |error: serde_json::Error| KeyringFileError::Json {
+        let json_error = |error: serde_json::Error| KeyringFileError::Json {
             line: error.line(),
             column: error.column(),
         };
-        if !text.trim_start().starts_with('{') {
-            return Self::from_base64(serde_json::from_str(text).map_err(wrong)?);
+        if !json.trim_start().starts_with('{') {
+            return Self::from_base64(serde_json::from_str(json).map_err(json_error)?);
         }
-        let seeded: Seeded = serde_json::from_str(text).map_err(wrong)?;
-        let mut ring = Self::from_base64(seeded.keys)?;
-        (ring.seed, ring.removed) = (Some(seeded.begun_with), seeded.removed);
-        Ok(ring)
+        let seeded: Seeded = serde_json::from_str(json).map_err(json_error)?;
+        let mut keyring = Self::from_base64(seeded.keys)?;
+        (keyring.seed_fingerprint, keyring.removed_fingerprints) =
+            (Some(seeded.begun_with), seeded.removed);
+        Ok(keyring)
     }
 
     fn from_base64(keys: Vec<String>) -> Result<Self, KeyringFileError> {
         let keys = Zeroizing::new(keys);
         let mut keys = keys.iter().map(|key| key.parse());
-        let mut ring = Self::new(keys.next().ok_or(KeyringFileError::Empty)??);
+        let mut keyring = Self::new(keys.next().ok_or(KeyringFileError::Empty)??);
         for key in keys {
-            ring.install(key?)?;
+            keyring.install(key?)?;
         }
-        Ok(ring)
+        Ok(keyring)
     }
 
     /// Serializes the keyring in the format that `from_json` parses. The key list is formatted as in Serf.
     pub fn to_json(&self) -> String {
         // Allocate up front, because reallocation would leave copies of keys in freed memory. A key's line takes up to 50 bytes.
-        let mut text = String::with_capacity(64 * (2 + self.keys.len() + self.removed.len()));
-        if let Some(seed) = &self.seed {
-            let removed = self.removed.iter().map(|print| format!("\"{print}\""));
-            let removed = removed.collect::<Vec<_>>().join(", ");
-            text.extend(["{\"begun_with\": \"", seed, "\", \"removed\": ["]);
-            text.extend([&removed, "], \"keys\": "]);
+        let mut json =
+            String::with_capacity(64 * (2 + self.keys.len() + self.removed_fingerprints.len()));
+        if let Some(seed_fingerprint) = &self.seed_fingerprint {
+            let removed_fingerprints = self
+                .removed_fingerprints
+                .iter()
+                .map(|removed_fingerprint| format!("\"{removed_fingerprint}\""));
+            let removed_fingerprints = removed_fingerprints.collect::<Vec<_>>().join(", ");
+            json.extend([
+                "{\"begun_with\": \"",
+                seed_fingerprint,
+                "\", \"removed\": [",
+            ]);
+            json.extend([&removed_fingerprints, "], \"keys\": "]);
         }
-        let mut before = "[\n  \"";
+        let mut separator = "[\n  \"";
         for key in &self.keys {
-            text.extend([before, &Zeroizing::new(key.to_base64()), "\""]);
-            before = ",\n  \"";
+            json.extend([separator, &Zeroizing::new(key.to_base64()), "\""]);
+            separator = ",\n  \"";
         }
-        text.push_str("\n]");
-        if self.seed.is_some() {
-            text.push('}');
+        json.push_str("\n]");
+        if self.seed_fingerprint.is_some() {
+            json.push('}');
         }
-        text
+        json
     }
 }
 
 impl<'de> Deserialize<'de> for Keyring {
-    /// Reads the keys in base64, the primary one first, as [`to_json`](Self::to_json) writes them.
+    /// Reads a list of base64 keys, starting with the primary key, as [`to_json`](Self::to_json) writes it for an
+    /// unseeded keyring.
     fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
-        // The original error quotes the input, which may be a key.
+        // Discard serde's error, because it quotes the input, which may be a key.
         let keys = Vec::deserialize(deserializer)
             .map_err(|_| D::Error::custom("expected a list of keys in base64"))?;
         Self::from_base64(keys).map_err(D::Error::custom)
     }
 }
 
-/// Invalid base64, with the offset of the first wrong byte as Go reports it.
+/// Invalid base64, with the offset of the first invalid byte as Go reports it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 #[error("illegal base64 data at input byte {0}")]
 pub struct InvalidBase64(pub usize);
 
 /// Decodes base64 with padding. Line breaks are ignored, as in Go.
 ///
-/// # Errors [`InvalidBase64`].
+/// # Errors
+/// Returns [`InvalidBase64`] with the offset of the invalid input.
 pub fn decode_base64(text: &str) -> Result<Vec<u8>, InvalidBase64> {
     use base64::DecodeError::{InvalidByte, InvalidLastSymbol, InvalidLength, InvalidPadding};
-    let joined: Zeroizing<String> = Zeroizing::new(
+    let single_line: Zeroizing<String> = Zeroizing::new(
         text.chars()
             .filter(|&char| char != '\n' && char != '\r')
             .collect(),
     );
-    STANDARD.decode(&*joined).map_err(|error| {
+    GO_BASE64.decode(&*single_line).map_err(|error| {
         InvalidBase64(match error {
-            InvalidByte(at, _) | InvalidLastSymbol { offset: at, .. } => at,
+            InvalidByte(offset, _) | InvalidLastSymbol { offset, .. } => offset,
             // Go reports the start of the incomplete group of four characters.
-            InvalidLength(_) | InvalidPadding => joined.trim_end_matches('=').len() / 4 * 4,
+            InvalidLength(_) | InvalidPadding => single_line.trim_end_matches('=').len() / 4 * 4,
         })
     })
 }
@@ -330,42 +352,45 @@ mod tests {
     #[test]
     fn key_operations_match_serf() {
         let key = |byte: u8| Key::new(&[byte; 16]).unwrap();
-        let mut ring = Keyring::new(key(1));
-        ring.install(key(2)).unwrap();
-        ring.install(key(2)).unwrap();
-        assert_eq!(ring.keys().len(), 2);
-        assert_eq!(ring.make_primary(&[3; 16]), Err(KeyringError::Unknown));
-        ring.make_primary(&[2; 16]).unwrap();
-        assert_eq!(ring.keys(), [key(2), key(1)]);
-        assert_eq!(ring.remove(&[2; 16]), Err(KeyringError::Primary));
-        assert_eq!(ring.remove(&[9; 16]), Ok(()));
-        ring.remove(&[1; 16]).unwrap();
-        assert_eq!(ring.keys(), [key(2)]);
-        assert_eq!(Key::new(&[0; 3]), Err(KeyringError::Size));
+        let mut keyring = Keyring::new(key(1));
+        keyring.install(key(2)).unwrap();
+        keyring.install(key(2)).unwrap();
+        assert_eq!(keyring.keys().len(), 2);
+        assert_eq!(
+            keyring.make_primary(&[3; 16]),
+            Err(KeyringError::NotInstalled)
+        );
+        keyring.make_primary(&[2; 16]).unwrap();
+        assert_eq!(keyring.keys(), [key(2), key(1)]);
+        assert_eq!(keyring.remove(&[2; 16]), Err(KeyringError::RemovingPrimary));
+        assert_eq!(keyring.remove(&[9; 16]), Ok(()));
+        keyring.remove(&[1; 16]).unwrap();
+        assert_eq!(keyring.keys(), [key(2)]);
+        assert_eq!(Key::new(&[0; 3]), Err(KeyringError::InvalidSize));
     }
 
     #[test]
     fn full_keyring_rejects_new_keys() {
         let key = |number: usize| Key::new(&[number as u8; 16]).unwrap();
-        let mut ring = Keyring::new(key(0));
+        let mut keyring = Keyring::new(key(0));
         for number in 1..KEYS_MAX {
-            ring.install(key(number)).unwrap();
+            keyring.install(key(number)).unwrap();
         }
-        assert_eq!(ring.install(key(KEYS_MAX)), Err(KeyringError::Full));
-        assert_eq!(ring.install(key(1)), Ok(()));
-        let full = Keyring::from_json(&ring.to_json()).unwrap();
-        assert_eq!(full.keys().len(), KEYS_MAX);
-        let one_more = ring
+        assert_eq!(keyring.install(key(KEYS_MAX)), Err(KeyringError::Full));
+        assert_eq!(keyring.install(key(1)), Ok(()));
+        let reloaded = Keyring::from_json(&keyring.to_json()).unwrap();
+        assert_eq!(reloaded.keys().len(), KEYS_MAX);
+        let oversized_json = keyring
             .to_json()
             .replace(']', &format!(",\"{}\"]", key(KEYS_MAX).to_base64()));
-        let refused = KeyringFileError::Key(KeyringError::Full);
-        assert_eq!(Keyring::from_json(&one_more), Err(refused));
-        ring.remove(&[1; 16]).unwrap();
-        assert_eq!(ring.install(key(KEYS_MAX)), Ok(()));
+        let expected = KeyringFileError::Key(KeyringError::Full);
+        assert_eq!(Keyring::from_json(&oversized_json), Err(expected));
+        keyring.remove(&[1; 16]).unwrap();
+        assert_eq!(keyring.install(key(KEYS_MAX)), Ok(()));
     }
 
     #[test]
-    fn keys_are_not_shown() {
+    fn debug_output_omits_key_bytes() {
         assert_eq!(
             format!("{:?}", Key::new(&[7; 32]).unwrap()),
             "Key(32 bytes)"
@@ -383,15 +408,15 @@ mod tests {
     #[test]
     fn keyring_file_format_matches_serf() {
         let text = "[\n  \"AgICAgICAgICAgICAgICAg==\",\n  \"AQEBAQEBAQEBAQEBAQEBAQEBAQEBAQEB\"\n]";
-        let ring = Keyring::from_json(text).unwrap();
-        assert_eq!(ring.keys()[0].as_bytes(), [2; 16]);
-        assert_eq!(ring.keys()[1].as_bytes(), [1; 24]);
-        assert_eq!(ring.to_json(), text);
-        assert_eq!(serde_json::from_str::<Keyring>(text).unwrap(), ring);
+        let keyring = Keyring::from_json(text).unwrap();
+        assert_eq!(keyring.keys()[0].as_bytes(), [2; 16]);
+        assert_eq!(keyring.keys()[1].as_bytes(), [1; 24]);
+        assert_eq!(keyring.to_json(), text);
+        assert_eq!(serde_json::from_str::<Keyring>(text).unwrap(), keyring);
         assert_eq!(Keyring::from_json("[]"), Err(KeyringFileError::Empty));
         assert_eq!(
             Keyring::from_json("[\"AQEB\"]"),
-            Err(KeyringFileError::Key(KeyringError::Size))
+            Err(KeyringFileError::Key(KeyringError::InvalidSize))
         );
         assert_eq!(
             Keyring::from_json("[\"????\"]"),
@@ -402,24 +427,25 @@ mod tests {
     #[test]
     fn saved_keyring_wins_until_configured_key_changes() {
         let key = |byte: u8| Key::new(&[byte; 16]).unwrap();
-        let keys = |ring: &Keyring| {
-            ring.keys()
+        let key_ids = |keyring: &Keyring| {
+            keyring
+                .keys()
                 .iter()
                 .map(|key| key.as_bytes()[0])
                 .collect::<Vec<_>>()
         };
-        let reread = |ring: &Keyring| Keyring::from_json(&ring.to_json()).unwrap();
+        let round_trip = |keyring: &Keyring| Keyring::from_json(&keyring.to_json()).unwrap();
         // The cluster rotates from key 1 to 5 to 2, and then installs 3.
-        let mut ring = Keyring::seeded(key(1)).resume(key(1)).unwrap();
+        let mut keyring = Keyring::seeded(key(1)).reconcile(key(1)).unwrap();
         for (old, new) in [(1, 5), (5, 2)] {
-            ring.install(key(new)).unwrap();
-            ring.make_primary(&[new; 16]).unwrap();
-            ring.remove(&[old; 16]).unwrap();
+            keyring.install(key(new)).unwrap();
+            keyring.make_primary(&[new; 16]).unwrap();
+            keyring.remove(&[old; 16]).unwrap();
         }
-        ring.install(key(3)).unwrap();
+        keyring.install(key(3)).unwrap();
         // The configuration is updated, then restored from a backup.
-        let updated = reread(&reread(&ring).resume(key(2)).unwrap());
-        assert_eq!(keys(&updated.resume(key(1)).unwrap()), [2, 3]);
+        let updated = round_trip(&round_trip(&keyring).reconcile(key(2)).unwrap());
+        assert_eq!(key_ids(&updated.reconcile(key(1)).unwrap()), [2, 3]);
         for (configured, expected) in [
             (1, &[2, 3][..]),
             (2, &[2, 3]),
@@ -427,16 +453,16 @@ mod tests {
             (4, &[4]),
             (5, &[2, 3]),
         ] {
-            let resumed = reread(&ring).resume(key(configured)).unwrap();
-            assert_eq!(keys(&resumed), expected, "{configured}");
+            let resumed = round_trip(&keyring).reconcile(key(configured)).unwrap();
+            assert_eq!(key_ids(&resumed), expected, "{configured}");
             // Restarting with the same key changes nothing.
-            let again = reread(&resumed).resume(key(configured)).unwrap();
-            assert_eq!(again, resumed);
+            let restarted = round_trip(&resumed).reconcile(key(configured)).unwrap();
+            assert_eq!(restarted, resumed);
         }
         // An unseeded list, as written for `keyring_file` alone.
-        let list = Keyring::from_json(&format!("[\"{}\"]", key(2).to_base64())).unwrap();
-        assert_eq!(keys(&list.clone().resume(key(2)).unwrap()), [2]);
-        assert_eq!(list.resume(key(1)), Err(KeyringError::Unknown));
+        let unseeded = Keyring::from_json(&format!("[\"{}\"]", key(2).to_base64())).unwrap();
+        assert_eq!(key_ids(&unseeded.clone().reconcile(key(2)).unwrap()), [2]);
+        assert_eq!(unseeded.reconcile(key(1)), Err(KeyringError::NotInstalled));
     }
 
     #[test]

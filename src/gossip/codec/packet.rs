@@ -1,10 +1,11 @@
-//! Packets: the layers of a UDP datagram.
+//! Framing of memberlist's UDP packets.
 //!
-//! From the outside in these are a label header, encryption, a checksum, compression, and a compound of several
-//! messages. All of them are optional. A message can itself be compressed or a compound: [`Nesting`] opens those, up to
-//! a depth and a total number of bytes per packet.
+//! From the outside in, the layers are a label header, encryption, a checksum, compression, and a compound of
+//! several messages. All layers are optional. A message can itself be compressed or a compound: [`NestingBudget`] opens
+//! such messages, up to a depth and a total number of bytes per packet.
 //!
-//! Source: hashicorp/memberlist, `net.go` (`ingestPacket`, `rawSendMsgPacket`) and `util.go` (`makeCompoundMessages`).
+//! Source: hashicorp/memberlist, `net.go` (`ingestPacket`, `rawSendMsgPacket`) and `util.go`
+//! (`makeCompoundMessages`).
 
 use std::ops::RangeInclusive;
 
@@ -17,7 +18,8 @@ use super::message::{MessageType, WireError};
 
 /// The default of [`EnvelopeConfig::packet_bytes`](super::envelope::EnvelopeConfig::packet_bytes).
 pub const PACKET_BYTES_BUDGET: usize = super::envelope::PACKET_BYTES_DEFAULT;
-/// The packet sizes that can be configured: from the datagram that every IPv4 host accepts, to a jumbo frame.
+/// The packet sizes that can be configured: from the 576-byte datagram that every IPv4 host accepts to a 9,000-byte
+/// jumbo frame, each less 28 bytes of IPv4 and UDP headers.
 pub const PACKET_BYTES_RANGE: RangeInclusive<usize> = 576 - 28..=9000 - 28;
 /// Largest packet that UDP can carry, in bytes.
 pub const PACKET_BYTES_MAX: usize = 65_507;
@@ -30,11 +32,12 @@ pub const NESTED_DEPTH_MAX: usize = 4;
 pub const COMPOUND_MESSAGES_MAX: usize = 255;
 /// Maximum number of messages in a packet, including nested messages. Agents do not send nested compounds, and adding 500 new
 /// members takes a few milliseconds.
-pub const MESSAGES_MAX: usize = 2 * COMPOUND_MESSAGES_MAX;
+pub const MESSAGES_PER_PACKET_MAX: usize = 2 * COMPOUND_MESSAGES_MAX;
 /// Overhead per message in a compound, in bytes.
 pub const COMPOUND_ENTRY_BYTES: usize = 2;
 /// Smaller packets are not compressed: compression rarely shrinks them, and would dominate the cost of sending.
-pub(crate) const COMPRESSED_BYTES_MIN: usize = 256;
+pub(crate) const COMPRESSION_THRESHOLD_BYTES: usize = 256;
+/// The `HasCrc` type byte and a CRC-32.
 const CHECKSUM_HEADER_BYTES: usize = 5;
 /// First memberlist protocol version that supports checksums.
 const CHECKSUM_PROTOCOL_MIN: u8 = 5;
@@ -70,13 +73,13 @@ pub enum PacketError {
     TooDeep,
     /// A compound is missing this many messages.
     #[error("Compound request had {0} truncated messages")]
-    Missing(usize),
+    MissingMessages(usize),
     /// A message cannot be decoded.
     #[error(transparent)]
     Message(#[from] WireError),
     /// The packet contains too many messages.
-    #[error("the packet has more than {MESSAGES_MAX} messages; dropping the rest")]
-    TooMany,
+    #[error("the packet has more than {MESSAGES_PER_PACKET_MAX} messages; dropping the rest")]
+    TooManyMessages,
 }
 
 /// A message exceeds the maximum packet size.
@@ -84,7 +87,7 @@ pub enum PacketError {
 #[error("a message of {0} bytes does not fit into a packet of at most {PACKET_BYTES_MAX}")]
 pub struct MessageTooLarge(pub usize);
 
-/// Buffers for opening packets, kept for reuse.
+/// Reusable buffers for decrypting and decompressing packets.
 #[derive(Debug, Default)]
 pub struct PacketScratch {
     decrypted: Vec<u8>,
@@ -94,10 +97,10 @@ pub struct PacketScratch {
 impl PacketScratch {
     /// Zeroizes the previous packet, which may contain encryption keys, and frees large buffers.
     pub fn wipe(&mut self) {
-        for room in [&mut self.decrypted, &mut self.decompressed] {
-            zeroize_bytes(room);
-            if room.capacity() > 16 * 1024 {
-                *room = Vec::new();
+        for buffer in [&mut self.decrypted, &mut self.decompressed] {
+            zeroize_bytes(buffer);
+            if buffer.capacity() > 16 * 1024 {
+                *buffer = Vec::new();
             }
         }
     }
@@ -105,83 +108,84 @@ impl PacketScratch {
 
 /// Iterates over the messages of a packet, type bytes included.
 #[derive(Debug, Clone)]
-pub struct Messages<'a> {
+pub struct PacketMessages<'a> {
     /// Lengths of the remaining messages, two bytes each.
     lengths: &'a [u8],
     /// The bytes of the remaining messages.
-    rest: &'a [u8],
-    /// The packet contains a single message without a length.
-    alone: bool,
+    remaining: &'a [u8],
+    /// Whether the packet is a single message rather than a compound, and that message has not been returned yet.
+    is_single: bool,
     /// Number of messages that the header declares but the packet lacks. The preceding messages are valid.
-    pub truncated: usize,
+    pub truncated_count: usize,
 }
 
-impl<'a> Messages<'a> {
-    fn read(bytes: &'a [u8]) -> Result<Self, PacketError> {
+impl<'a> PacketMessages<'a> {
+    fn parse(bytes: &'a [u8]) -> Result<Self, PacketError> {
         let (&kind, body) = bytes.split_first().ok_or(PacketError::Empty)?;
         if kind != MessageType::Compound as u8 {
             return Ok(Self {
                 lengths: &[],
-                rest: bytes,
-                alone: true,
-                truncated: 0,
+                remaining: bytes,
+                is_single: true,
+                truncated_count: 0,
             });
         }
-        let (&count, body) = body.split_first().ok_or(PacketError::Truncated)?;
-        let (lengths, rest) = body
-            .split_at_checked(usize::from(count) * COMPOUND_ENTRY_BYTES)
+        let (&message_count, body) = body.split_first().ok_or(PacketError::Truncated)?;
+        let (lengths, remaining) = body
+            .split_at_checked(usize::from(message_count) * COMPOUND_ENTRY_BYTES)
             .ok_or(PacketError::Truncated)?;
-        let (mut whole, mut end) = (0, 0);
+        // Keep the messages that arrived in full, and count the others as truncated.
+        let (mut complete_table_len, mut end) = (0, 0);
         for length in lengths.as_chunks().0 {
-            let next = end + read_length(length);
-            if next > rest.len() {
+            let next_end = end + read_length(length);
+            if next_end > remaining.len() {
                 break;
             }
-            (whole, end) = (whole + length.len(), next);
+            (complete_table_len, end) = (complete_table_len + length.len(), next_end);
         }
-        let (lengths, missing) = lengths.split_at(whole);
+        let (lengths, missing_lengths) = lengths.split_at(complete_table_len);
         Ok(Self {
             lengths,
-            rest: &rest[..end],
-            alone: false,
-            truncated: missing.len() / COMPOUND_ENTRY_BYTES,
+            remaining: &remaining[..end],
+            is_single: false,
+            truncated_count: missing_lengths.len() / COMPOUND_ENTRY_BYTES,
         })
     }
 
     /// Iterates in memberlist's processing order. Pings, acks and nacks come first, in packet order. memberlist defers the rest
     /// to two LIFO queues, so alive messages follow in reverse order, and then all remaining messages in reverse order.
-    pub fn in_order(self) -> impl Iterator<Item = &'a [u8]> {
-        let is = |message: &[u8], turn: Priority| Priority::of(message) == turn;
-        let at_once = self
+    pub fn in_processing_order(self) -> impl Iterator<Item = &'a [u8]> {
+        let has_priority = |message: &[u8], priority: Priority| Priority::of(message) == priority;
+        let immediate = self
             .clone()
-            .filter(move |message| is(message, Priority::AtOnce));
+            .filter(move |message| has_priority(message, Priority::Immediate));
         let alive = self
             .clone()
             .rev()
-            .filter(move |message| is(message, Priority::Alive));
-        let rest = self
+            .filter(move |message| has_priority(message, Priority::Alive));
+        let deferred = self
             .rev()
-            .filter(move |message| is(message, Priority::Rest));
-        at_once.chain(alive).chain(rest)
+            .filter(move |message| has_priority(message, Priority::Deferred));
+        immediate.chain(alive).chain(deferred)
     }
 }
 
 /// The processing priority of a message within a packet.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Priority {
-    AtOnce,
+    Immediate,
     Alive,
-    Rest,
+    Deferred,
 }
 
 impl Priority {
-    /// Called three times per message, so this must be cheap.
+    /// Classifies a message by its type byte. This runs three times per message, so it must be cheap.
     fn of(message: &[u8]) -> Self {
         use MessageType::{Alive, Compound, Compress, Dead, Suspect, User};
         match message.first().copied().and_then(MessageType::from_byte) {
             Some(Alive) => Self::Alive,
-            Some(Suspect | Dead | User | Compound | Compress) => Self::Rest,
-            _ => Self::AtOnce,
+            Some(Suspect | Dead | User | Compound | Compress) => Self::Deferred,
+            _ => Self::Immediate,
         }
     }
 }
@@ -190,79 +194,80 @@ fn read_length(&[high, low]: &[u8; COMPOUND_ENTRY_BYTES]) -> usize {
     usize::from(u16::from_be_bytes([high, low]))
 }
 
-impl<'a> Iterator for Messages<'a> {
+impl<'a> Iterator for PacketMessages<'a> {
     type Item = &'a [u8];
 
     fn next(&mut self) -> Option<&'a [u8]> {
-        if self.alone {
-            self.alone = false;
-            return Some(std::mem::take(&mut self.rest));
+        if self.is_single {
+            self.is_single = false;
+            return Some(std::mem::take(&mut self.remaining));
         }
         let (length, lengths) = self.lengths.split_first_chunk::<COMPOUND_ENTRY_BYTES>()?;
-        let (message, rest) = self.rest.split_at_checked(read_length(length))?;
-        (self.lengths, self.rest) = (lengths, rest);
+        let (message, remaining) = self.remaining.split_at_checked(read_length(length))?;
+        (self.lengths, self.remaining) = (lengths, remaining);
         Some(message)
     }
 }
 
-impl DoubleEndedIterator for Messages<'_> {
+impl DoubleEndedIterator for PacketMessages<'_> {
     fn next_back(&mut self) -> Option<Self::Item> {
-        if self.alone {
+        if self.is_single {
             return self.next();
         }
         let (lengths, length) = self.lengths.split_last_chunk::<COMPOUND_ENTRY_BYTES>()?;
-        let start = self.rest.len().checked_sub(read_length(length))?;
-        let (rest, message) = self.rest.split_at(start);
-        (self.lengths, self.rest) = (lengths, rest);
+        let start = self.remaining.len().checked_sub(read_length(length))?;
+        let (remaining, message) = self.remaining.split_at(start);
+        (self.lengths, self.remaining) = (lengths, remaining);
         Some(message)
     }
 }
 
 /// Opens nested messages of one packet, and limits their number, total size and depth.
 #[derive(Debug)]
-pub struct Nesting {
+pub struct NestingBudget {
     messages_left: usize,
     depth_left: usize,
     bytes_left: usize,
 }
 
-impl Default for Nesting {
+impl Default for NestingBudget {
     fn default() -> Self {
         Self {
-            messages_left: MESSAGES_MAX,
+            messages_left: MESSAGES_PER_PACKET_MAX,
             depth_left: NESTED_DEPTH_MAX,
             bytes_left: DECOMPRESSED_BYTES_MAX,
         }
     }
 }
 
-impl Nesting {
-    /// Returns the messages nested in a message, decompressed into `room` if necessary; `None` if it has none. Call
-    /// [`Self::leave`] after handling them.
+impl NestingBudget {
+    /// Returns the messages nested in a message, decompressed into `buffer` if necessary, or `None` for a plain
+    /// message. Call [`Self::leave`] after handling nested messages.
     ///
-    /// # Errors [`PacketError`].
+    /// # Errors
+    /// Returns a [`PacketError`] if the message is malformed or a limit is exceeded.
     pub fn enter<'a>(
         &mut self,
         message: &'a [u8],
-        room: &'a mut Vec<u8>,
-    ) -> Result<Option<Messages<'a>>, PacketError> {
+        buffer: &'a mut Vec<u8>,
+    ) -> Result<Option<PacketMessages<'a>>, PacketError> {
         let messages_left = self.messages_left.checked_sub(1);
-        self.messages_left = messages_left.ok_or(PacketError::TooMany)?;
+        self.messages_left = messages_left.ok_or(PacketError::TooManyMessages)?;
         let (&kind, body) = message.split_first().ok_or(PacketError::Empty)?;
-        let compressed = kind == MessageType::Compress as u8;
-        if !compressed && kind != MessageType::Compound as u8 {
+        let is_compressed = kind == MessageType::Compress as u8;
+        if !is_compressed && kind != MessageType::Compound as u8 {
             return Ok(None);
         }
         let depth_left = self.depth_left.checked_sub(1);
         let depth_left = depth_left.ok_or(PacketError::TooDeep)?;
-        let messages = if compressed {
-            let result = decompress(body, self.bytes_left, room, false);
+        let messages = if is_compressed {
+            let result = decompress(body, self.bytes_left, buffer, false);
             // A failed decompression is charged to the budget too.
-            self.bytes_left = self.bytes_left.saturating_sub(room.len());
+            self.bytes_left = self.bytes_left.saturating_sub(buffer.len());
             result?;
-            Messages::read(room)?
+            PacketMessages::parse(buffer)?
         } else {
-            Messages::read(message)?
+            PacketMessages::parse(message)?
         };
         self.depth_left = depth_left;
         Ok(Some(messages))
@@ -275,19 +280,21 @@ impl Nesting {
 }
 
 impl Envelope {
-    /// Opens a received packet. Nested messages are left to [`Nesting`].
+    /// Checks the label and checksum of a received packet, and decrypts and decompresses it. Nested messages are
+    /// left to [`NestingBudget`].
     ///
-    /// # Errors [`PacketError`]. Each variant is counted separately.
+    /// # Errors
+    /// Returns a [`PacketError`] that identifies the invalid layer.
     pub fn open_packet<'a>(
         &self,
         packet: &'a [u8],
         scratch: &'a mut PacketScratch,
-    ) -> Result<Messages<'a>, PacketError> {
+    ) -> Result<PacketMessages<'a>, PacketError> {
         let PacketScratch {
             decrypted,
             decompressed,
         } = scratch;
-        let bytes = self.take_label(packet)?.ok_or(LabelError::Truncated)?;
+        let bytes = self.strip_label(packet)?.ok_or(LabelError::Truncated)?;
         let bytes = match self.ciphers() {
             Some(ciphers) => {
                 match ciphers.decrypt(self.config.label.as_str().as_bytes(), bytes, decrypted) {
@@ -298,35 +305,36 @@ impl Envelope {
             }
             None => bytes,
         };
-        let bytes = check_checksum(bytes)?;
+        let bytes = verify_checksum(bytes)?;
         let bytes = match bytes.split_first() {
             Some((&kind, body)) if kind == MessageType::Compress as u8 => {
-                let keep = self.ciphers().is_none();
-                decompress(body, DECOMPRESSED_BYTES_MAX, decompressed, keep)?;
+                let cache_tables = self.ciphers().is_none();
+                decompress(body, DECOMPRESSED_BYTES_MAX, decompressed, cache_tables)?;
                 decompressed
             }
             _ => bytes,
         };
-        Messages::read(bytes)
+        PacketMessages::parse(bytes)
     }
 
     /// Bytes available for messages, including [`COMPOUND_ENTRY_BYTES`] for each, in a packet of the configured size.
-    pub fn packet_room(&self) -> usize {
-        let encryption = self
+    pub fn max_payload_len(&self) -> usize {
+        let encryption_overhead = self
             .outgoing_ciphers()
             .map_or(0, |_| self.config.encryption.overhead());
-        let label = self.config.label.overhead();
-        // A compound begins with its type and the number of messages.
-        self.config.packet_bytes - label - encryption - CHECKSUM_HEADER_BYTES - 2
+        let label_overhead = self.config.label.overhead();
+        // The last two bytes are the compound's type byte and message count.
+        self.config.packet_bytes - label_overhead - encryption_overhead - CHECKSUM_HEADER_BYTES - 2
     }
 
     /// Encodes messages, type bytes included, as packets for a node that supports memberlist's protocol up to
-    /// `receiver_protocol_max` (0 if unknown). A packet contains up to [`COMPOUND_MESSAGES_MAX`] messages, regardless
-    /// of its size: the caller must keep to [`Self::packet_room`].
+    /// `receiver_protocol_max` (0 if unknown). A packet contains up to [`COMPOUND_MESSAGES_MAX`] messages,
+    /// regardless of its size: the caller must stay within [`Self::max_payload_len`].
     ///
-    /// The generator must be unpredictable.
+    /// `rng` must be cryptographically secure.
     ///
-    /// # Errors [`MessageTooLarge`], before any packet is created.
+    /// # Errors
+    /// Returns [`MessageTooLarge`], before any packet is created, if a message exceeds the UDP limit.
     pub fn seal_packets<M: AsRef<[u8]>, R: CryptoRng + ?Sized>(
         &self,
         messages: &[M],
@@ -337,12 +345,12 @@ impl Envelope {
         self.seal_packets_with(messages, receiver_protocol_max, true, rng, send)
     }
 
-    /// Like [`seal_packets`](Self::seal_packets), but skips compression unless `compress` is set.
+    /// Like [`seal_packets`](Self::seal_packets), but compresses only if `may_compress` is set.
     pub(crate) fn seal_packets_with<M: AsRef<[u8]>, R: CryptoRng + ?Sized>(
         &self,
         messages: &[M],
         receiver_protocol_max: u8,
-        compress: bool,
+        may_compress: bool,
         rng: &mut R,
         mut send: impl FnMut(Vec<u8>),
     ) -> Result<(), MessageTooLarge> {
@@ -352,18 +360,22 @@ impl Envelope {
         }
         for messages in messages.chunks(COMPOUND_MESSAGES_MAX) {
             match messages {
-                [message] => {
-                    send(self.seal_packet(message.as_ref(), receiver_protocol_max, compress, rng))
-                }
+                [message] => send(self.seal_packet(
+                    message.as_ref(),
+                    receiver_protocol_max,
+                    may_compress,
+                    rng,
+                )),
                 _ => {
-                    let message = Zeroizing::new(compound(messages));
-                    send(self.seal_packet(&message, receiver_protocol_max, compress, rng));
+                    let message = Zeroizing::new(encode_compound(messages));
+                    send(self.seal_packet(&message, receiver_protocol_max, may_compress, rng));
                 }
             }
         }
         Ok(())
     }
 
+    /// Wraps one message, which may be a compound, in compression, a checksum, encryption and the label header.
     fn seal_packet<R: CryptoRng + ?Sized>(
         &self,
         message: &[u8],
@@ -371,16 +383,19 @@ impl Envelope {
         compress: bool,
         rng: &mut R,
     ) -> Vec<u8> {
-        let compress = compress && self.config.compress && message.len() >= COMPRESSED_BYTES_MIN;
-        let keep = self.ciphers().is_none() && message.len() <= PACKET_BYTES_BUDGET;
-        let compressed = compress.then(|| self::compress(message, keep)).flatten();
+        let compress =
+            compress && self.config.compress && message.len() >= COMPRESSION_THRESHOLD_BYTES;
+        let cache_tables = self.ciphers().is_none() && message.len() <= PACKET_BYTES_BUDGET;
+        let compressed = compress
+            .then(|| self::compress(message, cache_tables))
+            .flatten();
         let message = compressed.as_deref().unwrap_or(message);
         let label = &self.config.label;
-        let encryption = self.config.encryption.overhead();
-        let overhead = label.overhead() + encryption + CHECKSUM_HEADER_BYTES;
+        let encryption_overhead = self.config.encryption.overhead();
+        let overhead = label.overhead() + encryption_overhead + CHECKSUM_HEADER_BYTES;
         let mut out = Vec::with_capacity(message.len() + overhead);
         label.write_header(&mut out);
-        let checked = |out: &mut Vec<u8>| {
+        let write_with_checksum = |out: &mut Vec<u8>| {
             if receiver_protocol_max >= CHECKSUM_PROTOCOL_MIN {
                 out.push(MessageType::HasCrc as u8);
                 out.extend_from_slice(&crc32fast::hash(message).to_be_bytes());
@@ -389,20 +404,26 @@ impl Envelope {
         };
         match self.outgoing_ciphers() {
             Some(ciphers) => {
-                let bytes = CHECKSUM_HEADER_BYTES + message.len();
-                let mut text = Zeroizing::new(Vec::with_capacity(bytes));
-                checked(&mut text);
+                let capacity = CHECKSUM_HEADER_BYTES + message.len();
+                let mut plaintext = Zeroizing::new(Vec::with_capacity(capacity));
+                write_with_checksum(&mut plaintext);
                 let version = self.config.encryption;
-                ciphers.encrypt(version, label.as_str().as_bytes(), &text, rng, &mut out);
+                ciphers.encrypt(
+                    version,
+                    label.as_str().as_bytes(),
+                    &plaintext,
+                    rng,
+                    &mut out,
+                );
             }
-            None => checked(&mut out),
+            None => write_with_checksum(&mut out),
         }
         out
     }
 }
 
 /// Verifies the checksum, if there is one, and returns what follows it.
-fn check_checksum(bytes: &[u8]) -> Result<&[u8], PacketError> {
+fn verify_checksum(bytes: &[u8]) -> Result<&[u8], PacketError> {
     let Some(([kind, checksum @ ..], rest)) = bytes.split_first_chunk::<CHECKSUM_HEADER_BYTES>()
     else {
         return Ok(bytes);
@@ -419,10 +440,10 @@ fn check_checksum(bytes: &[u8]) -> Result<&[u8], PacketError> {
 }
 
 /// Encodes a compound of at most [`COMPOUND_MESSAGES_MAX`] messages of at most [`PACKET_BYTES_MAX`] each.
-fn compound<M: AsRef<[u8]>>(messages: &[M]) -> Vec<u8> {
-    let bytes: usize = messages.iter().map(|message| message.as_ref().len()).sum();
-    let entries = COMPOUND_ENTRY_BYTES * messages.len();
-    let mut out = Vec::with_capacity(2 + entries + bytes);
+fn encode_compound<M: AsRef<[u8]>>(messages: &[M]) -> Vec<u8> {
+    let messages_len: usize = messages.iter().map(|message| message.as_ref().len()).sum();
+    let table_len = COMPOUND_ENTRY_BYTES * messages.len();
+    let mut out = Vec::with_capacity(2 + table_len + messages_len);
     out.extend_from_slice(&[MessageType::Compound as u8, messages.len() as u8]);
     for message in messages {
         out.extend_from_slice(&(message.as_ref().len() as u16).to_be_bytes());

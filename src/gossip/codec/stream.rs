@@ -20,27 +20,27 @@ use super::encryption::{DecryptError, Decryption};
 use super::envelope::{DecompressError, Decompression, Envelope, LabelError, compress};
 use super::extension::Extensions;
 use super::message::{
-    Claim, ErrorMessage, Message, MessageType, PushPullHeader, UserHeader, WireError, fields,
+    Claim, ErrorMessage, Message, MessageType, PushPullHeader, UserHeader, WireError, decode_fields,
 };
 use super::packet::PACKET_BYTES_MAX;
 use crate::model::{Task, TaskOutput};
 use crate::util::lossless;
-use crate::util::msgpack::frame::{Scanner, TooLong};
+use crate::util::msgpack::frame::{FrameTooLong, Scanner};
 
 /// Maximum number of bytes buffered for a stream, before or after decompression.
 pub const STREAM_BYTES_MAX: usize = 32 * 1024 * 1024;
-/// Bytes that are compressed in one call, which takes a fraction of a millisecond. Longer messages are compressed incrementally
-/// before they are sealed.
-pub const COMPRESSED_PER_CALL: usize = 16 * 1024;
+/// Maximum number of bytes compressed in one call, which takes a fraction of a millisecond. Longer messages are
+/// compressed incrementally before they are passed to `seal_stream`.
+pub const COMPRESS_BYTES_PER_CALL: usize = 16 * 1024;
 /// Number of bytes decompressed or scanned per call. Longer messages are encrypted and decrypted by a [`Task`].
-pub const BYTES_PER_CALL: usize = 64 * 1024;
+pub const DECODE_BYTES_PER_CALL: usize = 64 * 1024;
 /// Approximate size of the tables of an LZW decoder, in bytes.
-const DECODER_BYTES: usize = 64 * 1024;
-/// Additional cost of trying a key, in bytes.
-const TRY_BYTES: usize = 512;
+const LZW_DECODER_BYTES: usize = 64 * 1024;
+/// Fixed cost of trying an encryption key, charged to the byte budget of a call.
+const KEY_ATTEMPT_COST_BYTES: usize = 512;
 /// Longest encrypted message, and longest user state (memberlist's `maxPushStateBytes`), in bytes.
 pub const STATE_BYTES_MAX: usize = 20 * 1024 * 1024;
-/// Longest delegate's state that this node sends in a push/pull, in bytes.
+/// Maximum size of the delegate's state that this node sends in a push/pull, in bytes.
 pub const USER_STATE_BYTES_MAX: usize = 8 * 1024 * 1024;
 /// Maximum size of the node list in an outbound push/pull, in bytes. Together with the delegate's state, this stays below the
 /// limit for an encrypted message.
@@ -52,18 +52,18 @@ pub const NODES_MAX: u64 = 1024 * 1024;
 /// Maximum size of a node entry in a push/pull, in bytes. A smaller entry that still exceeds the [valid
 /// size](super::message::MESSAGE_BYTES_MAX) is skipped without invalidating the other entries.
 pub const NODE_BYTES_MAX: usize = 64 * 1024;
-/// Longest request of the delegate, and longest reply, in bytes.
+/// Maximum size of a delegate request or reply, in bytes.
 pub const REQUEST_BYTES_MAX: usize = 2 * 1024 * 1024;
 /// Size of the type and length prefix of an encrypted message, in bytes.
 const ENCRYPTED_HEADER_BYTES: usize = 5;
 
-/// The sending end of a stream.
+/// Identifies the end of a stream that sends a message.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum StreamEnd {
     /// The end that opened the stream. It sends the label header.
-    Opener,
+    Initiator,
     /// The end that accepted the stream.
-    Accepter,
+    Acceptor,
 }
 
 /// Why a stream failed.
@@ -95,7 +95,7 @@ pub enum StreamError {
     Truncated,
     /// The MessagePack data is invalid, too large or too deeply nested.
     #[error(transparent)]
-    Frame(#[from] TooLong),
+    Frame(#[from] FrameTooLong),
     /// The message cannot be decoded or is not allowed on streams.
     #[error(transparent)]
     Message(#[from] WireError),
@@ -104,13 +104,13 @@ pub enum StreamError {
 /// The message of one end of a stream.
 #[derive(Debug)]
 pub enum StreamMessage {
-    /// The full state of a node. On an accepted stream it is answered with this node's state.
-    PushPull(PushPull),
+    /// The full state of a node. On an accepted stream, this node responds with its own state.
+    PushPull(RemoteState),
     /// A user message.
     User(Vec<u8>),
     /// A request of the delegate, or the reply to one.
     Request(Vec<u8>),
-    /// A ping, answered by [`StreamMessage::Ack`].
+    /// A ping, to which the receiver responds with [`StreamMessage::Ack`].
     Ping {
         /// Sequence number, repeated in the ack.
         seq: u32,
@@ -130,16 +130,17 @@ pub enum StreamMessage {
 
 /// Decodes what the other end of a stream sends.
 pub struct StreamReader {
-    stage: Stage,
+    stage: DecodeStage,
     /// The received bytes, or the contents of the layer that was last unwrapped.
     bytes: Vec<u8>,
-    /// Position of the current layer or message, from its type byte on.
+    /// Offset in `bytes` of the type byte of the current layer or message.
     start: usize,
-    /// End of the bytes scanned so far.
-    seen: usize,
+    /// End of the part of `bytes` that decoding may examine. The window grows by one chunk per call, which bounds
+    /// the work of a call.
+    scan_end: usize,
     /// The current layer is complete, so no more bytes will be added to it.
-    whole: bool,
-    busy: bool,
+    is_layer_complete: bool,
+    is_busy: bool,
     task: TaskState,
     /// Maximum message size, before and after decompression.
     bytes_max: usize,
@@ -157,24 +158,25 @@ enum TaskState {
     },
 }
 
-enum Stage {
+/// The states of a [`StreamReader`], from the outermost layer inward.
+enum DecodeStage {
     /// Reads the label header, if any.
     Label,
     /// Reads the type byte that may indicate encryption.
-    Outer,
+    DetectEncryption,
     /// Tries the keys on a complete encrypted message.
     Decrypt(Box<Decryption>),
     /// Reads the type byte that may indicate compression.
-    Inner,
+    DetectCompression,
     /// Reads a compressed message until it is complete.
     Compressed(Scanner),
     Decompress(Box<Decompression>),
     /// Reads the first object of a message until it is complete.
-    Head(Scanner),
+    Header(Scanner),
     /// Reads the nodes of a push/pull. Holds the number of nodes remaining.
-    Nodes(PushPull, u64, Scanner),
-    /// Reads the delegate's state up to this position.
-    UserState(PushPull, usize),
+    Nodes(RemoteState, u64, Scanner),
+    /// Reads the delegate's state, which ends at this offset.
+    UserState(RemoteState, usize),
     /// Reads the user message between these two offsets.
     User(usize, usize),
     /// The message was returned.
@@ -182,35 +184,35 @@ enum Stage {
 }
 
 /// The result of one decoding step.
-enum Step {
-    Next(Stage),
-    /// Repeat the stage with the next slice. Holds the cost of the last slice, in bytes.
-    Again(usize),
+enum DecodeStep {
+    Next(DecodeStage),
+    /// Repeat the stage with the next chunk. Holds the cost of the last chunk, in bytes.
+    Repeat(usize),
     /// More bytes are needed.
-    Wait,
+    NeedMore,
     /// The next step is too expensive for the event loop.
     Offload,
     Done(StreamMessage),
 }
 
 impl StreamReader {
-    /// Creates a reader for what `speaker` sends.
-    pub fn new(speaker: StreamEnd) -> Self {
-        Self::with_limit(speaker, STREAM_BYTES_MAX)
+    /// Creates a reader for the bytes that `sender` writes.
+    pub fn new(sender: StreamEnd) -> Self {
+        Self::with_limit(sender, STREAM_BYTES_MAX)
     }
 
     /// Creates a reader that rejects messages longer than `bytes_max`, or than [`STREAM_BYTES_MAX`] if that is less.
-    pub fn with_limit(speaker: StreamEnd, bytes_max: usize) -> Self {
+    pub fn with_limit(sender: StreamEnd, bytes_max: usize) -> Self {
         Self {
-            stage: match speaker {
-                StreamEnd::Opener => Stage::Label,
-                StreamEnd::Accepter => Stage::Outer,
+            stage: match sender {
+                StreamEnd::Initiator => DecodeStage::Label,
+                StreamEnd::Acceptor => DecodeStage::DetectEncryption,
             },
             bytes: Vec::new(),
             start: 0,
-            seen: 0,
-            whole: false,
-            busy: false,
+            scan_end: 0,
+            is_layer_complete: false,
+            is_busy: false,
             task: TaskState::Idle,
             bytes_max: bytes_max.min(STREAM_BYTES_MAX),
         }
@@ -218,7 +220,7 @@ impl StreamReader {
 
     /// Whether there are bytes left to process. If so, call [`Self::handle_received`] again without new bytes.
     pub const fn is_busy(&self) -> bool {
-        self.busy
+        self.is_busy
     }
 
     /// Whether the reader waits for a task: see [`Self::take_task`].
@@ -230,7 +232,7 @@ impl StreamReader {
     /// [`Self::handle_task_output`].
     pub fn take_task(&mut self) -> Option<Task> {
         match &self.stage {
-            Stage::Decrypt(decryption) if self.awaits_task() && !self.bytes.is_empty() => {
+            DecodeStage::Decrypt(decryption) if self.awaits_task() && !self.bytes.is_empty() => {
                 Some(decryption.task(std::mem::take(&mut self.bytes)))
             }
             _ => None,
@@ -242,17 +244,17 @@ impl StreamReader {
         if self.awaits_task() {
             let is_authentic = output.succeeded;
             self.task = TaskState::Completed { is_authentic };
-            (self.bytes, self.busy) = (output.bytes, true);
+            (self.bytes, self.is_busy) = (output.bytes, true);
         }
     }
 
-    /// Size in bytes.
-    pub fn held(&self) -> usize {
-        let unpacked = match &self.stage {
-            Stage::Decompress(unpacking) => unpacking.out.len() + DECODER_BYTES,
+    /// Memory in use, in bytes.
+    pub fn buffered_bytes(&self) -> usize {
+        let decompressed_bytes = match &self.stage {
+            DecodeStage::Decompress(decompression) => decompression.out.len() + LZW_DECODER_BYTES,
             _ => 0,
         };
-        self.bytes.len() + unpacked
+        self.bytes.len() + decompressed_bytes
     }
 
     /// Adds received bytes, and returns the message once it is complete. Further bytes are dropped. A large message
@@ -264,33 +266,35 @@ impl StreamReader {
         envelope: &Envelope,
         bytes: &[u8],
     ) -> Result<Option<StreamMessage>, StreamError> {
-        if matches!(self.stage, Stage::Done) || self.awaits_task() {
+        if matches!(self.stage, DecodeStage::Done) || self.awaits_task() {
             return Ok(None);
         }
-        if !self.whole {
+        if !self.is_layer_complete {
             self.bytes.extend_from_slice(bytes);
         }
         self.extend_scan_window();
-        let mut budget = BYTES_PER_CALL;
-        self.busy = loop {
+        let mut budget = DECODE_BYTES_PER_CALL;
+        self.is_busy = loop {
             match self.step(envelope)? {
-                Step::Next(stage) => self.stage = stage,
-                Step::Again(cost) if cost < budget => budget -= cost,
-                Step::Again(_) => break true,
-                Step::Wait if self.seen < self.bytes.len() => break true,
-                Step::Wait if self.whole => return Err(StreamError::Truncated),
-                Step::Wait if self.seen > self.bytes_max => {
+                DecodeStep::Next(stage) => self.stage = stage,
+                DecodeStep::Repeat(cost) if cost < budget => budget -= cost,
+                DecodeStep::Repeat(_) => break true,
+                DecodeStep::NeedMore if self.scan_end < self.bytes.len() => break true,
+                DecodeStep::NeedMore if self.is_layer_complete => {
+                    return Err(StreamError::Truncated);
+                }
+                DecodeStep::NeedMore if self.scan_end > self.bytes_max => {
                     return Err(StreamError::TooLarge(self.bytes_max));
                 }
-                Step::Wait => break false,
-                Step::Offload => {
+                DecodeStep::NeedMore => break false,
+                DecodeStep::Offload => {
                     self.task = TaskState::Awaited;
                     break false;
                 }
-                Step::Done(message) => {
-                    // A user message may contain an encryption key.
+                DecodeStep::Done(message) => {
+                    // Wipe the buffer, because a user message may contain an encryption key.
                     zeroize_bytes(&mut self.bytes);
-                    (self.stage, self.bytes, self.busy) = (Stage::Done, Vec::new(), false);
+                    (self.stage, self.bytes, self.is_busy) = (DecodeStage::Done, Vec::new(), false);
                     return Ok(Some(message));
                 }
             }
@@ -298,217 +302,238 @@ impl StreamReader {
         Ok(None)
     }
 
-    /// Extends the scan window by one slice.
+    /// Extends the scan window by one chunk of [`DECODE_BYTES_PER_CALL`].
     fn extend_scan_window(&mut self) {
-        let seen = self.seen.max(self.start) + BYTES_PER_CALL;
-        self.seen = seen.min(self.bytes.len());
+        let scan_end = self.scan_end.max(self.start) + DECODE_BYTES_PER_CALL;
+        self.scan_end = scan_end.min(self.bytes.len());
     }
 
-    fn step(&mut self, envelope: &Envelope) -> Result<Step, StreamError> {
+    fn step(&mut self, envelope: &Envelope) -> Result<DecodeStep, StreamError> {
         // Unwrapping a layer may have truncated the buffer.
-        self.seen = self.seen.min(self.bytes.len());
-        let seen = self.bytes.get(self.start..self.seen).unwrap_or_default();
-        let Some(&kind) = seen.first() else {
-            return Ok(Step::Wait);
+        self.scan_end = self.scan_end.min(self.bytes.len());
+        let window = self
+            .bytes
+            .get(self.start..self.scan_end)
+            .unwrap_or_default();
+        let Some(&kind) = window.first() else {
+            return Ok(DecodeStep::NeedMore);
         };
         match &mut self.stage {
-            Stage::Label => Ok(match envelope.take_label(seen)? {
+            DecodeStage::Label => Ok(match envelope.strip_label(window)? {
                 Some(rest) => {
-                    self.start = self.seen - rest.len();
-                    Step::Next(Stage::Outer)
+                    self.start = self.scan_end - rest.len();
+                    DecodeStep::Next(DecodeStage::DetectEncryption)
                 }
-                None => Step::Wait,
+                None => DecodeStep::NeedMore,
             }),
-            Stage::Outer if kind == MessageType::Encrypt as u8 => self.begin_decryption(envelope),
-            Stage::Outer if envelope.ciphers().is_some() && envelope.config.verify_incoming => {
+            DecodeStage::DetectEncryption if kind == MessageType::Encrypt as u8 => {
+                self.begin_decryption(envelope)
+            }
+            DecodeStage::DetectEncryption
+                if envelope.ciphers().is_some() && envelope.config.verify_incoming =>
+            {
                 Err(StreamError::NotEncrypted)
             }
-            Stage::Outer => Ok(Step::Next(Stage::Inner)),
-            Stage::Decrypt(decryption) => {
+            DecodeStage::DetectEncryption => Ok(DecodeStep::Next(DecodeStage::DetectCompression)),
+            DecodeStage::Decrypt(decryption) => {
                 let payload_bytes = self.bytes.len() - self.start;
                 let (is_authentic, cost) = match std::mem::replace(&mut self.task, TaskState::Idle)
                 {
                     TaskState::Completed { is_authentic } => (is_authentic, 0),
-                    _ if payload_bytes > BYTES_PER_CALL => return Ok(Step::Offload),
+                    _ if payload_bytes > DECODE_BYTES_PER_CALL => return Ok(DecodeStep::Offload),
                     _ => (
                         decryption.attempt()(&mut self.bytes),
-                        payload_bytes + TRY_BYTES,
+                        payload_bytes + KEY_ATTEMPT_COST_BYTES,
                     ),
                 };
-                let Some(text) = decryption.conclude(is_authentic, &self.bytes)? else {
-                    return Ok(Step::Again(cost));
+                let Some(plaintext) = decryption.conclude(is_authentic, &self.bytes)? else {
+                    return Ok(DecodeStep::Repeat(cost));
                 };
-                self.bytes.truncate(text.end);
-                (self.start, self.seen) = (text.start, 0);
+                self.bytes.truncate(plaintext.end);
+                (self.start, self.scan_end) = (plaintext.start, 0);
                 self.extend_scan_window();
-                Ok(Step::Next(Stage::Inner))
+                Ok(DecodeStep::Next(DecodeStage::DetectCompression))
             }
-            Stage::Inner if kind == MessageType::Compress as u8 => {
-                Ok(Step::Next(Stage::Compressed(Scanner::new(self.bytes_max))))
-            }
-            Stage::Inner => begin_message(kind),
-            Stage::Compressed(_) | Stage::Decompress(_) => self.decompress(kind),
+            DecodeStage::DetectCompression if kind == MessageType::Compress as u8 => Ok(
+                DecodeStep::Next(DecodeStage::Compressed(Scanner::new(self.bytes_max))),
+            ),
+            DecodeStage::DetectCompression => begin_message(kind),
+            DecodeStage::Compressed(_) | DecodeStage::Decompress(_) => self.decompress(kind),
             _ => self.read_message(kind),
         }
     }
 
-    fn begin_decryption(&mut self, envelope: &Envelope) -> Result<Step, StreamError> {
+    fn begin_decryption(&mut self, envelope: &Envelope) -> Result<DecodeStep, StreamError> {
         let ciphers = envelope.ciphers().ok_or(StreamError::Encrypted)?;
         let received = self.bytes.get(self.start..).unwrap_or_default();
         let Some((header, rest)) = received.split_first_chunk::<ENCRYPTED_HEADER_BYTES>() else {
-            return Ok(Step::Wait);
+            return Ok(DecodeStep::NeedMore);
         };
-        let [_, announced @ ..] = *header;
+        let [_, declared_len @ ..] = *header;
         let bytes_max = self.bytes_max.min(STATE_BYTES_MAX);
-        let length = length(u32::from_be_bytes(announced).into(), bytes_max)?;
-        let Some(payload) = rest.get(..length) else {
-            return Ok(Step::Wait);
+        let payload_len = check_declared_len(u32::from_be_bytes(declared_len).into(), bytes_max)?;
+        let Some(payload) = rest.get(..payload_len) else {
+            return Ok(DecodeStep::NeedMore);
         };
         self.start += ENCRYPTED_HEADER_BYTES;
-        let decryption = Decryption::new(ciphers, covered(*header, envelope), payload, self.start)?;
-        self.bytes.truncate(self.start + length);
-        self.whole = true;
-        Ok(Step::Next(Stage::Decrypt(Box::new(decryption))))
+        let decryption = Decryption::new(
+            ciphers,
+            associated_data(*header, envelope),
+            payload,
+            self.start,
+        )?;
+        self.bytes.truncate(self.start + payload_len);
+        self.is_layer_complete = true;
+        Ok(DecodeStep::Next(DecodeStage::Decrypt(Box::new(decryption))))
     }
 
-    fn decompress(&mut self, kind: u8) -> Result<Step, StreamError> {
+    fn decompress(&mut self, kind: u8) -> Result<DecodeStep, StreamError> {
         let body = self.start + 1;
-        if let Stage::Compressed(scanner) = &mut self.stage {
-            let first = self.bytes.get(body);
-            // Expect a fixmap: the two known fields, and possibly unknown fields.
-            if first.is_some_and(|first| !(0x80..=0x8f).contains(first)) {
-                return Err(WireError::Type(kind).into());
+        if let DecodeStage::Compressed(scanner) = &mut self.stage {
+            let marker = self.bytes.get(body);
+            // The body must be a MessagePack fixmap (markers 0x80 to 0x8f), because it has only two fields.
+            if marker.is_some_and(|marker| !(0x80..=0x8f).contains(marker)) {
+                return Err(WireError::UnexpectedType(kind).into());
             }
-            let Some(end) = scan(&self.bytes, body..self.seen, scanner)? else {
-                return Ok(Step::Wait);
+            let Some(end) = scan_object(&self.bytes, body..self.scan_end, scanner)? else {
+                return Ok(DecodeStep::NeedMore);
             };
             self.bytes.truncate(end);
-            self.whole = true;
+            self.is_layer_complete = true;
             let body = self.bytes.get(body..).unwrap_or_default();
-            let unpacking = Decompression::new(body, self.bytes_max)?;
-            self.stage = Stage::Decompress(Box::new(unpacking));
+            let decompression = Decompression::new(body, self.bytes_max)?;
+            self.stage = DecodeStage::Decompress(Box::new(decompression));
         }
-        let Stage::Decompress(unpacking) = &mut self.stage else {
-            return Ok(Step::Wait);
+        let DecodeStage::Decompress(decompression) = &mut self.stage else {
+            return Ok(DecodeStep::NeedMore);
         };
         let body = self.bytes.get(body..).unwrap_or_default();
-        if !unpacking.step(body, BYTES_PER_CALL)? {
-            return Ok(Step::Again(BYTES_PER_CALL));
+        if !decompression.step(body, DECODE_BYTES_PER_CALL)? {
+            return Ok(DecodeStep::Repeat(DECODE_BYTES_PER_CALL));
         }
-        self.bytes = std::mem::take(&mut unpacking.out);
-        (self.start, self.seen) = (0, 0);
+        self.bytes = std::mem::take(&mut decompression.out);
+        (self.start, self.scan_end) = (0, 0);
         self.extend_scan_window();
         // Nested compression is rejected like any other disallowed type.
         begin_message(self.bytes.first().copied().unwrap_or_default())
     }
 
-    fn read_message(&mut self, kind: u8) -> Result<Step, StreamError> {
+    fn read_message(&mut self, kind: u8) -> Result<DecodeStep, StreamError> {
         match &mut self.stage {
-            Stage::Head(scanner) => match scan(&self.bytes, self.start + 1..self.seen, scanner)? {
-                Some(end) => self.read_head(kind, end),
-                None => Ok(Step::Wait),
-            },
-            Stage::Nodes(push_pull, missing, scanner) => {
-                while *missing > 0 {
-                    let rest = push_pull.user_at..self.seen;
-                    let Some(end) = scan(&self.bytes, rest, scanner)? else {
-                        return Ok(Step::Wait);
+            DecodeStage::Header(scanner) => {
+                match scan_object(&self.bytes, self.start + 1..self.scan_end, scanner)? {
+                    Some(end) => self.read_header(kind, end),
+                    None => Ok(DecodeStep::NeedMore),
+                }
+            }
+            DecodeStage::Nodes(state, remaining, scanner) => {
+                while *remaining > 0 {
+                    let unscanned = state.user_state_start..self.scan_end;
+                    let Some(end) = scan_object(&self.bytes, unscanned, scanner)? else {
+                        return Ok(DecodeStep::NeedMore);
                     };
-                    push_pull.user_at = end;
-                    *missing -= 1;
+                    // Until the last node has been scanned, `user_state_start` is the end of the nodes so far.
+                    state.user_state_start = end;
+                    *remaining -= 1;
                     *scanner = Scanner::new(NODE_BYTES_MAX);
                 }
                 let bytes_max = self.bytes_max.min(STATE_BYTES_MAX);
-                let end = push_pull.user_at + length(push_pull.user_state_len, bytes_max)?;
-                Ok(Step::Next(Stage::UserState(std::mem::take(push_pull), end)))
+                let end =
+                    state.user_state_start + check_declared_len(state.user_state_len, bytes_max)?;
+                Ok(DecodeStep::Next(DecodeStage::UserState(
+                    std::mem::take(state),
+                    end,
+                )))
             }
-            Stage::UserState(push_pull, end) if self.bytes.len() >= *end => {
+            DecodeStage::UserState(state, end) if self.bytes.len() >= *end => {
                 self.bytes.truncate(*end);
-                push_pull.bytes = std::mem::take(&mut self.bytes);
-                let push_pull = std::mem::take(push_pull);
-                Ok(Step::Done(StreamMessage::PushPull(push_pull)))
+                state.bytes = std::mem::take(&mut self.bytes);
+                let state = std::mem::take(state);
+                Ok(DecodeStep::Done(StreamMessage::PushPull(state)))
             }
-            Stage::User(start, end) => Ok(match self.bytes.get(*start..*end) {
+            DecodeStage::User(start, end) => Ok(match self.bytes.get(*start..*end) {
                 Some(message) if kind == MessageType::Request as u8 => {
-                    Step::Done(StreamMessage::Request(message.to_vec()))
+                    DecodeStep::Done(StreamMessage::Request(message.to_vec()))
                 }
-                Some(message) => Step::Done(StreamMessage::User(message.to_vec())),
-                None => Step::Wait,
+                Some(message) => DecodeStep::Done(StreamMessage::User(message.to_vec())),
+                None => DecodeStep::NeedMore,
             }),
-            _ => Ok(Step::Wait),
+            _ => Ok(DecodeStep::NeedMore),
         }
     }
 
-    /// Decodes the first object of a message, which ends at `end`.
-    fn read_head(&self, kind: u8, end: usize) -> Result<Step, StreamError> {
+    /// Decodes the MessagePack object that follows the type byte and ends at offset `end`. For a push/pull, user
+    /// message or request, this object is a header; otherwise it is the whole message.
+    fn read_header(&self, kind: u8, end: usize) -> Result<DecodeStep, StreamError> {
         let message = self.bytes.get(self.start..end).unwrap_or_default();
-        let head = message.get(1..).unwrap_or_default();
+        let body = message.get(1..).unwrap_or_default();
         Ok(match MessageType::from_byte(kind) {
             Some(kind @ MessageType::PushPull) => {
-                let header: PushPullHeader<'_> = fields(kind, head)?;
+                let header: PushPullHeader<'_> = decode_fields(kind, body)?;
                 if header.nodes > NODES_MAX {
                     return Err(StreamError::TooManyNodes(header.nodes));
                 }
-                let push_pull = PushPull {
+                let state = RemoteState {
                     bytes: Vec::new(),
-                    join: header.join,
+                    is_join: header.join,
                     records: header.extensions.to_records(),
-                    nodes: (end, header.nodes),
+                    first_node_and_count: (end, header.nodes),
                     nodes_left: header.nodes,
-                    nodes_at: end,
-                    user_at: end,
+                    node_cursor: end,
+                    user_state_start: end,
                     user_state_len: header.user_state_len,
                 };
-                Step::Next(Stage::Nodes(
-                    push_pull,
+                DecodeStep::Next(DecodeStage::Nodes(
+                    state,
                     header.nodes,
                     Scanner::new(NODE_BYTES_MAX),
                 ))
             }
             Some(kind @ MessageType::User) => {
-                let header: UserHeader = fields(kind, head)?;
+                let header: UserHeader = decode_fields(kind, body)?;
                 // The same limit as in a packet. Serf itself never sends user messages over streams.
-                let length = length(header.len, PACKET_BYTES_MAX)?;
-                Step::Next(Stage::User(end, end + length))
+                let message_len = check_declared_len(header.len, PACKET_BYTES_MAX)?;
+                DecodeStep::Next(DecodeStage::User(end, end + message_len))
             }
             Some(kind @ MessageType::Request) => {
-                let header: UserHeader = fields(kind, head)?;
-                Step::Next(Stage::User(
+                let header: UserHeader = decode_fields(kind, body)?;
+                DecodeStep::Next(DecodeStage::User(
                     end,
-                    end + length(header.len, REQUEST_BYTES_MAX)?,
+                    end + check_declared_len(header.len, REQUEST_BYTES_MAX)?,
                 ))
             }
             Some(kind @ MessageType::Error) => {
-                let message: ErrorMessage<'_> = fields(kind, head)?;
-                Step::Done(StreamMessage::Error(message.error.into_owned()))
+                let message: ErrorMessage<'_> = decode_fields(kind, body)?;
+                DecodeStep::Done(StreamMessage::Error(message.error.into_owned()))
             }
             _ => match Message::decode(message)? {
-                Message::Ping(ping) => Step::Done(StreamMessage::Ping {
+                Message::Ping(ping) => DecodeStep::Done(StreamMessage::Ping {
                     seq: ping.seq,
                     node: ping.node.into_owned(),
                 }),
-                Message::Ack(ack) => Step::Done(StreamMessage::Ack {
+                Message::Ack(ack) => DecodeStep::Done(StreamMessage::Ack {
                     seq: ack.seq,
                     payload: ack.payload.to_vec(),
                 }),
-                _ => return Err(WireError::Type(kind).into()),
+                _ => return Err(WireError::UnexpectedType(kind).into()),
             },
         })
     }
 }
 
-/// End of the object at the beginning of this range, if it is complete.
-fn scan(
+/// Returns the end offset of the MessagePack object at the start of `range`, or `None` if the object is incomplete.
+fn scan_object(
     bytes: &[u8],
     range: Range<usize>,
     scanner: &mut Scanner,
-) -> Result<Option<usize>, TooLong> {
+) -> Result<Option<usize>, FrameTooLong> {
     let start = range.start;
-    let length = scanner.scan(bytes.get(range).unwrap_or_default())?;
-    Ok(length.map(|length| start + length))
+    let object_len = scanner.scan(bytes.get(range).unwrap_or_default())?;
+    Ok(object_len.map(|object_len| start + object_len))
 }
 
-fn begin_message(kind: u8) -> Result<Step, StreamError> {
+/// Checks that this message type is allowed on streams, and starts reading its header.
+fn begin_message(kind: u8) -> Result<DecodeStep, StreamError> {
     match MessageType::from_byte(kind) {
         Some(
             MessageType::PushPull
@@ -517,43 +542,45 @@ fn begin_message(kind: u8) -> Result<Step, StreamError> {
             | MessageType::Ping
             | MessageType::Ack
             | MessageType::Error,
-        ) => Ok(Step::Next(Stage::Head(Scanner::new(NODE_BYTES_MAX)))),
-        _ => Err(WireError::Type(kind).into()),
+        ) => Ok(DecodeStep::Next(DecodeStage::Header(Scanner::new(
+            NODE_BYTES_MAX,
+        )))),
+        _ => Err(WireError::UnexpectedType(kind).into()),
     }
 }
 
 /// Checks a declared length against a limit.
-fn length(announced: u64, bytes_max: usize) -> Result<usize, StreamError> {
-    let length = usize::try_from(announced).ok();
-    let length = length.filter(|&length| length <= bytes_max);
-    length.ok_or(StreamError::TooLarge(bytes_max))
+fn check_declared_len(declared_len: u64, bytes_max: usize) -> Result<usize, StreamError> {
+    let len = usize::try_from(declared_len).ok();
+    let len = len.filter(|&len| len <= bytes_max);
+    len.ok_or(StreamError::TooLarge(bytes_max))
 }
 
 /// The associated data of an encrypted message.
-fn covered(header: [u8; ENCRYPTED_HEADER_BYTES], envelope: &Envelope) -> Vec<u8> {
+fn associated_data(header: [u8; ENCRYPTED_HEADER_BYTES], envelope: &Envelope) -> Vec<u8> {
     [&header[..], envelope.config.label.as_str().as_bytes()].concat()
 }
 
-/// The full state of a peer. Holds the raw bytes and decodes nodes lazily.
+/// The full state that a peer sent in a push/pull. Holds the raw bytes and decodes nodes lazily.
 #[derive(Debug, Default)]
-pub struct PushPull {
+pub struct RemoteState {
     /// The already decoded header, followed by the nodes and the delegate's state.
     bytes: Vec<u8>,
-    join: bool,
+    is_join: bool,
     /// The extension records of the header.
     records: Option<Vec<u8>>,
     /// The offset of the first node, and the node count.
-    nodes: (usize, u64),
+    first_node_and_count: (usize, u64),
     nodes_left: u64,
-    nodes_at: usize,
-    user_at: usize,
+    node_cursor: usize,
+    user_state_start: usize,
     user_state_len: u64,
 }
 
-impl PushPull {
+impl RemoteState {
     /// Whether the push/pull is part of a join rather than periodic anti-entropy.
     pub const fn is_join(&self) -> bool {
-        self.join
+        self.is_join
     }
 
     /// The extension records of the header.
@@ -567,8 +594,8 @@ impl PushPull {
         self.nodes_left
     }
 
-    /// Size in bytes.
-    pub fn held(&self) -> usize {
+    /// Memory in use, in bytes.
+    pub fn buffered_bytes(&self) -> usize {
         self.bytes.len()
     }
 
@@ -576,18 +603,19 @@ impl PushPull {
     pub fn next_node(&mut self) -> Option<Result<Claim<'_>, WireError>> {
         self.nodes_left = self.nodes_left.checked_sub(1)?;
         let node;
-        (node, self.nodes_at) = node_at(&self.bytes, self.nodes_at..self.user_at)?;
+        (node, self.node_cursor) =
+            decode_node_at(&self.bytes, self.node_cursor..self.user_state_start)?;
         Some(node)
     }
 
     /// Whether [`Self::next_node`] returns the first node next.
     pub const fn is_at_start(&self) -> bool {
-        self.nodes_left == self.nodes.1
+        self.nodes_left == self.first_node_and_count.1
     }
 
     /// Resets [`Self::next_node`] to the first node.
     pub const fn rewind(&mut self) {
-        (self.nodes_at, self.nodes_left) = self.nodes;
+        (self.node_cursor, self.nodes_left) = self.first_node_and_count;
     }
 
     /// Iterates over the remaining nodes without consuming them.
@@ -595,95 +623,104 @@ impl PushPull {
         self.nodes_within(usize::MAX)
     }
 
-    /// Iterates over the nodes within the next `bytes` bytes without consuming them.
-    pub fn nodes_within(&self, bytes: usize) -> impl Iterator<Item = Result<Claim<'_>, WireError>> {
-        let mut at = self.nodes_at;
-        let end = self.user_at.min(at.saturating_add(bytes));
+    /// Iterates over the nodes within the next `max_len` bytes without consuming them.
+    pub fn nodes_within(
+        &self,
+        max_len: usize,
+    ) -> impl Iterator<Item = Result<Claim<'_>, WireError>> {
+        let mut offset = self.node_cursor;
+        let end = self.user_state_start.min(offset.saturating_add(max_len));
         (0..self.nodes_left).map_while(move |_| {
             let node;
-            (node, at) = node_at(&self.bytes, at..end)?;
+            (node, offset) = decode_node_at(&self.bytes, offset..end)?;
             Some(node)
         })
     }
 
-    /// Whether a node with this name is listed. Searches for the encoded name, because decoding thousands of nodes is slow.
-    pub fn lists(&self, name: &str) -> bool {
+    /// Whether a node with this name is listed. Searches for the encoded name, preceded by the last byte of its
+    /// MessagePack length prefix, because decoding thousands of nodes is slow.
+    pub fn contains_node(&self, name: &str) -> bool {
         let name = lossless::to_bytes(name);
-        let head = name.len() as u8 | if name.len() < 32 { 0xa0 } else { 0 };
-        let nodes = self.bytes.get(self.nodes_at..self.user_at);
-        let mut places = nodes.unwrap_or_default().windows(name.len() + 1);
-        places.any(|place| place.split_first() == Some((&head, &*name)))
+        // A string shorter than 32 bytes has the one-byte prefix `0xa0 | len`. Longer prefixes end with the low byte
+        // of the length.
+        let length_byte = name.len() as u8 | if name.len() < 32 { 0xa0 } else { 0 };
+        let encoded_nodes = self.bytes.get(self.node_cursor..self.user_state_start);
+        let mut windows = encoded_nodes.unwrap_or_default().windows(name.len() + 1);
+        windows.any(|window| window.split_first() == Some((&length_byte, &*name)))
     }
 
     /// The delegate's state.
     pub fn user_state(&self) -> &[u8] {
-        self.bytes.get(self.user_at..).unwrap_or_default()
+        self.bytes.get(self.user_state_start..).unwrap_or_default()
     }
 
     /// Extracts the delegate's state, reusing the allocation.
     #[must_use]
     pub fn into_user_state(mut self) -> Vec<u8> {
-        self.bytes.drain(..self.user_at);
+        self.bytes.drain(..self.user_state_start);
         self.bytes
     }
 
     /// Size of the nodes in bytes.
     pub const fn node_bytes(&self) -> usize {
-        self.user_at - self.nodes.0
+        self.user_state_start - self.first_node_and_count.0
     }
 }
 
 /// Decodes the first node in `range`, and also returns its end offset.
-fn node_at(bytes: &[u8], range: Range<usize>) -> Option<(Result<Claim<'_>, WireError>, usize)> {
+fn decode_node_at(
+    bytes: &[u8],
+    range: Range<usize>,
+) -> Option<(Result<Claim<'_>, WireError>, usize)> {
     let (start, end) = (range.start, range.end);
-    if let Some((claim, rest)) = bytes.get(range.clone()).and_then(Claim::read_usual) {
+    if let Some((claim, rest)) = bytes.get(range.clone()).and_then(Claim::decode_canonical) {
         return Some((Ok(claim), end - rest.len()));
     }
-    let end = scan(bytes, range, &mut Scanner::new(NODE_BYTES_MAX));
+    let end = scan_object(bytes, range, &mut Scanner::new(NODE_BYTES_MAX));
     let end = end.ok().flatten()?;
-    Some((Claim::decode_listed(bytes.get(start..end)?), end))
+    Some((Claim::decode_push_pull_node(bytes.get(start..end)?), end))
 }
 
 /// Appends a push/pull without extensions, as a Serf agent sends it.
 pub fn encode_push_pull<'a>(
-    join: bool,
+    is_join: bool,
     nodes: impl Iterator<Item = Claim<'a>>,
     user_state: &[u8],
     out: &mut Vec<u8>,
 ) {
-    encode_extended_push_pull(join, Extensions::default(), nodes, user_state, out);
+    encode_extended_push_pull(is_join, Extensions::default(), nodes, user_state, out);
 }
 
-/// Appends a push/pull, type byte included, for [`Envelope::seal_stream`]. The last nodes are left out if they are
-/// [too many](NODE_STATES_BYTES_MAX).
+/// Appends a push/pull, type byte included, for [`Envelope::seal_stream`]. The node list is truncated once it
+/// exceeds [`NODE_STATES_BYTES_MAX`].
 pub fn encode_extended_push_pull<'a>(
-    join: bool,
+    is_join: bool,
     extensions: Extensions<'_>,
     nodes: impl Iterator<Item = Claim<'a>>,
     user_state: &[u8],
     out: &mut Vec<u8>,
 ) {
     // Preallocate to avoid repeated copying. Most nodes take less than 128 bytes.
-    let (_, most) = nodes.size_hint();
-    let room = most.unwrap_or_default().saturating_mul(128);
-    let mut encoded = Vec::with_capacity(room.min(NODE_STATES_BYTES_MAX));
-    let mut count = 0;
+    let (_, upper_bound) = nodes.size_hint();
+    let capacity = upper_bound.unwrap_or_default().saturating_mul(128);
+    let mut encoded_nodes = Vec::with_capacity(capacity.min(NODE_STATES_BYTES_MAX));
+    let mut node_count = 0;
     for node in nodes {
-        if encoded.len() > NODE_STATES_BYTES_MAX {
+        if encoded_nodes.len() > NODE_STATES_BYTES_MAX {
             break;
         }
-        node.encode_listed(&mut encoded);
-        count += 1;
+        node.encode_push_pull_node(&mut encoded_nodes);
+        node_count += 1;
     }
     let header = PushPullHeader {
-        nodes: count,
+        nodes: node_count,
         user_state_len: user_state.len() as u64,
-        join,
+        join: is_join,
         extensions,
     };
     header.encode(out);
-    out.reserve(encoded.len() + user_state.len());
-    out.extend_from_slice(&encoded);
+    out.reserve(encoded_nodes.len() + user_state.len());
+    out.extend_from_slice(&encoded_nodes);
     out.extend_from_slice(user_state);
 }
 
@@ -704,17 +741,17 @@ pub fn encode_request(message: &[u8]) -> Vec<u8> {
 
 impl Envelope {
     /// Encodes `message`, which includes its type byte, for the other end of a stream: adds compression (up to
-    /// [`COMPRESSED_PER_CALL`]), encryption and the label header.
+    /// [`COMPRESS_BYTES_PER_CALL`]), encryption and the label header.
     ///
-    /// The generator must be unpredictable.
+    /// `rng` must be cryptographically secure.
     pub fn seal_stream<'m, R: CryptoRng + ?Sized>(
         &self,
-        speaker: StreamEnd,
+        sender: StreamEnd,
         message: impl Into<Cow<'m, [u8]>>,
         rng: &mut R,
     ) -> Vec<u8> {
-        let message = self.compressed(message);
-        let mut out = self.stream_label(speaker);
+        let message = self.compress_if_smaller(message);
+        let mut out = self.stream_label(sender);
         let Some(ciphers) = self.outgoing_ciphers() else {
             out.extend_from_slice(&message);
             return out;
@@ -727,22 +764,22 @@ impl Envelope {
     /// Returns a task whose output is that of [`Self::seal_stream`], if `message` is too large to encrypt on the event loop.
     pub(in crate::gossip) fn seal_stream_task<R: CryptoRng + ?Sized>(
         &self,
-        speaker: StreamEnd,
+        sender: StreamEnd,
         message: &[u8],
         rng: &mut R,
     ) -> Option<Task> {
         let ciphers = self
             .outgoing_ciphers()
-            .filter(|_| message.len() > BYTES_PER_CALL)?;
-        let mut out = self.stream_label(speaker);
+            .filter(|_| message.len() > DECODE_BYTES_PER_CALL)?;
+        let mut out = self.stream_label(sender);
         let extra = self.write_encryption_header(message.len(), &mut out);
         Some(ciphers.encryption_task(self.config.encryption, extra, message, rng, out))
     }
 
-    /// The label header that `speaker` sends, which may be empty.
-    fn stream_label(&self, speaker: StreamEnd) -> Vec<u8> {
+    /// The label header that `sender` sends, which may be empty.
+    fn stream_label(&self, sender: StreamEnd) -> Vec<u8> {
         let mut out = Vec::new();
-        if speaker == StreamEnd::Opener {
+        if sender == StreamEnd::Initiator {
             self.config.label.write_header(&mut out);
         }
         out
@@ -755,18 +792,19 @@ impl Envelope {
         let mut header = [MessageType::Encrypt as u8, 0, 0, 0, 0];
         header[1..].copy_from_slice(&length.to_be_bytes());
         out.extend_from_slice(&header);
-        covered(header, self)
+        associated_data(header, self)
     }
 
     /// Compresses a message for a stream if compression is enabled, has not been applied yet, and reduces the size.
-    pub(in crate::gossip) fn compressed<'m>(
+    pub(in crate::gossip) fn compress_if_smaller<'m>(
         &self,
         message: impl Into<Cow<'m, [u8]>>,
     ) -> Cow<'m, [u8]> {
         let message = message.into();
-        let is_plain = message.first() != Some(&(MessageType::Compress as u8));
-        let compress_it = self.config.compress && is_plain && message.len() <= COMPRESSED_PER_CALL;
-        let compressed = compress_it.then(|| compress(&message, false)).flatten();
+        let is_uncompressed = message.first() != Some(&(MessageType::Compress as u8));
+        let should_compress =
+            self.config.compress && is_uncompressed && message.len() <= COMPRESS_BYTES_PER_CALL;
+        let compressed = should_compress.then(|| compress(&message, false)).flatten();
         compressed.map_or(message, Cow::Owned)
     }
 }

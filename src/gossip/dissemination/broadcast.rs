@@ -1,4 +1,4 @@
-//! A broadcast: a message for all members, and the conditions under which a member receives it.
+//! The broadcast type that the direct send queue and the rumor queues share, and the options that callers set on it.
 
 use std::time::Instant;
 
@@ -10,7 +10,7 @@ use crate::model::NodeName;
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 pub struct BroadcastToken(pub u64);
 
-/// Options of a broadcast. The default is a rumor without a key, token or deadline.
+/// Options of a broadcast. By default, a broadcast spreads by gossip only, and has no key, token or deadline.
 #[derive(Debug, Clone, Default)]
 #[non_exhaustive]
 pub struct BroadcastOptions {
@@ -27,7 +27,7 @@ pub struct BroadcastOptions {
 
 /// The kinds of broadcasts. Each kind has its own queue limits.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Queue {
+pub enum BroadcastKind {
     /// Alive, suspect and dead messages.
     Membership = 0,
     /// Join and leave intents.
@@ -38,7 +38,7 @@ pub enum Queue {
     Events = 3,
 }
 
-impl Queue {
+impl BroadcastKind {
     pub(super) const COUNT: usize = 4;
 
     /// Whether messages of this kind matter only to the nodes that were members at the time.
@@ -50,9 +50,9 @@ impl Queue {
 /// A queued broadcast.
 #[derive(Debug, Clone)]
 pub(super) struct Broadcast {
-    pub(super) queue: Queue,
-    /// The position in the order in which all broadcasts were queued.
-    pub(super) number: u64,
+    pub(super) queue: BroadcastKind,
+    /// A counter that orders the broadcasts of all kinds by the time they were queued.
+    pub(super) sequence: u64,
     pub(super) message: SharedMessage,
     pub(super) key: Option<NodeName>,
     pub(super) token: Option<BroadcastToken>,
@@ -61,7 +61,7 @@ pub(super) struct Broadcast {
 
 impl Broadcast {
     /// The space that the message takes in a compound packet, in bytes.
-    pub(super) fn bytes(&self) -> usize {
+    pub(super) fn wire_len(&self) -> usize {
         self.message.len() + COMPOUND_ENTRY_BYTES
     }
 
@@ -69,20 +69,21 @@ impl Broadcast {
         self.deadline.is_some_and(|deadline| deadline < now)
     }
 
-    /// Whether to transmit the message now to a member that joined before broadcast `since`.
+    /// Whether to transmit the message now to a member. `first_sequence` is the sequence number of the first
+    /// broadcast that was queued after the member joined.
     ///
-    /// A joining Serf agent treats every event and query as new until it has merged a member's
-    /// state, so it must not be sent any from before it joined.
-    pub(super) fn is_for(&self, now: Instant, since: u64) -> bool {
-        !self.is_expired(now) && (!self.queue.is_transient() || self.number >= since)
+    /// A joining Serf agent treats every event and query as new until it has merged a member's state, so it must not
+    /// be sent any from before it joined.
+    pub(super) fn should_send(&self, now: Instant, first_sequence: u64) -> bool {
+        !self.is_expired(now) && (!self.queue.is_transient() || self.sequence >= first_sequence)
     }
 
     /// An event without a key, token or deadline.
     #[cfg(test)]
-    pub(super) fn for_tests(number: u64, message: &[u8]) -> Self {
+    pub(super) fn for_tests(sequence: u64, message: &[u8]) -> Self {
         Self {
-            queue: Queue::Events,
-            number,
+            queue: BroadcastKind::Events,
+            sequence,
             message: message.into(),
             key: None,
             token: None,

@@ -1,22 +1,22 @@
 //! Direct send: the origin of a broadcast transmits it to every member itself.
 //!
-//! This is "direct mail" from Demers et al., "Epidemic Algorithms for Replicated Database
-//! Maintenance" (1987). Broadcasts wait in one FIFO queue. The head of the queue forms a *batch*
-//! of at most one packet, which is fanned out to the members. An idle node therefore sends each
-//! message immediately, and a loaded node sends full packets, without a batching timer.
+//! This is "direct mail" from Demers et al., "Epidemic Algorithms for Replicated Database Maintenance" (1987).
+//! Broadcasts wait in one FIFO queue. The head of the queue forms a *batch* of at most one packet, which is fanned
+//! out to the members. An idle node therefore sends each message immediately, and a loaded node sends full packets,
+//! without a batching timer.
 //!
-//! One token bucket limits the bytes sent to all members together. The queue itself never drops
-//! a message: producers check [`DirectSend::has_room`] and apply backpressure.
+//! One token bucket limits the bytes sent to all members together. The queue itself never drops a message: producers
+//! check [`DirectSend::has_capacity`] and apply backpressure.
 //!
-//! A Serf agent handles waiting messages last in, first out. While a member may be a Serf agent,
-//! batches are therefore spaced so that the agent has handled one before the next arrives.
+//! A Serf agent handles waiting messages last in, first out. While a member may be a Serf agent, batches are
+//! therefore spaced so that the agent has handled one batch before the next arrives.
 //!
-//! Invariant: `queued` and `keyed` summarize exactly the entries of `queue`.
+//! Invariant: `backlogs` and `keyed_count` summarize exactly the entries of `queue`.
 
 use std::collections::VecDeque;
 use std::time::{Duration, Instant};
 
-use super::broadcast::{Broadcast, Queue};
+use super::broadcast::{Broadcast, BroadcastKind};
 use crate::gossip::action::Action;
 use crate::gossip::codec::packet::COMPOUND_MESSAGES_MAX;
 use crate::gossip::context::Context;
@@ -27,26 +27,27 @@ use crate::util::token_bucket::TokenBucket;
 /// Maximum number of receivers of a direct send. Further members rely on rumors.
 pub(crate) const RECEIVERS_MAX: usize = 1024;
 /// Size of the IPv6 and UDP headers, which count against the rate.
-pub(crate) const HEADER_BYTES: usize = 48;
-/// Capacity of the token bucket. It is small so that a burst fits into a receiver's socket buffer.
-const BURST: Duration = Duration::from_millis(25);
+pub(crate) const IP_UDP_HEADER_BYTES: usize = 48;
+/// Capacity of the token bucket, as time at the full rate. It is short so that a burst fits into a receiver's socket
+/// buffer.
+const BURST_DURATION: Duration = Duration::from_millis(25);
 /// Each kind of broadcast may queue as much as can be sent in this time.
-const BACKLOG: Duration = Duration::from_millis(50);
-/// Minimum backlog of queries, in packets. Overload rejects queries instead of delaying them, so
-/// a few dozen concurrent queries must fit even in a large cluster.
+const BACKLOG_DURATION_MAX: Duration = Duration::from_millis(50);
+/// Minimum capacity of the query backlog, in packets. Queries are rejected rather than delayed under overload, so a
+/// few dozen concurrent queries must fit even in a large cluster.
 const QUERY_BACKLOG_PACKETS: usize = 8;
 /// Maximum number of packets per event loop iteration. This is a count and not a time slice,
 /// because the system calls that take the time happen after the core returns.
-const PACKETS_PER_TURN: usize = 64;
+const PACKETS_PER_ITERATION_MAX: usize = 64;
 
 /// Minimum time between batches while a member may be a Serf agent. A busy agent reorders about
 /// 5 % of the packets that are 1 ms apart, and 0.1 % of those that are 5 ms apart.
-const SERF_SPACING: Duration = Duration::from_millis(5);
+const SERF_BATCH_INTERVAL_MIN: Duration = Duration::from_millis(5);
 
-/// The size of a backlog.
+/// The total size of the queued broadcasts of one kind.
 #[derive(Debug, Clone, Copy, Default)]
 struct Backlog {
-    messages: usize,
+    message_count: usize,
     bytes: usize,
 }
 
@@ -54,18 +55,18 @@ struct Backlog {
 #[derive(Debug)]
 pub(super) struct DirectSend {
     queue: VecDeque<Broadcast>,
-    /// Indexed by [`Queue`].
-    queued: [Backlog; Queue::COUNT],
-    /// Number of entries with a key. It saves searching a queue full of events.
-    keyed: usize,
+    /// Indexed by [`BroadcastKind`].
+    backlogs: [Backlog; BroadcastKind::COUNT],
+    /// Number of entries with a key. While this is zero, key lookups skip scanning a queue full of events.
+    keyed_count: usize,
     /// The batch that is being fanned out, oldest message first.
     batch: Vec<Broadcast>,
     /// The members that have not been sent the batch yet, verified members first.
     receivers: VecDeque<NodeId>,
     bucket: TokenBucket,
     /// The next batch does not start before this time.
-    next_batch: Instant,
-    due: Option<Instant>,
+    next_batch_at: Instant,
+    deadline: Option<Instant>,
 }
 
 impl DirectSend {
@@ -73,19 +74,19 @@ impl DirectSend {
     pub(super) fn new(now: Instant, rate: usize) -> Self {
         Self {
             queue: VecDeque::new(),
-            queued: Default::default(),
-            keyed: 0,
+            backlogs: Default::default(),
+            keyed_count: 0,
             batch: Vec::new(),
             receivers: VecDeque::new(),
-            bucket: TokenBucket::new(now, rate, BURST),
-            next_batch: now,
-            due: None,
+            bucket: TokenBucket::new(now, rate, BURST_DURATION),
+            next_batch_at: now,
+            deadline: None,
         }
     }
 
     /// Number of queued broadcasts of one kind.
-    pub(super) const fn queued(&self, queue: Queue) -> usize {
-        self.queued[queue as usize].messages
+    pub(super) const fn queue_len(&self, queue: BroadcastKind) -> usize {
+        self.backlogs[queue as usize].message_count
     }
 
     /// Number of queued broadcasts.
@@ -94,70 +95,79 @@ impl DirectSend {
     }
 
     /// Whether every broadcast of this kind has been sent to all of its receivers.
-    pub(super) fn is_flushed(&self, queue: Queue) -> bool {
-        self.queued(queue) == 0 && self.batch.iter().all(|sent| sent.queue != queue)
+    pub(super) fn is_flushed(&self, queue: BroadcastKind) -> bool {
+        self.queue_len(queue) == 0 && self.batch.iter().all(|broadcast| broadcast.queue != queue)
     }
 
-    /// Whether the backlog of this kind is below its limit, which is at least one packet.
-    pub(super) fn has_room(&self, cx: &Context, members: &Members, queue: Queue) -> bool {
-        let bytes = self.queued[queue as usize].bytes;
-        let packets = match queue {
-            Queue::Queries => QUERY_BACKLOG_PACKETS,
+    /// Whether the backlog of this kind is below its limit: as much as can be sent to every receiver in
+    /// [`BACKLOG_DURATION_MAX`], but at least one packet.
+    pub(super) fn has_capacity(
+        &self,
+        cx: &Context,
+        members: &Members,
+        queue: BroadcastKind,
+    ) -> bool {
+        let backlog_bytes = self.backlogs[queue as usize].bytes;
+        let packets_min = match queue {
+            BroadcastKind::Queries => QUERY_BACKLOG_PACKETS,
             _ => 1,
         };
-        if bytes < packets * cx.envelope.packet_room() {
+        if backlog_bytes < packets_min * cx.envelope.max_payload_len() {
             return true;
         }
-        let receivers = members.peers_active.clamp(1, RECEIVERS_MAX);
-        let rate = cx.timing.broadcast_rate / receivers;
-        let spaced = BACKLOG.as_millis() / SERF_SPACING.as_millis();
-        let spaced = spaced as usize * cx.envelope.packet_room();
-        bytes < rate / 1000 * BACKLOG.as_millis() as usize
-            && (bytes < spaced || !members.nodes.may_have_serf_agents())
+        let receiver_count = members.live_peer_count.clamp(1, RECEIVERS_MAX);
+        let rate_per_receiver = cx.timing.broadcast_rate / receiver_count;
+        // With Serf agents, only one packet is sent per batch interval, which lowers the limit.
+        let serf_backlog_max =
+            BACKLOG_DURATION_MAX.as_millis() / SERF_BATCH_INTERVAL_MIN.as_millis();
+        let serf_backlog_max = serf_backlog_max as usize * cx.envelope.max_payload_len();
+        backlog_bytes < rate_per_receiver / 1000 * BACKLOG_DURATION_MAX.as_millis() as usize
+            && (backlog_bytes < serf_backlog_max || !members.nodes.may_have_serf_agents())
     }
 
     /// Appends a broadcast.
     pub(super) fn push(&mut self, now: Instant, broadcast: Broadcast) {
-        let queued = &mut self.queued[broadcast.queue as usize];
-        queued.messages += 1;
-        queued.bytes += broadcast.bytes();
-        self.keyed += usize::from(broadcast.key.is_some());
+        let backlog = &mut self.backlogs[broadcast.queue as usize];
+        backlog.message_count += 1;
+        backlog.bytes += broadcast.wire_len();
+        self.keyed_count += usize::from(broadcast.key.is_some());
         self.queue.push_back(broadcast);
-        if self.due.is_none() {
-            self.schedule(now);
+        if self.deadline.is_none() {
+            self.update_deadline(now);
         }
     }
 
     /// Whether a broadcast with this key is queued.
-    pub(super) fn contains(&self, queue: Queue, key: &str) -> bool {
+    pub(super) fn contains(&self, queue: BroadcastKind, key: &str) -> bool {
         self.position(queue, key).is_some()
     }
 
     /// Removes the queued broadcast with this key.
-    pub(super) fn remove(&mut self, queue: Queue, key: &str) -> Option<Broadcast> {
+    pub(super) fn remove(&mut self, queue: BroadcastKind, key: &str) -> Option<Broadcast> {
         self.remove_at(self.position(queue, key)?)
     }
 
-    fn position(&self, queue: Queue, key: &str) -> Option<usize> {
-        if self.keyed == 0 {
+    fn position(&self, queue: BroadcastKind, key: &str) -> Option<usize> {
+        if self.keyed_count == 0 {
             return None;
         }
-        let mut queued = self.queue.iter();
-        queued.position(|other| other.queue == queue && other.key.as_deref() == Some(key))
+        let mut entries = self.queue.iter();
+        entries
+            .position(|broadcast| broadcast.queue == queue && broadcast.key.as_deref() == Some(key))
     }
 
     fn remove_at(&mut self, index: usize) -> Option<Broadcast> {
         let broadcast = self.queue.remove(index)?;
-        let queued = &mut self.queued[broadcast.queue as usize];
-        queued.messages -= 1;
-        queued.bytes -= broadcast.bytes();
-        self.keyed -= usize::from(broadcast.key.is_some());
+        let backlog = &mut self.backlogs[broadcast.queue as usize];
+        backlog.message_count -= 1;
+        backlog.bytes -= broadcast.wire_len();
+        self.keyed_count -= usize::from(broadcast.key.is_some());
         Some(broadcast)
     }
 
     /// When to call [`transmit`](Self::transmit) next.
     pub(super) const fn poll_timeout(&self) -> Option<Instant> {
-        self.due
+        self.deadline
     }
 
     /// Sends as many packets as the token bucket and the limit per iteration allow.
@@ -170,108 +180,110 @@ impl DirectSend {
         members: &Members,
         mut on_dequeue: impl FnMut(&mut Context, Broadcast, usize),
     ) {
-        if self.due.is_none_or(|due| due > cx.now) {
+        if self.deadline.is_none_or(|deadline| deadline > cx.now) {
             return;
         }
-        let mut budget = PACKETS_PER_TURN;
-        while budget > 0 && self.ready_at(cx.now) <= cx.now {
+        let mut packet_budget = PACKETS_PER_ITERATION_MAX;
+        while packet_budget > 0 && self.ready_at(cx.now) <= cx.now {
             if self.batch.is_empty() {
                 if self.queue.is_empty() {
                     break;
                 }
-                let verified = self.start_batch(cx, members);
+                let verified_count = self.start_batch(cx, members);
                 for broadcast in &self.batch {
-                    on_dequeue(cx, broadcast.clone(), verified);
+                    on_dequeue(cx, broadcast.clone(), verified_count);
                 }
             }
-            budget -= self.fan_out(cx, members, budget);
+            packet_budget -= self.fan_out(cx, members, packet_budget);
         }
-        self.schedule(cx.now);
+        self.update_deadline(cx.now);
     }
 
     /// The earliest time, not before `now`, at which the next packet may be sent.
     fn ready_at(&self, now: Instant) -> Instant {
-        let tokens = self.bucket.ready_at(now);
+        let tokens_at = self.bucket.ready_at(now);
         if self.batch.is_empty() {
-            tokens.max(self.next_batch)
+            tokens_at.max(self.next_batch_at)
         } else {
-            tokens
+            tokens_at
         }
     }
 
-    fn schedule(&mut self, now: Instant) {
+    fn update_deadline(&mut self, now: Instant) {
         let ready_at = self.ready_at(now);
         if self.queue.is_empty() && self.batch.is_empty() {
-            self.due = None;
-            self.queue.shrink_to(PACKETS_PER_TURN);
+            self.deadline = None;
+            self.queue.shrink_to(PACKETS_PER_ITERATION_MAX);
         } else if ready_at <= now {
-            // An overdue time stays as it is, because the event loop serves incoming packets
-            // before timers that have only just become due.
-            self.due.get_or_insert(now);
+            // Keep an overdue deadline, because the event loop serves incoming packets before timers that have only
+            // just expired.
+            self.deadline.get_or_insert(now);
         } else {
-            self.due = Some(ready_at);
+            self.deadline = Some(ready_at);
         }
     }
 
     /// Moves one packet's worth of broadcasts, or one oversized broadcast, into the batch and
     /// selects its receivers. Returns how many of them are verified.
     fn start_batch(&mut self, cx: &mut Context, members: &Members) -> usize {
-        let room = cx.envelope.packet_room();
-        let mut bytes = 0;
+        let max_payload_len = cx.envelope.max_payload_len();
+        let mut batch_bytes = 0;
         while let Some(next) = self.queue.front()
             && self.batch.len() < COMPOUND_MESSAGES_MAX
-            && (bytes == 0 || bytes + next.bytes() <= room)
+            && (batch_bytes == 0 || batch_bytes + next.wire_len() <= max_payload_len)
         {
-            bytes += next.bytes();
+            batch_bytes += next.wire_len();
             let next = self.remove_at(0);
             self.batch.extend(next);
         }
         if members.nodes.may_have_serf_agents() {
-            self.next_batch = cx.now + SERF_SPACING;
+            self.next_batch_at = cx.now + SERF_BATCH_INTERVAL_MIN;
         }
-        self.receivers = members.pick_active(&mut cx.rng, RECEIVERS_MAX).into();
+        self.receivers = members.pick_live(&mut cx.rng, RECEIVERS_MAX).into();
         let receivers = self.receivers.iter().filter_map(|id| members.get(*id));
-        receivers.filter(|node| node.answered).count()
+        receivers.filter(|node| node.is_verified).count()
     }
 
-    /// Sends the batch to at most `budget` further receivers. Returns their number.
-    fn fan_out(&mut self, cx: &mut Context, members: &Members, budget: usize) -> usize {
+    /// Sends the batch to at most `packet_budget` more receivers. Returns the number of receivers that it dequeued.
+    fn fan_out(&mut self, cx: &mut Context, members: &Members, packet_budget: usize) -> usize {
         let now = cx.now;
         self.batch.retain(|broadcast| !broadcast.is_expired(now));
-        let Some(oldest) = self.batch.first().map(|broadcast| broadcast.number) else {
+        let Some(oldest_sequence) = self.batch.first().map(|broadcast| broadcast.sequence) else {
             return 0;
         };
-        let cost = HEADER_BYTES + self.batch.iter().map(Broadcast::bytes).sum::<usize>();
-        let mut ids = Vec::with_capacity(budget.min(self.receivers.len()));
-        let mut count = 0;
-        while count < budget
+        let packet_bytes =
+            IP_UDP_HEADER_BYTES + self.batch.iter().map(Broadcast::wire_len).sum::<usize>();
+        let mut ids = Vec::with_capacity(packet_budget.min(self.receivers.len()));
+        let mut receiver_count = 0;
+        while receiver_count < packet_budget
             && self.bucket.is_ready(now)
             && let Some(id) = self.receivers.pop_front()
         {
-            count += 1;
-            self.bucket.spend(now, cost);
-            match members.get(id).filter(|node| !node.is_gone()) {
-                Some(node) if node.since <= oldest => ids.push(id),
-                Some(newcomer) => self.send(cx, vec![id], newcomer.since),
+            receiver_count += 1;
+            self.bucket.spend(now, packet_bytes);
+            match members.get(id).filter(|node| !node.is_departed()) {
+                Some(node) if node.first_broadcast_sequence <= oldest_sequence => ids.push(id),
+                Some(newcomer) => self.send_batch(cx, vec![id], newcomer.first_broadcast_sequence),
                 None => {}
             }
         }
-        self.send(cx, ids, oldest);
+        self.send_batch(cx, ids, oldest_sequence);
         if self.receivers.is_empty() {
             self.batch.clear();
         }
-        count
+        receiver_count
     }
 
-    /// Sends the batch to members that joined before broadcast `since`.
-    fn send(&self, cx: &mut Context, ids: Vec<NodeId>, since: u64) {
+    /// Queues the batch for these members. Events and queries older than `first_sequence` are left out, because they
+    /// predate the members' joins.
+    fn send_batch(&self, cx: &mut Context, ids: Vec<NodeId>, first_sequence: u64) {
         // memberlist handles the last message of a packet first, so the newest goes in front.
         let batch = self.batch.iter().rev();
-        let batch = batch.filter(|broadcast| broadcast.is_for(cx.now, since));
+        let batch = batch.filter(|broadcast| broadcast.should_send(cx.now, first_sequence));
         let mut messages = Vec::with_capacity(self.batch.len());
         messages.extend(batch.map(|broadcast| broadcast.message.clone()));
         if !ids.is_empty() && !messages.is_empty() {
-            cx.act(Action::SendToMany { ids, messages });
+            cx.queue_action(Action::SendToMany { ids, messages });
         }
     }
 }

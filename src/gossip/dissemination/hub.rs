@@ -13,56 +13,60 @@ use crate::gossip::membership::state::Members;
 use crate::gossip::membership::table::NodeId;
 
 /// A member is a spoke once its bucket holds this many relayed pings.
-const PINGS: u32 = 3;
+const SPOKE_PING_THRESHOLD: u32 = 3;
 /// Capacity of a bucket, in pings. It bounds how long a member remains a spoke.
-const PINGS_MAX: u32 = 12;
+const BUCKET_PINGS_MAX: u32 = 12;
 /// Upper bound of the time in which one ping leaks from a bucket, in probe intervals.
-const INTERVALS: u32 = 3;
+const LEAK_PROBE_INTERVALS_MAX: u32 = 3;
 
-/// A leaky bucket of the pings that were relayed to one member.
+/// A leaky bucket of the pings that were relayed to one member. The fill level is stored as the time at which the
+/// bucket will be empty.
 #[derive(Debug)]
-struct Relayed {
+struct RelayBucket {
     empty_at: Instant,
-    /// Set when the bucket reaches [`PINGS`], and kept until the bucket is empty.
+    /// Set when the bucket reaches [`SPOKE_PING_THRESHOLD`], and kept until the bucket is empty.
     is_spoke: bool,
 }
 
-/// The members that other members reach only through this node.
+/// Tracks the spokes: members that other members can reach only through this node.
 #[derive(Debug, Default)]
-pub(super) struct Spokes {
-    members: BTreeMap<NodeId, Relayed>,
+pub(super) struct HubDetector {
+    buckets: BTreeMap<NodeId, RelayBucket>,
 }
 
-impl Spokes {
-    /// Records that a member has answered a ping that this node relayed.
-    pub(super) fn handle_relayed(&mut self, cx: &Context, members: &Members, id: NodeId) {
+impl HubDetector {
+    /// Records that a member has acked a ping that this node relayed.
+    pub(super) fn record_relayed_ack(&mut self, cx: &Context, members: &Members, id: NodeId) {
         let now = cx.now;
-        self.members.retain(|_, relayed| relayed.empty_at > now);
-        let leak = leak_interval(cx, members);
-        let relayed = self.members.entry(id).or_insert(Relayed {
+        self.buckets.retain(|_, bucket| bucket.empty_at > now);
+        let leak_time = leak_interval(cx, members);
+        let bucket = self.buckets.entry(id).or_insert(RelayBucket {
             empty_at: now,
             is_spoke: false,
         });
-        relayed.empty_at = (relayed.empty_at + leak).min(now + leak * PINGS_MAX);
-        relayed.is_spoke |= relayed.empty_at >= now + leak * (PINGS - 1);
+        bucket.empty_at = (bucket.empty_at + leak_time).min(now + leak_time * BUCKET_PINGS_MAX);
+        bucket.is_spoke |= bucket.empty_at >= now + leak_time * (SPOKE_PING_THRESHOLD - 1);
     }
 
-    /// Whether this node has at least two spokes. A single one is more likely a lossy link.
+    /// Whether this node has at least two spokes. A single spoke is more likely a lossy link.
     pub(super) fn is_hub(&self, now: Instant) -> bool {
-        let is_spoke = |relayed: &&Relayed| relayed.is_spoke && relayed.empty_at > now;
-        self.members.values().filter(is_spoke).nth(1).is_some()
+        let is_spoke = |bucket: &&RelayBucket| bucket.is_spoke && bucket.empty_at > now;
+        self.buckets.values().filter(is_spoke).nth(1).is_some()
     }
 }
 
-/// The shortest interval between relayed pings to one member that packet loss explains, plus a
-/// margin. Each member is probed about once per probe interval, and a prober that gets no ack
-/// picks `indirect_checks` relays among all other members.
+/// The time in which one ping leaks from a bucket.
+///
+/// Each member is probed about once per probe interval, and a prober that gets no ack picks `indirect_checks` relays
+/// among all other members. That gives the interval at which this node would relay pings to a member if every direct
+/// ping were lost. The leak is a third slower, so that a spoke's bucket fills.
 fn leak_interval(cx: &Context, members: &Members) -> Duration {
     let interval = cx.timing.probe_interval;
-    let others = u32::try_from(members.peers_active).unwrap_or(u32::MAX);
-    let relays = u32::try_from(cx.timing.indirect_checks).unwrap_or(u32::MAX);
-    let all_lost = interval.saturating_mul(others.saturating_sub(1)) / relays.max(1);
-    (all_lost.saturating_mul(4) / 3).clamp(interval, interval * INTERVALS)
+    let peer_count = u32::try_from(members.live_peer_count).unwrap_or(u32::MAX);
+    let relay_count = u32::try_from(cx.timing.indirect_checks).unwrap_or(u32::MAX);
+    let total_loss_interval =
+        interval.saturating_mul(peer_count.saturating_sub(1)) / relay_count.max(1);
+    (total_loss_interval.saturating_mul(4) / 3).clamp(interval, interval * LEAK_PROBE_INTERVALS_MAX)
 }
 
 #[cfg(test)]
@@ -71,63 +75,71 @@ mod tests {
 
     use super::*;
     use crate::gossip::codec::message::{Claim, Versions};
-    use crate::gossip::membership::state::Trust;
+    use crate::gossip::membership::state::ClaimTrust;
 
     /// A node with this many other members, whose ids start at 1.
-    fn among(others: u16) -> (Context, Members) {
+    fn cluster_with_peers(peer_count: u16) -> (Context, Members) {
         let (mut cx, mut members) = (Context::for_tests(), Members::for_tests());
-        for number in 0..others {
-            let [high, low] = number.to_be_bytes();
+        for index in 0..peer_count {
+            let [high, low] = index.to_be_bytes();
             let alive = Claim {
                 incarnation: 1,
-                node: format!("x{number}").into(),
+                node: format!("x{index}").into(),
                 addr: Some([10, 1, high, low].into()),
                 port: 7946,
                 versions: Some(Versions::CURRENT),
                 ..Claim::default()
             };
-            members.apply(cx.now, &mut cx.rng, &alive, Trust::Hearsay);
+            members.apply(cx.now, &mut cx.rng, &alive, ClaimTrust::ThirdParty);
         }
         (cx, members)
     }
 
     #[test]
     fn node_that_relays_to_two_members_in_every_interval_is_a_hub() {
-        for others in [5, 7, 20] {
-            let (mut cx, members) = among(others);
-            let mut spokes = Spokes::default();
-            let mut intervals = 0;
+        for peer_count in [5, 7, 20] {
+            let (mut cx, members) = cluster_with_peers(peer_count);
+            let mut spokes = HubDetector::default();
+            let mut interval_count = 0;
             while !spokes.is_hub(cx.now) {
                 cx.now += cx.timing.probe_interval;
-                spokes.handle_relayed(&cx, &members, 1);
-                spokes.handle_relayed(&cx, &members, 2);
-                intervals += 1;
-                assert!(intervals < 8, "{others} members");
+                spokes.record_relayed_ack(&cx, &members, 1);
+                spokes.record_relayed_ack(&cx, &members, 2);
+                interval_count += 1;
+                assert!(interval_count < 8, "{peer_count} members");
             }
-            assert!(intervals >= PINGS, "{others} members");
-            cx.now += cx.timing.probe_interval * INTERVALS * PINGS_MAX;
+            assert!(
+                interval_count >= SPOKE_PING_THRESHOLD,
+                "{peer_count} members"
+            );
+            cx.now += cx.timing.probe_interval * LEAK_PROBE_INTERVALS_MAX * BUCKET_PINGS_MAX;
             assert!(!spokes.is_hub(cx.now));
         }
     }
 
-    /// With 10 % packet loss, 19 % of the probes need a relay.
+    /// With 10% packet loss, 19% of the probes lose their ping or their ack. Each of these probes picks three
+    /// relays.
     #[test]
     fn packet_loss_rarely_makes_a_node_a_hub() {
-        const INTERVALS: usize = 20_000;
-        for others in [7, 20] {
-            let (mut cx, members) = among(others);
-            let mut spokes = Spokes::default();
-            let probability = 0.19 * 3.0 / f64::from(others - 1);
-            let mut as_hub = 0;
-            for _ in 0..INTERVALS {
+        const SIMULATED_INTERVALS: usize = 20_000;
+        for peer_count in [7, 20] {
+            let (mut cx, members) = cluster_with_peers(peer_count);
+            let mut spokes = HubDetector::default();
+            let probability = 0.19 * 3.0 / f64::from(peer_count - 1);
+            let mut intervals_as_hub = 0;
+            for _ in 0..SIMULATED_INTERVALS {
                 cx.now += cx.timing.probe_interval;
-                let lost = (1..=others.into()).filter(|_| cx.rng.random_bool(probability));
-                for id in lost.collect::<Vec<_>>() {
-                    spokes.handle_relayed(&cx, &members, id);
+                let relayed_ids =
+                    (1..=peer_count.into()).filter(|_| cx.rng.random_bool(probability));
+                for id in relayed_ids.collect::<Vec<_>>() {
+                    spokes.record_relayed_ack(&cx, &members, id);
                 }
-                as_hub += usize::from(spokes.is_hub(cx.now));
+                intervals_as_hub += usize::from(spokes.is_hub(cx.now));
             }
-            assert!(as_hub < INTERVALS / 100, "{others} members: {as_hub}");
+            assert!(
+                intervals_as_hub < SIMULATED_INTERVALS / 100,
+                "{peer_count} members: {intervals_as_hub}"
+            );
         }
     }
 }

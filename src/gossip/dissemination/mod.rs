@@ -1,4 +1,4 @@
-//! Dissemination: gets each broadcast to all members.
+//! Dissemination: delivers each broadcast to all members.
 //!
 //! Two mechanisms from Demers et al. (1987) work together; anti-entropy repairs what both miss.
 //!
@@ -7,11 +7,11 @@
 //! | [`direct`] send | broadcasts that originate here | one hop, FIFO, rate limited, never dropped |
 //! | [`rumors`] | all other broadcasts | memberlist's gossip; may be dropped under load |
 //!
-//! A direct send counts toward the broadcast's retransmit limit, and the remaining transmissions
-//! are made as a rumor. A [`hub`] also direct-sends the broadcasts that it forwards, because its
-//! spokes cannot hear them from anyone else.
+//! A direct send counts toward the broadcast's retransmit limit, and the remaining transmissions are made as a
+//! rumor. A [`hub`] also direct-sends the broadcasts that it forwards, because its spokes cannot receive them from
+//! any other node.
 //!
-//! Invariant: of two broadcasts with the same key, the older one never replaces the newer one.
+//! Invariant: of two broadcasts with the same key, the older never replaces the newer.
 
 mod broadcast;
 pub(crate) mod direct;
@@ -23,10 +23,10 @@ use std::net::SocketAddr;
 use std::time::Instant;
 
 use self::broadcast::Broadcast;
-pub use self::broadcast::{BroadcastOptions, BroadcastToken, Queue};
+pub use self::broadcast::{BroadcastKind, BroadcastOptions, BroadcastToken};
 use self::direct::DirectSend;
-use self::hub::Spokes;
-use self::rumors::Rumors;
+use self::hub::HubDetector;
+use self::rumors::RumorMonger;
 use crate::gossip::action::Action;
 use crate::gossip::codec::shared_message::SharedMessage;
 use crate::gossip::context::Context;
@@ -40,18 +40,18 @@ use crate::model::NodeName;
 #[derive(Debug)]
 pub(crate) struct Dissemination {
     direct: DirectSend,
-    rumors: Rumors,
-    spokes: Spokes,
-    next_number: u64,
+    rumors: RumorMonger,
+    hub_detector: HubDetector,
+    next_sequence: u64,
 }
 
 impl Dissemination {
     pub(crate) fn new(now: Instant, timing: &Timing) -> Self {
         Self {
             direct: DirectSend::new(now, timing.broadcast_rate),
-            rumors: Rumors::new(),
-            spokes: Spokes::default(),
-            next_number: 0,
+            rumors: RumorMonger::new(),
+            hub_detector: HubDetector::default(),
+            next_sequence: 0,
         }
     }
 
@@ -60,72 +60,75 @@ impl Dissemination {
         &mut self,
         cx: &mut Context,
         members: &Members,
-        queue: Queue,
+        queue: BroadcastKind,
         message: SharedMessage,
         options: BroadcastOptions,
     ) {
         let broadcast = Broadcast {
             queue,
-            number: self.next_number,
+            sequence: self.next_sequence,
             message,
             key: options.key,
             token: options.token,
             deadline: options.deadline,
         };
-        self.next_number += 1;
-        let is_alone = members.peers_active == 0;
+        self.next_sequence += 1;
+        let is_alone = members.live_peer_count == 0;
         if is_alone && queue.is_transient() {
             // Members that join later are not sent this message anyway.
-            return finish(cx, &broadcast);
+            return report_done(cx, &broadcast);
         }
-        // A broadcast inherits the direct send of the one that it replaces.
+        // If this broadcast replaces one that was waiting for a direct send, it is sent directly as well.
         let key = broadcast.key.as_ref();
         let replaced = key.and_then(|key| self.direct.remove(queue, key));
-        let replaced = replaced.inspect(|replaced| finish(cx, replaced));
+        let replaced = replaced.inspect(|replaced| report_done(cx, replaced));
         let is_direct = options.direct
             || replaced.is_some()
-            || self.spokes.is_hub(cx.now) && self.has_room(cx, members, queue);
+            || self.hub_detector.is_hub(cx.now) && self.has_capacity(cx, members, queue);
         if is_direct && !is_alone {
             return self.direct.push(cx.now, broadcast);
         }
-        if broadcast.bytes() > cx.envelope.packet_room() {
-            // An oversized message cannot share a packet, so it gets a single round of its own.
-            let ids = members.pick_active(&mut cx.rng, cx.timing.gossip_nodes);
+        if broadcast.wire_len() > cx.envelope.max_payload_len() {
+            // An oversized message cannot be piggybacked, so send it once, on its own, to `gossip_nodes` random
+            // members.
+            let ids = members.pick_live(&mut cx.rng, cx.timing.gossip_nodes);
             let messages = vec![broadcast.message.clone()];
-            cx.act(Action::SendToMany { ids, messages });
+            cx.queue_action(Action::SendToMany { ids, messages });
         }
         self.rumors.push(cx, members, broadcast, 0);
     }
 
     /// Sends a message to a member, and piggybacks as many rumors as fit.
     ///
-    /// `arrives` is false if packets to the member are known to get lost.
-    pub(crate) fn send(
+    /// `is_direct_path` is false if UDP packets to the member are known to get lost.
+    pub(crate) fn send_with_rumors(
         &mut self,
         cx: &mut Context,
         members: &Members,
         to: (SocketAddr, NodeId),
         message: &[u8],
-        arrives: bool,
+        is_direct_path: bool,
     ) {
-        self.rumors.piggyback(cx, members, to, message, arrives);
+        self.rumors
+            .piggyback(cx, members, to, message, is_direct_path);
     }
 
     /// Restarts the gossip timer. Call it when a member joins or returns.
-    pub(crate) fn resume(&mut self, cx: &mut Context, members: &Members) {
-        self.rumors.schedule(cx, members);
+    pub(crate) fn resume_gossip(&mut self, cx: &mut Context, members: &Members) {
+        self.rumors.schedule_round(cx, members);
     }
 
-    /// Records that a member has answered a ping that this node relayed.
-    pub(crate) fn handle_relayed(&mut self, cx: &Context, members: &Members, id: NodeId) {
-        self.spokes.handle_relayed(cx, members, id);
+    /// Records that a member has acked a ping that this node relayed.
+    pub(crate) fn record_relayed_ack(&mut self, cx: &Context, members: &Members, id: NodeId) {
+        self.hub_detector.record_relayed_ack(cx, members, id);
     }
 
     /// Transmits the direct sends and rumors that are due.
     pub(crate) fn handle_timeout(&mut self, cx: &mut Context, members: &Members) {
-        self.direct.transmit(cx, members, |cx, sent, verified| {
-            self.rumors.push(cx, members, sent, verified);
-        });
+        self.direct
+            .transmit(cx, members, |cx, broadcast, verified_count| {
+                self.rumors.push(cx, members, broadcast, verified_count);
+            });
         self.rumors.handle_timeout(cx, members);
     }
 
@@ -134,24 +137,29 @@ impl Dissemination {
         self.rumors.poll_timeout()
     }
 
-    /// The time of the next direct send. It stays in the past while a backlog is worked off, so
-    /// unlike a late timer it does not indicate a stall.
+    /// The time of the next direct send. This time stays in the past while a backlog drains, so unlike a late timer
+    /// it does not indicate a stall.
     pub(crate) const fn next_direct_send(&self) -> Option<Instant> {
         self.direct.poll_timeout()
     }
 
-    /// The number that the next broadcast will get.
-    pub(crate) const fn next_number(&self) -> u64 {
-        self.next_number
+    /// The sequence number that the next broadcast will get.
+    pub(crate) const fn next_sequence(&self) -> u64 {
+        self.next_sequence
     }
 
-    /// Whether the direct send queue has room for another broadcast of this kind.
-    pub(crate) fn has_room(&self, cx: &Context, members: &Members, queue: Queue) -> bool {
-        self.direct.has_room(cx, members, queue)
+    /// Whether the direct send queue has capacity for another broadcast of this kind.
+    pub(crate) fn has_capacity(
+        &self,
+        cx: &Context,
+        members: &Members,
+        queue: BroadcastKind,
+    ) -> bool {
+        self.direct.has_capacity(cx, members, queue)
     }
 
     /// Whether all direct sends of this kind are complete.
-    pub(crate) fn is_flushed(&self, queue: Queue) -> bool {
+    pub(crate) fn is_flushed(&self, queue: BroadcastKind) -> bool {
         self.direct.is_flushed(queue)
     }
 
@@ -161,18 +169,19 @@ impl Dissemination {
     }
 
     /// Number of queued broadcasts of one kind.
-    pub(crate) fn queued(&self, queue: Queue) -> usize {
-        self.direct.queued(queue) + self.rumors.queued(queue)
+    pub(crate) fn queue_len(&self, queue: BroadcastKind) -> usize {
+        self.direct.queue_len(queue) + self.rumors.queue_len(queue)
     }
 
     /// Whether a membership update about this node is queued.
-    pub(crate) fn has_update(&self, name: &NodeName) -> bool {
-        let queue = Queue::Membership;
+    pub(crate) fn has_queued_update(&self, name: &NodeName) -> bool {
+        let queue = BroadcastKind::Membership;
         self.rumors.contains(queue, name) || self.direct.contains(queue, name)
     }
 }
 
-fn finish(cx: &mut Context, broadcast: &Broadcast) {
+/// Emits [`GossipEvent::BroadcastDone`] if the broadcast has a token.
+fn report_done(cx: &mut Context, broadcast: &Broadcast) {
     if let Some(token) = broadcast.token {
         cx.emit(GossipEvent::BroadcastDone(token));
     }

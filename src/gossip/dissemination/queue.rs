@@ -1,14 +1,15 @@
-//! A transmit-limited queue of rumors, after hashicorp/memberlist's `queue.go`.
+//! A transmit-limited queue of rumors, after hashicorp/memberlist's `queue.go`. A *rumor* is a broadcast that is
+//! gossiped to random members until it reaches the retransmit limit.
 //!
-//! The longest rumor that fits goes first, then the newest. A rumor replaces an older one with the
-//! same key. Two things differ from memberlist:
+//! The longest rumor that fits goes first, then the newest. A rumor replaces an older one with the same key. Two
+//! things differ from memberlist:
 //!
 //! - The queue is bounded on insertion: the rumor that would be sent last is dropped.
-//! - A rumor whose transmissions have begun stays in front until it is finished. memberlist sends
-//!   the least transmitted rumor first, so during a burst the same members can get the same packet
-//!   in every round while others never do.
+//! - A rumor whose transmissions have begun stays in front until it is finished. memberlist sends the least
+//!   transmitted rumor first, so during a burst the same members can get the same packet in every round while others
+//!   never do.
 //!
-//! Invariant: `keys` holds exactly the keys of the keyed rumors in `entries`.
+//! Invariant: `priority_by_key` has exactly one entry for each rumor in `entries` that has a key.
 
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
@@ -20,30 +21,30 @@ use crate::gossip::codec::shared_message::SharedMessage;
 use crate::model::NodeName;
 use crate::name_map::NameMap;
 
-/// The sort key of the queue.
+/// The sort key of the queue: most transmissions first, then longest, then newest.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 struct Priority {
-    transmits: Reverse<usize>,
-    bytes: Reverse<usize>,
-    number: Reverse<u64>,
+    transmit_count: Reverse<usize>,
+    wire_len: Reverse<usize>,
+    sequence: Reverse<u64>,
 }
 
 /// Describes the packet for which rumors are taken.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct Transmission {
     pub(super) now: Instant,
-    /// The number of the first broadcast after the receiver joined.
-    pub(super) since: u64,
+    /// The sequence number of the first broadcast after the receiver joined.
+    pub(super) first_sequence: u64,
     /// The retransmit limit, or `None` if this transmission does not count toward it.
-    pub(super) limit: Option<usize>,
+    pub(super) retransmit_limit: Option<usize>,
 }
 
 /// A transmit-limited queue of rumors.
 #[derive(Debug, Default)]
 pub(super) struct RumorQueue {
     entries: BTreeMap<Priority, Broadcast>,
-    keys: NameMap<Priority>,
-    finished: Vec<BroadcastToken>,
+    priority_by_key: NameMap<Priority>,
+    finished_tokens: Vec<BroadcastToken>,
 }
 
 impl RumorQueue {
@@ -52,27 +53,27 @@ impl RumorQueue {
     }
 
     pub(super) fn contains(&self, key: &NodeName) -> bool {
-        self.keys.get(key).is_some()
+        self.priority_by_key.get(key).is_some()
     }
 
     /// Returns the tokens of rumors that were fully transmitted, replaced, dropped or expired.
     pub(super) fn drain_finished(&mut self) -> impl Iterator<Item = BroadcastToken> {
-        self.finished.drain(..)
+        self.finished_tokens.drain(..)
     }
 
-    /// Queues a rumor that has been transmitted `transmits` times. Returns the number of rumors
-    /// that were dropped to stay within `capacity`.
-    pub(super) fn push(&mut self, rumor: Broadcast, transmits: usize, capacity: usize) -> u64 {
+    /// Queues a rumor that has already been transmitted `transmit_count` times. Returns the number of rumors that
+    /// were dropped to stay within `capacity`.
+    pub(super) fn push(&mut self, rumor: Broadcast, transmit_count: usize, capacity: usize) -> u64 {
         self.remove_superseded(&rumor);
-        let mut dropped = 0;
+        let mut dropped_count = 0;
         while self.entries.len() >= capacity
-            && let Some((_, last)) = self.entries.pop_last()
+            && let Some((_, lowest_priority)) = self.entries.pop_last()
         {
-            self.finish(last);
-            dropped += 1;
+            self.finish(lowest_priority);
+            dropped_count += 1;
         }
-        self.insert(rumor, transmits);
-        dropped
+        self.insert(rumor, transmit_count);
+        dropped_count
     }
 
     /// Finishes a rumor that needs no transmissions. It still replaces one with the same key.
@@ -91,46 +92,51 @@ impl RumorQueue {
         }
     }
 
-    /// Appends the numbers and messages of the rumors that fit into `room` bytes to `taken`.
-    /// Returns the bytes used.
+    /// Fills `available_bytes` with rumors, and appends their sequence numbers and messages to `taken`. A rumor
+    /// stays queued until it reaches the retransmit limit. Returns the number of bytes used.
     pub(super) fn take(
         &mut self,
         transmission: Transmission,
-        room: usize,
+        available_bytes: usize,
         taken: &mut Vec<(u64, SharedMessage)>,
     ) -> usize {
-        let mut used = 0;
-        for priority in self.choose(transmission, room) {
+        let mut used_bytes = 0;
+        for priority in self.select_fitting(transmission, available_bytes) {
             let Some(rumor) = self.entries.remove(&priority) else {
                 continue;
             };
-            used += rumor.bytes();
-            taken.push((rumor.number, rumor.message.clone()));
-            let transmits = priority.transmits.0;
-            match transmission.limit {
-                Some(limit) if transmits + 1 >= limit => self.finish(rumor),
-                Some(_) => self.insert(rumor, transmits + 1),
-                None => self.insert(rumor, transmits),
+            used_bytes += rumor.wire_len();
+            taken.push((rumor.sequence, rumor.message.clone()));
+            let transmit_count = priority.transmit_count.0;
+            match transmission.retransmit_limit {
+                Some(limit) if transmit_count + 1 >= limit => self.finish(rumor),
+                Some(_) => self.insert(rumor, transmit_count + 1),
+                None => self.insert(rumor, transmit_count),
             }
         }
-        used
+        used_bytes
     }
 
-    fn choose(&self, transmission: Transmission, mut room: usize) -> Vec<Priority> {
+    /// Selects rumors greedily, in priority order, until no further rumor fits into `available_bytes`.
+    fn select_fitting(
+        &self,
+        transmission: Transmission,
+        mut available_bytes: usize,
+    ) -> Vec<Priority> {
         let mut chosen = Vec::new();
         let mut start = Bound::Unbounded;
         while let Some((&priority, rumor)) = self.entries.range((start, Bound::Unbounded)).next() {
-            if rumor.bytes() > room {
-                // Skip to the first rumor with as many transmissions that is short enough.
+            if rumor.wire_len() > available_bytes {
+                // Skip the rumors with the same transmit count that are also too long.
                 start = Bound::Included(Priority {
-                    bytes: Reverse(room),
-                    number: Reverse(u64::MAX),
+                    wire_len: Reverse(available_bytes),
+                    sequence: Reverse(u64::MAX),
                     ..priority
                 });
                 continue;
             }
-            if rumor.is_for(transmission.now, transmission.since) {
-                room -= rumor.bytes();
+            if rumor.should_send(transmission.now, transmission.first_sequence) {
+                available_bytes -= rumor.wire_len();
                 chosen.push(priority);
             }
             start = Bound::Excluded(priority);
@@ -138,30 +144,33 @@ impl RumorQueue {
         chosen
     }
 
-    fn insert(&mut self, rumor: Broadcast, transmits: usize) {
+    fn insert(&mut self, rumor: Broadcast, transmit_count: usize) {
         let priority = Priority {
-            transmits: Reverse(transmits),
-            bytes: Reverse(rumor.bytes()),
-            number: Reverse(rumor.number),
+            transmit_count: Reverse(transmit_count),
+            wire_len: Reverse(rumor.wire_len()),
+            sequence: Reverse(rumor.sequence),
         };
         if let Some(key) = &rumor.key {
-            self.keys.insert(key, priority);
+            self.priority_by_key.insert(key, priority);
         }
         self.entries.insert(priority, rumor);
     }
 
-    fn remove_superseded(&mut self, by: &Broadcast) {
-        let old = by.key.as_ref().and_then(|key| self.keys.get(key));
-        if let Some(old) = old.and_then(|priority| self.entries.remove(priority)) {
-            self.finish(old);
+    fn remove_superseded(&mut self, replacement: &Broadcast) {
+        let superseded = replacement
+            .key
+            .as_ref()
+            .and_then(|key| self.priority_by_key.get(key));
+        if let Some(superseded) = superseded.and_then(|priority| self.entries.remove(priority)) {
+            self.finish(superseded);
         }
     }
 
     fn finish(&mut self, rumor: Broadcast) {
         if let Some(key) = rumor.key {
-            self.keys.remove(&key);
+            self.priority_by_key.remove(&key);
         }
-        self.finished.extend(rumor.token);
+        self.finished_tokens.extend(rumor.token);
     }
 }
 
@@ -173,74 +182,88 @@ mod tests {
 
     use super::*;
 
-    const NONE: [&str; 0] = [];
+    const NO_RUMORS: [&str; 0] = [];
 
     fn queue_of(messages: &[&str]) -> RumorQueue {
         let mut queue = RumorQueue::default();
-        for (number, message) in (0..).zip(messages) {
-            queue.push(Broadcast::for_tests(number, message.as_bytes()), 0, 100);
+        for (sequence, message) in (0..).zip(messages) {
+            queue.push(Broadcast::for_tests(sequence, message.as_bytes()), 0, 100);
         }
         queue
     }
 
-    fn keyed(number: u64, message: &str) -> Broadcast {
+    fn keyed_rumor(sequence: u64, message: &str) -> Broadcast {
         Broadcast {
             key: Some("node".into()),
-            token: Some(BroadcastToken(number)),
-            ..Broadcast::for_tests(number, message.as_bytes())
+            token: Some(BroadcastToken(sequence)),
+            ..Broadcast::for_tests(sequence, message.as_bytes())
         }
     }
 
-    fn counted(limit: usize) -> Transmission {
+    fn counted_transmission(limit: usize) -> Transmission {
         Transmission {
             now: Instant::now(),
-            since: 0,
-            limit: Some(limit),
+            first_sequence: 0,
+            retransmit_limit: Some(limit),
         }
     }
 
-    fn take(queue: &mut RumorQueue, room: usize, transmission: Transmission) -> Vec<String> {
+    fn take(
+        queue: &mut RumorQueue,
+        available_bytes: usize,
+        transmission: Transmission,
+    ) -> Vec<String> {
         let mut taken = Vec::new();
-        queue.take(transmission, room, &mut taken);
-        let text = |(_, message): &(u64, SharedMessage)| String::from_utf8_lossy(message).into();
-        taken.iter().map(text).collect()
+        queue.take(transmission, available_bytes, &mut taken);
+        let to_string =
+            |(_, message): &(u64, SharedMessage)| String::from_utf8_lossy(message).into();
+        taken.iter().map(to_string).collect()
     }
 
-    fn finished(queue: &mut RumorQueue) -> Vec<u64> {
+    fn drain_finished_tokens(queue: &mut RumorQueue) -> Vec<u64> {
         queue.drain_finished().map(|token| token.0).collect()
     }
 
     #[test]
     fn started_rumors_go_first_then_the_longest_then_the_newest() {
         let mut queue = queue_of(&["old", "long one", "new"]);
-        assert_eq!(take(&mut queue, 15, counted(3)), ["long one", "new"]);
+        assert_eq!(
+            take(&mut queue, 15, counted_transmission(3)),
+            ["long one", "new"]
+        );
         queue.push(Broadcast::for_tests(3, b"the longest"), 0, 100);
-        assert_eq!(take(&mut queue, 15, counted(3)), ["long one", "new"]);
-        assert_eq!(take(&mut queue, 5, counted(3)), ["new"]);
-        assert_eq!(take(&mut queue, 15, counted(3)), ["long one", "old"]);
-        assert_eq!(take(&mut queue, 4, counted(3)), NONE);
+        assert_eq!(
+            take(&mut queue, 15, counted_transmission(3)),
+            ["long one", "new"]
+        );
+        assert_eq!(take(&mut queue, 5, counted_transmission(3)), ["new"]);
+        assert_eq!(
+            take(&mut queue, 15, counted_transmission(3)),
+            ["long one", "old"]
+        );
+        assert_eq!(take(&mut queue, 4, counted_transmission(3)), NO_RUMORS);
     }
 
     #[test]
     fn rumor_finishes_at_the_retransmit_limit_including_earlier_transmissions() {
         let mut queue = RumorQueue::default();
-        queue.push(keyed(7, "x"), 1, 100);
-        assert_eq!(take(&mut queue, 1000, counted(3)), ["x"]);
-        assert!(finished(&mut queue).is_empty());
-        assert_eq!(take(&mut queue, 1000, counted(3)), ["x"]);
-        assert_eq!(finished(&mut queue), [7]);
-        assert!(queue.len() == 0 && queue.keys.is_empty());
+        queue.push(keyed_rumor(7, "x"), 1, 100);
+        assert_eq!(take(&mut queue, 1000, counted_transmission(3)), ["x"]);
+        assert!(drain_finished_tokens(&mut queue).is_empty());
+        assert_eq!(take(&mut queue, 1000, counted_transmission(3)), ["x"]);
+        assert_eq!(drain_finished_tokens(&mut queue), [7]);
+        assert!(queue.len() == 0 && queue.priority_by_key.is_empty());
     }
 
     #[test]
     fn rumor_replaces_an_older_one_with_the_same_key() {
         let mut queue = RumorQueue::default();
-        queue.push(keyed(1, "alive"), 0, 100);
-        queue.push(keyed(2, "suspect"), 0, 100);
-        assert_eq!(finished(&mut queue), [1]);
-        assert_eq!(take(&mut queue, 1000, counted(9)), ["suspect"]);
-        queue.discard(keyed(3, "dead"));
-        assert_eq!(finished(&mut queue), [2, 3]);
+        queue.push(keyed_rumor(1, "alive"), 0, 100);
+        queue.push(keyed_rumor(2, "suspect"), 0, 100);
+        assert_eq!(drain_finished_tokens(&mut queue), [1]);
+        assert_eq!(take(&mut queue, 1000, counted_transmission(9)), ["suspect"]);
+        queue.discard(keyed_rumor(3, "dead"));
+        assert_eq!(drain_finished_tokens(&mut queue), [2, 3]);
         assert_eq!(queue.len(), 0);
     }
 
@@ -248,21 +271,21 @@ mod tests {
     fn uncounted_transmission_leaves_the_queue_unchanged() {
         let mut queue = queue_of(&["a", "b", "long"]);
         let uncounted = Transmission {
-            limit: None,
-            ..counted(1)
+            retransmit_limit: None,
+            ..counted_transmission(1)
         };
-        for transmission in [uncounted, uncounted, counted(1)] {
+        for transmission in [uncounted, uncounted, counted_transmission(1)] {
             assert_eq!(take(&mut queue, 9, transmission), ["long", "b"]);
         }
-        assert_eq!(take(&mut queue, 9, counted(1)), ["a"]);
+        assert_eq!(take(&mut queue, 9, counted_transmission(1)), ["a"]);
     }
 
     #[test]
     fn newcomer_gets_only_later_events() {
         let mut queue = queue_of(&["0", "1", "2", "3"]);
         let newcomer = Transmission {
-            since: 2,
-            ..counted(9)
+            first_sequence: 2,
+            ..counted_transmission(9)
         };
         assert_eq!(take(&mut queue, 1000, newcomer), ["3", "2"]);
     }
@@ -270,49 +293,55 @@ mod tests {
     #[test]
     fn expired_rumor_is_not_sent_and_is_removed() {
         let mut queue = RumorQueue::default();
-        let mut transmission = counted(9);
+        let mut transmission = counted_transmission(9);
         let rumor = Broadcast {
             deadline: Some(transmission.now),
-            ..keyed(1, "query")
+            ..keyed_rumor(1, "query")
         };
         queue.push(rumor, 0, 100);
         assert_eq!(take(&mut queue, 1000, transmission), ["query"]);
         transmission.now += Duration::from_millis(1);
-        assert_eq!(take(&mut queue, 1000, transmission), NONE);
+        assert_eq!(take(&mut queue, 1000, transmission), NO_RUMORS);
         queue.expire(transmission.now);
-        assert_eq!((queue.len(), finished(&mut queue)), (0, vec![1]));
+        assert_eq!(
+            (queue.len(), drain_finished_tokens(&mut queue)),
+            (0, vec![1])
+        );
     }
 
     #[test]
     fn full_queue_drops_the_rumor_that_would_be_sent_last() {
         let mut queue = queue_of(&["sent"]);
-        take(&mut queue, 1000, counted(9));
+        take(&mut queue, 1000, counted_transmission(9));
         assert_eq!(queue.push(Broadcast::for_tests(1, b"a"), 0, 2), 0);
         assert_eq!(queue.push(Broadcast::for_tests(2, b"b"), 0, 2), 1);
-        assert_eq!(take(&mut queue, 1000, counted(9)), ["sent", "b"]);
+        assert_eq!(
+            take(&mut queue, 1000, counted_transmission(9)),
+            ["sent", "b"]
+        );
     }
 
     proptest! {
         #[test]
         fn packets_fit_and_every_rumor_reaches_the_retransmit_limit(
             lengths in proptest::collection::vec(1usize..300, 1..60),
-            room in 310usize..1400,
+            available_bytes in 310usize..1400,
             limit in 1usize..6,
         ) {
             let mut queue = RumorQueue::default();
-            for (number, length) in (0..).zip(&lengths) {
-                queue.push(Broadcast::for_tests(number, &vec![0; *length]), 0, 1000);
+            for (sequence, length) in (0..).zip(&lengths) {
+                queue.push(Broadcast::for_tests(sequence, &vec![0; *length]), 0, 1000);
             }
-            let mut sent = 0;
+            let mut sent_count = 0;
             while queue.len() > 0 {
                 let mut taken = Vec::new();
-                let used = queue.take(counted(limit), room, &mut taken);
-                prop_assert!(used <= room && !taken.is_empty());
+                let used_bytes = queue.take(counted_transmission(limit), available_bytes, &mut taken);
+                prop_assert!(used_bytes <= available_bytes && !taken.is_empty());
                 let bytes = taken.iter().map(|(_, message)| message.len() + 2);
-                prop_assert_eq!(used, bytes.sum::<usize>());
-                sent += taken.len();
+                prop_assert_eq!(used_bytes, bytes.sum::<usize>());
+                sent_count += taken.len();
             }
-            prop_assert_eq!(sent, lengths.len() * limit);
+            prop_assert_eq!(sent_count, lengths.len() * limit);
         }
     }
 }

@@ -5,25 +5,28 @@
 
 use std::time::Duration;
 
-/// The local health score.
+/// The local health score, which memberlist calls "awareness".
 #[derive(Debug, Clone)]
 pub(crate) struct Awareness {
-    /// 0 for a healthy node.
+    /// Zero for a healthy node. Higher values indicate more local problems.
     pub(crate) score: u32,
     /// Exclusive upper bound of the score.
-    limit: u32,
+    score_limit: u32,
 }
 
 impl Awareness {
-    /// Creates a score of 0 that stays below `limit`.
-    pub(crate) const fn new(limit: u32) -> Self {
-        Self { score: 0, limit }
+    /// Creates a healthy score with the exclusive upper bound `limit`.
+    pub(crate) const fn new(score_limit: u32) -> Self {
+        Self {
+            score: 0,
+            score_limit,
+        }
     }
 
-    /// Raises the score by `by` after a problem that is probably local.
-    pub(crate) fn worsen(&mut self, by: u32) {
-        let highest = self.limit.saturating_sub(1);
-        self.score = self.score.saturating_add(by).min(highest);
+    /// Raises the score after a problem that is probably local.
+    pub(crate) fn worsen(&mut self, penalty: u32) {
+        let score_max = self.score_limit.saturating_sub(1);
+        self.score = self.score.saturating_add(penalty).min(score_max);
     }
 
     /// Lowers the score by one.
@@ -32,8 +35,8 @@ impl Awareness {
     }
 
     /// Multiplies a timeout by the score plus one.
-    pub(crate) fn scale(&self, time: Duration) -> Duration {
-        time * (self.score + 1)
+    pub(crate) fn scale_timeout(&self, timeout: Duration) -> Duration {
+        timeout * (self.score + 1)
     }
 }
 
@@ -48,7 +51,7 @@ mod tests {
         assert_eq!(awareness.score, 0);
         awareness.worsen(3);
         assert_eq!(
-            awareness.scale(Duration::from_secs(1)),
+            awareness.scale_timeout(Duration::from_secs(1)),
             Duration::from_secs(4)
         );
         awareness.worsen(u32::MAX);

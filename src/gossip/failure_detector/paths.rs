@@ -1,7 +1,7 @@
-//! Tracks partially broken network paths: members that answer probes, but are unreachable by direct UDP or by TCP.
+//! Tracks partially broken network paths: members that ack probes, but are unreachable by direct UDP or by TCP.
 //!
-//! In a large cluster, each member is probed rarely. If several consecutive members answer over TCP only, this node therefore assumes
-//! that all of its UDP traffic is blocked.
+//! In a large cluster, each member is probed rarely. If several consecutive members ack over TCP only, this node
+//! therefore assumes that all of its UDP traffic is blocked.
 
 use std::collections::HashMap;
 use std::net::SocketAddr;
@@ -12,123 +12,126 @@ use crate::model::NodeName;
 const TCP_ONLY_THRESHOLD: u32 = 2;
 
 /// This many consecutive relayed acks indicate a blocked path rather than random packet loss.
-const DETOURS: u8 = 3;
+const INDIRECT_ACK_THRESHOLD: u8 = 3;
 
-/// How the latest probe of a member was acked.
+/// The state of the UDP path to a member, according to how the latest probe was acked.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Packets {
-    /// Directly over UDP.
-    Arrive,
-    /// Over UDP, but only through an indirect probe.
-    Detour,
-    /// Over TCP only.
-    Lost,
+pub(crate) enum UdpPath {
+    /// The member acked directly over UDP.
+    Direct,
+    /// The member acked over UDP, but only through an indirect probe.
+    Indirect,
+    /// The member acked over TCP only.
+    Blocked,
 }
 
+/// What is known about the path to one member.
 #[derive(Debug)]
-struct Path {
+struct PathStatus {
     name: NodeName,
-    packets: Packets,
+    udp: UdpPath,
     /// Number of consecutive probes that were acked indirectly.
-    detours: u8,
-    /// Whether a packet has arrived from the member since, which shows that the reverse path works.
-    heard: bool,
+    consecutive_indirect_acks: u8,
+    /// Whether a packet has arrived from the member since the path broke, which shows that the reverse path works.
+    has_received_packet: bool,
     /// Whether the latest push/pull got no response.
-    no_streams: bool,
+    is_tcp_blocked: bool,
 }
 
 /// The partially broken paths from this node. Only live members have entries, which bounds the table.
 #[derive(Debug, Default)]
-pub(crate) struct Paths {
-    broken: HashMap<SocketAddr, Path>,
+pub(crate) struct PathTracker {
+    broken: HashMap<SocketAddr, PathStatus>,
     /// Number of consecutive probes that were acked over TCP only.
-    in_a_row: u32,
+    consecutive_tcp_only_acks: u32,
 }
 
-impl Paths {
+impl PathTracker {
     /// Records how a probe was acked.
-    pub(crate) fn handle_probe(&mut self, name: &NodeName, addr: SocketAddr, packets: Packets) {
-        self.in_a_row = match packets {
-            Packets::Lost => self.in_a_row.saturating_add(1),
-            Packets::Arrive | Packets::Detour => 0,
+    pub(crate) fn record_probe_ack(&mut self, name: &NodeName, addr: SocketAddr, udp: UdpPath) {
+        self.consecutive_tcp_only_acks = match udp {
+            UdpPath::Blocked => self.consecutive_tcp_only_acks.saturating_add(1),
+            UdpPath::Direct | UdpPath::Indirect => 0,
         };
-        let change = |path: &mut Path| {
-            path.detours = match packets {
-                Packets::Detour => path.detours.saturating_add(1),
-                Packets::Arrive | Packets::Lost => 0,
+        let modify = |path: &mut PathStatus| {
+            path.consecutive_indirect_acks = match udp {
+                UdpPath::Indirect => path.consecutive_indirect_acks.saturating_add(1),
+                UdpPath::Direct | UdpPath::Blocked => 0,
             };
-            path.packets = packets;
+            path.udp = udp;
         };
-        self.change(name, addr, change);
+        self.update(name, addr, modify);
     }
 
-    /// Records a push/pull that succeeded or received no response.
-    pub(crate) fn handle_stream(&mut self, name: &NodeName, addr: SocketAddr, answered: bool) {
-        self.change(name, addr, |path| path.no_streams = !answered);
+    /// Records whether a push/pull with a member succeeded or received no response.
+    pub(crate) fn record_push_pull(&mut self, name: &NodeName, addr: SocketAddr, succeeded: bool) {
+        self.update(name, addr, |path| path.is_tcp_blocked = !succeeded);
     }
 
-    fn change(&mut self, name: &NodeName, addr: SocketAddr, change: impl FnOnce(&mut Path)) {
-        let mut path = self.broken.remove(&addr).unwrap_or_else(|| Path {
+    /// Modifies a path, and keeps the entry only while the path is broken.
+    fn update(&mut self, name: &NodeName, addr: SocketAddr, modify: impl FnOnce(&mut PathStatus)) {
+        let mut path = self.broken.remove(&addr).unwrap_or_else(|| PathStatus {
             name: name.clone(),
-            packets: Packets::Arrive,
-            detours: 0,
-            heard: false,
-            no_streams: false,
+            udp: UdpPath::Direct,
+            consecutive_indirect_acks: 0,
+            has_received_packet: false,
+            is_tcp_blocked: false,
         });
-        change(&mut path);
-        if path.packets != Packets::Arrive || path.no_streams {
+        modify(&mut path);
+        if path.udp != UdpPath::Direct || path.is_tcp_blocked {
             self.broken.insert(addr, path);
         }
     }
 
-    /// Handles a packet from this address.
-    pub(crate) fn handle_packet(&mut self, from: SocketAddr) {
+    /// Records that a packet has arrived from this address, which shows that the reverse path works.
+    pub(crate) fn record_packet(&mut self, from: SocketAddr) {
         // Skip hashing in the common case that no path is broken.
         if !self.broken.is_empty()
             && let Some(path) = self.broken.get_mut(&from)
         {
-            path.heard = true;
+            path.has_received_packet = true;
         }
     }
 
-    /// Forgets a node that has failed, left or moved.
-    pub(crate) fn forget(&mut self, addr: SocketAddr) {
+    /// Removes the path to a node that has failed, left or moved.
+    pub(crate) fn remove(&mut self, addr: SocketAddr) {
         self.broken.remove(&addr);
     }
 
     /// The UDP status of the path to this address.
-    pub(crate) fn packets_to(&self, addr: SocketAddr) -> Packets {
-        if self.in_a_row >= TCP_ONLY_THRESHOLD {
-            return Packets::Lost;
+    pub(crate) fn udp_path_to(&self, addr: SocketAddr) -> UdpPath {
+        if self.consecutive_tcp_only_acks >= TCP_ONLY_THRESHOLD {
+            return UdpPath::Blocked;
         }
         let path = self.broken.get(&addr);
-        path.map_or(Packets::Arrive, |path| path.packets)
+        path.map_or(UdpPath::Direct, |path| path.udp)
     }
 
     /// Whether this address is reachable only through indirect probes.
-    pub(crate) fn needs_detour(&self, addr: SocketAddr) -> bool {
+    pub(crate) fn is_indirect_only(&self, addr: SocketAddr) -> bool {
         let path = self.broken.get(&addr);
-        path.is_some_and(|path| path.detours >= DETOURS)
+        path.is_some_and(|path| path.consecutive_indirect_acks >= INDIRECT_ACK_THRESHOLD)
     }
 
-    /// Whether packets from this address arrive; `None` unless packets to the address are being lost.
-    pub(crate) fn hears(&self, addr: SocketAddr) -> Option<bool> {
+    /// For an address to which direct UDP fails, whether packets arrive in the opposite direction. Returns `None` if
+    /// direct UDP works.
+    pub(crate) fn receives_packets_from(&self, addr: SocketAddr) -> Option<bool> {
         let path = self.broken.get(&addr);
-        let path = path.filter(|path| path.packets != Packets::Arrive);
-        path.map(|path| path.heard)
+        let path = path.filter(|path| path.udp != UdpPath::Direct);
+        path.map(|path| path.has_received_packet)
     }
 
     /// Returns a human-readable description of each broken path, without the local node's name.
-    pub(crate) fn describe(&self) -> impl Iterator<Item = String> + '_ {
+    pub(crate) fn describe_broken(&self) -> impl Iterator<Item = String> + '_ {
         self.broken.values().flat_map(|path| {
             let name = &path.name;
-            let packets = match path.packets {
-                Packets::Arrive => None,
-                _ if path.heard => Some(format!("no UDP to {name}")),
+            let udp = match path.udp {
+                UdpPath::Direct => None,
+                _ if path.has_received_packet => Some(format!("no UDP to {name}")),
                 _ => Some(format!("no UDP to or from {name}")),
             };
-            let streams = path.no_streams.then(|| format!("no TCP to {name}"));
-            packets.into_iter().chain(streams)
+            let tcp = path.is_tcp_blocked.then(|| format!("no TCP to {name}"));
+            udp.into_iter().chain(tcp)
         })
     }
 }
@@ -137,53 +140,56 @@ impl Paths {
 mod tests {
     use super::*;
 
-    fn addr(last: u8) -> SocketAddr {
-        SocketAddr::from(([10, 0, 0, last], 7946))
+    fn addr(host: u8) -> SocketAddr {
+        SocketAddr::from(([10, 0, 0, host], 7946))
     }
 
-    fn described(paths: &Paths) -> Vec<String> {
-        let mut described: Vec<_> = paths.describe().collect();
-        described.sort();
-        described
+    fn sorted_descriptions(paths: &PathTracker) -> Vec<String> {
+        let mut descriptions: Vec<_> = paths.describe_broken().collect();
+        descriptions.sort();
+        descriptions
     }
 
     #[test]
     fn path_stays_broken_until_direct_udp_ack() {
-        let mut paths = Paths::default();
+        let mut paths = PathTracker::default();
         let name = "n2".into();
-        for packets in [Packets::Lost, Packets::Detour, Packets::Arrive] {
-            paths.handle_probe(&name, addr(2), packets);
-            assert_eq!(paths.packets_to(addr(2)), packets);
-            assert_eq!(paths.packets_to(addr(3)), Packets::Arrive);
+        for udp in [UdpPath::Blocked, UdpPath::Indirect, UdpPath::Direct] {
+            paths.record_probe_ack(&name, addr(2), udp);
+            assert_eq!(paths.udp_path_to(addr(2)), udp);
+            assert_eq!(paths.udp_path_to(addr(3)), UdpPath::Direct);
         }
         assert!(paths.broken.is_empty());
     }
 
     #[test]
-    fn consecutive_tcp_only_acks_mark_all_paths_lost() {
-        let mut paths = Paths::default();
-        for last in [2, 3] {
-            assert_eq!(paths.packets_to(addr(9)), Packets::Arrive);
-            paths.handle_probe(&"x".into(), addr(last), Packets::Lost);
+    fn consecutive_tcp_only_acks_mark_all_udp_paths_blocked() {
+        let mut paths = PathTracker::default();
+        for host in [2, 3] {
+            assert_eq!(paths.udp_path_to(addr(9)), UdpPath::Direct);
+            paths.record_probe_ack(&"x".into(), addr(host), UdpPath::Blocked);
         }
-        assert_eq!(paths.packets_to(addr(9)), Packets::Lost);
-        paths.handle_probe(&"n4".into(), addr(4), Packets::Arrive);
-        assert_eq!(paths.packets_to(addr(9)), Packets::Arrive);
-        assert_eq!(paths.packets_to(addr(3)), Packets::Lost);
+        assert_eq!(paths.udp_path_to(addr(9)), UdpPath::Blocked);
+        paths.record_probe_ack(&"n4".into(), addr(4), UdpPath::Direct);
+        assert_eq!(paths.udp_path_to(addr(9)), UdpPath::Direct);
+        assert_eq!(paths.udp_path_to(addr(3)), UdpPath::Blocked);
     }
 
     #[test]
     fn description_includes_direction_once_known() {
-        let mut paths = Paths::default();
+        let mut paths = PathTracker::default();
         let (n2, n3) = ("n2".into(), "n3".into());
-        paths.handle_packet(addr(2));
-        paths.handle_probe(&n2, addr(2), Packets::Lost);
-        paths.handle_stream(&n3, addr(3), false);
-        assert_eq!(described(&paths), ["no TCP to n3", "no UDP to or from n2"]);
-        paths.handle_packet(addr(2));
-        paths.handle_stream(&n3, addr(3), true);
-        assert_eq!(described(&paths), ["no UDP to n2"]);
-        paths.forget(addr(2));
-        assert!(described(&paths).is_empty());
+        paths.record_packet(addr(2));
+        paths.record_probe_ack(&n2, addr(2), UdpPath::Blocked);
+        paths.record_push_pull(&n3, addr(3), false);
+        assert_eq!(
+            sorted_descriptions(&paths),
+            ["no TCP to n3", "no UDP to or from n2"]
+        );
+        paths.record_packet(addr(2));
+        paths.record_push_pull(&n3, addr(3), true);
+        assert_eq!(sorted_descriptions(&paths), ["no UDP to n2"]);
+        paths.remove(addr(2));
+        assert!(sorted_descriptions(&paths).is_empty());
     }
 }

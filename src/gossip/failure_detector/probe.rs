@@ -1,10 +1,11 @@
-//! SWIM's failure detector with Lifeguard's additions. One probe runs at a time.
+//! The active side of SWIM's failure detector, with Lifeguard's extensions. One probe runs at a time.
 //!
-//! If a member does not ack a ping in time, a few other members are asked to ping it (indirect probes), and this node pings it over
-//! TCP. If there is no ack by the end of the interval, the member is suspected. A helper sends a nack if it gets no ack either, so
-//! missing nacks mean that the problem is at this node. Source: hashicorp/memberlist, `state.go` (`probeNode`).
+//! If a member does not ack a ping in time, this node asks a few other members, the *relays*, to ping the member
+//! (indirect probes), and also pings the member over TCP. If there is no ack by the end of the interval, the member
+//! is suspected. A relay sends a nack if it gets no ack either, so missing nacks mean that the problem is at this
+//! node. Source: hashicorp/memberlist, `state.go` (`probeNode`).
 //!
-//! A probe that draws no response from anyone also shows that this node is *isolated*, until the next response arrives.
+//! A probe that draws no response from any node also marks this node as *isolated*, until the next response arrives.
 
 use std::borrow::Cow;
 use std::net::SocketAddr;
@@ -12,27 +13,27 @@ use std::time::{Duration, Instant};
 
 use log::{debug, info, warn};
 
-use crate::gossip::action::{Action, Purpose};
+use crate::gossip::action::{Action, StreamPurpose};
 use crate::gossip::anti_entropy::digest::Digest;
-use crate::gossip::challenge::{Challenge, Goal, Schedule};
+use crate::gossip::challenge::{Challenge, ChallengeGoal, PingSchedule};
 use crate::gossip::codec::message::{Ack, Message, NodeState, Ping};
 use crate::gossip::context::Context;
 use crate::gossip::diagnostics::journal::{AckPath, DegradedProbe, Observation, TcpOutcome};
 use crate::gossip::event::GossipEvent;
-use crate::gossip::failure_detector::paths::{Packets, Paths};
+use crate::gossip::failure_detector::paths::{PathTracker, UdpPath};
 use crate::gossip::membership::state::Members;
-use crate::gossip::membership::table::{Implementation, LOCAL, Node, NodeId};
+use crate::gossip::membership::table::{Implementation, LOCAL_ID, Node, NodeId};
 use crate::gossip::timing::Timer;
 use crate::model::{Histogram, NodeName, StreamId};
 use crate::util::timer_wheel::TimerKey;
 
-/// First memberlist protocol version that answers pings over TCP.
+/// First memberlist protocol version that acks pings over TCP.
 const TCP_PING_PROTOCOL_MIN: u8 = 3;
 /// First memberlist protocol version that sends nacks.
 const NACK_PROTOCOL_MIN: u8 = 4;
-/// Number of unverified members that are [swept](crate::gossip::membership::validation::Validator::sweep) after a failed probe of an
-/// unverified member.
-const SWEEP_PER_PROBE: usize = 2;
+/// Number of other unverified members that are challenged after a failed probe of an unverified member, since
+/// spoofed members come in bulk.
+const SWEEP_COUNT_PER_PROBE: usize = 2;
 
 /// A probe, with the member as it was known when the probe began.
 struct Probe {
@@ -42,7 +43,7 @@ struct Probe {
     protocol_max: u8,
     /// The sequence number of all pings of this probe.
     nonce: u32,
-    sent: Instant,
+    sent_at: Instant,
     /// Size of the packet that carried the ping, in bytes; 0 if sending failed.
     packet_bytes: u32,
     /// The first timer starts the fallback, and the second ends the probe.
@@ -50,28 +51,28 @@ struct Probe {
     fallback: Option<Fallback>,
 }
 
-/// The indirect probes and the TCP ping.
+/// The second phase of a probe, after the direct ping has timed out: indirect probes and a TCP ping.
 struct Fallback {
     nacks_expected: u32,
-    nacks: u32,
+    nacks_received: u32,
     /// The members that were asked for an indirect probe.
     relays: Vec<Box<str>>,
     /// The stream of the TCP ping.
     stream: Option<StreamId>,
-    tcp: TcpOutcome,
+    tcp_outcome: TcpOutcome,
 }
 
 impl Probe {
     /// Records the result in the journal if the probe needed the fallback.
-    fn note(&self, cx: &mut Context, members: &Members, answer: AckPath) {
+    fn record_in_journal(&self, cx: &mut Context, members: &Members, ack_path: AckPath) {
         if let Some(fallback) = &self.fallback {
             let probe = DegradedProbe {
-                ack: answer,
-                tcp: fallback.tcp,
+                ack: ack_path,
+                tcp: fallback.tcp_outcome,
                 relays: fallback.relays.clone(),
                 packet_bytes: self.packet_bytes,
             };
-            cx.record(
+            cx.record_in_journal(
                 members,
                 &self.name,
                 Observation::DegradedProbe(Box::new(probe)),
@@ -82,70 +83,80 @@ impl Probe {
     /// The name of this probe's relay at an address.
     fn relay_at(&self, members: &Members, addr: SocketAddr) -> Option<NodeName> {
         let mut relays = self.fallback.iter().flat_map(|fallback| &fallback.relays);
-        let id = relays.find_map(|name| members.at(name, addr))?;
+        let id = relays.find_map(|name| members.find_at(name, addr))?;
         Some(members.get(id)?.info.name.clone())
     }
 }
 
 /// A period in which no node has responded to this node.
 #[derive(Clone, Copy)]
-struct Silence {
-    /// When the first unanswered probe was sent.
+struct Isolation {
+    /// When the first probe without any response was sent.
     since: Instant,
     /// When that probe ended.
-    noticed: Instant,
+    detected_at: Instant,
 }
 
-/// The probes of this node.
+/// Runs this node's probes, and tracks whether this node is isolated.
 #[derive(Default)]
-pub(crate) struct Probes {
+pub(crate) struct Prober {
     probe: Option<Probe>,
     /// The last failed probe, whose ack may still arrive late.
-    failed: Option<Probe>,
-    silence: Option<Silence>,
+    last_failed: Option<Probe>,
+    isolation: Option<Isolation>,
     /// When the last isolation ended.
-    reconnected: Option<Instant>,
+    reconnected_at: Option<Instant>,
     /// When a ping last arrived.
-    last_ping: Option<Instant>,
+    last_pinged_at: Option<Instant>,
     /// Whether [`Timer::Probe`] is running.
-    armed: bool,
+    is_armed: bool,
     /// Whether the next probe became due during the current one.
-    missed: bool,
+    is_deferred: bool,
     round_trips: Histogram,
 }
 
-/// Isolation.
-impl Probes {
-    /// If this node is isolated: since when, and whether pings have arrived since then.
-    pub(crate) fn isolation(&self, now: Instant, grace: Duration) -> Option<(Instant, bool)> {
-        // The nacks for the last probe may still be in flight.
-        let silence = self.silence.filter(|it| now >= it.noticed + grace)?;
-        let is_pinged = self.last_ping.is_some_and(|ping| ping > silence.since);
-        Some((silence.since, is_pinged))
+/// Tracking whether this node is cut off from all other nodes.
+impl Prober {
+    /// If this node is isolated, returns when the isolation began and whether pings have arrived since then.
+    pub(crate) fn isolation(
+        &self,
+        now: Instant,
+        grace_period: Duration,
+    ) -> Option<(Instant, bool)> {
+        // Wait for the grace period, because the nacks for the last probe may still be in flight.
+        let isolation = self
+            .isolation
+            .filter(|period| now >= period.detected_at + grace_period)?;
+        let was_pinged = self
+            .last_pinged_at
+            .is_some_and(|pinged_at| pinged_at > isolation.since);
+        Some((isolation.since, was_pinged))
     }
 
     /// Whether this node was isolated at any time from `since` until now.
     pub(crate) fn was_isolated_since(&self, cx: &Context, since: Instant) -> bool {
         self.isolation(cx.now, cx.timing.probe_timeout).is_some()
-            || self.reconnected.is_some_and(|at| at >= since)
+            || self
+                .reconnected_at
+                .is_some_and(|reconnected_at| reconnected_at >= since)
     }
 
     /// Handles any response to a message of this node, which ends an isolation.
-    pub(crate) fn handle_contact(&mut self, cx: &Context) {
+    pub(crate) fn handle_response(&mut self, cx: &Context) {
         if self.isolation(cx.now, cx.timing.probe_timeout).is_some() {
-            self.reconnected = Some(cx.now);
+            self.reconnected_at = Some(cx.now);
         }
-        self.silence = None;
+        self.isolation = None;
     }
 
     /// Records that a ping has arrived. That does not end an isolation, because this node may be able to receive but not to send.
     pub(crate) const fn handle_ping(&mut self, cx: &Context) {
-        self.last_ping = Some(cx.now);
+        self.last_pinged_at = Some(cx.now);
     }
 }
 
-/// Probing.
-impl Probes {
+/// The probe cycle: ping, fallback and verdict.
+impl Prober {
     /// Round-trip times of directly acked probes.
     pub(crate) const fn round_trips(&self) -> &Histogram {
         &self.round_trips
@@ -153,71 +164,72 @@ impl Probes {
 
     /// Starts the probe timer, with a random phase, if it is not running.
     pub(crate) fn arm(&mut self, cx: &mut Context) {
-        if !std::mem::replace(&mut self.armed, true) {
-            let at = cx.now + cx.stagger(cx.timing.probe_interval);
-            cx.timers.insert(at, Timer::Probe);
+        if !std::mem::replace(&mut self.is_armed, true) {
+            let deadline = cx.now + cx.jitter(cx.timing.probe_interval);
+            cx.timers.insert(deadline, Timer::Probe);
         }
     }
 
-    /// Prevents probes, for tests of other components.
+    /// Prevents probes by pretending that the timer is already running. For tests of other components.
     #[cfg(test)]
-    pub(crate) fn stop(&mut self) {
-        self.armed = true;
+    pub(crate) fn disable(&mut self) {
+        self.is_armed = true;
     }
 
     /// Starts the next probe, or defers it until the current one has ended.
-    pub(crate) fn handle_due(&mut self, cx: &mut Context, members: &mut Members) {
-        self.armed = !members.left && members.peers_active > 0;
-        if self.armed {
-            let next = cx.now + cx.timing.probe_interval;
-            cx.timers.insert(next, Timer::Probe);
-            self.missed = self.probe.is_some();
-            if !self.missed {
-                self.start(cx, members);
+    pub(crate) fn handle_probe_timer(&mut self, cx: &mut Context, members: &mut Members) {
+        self.is_armed = !members.has_left && members.live_peer_count > 0;
+        if self.is_armed {
+            let next_probe_at = cx.now + cx.timing.probe_interval;
+            cx.timers.insert(next_probe_at, Timer::Probe);
+            self.is_deferred = self.probe.is_some();
+            if !self.is_deferred {
+                self.start_probe(cx, members);
             }
         }
     }
 
-    fn start(&mut self, cx: &mut Context, members: &mut Members) {
-        let gone_for = cx.timing.gossip_to_the_dead;
+    fn start_probe(&mut self, cx: &mut Context, members: &mut Members) {
+        let retention = cx.timing.gossip_to_the_dead;
         let nodes = &mut members.nodes;
-        let next = nodes.next_to_probe(cx.now, &mut cx.rng, gone_for);
-        let Some((id, node)) = next.and_then(|id| Some((id, members.get(id)?))) else {
+        let next_id = nodes.next_to_probe(cx.now, &mut cx.rng, retention);
+        let Some((id, node)) = next_id.and_then(|id| Some((id, members.get(id)?))) else {
             return;
         };
         let (name, addr) = (node.info.name.clone(), node.info.socket_addr());
-        let duration = cx.awareness.scale(cx.timing.probe_interval);
+        let probe_duration = cx.awareness.scale_timeout(cx.timing.probe_interval);
         let challenge = Challenge {
-            goal: Goal::Probe,
+            goal: ChallengeGoal::Probe,
             name: name.clone(),
             addr,
         };
-        // The challenge outlives the probe, so that the journal can tell a late ack from none.
-        let until = cx.now + 2 * duration;
-        let Some(nonce) = cx.challenge(challenge, Schedule::Once { until }) else {
+        // The challenge outlives the probe, so that the journal can distinguish a late ack from a missing one.
+        let expiry = cx.now + 2 * probe_duration;
+        let Some(nonce) = cx.register_challenge(challenge, PingSchedule::Once { expiry }) else {
             return;
         };
         cx.counters.probes += 1;
-        cx.send(addr, Some(id), members.ping(nonce, &name));
-        let timeout = cx.now + cx.timing.probe_timeout;
+        cx.send(addr, Some(id), members.encode_ping(nonce, &name));
+        let ack_deadline = cx.now + cx.timing.probe_timeout;
         self.probe = Some(Probe {
             name,
             addr,
             incarnation: node.incarnation,
             protocol_max: node.info.protocol.max,
             nonce,
-            sent: cx.now,
+            sent_at: cx.now,
             packet_bytes: 0,
             timers: [
-                cx.timers.insert(timeout, Timer::ProbeTimeout(nonce)),
-                cx.timers.insert(cx.now + duration, Timer::ProbeEnd(nonce)),
+                cx.timers.insert(ack_deadline, Timer::ProbeTimeout(nonce)),
+                cx.timers
+                    .insert(cx.now + probe_duration, Timer::ProbeEnd(nonce)),
             ],
             fallback: None,
         });
     }
 
     /// Records the size of a packet that was sent to this address, if it carried the ping.
-    pub(crate) fn handle_sent(&mut self, to: SocketAddr, packet_bytes: u64) {
+    pub(crate) fn record_ping_size(&mut self, to: SocketAddr, packet_bytes: u64) {
         let probe = self.probe.as_mut();
         if let Some(probe) = probe.filter(|probe| probe.addr == to && probe.packet_bytes == 0) {
             probe.packet_bytes = u32::try_from(packet_bytes).unwrap_or(u32::MAX);
@@ -225,21 +237,21 @@ impl Probes {
     }
 
     /// Ends the current probe and returns it, if it has this nonce or `nonce` is `None`.
-    fn take(&mut self, cx: &mut Context, nonce: Option<u32>) -> Option<Probe> {
-        let matches = |probe: &mut Probe| nonce.is_none_or(|nonce| probe.nonce == nonce);
-        let probe = self.probe.take_if(matches)?;
+    fn take_probe(&mut self, cx: &mut Context, nonce: Option<u32>) -> Option<Probe> {
+        let has_nonce = |probe: &mut Probe| nonce.is_none_or(|nonce| probe.nonce == nonce);
+        let probe = self.probe.take_if(has_nonce)?;
         for timer in probe.timers {
             cx.timers.cancel(timer);
         }
-        if let Some(stream) = probe.fallback.as_ref().and_then(|it| it.stream) {
-            cx.act(Action::Abandon(stream));
+        if let Some(stream) = probe.fallback.as_ref().and_then(|fallback| fallback.stream) {
+            cx.queue_action(Action::AbortStream(stream));
         }
         Some(probe)
     }
 
     /// Cancels the current probe without a verdict.
     pub(crate) fn cancel(&mut self, cx: &mut Context) {
-        if self.take(cx, None).is_some() {
+        if self.take_probe(cx, None).is_some() {
             cx.counters.probes_canceled += 1;
         }
     }
@@ -252,28 +264,28 @@ impl Probes {
         from: SocketAddr,
         ack: &Ack<'_>,
     ) {
-        let Some(probe) = self.take(cx, Some(ack.seq)) else {
-            if let Some(probe) = self.failed.take_if(|probe| probe.nonce == ack.seq) {
-                probe.note(cx, members, AckPath::Late);
+        let Some(probe) = self.take_probe(cx, Some(ack.seq)) else {
+            if let Some(probe) = self.last_failed.take_if(|probe| probe.nonce == ack.seq) {
+                probe.record_in_journal(cx, members, AckPath::Late);
             }
             return;
         };
         cx.awareness.improve();
         let is_direct = probe.fallback.is_none() || from == probe.addr;
         if probe.fallback.is_some() {
-            // The round trip of a late or relayed ack says nothing about the distance.
+            // A late or relayed ack is not a valid sample of the round-trip time.
             cx.counters.probes_recovered += 1;
-            let answer = if is_direct {
+            let ack_path = if is_direct {
                 AckPath::Late
             } else {
                 AckPath::Relayed
             };
-            probe.note(cx, members, answer);
+            probe.record_in_journal(cx, members, ack_path);
         } else {
-            let round_trip = cx.now.saturating_duration_since(probe.sent);
+            let round_trip = cx.now.saturating_duration_since(probe.sent_at);
             cx.counters.probe_acks += 1;
             cx.counters.probe_ack_micros += u64::try_from(round_trip.as_micros()).unwrap_or(0);
-            self.round_trips.add(round_trip);
+            self.round_trips.record(round_trip);
             cx.emit(GossipEvent::Acked {
                 name: probe.name.clone(),
                 round_trip,
@@ -281,66 +293,77 @@ impl Probes {
                 records: ack.extensions.as_bytes().to_vec(),
             });
         }
-        let digest = Digest::read(ack.extensions);
+        let digest = Digest::decode(ack.extensions);
         if is_direct {
-            members.set_implementation(&probe.name, Implementation::of(ack.extensions));
-            cx.act(Action::Compare(probe.name.clone(), probe.addr, digest));
-            self.succeed(cx, members, probe, Packets::Arrive);
+            members
+                .set_implementation(&probe.name, Implementation::from_extensions(ack.extensions));
+            cx.queue_action(Action::CompareDigest(
+                probe.name.clone(),
+                probe.addr,
+                digest,
+            ));
+            self.complete_with_ack(cx, members, probe, UdpPath::Direct);
         } else {
             // The relay wrote this ack, so the digest is the relay's.
             if let Some(relay) = digest.and_then(|_| probe.relay_at(members, from)) {
-                cx.act(Action::Compare(relay, from, digest));
+                cx.queue_action(Action::CompareDigest(relay, from, digest));
             }
-            self.succeed(cx, members, probe, Packets::Detour);
+            self.complete_with_ack(cx, members, probe, UdpPath::Indirect);
         }
     }
 
-    fn succeed(&mut self, cx: &mut Context, members: &mut Members, probe: Probe, packets: Packets) {
-        cx.act(Action::NoteAnswer {
+    fn complete_with_ack(
+        &mut self,
+        cx: &mut Context,
+        members: &mut Members,
+        probe: Probe,
+        udp_path: UdpPath,
+    ) {
+        cx.queue_action(Action::RecordAck {
             name: probe.name,
             addr: probe.addr,
-            packets,
+            udp_path,
             packet_bytes: probe.packet_bytes,
         });
-        self.start_missed(cx, members);
+        self.start_deferred(cx, members);
     }
 
     /// Starts the next probe immediately if the last one took longer than the interval.
-    fn start_missed(&mut self, cx: &mut Context, members: &mut Members) {
-        if std::mem::replace(&mut self.missed, false) && !members.left {
-            self.start(cx, members);
+    fn start_deferred(&mut self, cx: &mut Context, members: &mut Members) {
+        if std::mem::replace(&mut self.is_deferred, false) && !members.has_left {
+            self.start_probe(cx, members);
         }
     }
 
-    fn fallback(&mut self, nonce: u32) -> Option<&mut Fallback> {
+    fn fallback_mut(&mut self, nonce: u32) -> Option<&mut Fallback> {
         let probe = self.probe.as_mut().filter(|probe| probe.nonce == nonce)?;
         probe.fallback.as_mut()
     }
 
     /// Handles a nack: an indirect probe has failed.
     pub(crate) fn handle_nack(&mut self, cx: &Context, nonce: u32) {
-        self.handle_contact(cx);
-        if let Some(fallback) = self.fallback(nonce) {
-            fallback.nacks = fallback.nacks_expected.min(fallback.nacks + 1);
+        self.handle_response(cx);
+        if let Some(fallback) = self.fallback_mut(nonce) {
+            fallback.nacks_received = fallback.nacks_expected.min(fallback.nacks_received + 1);
         }
     }
 
     /// Records the progress of the TCP ping. The probe continues even after a TCP ack, because a UDP ack is a better result.
-    pub(crate) fn handle_tcp(&mut self, cx: &Context, nonce: u32, tcp: TcpOutcome) {
-        if reached_host(tcp) {
-            self.handle_contact(cx);
+    pub(crate) fn handle_tcp_outcome(&mut self, cx: &Context, nonce: u32, outcome: TcpOutcome) {
+        if reached_host(outcome) {
+            self.handle_response(cx);
         }
-        if let Some(fallback) = self.fallback(nonce) {
-            fallback.tcp = tcp;
+        if let Some(fallback) = self.fallback_mut(nonce) {
+            fallback.tcp_outcome = outcome;
         }
     }
 
     /// Handles a packet that could not be sent. If it was the ping, the fallback starts immediately.
-    pub(crate) fn handle_unsent(
+    pub(crate) fn handle_send_failure(
         &mut self,
         cx: &mut Context,
         members: &Members,
-        paths: &Paths,
+        paths: &PathTracker,
         to: SocketAddr,
     ) {
         if let Some(probe) = self.probe.as_mut().filter(|probe| probe.addr == to) {
@@ -355,116 +378,139 @@ impl Probes {
         &mut self,
         cx: &mut Context,
         members: &Members,
-        paths: &Paths,
+        paths: &PathTracker,
         nonce: u32,
     ) {
         let probe = self.probe.as_mut();
-        let Some(probe) = probe.filter(|it| it.fallback.is_none() && it.nonce == nonce) else {
+        let Some(probe) = probe.filter(|running_probe| {
+            running_probe.fallback.is_none() && running_probe.nonce == nonce
+        }) else {
             return;
         };
         debug!("memberlist: Failed ping: {} (timeout reached)", probe.name);
-        let helpers = send_indirect_pings(cx, members, paths, (&probe.name, probe.addr), nonce);
-        let nacks_expected = helpers.iter().filter(|helper| sends_nacks(helper)).count() as u32;
-        let relays = helpers.iter().map(|helper| (&*helper.info.name).into());
+        let relay_nodes = send_indirect_pings(cx, members, paths, (&probe.name, probe.addr), nonce);
+        let nacks_expected = relay_nodes
+            .iter()
+            .filter(|relay| sends_nacks(relay))
+            .count() as u32;
+        let relays = relay_nodes.iter().map(|relay| (&*relay.info.name).into());
         let stream = (probe.protocol_max >= TCP_PING_PROTOCOL_MIN).then(|| {
-            let (sequence, ping) = (nonce, members.ping(nonce, &probe.name));
-            cx.open(probe.addr, Purpose::Ping { sequence, ping })
+            let (sequence, ping) = (nonce, members.encode_ping(nonce, &probe.name));
+            cx.open_stream(probe.addr, StreamPurpose::FallbackPing { sequence, ping })
         });
         probe.fallback = Some(Fallback {
             nacks_expected,
-            nacks: 0,
+            nacks_received: 0,
             relays: relays.collect(),
-            tcp: stream.map_or(TcpOutcome::NotAttempted, |_| TcpOutcome::ConnectFailed),
+            tcp_outcome: stream.map_or(TcpOutcome::NotAttempted, |_| TcpOutcome::ConnectFailed),
             stream,
         });
     }
 
-    /// Ends the probe with this nonce, which has received no UDP ack.
-    pub(crate) fn handle_end(&mut self, cx: &mut Context, members: &mut Members, nonce: u32) {
-        let Some(probe) = self.take(cx, Some(nonce)) else {
+    /// Ends the probe with this nonce, which has received no UDP ack. The member is suspected unless it acked the
+    /// TCP ping.
+    pub(crate) fn handle_probe_end(&mut self, cx: &mut Context, members: &mut Members, nonce: u32) {
+        let Some(probe) = self.take_probe(cx, Some(nonce)) else {
             return;
         };
         let name = &probe.name;
-        let tcp = probe
+        let tcp_outcome = probe
             .fallback
             .as_ref()
-            .map_or(TcpOutcome::NotAttempted, |it| it.tcp);
-        if tcp == TcpOutcome::Acked {
+            .map_or(TcpOutcome::NotAttempted, |fallback| fallback.tcp_outcome);
+        if tcp_outcome == TcpOutcome::Acked {
             cx.counters.probes_tcp += 1;
-            probe.note(cx, members, AckPath::Tcp);
+            probe.record_in_journal(cx, members, AckPath::Tcp);
             warn!(
                 "memberlist: Was able to connect to {name} over TCP but UDP probes failed, network may be misconfigured"
             );
             cx.awareness.improve();
-            cx.act(Action::Compare(name.clone(), probe.addr, None));
-            return self.succeed(cx, members, probe, Packets::Lost);
+            cx.queue_action(Action::CompareDigest(name.clone(), probe.addr, None));
+            return self.complete_with_ack(cx, members, probe, UdpPath::Blocked);
         }
         // Each missing nack is a sign that the problem is at this node.
         let penalty = match &probe.fallback {
-            Some(it) if it.nacks_expected > 0 => it.nacks_expected - it.nacks,
+            Some(fallback) if fallback.nacks_expected > 0 => {
+                fallback.nacks_expected - fallback.nacks_received
+            }
             _ => 1,
         };
-        if probe.fallback.as_ref().is_none_or(|it| it.nacks == 0) && !reached_host(tcp) {
-            if let Some((_, is_pinged)) = self.isolation(cx.now, cx.timing.probe_timeout) {
-                cx.record(members, &members.name, Observation::Isolated(is_pinged));
+        // Neither a relay nor the target's host has responded, so this node may be isolated.
+        if probe
+            .fallback
+            .as_ref()
+            .is_none_or(|fallback| fallback.nacks_received == 0)
+            && !reached_host(tcp_outcome)
+        {
+            if let Some((_, was_pinged)) = self.isolation(cx.now, cx.timing.probe_timeout) {
+                cx.record_in_journal(members, &members.name, Observation::Isolated(was_pinged));
             }
-            self.silence.get_or_insert(Silence {
-                since: probe.sent,
-                noticed: cx.now,
+            self.isolation.get_or_insert(Isolation {
+                since: probe.sent_at,
+                detected_at: cx.now,
             });
         }
         cx.counters.probes_failed += 1;
-        probe.note(cx, members, AckPath::None);
+        probe.record_in_journal(cx, members, AckPath::None);
         cx.awareness.worsen(penalty);
         info!("memberlist: Suspect {name} has failed, no acks received");
-        let is_verified = members.has_answered(name);
-        cx.act(Action::Suspect {
+        let is_verified = members.is_verified(name);
+        cx.queue_action(Action::Suspect {
             name: name.clone(),
             incarnation: probe.incarnation,
-            tcp,
-            sweep: if is_verified { 0 } else { SWEEP_PER_PROBE },
+            tcp_outcome,
+            sweep_count: if is_verified {
+                0
+            } else {
+                SWEEP_COUNT_PER_PROBE
+            },
         });
-        self.failed = Some(probe);
-        self.start_missed(cx, members);
+        self.last_failed = Some(probe);
+        self.start_deferred(cx, members);
     }
 }
 
 /// Whether the target's host responded to the TCP ping in any way, even with a reset.
-const fn reached_host(tcp: TcpOutcome) -> bool {
-    !matches!(tcp, TcpOutcome::NotAttempted | TcpOutcome::ConnectFailed)
+const fn reached_host(outcome: TcpOutcome) -> bool {
+    !matches!(
+        outcome,
+        TcpOutcome::NotAttempted | TcpOutcome::ConnectFailed
+    )
 }
 
 fn sends_nacks(node: &Node) -> bool {
     node.info.protocol.max >= NACK_PROTOCOL_MIN
 }
 
-/// Asks a few members to ping the node of this name and address, and to relay its ack with this nonce. Returns these members.
+/// Asks a few members to ping the node with this name and address, and to relay its ack with this nonce. Returns the
+/// chosen relays.
 pub(crate) fn send_indirect_pings<'a>(
     cx: &mut Context,
     members: &'a Members,
-    paths: &Paths,
+    paths: &PathTracker,
     (name, addr): (&NodeName, SocketAddr),
     nonce: u32,
 ) -> Vec<&'a Node> {
-    // Verified members are preferred, because a spoofed member sends no nack, which would worsen this node's health score. Directly
-    // reachable members are preferred, because in a hub-and-spoke network only the hub can help.
+    // Verified members are preferred, because a spoofed member sends no nack, which would worsen this node's health
+    // score. Directly reachable members are preferred, because in a hub-and-spoke network only the hub can relay.
     let nodes = &members.nodes;
-    let count = cx.timing.indirect_checks;
-    let can_help = |id: NodeId, node: &Node| {
-        id != LOCAL && node.info.name != *name && node.state == NodeState::Alive
+    let relay_count = cx.timing.indirect_checks;
+    let can_relay = |id: NodeId, node: &Node| {
+        id != LOCAL_ID && node.info.name != *name && node.state == NodeState::Alive
     };
-    let mut ids = nodes.pick_known_first(&mut cx.rng, count, |id, node| {
-        can_help(id, node) && paths.packets_to(node.info.socket_addr()) == Packets::Arrive
+    let mut relay_ids = nodes.pick_verified_first(&mut cx.rng, relay_count, |id, node| {
+        can_relay(id, node) && paths.udp_path_to(node.info.socket_addr()) == UdpPath::Direct
     });
-    if ids.len() < count {
-        let others = nodes.pick_known_first(&mut cx.rng, count - ids.len(), |id, node| {
-            can_help(id, node) && !ids.contains(&id)
-        });
-        ids.extend(others);
+    if relay_ids.len() < relay_count {
+        let extra_ids =
+            nodes.pick_verified_first(&mut cx.rng, relay_count - relay_ids.len(), |id, node| {
+                can_relay(id, node) && !relay_ids.contains(&id)
+            });
+        relay_ids.extend(extra_ids);
     }
-    let mut helpers = Vec::new();
-    for id in ids {
-        let Some(helper) = members.get(id) else {
+    let mut relay_nodes = Vec::new();
+    for id in relay_ids {
+        let Some(relay) = members.get(id) else {
             continue;
         };
         let message = Message::IndirectPing(Ping {
@@ -472,42 +518,42 @@ pub(crate) fn send_indirect_pings<'a>(
             target: Some(addr.ip()),
             port: addr.port(),
             node: Cow::Borrowed(name),
-            nack: sends_nacks(helper),
-            ..members.source()
+            nack: sends_nacks(relay),
+            ..members.ping_template()
         });
-        cx.send(helper.info.socket_addr(), Some(id), message.to_bytes());
-        helpers.push(helper);
+        cx.send(relay.info.socket_addr(), Some(id), message.to_bytes());
+        relay_nodes.push(relay);
     }
-    helpers
+    relay_nodes
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
 
-    /// A node that is probing its only peer. Returns the nonce of the ping.
-    fn probing() -> (Context, Members, Probes, u32) {
-        let (mut cx, mut members) = (Context::for_tests(), Members::among(1));
-        let mut probes = Probes::default();
-        probes.handle_due(&mut cx, &mut members);
-        cx.actions();
+    /// Sets up a node that is probing its only peer. Also returns the nonce of the ping.
+    fn probing_fixture() -> (Context, Members, Prober, u32) {
+        let (mut cx, mut members) = (Context::for_tests(), Members::with_peers(1));
+        let mut probes = Prober::default();
+        probes.handle_probe_timer(&mut cx, &mut members);
+        cx.drain_actions();
         let nonce = probes.probe.as_ref().unwrap().nonce;
         (cx, members, probes, nonce)
     }
 
     #[test]
-    fn relayed_ack_marks_the_path_as_a_detour() {
-        let (mut cx, mut members, mut probes, nonce) = probing();
-        probes.handle_timeout(&mut cx, &members, &Paths::default(), nonce);
-        assert!(matches!(cx.actions()[..], [Action::Open(..)]));
+    fn relayed_ack_marks_path_as_indirect() {
+        let (mut cx, mut members, mut probes, nonce) = probing_fixture();
+        probes.handle_timeout(&mut cx, &members, &PathTracker::default(), nonce);
+        assert!(matches!(cx.drain_actions()[..], [Action::OpenStream(..)]));
         let relay = ([10, 0, 0, 3], 7946).into();
         probes.handle_ack(&mut cx, &mut members, relay, &Ack::new(nonce, &[]));
         assert!(matches!(
-            cx.actions()[..],
+            cx.drain_actions()[..],
             [
-                Action::Abandon(_),
-                Action::NoteAnswer {
-                    packets: Packets::Detour,
+                Action::AbortStream(_),
+                Action::RecordAck {
+                    udp_path: UdpPath::Indirect,
                     ..
                 }
             ]
@@ -515,28 +561,31 @@ mod tests {
     }
 
     #[test]
-    fn silent_member_is_suspected_in_its_incarnation() {
-        let (mut cx, mut members, mut probes, nonce) = probing();
-        probes.handle_end(&mut cx, &mut members, nonce);
-        let [Action::Suspect { incarnation, .. }] = cx.actions()[..] else {
+    fn unresponsive_member_is_suspected_at_its_incarnation() {
+        let (mut cx, mut members, mut probes, nonce) = probing_fixture();
+        probes.handle_probe_end(&mut cx, &mut members, nonce);
+        let [Action::Suspect { incarnation, .. }] = cx.drain_actions()[..] else {
             panic!("expected a suspicion");
         };
-        assert_eq!(incarnation, members.named("n2").unwrap().incarnation);
+        assert_eq!(incarnation, members.get_by_name("n2").unwrap().incarnation);
         assert_eq!(cx.awareness.score, 1);
     }
 
     #[test]
     fn isolation_lasts_until_any_response() {
-        let (mut cx, mut members, mut probes, nonce) = probing();
-        let (sent, grace) = (cx.now, cx.timing.probe_timeout);
-        probes.handle_timeout(&mut cx, &members, &Paths::default(), nonce);
-        probes.handle_end(&mut cx, &mut members, nonce);
-        assert_eq!(probes.isolation(sent, grace), None);
-        cx.now += grace;
-        assert_eq!(probes.isolation(cx.now, grace), Some((sent, false)));
+        let (mut cx, mut members, mut probes, nonce) = probing_fixture();
+        let (sent_at, grace_period) = (cx.now, cx.timing.probe_timeout);
+        probes.handle_timeout(&mut cx, &members, &PathTracker::default(), nonce);
+        probes.handle_probe_end(&mut cx, &mut members, nonce);
+        assert_eq!(probes.isolation(sent_at, grace_period), None);
+        cx.now += grace_period;
+        assert_eq!(
+            probes.isolation(cx.now, grace_period),
+            Some((sent_at, false))
+        );
         probes.handle_nack(&cx, nonce);
-        assert_eq!(probes.isolation(cx.now, grace), None);
-        assert!(probes.was_isolated_since(&cx, sent));
-        assert!(!probes.was_isolated_since(&cx, cx.now + grace));
+        assert_eq!(probes.isolation(cx.now, grace_period), None);
+        assert!(probes.was_isolated_since(&cx, sent_at));
+        assert!(!probes.was_isolated_since(&cx, cx.now + grace_period));
     }
 }

@@ -1,8 +1,8 @@
-//! Suspicions: how long a member has to refute that it has failed.
+//! Lifeguard's dynamic suspicion timeout: how long a suspected member has to refute before it is declared dead.
 //!
-//! The time starts at the maximum, so that a slow node can refute the suspicion. Each independent confirmation shortens it on
-//! a logarithmic scale, down to the minimum. After this node has stalled, no suspicion ends until the members have had a chance to
-//! refute. Source: hashicorp/memberlist, `suspicion.go`.
+//! The timeout starts at the maximum, so that a slow node can refute. With `c` independent confirmations out of `k`
+//! expected, the timeout shrinks to `max - (max - min) * ln(c + 1) / ln(k + 1)`. After this node has stalled, no
+//! suspicion expires until the members have had a chance to refute. Source: hashicorp/memberlist, `suspicion.go`.
 
 use std::collections::HashMap;
 use std::time::{Duration, Instant};
@@ -15,87 +15,103 @@ use crate::util::timer_wheel::TimerKey;
 /// The suspicion of one node.
 #[derive(Debug)]
 struct Suspicion {
-    since: Instant,
-    min: Duration,
-    max: Duration,
-    /// Number of confirmations that reduce the timeout from `max` to `min`.
-    expected: u32,
-    /// Names of the suspecting nodes, including the originator: at most `expected + 1`.
-    from: Vec<Box<str>>,
+    started_at: Instant,
+    timeout_min: Duration,
+    timeout_max: Duration,
+    /// Number of confirmations that reduce the timeout to its minimum.
+    expected_confirmations: u32,
+    /// Names of the suspecting nodes: the originator, and at most `expected_confirmations` others.
+    accusers: Vec<Box<str>>,
     timer: TimerKey,
 }
 
 impl Suspicion {
     /// Number of independent confirmations.
-    fn confirmations(&self) -> u32 {
-        self.from.len().saturating_sub(1) as u32
+    fn confirmation_count(&self) -> u32 {
+        self.accusers.len().saturating_sub(1) as u32
     }
 
     /// When the node is declared dead.
     fn deadline(&self) -> Instant {
-        if self.expected == 0 {
-            return self.since + self.min;
+        if self.expected_confirmations == 0 {
+            return self.started_at + self.timeout_min;
         }
-        let log = |nodes: u32| libm::log(f64::from(nodes + 1));
-        let share = log(self.confirmations()) / log(self.expected);
-        let span = self.max.saturating_sub(self.min).as_secs_f64();
-        let seconds = self.max.as_secs_f64() - share * span;
-        // Rounded to whole milliseconds, as in memberlist.
-        self.since + Duration::from_millis((seconds * 1000.0) as u64).max(self.min)
+        let ln_1p = |count: u32| libm::log(f64::from(count + 1));
+        let fraction = ln_1p(self.confirmation_count()) / ln_1p(self.expected_confirmations);
+        let range_secs = self
+            .timeout_max
+            .saturating_sub(self.timeout_min)
+            .as_secs_f64();
+        let timeout_secs = self.timeout_max.as_secs_f64() - fraction * range_secs;
+        // Truncated to whole milliseconds, as in memberlist.
+        self.started_at
+            + Duration::from_millis((timeout_secs * 1000.0) as u64).max(self.timeout_min)
     }
 }
 
 /// All active suspicions.
 #[derive(Debug)]
-pub(crate) struct Suspicions {
+pub(crate) struct SuspicionTable {
     entries: HashMap<NodeId, Suspicion>,
     /// No suspicion expires before this time.
-    held_until: Instant,
+    extended_until: Instant,
 }
 
-impl Suspicions {
+impl SuspicionTable {
     pub(crate) fn new(now: Instant) -> Self {
         Self {
             entries: HashMap::new(),
-            held_until: now,
+            extended_until: now,
         }
     }
 
     /// The suspected members, each with the names of the nodes that suspect it.
     pub(crate) fn iter(&self) -> impl Iterator<Item = (NodeId, &[Box<str>])> {
         let entries = self.entries.iter();
-        entries.map(|(id, suspicion)| (*id, &*suspicion.from))
+        entries.map(|(id, suspicion)| (*id, &*suspicion.accusers))
     }
 
-    /// Starts a suspicion raised by the node `from`. `nodes` is the cluster size.
-    pub(crate) fn start(&mut self, cx: &mut Context, nodes: usize, id: NodeId, from: &str) {
-        let min = cx.timing.suspicion_min(nodes);
-        let max = cx.timing.suspicion_max(nodes);
-        let expected = cx.timing.confirmations(nodes);
-        // There are no confirmations yet.
-        let timeout = if expected == 0 { min } else { max };
+    /// Starts a suspicion raised by `accuser`.
+    pub(crate) fn start(
+        &mut self,
+        cx: &mut Context,
+        cluster_size: usize,
+        id: NodeId,
+        accuser: &str,
+    ) {
+        let timeout_min = cx.timing.suspicion_min(cluster_size);
+        let timeout_max = cx.timing.suspicion_max(cluster_size);
+        let expected_confirmations = cx.timing.expected_confirmations(cluster_size);
+        // Without confirmations, the timeout starts at the maximum, unless the cluster is too small to provide any.
+        let timeout = if expected_confirmations == 0 {
+            timeout_min
+        } else {
+            timeout_max
+        };
         let suspicion = Suspicion {
-            since: cx.now,
-            min,
-            max,
-            expected,
-            from: vec![from.into()],
+            started_at: cx.now,
+            timeout_min,
+            timeout_max,
+            expected_confirmations,
+            accusers: vec![accuser.into()],
             timer: cx.timers.insert(cx.now + timeout, Timer::Suspicion(id)),
         };
         self.entries.insert(id, suspicion);
     }
 
-    /// Adds a confirmation by the node `from`. Returns whether it shortens the timeout, and is therefore to be
-    /// rebroadcast.
-    pub(crate) fn confirm(&mut self, cx: &mut Context, id: NodeId, from: &str) -> bool {
+    /// Adds a confirmation by `accuser`. Returns whether the confirmation shortens the timeout and should therefore
+    /// be rebroadcast.
+    pub(crate) fn confirm(&mut self, cx: &mut Context, id: NodeId, accuser: &str) -> bool {
         let Some(suspicion) = self.entries.get_mut(&id) else {
             return false;
         };
-        let mut known = suspicion.from.iter();
-        if suspicion.confirmations() >= suspicion.expected || known.any(|known| **known == *from) {
+        let mut existing = suspicion.accusers.iter();
+        if suspicion.confirmation_count() >= suspicion.expected_confirmations
+            || existing.any(|existing| **existing == *accuser)
+        {
             return false;
         }
-        suspicion.from.push(from.into());
+        suspicion.accusers.push(accuser.into());
         cx.timers.cancel(suspicion.timer);
         let deadline = suspicion.deadline();
         suspicion.timer = cx.timers.insert(deadline, Timer::Suspicion(id));
@@ -103,7 +119,7 @@ impl Suspicions {
     }
 
     /// Cancels a suspicion because the member refuted, failed, left or was evicted. Returns whether the member was suspected.
-    pub(crate) fn end(&mut self, cx: &mut Context, id: NodeId) -> bool {
+    pub(crate) fn cancel(&mut self, cx: &mut Context, id: NodeId) -> bool {
         let suspicion = self.entries.remove(&id);
         if let Some(suspicion) = &suspicion {
             cx.timers.cancel(suspicion.timer);
@@ -111,24 +127,25 @@ impl Suspicions {
         suspicion.is_some()
     }
 
-    /// Delays the end of all suspicions until at least this time.
-    pub(crate) fn extend(&mut self, until: Instant) {
-        self.held_until = self.held_until.max(until);
+    /// Delays the expiry of all suspicions until at least this time.
+    pub(crate) fn extend_all(&mut self, until: Instant) {
+        self.extended_until = self.extended_until.max(until);
     }
 
-    /// Expires a suspicion, unless it has been extended. Returns the start time and the number of confirmations.
+    /// Handles a suspicion's timer. Returns the start time and the number of confirmations if the suspicion has
+    /// expired, or `None` if it has been extended or canceled.
     pub(crate) fn handle_timeout(
         &mut self,
         cx: &mut Context,
         id: NodeId,
     ) -> Option<(Instant, u32)> {
-        if cx.now < self.held_until {
+        if cx.now < self.extended_until {
             let suspicion = self.entries.get_mut(&id)?;
-            suspicion.timer = cx.timers.insert(self.held_until, Timer::Suspicion(id));
+            suspicion.timer = cx.timers.insert(self.extended_until, Timer::Suspicion(id));
             return None;
         }
         let suspicion = self.entries.remove(&id)?;
-        Some((suspicion.since, suspicion.confirmations()))
+        Some((suspicion.started_at, suspicion.confirmation_count()))
     }
 }
 
@@ -141,7 +158,7 @@ mod tests {
     #[test]
     fn confirmations_reduce_timeout_logarithmically() {
         let (now, mut timers) = (Instant::now(), Timers::new(Instant::now()));
-        for (expected, from, millis) in [
+        for (expected_confirmations, accusers, millis) in [
             (3, &["me"][..], 30_000),
             (3, &["me", "a"], 16_000),
             (3, &["me", "a", "b"], 7_810),
@@ -149,14 +166,18 @@ mod tests {
             (0, &["me"], 2_000),
         ] {
             let suspicion = Suspicion {
-                since: now,
-                min: Duration::from_secs(2),
-                max: Duration::from_secs(30),
-                expected,
-                from: from.iter().copied().map(Into::into).collect(),
+                started_at: now,
+                timeout_min: Duration::from_secs(2),
+                timeout_max: Duration::from_secs(30),
+                expected_confirmations,
+                accusers: accusers.iter().copied().map(Into::into).collect(),
                 timer: timers.insert(now, Timer::Probe),
             };
-            assert_eq!((suspicion.deadline() - now).as_millis(), millis, "{from:?}");
+            assert_eq!(
+                (suspicion.deadline() - now).as_millis(),
+                millis,
+                "{accusers:?}"
+            );
         }
     }
 }

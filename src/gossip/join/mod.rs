@@ -1,16 +1,18 @@
-//! Joins: resolves the given entries, and performs a push/pull with each address that responds.
+//! Joins a cluster: resolves the given addresses and host names, and runs a push/pull with each address that
+//! responds.
 //!
-//! A join makes one attempt per IP address, and a host name can resolve to several. Attempts run concurrently, up to a limit, so a few
-//! unresponsive addresses do not delay the rest. memberlist tries them sequentially (`memberlist.go`, `Join` and `resolveAddr`).
+//! A join makes one attempt per IP address, and a host name can resolve to several. Attempts run concurrently, up to
+//! a limit, so a few unresponsive addresses do not delay the others. memberlist tries them sequentially
+//! (`memberlist.go`, `Join` and `resolveAddr`).
 //!
-//! Joins cannot starve each other. Joins requested by clients and this node's own joins use separate pools of attempts and lookups, and
-//! the joins within a pool are served round-robin. A join resolves one name at a time, because a lookup in the system resolver cannot
-//! be canceled.
+//! Joins cannot starve each other. Joins requested by clients and this node's own joins use separate pools of
+//! attempts and lookups, and the joins within a pool are served round-robin. A join resolves one name at a time,
+//! because a lookup in the system resolver cannot be canceled.
 //!
 //! This module runs a join once. [`reconnect`] decides when to try again.
 
 pub(crate) mod greeting;
-pub(crate) mod proofs;
+pub(crate) mod nonce_challenge;
 pub(crate) mod reconnect;
 mod retry;
 mod seed;
@@ -22,7 +24,9 @@ use std::time::Duration;
 
 use log::debug;
 
-use crate::gossip::action::{Action, Exchange, JoinEntry, JoinResult, Purpose, Rejoin};
+use crate::gossip::action::{
+    Action, JoinEntryResult, JoinResult, PushPullKind, RejoinReason, StreamPurpose,
+};
 use crate::gossip::context::Context;
 use crate::gossip::membership::state::Members;
 use crate::gossip::timing::Timer;
@@ -31,56 +35,62 @@ use crate::model::{JoinAddress, NetworkCommand, ResolveError, StreamId};
 use crate::util::sort;
 use crate::util::timer_wheel::TimerKey;
 
-/// Most concurrent attempts of one join.
-const PER_JOIN_MAX: usize = 16;
+/// Maximum number of concurrent attempts of one join.
+const ATTEMPTS_PER_JOIN_MAX: usize = 16;
 /// Concurrent attempts that are divided among the joins of a pool. Every join gets at least one.
-const SHARED: usize = 48;
-/// Most concurrent attempts in a pool.
-const RUNNING_MAX: usize = 192;
-/// Maximum number of concurrent lookups, including abandoned lookups, for the client pool and the node's own pool.
-const LOOKUPS_MAX: [usize; 2] = [3, 16];
+const SHARED_ATTEMPT_SLOTS: usize = 48;
+/// Maximum number of concurrent attempts in a pool.
+const ATTEMPTS_PER_POOL_MAX: usize = 192;
+/// Maximum number of concurrent DNS lookups, including abandoned ones, indexed by pool: client joins, then this
+/// node's own joins.
+const LOOKUPS_PER_POOL_MAX: [usize; 2] = [3, 16];
 /// A lookup that has not returned after this time no longer counts towards the limit.
-const LOOKUP_LOST_AFTER: Duration = Duration::from_secs(60);
+const LOOKUP_ABANDON_TIMEOUT: Duration = Duration::from_secs(60);
 
-/// On whose behalf a join runs.
+/// Who requested a join, which selects its pool of attempts and lookups.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum JoinFor {
-    /// A client.
+pub enum JoinOrigin {
+    /// A client of the agent, for example through the `join` command.
     Client,
-    /// This node or its owner.
+    /// This node itself or the application that runs it, for example to retry a seed.
     Node,
 }
 
+/// A join in progress. An *entry* is one of the addresses or host names that the caller passed in.
 struct Join {
+    /// Index of the pool: 0 for client joins, 1 for this node's own joins.
     pool: usize,
-    /// Why [`Reconnect`](crate::gossip::join::reconnect::Reconnect) started the join, if it did.
-    rejoin: Option<Rejoin>,
+    /// Why the [reconnector](crate::gossip::join::reconnect) started the join; `None` if the delegate started it.
+    rejoin_reason: Option<RejoinReason>,
     /// The result for each entry so far. Not collected for a client's join, which may have thousands of entries.
-    entries: Vec<JoinEntry>,
+    entries: Vec<JoinEntryResult>,
     /// Attempts that have not started. IP addresses come before host names.
-    rest: VecDeque<Attempt>,
+    pending_attempts: VecDeque<JoinAttempt>,
     /// Number of running attempts.
-    running: usize,
-    /// The round-robin position: the number of the latest attempt, or of the next attempt of any join if there was none yet.
-    latest: u64,
+    running_count: usize,
+    /// The ID of this join's latest attempt; initially, the next unused ID. The join with the lowest value is served
+    /// next, which makes the scheduling round-robin.
+    last_attempt_id: u64,
     /// Whether a lookup is running.
     is_resolving: bool,
-    count: usize,
+    joined_count: usize,
     /// Errors, each with the index of its entry.
     failures: Vec<(usize, String)>,
 }
 
 impl Join {
     /// Records an address of the entry at `index`, and returns whether to dial it.
-    fn admit(&mut self, members: &Members, index: usize, addr: SocketAddr) -> bool {
-        let Some(entry) = self.entries.get_mut(index) else {
+    fn should_dial(&mut self, members: &Members, entry_index: usize, addr: SocketAddr) -> bool {
+        let Some(entry) = self.entries.get_mut(entry_index) else {
             return true;
         };
-        entry.resolved.push(addr);
-        match &self.rejoin {
-            Some(_) if members.lives_at(addr) => false,
-            Some(Rejoin::Seed { only: Some(only) }) if !only.contains(&addr) => {
-                entry.withheld.push(addr);
+        entry.resolved_addrs.push(addr);
+        match &self.rejoin_reason {
+            Some(_) if members.has_alive_member_at(addr) => false,
+            Some(RejoinReason::Seed {
+                allowed_addrs: Some(allowed_addrs),
+            }) if !allowed_addrs.contains(&addr) => {
+                entry.skipped_addrs.push(addr);
                 false
             }
             _ => true,
@@ -88,48 +98,49 @@ impl Join {
     }
 }
 
-struct Attempt {
-    join: u64,
+/// An attempt to join one IP address, or to resolve a host name and join its first address.
+struct JoinAttempt {
+    join_id: u64,
     /// Index of the attempt's entry in the join.
-    place: usize,
+    entry_index: usize,
     /// The entry as given by the caller.
-    text: String,
+    entry_text: String,
     address: JoinAddress,
-    dialed: Option<SocketAddr>,
+    dialed_addr: Option<SocketAddr>,
     /// The stream to the address that is being tried.
     stream: Option<StreamId>,
     /// The IP address to dial. `None` before the lookup, and again after dialing.
     ip: Option<IpAddr>,
     /// The timeout of the lookup, while it runs.
-    timer: Option<TimerKey>,
+    lookup_timer: Option<TimerKey>,
 }
 
-impl Attempt {
+impl JoinAttempt {
     const fn new(
-        join: u64,
-        place: usize,
-        text: String,
+        join_id: u64,
+        entry_index: usize,
+        entry_text: String,
         address: JoinAddress,
         ip: Option<IpAddr>,
     ) -> Self {
         Self {
-            join,
-            place,
-            text,
+            join_id,
+            entry_index,
+            entry_text,
             address,
-            dialed: None,
+            dialed_addr: None,
             stream: None,
             ip,
-            timer: None,
+            lookup_timer: None,
         }
     }
 
     /// Creates an attempt for another IP address of the same host.
     fn for_address(&self, ip: IpAddr) -> Self {
         Self::new(
-            self.join,
-            self.place,
-            self.text.clone(),
+            self.join_id,
+            self.entry_index,
+            self.entry_text.clone(),
             self.address.clone(),
             Some(ip),
         )
@@ -138,165 +149,173 @@ impl Attempt {
 
 /// The joins in progress.
 #[derive(Default)]
-pub(crate) struct Joins {
-    next_join: u64,
-    next_attempt: u64,
+pub(crate) struct JoinTable {
+    next_join_id: u64,
+    next_attempt_id: u64,
     joins: BTreeMap<u64, Join>,
-    running: HashMap<u64, Attempt>,
+    running: HashMap<u64, JoinAttempt>,
     /// Attempts that are ready to dial or to finish.
-    ready: VecDeque<u64>,
-    /// Lookups that have not returned, with their pools.
+    ready_attempts: VecDeque<u64>,
+    /// The pool of each lookup that has not returned, by attempt ID.
     lookups: HashMap<u64, usize>,
 }
 
-impl Joins {
+impl JoinTable {
     /// Number of joins.
     pub(crate) fn len(&self) -> usize {
         self.joins.len()
     }
 
     /// Number of running attempts.
-    pub(crate) fn running(&self) -> usize {
+    pub(crate) fn running_count(&self) -> usize {
         self.running.len()
     }
 
     /// Whether an attempt for this address or host name is running.
-    pub(crate) fn is_trying(&self, entry: &str) -> bool {
-        self.running.values().any(|attempt| attempt.text == entry)
+    pub(crate) fn is_attempting(&self, entry: &str) -> bool {
+        self.running
+            .values()
+            .any(|attempt| attempt.entry_text == entry)
     }
 
-    fn note_failure(&mut self, attempt: u64, error: &dyn Display) {
+    fn record_failure(&mut self, attempt: u64, error: &dyn Display) {
         let Some(attempt) = self.running.get(&attempt) else {
             return;
         };
-        let text = match attempt.dialed {
+        let message = match attempt.dialed_addr {
             Some(to) => format!("{JOIN_FAILED} {}: {error}", to.ip()),
-            None => format!("Failed to resolve {}: {error}", attempt.text),
+            None => format!("Failed to resolve {}: {error}", attempt.entry_text),
         };
-        debug!("memberlist: {text}");
-        if let Some(join) = self.joins.get_mut(&attempt.join) {
-            if let Some(entry) = join.entries.get_mut(attempt.place) {
-                entry.failures.push(text.clone());
+        debug!("memberlist: {message}");
+        if let Some(join) = self.joins.get_mut(&attempt.join_id) {
+            if let Some(entry) = join.entries.get_mut(attempt.entry_index) {
+                entry.failures.push(message.clone());
             }
-            join.failures.push((attempt.place, text));
+            join.failures.push((attempt.entry_index, message));
         }
     }
 }
 
-impl Joins {
+impl JoinTable {
     /// Starts a join and returns its ID.
     pub(crate) fn start(
         &mut self,
         cx: &mut Context,
         members: &Members,
-        whose: JoinFor,
-        rejoin: Option<Rejoin>,
+        origin: JoinOrigin,
+        rejoin_reason: Option<RejoinReason>,
         addresses: &[String],
     ) -> u64 {
-        let number = self.next_join;
-        self.next_join += 1;
-        let mut rest = Vec::new();
+        let join_id = self.next_join_id;
+        self.next_join_id += 1;
+        let mut pending = Vec::new();
         let mut failures = Vec::new();
-        let room = match whose {
-            JoinFor::Client => self.room(cx),
-            JoinFor::Node => addresses.len(),
+        let capacity = match origin {
+            JoinOrigin::Client => self.client_capacity(cx),
+            JoinOrigin::Node => addresses.len(),
         };
-        if addresses.len() > room {
-            let skipped = addresses.len() - room;
-            let error = format!("Skipped {skipped} addresses: too many joins are pending");
+        if addresses.len() > capacity {
+            let skipped_count = addresses.len() - capacity;
+            let error = format!("Skipped {skipped_count} addresses: too many joins are pending");
             log::warn!("memberlist: {error}");
-            failures.push((room, error));
+            failures.push((capacity, error));
         }
-        for (place, text) in addresses.iter().enumerate().take(room) {
-            match JoinAddress::parse(text, members.default_port) {
+        for (entry_index, entry_text) in addresses.iter().enumerate().take(capacity) {
+            match JoinAddress::parse(entry_text, members.default_port) {
                 Ok(address) => {
-                    let ips = address.ips();
-                    let attempt = Attempt::new(number, place, text.clone(), address, None);
-                    rest.extend(ips.iter().map(|ip| attempt.for_address(*ip)));
-                    rest.extend(ips.is_empty().then_some(attempt));
+                    let ips = address.literal_ips();
+                    let attempt =
+                        JoinAttempt::new(join_id, entry_index, entry_text.clone(), address, None);
+                    pending.extend(ips.iter().map(|ip| attempt.for_address(*ip)));
+                    pending.extend(ips.is_empty().then_some(attempt));
                 }
-                Err(error) => failures.push((place, error.to_string())),
+                Err(error) => failures.push((entry_index, error.to_string())),
             }
         }
-        sort::by_key(&mut rest, |attempt| attempt.ip.is_none());
+        // Dial IP addresses before host names, which need a lookup first.
+        sort::by_key(&mut pending, |attempt| attempt.ip.is_none());
         let mut entries = Vec::new();
-        if whose == JoinFor::Node {
-            entries.extend(addresses.iter().map(|text| JoinEntry {
-                text: text.clone(),
-                ..JoinEntry::default()
+        if origin == JoinOrigin::Node {
+            entries.extend(addresses.iter().map(|entry_text| JoinEntryResult {
+                address: entry_text.clone(),
+                ..JoinEntryResult::default()
             }));
-            for (entry, error) in &failures {
-                entries[*entry].failures.push(error.clone());
+            for (entry_index, error) in &failures {
+                entries[*entry_index].failures.push(error.clone());
             }
         }
         let join = Join {
-            pool: usize::from(whose == JoinFor::Node),
-            rejoin,
+            pool: usize::from(origin == JoinOrigin::Node),
+            rejoin_reason,
             entries,
-            rest: rest.into(),
-            running: 0,
-            latest: self.next_attempt,
+            pending_attempts: pending.into(),
+            running_count: 0,
+            last_attempt_id: self.next_attempt_id,
             is_resolving: false,
-            count: 0,
+            joined_count: 0,
             failures,
         };
-        self.joins.insert(number, join);
-        self.go_on(cx, members);
-        self.end_if_done(cx, number);
-        number
+        self.joins.insert(join_id, join);
+        self.resume(cx, members);
+        self.finish_if_done(cx, join_id);
+        join_id
     }
 
-    /// How many addresses of a new client join fit into the memory budget. A few always do, so no client can lock out the others.
-    fn room(&self, cx: &Context) -> usize {
+    /// Number of addresses of a new client join that fit into the memory budget. A few always fit, so no client can
+    /// lock out the others.
+    fn client_capacity(&self, cx: &Context) -> usize {
         let joins = self.joins.values();
-        let held: usize = joins.map(|it| it.rest.len() + it.failures.len()).sum();
-        let room = cx.memory.remembered_entries().saturating_sub(held);
-        room.max(PER_JOIN_MAX)
+        let used_count: usize = joins
+            .map(|join| join.pending_attempts.len() + join.failures.len())
+            .sum();
+        let available = cx.memory.index_entries().saturating_sub(used_count);
+        available.max(ATTEMPTS_PER_JOIN_MAX)
     }
 
     /// Cancels a join and its attempts without reporting a result.
-    pub(crate) fn cancel(&mut self, cx: &mut Context, members: &Members, join: u64) {
-        let belongs_to_join = |_: &u64, attempt: &mut Attempt| attempt.join == join;
+    pub(crate) fn cancel(&mut self, cx: &mut Context, members: &Members, join_id: u64) {
+        let belongs_to_join = |_: &u64, attempt: &mut JoinAttempt| attempt.join_id == join_id;
         let attempts: Vec<_> = self.running.extract_if(belongs_to_join).collect();
-        for (number, attempt) in attempts {
-            if let Some(timer) = attempt.timer {
+        for (attempt_id, attempt) in attempts {
+            if let Some(timer) = attempt.lookup_timer {
                 cx.timers.cancel(timer);
-                let lost = cx.now + LOOKUP_LOST_AFTER;
-                cx.timers.insert(lost, Timer::Resolve(number));
+                let abandon_at = cx.now + LOOKUP_ABANDON_TIMEOUT;
+                cx.timers.insert(abandon_at, Timer::Resolve(attempt_id));
             }
             if let Some(stream) = attempt.stream {
-                cx.act(Action::Abandon(stream));
+                cx.queue_action(Action::AbortStream(stream));
             }
         }
-        self.joins.remove(&join);
-        self.go_on(cx, members);
+        self.joins.remove(&join_id);
+        self.resume(cx, members);
     }
 
-    /// Cancels the joins that follow a ping by name, because the address may have been reassigned since the ack.
+    /// Cancels the joins of departed members after a stall. Each relies on an earlier ack, and the address may have
+    /// been reassigned since.
     pub(crate) fn cancel_member_rejoins(&mut self, cx: &mut Context, members: &Members) {
         let joins = self.joins.iter();
-        let joins = joins.filter(|(_, join)| join.rejoin == Some(Rejoin::Member));
-        for join in Vec::from_iter(joins.map(|(number, _)| *number)) {
+        let joins = joins.filter(|(_, join)| join.rejoin_reason == Some(RejoinReason::Member));
+        for join in Vec::from_iter(joins.map(|(join_id, _)| *join_id)) {
             self.cancel(cx, members, join);
         }
     }
 
     /// Whether ready attempts were deferred to the next event loop iteration.
     pub(crate) fn has_work(&self) -> bool {
-        !self.ready.is_empty()
+        !self.ready_attempts.is_empty()
     }
 
     /// Starts attempts while there is capacity, and advances the ready ones. Yields when the time slice ends, because each step scans
     /// all joins.
-    pub(crate) fn go_on(&mut self, cx: &mut Context, members: &Members) {
-        let mut share = cx.share();
+    pub(crate) fn resume(&mut self, cx: &mut Context, members: &Members) {
+        let mut slice = cx.time_slice();
         loop {
-            (0..LOOKUPS_MAX.len()).for_each(|pool| self.start_attempts(cx, pool));
-            let Some(attempt) = self.ready.pop_front() else {
+            (0..LOOKUPS_PER_POOL_MAX.len()).for_each(|pool| self.start_attempts(cx, pool));
+            let Some(attempt_id) = self.ready_attempts.pop_front() else {
                 return;
             };
-            self.dial(cx, members, attempt);
-            if share.is_over() {
+            self.dial(cx, members, attempt_id);
+            if slice.is_expired() {
                 return;
             }
         }
@@ -305,133 +324,152 @@ impl Joins {
     /// Starts attempts while the pool has capacity, beginning with the join that has waited longest.
     fn start_attempts(&mut self, cx: &mut Context, pool: usize) {
         let joins = self.joins.values().filter(|join| join.pool == pool);
-        let (count, mut running) = joins.fold((0, 0), |(count, running), join| {
-            (count + 1, running + join.running)
-        });
-        let share = (SHARED / count.max(1)).clamp(1, PER_JOIN_MAX);
-        while running < RUNNING_MAX {
-            let lookups = self.lookups.values().filter(|of| **of == pool);
-            let may_look_up = lookups.count() < LOOKUPS_MAX[pool];
+        let (join_count, mut running_count) =
+            joins.fold((0, 0), |(join_count, running_count), join| {
+                (join_count + 1, running_count + join.running_count)
+            });
+        let per_join_limit =
+            (SHARED_ATTEMPT_SLOTS / join_count.max(1)).clamp(1, ATTEMPTS_PER_JOIN_MAX);
+        while running_count < ATTEMPTS_PER_POOL_MAX {
+            let lookups = self
+                .lookups
+                .values()
+                .filter(|lookup_pool| **lookup_pool == pool);
+            let can_resolve = lookups.count() < LOOKUPS_PER_POOL_MAX[pool];
             let can_start = |join: &&mut Join| {
-                let next = join.rest.front();
+                let next_attempt = join.pending_attempts.front();
                 // An IP address needs no lookup.
-                let is_ready =
-                    |next: &Attempt| next.ip.is_some() || may_look_up && !join.is_resolving;
-                join.pool == pool && join.running < share && next.is_some_and(is_ready)
+                let is_ready = |next_attempt: &JoinAttempt| {
+                    next_attempt.ip.is_some() || can_resolve && !join.is_resolving
+                };
+                join.pool == pool
+                    && join.running_count < per_join_limit
+                    && next_attempt.is_some_and(is_ready)
             };
             let joins = self.joins.values_mut().filter(can_start);
-            let Some(join) = joins.min_by_key(|join| join.latest) else {
+            let Some(join) = joins.min_by_key(|join| join.last_attempt_id) else {
                 return;
             };
-            let Some(mut attempt) = join.rest.pop_front() else {
+            let Some(mut attempt) = join.pending_attempts.pop_front() else {
                 return;
             };
             let is_resolving = attempt.ip.is_none();
-            let request = self.next_attempt;
-            self.next_attempt += 1;
-            running += 1;
-            join.running += 1;
-            join.latest = request;
+            let attempt_id = self.next_attempt_id;
+            self.next_attempt_id += 1;
+            running_count += 1;
+            join.running_count += 1;
+            join.last_attempt_id = attempt_id;
             join.is_resolving |= is_resolving;
             if is_resolving {
-                self.lookups.insert(request, pool);
-                let until = cx.now + cx.timing.stream_timeout;
-                attempt.timer = Some(cx.timers.insert(until, Timer::Resolve(request)));
+                self.lookups.insert(attempt_id, pool);
+                let deadline = cx.now + cx.timing.stream_timeout;
+                attempt.lookup_timer = Some(cx.timers.insert(deadline, Timer::Resolve(attempt_id)));
                 let host = attempt.address.host.clone();
-                cx.command(NetworkCommand::Resolve { request, host });
+                cx.queue_command(NetworkCommand::Resolve {
+                    request: attempt_id,
+                    host,
+                });
             } else {
-                self.ready.push_back(request);
+                self.ready_attempts.push_back(attempt_id);
             }
-            self.running.insert(request, attempt);
+            self.running.insert(attempt_id, attempt);
         }
     }
 
-    /// Handles the result of a lookup. `None` means that the lookup timed out; its result may still arrive.
+    /// Handles the result of a lookup. `None` means that the lookup's timer has fired.
+    ///
+    /// A lookup cannot be canceled, so after a timeout it keeps its slot until it returns or is abandoned.
     pub(crate) fn handle_resolved(
         &mut self,
         cx: &mut Context,
         members: &Members,
-        number: u64,
+        attempt_id: u64,
         result: Option<Result<Vec<IpAddr>, ResolveError>>,
     ) {
-        let attempt = self.running.get_mut(&number);
-        let attempt = attempt.and_then(|attempt| Some((attempt.timer.take()?, attempt)));
+        let attempt = self.running.get_mut(&attempt_id);
+        let attempt = attempt.and_then(|attempt| Some((attempt.lookup_timer.take()?, attempt)));
         if result.is_some() || attempt.is_none() {
-            self.lookups.remove(&number);
+            self.lookups.remove(&attempt_id);
         } else {
-            let lost = cx.now + LOOKUP_LOST_AFTER;
-            cx.timers.insert(lost, Timer::Resolve(number));
+            let abandon_at = cx.now + LOOKUP_ABANDON_TIMEOUT;
+            cx.timers.insert(abandon_at, Timer::Resolve(attempt_id));
         }
         if let Some((timer, attempt)) = attempt {
             cx.timers.cancel(timer);
-            let join = attempt.join;
-            let mut others = Vec::new();
+            let join = attempt.join_id;
+            let mut extra_attempts = Vec::new();
             match result.unwrap_or(Err(ResolveError::TimedOut)) {
-                Ok(addresses) => {
-                    let mut addresses = addresses.into_iter();
-                    attempt.ip = addresses.next();
-                    others.extend(addresses.map(|ip| attempt.for_address(ip)));
+                Ok(ips) => {
+                    let mut ips = ips.into_iter();
+                    attempt.ip = ips.next();
+                    extra_attempts.extend(ips.map(|ip| attempt.for_address(ip)));
                 }
-                Err(error) => self.note_failure(number, &error),
+                Err(error) => self.record_failure(attempt_id, &error),
             }
             if let Some(join) = self.joins.get_mut(&join) {
                 join.is_resolving = false;
-                for other in others.into_iter().rev() {
-                    join.rest.push_front(other);
+                for extra_attempt in extra_attempts.into_iter().rev() {
+                    join.pending_attempts.push_front(extra_attempt);
                 }
             }
-            self.ready.push_back(number);
+            self.ready_attempts.push_back(attempt_id);
         }
-        self.go_on(cx, members);
+        self.resume(cx, members);
     }
 
     /// Dials the address of an attempt, or finishes the attempt if there is nothing left to dial.
-    fn dial(&mut self, cx: &mut Context, members: &Members, number: u64) {
-        let Some(attempt) = self.running.get_mut(&number) else {
+    fn dial(&mut self, cx: &mut Context, members: &Members, attempt_id: u64) {
+        let Some(attempt) = self.running.get_mut(&attempt_id) else {
             return;
         };
-        let join = self.joins.get_mut(&attempt.join);
+        let join = self.joins.get_mut(&attempt.join_id);
         attempt.stream = None;
         let Some(ip) = attempt.ip.take() else {
-            let ended = attempt.join;
-            self.running.remove(&number);
+            let join_id = attempt.join_id;
+            self.running.remove(&attempt_id);
             if let Some(join) = join {
-                join.running -= 1;
+                join.running_count -= 1;
             }
-            return self.end_if_done(cx, ended);
+            return self.finish_if_done(cx, join_id);
         };
         let to = SocketAddr::new(ip, attempt.address.port);
-        attempt.dialed = Some(to);
-        if join.is_some_and(|join| !join.admit(members, attempt.place, to)) {
-            return self.ready.push_back(number);
+        attempt.dialed_addr = Some(to);
+        if join.is_some_and(|join| !join.should_dial(members, attempt.entry_index, to)) {
+            return self.ready_attempts.push_back(attempt_id);
         }
         if let Err(error) = members.admission.check_ip(to.ip()) {
-            self.note_failure(number, &error);
-            return self.ready.push_back(number);
+            self.record_failure(attempt_id, &error);
+            return self.ready_attempts.push_back(attempt_id);
         }
         debug!("memberlist: Initiating push/pull sync with:  {to}");
-        attempt.stream = Some(cx.open(to, Purpose::Exchange(Exchange::Join(number))));
+        attempt.stream =
+            Some(cx.open_stream(to, StreamPurpose::PushPull(PushPullKind::Join(attempt_id))));
     }
 
-    /// Records the stream for an attempt's push/pull, which starts after the peer has answered the nonce challenge.
-    pub(crate) fn handle_proved(&mut self, number: u64, stream: StreamId) {
-        if let Some(attempt) = self.running.get_mut(&number) {
+    /// Records the stream for an attempt's push/pull, which starts after the peer has passed the nonce challenge.
+    pub(crate) fn handle_challenge_passed(&mut self, attempt_id: u64, stream: StreamId) {
+        if let Some(attempt) = self.running.get_mut(&attempt_id) {
             attempt.stream = Some(stream);
         }
     }
 
     /// Handles the success of an attempt's push/pull.
-    pub(crate) fn handle_dialled(&mut self, cx: &mut Context, members: &Members, number: u64) {
-        if let Some(attempt) = self.running.get(&number)
-            && let Some(join) = self.joins.get_mut(&attempt.join)
+    pub(crate) fn handle_push_pull_result(
+        &mut self,
+        cx: &mut Context,
+        members: &Members,
+        attempt_id: u64,
+    ) {
+        if let Some(attempt) = self.running.get(&attempt_id)
+            && let Some(join) = self.joins.get_mut(&attempt.join_id)
         {
-            join.count += 1;
-            if let Some(entry) = join.entries.get_mut(attempt.place) {
-                entry.joined.extend(attempt.dialed);
+            join.joined_count += 1;
+            if let Some(entry) = join.entries.get_mut(attempt.entry_index) {
+                entry.joined_addrs.extend(attempt.dialed_addr);
             }
         }
-        self.ready.push_back(number);
-        self.go_on(cx, members);
+        self.ready_attempts.push_back(attempt_id);
+        self.resume(cx, members);
     }
 
     /// Handles the failure of an attempt's push/pull.
@@ -439,29 +477,29 @@ impl Joins {
         &mut self,
         cx: &mut Context,
         members: &Members,
-        number: u64,
+        attempt_id: u64,
         error: &dyn Display,
     ) {
-        self.note_failure(number, error);
-        self.ready.push_back(number);
-        self.go_on(cx, members);
+        self.record_failure(attempt_id, error);
+        self.ready_attempts.push_back(attempt_id);
+        self.resume(cx, members);
     }
 
-    fn end_if_done(&mut self, cx: &mut Context, number: u64) {
-        let is_done = |join: &Join| join.running == 0 && join.rest.is_empty();
-        if !self.joins.get(&number).is_some_and(is_done) {
+    fn finish_if_done(&mut self, cx: &mut Context, join_id: u64) {
+        let is_done = |join: &Join| join.running_count == 0 && join.pending_attempts.is_empty();
+        if !self.joins.get(&join_id).is_some_and(is_done) {
             return;
         }
-        let Some(mut join) = self.joins.remove(&number) else {
+        let Some(mut join) = self.joins.remove(&join_id) else {
             return;
         };
-        sort::by_key(&mut join.failures, |(place, _)| *place);
-        let failures = join.failures.into_iter().map(|(_, text)| text);
-        cx.act(Action::EndJoin(JoinResult {
-            join: number,
-            rejoin: join.rejoin,
+        sort::by_key(&mut join.failures, |(entry_index, _)| *entry_index);
+        let failures = join.failures.into_iter().map(|(_, message)| message);
+        cx.queue_action(Action::FinishJoin(JoinResult {
+            join_id,
+            rejoin_reason: join.rejoin_reason,
             entries: join.entries,
-            count: join.count,
+            joined_count: join.joined_count,
             failures: failures.collect(),
         }));
     }

@@ -14,59 +14,60 @@ use crate::util::backoff::{Backoff, BackoffPolicy};
 
 /// With this multiplier, the delay is about a quarter of the time that the target has been unreachable. A short partition heals
 /// within seconds, and the LAN profile reaches its ceiling after two minutes.
-const POLICY: BackoffPolicy = BackoffPolicy {
+const BACKOFF_POLICY: BackoffPolicy = BackoffPolicy {
     multiplier: 1.25,
     jitter: 0.2,
 };
 
 /// When this node makes its next attempt to reach a target.
 #[derive(Debug)]
-pub(super) struct Retry {
+pub(super) struct RetrySchedule {
     backoff: Backoff,
-    next_step: Instant,
+    next_step_at: Instant,
     /// The fraction of an attempt that this node has collected. At 1 or more, an attempt is ready.
     credit: f64,
 }
 
-impl Retry {
+impl RetrySchedule {
     /// Starts a schedule whose first step is due immediately.
     pub(super) fn new(cx: &mut Context) -> Self {
         // In a partition, many schedules start at the same time. A random phase spreads their steps evenly, so the first attempt after
         // the network heals comes sooner.
-        let phase = cx.rng.random_range(1.0..POLICY.multiplier);
+        let phase = cx.rng.random_range(1.0..BACKOFF_POLICY.multiplier);
         Self {
             backoff: Backoff::new(cx.timing.probe_interval.mul_f64(phase)),
-            next_step: cx.now,
+            next_step_at: cx.now,
             credit: cx.rng.random(),
         }
     }
 
     /// Starts a schedule whose first step is due after `delay`, and results in an attempt regardless of the cluster size.
-    pub(super) fn starting_with_attempt(cx: &mut Context, delay: Duration) -> Self {
+    pub(super) fn with_initial_attempt(cx: &mut Context, delay: Duration) -> Self {
         let retry = Self::new(cx);
         Self {
-            next_step: cx.now + delay,
+            next_step_at: cx.now + delay,
             credit: 1.0 + retry.credit,
             ..retry
         }
     }
 
     /// When to call [`poll`](Self::poll) next.
-    pub(super) const fn due(&self) -> Instant {
-        self.next_step
+    pub(super) const fn deadline(&self) -> Instant {
+        self.next_step_at
     }
 
-    /// Advances the schedule in a cluster of `live` members. Returns whether an attempt is ready. It stays ready, and the schedule
-    /// stays due, until it is [consumed](Self::consume).
-    pub(super) fn poll(&mut self, cx: &mut Context, live: usize, ceiling: Duration) -> bool {
-        if cx.now < self.next_step {
+    /// Advances the schedule in a cluster of `live_count` members, with `ceiling` as the longest backoff delay.
+    /// Returns whether an attempt is ready. The attempt stays ready, and the deadline does not move, until the
+    /// attempt is [consumed](Self::consume).
+    pub(super) fn poll(&mut self, cx: &mut Context, live_count: usize, ceiling: Duration) -> bool {
+        if cx.now < self.next_step_at {
             return false;
         }
         if self.credit < 1.0 {
-            self.credit += 1.0 / live as f64;
+            self.credit += 1.0 / live_count as f64;
         }
         if self.credit < 1.0 {
-            self.step(cx, ceiling);
+            self.schedule_next_step(cx, ceiling);
         }
         self.credit >= 1.0
     }
@@ -74,10 +75,13 @@ impl Retry {
     /// Records that the ready attempt was made.
     pub(super) fn consume(&mut self, cx: &mut Context, ceiling: Duration) {
         self.credit -= 1.0;
-        self.step(cx, ceiling);
+        self.schedule_next_step(cx, ceiling);
     }
 
-    fn step(&mut self, cx: &mut Context, ceiling: Duration) {
-        self.next_step = cx.now + self.backoff.next_delay(POLICY, ceiling, &mut cx.rng);
+    fn schedule_next_step(&mut self, cx: &mut Context, ceiling: Duration) {
+        self.next_step_at = cx.now
+            + self
+                .backoff
+                .next_delay(BACKOFF_POLICY, ceiling, &mut cx.rng);
     }
 }

@@ -1,19 +1,20 @@
-//! The membership table, and what a claim about a node changes in it.
+//! Applies claims (alive, suspect and dead messages) to the membership table.
 //!
-//! [`Members::apply`] implements SWIM's precedence: a higher incarnation overrides a lower one; at the same
+//! [`Members::apply`] implements SWIM's precedence rules: a higher incarnation overrides a lower one; at the same
 //! incarnation, dead overrides suspect and suspect overrides alive. Only the node itself raises its incarnation, to
-//! refute that it is suspect or dead. There are no timers, queues, log lines or messages here: the owner gets the
-//! [change](Change) and acts on it. Source: hashicorp/memberlist, `state.go` (`aliveNode`, `suspectNode`, `deadNode`,
-//! `refute`).
+//! refute that it is suspect or dead. This module has no timers, queues or logging: the owner receives the resulting
+//! [change](Change) and acts on it. Source: hashicorp/memberlist, `state.go` (`aliveNode`, `suspectNode`,
+//! `deadNode`, `refute`).
 //!
 //! Differences from memberlist:
-//! - A name can move to a new address not only after its node has left, but also if it answers only there: see
-//!   [`crate::gossip::membership::validation`].
-//! - A dead node's incarnation rises with later claims that it is dead, so that the order of messages does not matter.
-//! - A node whose protocol versions this one does not understand is ignored.
-//! - Incarnations far from the known one are not accepted from third parties (see [`REACH`]).
 //!
-//! Invariant: `peers_active` is the number of nodes in the table that are neither gone nor this node.
+//! - A name can move to a new address not only after its node has left, but also if the node acks only at the new
+//!   address: see [`crate::gossip::membership::validation`].
+//! - A dead node's incarnation rises with later dead messages, so that the order of messages does not matter.
+//! - A node with incompatible protocol versions is ignored.
+//! - Incarnations far from the known value are not accepted from third parties (see [`INCARNATION_DISTANCE_MAX`]).
+//!
+//! Invariant: `live_peer_count` is the number of remote nodes in the table that have neither failed nor left.
 
 use std::borrow::Cow;
 use std::cell::Cell;
@@ -25,74 +26,74 @@ use rand::rngs::StdRng;
 
 use crate::gossip::codec::extension::Extensions;
 use crate::gossip::codec::message::{Claim, META_BYTES_MAX, Message, NodeState, Ping, Versions};
-use crate::gossip::config::{Admission, AdmissionError, UnverifiedLimits};
-use crate::gossip::membership::table::{Implementation, LOCAL, Node, NodeId, NodeTable};
+use crate::gossip::config::{AdmissionControl, AdmissionError, UnverifiedLimits};
+use crate::gossip::membership::table::{Implementation, LOCAL_ID, Node, NodeId, NodeTable};
 use crate::model::{NodeInfo, NodeInfoInterner, NodeName, VersionRange, check_address};
 
 /// Placeholder for nodes whose messages omit protocol versions. Never sent.
 const NO_VERSIONS: Versions = {
-    let none = VersionRange {
+    let empty_range = VersionRange {
         min: 0,
         max: 0,
         cur: 0,
     };
     Versions {
-        protocol: none,
-        delegate: none,
+        protocol: empty_range,
+        delegate: empty_range,
     }
 };
 
-/// How far an alive claim can be trusted.
+/// How far an alive claim can be trusted, given where it came from.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Trust {
+pub(crate) enum ClaimTrust {
     /// The claim came from an arbitrary node.
-    Hearsay,
+    ThirdParty,
     /// The claim came from the node itself, over an outbound stream to the known address. Such a claim overrides any incarnation
     /// and address.
-    Own,
+    Authoritative,
     /// The claim came from an arbitrary node and has been validated by a challenge.
-    Checked,
+    Validated,
 }
 
 /// The result of applying a claim.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(crate) enum Change {
+pub(crate) enum ClaimOutcome {
     /// No change: the claim is a duplicate or stale.
-    Nothing,
+    Unchanged,
     /// No change: the claim contains invalid values.
     Invalid,
     /// No change: admission control rejected the node for this reason.
-    Refused(AdmissionError),
+    Rejected(AdmissionError),
     /// No change: a node with the same name has a different address.
     Conflict {
         existing: SocketAddr,
-        other: SocketAddr,
+        conflicting: SocketAddr,
         state: NodeState,
     },
-    /// No change: the incarnation is implausibly far from the known value. `ask` is the member, if any, to query for its actual
-    /// incarnation.
-    Disbelieved { ask: Option<NodeId> },
+    /// No change: the incarnation is implausibly far from the known value. `authority` is the member, if any, to
+    /// query for its actual incarnation.
+    Implausible { authority: Option<NodeId> },
     /// The claim was about the local node, which has refuted it with a higher incarnation.
     Refuted,
     /// A node is alive.
-    Lives {
+    Alive {
         id: NodeId,
         /// Whether the node is new, or had failed or left.
-        returned: bool,
+        is_new_or_rejoined: bool,
         /// Whether the node's metadata has changed.
-        updated: bool,
+        is_meta_changed: bool,
         /// The previous address, if the node has moved.
         moved_from: Option<SocketAddr>,
     },
     /// A node is suspected.
     Suspected(NodeId),
     /// Another claim about a node that is already suspected.
-    SuspectedAgain(NodeId),
+    SuspicionConfirmed(NodeId),
     /// A node has failed or left.
-    Gone { id: NodeId, left: bool },
+    Departed { id: NodeId, has_left: bool },
     /// A dead node was declared dead again, with a higher incarnation. The node's refutation of the older claim is no longer
     /// accepted, so the new claim must reach the node.
-    AccusedAgain(NodeId),
+    DeclaredDeadAgain(NodeId),
 }
 
 /// The membership table, including the local node.
@@ -102,25 +103,26 @@ pub(crate) struct Members {
     pub(crate) nodes: NodeTable,
     pub(crate) name: NodeName,
     /// The address that this node advertises.
-    pub(crate) advertise: SocketAddr,
-    /// The previously advertised address, and the incarnation used to leave that address. That incarnation is too low to
-    /// override any claim about the current address.
-    former: Option<(SocketAddr, u32)>,
+    pub(crate) advertise_addr: SocketAddr,
+    /// The previously advertised address, and the incarnation with which this node announces its leave there. That
+    /// incarnation is too low to override any claim about the current address.
+    former_addr: Option<(SocketAddr, u32)>,
     /// The gossip port assumed when a message omits the port.
     pub(crate) default_port: u16,
     /// Which nodes may be members.
-    pub(crate) admission: Admission,
+    pub(crate) admission: AdmissionControl,
     interner: Option<NodeInfoInterner>,
     /// The cap on unverified members.
     pub(crate) unverified_limits: UnverifiedLimits,
     /// Number of remote nodes that are alive or suspect.
-    pub(crate) peers_active: usize,
-    /// Whether one large jump of the local incarnation is still allowed, because other nodes may remember a previous run.
-    may_recall: bool,
-    /// This node has left and no longer refutes.
-    pub(crate) left: bool,
-    /// The cached result of [`has_host`](Self::has_host).
-    host: Cell<Option<(IpAddr, bool)>>,
+    pub(crate) live_peer_count: usize,
+    /// Whether the local incarnation may still make one jump beyond [`INCARNATION_DISTANCE_MAX`]. A restarted node
+    /// needs that jump, because other nodes may remember the incarnation of its previous run.
+    allows_incarnation_jump: bool,
+    /// Whether this node has left the cluster. It then no longer refutes claims about itself.
+    pub(crate) has_left: bool,
+    /// The cached result of [`has_member_with_ip`](Self::has_member_with_ip).
+    host_cache: Cell<Option<(IpAddr, bool)>>,
 }
 
 impl Members {
@@ -128,25 +130,25 @@ impl Members {
     pub(crate) fn new(
         info: Arc<NodeInfo>,
         default_port: u16,
-        admission: Admission,
+        admission: AdmissionControl,
         interner: Option<NodeInfoInterner>,
         unverified_limits: UnverifiedLimits,
     ) -> Self {
         let name = info.name.clone();
-        let advertise = info.socket_addr();
+        let advertise_addr = info.socket_addr();
         Self {
             nodes: NodeTable::new(info),
             name,
-            advertise,
-            former: None,
+            advertise_addr,
+            former_addr: None,
             default_port,
             admission,
             interner,
             unverified_limits,
-            peers_active: 0,
-            may_recall: true,
-            left: false,
-            host: Cell::new(None),
+            live_peer_count: 0,
+            allows_incarnation_jump: true,
+            has_left: false,
+            host_cache: Cell::new(None),
         }
     }
 
@@ -154,67 +156,68 @@ impl Members {
         self.nodes.get(id)
     }
 
-    pub(crate) fn named(&self, name: &str) -> Option<&Node> {
+    pub(crate) fn get_by_name(&self, name: &str) -> Option<&Node> {
         self.nodes.get(self.nodes.find(name)?)
     }
 
     /// The member with this name, unless it has failed or left.
-    pub(crate) fn living(&self, name: &str) -> Option<&Node> {
-        self.named(name).filter(|node| !node.is_gone())
+    pub(crate) fn live_member(&self, name: &str) -> Option<&Node> {
+        self.get_by_name(name).filter(|node| !node.is_departed())
     }
 
-    /// Whether a node is verified.
-    pub(crate) fn has_answered(&self, name: &str) -> bool {
-        self.named(name).is_some_and(|node| node.answered)
+    /// Whether a node is verified, that is, has acked a ping from this node.
+    pub(crate) fn is_verified(&self, name: &str) -> bool {
+        self.get_by_name(name).is_some_and(|node| node.is_verified)
     }
 
-    /// Whether an active member has this IP address. The linear scan runs at most once per packet.
-    pub(crate) fn has_host(&self, host: IpAddr) -> bool {
-        if let Some((known, has)) = self.host.get()
-            && known == host
+    /// Whether a live member has this IP address. The result is cached, so the linear scan runs at most once per
+    /// packet.
+    pub(crate) fn has_member_with_ip(&self, ip: IpAddr) -> bool {
+        if let Some((cached_ip, is_member_host)) = self.host_cache.get()
+            && cached_ip == ip
         {
-            return has;
+            return is_member_host;
         }
         let mut nodes = self.nodes.iter();
-        let has = nodes.any(|node| !node.is_gone() && node.info.addr == host);
-        self.host.set(Some((host, has)));
-        has
+        let is_member_host = nodes.any(|node| !node.is_departed() && node.info.addr == ip);
+        self.host_cache.set(Some((ip, is_member_host)));
+        is_member_host
     }
 
-    /// Clears the cache of [`has_host`](Self::has_host) before a new packet.
-    pub(crate) fn forget_host(&self) {
-        self.host.set(None);
+    /// Clears the cache of [`has_member_with_ip`](Self::has_member_with_ip) before a new packet.
+    pub(crate) fn clear_host_cache(&self) {
+        self.host_cache.set(None);
     }
 
-    /// The member with this name, if its address is `to`.
-    pub(crate) fn at(&self, name: &str, to: SocketAddr) -> Option<NodeId> {
+    /// Finds the member with this name, provided that its address is `addr`.
+    pub(crate) fn find_at(&self, name: &str, addr: SocketAddr) -> Option<NodeId> {
         let id = self.nodes.find(name)?;
         let node = self.nodes.get(id)?;
-        (node.info.socket_addr() == to).then_some(id)
+        (node.info.socket_addr() == addr).then_some(id)
     }
 
-    /// Picks random active nodes, verified ones first.
-    pub(crate) fn pick_active(&self, rng: &mut StdRng, count: usize) -> Vec<NodeId> {
-        let lives = |id, node: &Node| id != LOCAL && !node.is_gone();
+    /// Picks random live peers, verified ones first.
+    pub(crate) fn pick_live(&self, rng: &mut StdRng, count: usize) -> Vec<NodeId> {
+        let is_live_peer = |id, node: &Node| id != LOCAL_ID && !node.is_departed();
         let count = count.min(self.nodes.len());
-        self.nodes.pick_known_first(rng, count, lives)
+        self.nodes.pick_verified_first(rng, count, is_live_peer)
     }
 
     /// Encodes a ping from this node.
-    pub(crate) fn ping(&self, sequence: u32, node: &str) -> Vec<u8> {
+    pub(crate) fn encode_ping(&self, sequence: u32, target: &str) -> Vec<u8> {
         let ping = Ping {
             seq: sequence,
-            node: Cow::Borrowed(node),
-            ..self.source()
+            node: Cow::Borrowed(target),
+            ..self.ping_template()
         };
         Message::Ping(ping).to_bytes()
     }
 
     /// A ping template that contains this node's name and reply address.
-    pub(crate) fn source(&self) -> Ping<'_> {
+    pub(crate) fn ping_template(&self) -> Ping<'_> {
         Ping {
-            source_addr: Some(self.advertise.ip()),
-            source_port: self.advertise.port(),
+            source_addr: Some(self.advertise_addr.ip()),
+            source_port: self.advertise_addr.port(),
             source_node: Cow::Borrowed(&self.name),
             extensions: Extensions::EMPTY,
             ..Ping::default()
@@ -222,24 +225,24 @@ impl Members {
     }
 
     /// Removes a node without emitting an event.
-    pub(crate) fn forget(&mut self, id: NodeId) -> Option<Node> {
+    pub(crate) fn remove(&mut self, id: NodeId) -> Option<Node> {
         let node = self.nodes.remove(id)?;
-        if !node.is_gone() {
-            self.peers_active -= 1;
+        if !node.is_departed() {
+            self.live_peer_count -= 1;
         }
         Some(node)
     }
 
     /// Marks a node as verified. Returns the node's name if it was unverified before.
-    pub(crate) fn set_answered(&mut self, name: &str) -> Option<NodeName> {
+    pub(crate) fn mark_verified(&mut self, name: &str) -> Option<NodeName> {
         let id = self.nodes.find(name)?;
         let node = self.nodes.get_mut(id)?;
-        node.is_back = false;
-        if node.answered {
+        node.has_unconfirmed_return = false;
+        if node.is_verified {
             return None;
         }
         let name = node.info.name.clone();
-        self.nodes.set_answered(id, true);
+        self.nodes.set_verified(id, true);
         Some(name)
     }
 
@@ -251,29 +254,29 @@ impl Members {
     }
 
     /// Marks a node as unverified.
-    pub(crate) fn set_unanswered(&mut self, name: &str) -> Option<NodeId> {
-        let id = self.nodes.find(name).filter(|id| *id != LOCAL)?;
-        self.nodes.set_answered(id, false);
+    pub(crate) fn mark_unverified(&mut self, name: &str) -> Option<NodeId> {
+        let id = self.nodes.find(name).filter(|id| *id != LOCAL_ID)?;
+        self.nodes.set_verified(id, false);
         Some(id)
     }
 
     /// Whether an alive member, including the local node, has this address.
-    pub(crate) fn lives_at(&self, addr: SocketAddr) -> bool {
+    pub(crate) fn has_alive_member_at(&self, addr: SocketAddr) -> bool {
         let mut nodes = self.nodes.iter();
         nodes.any(|node| node.state == NodeState::Alive && node.info.socket_addr() == addr)
     }
 
-    /// The name of the active member at an address, which may be this node.
+    /// The name of the live member at an address, which may be the local node.
     pub(crate) fn name_at(&self, addr: SocketAddr) -> Option<&NodeName> {
         let mut nodes = self.nodes.iter();
-        let node = nodes.find(|node| !node.is_gone() && node.info.socket_addr() == addr)?;
+        let node = nodes.find(|node| !node.is_departed() && node.info.socket_addr() == addr)?;
         Some(&node.info.name)
     }
 
-    /// Whether a member has not answered since it was last reported alive.
-    pub(crate) fn is_mute(&self, name: &str) -> bool {
-        self.named(name)
-            .is_some_and(|node| node.is_back || !node.answered)
+    /// Whether a member has not acked since it was last reported alive.
+    pub(crate) fn is_unconfirmed(&self, name: &str) -> bool {
+        self.get_by_name(name)
+            .is_some_and(|node| node.has_unconfirmed_return || !node.is_verified)
     }
 
     /// Applies a claim if it takes precedence over the known state.
@@ -282,52 +285,57 @@ impl Members {
         now: Instant,
         rng: &mut StdRng,
         claim: &Claim<'_>,
-        trust: Trust,
-    ) -> Change {
-        let change = match claim.state {
+        trust: ClaimTrust,
+    ) -> ClaimOutcome {
+        let outcome = match claim.state {
             NodeState::Alive => self.apply_alive(now, rng, claim, trust),
             NodeState::Suspect => self.apply_suspect(now, claim),
             NodeState::Dead | NodeState::Left => self.apply_dead(now, claim),
         };
-        change.unwrap_or_else(|nothing| nothing)
+        outcome.unwrap_or_else(|early_outcome| early_outcome)
     }
 
-    /// In this and the following methods, `Err` holds a result that leaves the table unchanged, so that `?` can return early.
+    /// Applies an alive claim. In this and the following methods, `Err` holds an outcome that leaves the table
+    /// unchanged, so that `?` can return early.
     fn apply_alive(
         &mut self,
         now: Instant,
         rng: &mut StdRng,
         alive: &Claim<'_>,
-        trust: Trust,
-    ) -> Result<Change, Change> {
-        let known = self.nodes.find(&alive.node);
-        let node = known.and_then(|id| self.nodes.get(id));
-        // The common case in push/pulls and mass joins: nothing is new.
+        trust: ClaimTrust,
+    ) -> Result<ClaimOutcome, ClaimOutcome> {
+        let known_id = self.nodes.find(&alive.node);
+        let node = known_id.and_then(|id| self.nodes.get(id));
+        // Fast path for push/pulls and join storms, where most claims are duplicates.
         if node.is_some_and(|node| node.claim() == *alive) {
-            return Err(Change::Nothing);
+            return Err(ClaimOutcome::Unchanged);
         }
-        let addr = self.acceptable(alive).ok_or(Change::Invalid)?;
+        let addr = self.validated_addr(alive).ok_or(ClaimOutcome::Invalid)?;
         let ip = addr.ip();
         let meta = alive.meta;
-        self.admission.check_ip(ip).map_err(Change::Refused)?;
-        let Some(id) = known else {
+        self.admission
+            .check_ip(ip)
+            .map_err(ClaimOutcome::Rejected)?;
+        let Some(id) = known_id else {
             let versions = alive.versions.unwrap_or(NO_VERSIONS);
-            let info = self.describe((&*alive.node).into(), addr, meta, versions);
-            self.admission.check_node(&info).map_err(Change::Refused)?;
-            self.peers_active += 1;
+            let info = self.build_node_info((&*alive.node).into(), addr, meta, versions);
+            self.admission
+                .check_node(&info)
+                .map_err(ClaimOutcome::Rejected)?;
+            self.live_peer_count += 1;
             let mut node = Node::new(info, alive.incarnation);
-            node.long_addr = alive.has_long_addr();
+            node.has_ipv4_mapped_addr = alive.has_ipv4_mapped_addr();
             let id = self.nodes.insert(rng, node);
             self.nodes.set_marked(id, alive.extensions.is_serfling);
-            return Ok(Change::Lives {
+            return Ok(ClaimOutcome::Alive {
                 id,
-                returned: true,
-                updated: false,
+                is_new_or_rejoined: true,
+                is_meta_changed: false,
                 moved_from: None,
             });
         };
-        if id == LOCAL {
-            return self.apply_alive_about_self(alive, addr);
+        if id == LOCAL_ID {
+            return self.apply_local_alive(alive, addr);
         }
         let is_current =
             |node: &Node| node.incarnation == alive.incarnation && node.info.socket_addr() == addr;
@@ -335,72 +343,75 @@ impl Members {
             // The first copy of this claim came through a Serf agent, which dropped the mark.
             self.nodes.set_marked(id, true);
         }
-        let node = self.nodes.get(id).ok_or(Change::Nothing)?;
-        let returned = node.is_gone();
-        let existing = node.info.socket_addr();
-        let moves = existing != addr;
-        if moves {
+        let node = self.nodes.get(id).ok_or(ClaimOutcome::Unchanged)?;
+        let was_departed = node.is_departed();
+        let known_addr = node.info.socket_addr();
+        let has_moved = known_addr != addr;
+        if has_moved {
             check_move(node, trust, addr)?;
         } else {
             check_incarnation(id, node, alive, trust)?;
         }
         let has_failed = node.state == NodeState::Dead;
-        let updated = *node.info.meta() != *meta;
+        let is_meta_changed = *node.info.meta() != *meta;
         let versions = alive.versions.unwrap_or_else(|| node.versions());
-        let info = if moves || updated || versions != node.versions() {
-            Some(self.describe(node.info.name.clone(), addr, meta, versions))
+        let info = if has_moved || is_meta_changed || versions != node.versions() {
+            Some(self.build_node_info(node.info.name.clone(), addr, meta, versions))
         } else {
-            returned.then(|| Arc::clone(&node.info))
+            was_departed.then(|| Arc::clone(&node.info))
         };
         if let Some(info) = info {
-            self.admission.check_node(&info).map_err(Change::Refused)?;
+            self.admission
+                .check_node(&info)
+                .map_err(ClaimOutcome::Rejected)?;
             self.nodes.set_info(id, info);
         }
-        if moves {
-            self.nodes.set_answered(id, false);
+        if has_moved {
+            self.nodes.set_verified(id, false);
         }
         if let Some(node) = self.nodes.get_mut(id) {
-            node.long_addr = alive.has_long_addr();
-            node.is_back |= has_failed && trust == Trust::Hearsay;
+            node.has_ipv4_mapped_addr = alive.has_ipv4_mapped_addr();
+            node.has_unconfirmed_return |= has_failed && trust == ClaimTrust::ThirdParty;
         }
         // A new incarnation may be a rollback to Serf, so the old mark does not carry over.
         self.nodes.set_marked(id, alive.extensions.is_serfling);
         self.nodes.set_incarnation(id, alive.incarnation);
         self.nodes.set_state(now, id, NodeState::Alive);
-        self.peers_active += usize::from(returned);
-        Ok(Change::Lives {
+        self.live_peer_count += usize::from(was_departed);
+        Ok(ClaimOutcome::Alive {
             id,
-            returned,
-            updated,
-            moved_from: moves.then_some(existing),
+            is_new_or_rejoined: was_departed,
+            is_meta_changed,
+            moved_from: has_moved.then_some(known_addr),
         })
     }
 
     /// Consults the merge delegate about a node in a state that was received during a join.
-    pub(crate) fn check_joining(&self, alive: &Claim<'_>) -> Result<(), AdmissionError> {
-        let addr = self.acceptable(alive);
+    pub(crate) fn check_admission(&self, alive: &Claim<'_>) -> Result<(), AdmissionError> {
+        let addr = self.validated_addr(alive);
         let Some(addr) = addr.filter(|_| *alive.node != *self.name) else {
             return Ok(());
         };
         let versions = alive.versions.unwrap_or(NO_VERSIONS);
-        let info = self.describe((&*alive.node).into(), addr, alive.meta, versions);
+        let info = self.build_node_info((&*alive.node).into(), addr, alive.meta, versions);
         self.admission.check_node(&info)
     }
 
-    /// The address in an alive message, or `None` if the message can't be valid.
-    pub(crate) fn acceptable(&self, alive: &Claim<'_>) -> Option<SocketAddr> {
+    /// The address in an alive message, or `None` if the message is invalid or its protocol versions are
+    /// incompatible.
+    pub(crate) fn validated_addr(&self, alive: &Claim<'_>) -> Option<SocketAddr> {
         let ip = alive.addr?.to_canonical();
         let port = match alive.port {
             0 => self.default_port,
             port => port,
         };
-        let ours = self.nodes.local().versions();
-        let versions_are_wrong = alive.versions.is_some_and(|theirs| {
-            theirs.protocol.min == 0
-                || !understand(ours.protocol, theirs.protocol)
-                || !understand(ours.delegate, theirs.delegate)
+        let local_versions = self.nodes.local().versions();
+        let is_incompatible = alive.versions.is_some_and(|remote_versions| {
+            remote_versions.protocol.min == 0
+                || !are_compatible(local_versions.protocol, remote_versions.protocol)
+                || !are_compatible(local_versions.delegate, remote_versions.delegate)
         });
-        if alive.node.is_empty() || alive.meta.len() > META_BYTES_MAX || versions_are_wrong {
+        if alive.node.is_empty() || alive.meta.len() > META_BYTES_MAX || is_incompatible {
             return None;
         }
         let addr = SocketAddr::new(ip, port);
@@ -408,7 +419,7 @@ impl Members {
     }
 
     /// Builds a node description, interned if an interner is configured.
-    fn describe(
+    fn build_node_info(
         &self,
         name: NodeName,
         addr: SocketAddr,
@@ -416,137 +427,156 @@ impl Members {
         versions: Versions,
     ) -> Arc<NodeInfo> {
         let info = NodeInfo::new(name, addr, meta, versions.protocol, versions.delegate);
-        NodeInfoInterner::share_in(self.interner.as_ref(), info)
+        NodeInfoInterner::intern_or_wrap(self.interner.as_ref(), info)
     }
 
     /// Refutes an alive message about this node if it differs from what this node advertises.
-    fn apply_alive_about_self(
+    fn apply_local_alive(
         &mut self,
         alive: &Claim<'_>,
-        other: SocketAddr,
-    ) -> Result<Change, Change> {
-        if self.left {
-            return Err(Change::Nothing);
+        claimed_addr: SocketAddr,
+    ) -> Result<ClaimOutcome, ClaimOutcome> {
+        if self.has_left {
+            return Err(ClaimOutcome::Unchanged);
         }
         let node = self.nodes.local();
-        let existing = self.advertise;
+        let local_addr = self.advertise_addr;
         let state = node.state;
-        let is_former = |(addr, last)| addr == other && alive.incarnation <= last;
-        if self.former.is_some_and(is_former) {
-            return Err(Change::Nothing);
+        let is_stale_former_addr = |(addr, last_incarnation)| {
+            addr == claimed_addr && alive.incarnation <= last_incarnation
+        };
+        if self.former_addr.is_some_and(is_stale_former_addr) {
+            return Err(ClaimOutcome::Unchanged);
         }
-        if existing != other {
-            return Err(Change::Conflict {
-                existing,
-                other,
+        if local_addr != claimed_addr {
+            return Err(ClaimOutcome::Conflict {
+                existing: local_addr,
+                conflicting: claimed_addr,
                 state,
             });
         }
-        let same = *node.info.meta() == *alive.meta && Some(node.versions()) == alive.versions;
-        if alive.incarnation < node.incarnation || (alive.incarnation == node.incarnation && same) {
-            return Err(Change::Nothing);
+        let is_identical =
+            *node.info.meta() == *alive.meta && Some(node.versions()) == alive.versions;
+        if alive.incarnation < node.incarnation
+            || (alive.incarnation == node.incarnation && is_identical)
+        {
+            return Err(ClaimOutcome::Unchanged);
         }
-        if !self.is_own_past(node.incarnation, alive.incarnation) {
-            return Err(Change::Disbelieved { ask: None });
+        if !self.is_plausible_local_incarnation(node.incarnation, alive.incarnation) {
+            return Err(ClaimOutcome::Implausible { authority: None });
         }
         Ok(self.refute(alive.incarnation))
     }
 
-    /// Whether `incarnation` can be from this run of the node or an earlier one.
-    fn is_own_past(&self, current: u32, incarnation: u32) -> bool {
-        incarnation.saturating_sub(current) <= REACH
-            || (self.may_recall && incarnation <= u32::MAX - ROOM)
+    /// Whether `incarnation` can be from the current or a previous run of the local node.
+    fn is_plausible_local_incarnation(&self, current: u32, incarnation: u32) -> bool {
+        incarnation.saturating_sub(current) <= INCARNATION_DISTANCE_MAX
+            || (self.allows_incarnation_jump && incarnation <= u32::MAX - INCARNATION_HEADROOM)
     }
 
-    fn apply_suspect(&mut self, now: Instant, suspect: &Claim<'_>) -> Result<Change, Change> {
-        let id = self.accused(suspect)?;
-        let node = self.nodes.get(id).ok_or(Change::Nothing)?;
+    fn apply_suspect(
+        &mut self,
+        now: Instant,
+        suspect: &Claim<'_>,
+    ) -> Result<ClaimOutcome, ClaimOutcome> {
+        let id = self.find_accused(suspect)?;
+        let node = self.nodes.get(id).ok_or(ClaimOutcome::Unchanged)?;
         Ok(match node.state {
-            NodeState::Dead | NodeState::Left => Change::Nothing,
-            NodeState::Suspect => Change::SuspectedAgain(id),
-            NodeState::Alive if id == LOCAL => self.refute(suspect.incarnation),
+            NodeState::Dead | NodeState::Left => ClaimOutcome::Unchanged,
+            NodeState::Suspect => ClaimOutcome::SuspicionConfirmed(id),
+            NodeState::Alive if id == LOCAL_ID => self.refute(suspect.incarnation),
             NodeState::Alive => {
                 self.nodes.set_incarnation(id, suspect.incarnation);
                 self.nodes.set_state(now, id, NodeState::Suspect);
-                Change::Suspected(id)
+                ClaimOutcome::Suspected(id)
             }
         })
     }
 
-    fn apply_dead(&mut self, now: Instant, dead: &Claim<'_>) -> Result<Change, Change> {
-        let id = self.accused(dead)?;
-        let node = self.nodes.get(id).ok_or(Change::Nothing)?;
-        if id == LOCAL && !node.is_gone() {
+    fn apply_dead(&mut self, now: Instant, dead: &Claim<'_>) -> Result<ClaimOutcome, ClaimOutcome> {
+        let id = self.find_accused(dead)?;
+        let node = self.nodes.get(id).ok_or(ClaimOutcome::Unchanged)?;
+        if id == LOCAL_ID && !node.is_departed() {
             return Ok(self.refute(dead.incarnation));
         }
         // Raise the incarnation so that stale alive messages cannot revive the node.
-        let (known, state, is_gone) = (node.incarnation, node.state, node.is_gone());
+        let (known_incarnation, state, was_departed) =
+            (node.incarnation, node.state, node.is_departed());
         self.nodes.set_incarnation(id, dead.incarnation);
-        if is_gone {
-            let news = dead.incarnation > known && state == NodeState::Dead;
-            return Ok(if news {
-                Change::AccusedAgain(id)
+        if was_departed {
+            let is_newer = dead.incarnation > known_incarnation && state == NodeState::Dead;
+            return Ok(if is_newer {
+                ClaimOutcome::DeclaredDeadAgain(id)
             } else {
-                Change::Nothing
+                ClaimOutcome::Unchanged
             });
         }
         self.nodes.set_state(now, id, dead.state);
-        self.peers_active -= 1;
-        let left = dead.state == NodeState::Left;
-        Ok(Change::Gone { id, left })
+        self.live_peer_count -= 1;
+        let has_left = dead.state == NodeState::Left;
+        Ok(ClaimOutcome::Departed { id, has_left })
     }
 
-    /// Finds the node that a suspect or dead message is about.
-    fn accused(&self, claim: &Claim<'_>) -> Result<NodeId, Change> {
-        let id = self.nodes.find(&claim.node).ok_or(Change::Nothing)?;
-        let node = self.nodes.get(id).ok_or(Change::Nothing)?;
-        let (known, claimed) = (node.incarnation, claim.incarnation);
-        if claimed < known {
-            Err(Change::Nothing)
-        } else if claimed - known <= REACH || id == LOCAL && self.is_own_past(known, claimed) {
+    /// Finds the node that a suspect or dead message is about. Fails if the node is unknown, or if the claim's
+    /// incarnation is stale or implausibly high.
+    fn find_accused(&self, claim: &Claim<'_>) -> Result<NodeId, ClaimOutcome> {
+        let id = self
+            .nodes
+            .find(&claim.node)
+            .ok_or(ClaimOutcome::Unchanged)?;
+        let node = self.nodes.get(id).ok_or(ClaimOutcome::Unchanged)?;
+        let (known_incarnation, claimed_incarnation) = (node.incarnation, claim.incarnation);
+        if claimed_incarnation < known_incarnation {
+            Err(ClaimOutcome::Unchanged)
+        } else if claimed_incarnation - known_incarnation <= INCARNATION_DISTANCE_MAX
+            || id == LOCAL_ID
+                && self.is_plausible_local_incarnation(known_incarnation, claimed_incarnation)
+        {
             Ok(id)
         } else {
-            Err(Change::Disbelieved { ask: None })
+            Err(ClaimOutcome::Implausible { authority: None })
         }
     }
 
     /// Raises this node's incarnation above the one in the claim.
-    fn refute(&mut self, claimed: u32) -> Change {
-        if claimed.saturating_sub(self.nodes.local().incarnation) > REACH {
-            self.may_recall = false;
+    fn refute(&mut self, claimed_incarnation: u32) -> ClaimOutcome {
+        if claimed_incarnation.saturating_sub(self.nodes.local().incarnation)
+            > INCARNATION_DISTANCE_MAX
+        {
+            self.allows_incarnation_jump = false;
         }
-        self.raise_incarnation(claimed);
-        Change::Refuted
+        self.raise_incarnation(claimed_incarnation);
+        ClaimOutcome::Refuted
     }
 
     /// Raises this node's incarnation above its current value and above `floor`. Returns the new value.
     fn raise_incarnation(&mut self, floor: u32) -> u32 {
         let incarnation = next_incarnation(self.nodes.local().incarnation.max(floor));
-        self.nodes.set_incarnation(LOCAL, incarnation);
+        self.nodes.set_incarnation(LOCAL_ID, incarnation);
         incarnation
     }
 
     /// Changes the address that this node advertises, and raises its incarnation.
-    pub(crate) fn set_advertise(&mut self, advertise: SocketAddr) {
+    pub(crate) fn set_advertise_addr(&mut self, advertise_addr: SocketAddr) {
         let incarnation = self.raise_incarnation(0);
-        let address = std::mem::replace(&mut self.advertise, advertise);
-        self.former = Some((address, incarnation));
-        self.renew();
+        let former_addr = std::mem::replace(&mut self.advertise_addr, advertise_addr);
+        self.former_addr = Some((former_addr, incarnation));
+        self.bump_incarnation();
     }
 
     /// Raises this node's incarnation without changing its metadata.
-    pub(crate) fn renew(&mut self) {
+    pub(crate) fn bump_incarnation(&mut self) {
         let info = Arc::clone(&self.nodes.local().info);
         self.set_meta(info.meta());
     }
 
     /// An alive claim for the local node at its former address.
-    pub(crate) fn former(&self) -> Option<Claim<'_>> {
-        let (address, incarnation) = self.former.filter(|_| !self.left)?;
+    pub(crate) fn former_addr_claim(&self) -> Option<Claim<'_>> {
+        let (former_addr, incarnation) = self.former_addr.filter(|_| !self.has_left)?;
         Some(Claim {
             incarnation,
-            addr: Some(address.ip()),
-            port: address.port(),
+            addr: Some(former_addr.ip()),
+            port: former_addr.port(),
             ..self.nodes.local().claim()
         })
     }
@@ -557,33 +587,37 @@ impl Members {
         let node = self.nodes.local();
         let changed = *node.info.meta() != *meta;
         let versions = node.versions();
-        let info = self.describe(self.name.clone(), self.advertise, meta, versions);
-        self.nodes.set_info(LOCAL, info);
+        let info = self.build_node_info(self.name.clone(), self.advertise_addr, meta, versions);
+        self.nodes.set_info(LOCAL_ID, info);
         changed
     }
 
     /// Marks this node as left: it no longer refutes. Returns its last incarnation.
     pub(crate) fn leave(&mut self, now: Instant) -> u32 {
-        self.left = true;
-        self.nodes.set_state(now, LOCAL, NodeState::Left);
+        self.has_left = true;
+        self.nodes.set_state(now, LOCAL_ID, NodeState::Left);
         self.nodes.local().incarnation
     }
 }
 
-/// Whether two nodes with these versions of a protocol understand each other. memberlist rejects a push/pull that
-/// lists an incompatible node.
-fn understand(ours: VersionRange, theirs: VersionRange) -> bool {
-    (ours.min..=ours.max).contains(&theirs.cur) && (theirs.min..=theirs.max).contains(&ours.cur)
+/// Whether two nodes with these version ranges can communicate. memberlist rejects a push/pull that lists an
+/// incompatible node.
+fn are_compatible(local: VersionRange, remote: VersionRange) -> bool {
+    (local.min..=local.max).contains(&remote.cur) && (remote.min..=remote.max).contains(&local.cur)
 }
 
-/// Checks that a node can move to another address.
-fn check_move(node: &Node, trust: Trust, other: SocketAddr) -> Result<(), Change> {
-    if trust != Trust::Hearsay || node.state == NodeState::Left {
+/// Checks that a node may change its address: either the claim is trusted, or the node has left.
+fn check_move(
+    node: &Node,
+    trust: ClaimTrust,
+    claimed_addr: SocketAddr,
+) -> Result<(), ClaimOutcome> {
+    if trust != ClaimTrust::ThirdParty || node.state == NodeState::Left {
         return Ok(());
     }
-    Err(Change::Conflict {
+    Err(ClaimOutcome::Conflict {
         existing: node.info.socket_addr(),
-        other,
+        conflicting: claimed_addr,
         state: node.state,
     })
 }
@@ -593,19 +627,22 @@ fn check_incarnation(
     id: NodeId,
     node: &Node,
     alive: &Claim<'_>,
-    trust: Trust,
-) -> Result<(), Change> {
-    let (known, claimed) = (node.incarnation, alive.incarnation);
-    let is_far = known.abs_diff(claimed) > REACH;
+    trust: ClaimTrust,
+) -> Result<(), ClaimOutcome> {
+    let (known_incarnation, claimed_incarnation) = (node.incarnation, alive.incarnation);
+    let is_implausible = known_incarnation.abs_diff(claimed_incarnation) > INCARNATION_DISTANCE_MAX;
     // Accepting a jump cannot harm a departed node. If the claim is forged, genuine claims will be far below it and trigger a
     // push/pull with the node.
-    let is_safe = trust == Trust::Own || claimed > known && node.is_gone();
-    if is_far && !is_safe {
-        Err(Change::Disbelieved { ask: Some(id) })
-    } else if is_far || claimed > known {
+    let is_safe = trust == ClaimTrust::Authoritative
+        || claimed_incarnation > known_incarnation && node.is_departed();
+    if is_implausible && !is_safe {
+        Err(ClaimOutcome::Implausible {
+            authority: Some(id),
+        })
+    } else if is_implausible || claimed_incarnation > known_incarnation {
         Ok(())
     } else {
-        Err(Change::Nothing)
+        Err(ClaimOutcome::Unchanged)
     }
 }
 
@@ -615,10 +652,10 @@ fn check_incarnation(
 /// A larger distance therefore means that either the claim or the known value is forged, and a push/pull with the node itself
 /// settles which. As a result, a forged claim cannot push an incarnation to its maximum, and a node that accepted a forgery
 /// recovers.
-pub const REACH: u32 = 1024;
-/// Headroom below `u32::MAX`. A node that has just started accepts any incarnation from a previous run that leaves this much
-/// headroom.
-pub const ROOM: u32 = 1 << 16;
+pub const INCARNATION_DISTANCE_MAX: u32 = 1024;
+/// Number of incarnations below `u32::MAX` that are kept free. A node that has just started accepts any incarnation
+/// from a previous run that leaves this much headroom.
+pub const INCARNATION_HEADROOM: u32 = 1 << 16;
 
 /// Increments an incarnation, wrapping around to 1. Peers learn of the wraparound through a push/pull with this node.
 pub(crate) const fn next_incarnation(incarnation: u32) -> u32 {

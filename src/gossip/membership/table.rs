@@ -1,11 +1,12 @@
-//! The table of known nodes, and the ring in which they are probed.
+//! The table of known nodes, and the *probe ring*: the order in which the failure detector probes them.
 //!
-//! In a large cluster this table dominates the process's memory, so entries are small: the name index stores only ids, and a node's
-//! description is shared with the layers above. The ring is shuffled after each pass, which also removes nodes that departed long
-//! ago. Source: hashicorp/memberlist, `state.go` (`resetNodes`, `aliveNode`) and `util.go` (`kRandomNodes`).
+//! In a large cluster this table dominates the process's memory, so entries are small: the name index stores only
+//! IDs, and a node's description is shared with the layers above. The ring is shuffled after each pass, which also
+//! removes nodes that departed long ago. Source: hashicorp/memberlist, `state.go` (`resetNodes`, `aliveNode`) and
+//! `util.go` (`kRandomNodes`).
 //!
-//! Invariants: each node is in the index and in the ring exactly once, and [`Totals`] is the sum over all nodes. The fields that
-//! enter the totals must therefore be changed through the table's setters.
+//! Invariants: each node is in the ring exactly once, each remote node is in the name index, and [`NodeTotals`] is the
+//! sum over all nodes. The fields that enter the totals must therefore be changed through the table's setters.
 
 use std::borrow::Cow;
 use std::collections::HashMap;
@@ -26,32 +27,33 @@ use crate::model::NodeInfo;
 use crate::util::lossless;
 
 /// Approximate memory per node in bytes, across this table, the member list and the snapshot. Excludes the name and metadata.
-const NODE_BYTES: usize = 512;
+const NODE_OVERHEAD_BYTES: usize = 512;
 
 /// Index of a node in the table. The index of a removed node is reused.
 pub(crate) type NodeId = u32;
 
 /// The index of this node, which is never removed.
-pub(crate) const LOCAL: NodeId = 0;
+pub(crate) const LOCAL_ID: NodeId = 0;
 
 /// The address and protocol version for sending packets to a node.
 #[derive(Debug, Clone, Copy)]
-pub(crate) struct Receiver {
-    pub(crate) to: SocketAddr,
+pub(crate) struct Recipient {
+    pub(crate) addr: SocketAddr,
     /// The highest memberlist protocol version that the node supports.
     pub(crate) protocol_max: u8,
 }
 
-/// Which program a member runs, and therefore whether it understands [extension records](crate::gossip::codec::extension).
+/// Which implementation a member runs, and therefore whether it understands [extension
+/// records](crate::gossip::codec::extension).
 ///
-/// Only a message that the member wrote itself is evidence: a ping, a direct ack, or the header of its push/pull. The latest
-/// evidence wins, because an upgrade or a rollback keeps the name and the address.
+/// Only a message that the member wrote itself is evidence: a ping, a direct ack, or the header of its push/pull.
+/// The latest evidence wins, because an upgrade or a rollback keeps the name and the address.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub(crate) enum Implementation {
     /// No message of the member has arrived yet.
     #[default]
     Unknown,
-    /// A Serf agent: its latest message lacked the key `X`.
+    /// A Serf agent: the member's latest message had no extension records (the map key `X`).
     Serf,
     /// A serfling node.
     Serfling,
@@ -59,7 +61,7 @@ pub(crate) enum Implementation {
 
 impl Implementation {
     /// The implementation that wrote a message with these extensions.
-    pub(crate) const fn of(extensions: Extensions<'_>) -> Self {
+    pub(crate) const fn from_extensions(extensions: Extensions<'_>) -> Self {
         if extensions.is_present() {
             Self::Serfling
         } else {
@@ -78,20 +80,21 @@ pub(crate) struct Node {
     /// Whether claims about the node carry the serfling mark. Unlike `implementation`, the mark also arrives through other members,
     /// so it covers nodes that this node cannot reach.
     is_marked: bool,
-    /// Whether the node is *verified*: it has answered a challenge of this node, or is this node. Unverified nodes may be spoofed.
-    pub(crate) answered: bool,
-    /// The number of the first [broadcast](crate::gossip::dissemination) after the node joined or
-    /// returned. The node is not sent earlier events and queries.
-    pub(crate) since: u64,
-    /// Whether other nodes have reported its return from a failure, and it has not answered since.
-    pub(crate) is_back: bool,
+    /// Whether the node has acked a challenge from the local node, or is the local node. Unverified nodes may be
+    /// spoofed.
+    pub(crate) is_verified: bool,
+    /// The sequence number of the first [broadcast](crate::gossip::dissemination) after the node joined or returned.
+    /// Earlier events and queries are not sent to the node.
+    pub(crate) first_broadcast_sequence: u64,
+    /// Whether other nodes have reported that this node returned from a failure, and it has not acked since.
+    pub(crate) has_unconfirmed_return: bool,
     /// Whether the node encodes its IPv4 address in 16 bytes, as Serf does by default. The encoding must be preserved, because
     /// memberlist compares addresses bytewise and would detect a conflict with itself.
-    pub(crate) long_addr: bool,
+    pub(crate) has_ipv4_mapped_addr: bool,
 }
 
 impl Node {
-    /// Creates an active node.
+    /// Creates an alive, unverified node.
     pub(crate) fn new(info: Arc<NodeInfo>, incarnation: u32) -> Self {
         Self {
             info,
@@ -99,35 +102,35 @@ impl Node {
             state: NodeState::Alive,
             implementation: Implementation::Unknown,
             is_marked: false,
-            answered: false,
-            since: 0,
-            is_back: false,
-            long_addr: false,
+            is_verified: false,
+            first_broadcast_sequence: 0,
+            has_unconfirmed_return: false,
+            has_ipv4_mapped_addr: false,
         }
     }
 
-    /// The address in the node's own encoding.
-    fn written_addr(&self) -> IpAddr {
+    /// The IP address in the encoding that the node itself uses: 4 bytes, or IPv4-mapped.
+    fn wire_addr(&self) -> IpAddr {
         match self.info.addr {
-            IpAddr::V4(addr) if self.long_addr => addr.to_ipv6_mapped().into(),
+            IpAddr::V4(addr) if self.has_ipv4_mapped_addr => addr.to_ipv6_mapped().into(),
             addr => addr,
         }
     }
 
     /// Approximate size in bytes, including the delegate's data.
-    fn bytes(&self) -> usize {
-        NODE_BYTES + self.info.name.len() + 2 * self.info.meta().len()
+    fn approximate_size(&self) -> usize {
+        NODE_OVERHEAD_BYTES + self.info.name.len() + 2 * self.info.meta().len()
     }
 
-    /// Where to send packets.
-    pub(crate) fn receiver(&self) -> Receiver {
-        Receiver {
-            to: self.info.socket_addr(),
+    /// The address and protocol version for packets to this node.
+    pub(crate) fn recipient(&self) -> Recipient {
+        Recipient {
+            addr: self.info.socket_addr(),
             protocol_max: self.info.protocol.max,
         }
     }
 
-    pub(crate) const fn is_gone(&self) -> bool {
+    pub(crate) const fn is_departed(&self) -> bool {
         matches!(self.state, NodeState::Dead | NodeState::Left)
     }
 
@@ -138,22 +141,22 @@ impl Node {
 
     /// Whether the node is live, and its implementation is not known yet.
     pub(crate) fn is_unidentified(&self) -> bool {
-        self.implementation == Implementation::Unknown && !self.is_gone()
+        self.implementation == Implementation::Unknown && !self.is_departed()
     }
 
     /// Whether the node is live, and neither its own messages nor the claims about it rule out that it is a Serf agent.
     const fn may_be_serf_agent(&self) -> bool {
         match self.implementation {
-            _ if self.is_gone() => false,
+            _ if self.is_departed() => false,
             Implementation::Unknown => !self.is_marked,
             Implementation::Serf => true,
             Implementation::Serfling => false,
         }
     }
 
-    /// The node's summand in the [digest](crate::gossip::anti_entropy::digest); 0 if it has departed.
+    /// The node's contribution to the [digest](crate::gossip::anti_entropy::digest); 0 if the node has departed.
     pub(crate) fn hash(&self) -> u32 {
-        if self.is_gone() {
+        if self.is_departed() {
             return 0;
         }
         let ip = match self.info.addr {
@@ -174,8 +177,9 @@ impl Node {
         hash ^ (hash >> 16)
     }
 
-    /// Whether the node can be sent to others. Other agents reject messages that contain a node without versions.
-    pub(crate) fn can_be_sent(&self) -> bool {
+    /// Whether the node's protocol versions are known. Only such a node is gossiped, because other agents reject
+    /// messages that contain a node without versions.
+    pub(crate) fn has_versions(&self) -> bool {
         self.info.protocol.max > 0
     }
 
@@ -192,7 +196,7 @@ impl Node {
             state: self.state,
             incarnation: self.incarnation,
             node: Cow::Borrowed(&self.info.name),
-            addr: Some(self.written_addr()),
+            addr: Some(self.wire_addr()),
             port: self.info.port,
             meta: self.info.meta(),
             versions: Some(self.versions()),
@@ -204,7 +208,7 @@ impl Node {
         }
     }
 
-    /// The suspect or dead message for the node, in the name of `from`; `None` if the node is alive.
+    /// The suspect or dead message about this node, with `from` as the accuser; `None` if the node is alive.
     pub(crate) fn accusation<'a>(&'a self, from: &'a str) -> Option<Claim<'a>> {
         let (name, incarnation) = (&*self.info.name, self.incarnation);
         match self.state {
@@ -218,65 +222,69 @@ impl Node {
 
 /// Sums over nodes. The table maintains them incrementally, so that reading them takes constant time.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
-struct Totals {
-    unverified: usize,
+struct NodeTotals {
+    unverified_count: usize,
     unverified_bytes: usize,
     /// Live members that are known to be Serf agents.
-    serf_agents: usize,
+    serf_agent_count: usize,
     /// Live members whose implementation is unknown.
-    unidentified: usize,
+    unidentified_count: usize,
     /// Live members that may be Serf agents.
     possible_serf_agents: usize,
     /// Wrapping sum of [`Node::hash`].
     hash: u32,
 }
 
-impl Totals {
-    fn of(node: &Node) -> Self {
+impl NodeTotals {
+    fn from_node(node: &Node) -> Self {
         Self {
-            unverified: usize::from(!node.answered),
-            unverified_bytes: if node.answered { 0 } else { node.bytes() },
-            serf_agents: usize::from(
-                node.implementation == Implementation::Serf && !node.is_gone(),
+            unverified_count: usize::from(!node.is_verified),
+            unverified_bytes: if node.is_verified {
+                0
+            } else {
+                node.approximate_size()
+            },
+            serf_agent_count: usize::from(
+                node.implementation == Implementation::Serf && !node.is_departed(),
             ),
-            unidentified: usize::from(node.is_unidentified()),
+            unidentified_count: usize::from(node.is_unidentified()),
             possible_serf_agents: usize::from(node.may_be_serf_agent()),
             hash: node.hash(),
         }
     }
 
-    /// Replaces the summand `old` with `new`.
+    /// Replaces one node's contribution `old` with `new`.
     const fn replace(&mut self, old: Self, new: Self) {
-        self.unverified = self.unverified + new.unverified - old.unverified;
+        self.unverified_count = self.unverified_count + new.unverified_count - old.unverified_count;
         self.unverified_bytes = self.unverified_bytes + new.unverified_bytes - old.unverified_bytes;
-        self.serf_agents = self.serf_agents + new.serf_agents - old.serf_agents;
-        self.unidentified = self.unidentified + new.unidentified - old.unidentified;
+        self.serf_agent_count = self.serf_agent_count + new.serf_agent_count - old.serf_agent_count;
+        self.unidentified_count =
+            self.unidentified_count + new.unidentified_count - old.unidentified_count;
         self.possible_serf_agents =
             self.possible_serf_agents + new.possible_serf_agents - old.possible_serf_agents;
         self.hash = self.hash.wrapping_add(new.hash).wrapping_sub(old.hash);
     }
 }
 
-/// Capacity to add to a list of `len` nodes that is full. The usual doubling would leave up to half
-/// of the memory unused.
-pub(crate) const fn spare(len: usize) -> usize {
+/// Capacity to add to a full list of `len` nodes. Doubling would leave up to half of the memory unused.
+pub(crate) const fn growth_increment(len: usize) -> usize {
     len / 8 + 16
 }
 
-/// The name index is not shrunk on account of spare capacity below this many nodes.
-const INDEX_KEPT: usize = 64;
+/// The name index is not shrunk for excess capacity unless it could hold four times this many nodes.
+const INDEX_CAPACITY_RETAINED: usize = 64;
 
 /// The slab key of a node; `None` for the local node.
-const fn place(id: NodeId) -> Option<usize> {
+const fn slab_key(id: NodeId) -> Option<usize> {
     match id {
-        LOCAL => None,
+        LOCAL_ID => None,
         id => Some(id as usize - 1),
     }
 }
 
 /// The hash of a remote node's name.
-fn hash(others: &Slab<Node>, hasher: &RandomState, id: NodeId) -> u64 {
-    let node = place(id).and_then(|place| others.get(place));
+fn hash_name(remote_nodes: &Slab<Node>, hasher: &RandomState, id: NodeId) -> u64 {
+    let node = slab_key(id).and_then(|key| remote_nodes.get(key));
     node.map_or(0, |node| hasher.hash_one(&*node.info.name))
 }
 
@@ -284,36 +292,36 @@ fn hash(others: &Slab<Node>, hasher: &RandomState, id: NodeId) -> u64 {
 #[derive(Debug)]
 pub(crate) struct NodeTable {
     local: Node,
-    others: Slab<Node>,
-    /// The index of `others`.
+    remote_nodes: Slab<Node>,
+    /// Name index of the remote nodes.
     by_name: HashTable<NodeId>,
     hasher: RandomState,
     ring: Vec<NodeId>,
-    next: usize,
-    /// Verified nodes.
-    known: Vec<NodeId>,
-    totals: Totals,
+    ring_cursor: usize,
+    /// The verified nodes, so that sampling them stays fast among many spoofed members.
+    verified_ids: Vec<NodeId>,
+    totals: NodeTotals,
     /// When nodes left or failed.
-    gone_since: HashMap<NodeId, Instant>,
+    departed_at: HashMap<NodeId, Instant>,
 }
 
 impl NodeTable {
     /// Creates a table that contains only this node.
     pub(crate) fn new(info: Arc<NodeInfo>) -> Self {
         let mut local = Node::new(info, 1);
-        local.answered = true;
+        local.is_verified = true;
         local.implementation = Implementation::Serfling;
         local.is_marked = true;
         Self {
-            totals: Totals::of(&local),
+            totals: NodeTotals::from_node(&local),
             local,
-            others: Slab::new(),
+            remote_nodes: Slab::new(),
             by_name: HashTable::new(),
             hasher: RandomState::new(),
-            ring: vec![LOCAL],
-            next: 0,
-            known: vec![LOCAL],
-            gone_since: HashMap::new(),
+            ring: vec![LOCAL_ID],
+            ring_cursor: 0,
+            verified_ids: vec![LOCAL_ID],
+            departed_at: HashMap::new(),
         }
     }
 
@@ -328,11 +336,11 @@ impl NodeTable {
     }
 
     pub(crate) fn get(&self, id: NodeId) -> Option<&Node> {
-        place(id).map_or(Some(&self.local), |place| self.others.get(place))
+        slab_key(id).map_or(Some(&self.local), |key| self.remote_nodes.get(key))
     }
 
-    pub(crate) const fn unverified(&self) -> usize {
-        self.totals.unverified
+    pub(crate) const fn unverified_count(&self) -> usize {
+        self.totals.unverified_count
     }
 
     pub(crate) const fn unverified_bytes(&self) -> usize {
@@ -345,24 +353,27 @@ impl NodeTable {
     }
 
     /// Marks a node as verified or unverified.
-    pub(crate) fn set_answered(&mut self, id: NodeId, answered: bool) {
-        if self.get(id).is_none_or(|node| node.answered == answered) {
+    pub(crate) fn set_verified(&mut self, id: NodeId, is_verified: bool) {
+        if self
+            .get(id)
+            .is_none_or(|node| node.is_verified == is_verified)
+        {
             return;
         }
-        self.update(id, |node| node.answered = answered);
-        if answered {
-            self.note_known(id);
+        self.update(id, |node| node.is_verified = is_verified);
+        if is_verified {
+            self.add_to_verified(id);
         } else {
-            self.known.retain(|known| *known != id);
+            self.verified_ids.retain(|verified_id| *verified_id != id);
         }
     }
 
-    /// Adds a node to the list of verified ones.
-    fn note_known(&mut self, id: NodeId) {
-        if self.known.len() == self.known.capacity() {
-            self.known.reserve_exact(spare(self.known.len()));
+    fn add_to_verified(&mut self, id: NodeId) {
+        if self.verified_ids.len() == self.verified_ids.capacity() {
+            self.verified_ids
+                .reserve_exact(growth_increment(self.verified_ids.len()));
         }
-        self.known.push(id);
+        self.verified_ids.push(id);
     }
 
     /// Replaces the description of a node.
@@ -375,13 +386,13 @@ impl NodeTable {
     }
 
     /// Number of live members that are known to be Serf agents.
-    pub(crate) const fn serf_agents(&self) -> usize {
-        self.totals.serf_agents
+    pub(crate) const fn serf_agent_count(&self) -> usize {
+        self.totals.serf_agent_count
     }
 
     /// Number of live members whose implementation is not known yet.
-    pub(crate) const fn unidentified(&self) -> usize {
-        self.totals.unidentified
+    pub(crate) const fn unidentified_count(&self) -> usize {
+        self.totals.unidentified_count
     }
 
     /// Whether a live member is a Serf agent, or is unidentified and lacks the serfling mark.
@@ -389,10 +400,10 @@ impl NodeTable {
         self.totals.possible_serf_agents > 0
     }
 
-    /// Records which program another node runs.
+    /// Records which implementation a remote node runs.
     pub(crate) fn set_implementation(&mut self, id: NodeId, implementation: Implementation) {
         let state = (implementation, implementation == Implementation::Serfling);
-        if id != LOCAL
+        if id != LOCAL_ID
             && self
                 .get(id)
                 .is_some_and(|node| (node.implementation, node.is_marked) != state)
@@ -409,13 +420,13 @@ impl NodeTable {
     }
 
     /// Changes a node and keeps the table's totals consistent.
-    fn update(&mut self, id: NodeId, change: impl FnOnce(&mut Node)) {
+    fn update(&mut self, id: NodeId, modify: impl FnOnce(&mut Node)) {
         let Some(node) = self.get_mut(id) else {
             return;
         };
-        let old = Totals::of(node);
-        change(node);
-        let new = Totals::of(node);
+        let old = NodeTotals::from_node(node);
+        modify(node);
+        let new = NodeTotals::from_node(node);
         self.totals.replace(old, new);
     }
 
@@ -425,71 +436,74 @@ impl NodeTable {
         }
         self.update(id, |node| node.state = state);
         if matches!(state, NodeState::Dead | NodeState::Left) {
-            self.gone_since.insert(id, now);
+            self.departed_at.insert(id, now);
         } else {
-            self.gone_since.remove(&id);
+            self.departed_at.remove(&id);
         }
     }
 
     /// Time since a node left or failed.
-    pub(crate) fn gone_for(&self, now: Instant, id: NodeId) -> Duration {
-        let since = self.gone_since.get(&id);
-        since.map_or(Duration::ZERO, |since| {
-            now.saturating_duration_since(*since)
+    pub(crate) fn time_since_departure(&self, now: Instant, id: NodeId) -> Duration {
+        let departed_at = self.departed_at.get(&id);
+        departed_at.map_or(Duration::ZERO, |departed_at| {
+            now.saturating_duration_since(*departed_at)
         })
     }
 
     pub(crate) fn get_mut(&mut self, id: NodeId) -> Option<&mut Node> {
-        match place(id) {
-            Some(place) => self.others.get_mut(place),
+        match slab_key(id) {
+            Some(key) => self.remote_nodes.get_mut(key),
             None => Some(&mut self.local),
         }
     }
 
     pub(crate) fn find(&self, name: &str) -> Option<NodeId> {
         if *self.local.info.name == *name {
-            return Some(LOCAL);
+            return Some(LOCAL_ID);
         }
-        let named = |id: &NodeId| self.get(*id).is_some_and(|node| *node.info.name == *name);
+        let has_name = |id: &NodeId| self.get(*id).is_some_and(|node| *node.info.name == *name);
         self.by_name
-            .find(self.hasher.hash_one(name), named)
+            .find(self.hasher.hash_one(name), has_name)
             .copied()
     }
 
     pub(crate) fn iter(&self) -> impl Iterator<Item = &Node> {
-        let others = self.others.iter().map(|(_, node)| node);
-        std::iter::once(&self.local).chain(others)
+        let remote_nodes = self.remote_nodes.iter().map(|(_, node)| node);
+        std::iter::once(&self.local).chain(remote_nodes)
     }
 
     /// Reserves index capacity for `count` nodes in total. With thousands of nodes, each rehash takes up to a millisecond.
-    pub(crate) fn expect(&mut self, count: usize) {
-        let more = count.saturating_sub(self.by_name.len());
-        let (others, hasher) = (&self.others, &self.hasher);
-        self.by_name.reserve(more, |id| hash(others, hasher, *id));
+    pub(crate) fn reserve_index(&mut self, node_count: usize) {
+        let additional = node_count.saturating_sub(self.by_name.len());
+        let (remote_nodes, hasher) = (&self.remote_nodes, &self.hasher);
+        self.by_name
+            .reserve(additional, |id| hash_name(remote_nodes, hasher, *id));
     }
 
     /// Adds a node whose name is not in the table, at a random position of the ring.
     pub(crate) fn insert(&mut self, rng: &mut StdRng, node: Node) -> NodeId {
         let name_hash = self.hasher.hash_one(&*node.info.name);
-        let answered = node.answered;
-        self.totals.replace(Totals::default(), Totals::of(&node));
-        if self.others.len() == self.others.capacity() {
-            self.others.reserve_exact(spare(self.others.len()));
+        let is_verified = node.is_verified;
+        self.totals
+            .replace(NodeTotals::default(), NodeTotals::from_node(&node));
+        if self.remote_nodes.len() == self.remote_nodes.capacity() {
+            self.remote_nodes
+                .reserve_exact(growth_increment(self.remote_nodes.len()));
         }
-        // The process would run out of memory before ids run out.
-        let id = self.others.insert(node) as NodeId + 1;
-        let (others, hasher) = (&self.others, &self.hasher);
+        // The cast cannot truncate, because memory runs out long before IDs do. ID 0 is the local node.
+        let id = self.remote_nodes.insert(node) as NodeId + 1;
+        let (remote_nodes, hasher) = (&self.remote_nodes, &self.hasher);
         self.by_name
-            .insert_unique(name_hash, id, |id| hash(others, hasher, *id));
-        if answered {
-            self.note_known(id);
+            .insert_unique(name_hash, id, |id| hash_name(remote_nodes, hasher, *id));
+        if is_verified {
+            self.add_to_verified(id);
         }
-        let last = self.ring.len();
-        if last == self.ring.capacity() {
-            self.ring.reserve_exact(spare(last));
+        let last_index = self.ring.len();
+        if last_index == self.ring.capacity() {
+            self.ring.reserve_exact(growth_increment(last_index));
         }
         self.ring.push(id);
-        self.ring.swap(rng.random_range(0..=last), last);
+        self.ring.swap(rng.random_range(0..=last_index), last_index);
         id
     }
 
@@ -498,16 +512,16 @@ impl NodeTable {
         &mut self,
         now: Instant,
         rng: &mut StdRng,
-        gone_for: Duration,
+        retention: Duration,
     ) -> Option<NodeId> {
-        // The rest of this pass, and all of the next one.
+        // Look at no more than the rest of this pass and all of the next pass.
         for _ in 0..2 * self.ring.len() {
-            if self.next >= self.ring.len() {
-                self.start_over(now, rng, gone_for);
+            if self.ring_cursor >= self.ring.len() {
+                self.start_pass(now, rng, retention);
             }
-            let id = *self.ring.get(self.next)?;
-            self.next += 1;
-            if id != LOCAL && self.get(id).is_some_and(|node| !node.is_gone()) {
+            let id = *self.ring.get(self.ring_cursor)?;
+            self.ring_cursor += 1;
+            if id != LOCAL_ID && self.get(id).is_some_and(|node| !node.is_departed()) {
                 return Some(id);
             }
         }
@@ -515,135 +529,144 @@ impl NodeTable {
     }
 
     pub(crate) fn remove(&mut self, id: NodeId) -> Option<Node> {
-        let node = self.take(id)?;
-        if let Some(at) = self.ring.iter().position(|other| *other == id) {
-            self.ring.swap_remove(at);
+        let node = self.detach(id)?;
+        if let Some(position) = self.ring.iter().position(|listed_id| *listed_id == id) {
+            self.ring.swap_remove(position);
         }
-        self.known.retain(|known| *known != id);
+        self.verified_ids.retain(|listed_id| *listed_id != id);
         Some(node)
     }
 
     /// Removes a node from everything but the ring and the list of verified nodes.
-    fn take(&mut self, id: NodeId) -> Option<Node> {
-        let node = self.others.try_remove(place(id)?)?;
-        let hash = self.hasher.hash_one(&*node.info.name);
-        if let Ok(entry) = self.by_name.find_entry(hash, |other| *other == id) {
+    fn detach(&mut self, id: NodeId) -> Option<Node> {
+        let node = self.remote_nodes.try_remove(slab_key(id)?)?;
+        let name_hash = self.hasher.hash_one(&*node.info.name);
+        if let Ok(entry) = self
+            .by_name
+            .find_entry(name_hash, |indexed_id| *indexed_id == id)
+        {
             entry.remove();
         }
-        self.totals.replace(Totals::of(&node), Totals::default());
-        self.gone_since.remove(&id);
+        self.totals
+            .replace(NodeTotals::from_node(&node), NodeTotals::default());
+        self.departed_at.remove(&id);
         Some(node)
     }
 
     /// Starts a new pass: removes nodes that departed long ago, and shuffles the rest.
-    fn start_over(&mut self, now: Instant, rng: &mut StdRng, gone_for: Duration) {
-        self.forget_gone(now, gone_for);
+    fn start_pass(&mut self, now: Instant, rng: &mut StdRng, retention: Duration) {
+        self.reap_departed(now, retention);
         self.ring.shuffle(rng);
-        self.next = 0;
+        self.ring_cursor = 0;
     }
 
-    /// Removes nodes that failed or left more than `gone_for` ago. The remaining nodes keep their order in the ring.
-    pub(crate) fn forget_gone(&mut self, now: Instant, gone_for: Duration) {
+    /// Removes nodes that failed or left more than `retention` ago. The remaining nodes keep their order in the
+    /// ring.
+    pub(crate) fn reap_departed(&mut self, now: Instant, retention: Duration) {
         let mut ring = std::mem::take(&mut self.ring);
-        let before = ring.len();
-        let next = self.next;
-        let mut at = 0;
+        let len_before = ring.len();
+        let cursor = self.ring_cursor;
+        let mut position = 0;
         ring.retain(|&id| {
-            let node = self.get(id).filter(|_| id != LOCAL);
-            let forget =
-                node.is_some_and(|node| node.is_gone() && self.gone_for(now, id) > gone_for);
-            if forget {
-                self.take(id);
-                // The next node to probe stays the same.
-                self.next -= usize::from(at < next);
+            let node = self.get(id).filter(|_| id != LOCAL_ID);
+            let is_expired = node.is_some_and(|node| {
+                node.is_departed() && self.time_since_departure(now, id) > retention
+            });
+            if is_expired {
+                self.detach(id);
+                // Move the cursor back, so that the next node to probe stays the same.
+                self.ring_cursor -= usize::from(position < cursor);
             }
-            at += 1;
-            !forget
+            position += 1;
+            !is_expired
         });
-        if ring.len() < before {
-            let mut known = std::mem::take(&mut self.known);
-            known.retain(|id| self.get(*id).is_some());
-            self.known = known;
+        if ring.len() < len_before {
+            let mut verified_ids = std::mem::take(&mut self.verified_ids);
+            verified_ids.retain(|id| self.get(*id).is_some());
+            self.verified_ids = verified_ids;
         }
-        let reserved_in_vain = self.by_name.capacity() > 4 * ring.len().max(INDEX_KEPT);
-        if ring.len() < before / 2 || reserved_in_vain {
-            self.give_back(&mut ring);
+        let has_excess_capacity =
+            self.by_name.capacity() > 4 * ring.len().max(INDEX_CAPACITY_RETAINED);
+        if ring.len() < len_before / 2 || has_excess_capacity {
+            self.shrink_to_fit(&mut ring);
         }
         self.ring = ring;
     }
 
     /// Releases excess capacity, for example after a flood of spoofed members.
-    fn give_back(&mut self, ring: &mut Vec<NodeId>) {
+    fn shrink_to_fit(&mut self, ring: &mut Vec<NodeId>) {
         ring.shrink_to(2 * ring.len());
-        self.others.shrink_to_fit();
-        self.gone_since.shrink_to_fit();
-        let (others, hasher) = (&self.others, &self.hasher);
+        self.remote_nodes.shrink_to_fit();
+        self.departed_at.shrink_to_fit();
+        let (remote_nodes, hasher) = (&self.remote_nodes, &self.hasher);
         self.by_name
-            .shrink_to(2 * ring.len(), |id| hash(others, hasher, *id));
+            .shrink_to(2 * ring.len(), |id| hash_name(remote_nodes, hasher, *id));
     }
 
-    /// Picks up to `count` distinct random nodes that satisfy `pass`.
+    /// Picks up to `count` distinct random nodes that satisfy `predicate`.
     pub(crate) fn pick(
         &self,
         rng: &mut StdRng,
         count: usize,
-        mut pass: impl FnMut(NodeId, &Node) -> bool,
+        mut predicate: impl FnMut(NodeId, &Node) -> bool,
     ) -> Vec<NodeId> {
-        self.pick_of(&self.ring, rng, count, &mut pass)
+        self.pick_from(&self.ring, rng, count, &mut predicate)
     }
 
     /// Like [`pick`](Self::pick), among verified nodes only.
-    pub(crate) fn pick_known(
+    pub(crate) fn pick_verified(
         &self,
         rng: &mut StdRng,
         count: usize,
-        mut pass: impl FnMut(NodeId, &Node) -> bool,
+        mut predicate: impl FnMut(NodeId, &Node) -> bool,
     ) -> Vec<NodeId> {
-        self.pick_of(&self.known, rng, count, &mut pass)
+        self.pick_from(&self.verified_ids, rng, count, &mut predicate)
     }
 
     /// Like [`pick`](Self::pick), but verified nodes come first.
-    pub(crate) fn pick_known_first(
+    pub(crate) fn pick_verified_first(
         &self,
         rng: &mut StdRng,
         count: usize,
-        mut pass: impl FnMut(NodeId, &Node) -> bool,
+        mut predicate: impl FnMut(NodeId, &Node) -> bool,
     ) -> Vec<NodeId> {
-        let mut picked = self.pick_known(rng, count, &mut pass);
-        let left = count - picked.len();
-        if left > 0 {
-            let others = self.pick(rng, left, |id, node| !node.answered && pass(id, node));
-            picked.extend(others);
+        let mut picked = self.pick_verified(rng, count, &mut predicate);
+        let remaining = count - picked.len();
+        if remaining > 0 {
+            let unverified = self.pick(rng, remaining, |id, node| {
+                !node.is_verified && predicate(id, node)
+            });
+            picked.extend(unverified);
         }
         picked
     }
 
-    fn pick_of(
+    fn pick_from(
         &self,
         ids: &[NodeId],
         rng: &mut StdRng,
         count: usize,
-        pass: &mut dyn FnMut(NodeId, &Node) -> bool,
+        predicate: &mut dyn FnMut(NodeId, &Node) -> bool,
     ) -> Vec<NodeId> {
-        let mut passes = |id: NodeId| self.get(id).is_some_and(|node| pass(id, node));
+        let mut is_eligible = |id: NodeId| self.get(id).is_some_and(|node| predicate(id, node));
         // Random sampling misses too many matches in a small set, so shuffle the whole set.
         if ids.len() <= count * 3 {
             let mut ids = ids.to_vec();
             ids.shuffle(rng);
-            ids.retain(|&id| passes(id));
+            ids.retain(|&id| is_eligible(id));
             ids.truncate(count);
             return ids;
         }
         let mut picked = Vec::with_capacity(count);
-        let random = (0..count * 4).map(|_| ids[rng.random_range(0..ids.len())]);
-        let random: Vec<_> = random.collect();
-        // If few nodes match, fall back to one scan from a random position.
+        let random_ids = (0..count * 4).map(|_| ids[rng.random_range(0..ids.len())]);
+        let random_ids: Vec<_> = random_ids.collect();
+        // Try the random samples first. If too few of them match, fall back to one scan from a random position.
         let (before, after) = ids.split_at(rng.random_range(0..ids.len()));
-        for &id in random.iter().chain(after).chain(before) {
+        for &id in random_ids.iter().chain(after).chain(before) {
             if picked.len() >= count {
                 break;
             }
-            if !picked.contains(&id) && passes(id) {
+            if !picked.contains(&id) && is_eligible(id) {
                 picked.push(id);
             }
         }

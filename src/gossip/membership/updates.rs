@@ -8,132 +8,139 @@ use std::time::Instant;
 
 use log::{debug, info, warn};
 
-use crate::gossip::action::Exchange;
-use crate::gossip::anti_entropy::merge::{Listed, Merge, Step, Stop};
+use crate::gossip::action::PushPullKind;
+use crate::gossip::anti_entropy::merge::{Merge, MergeStep, RemoteNode, StopReason};
 use crate::gossip::codec::message::{Claim, Message, NodeState};
-use crate::gossip::codec::stream::PushPull;
+use crate::gossip::codec::stream::RemoteState;
 use crate::gossip::diagnostics::journal::{Observation, TcpOutcome};
-use crate::gossip::dissemination::{BroadcastOptions, BroadcastToken, Queue};
-use crate::gossip::membership::state::{Change, Trust};
-use crate::gossip::membership::table::{LOCAL, Node, NodeId};
+use crate::gossip::dissemination::{BroadcastKind, BroadcastOptions, BroadcastToken};
+use crate::gossip::membership::state::{ClaimOutcome, ClaimTrust};
+use crate::gossip::membership::table::{LOCAL_ID, Node, NodeId};
 use crate::gossip::timing::Timer;
 use crate::gossip::{Gossip, GossipEvent};
 use crate::model::{NodeInfo, NodeName};
 
 /// Time that other nodes need to validate an address change, in probe timeouts.
-const PROBE_TIMEOUTS_TO_MOVE: u32 = 6;
+const ADDRESS_CHANGE_PROBE_TIMEOUTS: u32 = 6;
 
 /// Which changes are rebroadcast as rumors.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Rebroadcast {
+pub(crate) enum RebroadcastPolicy {
     /// Every change.
     All,
     /// Every change except a new member. A change to a known member must replace any queued rumor about that member.
     ExceptNewMembers,
-    /// Every change except a failure, which only this node should believe.
+    /// Every change except a failure, which stays local to this node.
     ExceptFailures,
 }
 
-/// Claims.
+/// Applying claims, which are alive, suspect and dead messages.
 impl Gossip {
-    /// Handles a claim about a node.
+    /// Applies a claim about a node to the membership table, and propagates the outcome to the other components.
     pub(crate) fn handle_claim(
         &mut self,
         claim: &Claim<'_>,
-        trust: Trust,
-        rebroadcast: Rebroadcast,
+        trust: ClaimTrust,
+        rebroadcast: RebroadcastPolicy,
     ) {
-        if trust == Trust::Hearsay
-            && let Some(mute_at) = self.reconnect.mute_at(&claim.node)
-            && self
-                .validator
-                .check_return(&mut self.cx, &self.members, claim, mute_at)
+        // Flap damping: a member that failed without ever acking must pass a challenge before it is revived.
+        if trust == ClaimTrust::ThirdParty
+            && let Some(unconfirmed_addr) = self.reconnector.unresponsive_addr(&claim.node)
+            && self.validator.defer_rejoin_until_ack(
+                &mut self.cx,
+                &self.members,
+                claim,
+                unconfirmed_addr,
+            )
         {
             return;
         }
-        let rebroadcasts = rebroadcast != Rebroadcast::ExceptNewMembers
+        let should_rebroadcast = rebroadcast != RebroadcastPolicy::ExceptNewMembers
             || self.members.nodes.find(&claim.node).is_some();
         let now = self.cx.now;
         let rng = &mut self.cx.rng;
         match self.members.apply(now, rng, claim, trust) {
-            Change::Nothing => self.refute_again(claim),
-            Change::Invalid => self.cx.counters.malformed += 1,
-            Change::Refused(reason) => {
+            ClaimOutcome::Unchanged => self.repeat_refutation(claim),
+            ClaimOutcome::Invalid => self.cx.counters.malformed += 1,
+            ClaimOutcome::Rejected(reason) => {
                 warn!(
                     "memberlist: ignoring alive message for '{}': {reason}",
                     claim.node
                 );
             }
-            Change::Conflict {
+            ClaimOutcome::Conflict {
                 existing,
-                other,
+                conflicting,
                 state,
-            } => self.handle_conflict(claim, (existing, other), state),
-            Change::Disbelieved { ask } => {
+            } => self.handle_conflict(claim, (existing, conflicting), state),
+            ClaimOutcome::Implausible { authority } => {
                 self.cx.counters.implausible_updates += 1;
                 warn!(
                     "memberlist: Ignoring an update about {} with incarnation {}: too far ahead of the known incarnation",
                     claim.node, claim.incarnation
                 );
-                if let Some(id) = ask {
-                    self.validator.ask_source(&mut self.cx, &self.members, id);
+                if let Some(id) = authority {
+                    self.validator
+                        .pull_from_member(&mut self.cx, &self.members, id);
                 }
             }
-            Change::Refuted => self.refuted(claim),
-            Change::Lives {
+            ClaimOutcome::Refuted => self.broadcast_refutation(claim),
+            ClaimOutcome::Alive {
                 id,
-                returned,
-                updated,
+                is_new_or_rejoined,
+                is_meta_changed,
                 moved_from,
             } => {
                 self.cx.counters.alive += 1;
-                if self.suspicions.end(&mut self.cx, id) {
+                if self.suspicions.cancel(&mut self.cx, id) {
                     self.cx
-                        .record(&self.members, &claim.node, Observation::Refuted);
+                        .record_in_journal(&self.members, &claim.node, Observation::Refuted);
                 }
-                if returned && let Some(node) = self.members.nodes.get_mut(id) {
-                    node.since = self.dissemination.next_number();
+                if is_new_or_rejoined && let Some(node) = self.members.nodes.get_mut(id) {
+                    node.first_broadcast_sequence = self.dissemination.next_sequence();
                 }
-                if let Some(from) = moved_from {
-                    self.note_moved(&claim.node, id, from);
+                if let Some(old_addr) = moved_from {
+                    self.record_address_change(&claim.node, id, old_addr);
                 }
-                if rebroadcasts {
+                if should_rebroadcast {
                     self.broadcast_alive(id, BroadcastOptions::default());
                 }
-                if returned {
-                    self.emit_node(id, GossipEvent::Alive);
+                if is_new_or_rejoined {
+                    self.emit_node_event(id, GossipEvent::Alive);
                     self.start_timers();
-                } else if updated || moved_from.is_some() {
-                    self.emit_node(id, GossipEvent::Updated);
+                } else if is_meta_changed || moved_from.is_some() {
+                    self.emit_node_event(id, GossipEvent::Updated);
                 }
-                self.bound_unverified();
+                self.evict_excess_unverified();
             }
-            Change::Suspected(id) => {
+            ClaimOutcome::Suspected(id) => {
                 self.cx.counters.suspect += 1;
-                self.note_suspected(claim);
-                let nodes = self.members.nodes.len();
-                self.suspicions.start(&mut self.cx, nodes, id, &claim.from);
-                self.pass_on(id, claim);
+                self.record_suspicion(claim);
+                let cluster_size = self.members.nodes.len();
+                self.suspicions
+                    .start(&mut self.cx, cluster_size, id, &claim.from);
+                self.rebroadcast_claim(id, claim);
             }
-            Change::SuspectedAgain(id) => {
+            ClaimOutcome::SuspicionConfirmed(id) => {
                 if self.suspicions.confirm(&mut self.cx, id, &claim.from) {
-                    self.note_suspected(claim);
-                    self.pass_on(id, claim);
+                    self.record_suspicion(claim);
+                    self.rebroadcast_claim(id, claim);
                 }
             }
-            Change::Gone { id, left } => {
+            ClaimOutcome::Departed { id, has_left } => {
                 self.cx.counters.dead += 1;
-                self.suspicions.end(&mut self.cx, id);
+                self.suspicions.cancel(&mut self.cx, id);
                 if let Some(node) = self.members.get(id) {
-                    self.paths.forget(node.info.socket_addr());
-                    self.streamed_messages.forget(node.info.socket_addr());
+                    self.paths.remove(node.info.socket_addr());
+                    self.streamed_messages
+                        .remove_receiver(node.info.socket_addr());
                 }
-                if rebroadcast != Rebroadcast::ExceptFailures {
-                    self.pass_on(id, claim);
+                if rebroadcast != RebroadcastPolicy::ExceptFailures {
+                    self.rebroadcast_claim(id, claim);
                 }
-                self.emit_gone(id, left, self.known_name(&claim.from));
+                self.emit_departed(id, has_left, self.shared_name(&claim.from));
             }
-            Change::AccusedAgain(id) => self.pass_on(id, claim),
+            ClaimOutcome::DeclaredDeadAgain(id) => self.rebroadcast_claim(id, claim),
         }
     }
 
@@ -141,92 +148,97 @@ impl Gossip {
     fn handle_conflict(
         &mut self,
         claim: &Claim<'_>,
-        (existing, other): (SocketAddr, SocketAddr),
+        (existing, conflicting): (SocketAddr, SocketAddr),
         state: NodeState,
     ) {
         let name = &*claim.node;
         self.validator
-            .check_move(&mut self.cx, &self.members, claim);
+            .check_address_change(&mut self.cx, &self.members, claim);
         if *name == *self.members.name {
-            self.greetings.handle_name_conflict();
+            self.greeter.handle_name_conflict();
         }
         if state == NodeState::Dead {
             // If the new address is unreachable, this is the only trace of the member's return.
-            let observation = Observation::HeardFrom(other);
-            return self.cx.record(&self.members, name, observation);
+            let observation = Observation::HeardFrom(conflicting);
+            return self.cx.record_in_journal(&self.members, name, observation);
         }
-        let both = Observation::NameConflict(Box::new((existing, other)));
-        self.cx.record(&self.members, name, both);
+        let note = Observation::NameConflict(Box::new((existing, conflicting)));
+        self.cx.record_in_journal(&self.members, name, note);
         log::error!(
-            "memberlist: Conflicting address for {name}. Mine: {existing} Theirs: {other} Old state: {state:?}"
+            "memberlist: Conflicting address for {name}. Mine: {existing} Theirs: {conflicting} Old state: {state:?}"
         );
         self.cx.emit(GossipEvent::Conflict {
             name: name.into(),
             existing,
-            other,
+            conflicting,
         });
-        // A multihomed node answers at both addresses, so only the node itself can settle which one it advertises.
+        // A multihomed node acks at both addresses, so only the node itself can confirm which address it advertises.
         if let Some(id) = self.members.nodes.find(name)
-            && id != LOCAL
+            && id != LOCAL_ID
             && state == NodeState::Alive
         {
-            self.validator.ask_source(&mut self.cx, &self.members, id);
+            self.validator
+                .pull_from_member(&mut self.cx, &self.members, id);
         }
     }
 
-    fn note_suspected(&mut self, claim: &Claim<'_>) {
-        let by = Observation::Suspected((&*claim.from).into(), claim.extensions.tcp);
-        self.cx.record(&self.members, &claim.node, by);
+    fn record_suspicion(&mut self, claim: &Claim<'_>) {
+        let note = Observation::Suspected((&*claim.from).into(), claim.extensions.tcp);
+        self.cx.record_in_journal(&self.members, &claim.node, note);
     }
 
-    fn note_moved(&mut self, name: &str, id: NodeId, from: SocketAddr) {
-        let to = self.members.get(id).map(|node| node.info.socket_addr());
-        let to = to.unwrap_or(from);
-        let moved = Observation::AddressChanged(Box::new((from, to)));
-        self.cx.record(&self.members, name, moved);
-        info!("memberlist: Updating address for left or failed node {name} from {from} to {to}");
-        self.paths.forget(from);
+    fn record_address_change(&mut self, name: &str, id: NodeId, old_addr: SocketAddr) {
+        let new_addr = self.members.get(id).map(|node| node.info.socket_addr());
+        let new_addr = new_addr.unwrap_or(old_addr);
+        let note = Observation::AddressChanged(Box::new((old_addr, new_addr)));
+        self.cx.record_in_journal(&self.members, name, note);
+        info!(
+            "memberlist: Updating address for left or failed node {name} from {old_addr} to {new_addr}"
+        );
+        self.paths.remove(old_addr);
     }
 
     /// Starts the timers for probes, push/pulls and gossip, which stop while this node is alone.
     fn start_timers(&mut self) {
-        if self.members.peers_active == 0 || self.members.left {
+        if self.members.live_peer_count == 0 || self.members.has_left {
             return;
         }
-        self.probes.arm(&mut self.cx);
-        self.scheduler.arm(&mut self.cx);
-        self.dissemination.resume(&mut self.cx, &self.members);
+        self.prober.arm(&mut self.cx);
+        self.push_pull_scheduler.arm(&mut self.cx);
+        self.dissemination
+            .resume_gossip(&mut self.cx, &self.members);
     }
 
-    /// Evicts random unverified members while they exceed their limits. At that point, most of them are spoofed.
-    fn bound_unverified(&mut self) {
+    /// Evicts random unverified members until they are within their limits. When the limits are exceeded, most
+    /// unverified members are spoofed.
+    fn evict_excess_unverified(&mut self) {
         let limits = self.members.unverified_limits;
-        while self.unverified() > limits.count
+        while self.unverified_count() > limits.count
             || self.members.nodes.unverified_bytes() > limits.bytes
         {
-            let unverified = |_, node: &Node| !node.answered;
-            let picked = self.members.nodes.pick(&mut self.cx.rng, 1, unverified);
+            let is_unverified = |_, node: &Node| !node.is_verified;
+            let picked = self.members.nodes.pick(&mut self.cx.rng, 1, is_unverified);
             let Some(node) = picked.first().and_then(|id| {
-                self.suspicions.end(&mut self.cx, *id);
-                self.members.forget(*id)
+                self.suspicions.cancel(&mut self.cx, *id);
+                self.members.remove(*id)
             }) else {
                 return;
             };
-            self.paths.forget(node.info.socket_addr());
+            self.paths.remove(node.info.socket_addr());
             self.cx.counters.unverified_evicted += 1;
             let name = node.info.name.clone();
             debug!(
                 "memberlist: Evicting unverified member {name}: too many members have never responded"
             );
-            self.cx.emit(GossipEvent::Forgotten(name));
+            self.cx.emit(GossipEvent::Evicted(name));
         }
     }
 
-    /// Broadcasts that this node has refuted a claim.
-    fn refuted(&mut self, claim: &Claim<'_>) {
+    /// Logs a claim that this node has refuted, and broadcasts the refutation.
+    fn broadcast_refutation(&mut self, claim: &Claim<'_>) {
         self.cx.counters.refuted += 1;
         if claim.state != NodeState::Alive {
-            self.note_suspected(claim);
+            self.record_suspicion(claim);
         }
         let Claim { node, from, .. } = claim;
         match claim.state {
@@ -240,148 +252,153 @@ impl Gossip {
         }
         // The accusation may be caused by a problem at this node.
         self.cx.awareness.worsen(1);
-        self.broadcast_alive(LOCAL, BroadcastOptions::default());
+        self.broadcast_alive(LOCAL_ID, BroadcastOptions::default());
     }
 
-    /// Repeats this node's refutation if an outdated accusation arrives after the last retransmission. In a hub-and-spoke network,
-    /// most transmissions of a spoke are lost.
-    fn refute_again(&mut self, claim: &Claim<'_>) {
+    /// Repeats this node's refutation if an outdated accusation arrives after the last retransmission. This matters
+    /// in a hub-and-spoke network, where a spoke reaches only the hub and most of its transmissions are lost.
+    fn repeat_refutation(&mut self, claim: &Claim<'_>) {
         let members = &self.members;
         if claim.state != NodeState::Alive
             && *claim.node == *members.name
-            && !members.left
-            && !self.dissemination.has_update(&members.name)
+            && !members.has_left
+            && !self.dissemination.has_queued_update(&members.name)
         {
-            self.broadcast_alive(LOCAL, BroadcastOptions::default());
+            self.broadcast_alive(LOCAL_ID, BroadcastOptions::default());
         }
     }
 
-    /// Suspects another node.
-    pub(crate) fn suspect(&mut self, name: &str, incarnation: u32, tcp: TcpOutcome) {
-        let me = self.members.name.clone();
-        let mut suspect = Claim::suspect(name, incarnation, &me);
-        suspect.extensions.tcp = tcp;
-        self.handle_claim(&suspect, Trust::Hearsay, Rebroadcast::All);
+    /// Suspects a remote node, with the local node as the accuser.
+    pub(crate) fn suspect_member(&mut self, name: &str, incarnation: u32, tcp_outcome: TcpOutcome) {
+        let local_name = self.members.name.clone();
+        let mut claim = Claim::suspect(name, incarnation, &local_name);
+        claim.extensions.tcp = tcp_outcome;
+        self.handle_claim(&claim, ClaimTrust::ThirdParty, RebroadcastPolicy::All);
     }
 
     /// Declares a member failed because its suspicion has timed out.
     ///
     /// If this node was isolated during the suspicion, the member had no chance to refute it. The verdict then stays local: once the
     /// network is back, a rumor would make every node report a live member as failed.
-    pub(crate) fn end_suspicion(&mut self, id: NodeId) {
-        let ended = self.suspicions.handle_timeout(&mut self.cx, id);
-        let (Some((since, confirmations)), Some(node)) = (ended, self.members.get(id)) else {
+    pub(crate) fn handle_suspicion_timeout(&mut self, id: NodeId) {
+        let expired = self.suspicions.handle_timeout(&mut self.cx, id);
+        let (Some((suspected_at, confirmation_count)), Some(node)) =
+            (expired, self.members.get(id))
+        else {
             return;
         };
         let incarnation = node.incarnation;
         let name = node.info.name.clone();
         info!(
-            "memberlist: Marking {name} as failed, suspect timeout reached ({confirmations} peer confirmations)"
+            "memberlist: Marking {name} as failed, suspect timeout reached ({confirmation_count} peer confirmations)"
         );
-        let me = self.members.name.clone();
-        let dead = Claim::dead(&name, incarnation, &me);
-        let rebroadcast = if self.probes.was_isolated_since(&self.cx, since) {
-            Rebroadcast::ExceptFailures
+        let local_name = self.members.name.clone();
+        let dead = Claim::dead(&name, incarnation, &local_name);
+        let rebroadcast = if self.prober.was_isolated_since(&self.cx, suspected_at) {
+            RebroadcastPolicy::ExceptFailures
         } else {
-            Rebroadcast::All
+            RebroadcastPolicy::All
         };
-        self.handle_claim(&dead, Trust::Hearsay, rebroadcast);
+        self.handle_claim(&dead, ClaimTrust::ThirdParty, rebroadcast);
     }
 }
 
 /// Merging push/pull states.
 impl Gossip {
     /// Merges one time slice of a state, or a few small states.
-    pub(crate) fn merge_some(&mut self) {
-        let mut held = 0;
+    pub(crate) fn merge_pending_states(&mut self) {
+        let mut merged_bytes = 0;
         loop {
             let merges = &mut self.push_pulls.merges;
-            let Some(merge) = merges.take_next(&self.cx, &mut self.members, &mut held) else {
+            let Some(merge) = merges.take_next(&self.cx, &mut self.members, &mut merged_bytes)
+            else {
                 return;
             };
-            self.merge_part(merge);
+            self.merge_slice(merge);
         }
     }
 
-    fn merge_part(&mut self, mut merge: Merge) {
-        let rebroadcast = if merge.spreads_new_members(self.push_pulls.is_known_to_one()) {
-            Rebroadcast::All
+    fn merge_slice(&mut self, mut merge: Merge) {
+        let rebroadcast = if merge
+            .should_rebroadcast_new_members(self.push_pulls.has_sent_state_at_most_once())
+        {
+            RebroadcastPolicy::All
         } else {
-            Rebroadcast::ExceptNewMembers
+            RebroadcastPolicy::ExceptNewMembers
         };
-        let stop = loop {
+        let stop_reason = loop {
             match merge.step(&mut self.cx, &self.members) {
-                Step::Next => {}
-                Step::Apply(listed) => self.merge_node(listed, rebroadcast),
-                Step::Stop(stop) => break stop,
+                MergeStep::Continue => {}
+                MergeStep::Apply(remote) => self.merge_node(remote, rebroadcast),
+                MergeStep::Stop(stop_reason) => break stop_reason,
             }
         };
-        match stop {
-            Stop::Pause => return self.push_pulls.merges.put_back(merge),
-            Stop::Refused(error) => {
-                return self.exchange_failed(merge.give_up(), &error.to_string());
+        match stop_reason {
+            StopReason::SliceExpired => return self.push_pulls.merges.requeue(merge),
+            StopReason::Rejected(error) => {
+                return self.handle_push_pull_failure(merge.into_kind(), &error.to_string());
             }
-            Stop::End => {}
+            StopReason::PassComplete => {}
         }
-        if let Some((exchange, state)) = self.push_pulls.merges.end(merge) {
-            self.finish_merge(exchange, state);
+        if let Some((kind, state)) = self.push_pulls.merges.finish_pass(merge) {
+            self.finish_merge(kind, state);
         }
     }
 
-    /// Passes the rest of a merged state to the delegate, and completes the join that it belongs to.
-    fn finish_merge(&mut self, exchange: Exchange, state: PushPull) {
+    /// Passes the user state of a merged push/pull to the delegate, and completes the join attempt, if any.
+    fn finish_merge(&mut self, kind: PushPullKind, state: RemoteState) {
         self.cx.counters.push_pulls += 1;
-        self.push_pulls.handle_merged(&exchange);
-        let join = state.is_join() || matches!(exchange, Exchange::Join(_));
+        self.push_pulls.handle_merged(&kind);
+        let is_join = state.is_join() || matches!(kind, PushPullKind::Join(_));
         let state = state.into_user_state();
-        let unasked =
-            matches!(exchange, Exchange::Incoming(_)) && self.push_pulls.needs_proof(&self.cx);
+        let is_unsolicited = matches!(kind, PushPullKind::Incoming(_))
+            && self.push_pulls.needs_nonce_challenge(&self.cx);
         if !state.is_empty() {
             self.cx.emit(GossipEvent::RemoteState {
                 state,
-                join,
-                unasked,
+                join: is_join,
+                is_unsolicited,
             });
         }
-        if let Exchange::Join(attempt) = exchange {
+        if let PushPullKind::Join(attempt_id) = kind {
             let (cx, members) = (&mut self.cx, &self.members);
-            self.joins.handle_dialled(cx, members, attempt);
+            self.joins.handle_push_pull_result(cx, members, attempt_id);
         }
     }
 
-    fn merge_node(&mut self, listed: Listed<'_>, rebroadcast: Rebroadcast) {
-        let me = self.members.name.clone();
-        let mut claim = listed.claim;
-        let trust = if listed.is_authoritative {
-            Trust::Own
+    fn merge_node(&mut self, remote: RemoteNode<'_>, rebroadcast: RebroadcastPolicy) {
+        let local_name = self.members.name.clone();
+        let mut claim = remote.claim;
+        let trust = if remote.is_authoritative {
+            ClaimTrust::Authoritative
         } else {
-            Trust::Hearsay
+            ClaimTrust::ThirdParty
         };
         match claim.state {
             NodeState::Alive => {}
             NodeState::Left => claim.from = claim.node.clone(),
             // A node that others declare dead is only suspected here, so that it can refute.
             NodeState::Dead | NodeState::Suspect => {
-                (claim.state, claim.from) = (NodeState::Suspect, Cow::Borrowed(&*me));
+                (claim.state, claim.from) = (NodeState::Suspect, Cow::Borrowed(&*local_name));
             }
         }
         self.handle_claim(&claim, trust, rebroadcast);
-        if listed.has_answered {
-            self.set_answered(&claim.node);
+        if remote.is_verified {
+            self.mark_verified(&claim.node);
         }
-        if let Some(implementation) = listed.implementation {
+        if let Some(implementation) = remote.implementation {
             self.members.set_implementation(&claim.node, implementation);
         }
     }
 }
 
-/// This node's own claims.
+/// Claims about the local node.
 impl Gossip {
     /// Sets this node's metadata and broadcasts it with `token`. Nothing is broadcast after a leave, because the alive message
     /// would revive the node.
     pub fn set_meta(&mut self, now: Instant, meta: &[u8], token: BroadcastToken) {
         self.cx.now = now;
-        if self.members.left {
+        if self.members.has_left {
             return self.cx.emit(GossipEvent::BroadcastDone(token));
         }
         let changed = self.members.set_meta(meta);
@@ -390,89 +407,91 @@ impl Gossip {
             direct: true,
             ..BroadcastOptions::default()
         };
-        self.broadcast_alive(LOCAL, options);
+        self.broadcast_alive(LOCAL_ID, options);
         if changed {
-            self.emit_node(LOCAL, GossipEvent::Updated);
+            self.emit_node_event(LOCAL_ID, GossipEvent::Updated);
         }
-        self.perform();
+        self.execute_actions();
     }
 
     /// Advertises another address from now on.
     ///
-    /// serfling nodes accept the new address once this node answers there and no longer at the old one. memberlist accepts an
-    /// address change only from a node that has left, so this node then leaves at the old address and returns at the new one.
-    /// Nodes that have already accepted the new address ignore that sequence.
-    pub fn set_advertise(&mut self, now: Instant, advertise: SocketAddr) {
+    /// serfling nodes accept the new address once this node acks there and no longer at the old address. memberlist
+    /// accepts an address change only from a node that has left, so this node then leaves at the old address and
+    /// rejoins at the new one. Nodes that have already accepted the new address ignore that sequence.
+    pub fn set_advertise_addr(&mut self, now: Instant, advertise_addr: SocketAddr) {
         self.cx.now = now;
-        if self.members.left || advertise == self.members.advertise {
+        if self.members.has_left || advertise_addr == self.members.advertise_addr {
             return;
         }
-        self.members.set_advertise(advertise);
-        self.reconnect.restart(now);
-        self.broadcast_alive(LOCAL, BroadcastOptions::default());
-        self.emit_node(LOCAL, GossipEvent::Updated);
-        let accepted = now + self.cx.timing.probe_timeout * PROBE_TIMEOUTS_TO_MOVE;
-        self.cx.timers.insert(accepted, Timer::ClaimFormer);
-        self.perform();
+        self.members.set_advertise_addr(advertise_addr);
+        self.reconnector.restart_schedules(now);
+        self.broadcast_alive(LOCAL_ID, BroadcastOptions::default());
+        self.emit_node_event(LOCAL_ID, GossipEvent::Updated);
+        let deadline = now + self.cx.timing.probe_timeout * ADDRESS_CHANGE_PROBE_TIMEOUTS;
+        self.cx.timers.insert(deadline, Timer::ClaimFormerAddr);
+        self.execute_actions();
     }
 
-    /// Claims to be alive at the former address, because memberlist ignores the leave of a node that it considers failed.
-    pub(crate) fn claim_former(&mut self) {
-        if let Some(former) = self.members.former() {
-            let alive = Message::Claim(former).to_bytes();
-            self.queue_membership(LOCAL, alive, BroadcastOptions::default());
-            self.follow_with(Timer::LeaveFormer);
+    /// First step of an address change for Serf agents: claims to be alive at the former address, because memberlist
+    /// ignores the leave of a node that it considers failed.
+    pub(crate) fn claim_former_addr(&mut self) {
+        if let Some(former_claim) = self.members.former_addr_claim() {
+            let alive = Message::Claim(former_claim).to_bytes();
+            self.queue_membership_broadcast(LOCAL_ID, alive, BroadcastOptions::default());
+            self.schedule_address_change_step(Timer::LeaveFormerAddr);
         }
     }
 
-    /// Leaves the former address.
-    pub(crate) fn leave_former(&mut self) {
-        if let Some(former) = self.members.former() {
-            self.broadcast_leave(former.incarnation, None);
-            self.follow_with(Timer::ReturnFromFormer);
+    /// Second step of an address change: broadcasts a leave for the former address.
+    pub(crate) fn leave_former_addr(&mut self) {
+        if let Some(former_claim) = self.members.former_addr_claim() {
+            self.broadcast_leave(former_claim.incarnation, None);
+            self.schedule_address_change_step(Timer::RejoinAtNewAddr);
         }
     }
 
-    /// Schedules the next step for when the last claim has spread: memberlist handles an alive message first if several arrive together.
-    fn follow_with(&mut self, next: Timer) {
-        let heard = self.cx.now + self.cx.timing.gossip_interval * 2;
-        self.cx.timers.insert(heard, next);
+    /// Schedules the next step of an address change for when the previous claim has spread. The delay is needed
+    /// because memberlist handles an alive message first if several claims arrive together.
+    fn schedule_address_change_step(&mut self, step: Timer) {
+        let deadline = self.cx.now + self.cx.timing.gossip_interval * 2;
+        self.cx.timers.insert(deadline, step);
     }
 
-    /// Rejoins at the new address after leaving the former address.
-    pub(crate) fn return_from_former(&mut self) {
-        if !self.members.left {
+    /// Last step of an address change: rejoins at the new address.
+    pub(crate) fn rejoin_at_new_addr(&mut self) {
+        if !self.members.has_left {
             // The higher incarnation makes nodes that already know the address rebroadcast it.
-            self.members.renew();
-            self.broadcast_alive(LOCAL, BroadcastOptions::default());
+            self.members.bump_incarnation();
+            self.broadcast_alive(LOCAL_ID, BroadcastOptions::default());
         }
     }
 
     /// Leaves the cluster: this node no longer refutes. The leave is broadcast with `token`.
     pub fn leave(&mut self, now: Instant, token: BroadcastToken) {
         self.cx.now = now;
-        if self.members.left {
+        if self.members.has_left {
             return;
         }
-        self.probes.cancel(&mut self.cx);
+        self.prober.cancel(&mut self.cx);
         self.validator.stop(&mut self.cx);
-        self.reconnect.stop();
+        self.reconnector.stop();
         let incarnation = self.members.leave(now);
         self.cx.counters.dead += 1;
         self.broadcast_leave(incarnation, Some(token));
-        self.emit_gone(LOCAL, true, None);
-        self.perform();
+        self.emit_departed(LOCAL_ID, true, None);
+        self.execute_actions();
     }
 
     fn broadcast_leave(&mut self, incarnation: u32, token: Option<BroadcastToken>) {
-        let me = &self.members.name;
-        let leave = Message::Claim(Claim::dead(me, incarnation, me)).to_bytes();
+        let local_name = &self.members.name;
+        let leave = Message::Claim(Claim::dead(local_name, incarnation, local_name)).to_bytes();
         let options = BroadcastOptions {
             token,
             direct: true,
             ..BroadcastOptions::default()
         };
-        self.queue_membership(LOCAL, leave, options);
+        self.queue_membership_broadcast(LOCAL_ID, leave, options);
     }
 }
 
@@ -481,44 +500,54 @@ impl Gossip {
     fn broadcast_alive(&mut self, id: NodeId, options: BroadcastOptions) {
         if let Some(node) = self.members.get(id) {
             let message = Message::Claim(node.claim()).to_bytes();
-            self.queue_membership(id, message, options);
+            self.queue_membership_broadcast(id, message, options);
         }
     }
 
-    /// Rebroadcasts a claim.
-    fn pass_on(&mut self, id: NodeId, claim: &Claim<'_>) {
+    fn rebroadcast_claim(&mut self, id: NodeId, claim: &Claim<'_>) {
         let message = Message::Claim(claim.clone()).to_bytes();
-        self.queue_membership(id, message, BroadcastOptions::default());
+        self.queue_membership_broadcast(id, message, BroadcastOptions::default());
     }
 
-    /// Queues a broadcast about a node.
-    fn queue_membership(&mut self, id: NodeId, message: Vec<u8>, mut options: BroadcastOptions) {
-        let node = self.members.get(id).filter(|node| node.can_be_sent());
+    /// Queues a broadcast about a node, replacing any queued broadcast about the same node. Nodes without protocol
+    /// versions are skipped, because other agents would reject the message.
+    fn queue_membership_broadcast(
+        &mut self,
+        id: NodeId,
+        message: Vec<u8>,
+        mut options: BroadcastOptions,
+    ) {
+        let node = self.members.get(id).filter(|node| node.has_versions());
         let Some(node) = node else {
             return;
         };
         options.key = Some(node.info.name.clone());
-        let (queue, message) = (Queue::Membership, message.as_slice().into());
+        let (queue, message) = (BroadcastKind::Membership, message.as_slice().into());
         self.dissemination
             .broadcast(&mut self.cx, &self.members, queue, message, options);
     }
 
-    fn emit_node(&mut self, id: NodeId, event: impl FnOnce(Arc<NodeInfo>) -> GossipEvent) {
+    fn emit_node_event(
+        &mut self,
+        id: NodeId,
+        make_event: impl FnOnce(Arc<NodeInfo>) -> GossipEvent,
+    ) {
         if let Some(node) = self.members.get(id) {
-            self.cx.emit(event(Arc::clone(&node.info)));
+            self.cx.emit(make_event(Arc::clone(&node.info)));
         }
     }
 
-    /// The name of a known node, without a new allocation.
-    fn known_name(&self, name: &str) -> Option<NodeName> {
-        Some(self.members.named(name)?.info.name.clone())
+    /// Returns the table's reference-counted copy of a name, which avoids an allocation. `None` if the node is
+    /// unknown.
+    fn shared_name(&self, name: &str) -> Option<NodeName> {
+        Some(self.members.get_by_name(name)?.info.name.clone())
     }
 
-    fn emit_gone(&mut self, id: NodeId, left: bool, from: Option<NodeName>) {
+    fn emit_departed(&mut self, id: NodeId, has_left: bool, from: Option<NodeName>) {
         if let Some(node) = self.members.get(id) {
-            self.cx.emit(GossipEvent::Gone {
+            self.cx.emit(GossipEvent::Departed {
                 name: node.info.name.clone(),
-                left,
+                has_left,
                 from,
             });
         }

@@ -1,22 +1,23 @@
-//! Validates claims that cannot be taken at face value, by [challenging](crate::gossip::challenge) the node that they are about.
+//! Validates untrusted claims by [challenging](crate::gossip::challenge) the node that they are about, that is, by
+//! pinging it with a random nonce.
 //!
-//! | goal | trigger | on an ack | on silence |
+//! | goal | trigger | on ack | on timeout |
 //! |---|---|---|---|
-//! | [`Goal::Liveness`] | the delegate asks, or an unverified member failed | the member is verified | suspect the member |
-//! | [`Goal::Return`] | a member that failed without answering is claimed alive | apply the claim | the member stays failed |
-//! | [`Goal::OldAddress`] | a member is claimed to have moved | drop the claim | try the new address |
-//! | [`Goal::NewAddress`] | the old address is silent | apply the claim | drop the claim |
-//! | [`Goal::PushPull`] | only the member itself can settle a claim | push/pull with the member | nothing |
-//! | [`Goal::Rival`] | another node seems to use this node's name | report the rival | this node keeps the name |
+//! | [`ChallengeGoal::Liveness`] | a delegate request, or an unverified member failed | mark the member verified | suspect the member |
+//! | [`ChallengeGoal::Rejoin`] | a member that failed without acking is claimed alive | apply the claim | the member stays failed |
+//! | [`ChallengeGoal::OldAddress`] | a member is claimed to have moved | drop the claim | try the new address |
+//! | [`ChallengeGoal::NewAddress`] | no ack at the old address | apply the claim | drop the claim |
+//! | [`ChallengeGoal::PushPull`] | only the member itself can confirm a claim | push/pull with the member | nothing |
+//! | [`ChallengeGoal::NameConflict`] | another node seems to use this node's name | report the conflict | this node keeps the name |
 //!
-//! There is at most one challenge per goal and name. A member keeps refuting suspicions while it is being validated, so a newer
-//! claim replaces the pending one.
+//! There is at most one challenge per goal and name. A member keeps refuting suspicions while it is being validated,
+//! so a newer claim replaces the pending claim.
 
 use std::net::SocketAddr;
 use std::time::Instant;
 
-use crate::gossip::action::{Action, Exchange, Purpose};
-use crate::gossip::challenge::{Challenge, Goal, PendingClaim, Schedule};
+use crate::gossip::action::{Action, PushPullKind, StreamPurpose};
+use crate::gossip::challenge::{Challenge, ChallengeGoal, PendingClaim, PingSchedule};
 use crate::gossip::codec::message::{Claim, Message, NodeState};
 use crate::gossip::context::Context;
 use crate::gossip::diagnostics::journal::TcpOutcome;
@@ -26,35 +27,38 @@ use crate::gossip::membership::table::{Node, NodeId};
 use crate::model::NodeName;
 
 /// Maximum number of concurrent liveness challenges in a [sweep](Validator::sweep). The other slots remain for the delegate.
-const SWEEP_MAX: usize = 64;
+const SWEEP_CHALLENGES_MAX: usize = 64;
 
 /// Starts validations and acts on their results.
 #[derive(Debug, Default)]
-pub(crate) struct Validator {
-    /// Rate limit for [`ask_source`](Self::ask_source).
-    next_push_pull: Option<Instant>,
-    stopped: bool,
+pub(crate) struct ClaimValidator {
+    /// The earliest time at which [`pull_from_member`](Self::pull_from_member) may start another push/pull.
+    next_push_pull_at: Option<Instant>,
+    is_stopped: bool,
 }
 
 /// Starting validations.
-impl Validator {
-    /// Challenges a node from `from` on, unless the same challenge is outstanding. Returns whether the node is being challenged.
-    fn validate(
+impl ClaimValidator {
+    /// Schedules a challenge for `start`. If one with the same goal and name is outstanding, only its pending claim
+    /// is updated. Returns whether the node is being challenged.
+    fn start_challenge(
         &self,
         cx: &mut Context,
-        goal: Goal,
+        goal: ChallengeGoal,
         (name, addr): (NodeName, SocketAddr),
-        from: Instant,
+        start: Instant,
     ) -> bool {
         let Some(outstanding) = cx.challenges.find_mut(&goal, &name) else {
             let challenge = Challenge { goal, name, addr };
-            let schedule = Schedule::Retried { from };
-            return !self.stopped && cx.challenge(challenge, schedule).is_some();
+            let schedule = PingSchedule::Retried { start };
+            return !self.is_stopped && cx.register_challenge(challenge, schedule).is_some();
         };
         match (&mut outstanding.goal, goal) {
-            (Goal::OldAddress(pending), Goal::OldAddress(newer)) => keep_newer(pending, newer),
-            (Goal::Return(pending), Goal::Return(newer))
-            | (Goal::NewAddress(pending), Goal::NewAddress(newer))
+            (ChallengeGoal::OldAddress(pending), ChallengeGoal::OldAddress(newer)) => {
+                keep_newer(pending, newer)
+            }
+            (ChallengeGoal::Rejoin(pending), ChallengeGoal::Rejoin(newer))
+            | (ChallengeGoal::NewAddress(pending), ChallengeGoal::NewAddress(newer))
                 if newer.addr == pending.addr =>
             {
                 keep_newer(pending, newer);
@@ -64,155 +68,176 @@ impl Validator {
         true
     }
 
-    /// Checks from `from` on whether a member is alive, regardless of what other nodes claim.
+    /// Checks, beginning at `start`, whether a member is alive, regardless of what other nodes claim.
     pub(crate) fn check_liveness(
         &self,
         cx: &mut Context,
         members: &Members,
-        from: Instant,
+        start: Instant,
         id: NodeId,
     ) {
-        if let Some(node) = members.get(id).filter(|node| !node.is_gone()) {
-            self.validate(cx, Goal::Liveness, target(node), from);
+        if let Some(node) = members.get(id).filter(|node| !node.is_departed()) {
+            self.start_challenge(cx, ChallengeGoal::Liveness, name_and_addr(node), start);
         }
     }
 
     /// Checks `count` random unverified members, because an unverified member has just failed.
     ///
-    /// Spoofed members come in bulk. Each failure starts another check, so they are removed in minutes instead of at the rate of one
-    /// per probe. The sweep ends by itself once the checked members answer.
-    pub(crate) fn sweep(&self, cx: &mut Context, members: &Members, count: usize) {
-        let count = count.min(SWEEP_MAX.saturating_sub(cx.challenges.count(&Goal::Liveness)));
+    /// Spoofed members come in bulk. Each failure starts another check, so they are removed in minutes instead of at
+    /// the rate of one per probe. The sweep stops by itself once the checked members ack.
+    pub(crate) fn sweep_unverified(&self, cx: &mut Context, members: &Members, count: usize) {
+        let count = count.min(
+            SWEEP_CHALLENGES_MAX.saturating_sub(cx.challenges.count(&ChallengeGoal::Liveness)),
+        );
         if count == 0 {
             return;
         }
-        let is_unverified = |_, node: &Node| !node.answered && node.state == NodeState::Alive;
+        let is_unverified = |_, node: &Node| !node.is_verified && node.state == NodeState::Alive;
         for id in members.nodes.pick(&mut cx.rng, count, is_unverified) {
             self.check_liveness(cx, members, cx.now, id);
         }
     }
 
-    /// Checks from `from` on whether the node at `rival` uses this node's name. Of several rivals, the earliest is checked.
-    pub(crate) fn check_rival(
+    /// Checks, beginning at `start`, whether the node at `rival_addr` uses this node's name. Of several such
+    /// requests, the one with the earliest start wins.
+    pub(crate) fn check_name_conflict(
         &self,
         cx: &mut Context,
         members: &Members,
-        from: Instant,
-        rival: SocketAddr,
+        start: Instant,
+        rival_addr: SocketAddr,
     ) {
-        cx.challenges
-            .cancel(|goal, start| matches!(goal, Goal::Rival) && start > Some(from));
-        self.validate(cx, Goal::Rival, (members.name.clone(), rival), from);
+        cx.challenges.cancel(|goal, pending_start| {
+            matches!(goal, ChallengeGoal::NameConflict) && pending_start > Some(start)
+        });
+        self.start_challenge(
+            cx,
+            ChallengeGoal::NameConflict,
+            (members.name.clone(), rival_addr),
+            start,
+        );
     }
 
     /// Starts a push/pull with a member, which is the authority on its own incarnation and address. The rate is limited to one per
     /// probe interval.
-    pub(crate) fn ask_source(&mut self, cx: &mut Context, members: &Members, id: NodeId) {
-        let is_allowed = self.next_push_pull.is_none_or(|next| next <= cx.now);
+    pub(crate) fn pull_from_member(&mut self, cx: &mut Context, members: &Members, id: NodeId) {
+        let is_allowed = self.next_push_pull_at.is_none_or(|next| next <= cx.now);
         if let Some(node) = members.get(id).filter(|_| is_allowed) {
-            self.next_push_pull = Some(cx.now + cx.timing.probe_interval);
-            self.validate(cx, Goal::PushPull, target(node), cx.now);
+            self.next_push_pull_at = Some(cx.now + cx.timing.probe_interval);
+            self.start_challenge(cx, ChallengeGoal::PushPull, name_and_addr(node), cx.now);
         }
     }
 
-    /// Validates an alive message whose address differs from the known one.
-    pub(crate) fn check_move(&self, cx: &mut Context, members: &Members, claim: &Claim<'_>) {
-        let (Some(addr), Some(node)) = (members.acceptable(claim), members.named(&claim.node))
-        else {
+    /// Validates an alive message whose address differs from the known one. The known address is challenged first,
+    /// unless the claimed address is already being challenged.
+    pub(crate) fn check_address_change(
+        &self,
+        cx: &mut Context,
+        members: &Members,
+        claim: &Claim<'_>,
+    ) {
+        let (Some(addr), Some(node)) = (
+            members.validated_addr(claim),
+            members.get_by_name(&claim.node),
+        ) else {
             return;
         };
         if *claim.node == *members.name {
             return;
         }
         let name = node.info.name.clone();
-        let at_new_address = Goal::NewAddress(pending(claim, addr));
-        let outstanding = cx.challenges.find_mut(&at_new_address, &name);
+        let new_addr_goal = ChallengeGoal::NewAddress(pending_claim(claim, addr));
+        let outstanding = cx.challenges.find_mut(&new_addr_goal, &name);
         if outstanding.is_some_and(|challenge| challenge.addr == addr) {
-            self.validate(cx, at_new_address, (name, addr), cx.now);
+            self.start_challenge(cx, new_addr_goal, (name, addr), cx.now);
         } else {
-            let at_old_address = Goal::OldAddress(pending(claim, addr));
-            self.validate(cx, at_old_address, target(node), cx.now);
+            let old_addr_goal = ChallengeGoal::OldAddress(pending_claim(claim, addr));
+            self.start_challenge(cx, old_addr_goal, name_and_addr(node), cx.now);
         }
     }
 
-    /// Validates the return of a member that failed at `addr` without having answered. Returns whether the claim has to wait for the
-    /// result.
+    /// Challenges a member that failed at `addr` without having acked, if `claim` would revive it. Returns true if
+    /// the claim has been deferred until the member acks.
     ///
     /// This is flap damping: a node that can send but not receive would otherwise fail and return indefinitely.
-    pub(crate) fn check_return(
+    pub(crate) fn defer_rejoin_until_ack(
         &self,
         cx: &mut Context,
         members: &Members,
         claim: &Claim<'_>,
         addr: SocketAddr,
     ) -> bool {
-        let revives =
+        let is_revived_by_claim =
             |node: &Node| node.state == NodeState::Dead && claim.incarnation > node.incarnation;
-        let is_return = claim.state == NodeState::Alive
+        let is_rejoin = claim.state == NodeState::Alive
             && claim.socket_addr() == Some(addr)
-            && members.named(&claim.node).is_none_or(revives);
-        // If the table is full, the claim is applied, and the regular probes check the member.
-        is_return && {
-            let goal = Goal::Return(pending(claim, addr));
-            self.validate(cx, goal, ((&*claim.node).into(), addr), cx.now)
+            && members
+                .get_by_name(&claim.node)
+                .is_none_or(is_revived_by_claim);
+        // If the challenge table is full, the claim is applied immediately, and the regular probes check the member.
+        is_rejoin && {
+            let goal = ChallengeGoal::Rejoin(pending_claim(claim, addr));
+            self.start_challenge(cx, goal, ((&*claim.node).into(), addr), cx.now)
         }
     }
 
     /// Cancels all challenges except those of the failure detector, and starts no new ones, because this node is leaving.
     pub(crate) fn stop(&mut self, cx: &mut Context) {
-        self.stopped = true;
+        self.is_stopped = true;
         cx.challenges
-            .cancel(|goal, _| !matches!(goal, Goal::Probe | Goal::Relay(_)));
+            .cancel(|goal, _| !matches!(goal, ChallengeGoal::Probe | ChallengeGoal::Relay(_)));
     }
 }
 
-/// Results.
-impl Validator {
-    /// Handles a validation that was answered.
+/// Handling the results of validations.
+impl ClaimValidator {
+    /// Handles the ack of a validation challenge.
     pub(crate) fn handle_ack(cx: &mut Context, Challenge { goal, name, addr }: Challenge) {
         match goal {
-            Goal::Liveness => cx.act(Action::Verify(name)),
-            Goal::Return(claim) => {
-                cx.act(Action::Believe(claim.message));
-                cx.act(Action::Verify(name));
+            ChallengeGoal::Liveness => cx.queue_action(Action::MarkVerified(name)),
+            ChallengeGoal::Rejoin(claim) => {
+                cx.queue_action(Action::ApplyClaim(claim.message));
+                cx.queue_action(Action::MarkVerified(name));
             }
-            Goal::NewAddress(claim) => cx.act(Action::Believe(claim.message)),
-            Goal::PushPull => _ = cx.open(addr, Purpose::Exchange(Exchange::Periodic(name))),
-            Goal::Rival => cx.emit(GossipEvent::Outranked(addr)),
+            ChallengeGoal::NewAddress(claim) => cx.queue_action(Action::ApplyClaim(claim.message)),
+            ChallengeGoal::PushPull => {
+                _ = cx.open_stream(addr, StreamPurpose::PushPull(PushPullKind::Periodic(name)))
+            }
+            ChallengeGoal::NameConflict => cx.emit(GossipEvent::NameConflictLost(addr)),
             _ => {}
         }
     }
 
-    /// Handles a validation that was not answered.
-    pub(crate) fn handle_silence(&self, cx: &mut Context, members: &Members, challenge: Challenge) {
+    /// Handles a validation challenge that expired without an ack.
+    pub(crate) fn handle_timeout(&self, cx: &mut Context, members: &Members, challenge: Challenge) {
         let Challenge { goal, name, .. } = challenge;
         match goal {
-            Goal::Liveness => {
-                let node = members.named(&name);
+            ChallengeGoal::Liveness => {
+                let node = members.get_by_name(&name);
                 if let Some(node) = node.filter(|node| node.state == NodeState::Alive) {
-                    cx.act(Action::Suspect {
+                    cx.queue_action(Action::Suspect {
                         name,
                         incarnation: node.incarnation,
-                        tcp: TcpOutcome::NotAttempted,
-                        sweep: 1,
+                        tcp_outcome: TcpOutcome::NotAttempted,
+                        sweep_count: 1,
                     });
                 }
             }
-            Goal::OldAddress(claim) => {
+            ChallengeGoal::OldAddress(claim) => {
                 let addr = claim.addr;
-                self.validate(cx, Goal::NewAddress(claim), (name, addr), cx.now);
+                self.start_challenge(cx, ChallengeGoal::NewAddress(claim), (name, addr), cx.now);
             }
-            Goal::Rival => cx.emit(GossipEvent::Unrivalled),
+            ChallengeGoal::NameConflict => cx.emit(GossipEvent::NameUncontested),
             _ => {}
         }
     }
 }
 
-fn target(node: &Node) -> (NodeName, SocketAddr) {
+fn name_and_addr(node: &Node) -> (NodeName, SocketAddr) {
     (node.info.name.clone(), node.info.socket_addr())
 }
 
-fn pending(claim: &Claim<'_>, addr: SocketAddr) -> PendingClaim {
+fn pending_claim(claim: &Claim<'_>, addr: SocketAddr) -> PendingClaim {
     PendingClaim {
         incarnation: claim.incarnation,
         addr,
@@ -220,8 +245,8 @@ fn pending(claim: &Claim<'_>, addr: SocketAddr) -> PendingClaim {
     }
 }
 
-fn keep_newer(pending: &mut PendingClaim, other: PendingClaim) {
-    if other.incarnation > pending.incarnation {
-        *pending = other;
+fn keep_newer(pending: &mut PendingClaim, candidate: PendingClaim) {
+    if candidate.incarnation > pending.incarnation {
+        *pending = candidate;
     }
 }

@@ -1,10 +1,11 @@
-//! Tests of what follows from a challenge: validations, greetings, and the rules that keep clusters apart.
+//! Tests of the features that are built on challenges, which are pings with a random nonce: claim validation,
+//! greetings after a join, and the rules that keep clusters apart.
 
 use std::collections::BTreeSet;
 
-use super::exchanges::{node, push_pull, receive};
-use super::probes::next_probe;
-use super::states::state;
+use super::exchanges::{alive_node, receive_bytes, sealed_push_pull};
+use super::probes::advance_to_next_probe;
+use super::states::node_status;
 use super::*;
 use crate::gossip::codec::extension::Extensions;
 use crate::gossip::codec::message::NodeState;
@@ -12,49 +13,50 @@ use crate::gossip::codec::stream::StreamEnd;
 
 const SECOND: Duration = Duration::from_secs(1);
 
-/// Advances the clock while the nodes at `answering` ack their pings, and nack indirect pings.
-fn run(scene: &mut Scene, time: Duration, answering: &[SocketAddr]) {
-    let end = scene.now + time;
-    while scene.now < end {
-        scene.wait(Duration::from_millis(50));
-        for (to, message) in scene.packets() {
+/// Advances the clock while the nodes at the `responsive` addresses ack pings and nack indirect pings.
+fn advance_with_acks(fixture: &mut Fixture, duration: Duration, responsive: &[SocketAddr]) {
+    let end = fixture.now + duration;
+    while fixture.now < end {
+        fixture.advance(Duration::from_millis(50));
+        for (to, message) in fixture.drain_messages() {
             let response = match Message::decode(&message) {
                 Ok(Message::Ping(ping)) => Message::Ack(Ack::new(ping.seq, b"")),
                 Ok(Message::IndirectPing(request)) => Message::Nack(request.seq),
                 _ => continue,
             };
-            if answering.contains(&to) {
-                scene.hear(&response);
+            if responsive.contains(&to) {
+                fixture.receive(&response);
             }
         }
     }
 }
 
 /// Receives one packet with these messages.
-fn receive_packet(scene: &mut Scene, from: SocketAddr, messages: &[Message<'_>]) {
+fn receive_packet(fixture: &mut Fixture, from: SocketAddr, messages: &[Message<'_>]) {
     let messages: Vec<_> = messages.iter().map(Message::to_bytes).collect();
     let mut packets = Vec::new();
-    let envelope = &scene.envelope;
+    let envelope = &fixture.envelope;
     let sealed = envelope.seal_packets(&messages, 0, &mut rng(), |packet| packets.push(packet));
     sealed.unwrap();
-    scene.handle_packet_from(from, &packets[0]);
+    fixture.handle_packet_from(from, &packets[0]);
 }
 
 /// Joins the node at 10.0.0.9, which responds with these nodes.
-fn join(scene: &mut Scene, nodes: &[Claim<'_>]) {
-    let stream = StreamId::opened(scene.gossip.counters().streams_opened);
-    scene.join(&["10.0.0.9"]);
-    scene.tell(NetworkEvent::Connected { stream });
-    scene.gossip.send_state(scene.now, stream, b"");
-    let state = push_pull(scene, StreamEnd::Accepter, true, nodes);
-    receive(scene, stream, &state);
-    scene.wait(Duration::ZERO);
+fn join_with_remote_state(fixture: &mut Fixture, nodes: &[Claim<'_>]) {
+    let stream = StreamId::outbound(fixture.gossip.counters().streams_opened);
+    fixture.join(&["10.0.0.9"]);
+    fixture.handle_network(NetworkEvent::Connected { stream });
+    fixture.gossip.send_state(fixture.now, stream, b"");
+    let state = sealed_push_pull(fixture, StreamEnd::Acceptor, true, nodes);
+    receive_bytes(fixture, stream, &state);
+    fixture.advance(Duration::ZERO);
 }
 
-/// The greetings since the last call: receiver and nonce.
-fn greetings(scene: &mut Scene) -> Vec<(SocketAddr, u32)> {
-    let sent = scene.packets();
-    let greeting = |pair: &[(SocketAddr, Vec<u8>)]| match (
+/// Drains the sent messages, and returns the receiver and nonce of each greeting: a ping followed by this node's
+/// alive message.
+fn drain_greetings(fixture: &mut Fixture) -> Vec<(SocketAddr, u32)> {
+    let sent = fixture.drain_messages();
+    let as_greeting = |pair: &[(SocketAddr, Vec<u8>)]| match (
         Message::decode(&pair[0].1),
         Message::decode(&pair[1].1),
     ) {
@@ -64,158 +66,183 @@ fn greetings(scene: &mut Scene) -> Vec<(SocketAddr, u32)> {
         }
         _ => None,
     };
-    sent.windows(2).filter_map(greeting).collect()
+    sent.windows(2).filter_map(as_greeting).collect()
 }
 
 #[test]
 fn probe_nonces_are_not_consecutive() {
-    let mut scene = Scene::among(1);
-    let (_, first) = next_probe(&mut scene);
-    scene.hear(&Message::Ack(Ack::new(first, b"")));
-    let (_, second) = next_probe(&mut scene);
-    assert!(first.abs_diff(second) > 1000);
-    scene.hear(&Message::Ack(Ack::new(first.wrapping_add(1), b"")));
-    assert_eq!(scene.gossip.counters().probe_acks, 1);
+    let mut fixture = Fixture::with_peers(1);
+    let (_, first_nonce) = advance_to_next_probe(&mut fixture);
+    fixture.receive(&Message::Ack(Ack::new(first_nonce, b"")));
+    let (_, second_nonce) = advance_to_next_probe(&mut fixture);
+    assert!(first_nonce.abs_diff(second_nonce) > 1000);
+    fixture.receive(&Message::Ack(Ack::new(first_nonce.wrapping_add(1), b"")));
+    assert_eq!(fixture.gossip.counters().probe_acks, 1);
 }
 
 #[test]
 fn liveness_check_verifies_or_suspects_the_member() {
-    for answers in [true, false] {
-        let mut scene = Scene::quietly_among(2);
-        scene.gossip.verify(scene.now, "n2");
-        run(
-            &mut scene,
+    for is_responsive in [true, false] {
+        let mut fixture = Fixture::with_unprobed_peers(2);
+        fixture.gossip.verify_member(fixture.now, "n2");
+        advance_with_acks(
+            &mut fixture,
             SECOND,
-            Vec::from_iter(answers.then_some(addr(2))).as_slice(),
+            Vec::from_iter(is_responsive.then_some(addr(2))).as_slice(),
         );
-        assert_eq!(scene.gossip.has_answered("n2"), answers);
-        assert_eq!(scene.gossip.suspects().count(), usize::from(!answers));
+        assert_eq!(fixture.gossip.is_verified("n2"), is_responsive);
+        assert_eq!(
+            fixture.gossip.suspects().count(),
+            usize::from(!is_responsive)
+        );
     }
 }
 
 #[test]
 fn stall_restarts_a_validation_instead_of_failing_it() {
-    let mut scene = Scene::quietly_among(2);
-    scene.gossip.verify(scene.now, "n2");
-    run(&mut scene, SECOND * 3 / 4, &[]);
-    scene.now += 10 * SECOND;
-    run(&mut scene, SECOND, &[addr(2)]);
-    assert!(scene.gossip.has_answered("n2"));
-    assert_eq!(scene.gossip.counters().suspect, 0);
+    let mut fixture = Fixture::with_unprobed_peers(2);
+    fixture.gossip.verify_member(fixture.now, "n2");
+    advance_with_acks(&mut fixture, SECOND * 3 / 4, &[]);
+    fixture.now += 10 * SECOND;
+    advance_with_acks(&mut fixture, SECOND, &[addr(2)]);
+    assert!(fixture.gossip.is_verified("n2"));
+    assert_eq!(fixture.gossip.counters().suspect, 0);
 }
 
 #[test]
-fn move_is_applied_with_the_newest_claim_if_only_the_new_address_answers() {
-    for (answering, expected) in [
+fn address_change_uses_newest_claim_if_only_new_address_acks() {
+    for (responsive, expected) in [
         (&[addr(9)][..], (14, addr(9))),
         (&[addr(2), addr(9)], (1, addr(2))),
         (&[], (1, addr(2))),
     ] {
-        let mut scene = Scene::quietly_among(2);
+        let mut fixture = Fixture::with_unprobed_peers(2);
         for incarnation in [10, 14, 5] {
-            scene.hear(&Message::Claim(alive("n2", 9, incarnation)));
-            run(&mut scene, SECOND / 5, answering);
+            fixture.receive(&Message::Claim(alive("n2", 9, incarnation)));
+            advance_with_acks(&mut fixture, SECOND / 5, responsive);
         }
-        run(&mut scene, 3 * SECOND, answering);
-        let (_, incarnation, at) = state(&scene, "n2").unwrap();
-        assert_eq!((incarnation, at), expected);
+        advance_with_acks(&mut fixture, 3 * SECOND, responsive);
+        let (_, incarnation, actual_addr) = node_status(&fixture, "n2").unwrap();
+        assert_eq!((incarnation, actual_addr), expected);
     }
 }
 
 #[test]
-fn earliest_rival_is_challenged() {
-    for (answering, expected) in [
+fn earliest_name_conflict_check_wins() {
+    for (responsive, expected) in [
         (
             &[addr(7), addr(8), addr(9)][..],
-            GossipEvent::Outranked(addr(8)),
+            GossipEvent::NameConflictLost(addr(8)),
         ),
-        (&[], GossipEvent::Unrivalled),
+        (&[], GossipEvent::NameUncontested),
     ] {
-        let mut scene = Scene::new();
-        for (last, after) in [(7, 9), (8, 3), (9, 6)] {
-            scene
+        let mut fixture = Fixture::new();
+        for (host, delay_secs) in [(7, 9), (8, 3), (9, 6)] {
+            fixture
                 .gossip
-                .challenge(scene.now + after * SECOND, addr(last));
+                .check_name_conflict(fixture.now + delay_secs * SECOND, addr(host));
         }
-        run(&mut scene, 20 * SECOND, answering);
-        assert_eq!(scene.events(), [expected]);
+        advance_with_acks(&mut fixture, 20 * SECOND, responsive);
+        assert_eq!(fixture.drain_events(), [expected]);
     }
 }
 
 #[test]
 fn first_join_greets_every_member_within_a_window() {
-    let mut scene = Scene::quietly_among(0);
-    let names: Vec<_> = (9..110).map(|last| (format!("n{last}"), last)).collect();
-    let mut nodes: Vec<_> = names.iter().map(|(name, last)| node(name, *last)).collect();
-    join(&mut scene, &nodes);
+    let mut fixture = Fixture::with_unprobed_peers(0);
+    let names: Vec<_> = (9..110).map(|host| (format!("n{host}"), host)).collect();
+    let mut nodes: Vec<_> = names
+        .iter()
+        .map(|(name, host)| alive_node(name, *host))
+        .collect();
+    join_with_remote_state(&mut fixture, &nodes);
     let mut greeted = BTreeSet::new();
+    // The 100 members other than the seed are greeted in windows of 64.
     for expected in [64, 36, 0] {
-        let sent = greetings(&mut scene);
+        let sent = drain_greetings(&mut fixture);
         assert_eq!(sent.len(), expected);
         for (to, nonce) in sent {
             greeted.insert(to);
-            scene.hear(&Message::Ack(Ack::new(nonce, b"")));
+            fixture.receive(&Message::Ack(Ack::new(nonce, b"")));
         }
     }
     assert_eq!(greeted, (10..110).map(addr).collect());
-    let gossip = &scene.gossip;
-    assert_eq!((gossip.unverified(), gossip.serf_agents()), (0, 101));
+    let gossip = &fixture.gossip;
+    assert_eq!(
+        (gossip.unverified_count(), gossip.serf_agent_count()),
+        (0, 101)
+    );
 
-    scene.wait(5 * SECOND);
-    nodes.push(node("n200", 200));
-    join(&mut scene, &nodes);
-    assert_eq!(greetings(&mut scene), []);
-    scene.send_direct(b"event");
-    run(&mut scene, SECOND / 10, &[addr(200)]);
-    assert_eq!(scene.gossip.unidentified(), 0);
+    // A second join greets no one. Its new member is pinged only once a direct send needs its implementation.
+    fixture.advance(5 * SECOND);
+    nodes.push(alive_node("n200", 200));
+    join_with_remote_state(&mut fixture, &nodes);
+    assert_eq!(drain_greetings(&mut fixture), []);
+    fixture.send_direct(b"event");
+    advance_with_acks(&mut fixture, SECOND / 10, &[addr(200)]);
+    assert_eq!(fixture.gossip.unidentified_count(), 0);
 }
 
 #[test]
 fn name_conflict_defers_the_greetings_until_a_member_pings_this_node() {
-    let mut scene = Scene::quietly_among(0);
-    join(&mut scene, &[node("n9", 9), node("n8", 8), node("me", 7)]);
-    assert_eq!(greetings(&mut scene), []);
+    let mut fixture = Fixture::with_unprobed_peers(0);
+    join_with_remote_state(
+        &mut fixture,
+        &[
+            alive_node("n9", 9),
+            alive_node("n8", 8),
+            alive_node("me", 7),
+        ],
+    );
+    assert_eq!(drain_greetings(&mut fixture), []);
     let source = Ping {
         source_node: "n9".into(),
         ..Ping::default()
     };
-    receive_packet(&mut scene, addr(9), &[ping("me", source)]);
-    let greeted: BTreeSet<_> = greetings(&mut scene).iter().map(|(to, _)| *to).collect();
+    receive_packet(&mut fixture, addr(9), &[ping("me", source)]);
+    let greeted: BTreeSet<_> = drain_greetings(&mut fixture)
+        .iter()
+        .map(|(to, _)| *to)
+        .collect();
     assert_eq!(greeted, [addr(8), addr(9)].into());
 }
 
 #[test]
 fn unknown_node_is_accepted_from_a_member_host_or_with_a_ping_by_name() {
-    for (from, pinged, is_accepted) in [
+    for (from, ping_target, is_accepted) in [
         (addr(2), None, true),
         (addr(9), Some("me"), true),
         (addr(9), None, false),
         (addr(9), Some(""), false),
         (addr(9), Some("previous-owner"), false),
     ] {
-        let mut scene = Scene::quietly_among(1);
+        let mut fixture = Fixture::with_unprobed_peers(1);
         let source = Ping {
             source_node: "n9".into(),
             extensions: Extensions::EMPTY,
             ..Ping::default()
         };
-        let mut messages = Vec::from_iter(pinged.map(|name| ping(name, source)));
+        let mut messages = Vec::from_iter(ping_target.map(|name| ping(name, source)));
         messages.push(Message::Claim(alive("n9", 9, 1)));
-        receive_packet(&mut scene, from, &messages);
-        assert_eq!(state(&scene, "n9").is_some(), is_accepted, "{pinged:?}");
-        assert_eq!(scene.gossip.is_serfling("n9"), pinged == Some("me"));
+        receive_packet(&mut fixture, from, &messages);
+        assert_eq!(
+            node_status(&fixture, "n9").is_some(),
+            is_accepted,
+            "{ping_target:?}"
+        );
+        assert_eq!(fixture.gossip.is_serfling("n9"), ping_target == Some("me"));
     }
 }
 
 #[test]
-fn verdict_reached_in_isolation_is_not_broadcast() {
+fn failure_detected_while_isolated_is_not_broadcast() {
     for is_isolated in [false, true] {
-        let mut scene = Scene::among(2);
-        let answering = Vec::from_iter((!is_isolated).then_some(addr(3)));
-        while state(&scene, "n2").unwrap().0 != NodeState::Dead {
-            run(&mut scene, SECOND / 20, &answering);
+        let mut fixture = Fixture::with_peers(2);
+        let responsive = Vec::from_iter((!is_isolated).then_some(addr(3)));
+        while node_status(&fixture, "n2").unwrap().0 != NodeState::Dead {
+            advance_with_acks(&mut fixture, SECOND / 20, &responsive);
         }
-        let is_queued = scene.gossip.dissemination.has_update(&"n2".into());
+        let is_queued = fixture.gossip.dissemination.has_queued_update(&"n2".into());
         assert_eq!(is_queued, !is_isolated);
     }
 }

@@ -1,78 +1,97 @@
-//! Direct send, its rate limit, and its interplay with rumors.
+//! Tests of direct send, in which the origin of a broadcast transmits it to every member: its rate limit, and its
+//! interaction with gossiped rumors.
 
 use std::collections::HashSet;
 
 use super::*;
 use crate::gossip::codec::packet::PACKET_BYTES_BUDGET;
-use crate::gossip::dissemination::direct::{HEADER_BYTES, RECEIVERS_MAX};
+use crate::gossip::dissemination::direct::{IP_UDP_HEADER_BYTES, RECEIVERS_MAX};
 
 const SECOND: Duration = Duration::from_secs(1);
 
-/// A node with this many verified serfling members and empty queues. It does not probe.
-fn idle(others: u8, rate: usize) -> Scene {
-    let mut scene = Scene::configured(|config| {
+/// Creates a node with `peer_count` verified serfling members, empty queues, and a send rate of `rate` bytes per
+/// second. The node does not probe.
+fn idle_fixture(peer_count: u8, rate: usize) -> Fixture {
+    let mut fixture = Fixture::with_config(|config| {
         config.timing.broadcast_rate = rate;
         config.envelope.compress = false;
     });
-    scene.gossip.probes.stop();
-    let mut scene = scene.with_others(others);
-    for last in 2..2 + others {
-        scene.gossip.set_answered(&format!("n{last}"));
-        let nodes = &mut scene.gossip.members.nodes;
-        nodes.set_implementation(u32::from(last) - 1, Implementation::Serfling);
+    fixture.gossip.prober.disable();
+    let mut fixture = fixture.add_peers(peer_count);
+    for host in 2..2 + peer_count {
+        fixture.gossip.mark_verified(&format!("n{host}"));
+        let nodes = &mut fixture.gossip.members.nodes;
+        nodes.set_implementation(u32::from(host) - 1, Implementation::Serfling);
     }
-    scene.wait(120 * SECOND);
-    scene.commands();
-    scene.events();
-    assert_eq!(scene.gossip.gauges().broadcasts, 0);
-    scene
+    fixture.advance(120 * SECOND);
+    fixture.drain_commands();
+    fixture.drain_events();
+    assert_eq!(fixture.gossip.gauges().broadcasts, 0);
+    fixture
 }
 
-/// The members that are sent this user message within `time`.
-fn receivers(scene: &mut Scene, time: Duration, message: &[u8]) -> HashSet<SocketAddr> {
-    scene.wait(time);
+/// Advances the clock by `duration`, and returns the members that were sent this user message.
+fn advance_and_collect_receivers(
+    fixture: &mut Fixture,
+    duration: Duration,
+    message: &[u8],
+) -> HashSet<SocketAddr> {
+    fixture.advance(duration);
     let (packets, message) = (
-        scene.packets().into_iter(),
+        fixture.drain_messages().into_iter(),
         Message::User(message).to_bytes(),
     );
     let packets = packets.filter(|(_, sent)| *sent == message);
     packets.map(|(to, _)| to).collect()
 }
 
-fn packet_sizes(scene: &mut Scene) -> Vec<usize> {
-    let size = |command| match command {
+fn drain_packet_sizes(fixture: &mut Fixture) -> Vec<usize> {
+    let packet_size = |command| match command {
         NetworkCommand::SendPacket { payload, .. } => Some(payload.len()),
         _ => None,
     };
-    scene.commands().into_iter().filter_map(size).collect()
+    fixture
+        .drain_commands()
+        .into_iter()
+        .filter_map(packet_size)
+        .collect()
 }
 
 #[test]
 fn idle_node_sends_its_event_to_all_members_immediately() {
-    let mut scene = idle(100, Timing::LAN.broadcast_rate);
-    scene.send_direct(b"deploy");
-    assert_eq!(receivers(&mut scene, Duration::ZERO, b"deploy").len(), 100);
-    assert_eq!(scene.gossip.gauges().broadcasts, 0);
+    let mut fixture = idle_fixture(100, Timing::LAN.broadcast_rate);
+    fixture.send_direct(b"deploy");
+    assert_eq!(
+        advance_and_collect_receivers(&mut fixture, Duration::ZERO, b"deploy").len(),
+        100
+    );
+    assert_eq!(fixture.gossip.gauges().broadcasts, 0);
 }
 
 #[test]
-fn saturated_sender_keeps_to_the_rate_and_fills_its_packets() {
+fn saturated_sender_respects_rate_limit_and_fills_packets() {
     const RATE: usize = 1_000_000;
-    let mut scene = idle(10, RATE);
+    let mut fixture = idle_fixture(10, RATE);
     for _ in 0..1000 {
-        while scene.gossip.has_room(Queue::Events) {
-            scene.send_direct(&[7; 100]);
+        while fixture.gossip.has_capacity(BroadcastKind::Events) {
+            fixture.send_direct(&[7; 100]);
         }
-        // A 50 ms backlog, for ten receivers.
-        assert_eq!(scene.gossip.queued(Queue::Events), 49);
-        assert!(scene.gossip.has_room(Queue::Queries));
-        scene.wait(Duration::from_millis(1));
+        // The backlog holds 50 ms of traffic for each of ten receivers: 5,000 bytes, or 49 messages of 103 bytes.
+        assert_eq!(fixture.gossip.queue_len(BroadcastKind::Events), 49);
+        assert!(fixture.gossip.has_capacity(BroadcastKind::Queries));
+        fixture.advance(Duration::from_millis(1));
     }
-    let sizes = packet_sizes(&mut scene);
-    let bytes: usize = sizes.iter().map(|size| size + HEADER_BYTES).sum();
-    assert!((RATE..RATE + RATE / 20).contains(&bytes), "{bytes}");
-    let full = PACKET_BYTES_BUDGET - 110..=PACKET_BYTES_BUDGET;
-    assert!(sizes.iter().all(|size| full.contains(size)), "{sizes:?}");
+    let sizes = drain_packet_sizes(&mut fixture);
+    let total_bytes: usize = sizes.iter().map(|size| size + IP_UDP_HEADER_BYTES).sum();
+    assert!(
+        (RATE..RATE + RATE / 20).contains(&total_bytes),
+        "{total_bytes}"
+    );
+    let full_packet_sizes = PACKET_BYTES_BUDGET - 110..=PACKET_BYTES_BUDGET;
+    assert!(
+        sizes.iter().all(|size| full_packet_sizes.contains(size)),
+        "{sizes:?}"
+    );
 }
 
 #[test]
@@ -82,135 +101,156 @@ fn packets_are_spaced_while_a_member_may_be_a_serf_agent() {
         (Implementation::Serf, [1, 1, 1]),
         (Implementation::Unknown, [1, 1, 1]),
     ] {
-        let mut scene = idle(1, Timing::LAN.broadcast_rate);
-        let nodes = &mut scene.gossip.members.nodes;
+        let mut fixture = idle_fixture(1, Timing::LAN.broadcast_rate);
+        let nodes = &mut fixture.gossip.members.nodes;
         nodes.set_implementation(1, implementation);
-        (0..3).for_each(|_| scene.send_direct(&[7; 1000]));
-        let sent = [4, 4, 4].map(|millis| {
-            scene.wait(Duration::from_millis(millis));
-            let sizes = packet_sizes(&mut scene).into_iter();
+        (0..3).for_each(|_| fixture.send_direct(&[7; 1000]));
+        let sent_counts = [4, 4, 4].map(|millis| {
+            fixture.advance(Duration::from_millis(millis));
+            let sizes = drain_packet_sizes(&mut fixture).into_iter();
             sizes.filter(|size| *size > 1000).count()
         });
-        assert_eq!(sent, expected, "{implementation:?}");
+        assert_eq!(sent_counts, expected, "{implementation:?}");
     }
 }
 
 #[test]
 fn packets_are_compressed_only_at_a_low_rate() {
-    let mut scene = idle(1, Timing::LAN.broadcast_rate);
-    scene.gossip.cx.envelope = Envelope::new(EnvelopeConfig::default());
+    let mut fixture = idle_fixture(1, Timing::LAN.broadcast_rate);
+    fixture.gossip.cx.envelope = Envelope::new(EnvelopeConfig::default());
     for _ in 0..2 {
-        (0..100).for_each(|_| scene.send_direct(&[7; 1000]));
-        scene.wait(Duration::ZERO);
-        let sizes = packet_sizes(&mut scene);
+        (0..100).for_each(|_| fixture.send_direct(&[7; 1000]));
+        fixture.advance(Duration::ZERO);
+        let sizes = drain_packet_sizes(&mut fixture);
         assert!(sizes[0] < 200 && sizes[99] > 1000, "{sizes:?}");
-        scene.wait(20 * SECOND);
-        scene.commands();
+        fixture.advance(20 * SECOND);
+        fixture.drain_commands();
     }
 }
 
 #[test]
 fn fan_out_to_unverified_members_is_bounded_and_spread_over_iterations() {
-    let mut scene = Scene::quietly_among(0);
-    for number in 0..1100 {
-        let name = format!("x{number}");
-        let port = 10_000 + number;
-        scene.hear(&Message::Claim(Claim {
+    let mut fixture = Fixture::with_unprobed_peers(0);
+    for index in 0..1100 {
+        let name = format!("x{index}");
+        let port = 10_000 + index;
+        fixture.receive(&Message::Claim(Claim {
             port,
             ..alive(&name, 1, 1)
         }));
     }
-    scene.send_direct(b"deploy");
+    fixture.send_direct(b"deploy");
     // Discard the pings that identify the members.
-    scene.commands();
-    let mut sent = 0;
-    while !scene.gossip.is_flushed(Queue::Events) {
-        scene.gossip.handle_timeout(scene.now);
-        let packets = packet_sizes(&mut scene).len();
-        assert!((1..=64).contains(&packets), "{packets}");
-        sent += packets;
+    fixture.drain_commands();
+    let mut sent_count = 0;
+    while !fixture.gossip.is_flushed(BroadcastKind::Events) {
+        fixture.gossip.handle_timeout(fixture.now);
+        let packet_count = drain_packet_sizes(&mut fixture).len();
+        assert!((1..=64).contains(&packet_count), "{packet_count}");
+        sent_count += packet_count;
     }
-    assert_eq!(sent, RECEIVERS_MAX);
+    assert_eq!(sent_count, RECEIVERS_MAX);
 }
 
 #[test]
 fn query_that_expires_in_the_queue_is_not_sent() {
-    let mut scene = idle(2, 1024);
+    let mut fixture = idle_fixture(2, 1024);
     for direct in [true, false] {
-        // This overdraws the bucket by a second.
-        scene.send_direct(&[0; 1000]);
-        scene.wait(Duration::ZERO);
+        // At 1,024 bytes per second, this message overdraws the token bucket by more than a second.
+        fixture.send_direct(&[0; 1000]);
+        fixture.advance(Duration::ZERO);
         let options = BroadcastOptions {
             direct,
-            deadline: Some(scene.now),
+            deadline: Some(fixture.now),
             ..BroadcastOptions::default()
         };
-        let now = scene.now;
-        scene
+        let now = fixture.now;
+        fixture
             .gossip
-            .broadcast(now, Queue::Queries, b"late", options);
-        assert_eq!(receivers(&mut scene, 5 * SECOND, b"late").len(), 0);
-        assert_eq!(scene.gossip.gauges().broadcasts, 0);
+            .broadcast(now, BroadcastKind::Queries, b"late", options);
+        assert_eq!(
+            advance_and_collect_receivers(&mut fixture, 5 * SECOND, b"late").len(),
+            0
+        );
+        assert_eq!(fixture.gossip.gauges().broadcasts, 0);
     }
 }
 
 #[test]
 fn newer_update_replaces_a_queued_direct_send() {
-    let mut scene = idle(20, Timing::LAN.broadcast_rate);
+    let mut fixture = idle_fixture(20, Timing::LAN.broadcast_rate);
     for (message, direct) in [(b"old", true), (b"new", false)] {
         let options = BroadcastOptions {
             key: Some("me".into()),
             direct,
             ..BroadcastOptions::default()
         };
-        let now = scene.now;
-        scene
+        let now = fixture.now;
+        fixture
             .gossip
-            .broadcast(now, Queue::Intents, message, options);
+            .broadcast(now, BroadcastKind::Intents, message, options);
     }
-    scene.wait(5 * SECOND);
-    let sent = scene.packets().into_iter().map(|(_, message)| message);
+    fixture.advance(5 * SECOND);
+    let sent = fixture
+        .drain_messages()
+        .into_iter()
+        .map(|(_, message)| message);
     assert_eq!(Vec::from_iter(sent), vec![b"\x08new"; 20]);
 }
 
 #[test]
 fn forwarded_event_is_a_rumor_except_at_a_hub() {
-    let mut scene = idle(50, Timing::LAN.broadcast_rate);
-    scene.broadcast(Queue::Events, b"first");
-    let round = Timing::LAN.gossip_interval;
-    assert_eq!(receivers(&mut scene, round, b"first").len(), 3);
-    assert_eq!(receivers(&mut scene, 9 * round, b"first").len(), 8 - 3);
-    let gossip = &mut scene.gossip;
-    gossip.cx.now = scene.now;
+    let mut fixture = idle_fixture(50, Timing::LAN.broadcast_rate);
+    fixture.broadcast(BroadcastKind::Events, b"first");
+    // A rumor goes to three members per round, up to the retransmit limit of eight.
+    let gossip_interval = Timing::LAN.gossip_interval;
+    assert_eq!(
+        advance_and_collect_receivers(&mut fixture, gossip_interval, b"first").len(),
+        3
+    );
+    assert_eq!(
+        advance_and_collect_receivers(&mut fixture, 9 * gossip_interval, b"first").len(),
+        8 - 3
+    );
+    let gossip = &mut fixture.gossip;
+    gossip.cx.now = fixture.now;
+    // Relaying three pings each to two members makes this node a hub.
     for spoke in [1, 2].repeat(3) {
         let dissemination = &mut gossip.dissemination;
-        dissemination.handle_relayed(&gossip.cx, &gossip.members, spoke);
+        dissemination.record_relayed_ack(&gossip.cx, &gossip.members, spoke);
     }
-    scene.broadcast(Queue::Events, b"second");
-    assert_eq!(receivers(&mut scene, Duration::ZERO, b"second").len(), 50);
+    fixture.broadcast(BroadcastKind::Events, b"second");
+    assert_eq!(
+        advance_and_collect_receivers(&mut fixture, Duration::ZERO, b"second").len(),
+        50
+    );
 }
 
 #[test]
 fn event_rumors_are_bounded_and_expire() {
-    let mut scene = idle(20, Timing::LAN.broadcast_rate);
+    let mut fixture = idle_fixture(20, Timing::LAN.broadcast_rate);
     for _ in 0..2000 {
-        scene.broadcast(Queue::Events, &[7; 400]);
+        fixture.broadcast(BroadcastKind::Events, &[7; 400]);
     }
-    assert_eq!(scene.gossip.queued(Queue::Events), 512);
-    scene.wait(11 * SECOND);
-    assert_eq!(scene.gossip.queued(Queue::Events), 0);
+    assert_eq!(fixture.gossip.queue_len(BroadcastKind::Events), 512);
+    fixture.advance(11 * SECOND);
+    assert_eq!(fixture.gossip.queue_len(BroadcastKind::Events), 0);
 }
 
 #[test]
 fn membership_rumors_do_not_starve_user_messages() {
-    let mut scene = Scene::quietly_among(200);
-    let queues = [Queue::Intents, Queue::Queries, Queue::Events];
+    let mut fixture = Fixture::with_unprobed_peers(200);
+    let queues = [
+        BroadcastKind::Intents,
+        BroadcastKind::Queries,
+        BroadcastKind::Events,
+    ];
     for queue in queues {
-        scene.broadcast(queue, &[queue as u8; 250]);
+        fixture.broadcast(queue, &[queue as u8; 250]);
     }
     // A round has three packets, and the reserved quarter of each holds one of these messages.
-    scene.wait(Timing::LAN.gossip_interval);
-    let packets = scene.packets();
+    fixture.advance(Timing::LAN.gossip_interval);
+    let packets = fixture.drain_messages();
     for queue in queues {
         let message = Message::User(&[queue as u8; 250]).to_bytes();
         assert!(

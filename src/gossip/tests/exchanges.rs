@@ -1,21 +1,22 @@
-//! Tests of streams: joins, push/pulls, and invalid input.
+//! Tests of the exchanges on TCP streams: joins, push/pulls, nonce challenges and invalid input. The other test
+//! modules share the stream helpers defined here.
 
 use std::collections::HashSet;
 
 use super::*;
-use crate::gossip::action::{Exchange, Purpose};
-use crate::gossip::anti_entropy::merge::{NEWS_PER_TURN, PUSH_PULLS_MAX};
-use crate::gossip::challenge::Goal;
+use crate::gossip::action::{PushPullKind, StreamPurpose};
+use crate::gossip::anti_entropy::merge::{MEMBER_EVENTS_PER_ITERATION_MAX, PUSH_PULLS_MAX};
+use crate::gossip::challenge::ChallengeGoal;
 use crate::gossip::codec::message::{Claim, NodeState, PushPullHeader};
 use crate::gossip::codec::stream::{StreamEnd, StreamMessage, StreamReader, encode_push_pull};
-use crate::gossip::transport::streams::ACCEPTED_MAX;
+use crate::gossip::transport::streams::INBOUND_STREAMS_MAX;
 use crate::model::StreamId;
-use crate::util::work::{Clock, late};
+use crate::util::time_slice::{Clock, slow_clock};
 
-pub(super) fn node(name: &str, last: u8) -> Claim<'_> {
+pub(super) fn alive_node(name: &str, host: u8) -> Claim<'_> {
     Claim {
         node: name.into(),
-        addr: Some(addr(last).ip()),
+        addr: Some(addr(host).ip()),
         port: 7946,
         meta: b"theirs",
         incarnation: 1,
@@ -26,41 +27,46 @@ pub(super) fn node(name: &str, last: u8) -> Claim<'_> {
 }
 
 /// Encodes a push/pull. A periodic request also lists the node under test, as a member's request would.
-pub(super) fn push_pull(
-    scene: &Scene,
-    speaker: StreamEnd,
-    join: bool,
+pub(super) fn sealed_push_pull(
+    fixture: &Fixture,
+    sender: StreamEnd,
+    is_join: bool,
     nodes: &[Claim<'_>],
 ) -> Vec<u8> {
-    let knows_me = speaker == StreamEnd::Opener && !join && !nodes.is_empty();
-    let me = knows_me.then(|| Claim {
+    let lists_local_node = sender == StreamEnd::Initiator && !is_join && !nodes.is_empty();
+    let local_claim = lists_local_node.then(|| Claim {
         incarnation: 0,
-        ..node("me", 1)
+        ..alive_node("me", 1)
     });
-    let nodes: Vec<_> = nodes.iter().cloned().chain(me).collect();
-    seal_push_pull(scene, speaker, join, &nodes)
+    let nodes: Vec<_> = nodes.iter().cloned().chain(local_claim).collect();
+    seal_push_pull(fixture, sender, is_join, &nodes)
 }
 
-fn seal_push_pull(scene: &Scene, speaker: StreamEnd, join: bool, nodes: &[Claim<'_>]) -> Vec<u8> {
+fn seal_push_pull(
+    fixture: &Fixture,
+    sender: StreamEnd,
+    is_join: bool,
+    nodes: &[Claim<'_>],
+) -> Vec<u8> {
     let mut message = Vec::new();
-    encode_push_pull(join, nodes.iter().cloned(), b"state", &mut message);
-    scene.envelope.seal_stream(speaker, &message, &mut rng())
+    encode_push_pull(is_join, nodes.iter().cloned(), b"state", &mut message);
+    fixture.envelope.seal_stream(sender, &message, &mut rng())
 }
 
-pub(super) fn receive(scene: &mut Scene, stream: StreamId, bytes: &[u8]) {
+pub(super) fn receive_bytes(fixture: &mut Fixture, stream: StreamId, bytes: &[u8]) {
     let event = NetworkEvent::Received { stream, bytes };
-    scene.tell(event);
+    fixture.handle_network(event);
 }
 
-pub(super) fn accept(scene: &mut Scene, number: u64) -> StreamId {
-    let stream = StreamId::accepted(number);
+pub(super) fn accept_stream(fixture: &mut Fixture, index: u64) -> StreamId {
+    let stream = StreamId::inbound(index);
     let from = addr(50);
-    scene.tell(NetworkEvent::Accepted { stream, from });
+    fixture.handle_network(NetworkEvent::Accepted { stream, from });
     stream
 }
 
-/// The bytes written on a stream.
-pub(super) fn written(commands: &[NetworkCommand], id: StreamId) -> Vec<u8> {
+/// Concatenates the bytes that these commands write to one stream.
+pub(super) fn written_bytes(commands: &[NetworkCommand], id: StreamId) -> Vec<u8> {
     let bytes = commands.iter().filter_map(|command| match command {
         NetworkCommand::Write { stream, bytes } if *stream == id => Some(bytes.clone()),
         _ => None,
@@ -68,20 +74,20 @@ pub(super) fn written(commands: &[NetworkCommand], id: StreamId) -> Vec<u8> {
     bytes.flatten().collect()
 }
 
-pub(super) fn read(scene: &Scene, speaker: StreamEnd, bytes: &[u8]) -> StreamMessage {
-    let mut reader = StreamReader::new(speaker);
-    let mut message = reader.handle_received(&scene.envelope, bytes).unwrap();
+pub(super) fn decode_stream(fixture: &Fixture, sender: StreamEnd, bytes: &[u8]) -> StreamMessage {
+    let mut reader = StreamReader::new(sender);
+    let mut message = reader.handle_received(&fixture.envelope, bytes).unwrap();
     while message.is_none() && reader.is_busy() {
-        message = reader.handle_received(&scene.envelope, &[]).unwrap();
+        message = reader.handle_received(&fixture.envelope, &[]).unwrap();
     }
     message.unwrap()
 }
 
 /// Runs event loop iterations until an event is emitted.
-pub(super) fn later(scene: &mut Scene) -> GossipEvent {
+pub(super) fn run_until_event(fixture: &mut Fixture) -> GossipEvent {
     loop {
-        scene.gossip.handle_timeout(scene.now);
-        if let Some(event) = scene.gossip.poll_event() {
+        fixture.gossip.handle_timeout(fixture.now);
+        if let Some(event) = fixture.gossip.poll_event() {
             return event;
         }
     }
@@ -89,154 +95,164 @@ pub(super) fn later(scene: &mut Scene) -> GossipEvent {
 
 #[test]
 fn join_runs_push_pull_and_reports_result() {
-    let mut scene = Scene::new();
-    let join = scene.join(&["n9/10.0.0.9", "bad:port"]);
-    let stream = StreamId::opened(0);
+    let mut fixture = Fixture::new();
+    let join_id = fixture.join(&["n9/10.0.0.9", "bad:port"]);
+    let stream = StreamId::outbound(0);
     assert_eq!(
-        scene.commands(),
+        fixture.drain_commands(),
         [NetworkCommand::Connect {
             stream,
             to: addr(9)
         }]
     );
-    scene.tell(NetworkEvent::Connected { stream });
-    assert_eq!(scene.events(), [GossipEvent::LocalStateRequested(stream)]);
-    scene.gossip.send_state(scene.now, stream, b"my state");
-    let sent = written(&scene.commands(), stream);
-    let StreamMessage::PushPull(mine) = read(&scene, StreamEnd::Opener, &sent) else {
-        panic!("no push/pull");
+    fixture.handle_network(NetworkEvent::Connected { stream });
+    assert_eq!(
+        fixture.drain_events(),
+        [GossipEvent::LocalStateRequested(stream)]
+    );
+    fixture.gossip.send_state(fixture.now, stream, b"my state");
+    let sent = written_bytes(&fixture.drain_commands(), stream);
+    let StreamMessage::PushPull(local_state) = decode_stream(&fixture, StreamEnd::Initiator, &sent)
+    else {
+        panic!("expected a push/pull");
     };
-    assert!(mine.is_join());
-    assert_eq!(mine.user_state(), b"my state");
-    assert_eq!(mine.nodes().count(), 1);
-    let theirs = push_pull(
-        &scene,
-        StreamEnd::Accepter,
+    assert!(local_state.is_join());
+    assert_eq!(local_state.user_state(), b"my state");
+    assert_eq!(local_state.nodes().count(), 1);
+    let remote_state = sealed_push_pull(
+        &fixture,
+        StreamEnd::Acceptor,
         true,
-        &[node("n9", 9), node("n8", 8)],
+        &[alive_node("n9", 9), alive_node("n8", 8)],
     );
     // Deliver the state in fragments, as TCP may.
-    for bytes in theirs.chunks(7) {
-        receive(&mut scene, stream, bytes);
+    for bytes in remote_state.chunks(7) {
+        receive_bytes(&mut fixture, stream, bytes);
     }
-    assert_eq!(scene.commands(), [NetworkCommand::Close { stream }]);
-    scene.wait(Duration::ZERO);
-    let events = scene.events();
+    assert_eq!(fixture.drain_commands(), [NetworkCommand::Close { stream }]);
+    fixture.advance(Duration::ZERO);
+    let events = fixture.drain_events();
     assert!(
-        matches!(&events[..2], [GossipEvent::Alive(a), GossipEvent::Alive(b)]
-        if &*a.name == "n9" && &*b.name == "n8")
+        matches!(&events[..2], [GossipEvent::Alive(first), GossipEvent::Alive(second)]
+        if &*first.name == "n9" && &*second.name == "n8")
     );
     assert_eq!(
         events[2..],
         [
-            GossipEvent::RemoteState { state: b"state".to_vec(), join: true, unasked: false },
+            GossipEvent::RemoteState { state: b"state".to_vec(), join: true, is_unsolicited: false },
             GossipEvent::Joined {
-                join,
-                count: 1,
+                join: join_id,
+                joined_count: 1,
                 failures: vec![
                     "Failed to resolve bad:port: invalid port \"port\" in address \"bad:port\"; the port must be a number from 0 to 65535".into()
                 ],
             },
         ]
     );
-    scene.tell(NetworkEvent::Ended {
+    fixture.handle_network(NetworkEvent::Closed {
         stream,
         error: None,
     });
-    assert_eq!(scene.gossip.held_bytes(), 0);
+    assert_eq!(fixture.gossip.buffered_bytes(), 0);
 }
 
 /// Joins `n9` and merges its state, which contains `n9` and `n8`.
-fn join_two(scene: &mut Scene, number: u64) {
-    scene.join(&["n9/10.0.0.9"]);
-    let stream = StreamId::opened(number);
+fn join_two_node_cluster(fixture: &mut Fixture, stream_index: u64) {
+    fixture.join(&["n9/10.0.0.9"]);
+    let stream = StreamId::outbound(stream_index);
     let connected = NetworkEvent::Connected { stream };
-    scene.tell(connected);
-    scene.gossip.send_state(scene.now, stream, b"mine");
-    let nodes = [node("n9", 9), node("n8", 8)];
-    let theirs = push_pull(scene, StreamEnd::Accepter, true, &nodes);
-    receive(scene, stream, &theirs);
-    scene.wait(Duration::ZERO);
-    assert!(scene.gossip.present() >= 3);
+    fixture.handle_network(connected);
+    fixture.gossip.send_state(fixture.now, stream, b"mine");
+    let nodes = [alive_node("n9", 9), alive_node("n8", 8)];
+    let remote_state = sealed_push_pull(fixture, StreamEnd::Acceptor, true, &nodes);
+    receive_bytes(fixture, stream, &remote_state);
+    fixture.advance(Duration::ZERO);
+    assert!(fixture.gossip.live_count() >= 3);
 }
 
 #[test]
 fn newcomer_does_not_rebroadcast_joined_members() {
-    let mut scene = Scene::new();
-    join_two(&mut scene, 0);
-    assert_eq!(scene.gossip.queued(Queue::Membership), 0);
+    let mut fixture = Fixture::new();
+    join_two_node_cluster(&mut fixture, 0);
+    assert_eq!(fixture.gossip.queue_len(BroadcastKind::Membership), 0);
     // Later claims are rebroadcast.
-    scene.hear(&Message::Claim(alive("n7", 7, 1)));
-    assert_eq!(scene.gossip.queued(Queue::Membership), 1);
+    fixture.receive(&Message::Claim(alive("n7", 7, 1)));
+    assert_eq!(fixture.gossip.queue_len(BroadcastKind::Membership), 1);
 }
 
 #[test]
-fn a_known_node_forwards_what_it_learns_from_a_join() {
-    let mut scene = Scene::quietly_among(1);
-    scene.wait(Duration::from_secs(5));
-    assert_eq!(scene.gossip.queued(Queue::Membership), 0);
-    join_two(&mut scene, 0);
-    assert_eq!(scene.gossip.queued(Queue::Membership), 2);
+fn established_node_rebroadcasts_joined_members() {
+    let mut fixture = Fixture::with_unprobed_peers(1);
+    fixture.advance(Duration::from_secs(5));
+    assert_eq!(fixture.gossip.queue_len(BroadcastKind::Membership), 0);
+    join_two_node_cluster(&mut fixture, 0);
+    assert_eq!(fixture.gossip.queue_len(BroadcastKind::Membership), 2);
     // A peer that has already received this node's state may not know the new members yet.
-    let mut scene = Scene::new();
-    let stream = accept(&mut scene, 0);
-    let theirs = push_pull(&scene, StreamEnd::Opener, true, &[]);
-    receive(&mut scene, stream, &theirs);
-    scene.gossip.send_state(scene.now, stream, b"mine");
-    join_two(&mut scene, 0);
-    assert_eq!(scene.gossip.queued(Queue::Membership), 2);
+    let mut fixture = Fixture::new();
+    let stream = accept_stream(&mut fixture, 0);
+    let remote_state = sealed_push_pull(&fixture, StreamEnd::Initiator, true, &[]);
+    receive_bytes(&mut fixture, stream, &remote_state);
+    fixture.gossip.send_state(fixture.now, stream, b"mine");
+    join_two_node_cluster(&mut fixture, 0);
+    assert_eq!(fixture.gossip.queue_len(BroadcastKind::Membership), 2);
 }
 
 #[test]
 fn seed_broadcasts_the_newcomer() {
-    // A peer that is not joining already knows this node, so this node is the newcomer.
-    for (join, news) in [(true, 1), (false, 0)] {
-        let mut scene = Scene::new();
-        let stream = accept(&mut scene, 0);
-        let theirs = push_pull(&scene, StreamEnd::Opener, join, &[node("n9", 9)]);
-        receive(&mut scene, stream, &theirs);
-        scene.gossip.send_state(scene.now, stream, b"mine");
-        scene.wait(Duration::ZERO);
+    // If the peer is not joining, it already knows this node. This node is then the newcomer, and has nothing to
+    // broadcast.
+    for (is_join, expected_queued) in [(true, 1), (false, 0)] {
+        let mut fixture = Fixture::new();
+        let stream = accept_stream(&mut fixture, 0);
+        let remote_state = sealed_push_pull(
+            &fixture,
+            StreamEnd::Initiator,
+            is_join,
+            &[alive_node("n9", 9)],
+        );
+        receive_bytes(&mut fixture, stream, &remote_state);
+        fixture.gossip.send_state(fixture.now, stream, b"mine");
+        fixture.advance(Duration::ZERO);
         assert_eq!(
             (
-                scene.gossip.queued(Queue::Membership),
-                scene.gossip.present()
+                fixture.gossip.queue_len(BroadcastKind::Membership),
+                fixture.gossip.live_count()
             ),
-            (news, 2)
+            (expected_queued, 2)
         );
     }
 }
 
 #[test]
 fn resolved_addresses_are_dialed_concurrently() {
-    let mut scene = Scene::new();
-    scene.join(&["db.example:80"]);
+    let mut fixture = Fixture::new();
+    fixture.join(&["db.example:80"]);
     let host = "db.example".into();
     assert_eq!(
-        scene.commands(),
+        fixture.drain_commands(),
         [NetworkCommand::Resolve { request: 0, host }]
     );
     let result = Ok(vec![addr(7).ip(), addr(8).ip()]);
-    scene.tell(NetworkEvent::Resolved { request: 0, result });
+    fixture.handle_network(NetworkEvent::Resolved { request: 0, result });
     // The first address may never respond, so the second does not wait for it.
-    let connect = |(number, last)| NetworkCommand::Connect {
-        stream: StreamId::opened(number),
-        to: SocketAddr::new(addr(last).ip(), 80),
+    let connect = |(index, host)| NetworkCommand::Connect {
+        stream: StreamId::outbound(index),
+        to: SocketAddr::new(addr(host).ip(), 80),
     };
-    assert_eq!(scene.commands(), [(0, 7), (1, 8)].map(connect));
-    scene.tell(NetworkEvent::Ended {
-        stream: StreamId::opened(0),
+    assert_eq!(fixture.drain_commands(), [(0, 7), (1, 8)].map(connect));
+    fixture.handle_network(NetworkEvent::Closed {
+        stream: StreamId::outbound(0),
         error: Some("connection refused".to_owned()),
     });
     // The second address accepts the connection but does not respond.
-    let stream = StreamId::opened(1);
-    scene.tell(NetworkEvent::Connected { stream });
+    let stream = StreamId::outbound(1);
+    fixture.handle_network(NetworkEvent::Connected { stream });
     let error = None;
-    scene.tell(NetworkEvent::Ended { stream, error });
-    let events = scene.events();
+    fixture.handle_network(NetworkEvent::Closed { stream, error });
+    let events = fixture.drain_events();
     let Some(GossipEvent::Joined {
         join: 0,
-        count: 0,
+        joined_count: 0,
         failures,
     }) = events.last()
     else {
@@ -251,13 +267,15 @@ fn resolved_addresses_are_dialed_concurrently() {
 
 #[test]
 fn lookups_and_dials_time_out() {
-    let mut scene = Scene::new();
-    scene.join(&["db.example", "10.0.0.9"]);
-    scene.wait(Duration::from_secs(11));
-    let events = scene.events();
+    let mut fixture = Fixture::new();
+    fixture.join(&["db.example", "10.0.0.9"]);
+    fixture.advance(Duration::from_secs(11));
+    let events = fixture.drain_events();
     let [
         GossipEvent::Joined {
-            count: 0, failures, ..
+            joined_count: 0,
+            failures,
+            ..
         },
     ] = &events[..]
     else {
@@ -272,393 +290,464 @@ fn lookups_and_dials_time_out() {
     );
     // The late result has no effect.
     let result = Ok(vec![addr(7).ip()]);
-    scene.tell(NetworkEvent::Resolved { request: 0, result });
-    scene.commands();
-    scene.wait(Duration::from_secs(1));
-    assert_eq!((scene.commands(), scene.events()), (vec![], vec![]));
+    fixture.handle_network(NetworkEvent::Resolved { request: 0, result });
+    fixture.drain_commands();
+    fixture.advance(Duration::from_secs(1));
+    assert_eq!(
+        (fixture.drain_commands(), fixture.drain_events()),
+        (vec![], vec![])
+    );
 }
 
 #[test]
-fn a_push_pull_is_answered_then_merged_in_steps() {
-    let mut scene = Scene::new();
-    let names: Vec<String> = (0..3000).map(|number| format!("x{number}")).collect();
-    let nodes: Vec<Claim<'_>> = names.iter().map(|name| node(name, 9)).collect();
-    let stream = accept(&mut scene, 0);
-    let bytes = push_pull(&scene, StreamEnd::Opener, false, &nodes);
-    receive(&mut scene, stream, &bytes);
-    // A large request is answered in a separate iteration.
-    assert_eq!(scene.events(), []);
-    assert_eq!(later(&mut scene), GossipEvent::LocalStateRequested(stream));
-    scene.gossip.send_state(scene.now, stream, b"mine");
-    let commands = scene.commands();
-    assert_eq!(commands.last(), Some(&NetworkCommand::Close { stream }));
-    let answer = read(&scene, StreamEnd::Accepter, &written(&commands, stream));
-    assert!(matches!(answer, StreamMessage::PushPull(answer) if !answer.is_join()));
-    let mut most = 0;
-    let mut all = 0;
-    while scene.gossip.poll_timeout() == Some(scene.now) {
-        scene.gossip.handle_timeout(scene.now);
-        let alive = |event: &GossipEvent| matches!(event, GossipEvent::Alive(_));
-        let step = scene.events().into_iter().filter(alive).count();
-        most = most.max(step);
-        all += step;
-    }
-    assert_eq!((most, all), (NEWS_PER_TURN, 3000));
+fn large_push_pull_gets_response_then_merges_incrementally() {
+    let mut fixture = Fixture::new();
+    let names: Vec<String> = (0..3000).map(|index| format!("x{index}")).collect();
+    let nodes: Vec<Claim<'_>> = names.iter().map(|name| alive_node(name, 9)).collect();
+    let stream = accept_stream(&mut fixture, 0);
+    let bytes = sealed_push_pull(&fixture, StreamEnd::Initiator, false, &nodes);
+    receive_bytes(&mut fixture, stream, &bytes);
+    // A large request gets its response in a separate iteration.
+    assert_eq!(fixture.drain_events(), []);
     assert_eq!(
-        (scene.gossip.present(), scene.gossip.held_bytes()),
+        run_until_event(&mut fixture),
+        GossipEvent::LocalStateRequested(stream)
+    );
+    fixture.gossip.send_state(fixture.now, stream, b"mine");
+    let commands = fixture.drain_commands();
+    assert_eq!(commands.last(), Some(&NetworkCommand::Close { stream }));
+    let response = decode_stream(
+        &fixture,
+        StreamEnd::Acceptor,
+        &written_bytes(&commands, stream),
+    );
+    assert!(matches!(response, StreamMessage::PushPull(response) if !response.is_join()));
+    let mut max_per_iteration = 0;
+    let mut total_count = 0;
+    while fixture.gossip.poll_timeout() == Some(fixture.now) {
+        fixture.gossip.handle_timeout(fixture.now);
+        let is_alive = |event: &GossipEvent| matches!(event, GossipEvent::Alive(_));
+        let alive_count = fixture.drain_events().into_iter().filter(is_alive).count();
+        max_per_iteration = max_per_iteration.max(alive_count);
+        total_count += alive_count;
+    }
+    assert_eq!(
+        (max_per_iteration, total_count),
+        (MEMBER_EVENTS_PER_ITERATION_MAX, 3000)
+    );
+    assert_eq!(
+        (fixture.gossip.live_count(), fixture.gossip.buffered_bytes()),
         (3001, 0)
     );
     // Merging the same state again changes nothing.
-    let stream = accept(&mut scene, 1);
-    receive(&mut scene, stream, &bytes);
-    assert_eq!(later(&mut scene), GossipEvent::LocalStateRequested(stream));
-    scene.gossip.send_state(scene.now, stream, b"mine");
+    let stream = accept_stream(&mut fixture, 1);
+    receive_bytes(&mut fixture, stream, &bytes);
+    assert_eq!(
+        run_until_event(&mut fixture),
+        GossipEvent::LocalStateRequested(stream)
+    );
+    fixture.gossip.send_state(fixture.now, stream, b"mine");
     // A large state is compressed in the next iteration.
-    scene.gossip.handle_timeout(scene.now);
-    let answer = written(&scene.commands(), stream);
-    let StreamMessage::PushPull(answer) = read(&scene, StreamEnd::Accepter, &answer) else {
-        panic!("no push/pull");
+    fixture.gossip.handle_timeout(fixture.now);
+    let response = written_bytes(&fixture.drain_commands(), stream);
+    let StreamMessage::PushPull(response) = decode_stream(&fixture, StreamEnd::Acceptor, &response)
+    else {
+        panic!("expected a push/pull");
     };
-    let told: HashSet<String> = answer
+    let sent_names: HashSet<String> = response
         .nodes()
         .map(|node| node.unwrap().node.into())
         .collect();
-    assert_eq!(told.len(), 3001);
-    scene.wait(Duration::ZERO);
+    assert_eq!(sent_names.len(), 3001);
+    fixture.advance(Duration::ZERO);
     assert!(matches!(
-        &scene.events()[..],
+        &fixture.drain_events()[..],
         [GossipEvent::RemoteState { .. }]
     ));
 }
 
 #[test]
-fn a_death_in_a_push_pull_is_only_a_suspicion() {
-    let mut scene = Scene::among(1);
-    let mut dead = node("n2", 2);
+fn dead_node_in_push_pull_is_only_suspected() {
+    let mut fixture = Fixture::with_peers(1);
+    let mut dead = alive_node("n2", 2);
     dead.state = NodeState::Dead;
-    let stream = accept(&mut scene, 0);
-    let bytes = push_pull(&scene, StreamEnd::Opener, false, &[dead]);
-    receive(&mut scene, stream, &bytes);
-    scene.gossip.send_state(scene.now, stream, b"");
-    scene.wait(Duration::ZERO);
+    let stream = accept_stream(&mut fixture, 0);
+    let bytes = sealed_push_pull(&fixture, StreamEnd::Initiator, false, &[dead]);
+    receive_bytes(&mut fixture, stream, &bytes);
+    fixture.gossip.send_state(fixture.now, stream, b"");
+    fixture.advance(Duration::ZERO);
     assert_eq!(
-        scene.gossip.members.named("n2").unwrap().state,
+        fixture.gossip.members.get_by_name("n2").unwrap().state,
         NodeState::Suspect
     );
 }
 
 #[test]
 fn stalled_stream_is_reset_and_invalid_stream_gets_error() {
-    let mut scene = Scene::new();
-    let stream = accept(&mut scene, 0);
-    receive(&mut scene, stream, &[6]);
-    scene.wait(Duration::from_secs(11));
-    assert_eq!(scene.commands(), [NetworkCommand::Reset { stream }]);
-    assert_eq!(scene.gossip.counters().streams_failed, 1);
-    let stream = accept(&mut scene, 1);
-    receive(&mut scene, stream, &[99]);
-    let commands = scene.commands();
-    let answer = read(&scene, StreamEnd::Accepter, &written(&commands, stream));
-    assert!(matches!(answer, StreamMessage::Error(_)));
+    let mut fixture = Fixture::new();
+    let stream = accept_stream(&mut fixture, 0);
+    receive_bytes(&mut fixture, stream, &[6]);
+    fixture.advance(Duration::from_secs(11));
+    assert_eq!(fixture.drain_commands(), [NetworkCommand::Reset { stream }]);
+    assert_eq!(fixture.gossip.counters().streams_failed, 1);
+    let stream = accept_stream(&mut fixture, 1);
+    // 99 is not a valid message type.
+    receive_bytes(&mut fixture, stream, &[99]);
+    let commands = fixture.drain_commands();
+    let response = decode_stream(
+        &fixture,
+        StreamEnd::Acceptor,
+        &written_bytes(&commands, stream),
+    );
+    assert!(matches!(response, StreamMessage::Error(_)));
     // A peer that does not read the response is reset at the deadline.
-    scene.wait(Duration::from_secs(11));
-    assert_eq!(scene.commands(), [NetworkCommand::Reset { stream }]);
+    fixture.advance(Duration::from_secs(11));
+    assert_eq!(fixture.drain_commands(), [NetworkCommand::Reset { stream }]);
 }
 
 #[test]
-fn silent_stream_to_live_member_marks_path_broken() {
-    for lives in [true, false] {
-        let mut scene = Scene::quietly_among(2);
-        let purpose = Purpose::Exchange(Exchange::Periodic("n2".into()));
-        scene.gossip.cx.open(addr(2), purpose);
-        scene.gossip.perform();
-        if !lives {
-            scene.hear(&dead("n2", "n3", 1));
+fn stream_timeout_to_live_member_marks_path_broken() {
+    for is_alive in [true, false] {
+        let mut fixture = Fixture::with_unprobed_peers(2);
+        let purpose = StreamPurpose::PushPull(PushPullKind::Periodic("n2".into()));
+        fixture.gossip.cx.open_stream(addr(2), purpose);
+        fixture.gossip.execute_actions();
+        if !is_alive {
+            fixture.receive(&dead("n2", "n3", 1));
         }
-        scene.wait(Duration::from_secs(11));
-        let mut paths = scene.gossip.broken_paths();
-        assert_eq!(paths.any(|path| path == "no TCP to n2"), lives);
+        fixture.advance(Duration::from_secs(11));
+        let mut paths = fixture.gossip.broken_paths();
+        assert_eq!(paths.any(|path| path == "no TCP to n2"), is_alive);
     }
 }
 
 #[test]
-fn stream_limit_evicts_silent_streams_first() {
-    for (talkers, goes) in [(1, 1), (ACCEPTED_MAX as u64, 0)] {
-        let mut scene = Scene::new();
-        for number in 0..ACCEPTED_MAX as u64 {
-            scene.now += Duration::from_micros(1);
-            let stream = accept(&mut scene, number);
-            if number < talkers {
-                receive(&mut scene, stream, &[6]);
+fn stream_limit_evicts_idle_streams_first() {
+    for (active_count, evicted_index) in [(1, 1), (INBOUND_STREAMS_MAX as u64, 0)] {
+        let mut fixture = Fixture::new();
+        for index in 0..INBOUND_STREAMS_MAX as u64 {
+            fixture.now += Duration::from_micros(1);
+            let stream = accept_stream(&mut fixture, index);
+            // Byte 6 begins a push/pull, so these streams are active but incomplete.
+            if index < active_count {
+                receive_bytes(&mut fixture, stream, &[6]);
             }
         }
-        assert_eq!(scene.commands(), []);
-        let newcomer = accept(&mut scene, 1000);
-        let stream = StreamId::accepted(goes);
-        assert_eq!(scene.commands(), [NetworkCommand::Reset { stream }]);
-        assert_eq!(scene.gossip.counters().streams_refused, 1);
-        let bytes = push_pull(&scene, StreamEnd::Opener, false, &[]);
-        receive(&mut scene, newcomer, &bytes);
-        assert_eq!(scene.events(), [GossipEvent::LocalStateRequested(newcomer)]);
+        assert_eq!(fixture.drain_commands(), []);
+        let newcomer = accept_stream(&mut fixture, 1000);
+        let stream = StreamId::inbound(evicted_index);
+        assert_eq!(fixture.drain_commands(), [NetworkCommand::Reset { stream }]);
+        assert_eq!(fixture.gossip.counters().streams_refused, 1);
+        let bytes = sealed_push_pull(&fixture, StreamEnd::Initiator, false, &[]);
+        receive_bytes(&mut fixture, newcomer, &bytes);
+        assert_eq!(
+            fixture.drain_events(),
+            [GossipEvent::LocalStateRequested(newcomer)]
+        );
     }
 }
 
-/// The node under test has taken over the address of a node that has just failed.
+/// The node under test has taken over the address of a failed node, whose former cluster still sends push/pulls
+/// there.
 #[test]
 fn push_pull_that_omits_local_node_is_rejected() {
-    for (join, refused) in [(false, true), (true, false)] {
-        let mut scene = Scene::among(1);
-        let stream = accept(&mut scene, 0);
-        let bytes = seal_push_pull(&scene, StreamEnd::Opener, join, &[node("n9", 9)]);
-        receive(&mut scene, stream, &bytes);
-        let asks = scene.events() == [GossipEvent::LocalStateRequested(stream)];
-        assert_eq!(asks, !refused);
-        scene.gossip.send_state(scene.now, stream, b"mine");
-        scene.wait(Duration::ZERO);
-        assert_eq!(scene.gossip.members.named("n9").is_none(), refused);
+    for (is_join, is_rejected) in [(false, true), (true, false)] {
+        let mut fixture = Fixture::with_peers(1);
+        let stream = accept_stream(&mut fixture, 0);
+        let bytes = seal_push_pull(
+            &fixture,
+            StreamEnd::Initiator,
+            is_join,
+            &[alive_node("n9", 9)],
+        );
+        receive_bytes(&mut fixture, stream, &bytes);
+        let requests_state = fixture.drain_events() == [GossipEvent::LocalStateRequested(stream)];
+        assert_eq!(requests_state, !is_rejected);
+        fixture.gossip.send_state(fixture.now, stream, b"mine");
+        fixture.advance(Duration::ZERO);
+        assert_eq!(
+            fixture.gossip.members.get_by_name("n9").is_none(),
+            is_rejected
+        );
     }
 }
 
 /// Connects an outbound stream. Returns whether the node wants to send its state on the stream.
-pub(super) fn compares(scene: &mut Scene, stream: StreamId) -> bool {
-    scene.tell(NetworkEvent::Connected { stream });
+pub(super) fn connect_and_check_state_requested(fixture: &mut Fixture, stream: StreamId) -> bool {
+    fixture.handle_network(NetworkEvent::Connected { stream });
     let wants_state = GossipEvent::LocalStateRequested(stream);
-    scene.events().contains(&wants_state)
+    fixture.drain_events().contains(&wants_state)
 }
 
-/// Advances the clock while the matching nodes ack pings. Returns the push/pull partners.
-pub(super) fn partners(
-    scene: &mut Scene,
-    time: Duration,
-    answers: impl Fn(SocketAddr) -> bool,
+/// Advances the clock while the matching nodes ack pings. Returns the addresses with which the node starts a
+/// push/pull.
+pub(super) fn advance_and_collect_push_pull_peers(
+    fixture: &mut Fixture,
+    duration: Duration,
+    is_responsive: impl Fn(SocketAddr) -> bool,
 ) -> Vec<SocketAddr> {
-    let (end, mut partners) = (scene.now + time, Vec::new());
-    while scene.now < end {
-        scene.wait(Duration::from_millis(100));
-        for command in scene.commands() {
+    let (end, mut peers) = (fixture.now + duration, Vec::new());
+    while fixture.now < end {
+        fixture.advance(Duration::from_millis(100));
+        for command in fixture.drain_commands() {
             match command {
-                NetworkCommand::SendPacket { to, payload } if answers(to) => {
-                    scene.answer_pings(&payload);
+                NetworkCommand::SendPacket { to, payload } if is_responsive(to) => {
+                    fixture.ack_pings(&payload);
                 }
                 NetworkCommand::Connect { stream, to } => {
-                    partners.extend(compares(scene, stream).then_some(to));
+                    peers.extend(connect_and_check_state_requested(fixture, stream).then_some(to));
                 }
                 _ => {}
             }
         }
     }
-    partners
+    peers
 }
 
-/// The address of a silent member may have been reassigned.
+/// The address of an unresponsive member may have been reassigned to another cluster, so it must not receive this
+/// node's state.
 #[test]
 fn push_pull_targets_only_responsive_members() {
-    let mut scene = Scene::among(2);
-    let partners = partners(&mut scene, Duration::from_secs(120), |to| to == addr(2));
-    assert!(partners.len() >= 4 && partners.iter().all(|to| *to == addr(2)));
+    let mut fixture = Fixture::with_peers(2);
+    let peers = advance_and_collect_push_pull_peers(&mut fixture, Duration::from_secs(120), |to| {
+        to == addr(2)
+    });
+    assert!(peers.len() >= 4 && peers.iter().all(|to| *to == addr(2)));
 }
 
-/// The address may have been reassigned by now, and a Serf agent there would merge this node's state.
+/// After a stall, the sender's address may have been reassigned, and a Serf agent there would merge this node's
+/// state. Each trigger starts one push/pull without a stall, and none after a stall of five seconds.
 #[test]
 fn ack_that_waited_during_a_stall_starts_no_push_pull() {
-    let answer_to_a_check = |scene: &mut Scene, pause: Duration| {
-        scene.hear(&Message::Claim(alive("n2", 2, 9_000)));
-        scene.wait(Duration::ZERO);
-        scene.now += pause;
+    let start_validation = |fixture: &mut Fixture, stall: Duration| {
+        // An implausibly high incarnation makes the node validate the claim with a push/pull.
+        fixture.receive(&Message::Claim(alive("n2", 2, 9_000)));
+        fixture.advance(Duration::ZERO);
+        fixture.now += stall;
     };
-    let answer_to_a_probe = |scene: &mut Scene, pause: Duration| {
-        let gossip = &mut scene.gossip;
+    let start_probe = |fixture: &mut Fixture, stall: Duration| {
+        let gossip = &mut fixture.gossip;
         gossip
-            .scheduler
+            .push_pull_scheduler
             .handle_timeout(&mut gossip.cx, &gossip.members);
         gossip
-            .probes
-            .handle_due(&mut gossip.cx, &mut gossip.members);
-        gossip.perform();
-        scene.now += pause;
+            .prober
+            .handle_probe_timer(&mut gossip.cx, &mut gossip.members);
+        gossip.execute_actions();
+        fixture.now += stall;
     };
-    type Sign<'a> = &'a dyn Fn(&mut Scene, Duration);
-    let answer_to_a_reconnect = |scene: &mut Scene, pause: Duration| {
-        let gossip = &mut scene.gossip;
-        gossip.note_gone(scene.now, "n9".into(), addr(9), false, Some(true));
-        while gossip.cx.challenges.count(&Goal::Reconnect) == 0 {
-            scene.now = gossip.poll_timeout().unwrap().max(scene.now);
-            gossip.handle_timeout(scene.now);
+    type Trigger<'a> = &'a dyn Fn(&mut Fixture, Duration);
+    let start_reconnect = |fixture: &mut Fixture, stall: Duration| {
+        let gossip = &mut fixture.gossip;
+        gossip.start_reconnecting(fixture.now, "n9".into(), addr(9), false, Some(true));
+        while gossip.cx.challenges.count(&ChallengeGoal::Reconnect) == 0 {
+            fixture.now = gossip.poll_timeout().unwrap().max(fixture.now);
+            gossip.handle_timeout(fixture.now);
         }
-        scene.now += pause;
+        fixture.now += stall;
     };
-    let signs: [Sign<'_>; 3] = [
-        &answer_to_a_check,
-        &answer_to_a_probe,
-        &answer_to_a_reconnect,
-    ];
-    let push_pulls = signs.map(|sign| {
+    let triggers: [Trigger<'_>; 3] = [&start_validation, &start_probe, &start_reconnect];
+    let push_pull_counts = triggers.map(|trigger| {
         [0, 5].map(|seconds| {
-            let mut scene = Scene::quietly_among(1);
-            sign(&mut scene, Duration::from_secs(seconds));
-            let mut commands = scene.commands();
+            let mut fixture = Fixture::with_unprobed_peers(1);
+            trigger(&mut fixture, Duration::from_secs(seconds));
+            let mut commands = fixture.drain_commands();
             for command in &commands {
                 if let NetworkCommand::SendPacket { payload, .. } = command {
-                    scene.answer_pings(payload);
+                    fixture.ack_pings(payload);
                 }
             }
-            commands.extend(scene.commands());
-            let connects = |command: &&_| matches!(command, NetworkCommand::Connect { .. });
-            commands.iter().filter(connects).count()
+            commands.extend(fixture.drain_commands());
+            let is_connect = |command: &&_| matches!(command, NetworkCommand::Connect { .. });
+            commands.iter().filter(is_connect).count()
         })
     });
-    assert_eq!(push_pulls, [[1, 0]; 3]);
+    assert_eq!(push_pull_counts, [[1, 0]; 3]);
 }
 
 #[test]
 fn push_pull_overload_serves_newest_first() {
-    let mut scene = Scene::new();
-    let bytes = push_pull(&scene, StreamEnd::Opener, false, &[node("n9", 9)]);
-    let count = PUSH_PULLS_MAX as u64 + 5;
-    for number in 0..count {
-        let stream = accept(&mut scene, number);
-        receive(&mut scene, stream, &bytes);
+    let mut fixture = Fixture::new();
+    let bytes = sealed_push_pull(
+        &fixture,
+        StreamEnd::Initiator,
+        false,
+        &[alive_node("n9", 9)],
+    );
+    let request_count = PUSH_PULLS_MAX as u64 + 5;
+    for index in 0..request_count {
+        let stream = accept_stream(&mut fixture, index);
+        receive_bytes(&mut fixture, stream, &bytes);
     }
     // The oldest waiting request is evicted with an error.
-    let told = written(&scene.commands(), StreamId::accepted(1));
-    let told = String::from_utf8_lossy(&told);
+    let response = written_bytes(&fixture.drain_commands(), StreamId::inbound(1));
+    let response = String::from_utf8_lossy(&response);
     assert!(
-        told.contains("too many pending push/pull requests"),
-        "{told}"
+        response.contains("too many pending push/pull requests"),
+        "{response}"
     );
     // This requester disconnects.
-    let (stream, error) = (StreamId::accepted(count - 2), None);
-    scene.tell(NetworkEvent::Ended { stream, error });
+    let (stream, error) = (StreamId::inbound(request_count - 2), None);
+    fixture.handle_network(NetworkEvent::Closed { stream, error });
     // All requests share one encoded state.
-    let first = StreamId::accepted(0);
-    assert_eq!(scene.events(), [GossipEvent::LocalStateRequested(first)]);
-    scene.gossip.send_state(scene.now, first, b"mine");
-    let written = |command| match command {
+    let first_stream = StreamId::inbound(0);
+    assert_eq!(
+        fixture.drain_events(),
+        [GossipEvent::LocalStateRequested(first_stream)]
+    );
+    fixture
+        .gossip
+        .send_state(fixture.now, first_stream, b"mine");
+    let written_stream = |command| match command {
         NetworkCommand::Write { stream, .. } => Some(stream),
         _ => None,
     };
-    let answered: Vec<StreamId> = scene.commands().into_iter().filter_map(written).collect();
-    assert_eq!(answered.len(), PUSH_PULLS_MAX);
-    let latest = [0, count - 1, count - 3].map(StreamId::accepted);
-    assert_eq!(answered[..3], latest);
-    scene.wait(Duration::ZERO);
+    let served: Vec<StreamId> = fixture
+        .drain_commands()
+        .into_iter()
+        .filter_map(written_stream)
+        .collect();
+    assert_eq!(served.len(), PUSH_PULLS_MAX);
+    let expected_first_served = [0, request_count - 1, request_count - 3].map(StreamId::inbound);
+    assert_eq!(served[..3], expected_first_served);
+    fixture.advance(Duration::ZERO);
     assert_eq!(
-        scene.gossip.counters().push_pulls,
+        fixture.gossip.counters().push_pulls,
         PUSH_PULLS_MAX as u64 + 1
     );
-    assert_eq!(scene.gossip.counters().streams_failed, 4);
+    assert_eq!(fixture.gossip.counters().streams_failed, 4);
 }
 
-/// Acks the challenge on this stream with a nonce that is off by `wrong_by`. Returns the next stream.
-fn prove(scene: &mut Scene, stream: StreamId, wrong_by: u32) -> StreamId {
-    scene.tell(NetworkEvent::Connected { stream });
-    let asked = written(&scene.commands(), stream);
-    let StreamMessage::Ping { seq, .. } = read(scene, StreamEnd::Opener, &asked) else {
-        panic!("no ping");
+/// Acks the challenge on this stream, adding `nonce_offset` to the nonce. Returns the ID of the next stream.
+fn ack_challenge(fixture: &mut Fixture, stream: StreamId, nonce_offset: u32) -> StreamId {
+    fixture.handle_network(NetworkEvent::Connected { stream });
+    let request = written_bytes(&fixture.drain_commands(), stream);
+    let StreamMessage::Ping { seq, .. } = decode_stream(fixture, StreamEnd::Initiator, &request)
+    else {
+        panic!("expected a ping");
     };
-    let ack = Message::Ack(Ack::new(seq.wrapping_add(wrong_by), b"now"));
-    let sealed = scene
+    let ack = Message::Ack(Ack::new(seq.wrapping_add(nonce_offset), b"now"));
+    let sealed = fixture
         .envelope
-        .seal_stream(StreamEnd::Accepter, ack.to_bytes(), &mut rng());
-    receive(scene, stream, &sealed);
-    StreamId::opened(1)
+        .seal_stream(StreamEnd::Acceptor, ack.to_bytes(), &mut rng());
+    receive_bytes(fixture, stream, &sealed);
+    StreamId::outbound(1)
 }
 
-/// Without encryption, anybody could answer the challenge.
+/// An ack with the correct nonce starts the push/pull; an ack with any other nonce fails the join.
 #[test]
 fn encrypted_join_requires_nonce_challenge() {
-    for wrong_by in [0, 1] {
-        let mut scene = Scene::with(EnvelopeConfig {
+    for nonce_offset in [0, 1] {
+        let mut fixture = Fixture::with_envelope(EnvelopeConfig {
             keyring: Some(Keyring::new(Key::new(&[5; 16]).unwrap())),
             ..EnvelopeConfig::default()
         });
-        let join = scene.join(&["10.0.0.9"]);
-        let next = prove(&mut scene, StreamId::opened(0), wrong_by);
-        if wrong_by == 0 {
-            let (number, said) = (None, Some(b"now".to_vec()));
-            assert_eq!(scene.events(), [GossipEvent::Proved { number, said }]);
-            assert_eq!(scene.dialled(), [(next, addr(9))]);
+        let join = fixture.join(&["10.0.0.9"]);
+        let push_pull_stream = ack_challenge(&mut fixture, StreamId::outbound(0), nonce_offset);
+        if nonce_offset == 0 {
+            let (id, payload) = (None, Some(b"now".to_vec()));
+            assert_eq!(
+                fixture.drain_events(),
+                [GossipEvent::ChallengeCompleted { id, payload }]
+            );
+            assert_eq!(
+                fixture.ack_pings_and_drain_connects(),
+                [(push_pull_stream, addr(9))]
+            );
         } else {
             assert!(matches!(
-                scene.events()[..],
-                [GossipEvent::Joined { join: ended, count: 0, .. }] if ended == join
+                fixture.drain_events()[..],
+                [GossipEvent::Joined { join: completed_id, joined_count: 0, .. }] if completed_id == join
             ));
         }
     }
 }
 
-/// Some firewalls allow inbound TCP but block all outbound connections.
+/// Some firewalls allow inbound TCP but block all outbound connections. A node behind one can never pull a state.
 #[test]
 fn unsolicited_state_is_trusted_after_failed_pulls() {
-    let mut scene = Scene::with(EnvelopeConfig {
+    let mut fixture = Fixture::with_envelope(EnvelopeConfig {
         keyring: Some(Keyring::new(Key::new(&[5; 16]).unwrap())),
         ..EnvelopeConfig::default()
     });
-    let mut compare = |number| {
-        let caller = accept(&mut scene, number);
-        let request = push_pull(&scene, StreamEnd::Opener, false, &[node("n50", 50)]);
-        receive(&mut scene, caller, &request);
-        let mut unasked = None;
+    let mut receive_unsolicited_state = |index| {
+        let inbound = accept_stream(&mut fixture, index);
+        let request = sealed_push_pull(
+            &fixture,
+            StreamEnd::Initiator,
+            false,
+            &[alive_node("n50", 50)],
+        );
+        receive_bytes(&mut fixture, inbound, &request);
+        let mut last_unsolicited = None;
         for _ in 0..20 {
-            for command in scene.commands() {
+            for command in fixture.drain_commands() {
                 match command {
                     NetworkCommand::Connect { stream, .. } => {
-                        scene.tell(NetworkEvent::Refused { stream });
+                        fixture.handle_network(NetworkEvent::Refused { stream });
                     }
-                    NetworkCommand::SendPacket { payload, .. } => scene.answer_pings(&payload),
+                    NetworkCommand::SendPacket { payload, .. } => fixture.ack_pings(&payload),
                     _ => {}
                 }
             }
-            scene.wait(Duration::from_secs(1));
-            for event in scene.events() {
+            fixture.advance(Duration::from_secs(1));
+            for event in fixture.drain_events() {
                 match event {
                     GossipEvent::LocalStateRequested(id) => {
-                        scene.gossip.send_state(scene.now, id, b"mine");
+                        fixture.gossip.send_state(fixture.now, id, b"mine");
                     }
-                    GossipEvent::RemoteState { unasked: it, .. } => unasked = Some(it),
+                    GossipEvent::RemoteState { is_unsolicited, .. } => {
+                        last_unsolicited = Some(is_unsolicited)
+                    }
                     _ => {}
                 }
             }
         }
-        unasked
+        last_unsolicited
     };
-    assert_eq!([compare(0), compare(1)], [Some(true), Some(false)]);
+    assert_eq!(
+        [receive_unsolicited_state(0), receive_unsolicited_state(1)],
+        [Some(true), Some(false)]
+    );
 }
 
 #[test]
 fn large_encrypted_state_is_decoded_after_peer_closes() {
     let key = Key::new(&[5; 16]).unwrap();
-    let mut scene = Scene::with(EnvelopeConfig {
+    let mut fixture = Fixture::with_envelope(EnvelopeConfig {
         keyring: Some(Keyring::new(key)),
         ..EnvelopeConfig::default()
     });
-    let names: Vec<String> = (0..10_000).map(|number| format!("x{number}")).collect();
-    let nodes: Vec<Claim<'_>> = names.iter().map(|name| node(name, 9)).collect();
-    scene.join(&["10.0.0.9"]);
-    let stream = prove(&mut scene, StreamId::opened(0), 0);
-    scene.tell(NetworkEvent::Connected { stream });
-    scene.gossip.send_state(scene.now, stream, b"");
-    let bytes = push_pull(&scene, StreamEnd::Accepter, true, &nodes);
-    receive(&mut scene, stream, &bytes);
+    let names: Vec<String> = (0..10_000).map(|index| format!("x{index}")).collect();
+    let nodes: Vec<Claim<'_>> = names.iter().map(|name| alive_node(name, 9)).collect();
+    fixture.join(&["10.0.0.9"]);
+    let stream = ack_challenge(&mut fixture, StreamId::outbound(0), 0);
+    fixture.handle_network(NetworkEvent::Connected { stream });
+    fixture.gossip.send_state(fixture.now, stream, b"");
+    let bytes = sealed_push_pull(&fixture, StreamEnd::Acceptor, true, &nodes);
+    receive_bytes(&mut fixture, stream, &bytes);
     let error = None;
-    scene.tell(NetworkEvent::Ended { stream, error });
-    let Some(NetworkCommand::Compute(task)) = scene.commands().pop() else {
+    fixture.handle_network(NetworkEvent::Closed { stream, error });
+    let Some(NetworkCommand::Compute(task)) = fixture.drain_commands().pop() else {
         panic!("expected a decryption task");
     };
-    scene.tell(NetworkEvent::Computed(task.run()));
+    fixture.handle_network(NetworkEvent::Computed(task.run()));
     // The state is not decoded in a single iteration.
-    assert!(scene.gossip.poll_timeout() == Some(scene.now) && scene.gossip.gauges().merges == 0);
-    scene.wait(Duration::ZERO);
-    assert_eq!(scene.gossip.present(), 10_001);
-    assert_eq!(scene.gossip.held_bytes(), 0);
+    assert!(
+        fixture.gossip.poll_timeout() == Some(fixture.now) && fixture.gossip.gauges().merges == 0
+    );
+    fixture.advance(Duration::ZERO);
+    assert_eq!(fixture.gossip.live_count(), 10_001);
+    assert_eq!(fixture.gossip.buffered_bytes(), 0);
 }
 
 /// A few kilobytes of compressed input can expand to megabytes of oversized nodes.
 #[test]
 fn oversized_nodes_are_merged_over_many_iterations() {
-    let mut scene = Scene::new();
-    let mut fields = b"\xde\x27\x10".to_vec();
-    fields.extend(b"\xa1?\xc0".repeat(10_000));
+    let mut fixture = Fixture::new();
+    // A MessagePack map of 10,000 entries, each with the key "?" and a nil value.
+    let mut oversized_node = b"\xde\x27\x10".to_vec();
+    oversized_node.extend(b"\xa1?\xc0".repeat(10_000));
     let (nodes, user_state_len, join) = (100, 0, true);
     let mut bytes = Vec::new();
     PushPullHeader {
@@ -668,29 +757,32 @@ fn oversized_nodes_are_merged_over_many_iterations() {
         ..PushPullHeader::default()
     }
     .encode(&mut bytes);
-    bytes.extend(fields.repeat(99));
-    node("n9", 9).encode_listed(&mut bytes);
-    let stream = accept(&mut scene, 0);
-    receive(&mut scene, stream, &bytes);
-    while scene.gossip.gauges().merges == 0 {
-        scene.gossip.handle_timeout(scene.now);
-        if scene
-            .events()
+    bytes.extend(oversized_node.repeat(99));
+    alive_node("n9", 9).encode_push_pull_node(&mut bytes);
+    let stream = accept_stream(&mut fixture, 0);
+    receive_bytes(&mut fixture, stream, &bytes);
+    while fixture.gossip.gauges().merges == 0 {
+        fixture.gossip.handle_timeout(fixture.now);
+        if fixture
+            .drain_events()
             .contains(&GossipEvent::LocalStateRequested(stream))
         {
-            scene.gossip.send_state(scene.now, stream, b"");
+            fixture.gossip.send_state(fixture.now, stream, b"");
         }
     }
-    scene.gossip.set_clock(Clock::Real(late));
-    let mut turns = 0;
-    while scene.gossip.gauges().merges > 0 {
-        scene.gossip.handle_timeout(scene.now);
-        turns += 1;
+    fixture.gossip.set_clock(Clock::Real(slow_clock));
+    let mut iterations = 0;
+    while fixture.gossip.gauges().merges > 0 {
+        fixture.gossip.handle_timeout(fixture.now);
+        iterations += 1;
     }
-    assert!(turns >= 10, "{turns}");
+    assert!(iterations >= 10, "{iterations}");
     // The malformed nodes do not affect the valid node.
     assert_eq!(
-        (scene.gossip.present(), scene.gossip.counters().malformed),
+        (
+            fixture.gossip.live_count(),
+            fixture.gossip.counters().malformed
+        ),
         (2, 99)
     );
 }
@@ -698,77 +790,93 @@ fn oversized_nodes_are_merged_over_many_iterations() {
 #[test]
 #[ignore = "slow"]
 fn outbound_state_stays_within_peer_limit() {
-    let mut scene = Scene::configured(|config| config.envelope.compress = false);
+    let mut fixture = Fixture::with_config(|config| config.envelope.compress = false);
     let meta = [9; 512];
-    for number in 0..8_000u32 {
-        let name = format!("{number:01300}");
+    for index in 0..8_000u32 {
+        let name = format!("{index:01300}");
         let alive = Claim {
             meta: &meta,
             ..alive(&name, 9, 1)
         };
-        scene.hear(&Message::Claim(alive));
+        fixture.receive(&Message::Claim(alive));
     }
-    scene.events();
-    let stream = accept(&mut scene, 0);
-    let bytes = push_pull(&scene, StreamEnd::Opener, false, &[]);
-    receive(&mut scene, stream, &bytes);
+    fixture.drain_events();
+    let stream = accept_stream(&mut fixture, 0);
+    let bytes = sealed_push_pull(&fixture, StreamEnd::Initiator, false, &[]);
+    receive_bytes(&mut fixture, stream, &bytes);
     let state = vec![7; codec::stream::USER_STATE_BYTES_MAX];
-    scene.gossip.send_state(scene.now, stream, &state);
-    let sent = written(&scene.commands(), stream);
+    fixture.gossip.send_state(fixture.now, stream, &state);
+    let sent = written_bytes(&fixture.drain_commands(), stream);
     // Leave a margin for the encryption overhead.
     assert!(sent.len() + 100 < codec::stream::STATE_BYTES_MAX);
-    let mut reader = StreamReader::new(StreamEnd::Accepter);
-    let mut message = reader.handle_received(&scene.envelope, &sent).unwrap();
+    let mut reader = StreamReader::new(StreamEnd::Acceptor);
+    let mut message = reader.handle_received(&fixture.envelope, &sent).unwrap();
     while message.is_none() {
-        message = reader.handle_received(&scene.envelope, &[]).unwrap();
+        message = reader.handle_received(&fixture.envelope, &[]).unwrap();
     }
     let Some(StreamMessage::PushPull(sent)) = message else {
-        panic!("no push/pull");
+        panic!("expected a push/pull");
     };
     // The local node is always included.
     assert!(sent.nodes().any(|node| node.unwrap().node == "me"));
     assert_eq!(sent.user_state().len(), state.len());
 }
 
-/// An attacker can capture a state and replay it to a new node.
+/// An attacker can capture a state and replay it to a new node, so that node pulls a fresh state before it responds.
 #[test]
 fn new_node_pulls_state_before_first_response() {
-    for answers in [true, false] {
-        let mut scene = Scene::drawing(|_| {}, StdRng::seed_from_u64(1));
-        let caller = accept(&mut scene, 0);
-        let nodes = [node("n9", 9), node("n50", 50)];
-        let request = push_pull(&scene, StreamEnd::Opener, true, &nodes);
-        receive(&mut scene, caller, &request);
-        let asked = StreamId::opened(0);
+    for is_responsive in [true, false] {
+        let mut fixture = Fixture::freshly_started(|_| {}, StdRng::seed_from_u64(1));
+        let inbound = accept_stream(&mut fixture, 0);
+        let nodes = [alive_node("n9", 9), alive_node("n50", 50)];
+        let request = sealed_push_pull(&fixture, StreamEnd::Initiator, true, &nodes);
+        receive_bytes(&mut fixture, inbound, &request);
+        let pull_stream = StreamId::outbound(0);
         let to = addr(50);
         assert_eq!(
-            scene.commands(),
-            [NetworkCommand::Connect { stream: asked, to }]
+            fixture.drain_commands(),
+            [NetworkCommand::Connect {
+                stream: pull_stream,
+                to
+            }]
         );
-        scene.tell(NetworkEvent::Connected { stream: asked });
-        let question = written(&scene.commands(), asked);
-        let StreamMessage::PushPull(question) = read(&scene, StreamEnd::Opener, &question) else {
-            panic!("no push/pull");
+        fixture.handle_network(NetworkEvent::Connected {
+            stream: pull_stream,
+        });
+        let pull_request = written_bytes(&fixture.drain_commands(), pull_stream);
+        let StreamMessage::PushPull(pull_request) =
+            decode_stream(&fixture, StreamEnd::Initiator, &pull_request)
+        else {
+            panic!("expected a push/pull");
         };
-        assert_eq!((question.is_join(), question.nodes_left()), (false, 0));
-        scene.wait(Duration::from_millis(500));
-        assert_eq!(scene.events(), []);
-        if answers {
-            let answer = push_pull(&scene, StreamEnd::Accepter, false, &nodes);
-            receive(&mut scene, asked, &answer);
+        assert_eq!(
+            (pull_request.is_join(), pull_request.nodes_left()),
+            (false, 0)
+        );
+        fixture.advance(Duration::from_millis(500));
+        assert_eq!(fixture.drain_events(), []);
+        if is_responsive {
+            let response = sealed_push_pull(&fixture, StreamEnd::Acceptor, false, &nodes);
+            receive_bytes(&mut fixture, pull_stream, &response);
             let state = b"state".to_vec();
-            let learned = GossipEvent::RemoteState {
+            let expected_event = GossipEvent::RemoteState {
                 state,
                 join: false,
-                unasked: false,
+                is_unsolicited: false,
             };
-            while later(&mut scene) != learned {}
+            while run_until_event(&mut fixture) != expected_event {}
             // The other members already know these nodes.
-            assert_eq!(scene.gossip.queued(Queue::Membership), 0);
-            assert_eq!(later(&mut scene), GossipEvent::LocalStateRequested(caller));
+            assert_eq!(fixture.gossip.queue_len(BroadcastKind::Membership), 0);
+            assert_eq!(
+                run_until_event(&mut fixture),
+                GossipEvent::LocalStateRequested(inbound)
+            );
         } else {
-            scene.wait(Duration::from_millis(500));
-            assert_eq!(scene.events(), [GossipEvent::LocalStateRequested(caller)]);
+            fixture.advance(Duration::from_millis(500));
+            assert_eq!(
+                fixture.drain_events(),
+                [GossipEvent::LocalStateRequested(inbound)]
+            );
         }
     }
 }

@@ -1,57 +1,61 @@
-//! Tests of how a node tells Serf agents from serfling nodes, and of the records in acks.
+//! Tests of how a node distinguishes Serf agents from serfling nodes, and of the extension records in acks.
 
-use super::probes::next_probe;
+use super::probes::advance_to_next_probe;
 use super::*;
 use crate::gossip::codec::extension::Extensions;
 
-fn ack_from(scene: &mut Scene, from: SocketAddr, seq: u32, extensions: Extensions<'_>) {
+fn receive_ack_from(fixture: &mut Fixture, from: SocketAddr, seq: u32, extensions: Extensions<'_>) {
     let ack = Ack {
         extensions,
         ..Ack::new(seq, b"")
     };
-    scene.handle_packet_from(from, &Message::Ack(ack).to_bytes());
+    fixture.handle_packet_from(from, &Message::Ack(ack).to_bytes());
 }
 
-/// Whether `n2` is known to run serfling, and the number of Serf agents.
-fn marks(scene: &Scene) -> (bool, usize) {
-    (scene.gossip.is_serfling("n2"), scene.gossip.serf_agents())
+/// Returns whether `n2` is known to run serfling, and the number of members known to be Serf agents.
+fn n2_classification(fixture: &Fixture) -> (bool, usize) {
+    (
+        fixture.gossip.is_serfling("n2"),
+        fixture.gossip.serf_agent_count(),
+    )
 }
 
 #[test]
-fn direct_ack_sets_and_removes_the_serfling_mark() {
-    let mut scene = Scene::among(1);
-    assert_eq!(scene.gossip.unidentified(), 1);
-    let (to, seq) = next_probe(&mut scene);
-    ack_from(&mut scene, to, seq, Extensions::new(&[200, 1, 7]));
-    assert_eq!(marks(&scene), (true, 0));
-    assert_eq!(scene.gossip.pick_serfling_members(3).len(), 1);
-    assert_eq!(scene.gossip.unidentified(), 0);
-    let events = scene.events();
+fn direct_ack_updates_member_implementation() {
+    let mut fixture = Fixture::with_peers(1);
+    assert_eq!(fixture.gossip.unidentified_count(), 1);
+    let (to, seq) = advance_to_next_probe(&mut fixture);
+    // One record of the unassigned type 200, with the one-byte value 7.
+    receive_ack_from(&mut fixture, to, seq, Extensions::new(&[200, 1, 7]));
+    assert_eq!(n2_classification(&fixture), (true, 0));
+    assert_eq!(fixture.gossip.pick_serfling_members(3).len(), 1);
+    assert_eq!(fixture.gossip.unidentified_count(), 0);
+    let events = fixture.drain_events();
     assert!(matches!(&events[..], [GossipEvent::Acked { records, .. }] if records == &[200, 1, 7]));
 
-    let (to, seq) = next_probe(&mut scene);
-    ack_from(&mut scene, to, seq, Extensions::default());
-    assert_eq!(marks(&scene), (false, 1));
-    assert!(scene.gossip.pick_serfling_members(3).is_empty());
-    scene.hear(&dead("n2", "n2", 1));
-    assert_eq!(marks(&scene), (false, 0));
+    let (to, seq) = advance_to_next_probe(&mut fixture);
+    receive_ack_from(&mut fixture, to, seq, Extensions::default());
+    assert_eq!(n2_classification(&fixture), (false, 1));
+    assert!(fixture.gossip.pick_serfling_members(3).is_empty());
+    fixture.receive(&dead("n2", "n2", 1));
+    assert_eq!(n2_classification(&fixture), (false, 0));
 }
 
 #[test]
-fn relayed_ack_leaves_the_mark_unchanged() {
-    let mut scene = Scene::among(1);
-    let (_, seq) = next_probe(&mut scene);
-    scene.wait(Timing::LAN.probe_timeout);
-    ack_from(&mut scene, addr(3), seq, Extensions::default());
-    assert_eq!(scene.gossip.counters().probes_recovered, 1);
-    assert_eq!(marks(&scene), (false, 0));
+fn relayed_ack_leaves_implementation_unknown() {
+    let mut fixture = Fixture::with_peers(1);
+    let (_, seq) = advance_to_next_probe(&mut fixture);
+    fixture.advance(Timing::LAN.probe_timeout);
+    receive_ack_from(&mut fixture, addr(3), seq, Extensions::default());
+    assert_eq!(fixture.gossip.counters().probes_recovered, 1);
+    assert_eq!(n2_classification(&fixture), (false, 0));
 }
 
 #[test]
 fn only_serfling_members_receive_ack_records() {
-    let mut scene = Scene::quietly_among(1);
-    scene.gossip.set_ack_records(&[200, 1, 7]);
-    for (source, extensions, has_key, record, expected_marks) in [
+    let mut fixture = Fixture::with_unprobed_peers(1);
+    fixture.gossip.set_ack_records(&[200, 1, 7]);
+    for (source, extensions, has_extensions, record, expected_classification) in [
         ("n2", Extensions::EMPTY, true, Some(&[7][..]), (true, 0)),
         ("n2", Extensions::default(), false, None, (false, 1)),
         ("outsider", Extensions::EMPTY, true, None, (false, 1)),
@@ -61,36 +65,36 @@ fn only_serfling_members_receive_ack_records() {
             extensions,
             ..Ping::default()
         };
-        scene.handle_packet_from(addr(2), &ping("me", source).to_bytes());
-        let packets = scene.packets();
+        fixture.handle_packet_from(addr(2), &ping("me", source).to_bytes());
+        let packets = fixture.drain_messages();
         let Ok(Message::Ack(ack)) = Message::decode(&packets[0].1) else {
             panic!("expected an ack");
         };
-        assert_eq!(ack.extensions.is_present(), has_key);
+        assert_eq!(ack.extensions.is_present(), has_extensions);
         assert_eq!(ack.extensions.get(200), record);
-        assert_eq!(marks(&scene), expected_marks);
+        assert_eq!(n2_classification(&fixture), expected_classification);
     }
 }
 
 #[test]
 fn mark_in_alive_claims_rules_out_a_serf_agent_until_the_member_shows_otherwise() {
-    let mut scene = Scene::new();
-    let receive_alive = |scene: &mut Scene, incarnation, is_marked| {
+    let mut fixture = Fixture::new();
+    let receive_alive = |fixture: &mut Fixture, incarnation, is_marked| {
         let mut claim = alive("n2", 2, incarnation);
         claim.extensions.is_serfling = is_marked;
-        scene.hear(&Message::Claim(claim));
-        scene.gossip.may_have_serf_agents()
+        fixture.receive(&Message::Claim(claim));
+        fixture.gossip.may_have_serf_agents()
     };
     // Copies of one claim arrive through Serf agents and through serfling nodes.
-    assert!(receive_alive(&mut scene, 1, false));
-    assert!(!receive_alive(&mut scene, 1, true));
-    assert!(!receive_alive(&mut scene, 1, false));
+    assert!(receive_alive(&mut fixture, 1, false));
+    assert!(!receive_alive(&mut fixture, 1, true));
+    assert!(!receive_alive(&mut fixture, 1, false));
     // A rollback to Serf is not undone by an outdated claim.
-    assert!(receive_alive(&mut scene, 2, false));
-    assert!(receive_alive(&mut scene, 1, true));
-    assert!(!receive_alive(&mut scene, 3, true));
+    assert!(receive_alive(&mut fixture, 2, false));
+    assert!(receive_alive(&mut fixture, 1, true));
+    assert!(!receive_alive(&mut fixture, 3, true));
 
-    let (to, seq) = next_probe(&mut scene);
-    ack_from(&mut scene, to, seq, Extensions::default());
-    assert!(receive_alive(&mut scene, 4, true));
+    let (to, seq) = advance_to_next_probe(&mut fixture);
+    receive_ack_from(&mut fixture, to, seq, Extensions::default());
+    assert!(receive_alive(&mut fixture, 4, true));
 }

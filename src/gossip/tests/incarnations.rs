@@ -1,148 +1,176 @@
-//! Tests of incarnations: no claim, however high its incarnation, can keep a node out forever.
+//! Tests of incarnation numbers: no claim, however high its incarnation, can exclude a node permanently.
 
 use proptest::prelude::*;
 
-use super::exchanges::{node, push_pull, receive};
-use super::states::{own_incarnation, refutation, state};
+use super::exchanges::{alive_node, receive_bytes, sealed_push_pull};
+use super::states::{advance_and_find_refutation, local_incarnation, node_status};
 use super::*;
 use crate::gossip::codec::message::{Claim, NodeState};
 use crate::gossip::codec::stream::StreamEnd;
-use crate::gossip::membership::state::{REACH, ROOM};
+use crate::gossip::membership::state::{INCARNATION_DISTANCE_MAX, INCARNATION_HEADROOM};
 use crate::model::StreamId;
 
-const MAX: u32 = u32::MAX;
+const INCARNATION_MAX: u32 = u32::MAX;
 
 /// Responds to an outbound push/pull with these nodes.
-fn answer(scene: &mut Scene, stream: StreamId, nodes: &[Claim<'_>]) {
+fn respond_with_state(fixture: &mut Fixture, stream: StreamId, nodes: &[Claim<'_>]) {
     let connected = NetworkEvent::Connected { stream };
-    scene.tell(connected);
-    scene.gossip.send_state(scene.now, stream, b"");
-    let bytes = push_pull(scene, StreamEnd::Accepter, false, nodes);
-    receive(scene, stream, &bytes);
-    scene.wait(Duration::ZERO);
+    fixture.handle_network(connected);
+    fixture.gossip.send_state(fixture.now, stream, b"");
+    let bytes = sealed_push_pull(fixture, StreamEnd::Acceptor, false, nodes);
+    receive_bytes(fixture, stream, &bytes);
+    fixture.advance(Duration::ZERO);
 }
 
 #[test]
 fn accusations_with_implausible_incarnations_are_ignored() {
-    let mut scene = Scene::quietly_among(2);
-    scene.wait(Duration::from_secs(5));
-    for incarnation in [MAX, MAX - 1, MAX / 2, 2 + REACH] {
-        scene.hear(&dead("n2", "x", incarnation));
-        scene.hear(&suspect("n2", incarnation));
+    let mut fixture = Fixture::with_unprobed_peers(2);
+    fixture.advance(Duration::from_secs(5));
+    for incarnation in [
+        INCARNATION_MAX,
+        INCARNATION_MAX - 1,
+        INCARNATION_MAX / 2,
+        2 + INCARNATION_DISTANCE_MAX,
+    ] {
+        fixture.receive(&dead("n2", "x", incarnation));
+        fixture.receive(&suspect("n2", incarnation));
     }
-    for incarnation in [MAX, MAX - 1, MAX - ROOM + 1] {
-        scene.hear(&dead("me", "x", incarnation));
-        scene.hear(&suspect("me", incarnation));
-        scene.hear(&Message::Claim(alive("me", 1, incarnation)));
+    for incarnation in [
+        INCARNATION_MAX,
+        INCARNATION_MAX - 1,
+        INCARNATION_MAX - INCARNATION_HEADROOM + 1,
+    ] {
+        fixture.receive(&dead("me", "x", incarnation));
+        fixture.receive(&suspect("me", incarnation));
+        fixture.receive(&Message::Claim(alive("me", 1, incarnation)));
     }
-    assert_eq!(state(&scene, "n2"), Some((NodeState::Alive, 1, addr(2))));
-    assert_eq!(refutation(&mut scene), None);
-    assert_eq!(scene.gossip.queued(Queue::Membership), 0);
-    assert_eq!(scene.gossip.counters().implausible_updates, 17);
+    assert_eq!(
+        node_status(&fixture, "n2"),
+        Some((NodeState::Alive, 1, addr(2)))
+    );
+    assert_eq!(advance_and_find_refutation(&mut fixture), None);
+    assert_eq!(fixture.gossip.queue_len(BroadcastKind::Membership), 0);
+    // Eight claims about `n2`, and nine about the local node.
+    assert_eq!(fixture.gossip.counters().implausible_updates, 17);
     // A jump within the limit is refuted.
-    scene.hear(&dead("me", "x", 1 + REACH));
-    assert_eq!(refutation(&mut scene), Some(2 + REACH));
+    fixture.receive(&dead("me", "x", 1 + INCARNATION_DISTANCE_MAX));
+    assert_eq!(
+        advance_and_find_refutation(&mut fixture),
+        Some(2 + INCARNATION_DISTANCE_MAX)
+    );
 }
 
 #[test]
 fn incarnation_from_previous_run_is_accepted_once() {
-    let mut scene = Scene::among(2);
-    scene.hear(&dead("me", "x", 5_000_000));
-    assert_eq!(refutation(&mut scene), Some(5_000_001));
-    scene.hear(&dead("me", "x", 9_000_000));
-    scene.hear(&Message::Claim(alive("me", 1, 9_000_000)));
-    assert_eq!(own_incarnation(&scene), 5_000_001);
-    scene.hear(&dead("me", "x", 5_000_002));
-    assert_eq!(own_incarnation(&scene), 5_000_003);
+    let mut fixture = Fixture::with_peers(2);
+    fixture.receive(&dead("me", "x", 5_000_000));
+    assert_eq!(advance_and_find_refutation(&mut fixture), Some(5_000_001));
+    fixture.receive(&dead("me", "x", 9_000_000));
+    fixture.receive(&Message::Claim(alive("me", 1, 9_000_000)));
+    assert_eq!(local_incarnation(&fixture), 5_000_001);
+    fixture.receive(&dead("me", "x", 5_000_002));
+    assert_eq!(local_incarnation(&fixture), 5_000_003);
 }
 
 #[test]
 fn incarnation_jump_triggers_push_pull_with_node() {
-    let mut scene = Scene::quietly_among(2);
+    let mut fixture = Fixture::with_unprobed_peers(2);
     for _ in 0..100 {
-        scene.hear(&Message::Claim(alive("n2", 2, 9_000)));
+        fixture.receive(&Message::Claim(alive("n2", 2, 9_000)));
     }
-    assert_eq!(state(&scene, "n2"), Some((NodeState::Alive, 1, addr(2))));
-    let asked = scene.dialled();
-    let [(stream, to)] = asked[..] else {
-        panic!("{asked:?}");
+    assert_eq!(
+        node_status(&fixture, "n2"),
+        Some((NodeState::Alive, 1, addr(2)))
+    );
+    let connects = fixture.ack_pings_and_drain_connects();
+    let [(stream, to)] = connects[..] else {
+        panic!("{connects:?}");
     };
     assert_eq!(to, addr(2));
     // The peer is authoritative only for its own entry.
-    let own = |name, last, incarnation| Claim {
+    let state_entry = |name, host, incarnation| Claim {
         incarnation,
-        ..node(name, last)
+        ..alive_node(name, host)
     };
-    answer(
-        &mut scene,
+    respond_with_state(
+        &mut fixture,
         stream,
-        &[own("n2", 2, 9_001), own("n3", 3, 9_001)],
+        &[state_entry("n2", 2, 9_001), state_entry("n3", 3, 9_001)],
     );
     assert_eq!(
-        state(&scene, "n2"),
+        node_status(&fixture, "n2"),
         Some((NodeState::Alive, 9_001, addr(2)))
     );
-    assert_eq!(state(&scene, "n3"), Some((NodeState::Alive, 1, addr(3))));
+    assert_eq!(
+        node_status(&fixture, "n3"),
+        Some((NodeState::Alive, 1, addr(3)))
+    );
 }
 
 #[test]
 fn forged_maximum_incarnation_is_corrected() {
-    // The node is either unknown or dead.
-    for known in [false, true] {
-        let mut scene = Scene::quietly_among(1);
-        if known {
-            scene.gossip.set_answered("n2");
-            scene.hear(&dead("n2", "x", 1));
+    // A forged maximum is accepted only for a node that is unknown or dead, so both cases are tested.
+    for is_known in [false, true] {
+        let mut fixture = Fixture::with_unprobed_peers(1);
+        if is_known {
+            fixture.gossip.mark_verified("n2");
+            fixture.receive(&dead("n2", "x", 1));
         }
-        let (name, last) = if known { ("n2", 2) } else { ("n9", 9) };
-        scene.hear(&Message::Claim(alive(name, last, MAX)));
+        let (name, host) = if is_known { ("n2", 2) } else { ("n9", 9) };
+        fixture.receive(&Message::Claim(alive(name, host, INCARNATION_MAX)));
         assert_eq!(
-            state(&scene, name),
-            Some((NodeState::Alive, MAX, addr(last)))
+            node_status(&fixture, name),
+            Some((NodeState::Alive, INCARNATION_MAX, addr(host)))
         );
-        scene.hear(&dead(name, "x", MAX));
-        scene.commands();
-        // The node is alive, with new tags and another incarnation.
+        fixture.receive(&dead(name, "x", INCARNATION_MAX));
+        fixture.drain_commands();
+        // The real node announces itself with a low incarnation, which triggers a push/pull with it.
         let (incarnation, meta) = (3, &b"theirs"[..]);
-        scene.hear(&Message::Claim(Claim {
+        fixture.receive(&Message::Claim(Claim {
             meta,
-            ..alive(name, last, incarnation)
+            ..alive(name, host, incarnation)
         }));
-        let asked = scene.dialled();
-        let [(stream, _)] = asked[..] else {
-            panic!("{asked:?}");
+        let connects = fixture.ack_pings_and_drain_connects();
+        let [(stream, _)] = connects[..] else {
+            panic!("{connects:?}");
         };
-        let own = Claim {
+        let entry = Claim {
             incarnation,
-            ..node(name, last)
+            ..alive_node(name, host)
         };
-        answer(&mut scene, stream, &[own]);
-        assert_eq!(state(&scene, name), Some((NodeState::Alive, 3, addr(last))));
-        let known = scene.gossip.members.named(name);
-        assert_eq!(known.unwrap().info.meta(), b"theirs");
+        respond_with_state(&mut fixture, stream, &[entry]);
+        assert_eq!(
+            node_status(&fixture, name),
+            Some((NodeState::Alive, 3, addr(host)))
+        );
+        let is_known = fixture.gossip.members.get_by_name(name);
+        assert_eq!(is_known.unwrap().info.meta(), b"theirs");
         // From now on, the node is treated like any other node.
-        scene.hear(&suspect(name, 3));
-        scene.hear(&Message::Claim(alive(name, last, 4)));
-        assert_eq!(state(&scene, name), Some((NodeState::Alive, 4, addr(last))));
+        fixture.receive(&suspect(name, 3));
+        fixture.receive(&Message::Claim(alive(name, host, 4)));
+        assert_eq!(
+            node_status(&fixture, name),
+            Some((NodeState::Alive, 4, addr(host)))
+        );
     }
 }
 
 proptest! {
     /// No sequence of claims can lower the local incarnation or exhaust its headroom.
     #[test]
-    fn refutation_keeps_incarnation_headroom(claims in proptest::collection::vec((0u8..3, any::<u32>(), 0..3 * REACH), 1..60)) {
-        let mut scene = Scene::among(2);
-        for (kind, wild, near) in claims {
-            let before = own_incarnation(&scene);
-            let incarnation = if wild % 2 == 0 { wild } else { before.saturating_add(near) };
+    fn refutation_keeps_incarnation_headroom(claims in proptest::collection::vec((0u8..3, any::<u32>(), 0..3 * INCARNATION_DISTANCE_MAX), 1..60)) {
+        let mut fixture = Fixture::with_peers(2);
+        for (kind, random_incarnation, offset) in claims {
+            let before = local_incarnation(&fixture);
+            let incarnation = if random_incarnation % 2 == 0 { random_incarnation } else { before.saturating_add(offset) };
             match kind {
-                0 => scene.hear(&Message::Claim(Claim { meta: b"other", ..alive("me", 1, incarnation) })),
-                1 => scene.hear(&suspect("me", incarnation)),
-                _ => scene.hear(&dead("me", "x", incarnation)),
+                0 => fixture.receive(&Message::Claim(Claim { meta: b"other", ..alive("me", 1, incarnation) })),
+                1 => fixture.receive(&suspect("me", incarnation)),
+                _ => fixture.receive(&dead("me", "x", incarnation)),
             }
-            let after = own_incarnation(&scene);
-            prop_assert!(after >= before && after <= MAX - ROOM / 2);
-            prop_assert_eq!(state(&scene, "me").map(|(state, ..)| state), Some(NodeState::Alive));
+            let after = local_incarnation(&fixture);
+            prop_assert!(after >= before && after <= INCARNATION_MAX - INCARNATION_HEADROOM / 2);
+            prop_assert_eq!(node_status(&fixture, "me").map(|(state, ..)| state), Some(NodeState::Alive));
         }
     }
 }

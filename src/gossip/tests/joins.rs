@@ -1,4 +1,4 @@
-//! Tests of joins: no join can block another.
+//! Tests of join scheduling: no join can starve another.
 
 use std::collections::BTreeSet;
 
@@ -8,213 +8,246 @@ use super::*;
 use crate::model::StreamId;
 
 /// Generates `count` unresponsive addresses.
-fn silent(net: u8, count: usize) -> Vec<String> {
-    let hosts = (0..count).map(|host| format!("10.{net}.{}.{}", host / 250, host % 250 + 1));
+fn unresponsive_addrs(subnet: u8, count: usize) -> Vec<String> {
+    let hosts = (0..count).map(|host| format!("10.{subnet}.{}.{}", host / 250, host % 250 + 1));
     hosts.collect()
 }
 
-fn names_wanted(scene: &mut Scene) -> Vec<(u64, String)> {
-    let name = |command: NetworkCommand| match command {
+/// Drains the network commands, and returns the request ID and host name of each DNS lookup.
+fn drain_lookups(fixture: &mut Fixture) -> Vec<(u64, String)> {
+    let as_lookup = |command: NetworkCommand| match command {
         NetworkCommand::Resolve { request, host } => Some((request, host)),
         _ => None,
     };
-    scene.commands().into_iter().filter_map(name).collect()
+    fixture
+        .drain_commands()
+        .into_iter()
+        .filter_map(as_lookup)
+        .collect()
 }
 
-fn ended(scene: &mut Scene) -> Vec<(u64, usize)> {
-    let ended = |event| match event {
+/// Drains the events, and returns the ID and error count of each completed join.
+fn drain_completed_joins(fixture: &mut Fixture) -> Vec<(u64, usize)> {
+    let as_completed_join = |event| match event {
         GossipEvent::Joined { join, failures, .. } => Some((join, failures.len())),
         _ => None,
     };
-    scene.events().into_iter().filter_map(ended).collect()
+    fixture
+        .drain_events()
+        .into_iter()
+        .filter_map(as_completed_join)
+        .collect()
 }
 
 #[test]
 fn large_join_does_not_delay_other_joins() {
-    let mut scene = Scene::new();
+    let mut fixture = Fixture::new();
     let mut joins = Vec::new();
-    for net in 1..=5 {
-        joins.push(
-            scene
-                .gossip
-                .join(scene.now, JoinFor::Client, &silent(net, 3_000)),
-        );
-        assert!(scene.dialled().len() <= 16);
+    for subnet in 1..=5 {
+        joins.push(fixture.gossip.join(
+            fixture.now,
+            JoinOrigin::Client,
+            &unresponsive_addrs(subnet, 3_000),
+        ));
+        assert!(fixture.ack_pings_and_drain_connects().len() <= 16);
     }
-    assert!(scene.gossip.gauges().join_attempts <= 80);
+    assert!(fixture.gossip.gauges().join_attempts <= 80);
     // Another client's join and the node's own join both start immediately.
-    scene.join(&["10.0.0.8"]);
-    let to: Vec<SocketAddr> = scene.dialled().into_iter().map(|(_, to)| to).collect();
-    assert_eq!(to, [addr(8)]);
-    scene
+    fixture.join(&["10.0.0.8"]);
+    let dialed: Vec<SocketAddr> = fixture
+        .ack_pings_and_drain_connects()
+        .into_iter()
+        .map(|(_, dialed)| dialed)
+        .collect();
+    assert_eq!(dialed, [addr(8)]);
+    fixture
         .gossip
-        .join(scene.now, JoinFor::Node, &["10.0.0.9".into()]);
-    let to: Vec<SocketAddr> = scene.dialled().into_iter().map(|(_, to)| to).collect();
-    assert_eq!(to, [addr(9)]);
+        .join(fixture.now, JoinOrigin::Node, &["10.0.0.9".into()]);
+    let dialed: Vec<SocketAddr> = fixture
+        .ack_pings_and_drain_connects()
+        .into_iter()
+        .map(|(_, dialed)| dialed)
+        .collect();
+    assert_eq!(dialed, [addr(9)]);
     // Canceling a join releases all of its resources.
     for join in joins {
-        scene.gossip.cancel_join(scene.now, join);
+        fixture.gossip.cancel_join(fixture.now, join);
     }
-    let resources = scene.gossip.gauges();
+    let gauges = fixture.gossip.gauges();
     assert_eq!(
-        (resources.joins, resources.join_attempts, resources.streams),
+        (gauges.joins, gauges.join_attempts, gauges.streams),
         (2, 2, 2)
     );
-    scene.wait(Duration::from_secs(11));
-    assert_eq!(ended(&mut scene).len(), 2);
-    let resources = scene.gossip.gauges();
-    assert_eq!(
-        (resources.joins, resources.streams, resources.timers),
-        (0, 0, 0)
-    );
+    fixture.advance(Duration::from_secs(11));
+    assert_eq!(drain_completed_joins(&mut fixture).len(), 2);
+    let gauges = fixture.gossip.gauges();
+    assert_eq!((gauges.joins, gauges.streams, gauges.timers), (0, 0, 0));
 }
 
 #[test]
 fn hanging_lookups_block_only_other_client_lookups() {
-    let mut scene = Scene::new();
-    let names = |net: u8| -> Vec<String> {
+    let mut fixture = Fixture::new();
+    let host_names = |subnet: u8| -> Vec<String> {
         (0..100)
-            .map(|name| format!("n{name}.net{net}.example"))
+            .map(|index| format!("n{index}.net{subnet}.example"))
             .collect()
     };
     let mut joins = Vec::new();
-    for net in 1..=4 {
-        joins.push(scene.gossip.join(scene.now, JoinFor::Client, &names(net)));
+    for subnet in 1..=4 {
+        joins.push(
+            fixture
+                .gossip
+                .join(fixture.now, JoinOrigin::Client, &host_names(subnet)),
+        );
     }
-    // One lookup for each join but the last: the limit for clients is reached.
-    let wanted = names_wanted(&mut scene);
-    let hosts: Vec<&str> = wanted.iter().map(|(_, host)| &**host).collect();
+    // Clients may run three lookups at a time, so the fourth join has to wait.
+    let lookups = drain_lookups(&mut fixture);
+    let hosts: Vec<&str> = lookups.iter().map(|(_, host)| &**host).collect();
     assert_eq!(
         hosts,
         ["n0.net1.example", "n0.net2.example", "n0.net3.example"]
     );
-    scene
+    fixture
         .gossip
-        .join(scene.now, JoinFor::Node, &["seed.example".into()]);
-    assert_eq!(names_wanted(&mut scene).len(), 1);
+        .join(fixture.now, JoinOrigin::Node, &["seed.example".into()]);
+    assert_eq!(drain_lookups(&mut fixture).len(), 1);
     // IP addresses need no lookup.
-    scene.join(&["10.0.0.8"]);
-    assert_eq!(scene.dialled().len(), 1);
-    // Neither does this name.
-    scene.join(&["LocalHost:80"]);
-    assert_eq!(scene.dialled()[0].1, ([127, 0, 0, 1], 80).into());
+    fixture.join(&["10.0.0.8"]);
+    assert_eq!(fixture.ack_pings_and_drain_connects().len(), 1);
+    // `localhost` needs no lookup either.
+    fixture.join(&["LocalHost:80"]);
+    assert_eq!(
+        fixture.ack_pings_and_drain_connects()[0].1,
+        ([127, 0, 0, 1], 80).into()
+    );
     // A lookup cannot be canceled, so it counts until it returns.
-    scene.gossip.cancel_join(scene.now, joins[0]);
-    assert_eq!(names_wanted(&mut scene), []);
+    fixture.gossip.cancel_join(fixture.now, joins[0]);
+    assert_eq!(drain_lookups(&mut fixture), []);
     let result = Err(crate::model::ResolveError::TimedOut);
     let resolved = NetworkEvent::Resolved {
-        request: wanted[0].0,
+        request: lookups[0].0,
         result,
     };
-    scene.tell(resolved);
-    let next = names_wanted(&mut scene);
-    assert_eq!(next.len(), 1);
-    assert_eq!(next[0].1, "n0.net4.example");
-    // A lookup that never returns stops counting after a while.
+    fixture.handle_network(resolved);
+    let next_lookups = drain_lookups(&mut fixture);
+    assert_eq!(next_lookups.len(), 1);
+    assert_eq!(next_lookups[0].1, "n0.net4.example");
+    // A lookup that never returns is abandoned after 60 seconds, which frees its slot.
     for join in &joins[1..3] {
-        scene.gossip.cancel_join(scene.now, *join);
+        fixture.gossip.cancel_join(fixture.now, *join);
     }
-    scene.wait(Duration::from_secs(61));
-    assert!(!names_wanted(&mut scene).is_empty());
+    fixture.advance(Duration::from_secs(61));
+    assert!(!drain_lookups(&mut fixture).is_empty());
 }
 
+/// One step of the model test. `Join` holds the numbers of IP addresses and host names, `Resolve` the number of
+/// resulting addresses, and `Wait` a duration in milliseconds.
 #[derive(Debug, Clone)]
-enum Step {
-    Join(JoinFor, usize, usize),
+enum ModelStep {
+    Join(JoinOrigin, usize, usize),
     Cancel(prop::sample::Index),
-    Fail(prop::sample::Index),
+    FailStream(prop::sample::Index),
     Resolve(prop::sample::Index, usize),
     Wait(u64),
 }
 
-fn step() -> impl Strategy<Value = Step> {
-    let whose = prop_oneof![Just(JoinFor::Client), Just(JoinFor::Node)];
+fn any_step() -> impl Strategy<Value = ModelStep> {
+    let origin = prop_oneof![Just(JoinOrigin::Client), Just(JoinOrigin::Node)];
     prop_oneof![
-        (whose, 0..40usize, 0..4usize)
-            .prop_map(|(whose, dials, names)| Step::Join(whose, dials, names)),
-        any::<prop::sample::Index>().prop_map(Step::Cancel),
-        any::<prop::sample::Index>().prop_map(Step::Fail),
+        (origin, 0..40usize, 0..4usize).prop_map(|(origin, ip_count, name_count)| ModelStep::Join(
+            origin, ip_count, name_count
+        )),
+        any::<prop::sample::Index>().prop_map(ModelStep::Cancel),
+        any::<prop::sample::Index>().prop_map(ModelStep::FailStream),
         (any::<prop::sample::Index>(), 0..3usize)
-            .prop_map(|(which, count)| Step::Resolve(which, count)),
-        (0..4_000u64).prop_map(Step::Wait),
+            .prop_map(|(index, ip_count)| ModelStep::Resolve(index, ip_count)),
+        (0..4_000u64).prop_map(ModelStep::Wait),
     ]
 }
 
-/// A scene with its pending connections and lookups, and the joins that must end.
-struct Crowd {
-    scene: Scene,
+/// A node under test with a model of its pending connections and lookups, and of the joins that must still complete.
+struct JoinModel {
+    fixture: Fixture,
     streams: BTreeSet<u64>,
-    names: BTreeSet<u64>,
+    lookups: BTreeSet<u64>,
     joins: BTreeSet<u64>,
 }
 
-impl Crowd {
-    fn look(&mut self) -> Result<(), TestCaseError> {
-        for command in self.scene.commands() {
+impl JoinModel {
+    fn check_invariants(&mut self) -> Result<(), TestCaseError> {
+        for command in self.fixture.drain_commands() {
             match command {
                 NetworkCommand::Connect { stream, .. } => {
-                    let numbers = 0..1_000_000;
-                    let number = numbers.into_iter().find(|n| StreamId::opened(*n) == stream);
-                    self.streams.extend(number);
+                    let stream_indices = 0..1_000_000;
+                    let stream_index = stream_indices
+                        .into_iter()
+                        .find(|index| StreamId::outbound(*index) == stream);
+                    self.streams.extend(stream_index);
                 }
                 NetworkCommand::Reset { stream } => {
                     self.streams
-                        .retain(|number| StreamId::opened(*number) != stream);
+                        .retain(|stream_index| StreamId::outbound(*stream_index) != stream);
                 }
                 NetworkCommand::Resolve { request, .. } => {
-                    self.names.insert(request);
+                    self.lookups.insert(request);
                 }
                 _ => {}
             }
         }
-        for (join, _) in ended(&mut self.scene) {
+        for (join, _) in drain_completed_joins(&mut self.fixture) {
             prop_assert!(
                 self.joins.remove(&join),
-                "{join} ended twice, or was given up"
+                "join {join} completed twice, or after it was canceled"
             );
         }
-        let resources = self.scene.gossip.gauges();
-        prop_assert!(resources.join_attempts <= 256 && resources.streams <= 256);
-        prop_assert_eq!(resources.joins, self.joins.len());
+        let gauges = self.fixture.gossip.gauges();
+        prop_assert!(gauges.join_attempts <= 256 && gauges.streams <= 256);
+        prop_assert_eq!(gauges.joins, self.joins.len());
         Ok(())
     }
 
-    fn take(&mut self, step: Step) {
-        let now = self.scene.now;
+    fn apply(&mut self, step: ModelStep) {
+        let now = self.fixture.now;
         match step {
-            Step::Join(whose, dials, names) => {
-                let names = (0..names).map(|name| format!("n{name}.example"));
-                let addresses: Vec<String> = silent(1, dials).into_iter().chain(names).collect();
-                let join = self.scene.gossip.join(now, whose, &addresses);
+            ModelStep::Join(origin, ip_count, lookups) => {
+                let lookups = (0..lookups).map(|index| format!("n{index}.example"));
+                let addresses: Vec<String> = unresponsive_addrs(1, ip_count)
+                    .into_iter()
+                    .chain(lookups)
+                    .collect();
+                let join = self.fixture.gossip.join(now, origin, &addresses);
                 self.joins.insert(join);
             }
-            Step::Cancel(which) => {
+            ModelStep::Cancel(index) => {
                 if !self.joins.is_empty() {
-                    let join = *which.get(&self.joins.iter().copied().collect::<Vec<_>>());
+                    let join = *index.get(&self.joins.iter().copied().collect::<Vec<_>>());
                     self.joins.remove(&join);
-                    self.scene.gossip.cancel_join(now, join);
+                    self.fixture.gossip.cancel_join(now, join);
                 }
             }
-            Step::Fail(which) => {
+            ModelStep::FailStream(index) => {
                 if !self.streams.is_empty() {
-                    let number = *which.get(&self.streams.iter().copied().collect::<Vec<_>>());
-                    self.streams.remove(&number);
-                    let stream = StreamId::opened(number);
+                    let stream_index =
+                        *index.get(&self.streams.iter().copied().collect::<Vec<_>>());
+                    self.streams.remove(&stream_index);
+                    let stream = StreamId::outbound(stream_index);
                     let error = Some("refused".to_owned());
-                    let ended = NetworkEvent::Ended { stream, error };
-                    self.scene.tell(ended);
+                    let closed = NetworkEvent::Closed { stream, error };
+                    self.fixture.handle_network(closed);
                 }
             }
-            Step::Resolve(which, count) => {
-                if !self.names.is_empty() {
-                    let request = *which.get(&self.names.iter().copied().collect::<Vec<_>>());
-                    self.names.remove(&request);
-                    let result = Ok((0..count as u8).map(|host| addr(100 + host).ip()).collect());
+            ModelStep::Resolve(index, ip_count) => {
+                if !self.lookups.is_empty() {
+                    let request = *index.get(&self.lookups.iter().copied().collect::<Vec<_>>());
+                    self.lookups.remove(&request);
+                    let result = Ok((0..ip_count as u8)
+                        .map(|host| addr(100 + host).ip())
+                        .collect());
                     let resolved = NetworkEvent::Resolved { request, result };
-                    self.scene.tell(resolved);
+                    self.fixture.handle_network(resolved);
                 }
             }
-            Step::Wait(millis) => self.scene.wait(Duration::from_millis(millis)),
+            ModelStep::Wait(millis) => self.fixture.advance(Duration::from_millis(millis)),
         }
     }
 }
@@ -222,19 +255,19 @@ impl Crowd {
 proptest! {
     #[test]
     #[ignore = "slow"]
-    fn every_join_completes_once_unless_canceled(steps in proptest::collection::vec(step(), 1..60)) {
-        let (streams, names, joins) = Default::default();
-        let mut crowd = Crowd { scene: Scene::new(), streams, names, joins };
+    fn every_join_completes_once_unless_canceled(steps in proptest::collection::vec(any_step(), 1..60)) {
+        let (streams, lookups, joins) = Default::default();
+        let mut model = JoinModel { fixture: Fixture::new(), streams, lookups, joins };
         for step in steps {
-            crowd.take(step);
-            crowd.look()?;
+            model.apply(step);
+            model.check_invariants()?;
         }
         for _ in 0..400 {
-            crowd.take(Step::Wait(10_000));
-            crowd.look()?;
+            model.apply(ModelStep::Wait(10_000));
+            model.check_invariants()?;
         }
-        prop_assert!(crowd.joins.is_empty(), "{:?}", crowd.joins);
-        let resources = crowd.scene.gossip.gauges();
-        prop_assert_eq!((resources.join_attempts, resources.streams, resources.timers), (0, 0, 0));
+        prop_assert!(model.joins.is_empty(), "{:?}", model.joins);
+        let gauges = model.fixture.gossip.gauges();
+        prop_assert_eq!((gauges.join_attempts, gauges.streams, gauges.timers), (0, 0, 0));
     }
 }

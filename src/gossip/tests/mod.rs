@@ -1,4 +1,7 @@
-//! Tests of a gossip node: packets, stream events and time go in; packets, streams and events come out.
+//! Tests of a single gossip node. Packets, stream events and time go in; packets, streams and events come out.
+//!
+//! The node under test is named `me` and runs at 10.0.0.1. Peer `n2` is at 10.0.0.2, and so on. This module holds
+//! the fixture and the message builders that all tests share.
 
 mod admission;
 mod challenges;
@@ -7,10 +10,10 @@ mod exchanges;
 mod implementations;
 mod incarnations;
 mod joins;
+mod journal;
 mod order;
 mod packets;
 mod probes;
-mod remembered;
 mod states;
 mod streams;
 mod unverified;
@@ -31,95 +34,97 @@ use crate::gossip::timing::Timing;
 use crate::gossip::*;
 use crate::model::{NetworkCommand, NetworkEvent, NodeInfo, StreamId};
 
-fn addr(last: u8) -> SocketAddr {
-    SocketAddr::from(([10, 0, 0, last], 7946))
+fn addr(host: u8) -> SocketAddr {
+    SocketAddr::from(([10, 0, 0, host], 7946))
 }
 
 /// A node under test at 10.0.0.1, with a simulated clock.
-struct Scene {
+struct Fixture {
     now: Instant,
     gossip: Gossip,
     /// Decodes what the node sends.
     envelope: Envelope,
 }
 
-impl Scene {
+impl Fixture {
     fn new() -> Self {
-        Self::with(EnvelopeConfig::default())
+        Self::with_envelope(EnvelopeConfig::default())
     }
 
-    fn with(envelope: EnvelopeConfig) -> Self {
-        Self::configured(|config| config.envelope = envelope)
+    fn with_envelope(envelope: EnvelopeConfig) -> Self {
+        Self::with_config(|config| config.envelope = envelope)
     }
 
-    fn configured(change: impl FnOnce(&mut GossipConfig)) -> Self {
-        let mut scene = Self::drawing(change, StdRng::seed_from_u64(1));
-        // Skip the initial pull.
-        scene.gossip.push_pulls.handle_first_contact();
-        scene
+    fn with_config(configure: impl FnOnce(&mut GossipConfig)) -> Self {
+        let mut fixture = Self::freshly_started(configure, StdRng::seed_from_u64(1));
+        // Skip the first contact, the state pull that a freshly started node makes before it serves a push/pull.
+        fixture.gossip.push_pulls.finish_first_contact();
+        fixture
     }
 
-    /// Creates a new node with this random number generator.
-    fn drawing(
-        change: impl FnOnce(&mut GossipConfig),
-        random: impl CryptoRng + Send + 'static,
+    /// Creates a freshly started node, which has not made its first contact yet, with this random number generator.
+    fn freshly_started(
+        configure: impl FnOnce(&mut GossipConfig),
+        secure_rng: impl CryptoRng + Send + 'static,
     ) -> Self {
         let now = Instant::now();
         let mut config = GossipConfig::default();
-        change(&mut config);
+        configure(&mut config);
         let Versions { protocol, delegate } = Versions::CURRENT;
-        // `me` at 10.0.0.1.
+        // The node under test is named `me`.
         let node = NodeInfo::new("me".into(), addr(1), b"mine", protocol, delegate);
         Self {
             now,
             envelope: Envelope::new(config.envelope.clone()),
-            gossip: Gossip::new(now, node.into(), config, random).unwrap(),
+            gossip: Gossip::new(now, node.into(), config, secure_rng).unwrap(),
         }
     }
 
     /// Creates a node with `count` peers: `n2` at 10.0.0.2, and so on.
-    fn among(count: u8) -> Self {
-        Self::new().with_others(count)
+    fn with_peers(count: u8) -> Self {
+        Self::new().add_peers(count)
     }
 
-    /// Like [`among`](Self::among), but the node does not probe.
-    fn quietly_among(count: u8) -> Self {
-        let mut scene = Self::new();
-        scene.gossip.probes.stop();
-        scene.with_others(count)
+    /// Like [`with_peers`](Self::with_peers), but the node does not probe.
+    fn with_unprobed_peers(count: u8) -> Self {
+        let mut fixture = Self::new();
+        fixture.gossip.prober.disable();
+        fixture.add_peers(count)
     }
 
-    fn with_others(self, count: u8) -> Self {
-        let mut scene = self;
-        for last in 2..2 + count {
-            let name = format!("n{last}");
-            scene.hear(&Message::Claim(alive(&name, last, 1)));
+    fn add_peers(self, count: u8) -> Self {
+        let mut fixture = self;
+        for host in 2..2 + count {
+            let name = format!("n{host}");
+            fixture.receive(&Message::Claim(alive(&name, host, 1)));
         }
-        scene.events();
-        scene.packets();
-        scene
+        fixture.drain_events();
+        fixture.drain_messages();
+        fixture
     }
 
     /// Marks all members as Serf agents, so that a direct send is not accompanied by pings that identify them.
-    fn among_serf_agents(mut self) -> Self {
+    fn mark_peers_as_serf(mut self) -> Self {
         let nodes = &mut self.gossip.members.nodes;
         (1..nodes.len()).for_each(|id| nodes.set_implementation(id as u32, Implementation::Serf));
         self
     }
 
-    /// Delivers a network event.
-    fn tell(&mut self, event: NetworkEvent<'_>) {
+    fn handle_network(&mut self, event: NetworkEvent<'_>) {
         self.gossip.handle_network(self.now, event);
     }
 
     /// Starts a client join to these addresses.
     fn join(&mut self, addresses: &[&str]) -> u64 {
-        let addresses: Vec<String> = addresses.iter().map(|to| (*to).to_owned()).collect();
-        self.gossip.join(self.now, JoinFor::Client, &addresses)
+        let addresses: Vec<String> = addresses
+            .iter()
+            .map(|address| (*address).to_owned())
+            .collect();
+        self.gossip.join(self.now, JoinOrigin::Client, &addresses)
     }
 
     /// Broadcasts a user message with default options.
-    fn broadcast(&mut self, queue: Queue, message: &[u8]) {
+    fn broadcast(&mut self, queue: BroadcastKind, message: &[u8]) {
         let options = BroadcastOptions::default();
         self.gossip.broadcast(self.now, queue, message, options);
     }
@@ -131,16 +136,16 @@ impl Scene {
             ..BroadcastOptions::default()
         };
         self.gossip
-            .broadcast(self.now, Queue::Events, message, options);
+            .broadcast(self.now, BroadcastKind::Events, message, options);
     }
 
     /// Receives a packet with one message.
-    fn hear(&mut self, message: &Message<'_>) {
+    fn receive(&mut self, message: &Message<'_>) {
         self.handle_packet(&message.to_bytes());
     }
 
     fn handle_packet(&mut self, payload: &[u8]) {
-        // Use the address of a known host.
+        // Send from a member's host, because claims about new nodes are accepted only from there.
         self.handle_packet_from(addr(1), payload);
     }
 
@@ -149,8 +154,8 @@ impl Scene {
         self.gossip.handle_network(self.now, event);
     }
 
-    /// The messages sent since the last call, with their addresses.
-    fn packets(&mut self) -> Vec<(SocketAddr, Vec<u8>)> {
+    /// Drains the network commands, and returns each message sent over UDP with its destination.
+    fn drain_messages(&mut self) -> Vec<(SocketAddr, Vec<u8>)> {
         let mut scratch = PacketScratch::default();
         let mut messages = Vec::new();
         while let Some(command) = self.gossip.poll_network() {
@@ -162,21 +167,22 @@ impl Scene {
         messages
     }
 
-    /// Acks all pings, and returns the streams that the node opens, with their addresses.
-    fn dialled(&mut self) -> Vec<(StreamId, SocketAddr)> {
-        let mut dialled = Vec::new();
-        self.wait(Duration::ZERO);
+    /// Drains the network commands, acking every ping among them. Returns the streams that the node opens, with
+    /// their addresses.
+    fn ack_pings_and_drain_connects(&mut self) -> Vec<(StreamId, SocketAddr)> {
+        let mut dialed_streams = Vec::new();
+        self.advance(Duration::ZERO);
         while let Some(command) = self.gossip.poll_network() {
             match command {
-                NetworkCommand::Connect { stream, to } => dialled.push((stream, to)),
-                NetworkCommand::SendPacket { payload, .. } => self.answer_pings(&payload),
+                NetworkCommand::Connect { stream, to } => dialed_streams.push((stream, to)),
+                NetworkCommand::SendPacket { payload, .. } => self.ack_pings(&payload),
                 _ => {}
             }
         }
-        dialled
+        dialed_streams
     }
 
-    fn answer_pings(&mut self, packet: &[u8]) {
+    fn ack_pings(&mut self, packet: &[u8]) {
         let mut scratch = PacketScratch::default();
         let messages = self.envelope.open_packet(packet, &mut scratch).unwrap();
         let messages: Vec<_> = messages.map(<[u8]>::to_vec).collect();
@@ -198,33 +204,37 @@ impl Scene {
         &self.gossip.members.nodes
     }
 
-    fn commands(&mut self) -> Vec<NetworkCommand> {
+    fn drain_commands(&mut self) -> Vec<NetworkCommand> {
         std::iter::from_fn(|| self.gossip.poll_network()).collect()
     }
 
-    fn events(&mut self) -> Vec<GossipEvent> {
-        // Most tests are not concerned with verification.
+    fn drain_events(&mut self) -> Vec<GossipEvent> {
+        // Leave out `Verified` events, which most tests do not care about.
         std::iter::from_fn(|| self.gossip.poll_event())
             .filter(|event| !matches!(event, GossipEvent::Verified(_)))
             .collect()
     }
 
-    /// Advances the clock. Timers fire when they are due.
-    fn wait(&mut self, time: Duration) {
-        let end = self.now + time;
-        while let Some(next) = self.gossip.poll_timeout().filter(|next| *next <= end) {
-            self.now = next.max(self.now);
+    /// Advances the clock, firing each timer at its deadline.
+    fn advance(&mut self, duration: Duration) {
+        let end = self.now + duration;
+        while let Some(deadline) = self
+            .gossip
+            .poll_timeout()
+            .filter(|deadline| *deadline <= end)
+        {
+            self.now = deadline.max(self.now);
             self.gossip.handle_timeout(self.now);
         }
         self.now = end;
     }
 }
 
-fn alive(name: &str, last: u8, incarnation: u32) -> Claim<'_> {
+fn alive(name: &str, host: u8, incarnation: u32) -> Claim<'_> {
     Claim {
         incarnation,
         node: name.into(),
-        addr: Some(addr(last).ip()),
+        addr: Some(addr(host).ip()),
         port: 7946,
         meta: b"",
         versions: Some(Versions::CURRENT),
@@ -240,7 +250,7 @@ fn dead<'a>(node: &'a str, from: &'a str, incarnation: u32) -> Message<'a> {
     Message::Claim(Claim::dead(node, incarnation, from))
 }
 
-/// Builds a ping for `node` from the sender in `source`.
+/// Builds a ping for `node` with the sequence number 7. The sender's fields are taken from `source`.
 fn ping<'a>(node: &'a str, source: Ping<'a>) -> Message<'a> {
     let (seq, node) = (7, node.into());
     Message::Ping(Ping {

@@ -1,4 +1,5 @@
-//! Tests of packets, valid and invalid.
+//! Tests of UDP packets and of messages too large for one: gossip targets, piggybacking, size and amplification
+//! limits, and invalid or spoofed input.
 
 use std::collections::BTreeSet;
 use std::convert::Infallible;
@@ -12,11 +13,11 @@ use crate::gossip::codec::message::{NodeState, Ping};
 use crate::gossip::codec::packet::PACKET_BYTES_BUDGET;
 use crate::reactor::system_random;
 
-/// The sender of a ping.
-fn source(name: &str, last: u8) -> Ping<'_> {
+/// A ping template with this sender name and reply address.
+fn ping_source(name: &str, host: u8) -> Ping<'_> {
     Ping {
-        source_addr: Some(addr(last).ip()),
-        source_port: addr(last).port(),
+        source_addr: Some(addr(host).ip()),
+        source_port: addr(host).port(),
         source_node: name.into(),
         ..Ping::default()
     }
@@ -24,108 +25,113 @@ fn source(name: &str, last: u8) -> Ping<'_> {
 
 #[test]
 fn dead_nodes_receive_only_their_own_dead_message() {
-    let mut scene = Scene::quietly_among(3);
+    let mut fixture = Fixture::with_unprobed_peers(3);
     for node in ["n3", "n4"] {
-        scene.hear(&dead(node, "x", 1));
+        fixture.receive(&dead(node, "x", 1));
     }
     // Let the dead messages finish broadcasting.
-    scene.wait(Duration::from_secs(5));
-    scene.packets();
-    scene.hear(&Message::Claim(alive("n5", 5, 1)));
-    scene.broadcast(Queue::Events, b"event");
-    scene.wait(Duration::from_secs(5));
-    let sent = scene.packets();
-    let count = |to| {
-        let heard =
-            |(other, message): &&(SocketAddr, Vec<u8>)| *other == to && *message == b"\x08event";
-        sent.iter().filter(heard).count()
+    fixture.advance(Duration::from_secs(5));
+    fixture.drain_messages();
+    fixture.receive(&Message::Claim(alive("n5", 5, 1)));
+    fixture.broadcast(BroadcastKind::Events, b"event");
+    fixture.advance(Duration::from_secs(5));
+    let sent = fixture.drain_messages();
+    let event_count_to = |to| {
+        let received_count = |(receiver, message): &&(SocketAddr, Vec<u8>)| {
+            *receiver == to && *message == b"\x08event"
+        };
+        sent.iter().filter(received_count).count()
     };
-    let heard = count(addr(2)) + count(addr(5));
-    assert_eq!(heard as u32, Timing::LAN.retransmit_limit(5));
+    let received_count = event_count_to(addr(2)) + event_count_to(addr(5));
+    assert_eq!(received_count as u32, Timing::LAN.retransmit_limit(5));
     // Acks to dead or unknown nodes carry no other broadcasts either.
-    for last in [3, 4, 9] {
-        let name = format!("n{last}");
-        scene.hear(&ping("me", source(&name, last)));
+    for host in [3, 4, 9] {
+        let name = format!("n{host}");
+        fixture.receive(&ping("me", ping_source(&name, host)));
     }
-    let accused: BTreeSet<_> = sent
+    let sent_to_non_members: BTreeSet<_> = sent
         .into_iter()
-        .chain(scene.packets())
+        .chain(fixture.drain_messages())
         .filter(|(to, _)| ![addr(2), addr(5)].contains(to))
         .map(|(to, message)| match Message::decode(&message) {
             Ok(Message::Claim(dead)) if dead.state == NodeState::Dead => {
                 (to, dead.node.to_string())
             }
             Ok(Message::Ack(_)) => (to, String::new()),
-            other => panic!("{to} hears {other:?}"),
+            receiver => panic!("unexpected message to {to}: {receiver:?}"),
         })
         .collect();
     let expected = [(3, ""), (3, "n3"), (4, ""), (4, "n4"), (9, "")];
-    let expected = expected.map(|(last, name)| (addr(last), name.to_owned()));
-    assert_eq!(accused, expected.into());
+    let expected = expected.map(|(host, name)| (addr(host), name.to_owned()));
+    assert_eq!(sent_to_non_members, expected.into());
 }
 
 #[test]
 fn retransmissions_go_to_distinct_members() {
     // The limit is four transmissions for five nodes.
-    let mut scene = Scene::quietly_among(4);
-    for number in 0..100 {
-        let message = Message::User(&[number]).to_bytes();
+    let mut fixture = Fixture::with_unprobed_peers(4);
+    for index in 0..100 {
+        let message = Message::User(&[index]).to_bytes();
         let options = BroadcastOptions::default();
-        scene
+        fixture
             .gossip
-            .broadcast(scene.now, Queue::Queries, &[number], options);
-        scene.wait(Duration::from_secs(1));
-        let sent = scene.packets();
+            .broadcast(fixture.now, BroadcastKind::Queries, &[index], options);
+        fixture.advance(Duration::from_secs(1));
+        let sent = fixture.drain_messages();
         let sent = sent.iter().filter(|(_, sent)| *sent == message);
         let receivers: BTreeSet<_> = sent.map(|(to, _)| *to).collect();
-        assert_eq!(receivers, (2..6).map(addr).collect(), "{number}");
+        assert_eq!(receivers, (2..6).map(addr).collect(), "{index}");
     }
 }
 
-/// The node's address previously belonged to another node.
+/// The node's address previously belonged to another node, whose former cluster still gossips to it.
 #[test]
 fn packet_that_pings_another_node_is_dropped() {
-    for (pinged, is_heard) in [("me", true), ("other", false)] {
-        let mut scene = Scene::among(1);
-        let ping = ping(pinged, Ping::default());
-        let messages = [ping, Message::Claim(alive("n9", 9, 1))].map(|m| m.to_bytes());
+    for (ping_target, is_accepted) in [("me", true), ("other", false)] {
+        let mut fixture = Fixture::with_peers(1);
+        let ping = ping(ping_target, Ping::default());
+        let messages = [ping, Message::Claim(alive("n9", 9, 1))].map(|message| message.to_bytes());
         let mut packets = Vec::new();
-        let packed = |packet| packets.push(packet);
-        scene
+        let collect = |packet| packets.push(packet);
+        fixture
             .envelope
-            .seal_packets(&messages, 0, &mut rng(), packed)
+            .seal_packets(&messages, 0, &mut rng(), collect)
             .unwrap();
-        scene.handle_packet(&packets[0]);
-        assert_eq!(scene.gossip.members.named("n9").is_some(), is_heard);
+        fixture.handle_packet(&packets[0]);
+        assert_eq!(
+            fixture.gossip.members.get_by_name("n9").is_some(),
+            is_accepted
+        );
     }
 }
 
 #[test]
-fn a_packet_is_filled_to_the_budget_and_not_beyond() {
-    let mut scene = Scene::with(EnvelopeConfig {
+fn piggybacking_fills_packet_exactly_to_the_limit() {
+    let mut fixture = Fixture::with_envelope(EnvelopeConfig {
         compress: false,
         ..EnvelopeConfig::default()
     });
-    for last in 10..100 {
-        scene.hear(&Message::Claim(alive(&format!("n{last}"), last, 1)));
+    for host in 10..100 {
+        fixture.receive(&Message::Claim(alive(&format!("n{host}"), host, 1)));
     }
-    scene.commands();
+    fixture.drain_commands();
     // The broadcasts have equal lengths, so some of these acks fill the packet exactly.
-    let lengths = (0..100).map(|length| {
-        scene.gossip.set_ack_payload(vec![0; length]);
-        scene.hear(&ping("me", source("n99", 99)));
-        match &scene.commands()[..] {
+    let packet_lens = (0..100).map(|payload_len| {
+        fixture.gossip.set_ack_payload(vec![0; payload_len]);
+        fixture.receive(&ping("me", ping_source("n99", 99)));
+        match &fixture.drain_commands()[..] {
             [NetworkCommand::SendPacket { payload, .. }] => payload.len(),
             commands => panic!("{commands:?}"),
         }
     });
-    // The checksum is added only for nodes that are known to support it.
-    assert_eq!(lengths.max(), Some(PACKET_BYTES_BUDGET - 5));
+    // The five bytes reserved for the checksum stay unused, because acks are sent without one.
+    assert_eq!(packet_lens.max(), Some(PACKET_BYTES_BUDGET - 5));
 }
 
 #[test]
 fn rejected_packets_are_counted_by_reason() {
-    let mut scene = Scene::new();
+    let mut fixture = Fixture::new();
+    // A wrong label, a wrong checksum, a truncated compound, an unknown type, an empty packet and a malformed ping.
     for packet in [
         &[244, 1, b'x', 0][..],
         &[12, 0, 0, 0, 0, 8],
@@ -134,9 +140,9 @@ fn rejected_packets_are_counted_by_reason() {
         &[],
         &[0, 1],
     ] {
-        scene.handle_packet(packet);
+        fixture.handle_packet(packet);
     }
-    let counters = scene.gossip.counters();
+    let counters = fixture.gossip.counters();
     assert_eq!(
         (
             counters.label_errors,
@@ -146,129 +152,144 @@ fn rejected_packets_are_counted_by_reason() {
         (1, 1, 4)
     );
     assert_eq!(counters.packets_in, 6);
-    assert_eq!(scene.events(), []);
+    assert_eq!(fixture.drain_events(), []);
 }
 
 #[test]
-fn large_broadcasts_go_over_streams_to_all_or_are_forwarded_to_a_few() {
-    for (direct, receivers) in [(true, 5), (false, 3)] {
-        let mut scene = Scene::quietly_among(5).among_serf_agents();
-        scene.wait(Duration::from_secs(5));
-        scene.commands();
-        let (token, now) = (BroadcastToken(4), scene.now);
+fn oversized_broadcast_uses_streams_instead_of_fragments() {
+    for (direct, receiver_count) in [(true, 5), (false, 3)] {
+        let mut fixture = Fixture::with_unprobed_peers(5).mark_peers_as_serf();
+        fixture.advance(Duration::from_secs(5));
+        fixture.drain_commands();
+        let (token, now) = (BroadcastToken(4), fixture.now);
         let options = BroadcastOptions {
             token: Some(token),
             direct,
             ..BroadcastOptions::default()
         };
-        let large = &[7; 5000];
-        scene.gossip.broadcast(now, Queue::Events, large, options);
-        scene.wait(Duration::ZERO);
-        let commands = scene.commands();
+        let large_message = &[7; 5000];
+        fixture
+            .gossip
+            .broadcast(now, BroadcastKind::Events, large_message, options);
+        fixture.advance(Duration::ZERO);
+        let commands = fixture.drain_commands();
         let is_fragmented = |command: &NetworkCommand| matches!(command, NetworkCommand::SendPacket { payload, .. } if payload.len() > PACKET_BYTES_BUDGET);
         assert!(!commands.iter().any(is_fragmented));
-        let connects = |command: &&_| matches!(command, NetworkCommand::Connect { .. });
-        assert_eq!(commands.iter().filter(connects).count(), receivers);
-        assert_eq!(scene.events(), [GossipEvent::BroadcastDone(token)]);
+        let is_connect = |command: &&_| matches!(command, NetworkCommand::Connect { .. });
+        assert_eq!(commands.iter().filter(is_connect).count(), receiver_count);
+        assert_eq!(fixture.drain_events(), [GossipEvent::BroadcastDone(token)]);
     }
 }
 
-/// The streams that the node opens now.
-fn opened(scene: &mut Scene) -> Vec<(StreamId, SocketAddr)> {
-    let opened = |command| match command {
+/// Drains the network commands, and returns the streams that the node has opened.
+fn drain_opened_streams(fixture: &mut Fixture) -> Vec<(StreamId, SocketAddr)> {
+    let as_connect = |command| match command {
         NetworkCommand::Connect { stream, to } => Some((stream, to)),
         _ => None,
     };
-    scene.commands().into_iter().filter_map(opened).collect()
+    fixture
+        .drain_commands()
+        .into_iter()
+        .filter_map(as_connect)
+        .collect()
 }
 
 #[test]
 fn large_broadcast_reaches_all_with_bounded_concurrency() {
-    let mut scene = Scene::quietly_among(100);
+    let mut fixture = Fixture::with_unprobed_peers(100);
     let options = BroadcastOptions {
         direct: true,
         ..BroadcastOptions::default()
     };
-    let (now, large) = (scene.now, &[7; 5000]);
-    scene.gossip.broadcast(now, Queue::Events, large, options);
-    let mut told = BTreeSet::new();
-    while told.len() < 100 {
-        scene.wait(Duration::from_millis(20));
-        let opened = opened(&mut scene);
-        assert!((1..=32).contains(&opened.len()), "{told:?}");
+    let (now, large_message) = (fixture.now, &[7; 5000]);
+    fixture
+        .gossip
+        .broadcast(now, BroadcastKind::Events, large_message, options);
+    let mut reached = BTreeSet::new();
+    while reached.len() < 100 {
+        fixture.advance(Duration::from_millis(20));
+        let opened = drain_opened_streams(&mut fixture);
+        assert!((1..=32).contains(&opened.len()), "{reached:?}");
         for (stream, to) in opened {
-            assert!(told.insert(to), "{to} twice");
+            assert!(reached.insert(to), "{to} twice");
             let connected = NetworkEvent::Connected { stream };
-            scene.tell(connected);
+            fixture.handle_network(connected);
         }
     }
-    assert_eq!(opened(&mut scene), []);
+    assert_eq!(drain_opened_streams(&mut fixture), []);
 }
 
 #[test]
 fn unreachable_receiver_is_retried_without_blocking_others() {
-    let mut scene = Scene::quietly_among(2);
-    for (last, count) in [(2, 20), (3, 3)] {
-        for _ in 0..count {
-            let (to, name) = (addr(last), format!("n{last}"));
-            scene.gossip.send_user(scene.now, to, &name, &[7; 5000]);
+    let mut fixture = Fixture::with_unprobed_peers(2);
+    for (host, message_count) in [(2, 20), (3, 3)] {
+        for _ in 0..message_count {
+            let (to, name) = (addr(host), format!("n{host}"));
+            fixture
+                .gossip
+                .send_user_message(fixture.now, to, &name, &[7; 5000]);
         }
     }
-    let mut streams = opened(&mut scene);
-    let to_others = streams.iter().filter(|(_, to)| *to == addr(3));
-    assert_eq!((to_others.count(), streams.len()), (3, 8 + 3));
-    let mut tries = 0;
+    let mut streams = drain_opened_streams(&mut fixture);
+    // A receiver gets at most eight streams at a time, and each message gets three attempts.
+    let streams_to_n3 = streams.iter().filter(|(_, to)| *to == addr(3));
+    assert_eq!((streams_to_n3.count(), streams.len()), (3, 8 + 3));
+    let mut attempt_count = 0;
     while !streams.is_empty() {
-        tries += streams.iter().filter(|(_, to)| *to == addr(2)).count();
+        attempt_count += streams.iter().filter(|(_, to)| *to == addr(2)).count();
         for (stream, _) in streams {
             let error = Some("no route to host".to_owned());
-            let ended = NetworkEvent::Ended { stream, error };
-            scene.tell(ended);
+            let closed = NetworkEvent::Closed { stream, error };
+            fixture.handle_network(closed);
         }
-        streams = opened(&mut scene);
+        streams = drain_opened_streams(&mut fixture);
     }
-    assert_eq!(tries, 3 * 20);
+    assert_eq!(attempt_count, 3 * 20);
 }
 
 #[test]
 fn unresponsive_receiver_loses_its_oldest_messages_and_delays_no_other_receiver() {
-    let mut scene = Scene::quietly_among(2);
-    let longest = vec![7; codec::packet::PACKET_BYTES_MAX];
+    let mut fixture = Fixture::with_unprobed_peers(2);
+    let max_message = vec![7; codec::packet::PACKET_BYTES_MAX];
     for _ in 0..200 {
-        scene.gossip.send_user(scene.now, addr(2), "n2", &longest);
+        fixture
+            .gossip
+            .send_user_message(fixture.now, addr(2), "n2", &max_message);
     }
     // The default limit of 8 MiB holds 127 of these messages.
-    assert_eq!(scene.gossip.counters().large_messages_failed, 200 - 127);
-    opened(&mut scene);
+    assert_eq!(fixture.gossip.counters().large_messages_failed, 200 - 127);
+    drain_opened_streams(&mut fixture);
     for _ in 0..20 {
-        scene.gossip.send_user(scene.now, addr(3), "n3", &longest);
-        let streams = opened(&mut scene);
+        fixture
+            .gossip
+            .send_user_message(fixture.now, addr(3), "n3", &max_message);
+        let streams = drain_opened_streams(&mut fixture);
         assert_eq!(Vec::from_iter(streams.iter().map(|(_, to)| *to)), [addr(3)]);
         let stream = streams[0].0;
-        scene.tell(NetworkEvent::Connected { stream });
+        fixture.handle_network(NetworkEvent::Connected { stream });
     }
 }
 
 #[test]
 fn member_address_must_be_unicast() {
-    let mut scene = Scene::new();
+    let mut fixture = Fixture::new();
     for ip in [[0, 0, 0, 0], [224, 0, 0, 251]] {
-        scene.hear(&Message::Claim(Claim {
+        fixture.receive(&Message::Claim(Claim {
             addr: Some(ip.into()),
             ..alive("n2", 2, 1)
         }));
     }
-    assert_eq!(scene.gossip.present(), 1);
-    assert_eq!(scene.gossip.counters().malformed, 2);
+    assert_eq!(fixture.gossip.live_count(), 1);
+    assert_eq!(fixture.gossip.counters().malformed, 2);
 }
 
 /// A generator that is deterministic until a simulated rollback, and then returns fresh system randomness.
-struct SetBack {
-    is_back: Arc<AtomicBool>,
-    before: StdRng,
+struct RollbackRng {
+    is_rolled_back: Arc<AtomicBool>,
+    seeded: StdRng,
 }
 
-impl TryRng for SetBack {
+impl TryRng for RollbackRng {
     type Error = Infallible;
 
     fn try_next_u32(&mut self) -> Result<u32, Infallible> {
@@ -287,91 +308,96 @@ impl TryRng for SetBack {
     }
 }
 
-impl TryCryptoRng for SetBack {}
+impl TryCryptoRng for RollbackRng {}
 
-impl SetBack {
+impl RollbackRng {
     fn next(&mut self) -> u64 {
-        if self.is_back.load(Ordering::Relaxed) {
+        if self.is_rolled_back.load(Ordering::Relaxed) {
             system_random().random()
         } else {
-            self.before.random()
+            self.seeded.random()
         }
     }
 }
 
 #[test]
 fn vm_rollback_repeats_no_nonce() {
-    // Two continuations of the same memory, as after the virtual machine was cloned.
-    let continuation = || {
+    // Runs one of two clones of a virtual machine, which start from identical memory.
+    let run_clone = || {
         let envelope = EnvelopeConfig {
             keyring: Some(Keyring::new(Key::new(&[5; 16]).unwrap())),
             verify_incoming: false,
             ..EnvelopeConfig::default()
         };
-        let is_back = Arc::new(AtomicBool::new(false));
-        let random = SetBack {
-            is_back: Arc::clone(&is_back),
-            before: StdRng::seed_from_u64(1),
+        let is_rolled_back = Arc::new(AtomicBool::new(false));
+        let secure_rng = RollbackRng {
+            is_rolled_back: Arc::clone(&is_rolled_back),
+            seeded: StdRng::seed_from_u64(1),
         };
-        let scene = Scene::drawing(|config| config.envelope = envelope, random);
-        let mut scene = scene.with_others(20);
-        is_back.store(true, Ordering::Relaxed);
-        scene.wait(Duration::from_secs(20));
-        let mut secrets = vec![scene.gossip.unguessable().to_be_bytes().to_vec()];
-        for command in scene.commands() {
+        let fixture = Fixture::freshly_started(|config| config.envelope = envelope, secure_rng);
+        let mut fixture = fixture.add_peers(20);
+        is_rolled_back.store(true, Ordering::Relaxed);
+        fixture.advance(Duration::from_secs(20));
+        let mut nonces = vec![fixture.gossip.random_nonce().to_be_bytes().to_vec()];
+        for command in fixture.drain_commands() {
             if let NetworkCommand::SendPacket { payload, .. } = command {
                 // The nonce follows the encryption version byte.
-                secrets.push(payload[1..13].to_vec());
+                nonces.push(payload[1..13].to_vec());
             }
         }
-        secrets
+        nonces
     };
-    let (first, second) = (continuation(), continuation());
-    assert!(first.len() > 20 && second.len() > 20);
-    assert!(first.iter().all(|secret| !second.contains(secret)));
+    let (first_nonces, second_nonces) = (run_clone(), run_clone());
+    assert!(first_nonces.len() > 20 && second_nonces.len() > 20);
+    assert!(
+        first_nonces
+            .iter()
+            .all(|nonce| !second_nonces.contains(nonce))
+    );
 }
 
 #[test]
 fn nested_messages_are_handled() {
-    let mut scene = Scene::new();
-    // A compound of a compound, with an alive message and a ping in it.
+    let mut fixture = Fixture::new();
+    // The outer compound holds a ping and an inner compound, which holds an alive message and a malformed message.
     let alive = Message::Claim(alive("n2", 2, 1)).to_bytes();
     let ping = ping("me", Ping::default()).to_bytes();
     let packet = compound(&[compound(&[alive, vec![7]]), ping]);
-    scene.handle_packet(&packet);
-    assert_eq!(scene.gossip.present(), 2);
-    assert_eq!(scene.gossip.counters().malformed, 1);
-    let acks = scene
-        .packets()
+    fixture.handle_packet(&packet);
+    assert_eq!(fixture.gossip.live_count(), 2);
+    assert_eq!(fixture.gossip.counters().malformed, 1);
+    let ack_count = fixture
+        .drain_messages()
         .iter()
         .filter(|(_, message)| matches!(Message::decode(message), Ok(Message::Ack(ack)) if ack.seq == 7))
         .count();
-    assert_eq!(acks, 1);
+    assert_eq!(ack_count, 1);
 }
 
-/// Counts how often other members are still sent the dead message about `node`.
-fn dead_message_transmissions(scene: &mut Scene, node: &str, last: u8) -> usize {
-    scene.packets();
-    scene.wait(Duration::from_secs(2));
-    let messages = scene.packets();
-    let deaths = messages.iter().filter(|(to, message)| {
-        let told = matches!(Message::decode(message), Ok(Message::Claim(claim)) if claim.node == node && claim.state != NodeState::Alive);
-        told && *to != addr(last)
+/// Advances the clock, and counts how often the dead message about `node` is still sent to members other than
+/// `host`.
+fn count_dead_message_transmissions(fixture: &mut Fixture, node: &str, host: u8) -> usize {
+    fixture.drain_messages();
+    fixture.advance(Duration::from_secs(2));
+    let messages = fixture.drain_messages();
+    let dead_messages = messages.iter().filter(|(to, message)| {
+        let is_dead_message = matches!(Message::decode(message), Ok(Message::Claim(claim)) if claim.node == node && claim.state != NodeState::Alive);
+        is_dead_message && *to != addr(host)
     });
-    deaths.count()
+    dead_messages.count()
 }
 
 #[test]
 fn pings_cannot_exhaust_retransmit_budget() {
-    let ask = |scene: &mut Scene, node: &str, last: u8| {
+    let flood_pings = |fixture: &mut Fixture, node: &str, host: u8| {
         for seq in 0..100 {
             let source = Ping {
-                source_addr: Some(addr(last).ip()),
+                source_addr: Some(addr(host).ip()),
                 source_port: 7946,
                 source_node: node.into(),
                 ..Ping::default()
             };
-            scene.hear(&Message::Ping(Ping {
+            fixture.receive(&Message::Ping(Ping {
                 seq,
                 node: "me".into(),
                 ..source
@@ -379,13 +405,16 @@ fn pings_cannot_exhaust_retransmit_budget() {
         }
     };
     let dead = dead("n2", "n3", 1);
-    for (who, last, left) in [("x", 99, 4..=4), ("n3", 99, 4..=4), ("n3", 3, 3..=4)] {
-        let mut scene = Scene::quietly_among(5);
-        scene.wait(Duration::from_secs(5));
-        scene.hear(&dead);
-        ask(&mut scene, who, last);
-        let tellings = dead_message_transmissions(&mut scene, "n2", 2);
-        assert!(left.contains(&tellings), "{who} at {last}: {tellings}");
+    for (source_name, host, expected) in [("x", 99, 4..=4), ("n3", 99, 4..=4), ("n3", 3, 3..=4)] {
+        let mut fixture = Fixture::with_unprobed_peers(5);
+        fixture.advance(Duration::from_secs(5));
+        fixture.receive(&dead);
+        flood_pings(&mut fixture, source_name, host);
+        let transmissions = count_dead_message_transmissions(&mut fixture, "n2", 2);
+        assert!(
+            expected.contains(&transmissions),
+            "{source_name} at {host}: {transmissions}"
+        );
     }
 }
 
@@ -399,7 +428,7 @@ fn compound(parts: &[Vec<u8>]) -> Vec<u8> {
     out
 }
 
-fn pings(count: usize) -> Vec<u8> {
+fn compound_of_pings(count: usize) -> Vec<u8> {
     let source = Ping::default();
     let (seq, node) = (7, "");
     let ping = Message::Ping(Ping {
@@ -413,29 +442,29 @@ fn pings(count: usize) -> Vec<u8> {
 
 #[test]
 fn messages_beyond_packet_limit_are_dropped() {
-    let mut scene = Scene::new();
-    // All pings of the fullest packet that Serf can send are answered.
-    scene.handle_packet(&pings(255));
-    assert_eq!(scene.packets().len(), 255);
-    assert_eq!(scene.gossip.counters().malformed, 0);
-    // More pings in nested compounds are not.
-    let packet = compound(&vec![pings(150); 15]);
+    let mut fixture = Fixture::new();
+    // All pings of the fullest packet that Serf can send are acked.
+    fixture.handle_packet(&compound_of_pings(255));
+    assert_eq!(fixture.drain_messages().len(), 255);
+    assert_eq!(fixture.gossip.counters().malformed, 0);
+    // Nested compounds can hold more pings, but those beyond the limit are dropped.
+    let packet = compound(&vec![compound_of_pings(150); 15]);
     assert!(packet.len() <= codec::packet::PACKET_BYTES_MAX);
-    scene.handle_packet(&packet);
-    let answered = scene.packets().len();
-    assert!((500..510).contains(&answered), "{answered}");
-    assert_eq!(scene.gossip.counters().malformed, 2);
+    fixture.handle_packet(&packet);
+    let ack_count = fixture.drain_messages().len();
+    assert!((500..510).contains(&ack_count), "{ack_count}");
+    assert_eq!(fixture.gossip.counters().malformed, 2);
     // The next packet has the same limit.
-    scene.handle_packet(&pings(255));
-    assert_eq!(scene.packets().len(), 255);
+    fixture.handle_packet(&compound_of_pings(255));
+    assert_eq!(fixture.drain_messages().len(), 255);
 }
 
 #[test]
 fn timer_burst_spans_multiple_iterations() {
-    let mut scene = Scene::quietly_among(2);
+    let mut fixture = Fixture::with_unprobed_peers(2);
     // Indirect pings for one node, all without an ack.
     for seq in 0..20 {
-        scene.hear(&Message::IndirectPing(codec::message::Ping {
+        fixture.receive(&Message::IndirectPing(codec::message::Ping {
             seq,
             target: Some(addr(3).ip()),
             port: 7946,
@@ -444,94 +473,101 @@ fn timer_burst_spans_multiple_iterations() {
             ..Ping::default()
         }));
     }
-    scene.packets();
-    scene.gossip.set_clock(Clock::Real(crate::util::work::late));
-    scene.now += Duration::from_secs(1);
-    let (mut turns, mut nacks) = (0, 0);
-    while scene
+    fixture.drain_messages();
+    fixture
+        .gossip
+        .set_clock(Clock::Real(crate::util::time_slice::slow_clock));
+    fixture.now += Duration::from_secs(1);
+    let (mut iteration_count, mut nack_count) = (0, 0);
+    while fixture
         .gossip
         .poll_timeout()
-        .is_some_and(|due| due <= scene.now)
+        .is_some_and(|deadline| deadline <= fixture.now)
     {
-        scene.gossip.handle_timeout(scene.now);
-        turns += 1;
-        nacks += scene.packets().len();
+        fixture.gossip.handle_timeout(fixture.now);
+        iteration_count += 1;
+        nack_count += fixture.drain_messages().len();
     }
-    assert!(turns > 1, "{turns}");
-    assert!(nacks >= 20, "{nacks}");
+    assert!(iteration_count > 1, "{iteration_count}");
+    assert!(nack_count >= 20, "{nack_count}");
 }
 
-/// The reply address in a packet can be spoofed.
+/// The reply address in a packet can be spoofed, so the replies must not be much larger than the request.
 #[test]
 fn spoofed_reply_address_gets_bounded_amplification() {
-    let forged = source("x", 66);
-    let mut pings = compound(&vec![ping("me", forged.clone()).to_bytes(); 50]);
+    let spoofed = ping_source("x", 66);
+    let mut pings = compound(&vec![ping("me", spoofed.clone()).to_bytes(); 50]);
     pings = Envelope::new(EnvelopeConfig::default())
-        .compressed(pings)
+        .compress_if_smaller(pings)
         .into_owned();
-    let passed_on = Message::IndirectPing(Ping {
+    let indirect_ping = Message::IndirectPing(Ping {
         target: Some(addr(66).ip()),
         port: 7946,
         node: "x".into(),
         nack: true,
-        ..forged.clone()
+        ..spoofed.clone()
     });
-    for members in [1, 5] {
+    for peer_count in [1, 5] {
         for packet in [
-            ping("me", forged.clone()).to_bytes(),
+            ping("me", spoofed.clone()).to_bytes(),
             pings.clone(),
-            passed_on.to_bytes(),
+            indirect_ping.to_bytes(),
         ] {
-            let mut scene = Scene::quietly_among(members);
-            scene.gossip.set_ack_payload(vec![0; 100]);
-            scene.commands();
-            scene.handle_packet(&packet);
-            let mut sent = 0;
+            let mut fixture = Fixture::with_unprobed_peers(peer_count);
+            fixture.gossip.set_ack_payload(vec![0; 100]);
+            fixture.drain_commands();
+            fixture.handle_packet(&packet);
+            let mut sent_bytes = 0;
             for _ in 0..60 {
-                scene.wait(Duration::from_secs(1));
-                for command in scene.commands() {
+                fixture.advance(Duration::from_secs(1));
+                for command in fixture.drain_commands() {
                     if let NetworkCommand::SendPacket { to, payload } = command
                         && to == addr(66)
                     {
-                        sent += payload.len();
+                        sent_bytes += payload.len();
                     }
                 }
             }
-            let length = packet.len();
+            let request_len = packet.len();
             assert!(
-                sent <= 5 * length,
-                "{members} members: {sent} bytes for {length}"
+                sent_bytes <= 5 * request_len,
+                "{peer_count} members: {sent_bytes} bytes for {request_len}"
             );
         }
     }
 }
 
-/// A lone node pings back unknown senders, which may know it from before a restart.
+/// A lone node pings back unknown senders, which may know it from before a restart. A member that has left is not
+/// unknown.
 #[test]
 fn ping_from_left_member_triggers_no_reconnect() {
-    let mut scene = Scene::quietly_among(1);
-    scene.hear(&dead("n2", "n2", 1));
-    scene.packets();
-    for (name, last, is_pinged) in [("n2", 2, false), ("n7", 7, true)] {
-        scene.hear(&ping("me", source(name, last)));
-        let sent = scene.packets();
+    let mut fixture = Fixture::with_unprobed_peers(1);
+    fixture.receive(&dead("n2", "n2", 1));
+    fixture.drain_messages();
+    for (name, host, is_pinged) in [("n2", 2, false), ("n7", 7, true)] {
+        fixture.receive(&ping("me", ping_source(name, host)));
+        let sent = fixture.drain_messages();
         let mut messages = sent.iter().map(|(_, message)| Message::decode(message));
         let has_ping = messages.any(|message| matches!(message, Ok(Message::Ping(_))));
         assert_eq!(has_ping, is_pinged, "{name}");
     }
 }
 
-/// A ping in the name of a node from the snapshot can be spoofed.
+/// Anyone can send a ping in the name of a reconnect target, so such a ping must not change the target's address.
 #[test]
-fn a_ping_does_not_replace_a_known_address() {
-    let mut scene = Scene::new();
-    scene
+fn spoofed_ping_does_not_redirect_reconnect() {
+    let mut fixture = Fixture::new();
+    fixture
         .gossip
-        .note_gone(scene.now, "n2".into(), addr(2), false, Some(true));
-    scene.hear(&ping("me", source("n2", 66)));
+        .start_reconnecting(fixture.now, "n2".into(), addr(2), false, Some(true));
+    fixture.receive(&ping("me", ping_source("n2", 66)));
     // Discard the ack.
-    scene.packets();
-    scene.wait(Duration::from_secs(5));
-    let asked: BTreeSet<_> = scene.packets().into_iter().map(|(to, _)| to).collect();
-    assert_eq!(asked, BTreeSet::from([addr(2)]));
+    fixture.drain_messages();
+    fixture.advance(Duration::from_secs(5));
+    let pinged_addrs: BTreeSet<_> = fixture
+        .drain_messages()
+        .into_iter()
+        .map(|(to, _)| to)
+        .collect();
+    assert_eq!(pinged_addrs, BTreeSet::from([addr(2)]));
 }

@@ -3,20 +3,22 @@
 use super::*;
 use crate::gossip::codec::message::NodeState;
 
-pub(super) fn state(scene: &Scene, name: &str) -> Option<(NodeState, u32, SocketAddr)> {
-    let node = scene.gossip.members.named(name)?;
+/// The state, incarnation and address that the node under test has recorded for `name`.
+pub(super) fn node_status(fixture: &Fixture, name: &str) -> Option<(NodeState, u32, SocketAddr)> {
+    let node = fixture.gossip.members.get_by_name(name)?;
     Some((node.state, node.incarnation, node.info.socket_addr()))
 }
 
-pub(super) fn own_incarnation(scene: &Scene) -> u32 {
-    state(scene, "me").unwrap().1
+pub(super) fn local_incarnation(fixture: &Fixture) -> u32 {
+    node_status(fixture, "me").unwrap().1
 }
 
-/// The incarnation of this node's refutation, if it broadcasts one now.
-pub(super) fn refutation(scene: &mut Scene) -> Option<u32> {
-    scene.wait(Duration::from_millis(200));
-    scene
-        .packets()
+/// Advances the clock by one gossip round. Returns the incarnation of the alive message that this node sends about
+/// itself, if any.
+pub(super) fn advance_and_find_refutation(fixture: &mut Fixture) -> Option<u32> {
+    fixture.advance(Duration::from_millis(200));
+    fixture
+        .drain_messages()
         .iter()
         .find_map(|(_, message)| match Message::decode(message) {
             Ok(Message::Claim(claim)) if claim.state == NodeState::Alive && claim.node == "me" => {
@@ -28,31 +30,34 @@ pub(super) fn refutation(scene: &mut Scene) -> Option<u32> {
 
 #[test]
 fn accusations_against_local_node_are_refuted() {
-    let mut scene = Scene::among(2);
-    scene.hear(&suspect("me", 5));
-    assert_eq!(refutation(&mut scene), Some(6));
-    scene.hear(&dead("me", "x", 6));
-    assert_eq!(refutation(&mut scene), Some(7));
-    scene.hear(&dead("me", "x", 3));
-    assert_eq!(scene.gossip.counters().refuted, 2);
-    assert_eq!(scene.gossip.health_score(), 2);
+    let mut fixture = Fixture::with_peers(2);
+    fixture.receive(&suspect("me", 5));
+    assert_eq!(advance_and_find_refutation(&mut fixture), Some(6));
+    fixture.receive(&dead("me", "x", 6));
+    assert_eq!(advance_and_find_refutation(&mut fixture), Some(7));
+    fixture.receive(&dead("me", "x", 3));
+    assert_eq!(fixture.gossip.counters().refuted, 2);
+    assert_eq!(fixture.gossip.health_score(), 2);
     // Another node remembers an earlier run of this node.
-    scene.hear(&Message::Claim(alive("me", 1, 40)));
-    assert_eq!(refutation(&mut scene), Some(41));
-    assert_eq!(state(&scene, "me"), Some((NodeState::Alive, 41, addr(1))));
+    fixture.receive(&Message::Claim(alive("me", 1, 40)));
+    assert_eq!(advance_and_find_refutation(&mut fixture), Some(41));
+    assert_eq!(
+        node_status(&fixture, "me"),
+        Some((NodeState::Alive, 41, addr(1)))
+    );
 }
 
-/// The refutation was lost, or reached only nodes that cannot reach the accuser.
+/// A stale accusation shows that the refutation was lost, or reached only nodes that cannot reach the accuser.
 #[test]
 fn stale_accusation_repeats_refutation() {
-    let mut scene = Scene::among(2);
-    scene.hear(&suspect("me", 5));
-    assert_eq!(refutation(&mut scene), Some(6));
-    while refutation(&mut scene).is_some() {}
-    assert_eq!(refutation(&mut scene), None);
-    scene.hear(&suspect("me", 5));
-    assert_eq!(refutation(&mut scene), Some(6));
-    assert_eq!(scene.gossip.counters().refuted, 1);
+    let mut fixture = Fixture::with_peers(2);
+    fixture.receive(&suspect("me", 5));
+    assert_eq!(advance_and_find_refutation(&mut fixture), Some(6));
+    while advance_and_find_refutation(&mut fixture).is_some() {}
+    assert_eq!(advance_and_find_refutation(&mut fixture), None);
+    fixture.receive(&suspect("me", 5));
+    assert_eq!(advance_and_find_refutation(&mut fixture), Some(6));
+    assert_eq!(fixture.gossip.counters().refuted, 1);
 }
 
 #[test]
@@ -62,127 +67,144 @@ fn packet_to_accused_node_includes_accusation() {
         (dead("n2", "n3", 1), NodeState::Dead),
         (dead("n2", "n2", 1), NodeState::Left),
     ] {
-        let mut scene = Scene::quietly_among(5);
-        scene.hear(&claim);
+        let mut fixture = Fixture::with_unprobed_peers(5);
+        fixture.receive(&claim);
         // Let the claim finish broadcasting.
-        scene.wait(Duration::from_secs(5));
-        scene.packets();
+        fixture.advance(Duration::from_secs(5));
+        fixture.drain_messages();
         let source = Ping {
             source_addr: Some(addr(2).ip()),
             source_port: 7946,
             source_node: "n2".into(),
             ..Ping::default()
         };
-        scene.hear(&ping("me", source));
-        let packets = scene.packets();
-        let told = packets.iter().find_map(|(to, message)| {
+        fixture.receive(&ping("me", source));
+        let packets = fixture.drain_messages();
+        let accusation = packets.iter().find_map(|(to, message)| {
             let claim = match Message::decode(message) {
                 Ok(Message::Claim(claim)) if *to == addr(2) => claim,
                 _ => return None,
             };
             Some((claim.node.to_string(), claim.state, claim.incarnation))
         });
-        assert_eq!(told, Some(("n2".to_owned(), state, 1)));
+        assert_eq!(accusation, Some(("n2".to_owned(), state, 1)));
     }
 }
 
 #[test]
 fn invalid_claims_are_ignored() {
-    let mut scene = Scene::new();
-    let long = vec![0; 513];
-    let wrong = |versions| Claim {
+    let mut fixture = Fixture::new();
+    let oversized_meta = vec![0; 513];
+    let with_versions = |versions| Claim {
         versions: Some(versions),
         ..alive("n2", 2, 1)
     };
-    let mut none = Versions::CURRENT;
-    none.protocol.min = 0;
-    let mut reversed = Versions::CURRENT;
-    reversed.protocol.min = 6;
+    let mut zero_min_versions = Versions::CURRENT;
+    zero_min_versions.protocol.min = 0;
+    let mut inverted_versions = Versions::CURRENT;
+    inverted_versions.protocol.min = 6;
     for alive in [
         Claim {
             addr: None,
             ..alive("n2", 2, 1)
         },
         Claim {
-            meta: &long,
+            meta: &oversized_meta,
             ..alive("n2", 2, 1)
         },
         alive("", 2, 1),
-        wrong(none),
-        wrong(reversed),
+        with_versions(zero_min_versions),
+        with_versions(inverted_versions),
     ] {
-        scene.hear(&Message::Claim(alive));
+        fixture.receive(&Message::Claim(alive));
     }
     assert_eq!(
-        (scene.events(), scene.gossip.counters().malformed),
+        (fixture.drain_events(), fixture.gossip.counters().malformed),
         (vec![], 5)
     );
     // Port 0 means the default port; missing versions mean unknown ones.
     let (port, versions) = (0, None);
-    scene.hear(&Message::Claim(Claim {
+    fixture.receive(&Message::Claim(Claim {
         port,
         versions,
         ..alive("n2", 2, 1)
     }));
-    assert_eq!(state(&scene, "n2"), Some((NodeState::Alive, 1, addr(2))));
+    assert_eq!(
+        node_status(&fixture, "n2"),
+        Some((NodeState::Alive, 1, addr(2)))
+    );
 }
 
 #[test]
 fn metadata_is_broadcast_but_emitted_only_on_change() {
-    let mut scene = Scene::among(2);
+    let mut fixture = Fixture::with_peers(2);
     let token = BroadcastToken(1);
-    scene.gossip.set_meta(scene.now, b"other", token);
+    fixture.gossip.set_meta(fixture.now, b"other", token);
     assert!(
-        matches!(&scene.events()[..], [GossipEvent::Updated(node)] if *node.meta() == *b"other")
+        matches!(&fixture.drain_events()[..], [GossipEvent::Updated(node)] if *node.meta() == *b"other")
     );
-    assert_eq!(refutation(&mut scene), Some(2));
-    scene.wait(Duration::from_secs(2));
-    assert!(scene.events().contains(&GossipEvent::BroadcastDone(token)));
+    assert_eq!(advance_and_find_refutation(&mut fixture), Some(2));
+    fixture.advance(Duration::from_secs(2));
+    assert!(
+        fixture
+            .drain_events()
+            .contains(&GossipEvent::BroadcastDone(token))
+    );
     // Identical metadata is broadcast again, but emits no event.
-    scene.gossip.set_meta(scene.now, b"other", token);
-    assert_eq!(scene.events(), []);
+    fixture.gossip.set_meta(fixture.now, b"other", token);
+    assert_eq!(fixture.drain_events(), []);
 }
 
 #[test]
 fn metadata_change_after_leave_is_not_broadcast() {
-    let mut scene = Scene::among(2);
-    let [leave, meta] = [1, 2].map(BroadcastToken);
-    scene.gossip.leave(scene.now, leave);
-    let news = scene.gossip.queued(Queue::Membership);
-    scene.gossip.set_meta(scene.now, b"other", meta);
-    let events: Vec<_> = std::iter::from_fn(|| scene.gossip.poll_event()).collect();
-    assert!(events.contains(&GossipEvent::BroadcastDone(meta)));
-    assert!(!events.contains(&GossipEvent::BroadcastDone(leave)));
-    assert_eq!(scene.gossip.queued(Queue::Membership), news);
-    assert_eq!(scene.gossip.counters().dead, 1);
-    assert_eq!(own_incarnation(&scene), 1);
+    let mut fixture = Fixture::with_peers(2);
+    let [leave_token, meta_token] = [1, 2].map(BroadcastToken);
+    fixture.gossip.leave(fixture.now, leave_token);
+    let queued_before = fixture.gossip.queue_len(BroadcastKind::Membership);
+    fixture.gossip.set_meta(fixture.now, b"other", meta_token);
+    let events: Vec<_> = std::iter::from_fn(|| fixture.gossip.poll_event()).collect();
+    assert!(events.contains(&GossipEvent::BroadcastDone(meta_token)));
+    assert!(!events.contains(&GossipEvent::BroadcastDone(leave_token)));
+    assert_eq!(
+        fixture.gossip.queue_len(BroadcastKind::Membership),
+        queued_before
+    );
+    assert_eq!(fixture.gossip.counters().dead, 1);
+    assert_eq!(local_incarnation(&fixture), 1);
 }
 
 #[test]
 fn node_without_versions_is_not_gossiped() {
-    use super::exchanges::{accept, node, push_pull, read, receive, written};
+    use super::exchanges::{
+        accept_stream, alive_node, decode_stream, receive_bytes, sealed_push_pull, written_bytes,
+    };
     use crate::gossip::codec::stream::{StreamEnd, StreamMessage};
-    let mut scene = Scene::quietly_among(1);
-    scene.wait(Duration::from_secs(5));
-    let old = Claim {
+    let mut fixture = Fixture::with_unprobed_peers(1);
+    fixture.advance(Duration::from_secs(5));
+    let unversioned = Claim {
         versions: None,
         ..alive("n9", 9, 1)
     };
-    scene.hear(&Message::Claim(old));
-    scene.hear(&suspect("n9", 1));
+    fixture.receive(&Message::Claim(unversioned));
+    fixture.receive(&suspect("n9", 1));
     assert_eq!(
-        state(&scene, "n9").map(|(state, ..)| state),
+        node_status(&fixture, "n9").map(|(state, ..)| state),
         Some(NodeState::Suspect)
     );
-    assert_eq!(scene.gossip.queued(Queue::Membership), 0);
-    // Push/pulls work as before, and the node is in none of the states sent.
-    let stream = accept(&mut scene, 0);
-    let bytes = push_pull(&scene, StreamEnd::Opener, false, &[node("n3", 3)]);
-    receive(&mut scene, stream, &bytes);
-    scene.gossip.send_state(scene.now, stream, b"mine");
-    let sent = written(&scene.commands(), stream);
-    let StreamMessage::PushPull(sent) = read(&scene, StreamEnd::Accepter, &sent) else {
-        panic!("no push/pull");
+    assert_eq!(fixture.gossip.queue_len(BroadcastKind::Membership), 0);
+    // Push/pulls still work, but the node without versions is left out of the state.
+    let stream = accept_stream(&mut fixture, 0);
+    let bytes = sealed_push_pull(
+        &fixture,
+        StreamEnd::Initiator,
+        false,
+        &[alive_node("n3", 3)],
+    );
+    receive_bytes(&mut fixture, stream, &bytes);
+    fixture.gossip.send_state(fixture.now, stream, b"mine");
+    let sent = written_bytes(&fixture.drain_commands(), stream);
+    let StreamMessage::PushPull(sent) = decode_stream(&fixture, StreamEnd::Acceptor, &sent) else {
+        panic!("expected a push/pull");
     };
     let mut names: Vec<_> = sent.nodes().map(|node| node.unwrap().node).collect();
     names.sort_unstable();
@@ -190,44 +212,47 @@ fn node_without_versions_is_not_gossiped() {
         (names, sent.user_state()),
         (vec!["me".into(), "n2".into()], &b"mine"[..])
     );
-    scene.wait(Duration::ZERO);
-    assert!(state(&scene, "n3").is_some());
+    fixture.advance(Duration::ZERO);
+    assert!(node_status(&fixture, "n3").is_some());
 }
 
-/// Otherwise its refutation would be of an older claim, and would not override the newest one.
+/// A dead node must learn the highest incarnation at which it was accused. Otherwise it would refute an older claim,
+/// and its refutation would not override the newest one.
 #[test]
-fn a_dead_node_is_sent_the_newest_accusation() {
-    let mut scene = Scene::quietly_among(2);
-    scene.gossip.set_answered("n2");
+fn dead_node_is_sent_the_newest_accusation() {
+    let mut fixture = Fixture::with_unprobed_peers(2);
+    fixture.gossip.mark_verified("n2");
     for incarnation in [1, 40, 30] {
-        scene.hear(&dead("n2", "x", incarnation));
+        fixture.receive(&dead("n2", "x", incarnation));
     }
-    scene.wait(Duration::from_secs(3));
-    let told =
-        scene
-            .packets()
-            .into_iter()
-            .find_map(|(to, message)| match Message::decode(&message) {
-                Ok(Message::Claim(dead)) if dead.state == NodeState::Dead && to == addr(2) => {
-                    Some(dead.incarnation)
-                }
-                _ => None,
-            });
-    assert_eq!(told, Some(40));
-    scene.events();
-    scene.hear(&Message::Claim(alive("n2", 2, 41)));
-    assert!(matches!(scene.events()[..], [GossipEvent::Alive(_)]));
+    fixture.advance(Duration::from_secs(3));
+    let accusation = fixture
+        .drain_messages()
+        .into_iter()
+        .find_map(|(to, message)| match Message::decode(&message) {
+            Ok(Message::Claim(dead)) if dead.state == NodeState::Dead && to == addr(2) => {
+                Some(dead.incarnation)
+            }
+            _ => None,
+        });
+    assert_eq!(accusation, Some(40));
+    fixture.drain_events();
+    fixture.receive(&Message::Claim(alive("n2", 2, 41)));
+    assert!(matches!(
+        fixture.drain_events()[..],
+        [GossipEvent::Alive(_)]
+    ));
 }
 
 #[test]
-fn a_node_that_moves_leaves_its_former_address_and_returns() {
-    let mut scene = Scene::quietly_among(2);
-    let before = own_incarnation(&scene);
-    scene.gossip.set_advertise(scene.now, addr(9));
-    assert_eq!(scene.events().len(), 1);
-    scene.wait(Duration::from_secs(4));
-    let packets = scene.packets();
-    let mut said: Vec<_> = packets
+fn address_change_leaves_old_address_then_rejoins() {
+    let mut fixture = Fixture::with_unprobed_peers(2);
+    let initial_incarnation = local_incarnation(&fixture);
+    fixture.gossip.set_advertise_addr(fixture.now, addr(9));
+    assert_eq!(fixture.drain_events().len(), 1);
+    fixture.advance(Duration::from_secs(4));
+    let packets = fixture.drain_messages();
+    let mut claims: Vec<_> = packets
         .iter()
         .filter_map(|(_, message)| match Message::decode(message) {
             // A leave has no address.
@@ -237,20 +262,25 @@ fn a_node_that_moves_leaves_its_former_address_and_returns() {
             _ => None,
         })
         .collect();
-    said.dedup();
-    let (there, here) = (Some(addr(1).ip()), Some(addr(9).ip()));
+    claims.dedup();
+    // First the new address is announced. Then, for Serf agents, the node is alive at the old address, leaves, and
+    // rejoins at the new address.
+    let (old_ip, new_ip) = (Some(addr(1).ip()), Some(addr(9).ip()));
     assert_eq!(
-        said,
+        claims,
         [
-            (before + 2, here),
-            (before + 1, there),
-            (before + 1, None),
-            (before + 3, here)
+            (initial_incarnation + 2, new_ip),
+            (initial_incarnation + 1, old_ip),
+            (initial_incarnation + 1, None),
+            (initial_incarnation + 3, new_ip)
         ]
     );
     // A stale claim for the former address is not a name conflict.
-    scene.hear(&Message::Claim(alive("me", 1, before)));
-    assert_eq!(scene.events(), []);
-    scene.hear(&Message::Claim(alive("me", 1, before + 4)));
-    assert!(matches!(scene.events()[..], [GossipEvent::Conflict { .. }]));
+    fixture.receive(&Message::Claim(alive("me", 1, initial_incarnation)));
+    assert_eq!(fixture.drain_events(), []);
+    fixture.receive(&Message::Claim(alive("me", 1, initial_incarnation + 4)));
+    assert!(matches!(
+        fixture.drain_events()[..],
+        [GossipEvent::Conflict { .. }]
+    ));
 }

@@ -1,52 +1,54 @@
 //! Compression, offloaded encryption, deadlines and memory limits of streams.
 
-use super::exchanges::{accept, node, push_pull, read, receive, written};
+use super::exchanges::{
+    accept_stream, alive_node, decode_stream, receive_bytes, sealed_push_pull, written_bytes,
+};
 use super::*;
 use crate::gossip::codec::keyring::{Key, Keyring};
 use crate::gossip::codec::stream::{StreamEnd, StreamMessage, encode_push_pull};
 use crate::model::{MemoryBudget, Task};
-use crate::util::work::{Clock, late};
+use crate::util::time_slice::{Clock, slow_clock};
 
 const KIB: usize = 1024;
 
-fn small_host() -> Scene {
-    Scene::configured(|config| config.memory = MemoryBudget::new(8 * KIB * KIB))
+fn low_memory_fixture() -> Fixture {
+    Fixture::with_config(|config| config.memory = MemoryBudget::new(8 * KIB * KIB))
 }
 
-/// An uncompressed join request with a user state of `bytes`.
-fn join_request(bytes: usize) -> Vec<u8> {
+/// Encodes an uncompressed join request with a user state of `user_state_len` bytes.
+fn join_request(user_state_len: usize) -> Vec<u8> {
     let mut message = Vec::new();
-    let nodes = [node("n9", 9)].into_iter();
-    encode_push_pull(true, nodes, &vec![7; bytes], &mut message);
+    let nodes = [alive_node("n9", 9)].into_iter();
+    encode_push_pull(true, nodes, &vec![7; user_state_len], &mut message);
     message
 }
 
-fn is_answered(scene: &mut Scene, stream: StreamId) -> bool {
-    scene.wait(Duration::ZERO);
-    let events = scene.events();
+fn advance_and_check_state_requested(fixture: &mut Fixture, stream: StreamId) -> bool {
+    fixture.advance(Duration::ZERO);
+    let events = fixture.drain_events();
     events.contains(&GossipEvent::LocalStateRequested(stream))
 }
 
 #[test]
-fn large_state_is_compressed_over_several_turns_before_the_stream_closes() {
-    let mut scene = Scene::new();
-    let request = push_pull(&scene, StreamEnd::Opener, false, &[]);
-    let stream = accept(&mut scene, 0);
-    receive(&mut scene, stream, &request);
+fn large_state_is_compressed_incrementally_before_stream_closes() {
+    let mut fixture = Fixture::new();
+    let request = sealed_push_pull(&fixture, StreamEnd::Initiator, false, &[]);
+    let stream = accept_stream(&mut fixture, 0);
+    receive_bytes(&mut fixture, stream, &request);
     let state = b"deploy v1.2.3 ".repeat(5000);
-    scene.gossip.set_clock(Clock::Real(late));
-    scene.gossip.send_state(scene.now, stream, &state);
+    fixture.gossip.set_clock(Clock::Real(slow_clock));
+    fixture.gossip.send_state(fixture.now, stream, &state);
     for _ in 0..4 {
-        scene.gossip.handle_timeout(scene.now);
-        assert_eq!(scene.commands(), []);
-        assert_eq!(scene.gossip.poll_timeout(), Some(scene.now));
+        fixture.gossip.handle_timeout(fixture.now);
+        assert_eq!(fixture.drain_commands(), []);
+        assert_eq!(fixture.gossip.poll_timeout(), Some(fixture.now));
     }
-    scene.gossip.handle_timeout(scene.now);
-    let commands = scene.commands();
+    fixture.gossip.handle_timeout(fixture.now);
+    let commands = fixture.drain_commands();
     assert_eq!(commands.last(), Some(&NetworkCommand::Close { stream }));
-    let sent = written(&commands, stream);
+    let sent = written_bytes(&commands, stream);
     assert!(sent.len() < state.len() / 10, "{}", sent.len());
-    let StreamMessage::PushPull(sent) = read(&scene, StreamEnd::Accepter, &sent) else {
+    let StreamMessage::PushPull(sent) = decode_stream(&fixture, StreamEnd::Acceptor, &sent) else {
         panic!("expected a push/pull");
     };
     assert_eq!(sent.user_state(), state);
@@ -54,86 +56,91 @@ fn large_state_is_compressed_over_several_turns_before_the_stream_closes() {
 
 #[test]
 fn slow_stream_outlives_the_timeout_unless_it_is_below_the_minimum_rate() {
-    for (bytes_per_second, completes) in [(2 * KIB, true), (KIB / 4, false)] {
-        let mut scene = Scene::new();
-        let stream = accept(&mut scene, 0);
-        for piece in join_request(60 * KIB).chunks(bytes_per_second) {
-            scene.wait(Duration::from_secs(1));
-            receive(&mut scene, stream, piece);
+    for (bytes_per_second, should_complete) in [(2 * KIB, true), (KIB / 4, false)] {
+        let mut fixture = Fixture::new();
+        let stream = accept_stream(&mut fixture, 0);
+        for chunk in join_request(60 * KIB).chunks(bytes_per_second) {
+            fixture.advance(Duration::from_secs(1));
+            receive_bytes(&mut fixture, stream, chunk);
         }
-        assert_eq!(is_answered(&mut scene, stream), completes);
+        assert_eq!(
+            advance_and_check_state_requested(&mut fixture, stream),
+            should_complete
+        );
     }
 }
 
 #[test]
 fn incomplete_streams_are_shed_in_favor_of_a_smaller_one() {
-    let mut scene = small_host();
-    let limit = scene.gossip.memory().stream_bytes();
+    let mut fixture = low_memory_fixture();
+    let limit = fixture.gossip.memory().stream_bytes();
     let request = join_request(limit / 4);
-    for number in 0..10 {
-        let stream = accept(&mut scene, number);
-        for piece in request[..limit / 4 - 100].chunks(32 * KIB) {
-            receive(&mut scene, stream, piece);
-            assert!(scene.gossip.held_bytes() <= limit);
+    for index in 0..10 {
+        let stream = accept_stream(&mut fixture, index);
+        for chunk in request[..limit / 4 - 100].chunks(32 * KIB) {
+            receive_bytes(&mut fixture, stream, chunk);
+            assert!(fixture.gossip.buffered_bytes() <= limit);
         }
     }
-    assert_eq!(scene.gossip.counters().streams_shed, 6);
-    let stream = accept(&mut scene, 10);
-    for piece in join_request(40 * KIB).chunks(8 * KIB) {
-        receive(&mut scene, stream, piece);
+    // Only four of the ten streams fit into the limit.
+    assert_eq!(fixture.gossip.counters().streams_shed, 6);
+    let stream = accept_stream(&mut fixture, 10);
+    for chunk in join_request(40 * KIB).chunks(8 * KIB) {
+        receive_bytes(&mut fixture, stream, chunk);
     }
-    assert!(is_answered(&mut scene, stream));
+    assert!(advance_and_check_state_requested(&mut fixture, stream));
 }
 
 #[test]
-fn complete_requests_that_wait_for_an_answer_are_bounded() {
-    let mut scene = small_host();
+fn requests_awaiting_a_response_are_bounded() {
+    let mut fixture = low_memory_fixture();
     let request = join_request(50 * KIB);
-    for number in 0..40 {
-        let stream = accept(&mut scene, number);
-        receive(&mut scene, stream, &request);
+    for index in 0..40 {
+        let stream = accept_stream(&mut fixture, index);
+        receive_bytes(&mut fixture, stream, &request);
     }
-    assert!(scene.gossip.held_bytes() <= scene.gossip.memory().stream_bytes());
-    assert_eq!(scene.gossip.counters().streams_shed, 20);
+    assert!(fixture.gossip.buffered_bytes() <= fixture.gossip.memory().stream_bytes());
+    assert_eq!(fixture.gossip.counters().streams_shed, 20);
 }
 
 #[test]
 fn state_above_the_budget_is_rejected_by_its_declared_length() {
-    let mut scene = small_host();
-    let request = join_request(scene.gossip.memory().stream_message_bytes() + 1);
-    let stream = accept(&mut scene, 0);
-    receive(&mut scene, stream, &request[..KIB]);
-    assert_eq!(scene.gossip.counters().streams_failed, 1);
-    assert_eq!(scene.gossip.held_bytes(), 0);
+    let mut fixture = low_memory_fixture();
+    let request = join_request(fixture.gossip.memory().stream_message_bytes() + 1);
+    let stream = accept_stream(&mut fixture, 0);
+    receive_bytes(&mut fixture, stream, &request[..KIB]);
+    assert_eq!(fixture.gossip.counters().streams_failed, 1);
+    assert_eq!(fixture.gossip.buffered_bytes(), 0);
 }
 
 #[test]
-fn unread_states_are_bounded() {
-    let mut scene = Scene::configured(|config| {
+fn unsent_responses_are_bounded() {
+    let mut fixture = Fixture::with_config(|config| {
         config.memory = MemoryBudget::MIN;
         config.envelope.compress = false;
     });
-    let limit = scene.gossip.memory().unsent_stream_bytes();
-    let request = push_pull(&scene, StreamEnd::Opener, false, &[]);
+    let limit = fixture.gossip.memory().unsent_stream_bytes();
+    let request = sealed_push_pull(&fixture, StreamEnd::Initiator, false, &[]);
     let state = vec![7; limit / 4];
-    for number in 0..20 {
-        let stream = accept(&mut scene, number);
-        receive(&mut scene, stream, &request);
-        scene.gossip.send_state(scene.now, stream, &state);
-        scene.wait(Duration::ZERO);
+    for index in 0..20 {
+        let stream = accept_stream(&mut fixture, index);
+        receive_bytes(&mut fixture, stream, &request);
+        fixture.gossip.send_state(fixture.now, stream, &state);
+        fixture.advance(Duration::ZERO);
     }
-    assert!(scene.gossip.written_bytes() <= limit + 2 * state.len());
-    assert!(scene.gossip.counters().streams_failed > 10);
-    scene.wait(Duration::from_secs(71));
-    assert_eq!(scene.gossip.written_bytes(), 0);
-    let stream = accept(&mut scene, 99);
-    receive(&mut scene, stream, &request);
-    assert!(is_answered(&mut scene, stream));
+    assert!(fixture.gossip.unsent_bytes() <= limit + 2 * state.len());
+    assert!(fixture.gossip.counters().streams_failed > 10);
+    // Unread responses time out after at most 60 seconds of drain time plus the stream timeout.
+    fixture.advance(Duration::from_secs(71));
+    assert_eq!(fixture.gossip.unsent_bytes(), 0);
+    let stream = accept_stream(&mut fixture, 99);
+    receive_bytes(&mut fixture, stream, &request);
+    assert!(advance_and_check_state_requested(&mut fixture, stream));
 }
 
 /// A small host with two keys, of which `key(1)` is the primary one.
-fn encrypted_host() -> Scene {
-    Scene::configured(|config| {
+fn encrypted_host() -> Fixture {
+    Fixture::with_config(|config| {
         let mut keyring = Keyring::new(key(1));
         keyring.install(key(2)).unwrap();
         config.memory = MemoryBudget::new(8 * KIB * KIB);
@@ -153,16 +160,16 @@ fn encrypted_join_request(key: Key, bytes: usize) -> Vec<u8> {
         ..EnvelopeConfig::default()
     });
     envelope.seal_stream(
-        StreamEnd::Opener,
+        StreamEnd::Initiator,
         join_request(bytes),
         &mut StdRng::seed_from_u64(1),
     )
 }
 
 /// Discards the queued commands, and returns the task among them.
-fn take_task(scene: &mut Scene) -> Option<Task> {
-    let mut tasks = scene
-        .commands()
+fn take_task(fixture: &mut Fixture) -> Option<Task> {
+    let mut tasks = fixture
+        .drain_commands()
         .into_iter()
         .filter_map(|command| match command {
             NetworkCommand::Compute(task) => Some(task),
@@ -175,93 +182,93 @@ fn take_task(scene: &mut Scene) -> Option<Task> {
 
 #[test]
 fn large_messages_are_decrypted_and_encrypted_by_the_driver() {
-    let mut scene = encrypted_host();
-    let stream = accept(&mut scene, 0);
-    receive(
-        &mut scene,
+    let mut fixture = encrypted_host();
+    let stream = accept_stream(&mut fixture, 0);
+    receive_bytes(
+        &mut fixture,
         stream,
         &encrypted_join_request(key(2), 200 * KIB),
     );
     for _key in 0..2 {
-        assert!(!is_answered(&mut scene, stream));
-        assert!(scene.gossip.poll_timeout() > Some(scene.now));
-        let task = take_task(&mut scene).unwrap();
-        scene.tell(NetworkEvent::Computed(task.run()));
+        assert!(!advance_and_check_state_requested(&mut fixture, stream));
+        assert!(fixture.gossip.poll_timeout() > Some(fixture.now));
+        let task = take_task(&mut fixture).unwrap();
+        fixture.handle_network(NetworkEvent::Computed(task.run()));
     }
-    assert!(is_answered(&mut scene, stream));
+    assert!(advance_and_check_state_requested(&mut fixture, stream));
 
     let state = vec![7; 100 * KIB];
-    scene.gossip.send_state(scene.now, stream, &state);
-    let [NetworkCommand::Compute(task)] = &scene.commands()[..] else {
+    fixture.gossip.send_state(fixture.now, stream, &state);
+    let [NetworkCommand::Compute(task)] = &fixture.drain_commands()[..] else {
         panic!("the stream must stay open until its message is encrypted");
     };
-    assert!(scene.gossip.written_bytes() > state.len());
-    scene.tell(NetworkEvent::Computed(task.clone().run()));
-    let commands = scene.commands();
+    assert!(fixture.gossip.unsent_bytes() > state.len());
+    fixture.handle_network(NetworkEvent::Computed(task.clone().run()));
+    let commands = fixture.drain_commands();
     assert_eq!(commands.last(), Some(&NetworkCommand::Close { stream }));
-    assert!(written(&commands, stream).len() > state.len());
+    assert!(written_bytes(&commands, stream).len() > state.len());
 }
 
 #[test]
 fn message_is_delivered_if_its_stream_ends_during_decryption() {
-    let mut scene = encrypted_host();
-    let stream = accept(&mut scene, 0);
-    receive(
-        &mut scene,
+    let mut fixture = encrypted_host();
+    let stream = accept_stream(&mut fixture, 0);
+    receive_bytes(
+        &mut fixture,
         stream,
         &encrypted_join_request(key(1), 200 * KIB),
     );
-    let task = take_task(&mut scene).unwrap();
-    scene.tell(NetworkEvent::Ended {
+    let task = take_task(&mut fixture).unwrap();
+    fixture.handle_network(NetworkEvent::Closed {
         stream,
         error: None,
     });
-    scene.tell(NetworkEvent::Computed(task.run()));
-    assert!(is_answered(&mut scene, stream));
+    fixture.handle_network(NetworkEvent::Computed(task.run()));
+    assert!(advance_and_check_state_requested(&mut fixture, stream));
 }
 
 #[test]
 fn streams_that_await_decryption_count_against_the_budget() {
-    let mut scene = encrypted_host();
-    let limit = scene.gossip.memory().stream_bytes();
+    let mut fixture = encrypted_host();
+    let limit = fixture.gossip.memory().stream_bytes();
     let forged = encrypted_join_request(key(9), limit / 4);
-    for number in 0..10 {
-        let stream = accept(&mut scene, number);
-        receive(&mut scene, stream, &forged);
+    for index in 0..10 {
+        let stream = accept_stream(&mut fixture, index);
+        receive_bytes(&mut fixture, stream, &forged);
     }
-    assert_eq!(scene.gossip.counters().streams_shed, 7);
-    let task = take_task(&mut scene).unwrap();
+    assert_eq!(fixture.gossip.counters().streams_shed, 7);
+    let task = take_task(&mut fixture).unwrap();
     // The running task keeps its buffer even after all streams have timed out.
-    scene.wait(Duration::from_secs(3600));
-    assert_eq!(scene.gossip.held_bytes(), forged.len());
-    scene.tell(NetworkEvent::Computed(task.run()));
+    fixture.advance(Duration::from_secs(3600));
+    assert_eq!(fixture.gossip.buffered_bytes(), forged.len());
+    fixture.handle_network(NetworkEvent::Computed(task.run()));
     assert_eq!(
-        (scene.gossip.held_bytes(), take_task(&mut scene)),
+        (fixture.gossip.buffered_bytes(), take_task(&mut fixture)),
         (0, None)
     );
 }
 
 #[test]
 fn stream_without_a_valid_key_yields_to_others_after_each_key() {
-    let mut scene = encrypted_host();
-    let [forged, valid] = [0, 1].map(|number| accept(&mut scene, number));
-    receive(
-        &mut scene,
+    let mut fixture = encrypted_host();
+    let [forged, valid] = [0, 1].map(|index| accept_stream(&mut fixture, index));
+    receive_bytes(
+        &mut fixture,
         forged,
         &encrypted_join_request(key(9), 200 * KIB),
     );
-    receive(
-        &mut scene,
+    receive_bytes(
+        &mut fixture,
         valid,
         &encrypted_join_request(key(1), 200 * KIB),
     );
     for _ in 0..2 {
-        let task = take_task(&mut scene).unwrap();
-        scene.tell(NetworkEvent::Computed(task.run()));
+        let task = take_task(&mut fixture).unwrap();
+        fixture.handle_network(NetworkEvent::Computed(task.run()));
     }
-    assert!(is_answered(&mut scene, valid));
-    assert_eq!(scene.gossip.counters().stream_decrypt_errors, 0);
-    let task = take_task(&mut scene).unwrap();
-    scene.tell(NetworkEvent::Computed(task.run()));
-    assert_eq!(scene.gossip.counters().stream_decrypt_errors, 1);
+    assert!(advance_and_check_state_requested(&mut fixture, valid));
+    assert_eq!(fixture.gossip.counters().stream_decrypt_errors, 0);
+    let task = take_task(&mut fixture).unwrap();
+    fixture.handle_network(NetworkEvent::Computed(task.run()));
+    assert_eq!(fixture.gossip.counters().stream_decrypt_errors, 1);
 }

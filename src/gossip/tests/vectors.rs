@@ -1,6 +1,6 @@
 //! Checks gossip's extension records against the test vectors in `docs/protocol.md`.
 
-use super::exchanges::{accept, node, push_pull, receive, written};
+use super::exchanges::{accept_stream, alive_node, receive_bytes, sealed_push_pull, written_bytes};
 use super::*;
 use crate::gossip::anti_entropy::digest::Digest;
 use crate::gossip::codec::extension::{Extensions, test_vector};
@@ -9,17 +9,17 @@ use crate::gossip::codec::stream::StreamEnd;
 use crate::gossip::diagnostics::journal::TcpOutcome;
 
 #[test]
-fn ping_is_answered_with_the_documented_digest() {
-    let mut scene = Scene::quietly_among(1);
-    scene.gossip.set_state_digest(0x0003_0005);
+fn ack_carries_the_documented_digest() {
+    let mut fixture = Fixture::with_unprobed_peers(1);
+    fixture.gossip.set_state_digest(0x0003_0005);
     let source = Ping {
         source_node: "n2".into(),
         extensions: Extensions::EMPTY,
         ..Ping::default()
     };
     assert_eq!(ping("me", source).to_bytes(), test_vector("ping"));
-    scene.handle_packet_from(addr(2), &test_vector("ping"));
-    assert_eq!(scene.packets()[0].1, test_vector("ack"));
+    fixture.handle_packet_from(addr(2), &test_vector("ping"));
+    assert_eq!(fixture.drain_messages()[0].1, test_vector("ack"));
 }
 
 #[test]
@@ -29,7 +29,7 @@ fn unknown_records_and_trailing_bytes_are_skipped() {
         let Ok(Message::Ack(ack)) = Message::decode(&bytes) else {
             panic!("expected an ack");
         };
-        Digest::read(ack.extensions).unwrap()
+        Digest::decode(ack.extensions).unwrap()
     });
     assert_eq!(current, future);
 }
@@ -50,11 +50,19 @@ fn suspicion_carries_the_tcp_outcome() {
 
 #[test]
 fn first_contact_sends_a_pull_only_request() {
-    let mut scene = Scene::drawing(|config| config.envelope.compress = false, rng());
-    let caller = accept(&mut scene, 0);
-    let request = push_pull(&scene, StreamEnd::Opener, true, &[node("n50", 50)]);
-    receive(&mut scene, caller, &request);
-    let stream = StreamId::opened(0);
-    scene.tell(NetworkEvent::Connected { stream });
-    assert_eq!(written(&scene.commands(), stream), test_vector("pull"));
+    let mut fixture = Fixture::freshly_started(|config| config.envelope.compress = false, rng());
+    let inbound = accept_stream(&mut fixture, 0);
+    let request = sealed_push_pull(
+        &fixture,
+        StreamEnd::Initiator,
+        true,
+        &[alive_node("n50", 50)],
+    );
+    receive_bytes(&mut fixture, inbound, &request);
+    let stream = StreamId::outbound(0);
+    fixture.handle_network(NetworkEvent::Connected { stream });
+    assert_eq!(
+        written_bytes(&fixture.drain_commands(), stream),
+        test_vector("pull")
+    );
 }

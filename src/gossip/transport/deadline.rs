@@ -13,45 +13,47 @@ const DRAIN_TIME_MAX: Duration = Duration::from_secs(60);
 
 /// The progress of a stream, and the deadline that follows from it.
 #[derive(Debug)]
-pub(super) struct Progress {
-    opened: Instant,
+pub(super) struct StreamProgress {
+    opened_at: Instant,
     /// The start of the idle timeout. It is in the future while written bytes may still be in transit.
     active_until: Instant,
-    bytes: usize,
+    transferred_bytes: usize,
 }
 
-impl Progress {
+impl StreamProgress {
     pub(super) const fn new(now: Instant) -> Self {
         Self {
-            opened: now,
+            opened_at: now,
             active_until: now,
-            bytes: 0,
+            transferred_bytes: 0,
         }
     }
 
     /// When the stream was opened or accepted.
-    pub(super) const fn opened(&self) -> Instant {
-        self.opened
+    pub(super) const fn opened_at(&self) -> Instant {
+        self.opened_at
     }
 
-    pub(super) fn handle_received(&mut self, now: Instant, bytes: usize) {
-        if bytes > 0 {
-            self.bytes = self.bytes.saturating_add(bytes);
+    pub(super) fn record_received(&mut self, now: Instant, len: usize) {
+        if len > 0 {
+            self.transferred_bytes = self.transferred_bytes.saturating_add(len);
             self.active_until = self.active_until.max(now);
         }
     }
 
-    /// The kernel buffers written bytes, so their progress cannot be observed. They are assumed to drain at the minimum rate.
-    pub(super) fn handle_written(&mut self, now: Instant, bytes: usize) {
-        self.bytes = self.bytes.saturating_add(bytes);
-        let drained = now + transfer_time(bytes).min(DRAIN_TIME_MAX);
-        self.active_until = self.active_until.max(drained);
+    /// Records written bytes. The kernel buffers them, so their progress cannot be observed; they are assumed to
+    /// drain at the minimum rate.
+    pub(super) fn record_written(&mut self, now: Instant, len: usize) {
+        self.transferred_bytes = self.transferred_bytes.saturating_add(len);
+        let drained_at = now + transfer_time(len).min(DRAIN_TIME_MAX);
+        self.active_until = self.active_until.max(drained_at);
     }
 
-    /// When the stream times out unless it makes more progress.
+    /// When the stream times out unless it makes more progress: the earlier of the minimum-rate deadline and the
+    /// idle deadline.
     pub(super) fn deadline(&self, timeout: Duration) -> Instant {
-        let earned = self.opened + transfer_time(self.bytes);
-        earned.min(self.active_until) + timeout
+        let rate_deadline = self.opened_at + transfer_time(self.transferred_bytes);
+        rate_deadline.min(self.active_until) + timeout
     }
 }
 
@@ -66,13 +68,13 @@ mod tests {
 
     const TIMEOUT: Duration = Duration::from_secs(10);
 
-    /// Seconds until a stream times out that receives `bytes` every second for `seconds`.
-    fn lifetime(bytes: usize, seconds: u64) -> u64 {
+    /// Simulates a stream that receives `bytes_per_second` for `seconds`, and returns when it times out.
+    fn seconds_until_timeout(bytes_per_second: usize, seconds: u64) -> u64 {
         let start = Instant::now();
-        let mut progress = Progress::new(start);
+        let mut progress = StreamProgress::new(start);
         for now in (1..=seconds).map(|second| start + Duration::from_secs(second)) {
             if now < progress.deadline(TIMEOUT) {
-                progress.handle_received(now, bytes);
+                progress.record_received(now, bytes_per_second);
             }
         }
         (progress.deadline(TIMEOUT) - start).as_secs()
@@ -80,25 +82,25 @@ mod tests {
 
     #[test]
     fn slow_transfer_times_out_only_after_it_stops() {
-        assert_eq!(lifetime(1024, 600), 610);
+        assert_eq!(seconds_until_timeout(1024, 600), 610);
     }
 
     #[test]
     fn trickle_does_not_extend_the_deadline() {
-        assert_eq!(lifetime(1, 600), 10);
+        assert_eq!(seconds_until_timeout(1, 600), 10);
     }
 
     #[test]
-    fn burst_buys_no_idle_time() {
-        assert_eq!(lifetime(1 << 20, 1), 11);
+    fn burst_does_not_extend_the_idle_timeout() {
+        assert_eq!(seconds_until_timeout(1 << 20, 1), 11);
     }
 
     #[test]
     fn written_bytes_get_bounded_time_to_drain() {
         for (bytes, seconds) in [(500, 10), (16 << 10, 26), (20 << 20, 70)] {
             let start = Instant::now();
-            let mut progress = Progress::new(start);
-            progress.handle_written(start, bytes);
+            let mut progress = StreamProgress::new(start);
+            progress.record_written(start, bytes);
             assert_eq!((progress.deadline(TIMEOUT) - start).as_secs(), seconds);
         }
     }

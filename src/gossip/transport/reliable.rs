@@ -1,14 +1,14 @@
-//! User messages over TCP: those that exceed a packet, and those for members that packets do not reach.
+//! User messages over TCP, for messages that exceed a packet and for members that are unreachable over UDP.
 //!
-//! Events and queries exceed a packet if an operator raises their size limits. memberlist never
-//! sends such a message, but accepts it on a stream of its own. A fragmented datagram is no
-//! alternative, because many networks drop fragments.
+//! Events and queries exceed a packet if an operator raises their size limits. memberlist never sends such a
+//! message, but accepts it on a dedicated stream. IP fragmentation is not an alternative, because many networks drop
+//! fragments.
 //!
-//! Each receiver has its own FIFO queue, and the queues are served round robin (fair queuing), so
-//! an unresponsive receiver delays no other. When the memory limit is reached, the longest queue
-//! loses its oldest messages; anti-entropy repairs the events among them.
+//! Each receiver has its own FIFO queue, and the queues are served round-robin (fair queuing), so an unresponsive
+//! receiver does not delay the others. When the memory limit is reached, the longest queue loses its oldest
+//! messages; anti-entropy repairs lost events.
 //!
-//! Invariant: `ready` holds each receiver that has `is_ready` set exactly once.
+//! Invariant: a receiver is in `ready_receivers`, exactly once, if and only if its `is_ready` flag is set.
 
 use std::collections::{BTreeMap, HashMap, VecDeque};
 use std::net::SocketAddr;
@@ -17,143 +17,152 @@ use std::sync::Arc;
 use log::debug;
 use zeroize::Zeroizing;
 
-use crate::gossip::action::Purpose;
+use crate::gossip::action::StreamPurpose;
 use crate::gossip::codec::shared_message::SharedMessage;
 use crate::gossip::codec::stream::encode_user;
 use crate::gossip::context::Context;
 use crate::model::StreamId;
 
 /// Approximate size of a queue entry, in bytes.
-const ENTRY_BYTES: usize = 64;
+const ENTRY_OVERHEAD_BYTES: usize = 64;
 /// Maximum number of streams that are open for user messages.
 const STREAMS_MAX: usize = 32;
-const STREAMS_PER_RECEIVER: usize = STREAMS_MAX / 4;
+const STREAMS_PER_RECEIVER_MAX: usize = STREAMS_MAX / 4;
 /// Number of attempts per message and receiver.
 const ATTEMPTS_MAX: u8 = 3;
 
 /// A message on its way to one receiver.
 #[derive(Debug)]
-struct Entry {
-    /// Only entries hold this `Arc`, so the last entry of a message releases its bytes.
+struct PendingMessage {
+    /// Shared by the queue entries of all receivers and by nothing else, so the reference count shows when the
+    /// message's bytes are freed.
     message: Arc<SharedMessage>,
-    attempts: u8,
+    attempt_count: u8,
 }
 
 #[derive(Debug, Default)]
-struct Receiver {
-    queue: VecDeque<Entry>,
+struct ReceiverQueue {
+    queue: VecDeque<PendingMessage>,
     /// Number of open streams.
-    streams: usize,
+    open_stream_count: usize,
     is_ready: bool,
 }
 
 /// User messages that wait for a stream, or for their stream to connect.
 #[derive(Debug, Default)]
-pub(crate) struct StreamedMessages {
-    receivers: BTreeMap<SocketAddr, Receiver>,
+pub(crate) struct ReliableSender {
+    receivers: BTreeMap<SocketAddr, ReceiverQueue>,
     /// The receivers for which a stream can be opened, in the order in which they are served.
-    ready: VecDeque<SocketAddr>,
-    connecting: HashMap<StreamId, (SocketAddr, Entry)>,
-    /// The memory of all entries and messages.
-    bytes: usize,
+    ready_receivers: VecDeque<SocketAddr>,
+    connecting: HashMap<StreamId, (SocketAddr, PendingMessage)>,
+    /// Total size of all entries and messages.
+    buffered_bytes: usize,
 }
 
-impl StreamedMessages {
+impl ReliableSender {
     /// Queues a message for these receivers.
     pub(crate) fn send(&mut self, cx: &mut Context, message: &[u8], targets: &[SocketAddr]) {
         if targets.is_empty() {
             return;
         }
-        // Leave room for the header: a buffer that grows leaves a copy in freed memory.
+        // Reserve capacity for the header, because reallocation would leave a copy of the message in freed memory.
         let mut encoded = Zeroizing::new(Vec::with_capacity(message.len() + 32));
         encode_user(message, &mut encoded);
-        let bytes = encoded.len() + targets.len() * ENTRY_BYTES;
-        self.make_room(cx, bytes);
-        self.bytes += bytes;
+        let total_bytes = encoded.len() + targets.len() * ENTRY_OVERHEAD_BYTES;
+        self.evict_to_fit(cx, total_bytes);
+        self.buffered_bytes += total_bytes;
         let message = Arc::new(SharedMessage::from(&encoded[..]));
         for &to in targets {
             let queue = &mut self.receivers.entry(to).or_default().queue;
-            queue.push_back(Entry {
+            queue.push_back(PendingMessage {
                 message: Arc::clone(&message),
-                attempts: 0,
+                attempt_count: 0,
             });
-            self.update(to);
+            self.reschedule(to);
         }
         self.open_streams(cx);
     }
 
     /// Drops the messages that are queued for a member that has failed or left.
-    pub(crate) fn forget(&mut self, to: SocketAddr) {
+    pub(crate) fn remove_receiver(&mut self, to: SocketAddr) {
         let receiver = self.receivers.get_mut(&to);
         let queue = receiver.map(|receiver| std::mem::take(&mut receiver.queue));
         for entry in queue.into_iter().flatten() {
             self.release(entry);
         }
-        self.update(to);
+        self.reschedule(to);
     }
 
-    /// Handles that the message on this stream has been written.
+    /// Records that the message on this stream has been written.
     pub(crate) fn handle_sent(&mut self, cx: &mut Context, stream: StreamId) {
-        self.end_attempt(cx, stream, false);
+        self.finish_attempt(cx, stream, false);
     }
 
     /// Handles a stream that failed before its message was written.
     pub(crate) fn handle_failed(&mut self, cx: &mut Context, stream: StreamId, error: &str) {
         debug!("memberlist: Failed to send a message: {error}");
         cx.counters.large_messages_failed += 1;
-        self.end_attempt(cx, stream, true);
+        self.finish_attempt(cx, stream, true);
     }
 
-    fn end_attempt(&mut self, cx: &mut Context, stream: StreamId, has_failed: bool) {
+    fn finish_attempt(&mut self, cx: &mut Context, stream: StreamId, has_failed: bool) {
         let Some((to, entry)) = self.connecting.remove(&stream) else {
             return;
         };
         if let Some(receiver) = self.receivers.get_mut(&to) {
-            receiver.streams -= 1;
-            if has_failed && entry.attempts < ATTEMPTS_MAX {
+            receiver.open_stream_count -= 1;
+            if has_failed && entry.attempt_count < ATTEMPTS_MAX {
                 receiver.queue.push_front(entry);
             } else {
                 self.release(entry);
             }
         }
-        self.update(to);
+        self.reschedule(to);
         self.open_streams(cx);
     }
 
     fn open_streams(&mut self, cx: &mut Context) {
         while self.connecting.len() < STREAMS_MAX
-            && let Some(to) = self.ready.pop_front()
+            && let Some(to) = self.ready_receivers.pop_front()
             && let Some(receiver) = self.receivers.get_mut(&to)
         {
             receiver.is_ready = false;
             if let Some(mut entry) = receiver.queue.pop_front() {
-                receiver.streams += 1;
-                entry.attempts += 1;
-                let stream = cx.open(to, Purpose::User(SharedMessage::clone(&entry.message)));
+                receiver.open_stream_count += 1;
+                entry.attempt_count += 1;
+                let stream = cx.open_stream(
+                    to,
+                    StreamPurpose::UserMessage(SharedMessage::clone(&entry.message)),
+                );
                 self.connecting.insert(stream, (to, entry));
             }
-            self.update(to);
+            self.reschedule(to);
         }
     }
 
-    /// Schedules a receiver that can open a stream, and removes one that is idle.
-    fn update(&mut self, to: SocketAddr) {
-        let Some(receiver) = self.receivers.get_mut(&to).filter(|it| !it.is_ready) else {
+    /// Adds a receiver to the round-robin order if it can open another stream, or removes the receiver if it is
+    /// idle.
+    fn reschedule(&mut self, to: SocketAddr) {
+        let Some(receiver) = self
+            .receivers
+            .get_mut(&to)
+            .filter(|candidate| !candidate.is_ready)
+        else {
             return;
         };
         if receiver.queue.is_empty() {
-            if receiver.streams == 0 {
+            if receiver.open_stream_count == 0 {
                 self.receivers.remove(&to);
             }
-        } else if receiver.streams < STREAMS_PER_RECEIVER {
+        } else if receiver.open_stream_count < STREAMS_PER_RECEIVER_MAX {
             receiver.is_ready = true;
-            self.ready.push_back(to);
+            self.ready_receivers.push_back(to);
         }
     }
 
-    /// Drops the oldest messages of the longest queues until `bytes` more fit, or nothing is queued.
-    fn make_room(&mut self, cx: &mut Context, bytes: usize) {
-        while self.bytes + bytes > cx.memory.large_message_bytes() {
+    /// Drops the oldest messages of the longest queues until `additional_bytes` bytes fit, or nothing is queued.
+    fn evict_to_fit(&mut self, cx: &mut Context, additional_bytes: usize) {
+        while self.buffered_bytes + additional_bytes > cx.memory.large_message_bytes() {
             let receivers = self.receivers.values_mut();
             let longest = receivers.max_by_key(|receiver| receiver.queue.len());
             let Some(oldest) = longest.and_then(|receiver| receiver.queue.pop_front()) else {
@@ -164,8 +173,10 @@ impl StreamedMessages {
         }
     }
 
-    fn release(&mut self, entry: Entry) {
+    /// Drops a queue entry and subtracts its size from `buffered_bytes`. The message itself is subtracted with its
+    /// last entry.
+    fn release(&mut self, entry: PendingMessage) {
         let message = Arc::into_inner(entry.message);
-        self.bytes -= ENTRY_BYTES + message.map_or(0, |message| message.len());
+        self.buffered_bytes -= ENTRY_OVERHEAD_BYTES + message.map_or(0, |message| message.len());
     }
 }

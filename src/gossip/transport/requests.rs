@@ -6,7 +6,7 @@ use std::net::SocketAddr;
 use std::time::Instant;
 
 use crate::gossip::Gossip;
-use crate::gossip::action::Purpose;
+use crate::gossip::action::StreamPurpose;
 use crate::gossip::codec::stream::encode_request;
 use crate::gossip::diagnostics::rejections::Reason;
 use crate::gossip::event::{GossipEvent, RequestEvent};
@@ -17,34 +17,34 @@ impl Gossip {
     /// stream opens.
     pub fn open_request(&mut self, now: Instant, to: SocketAddr) -> StreamId {
         self.cx.now = now;
-        let stream = self.cx.open(to, Purpose::Request);
-        self.perform();
+        let stream = self.cx.open_stream(to, StreamPurpose::Request);
+        self.execute_actions();
         stream
     }
 
-    /// Writes this node's request, or its reply to the request of another node.
-    pub fn write_request(&mut self, now: Instant, stream: StreamId, message: &[u8]) {
+    /// Writes this node's request on an outbound stream, or its reply on an inbound stream, which is then closed.
+    pub fn write_request_or_reply(&mut self, now: Instant, stream: StreamId, message: &[u8]) {
         self.cx.now = now;
         self.streams
             .write(&mut self.cx, stream, &encode_request(message));
-        if stream.is_accepted() {
+        if stream.is_inbound() {
             self.streams.close(&mut self.cx, stream);
         }
-        self.perform();
+        self.execute_actions();
     }
 
-    /// Answers the request of another node with an error.
-    pub fn refuse_request(&mut self, now: Instant, stream: StreamId, error: &str) {
+    /// Rejects a peer's request with an error message.
+    pub fn reject_request(&mut self, now: Instant, stream: StreamId, error: &str) {
         self.cx.now = now;
         self.streams
             .fail(&mut self.cx, stream, Reason::NotAllowed, error);
-        self.perform();
+        self.execute_actions();
     }
 
     /// Passes a request to the delegate, unless earlier replies and states already take too much memory.
     pub(in crate::gossip) fn accept_request(&mut self, stream: StreamId, request: Vec<u8>) {
         let cx = &mut self.cx;
-        if self.streams.written() > cx.memory.unsent_stream_bytes() {
+        if self.streams.written_bytes() > cx.memory.unsent_stream_bytes() {
             self.streams.fail(
                 cx,
                 stream,

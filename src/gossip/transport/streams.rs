@@ -17,112 +17,122 @@ use std::time::Instant;
 
 use log::{debug, error};
 
-use super::deadline::Progress;
+use super::deadline::StreamProgress;
 use super::offload::{Offload, Operation};
-use crate::gossip::action::{Action, Exchange, FailedStream, Purpose, Received};
+use crate::gossip::action::{Action, FailedStream, PushPullKind, ReceivedMessage, StreamPurpose};
 use crate::gossip::codec::envelope::Compression;
 use crate::gossip::codec::extension::Extensions;
 use crate::gossip::codec::message::{ErrorMessage, PushPullHeader};
-use crate::gossip::codec::stream::{COMPRESSED_PER_CALL, StreamEnd, StreamMessage, StreamReader};
-use crate::gossip::config::Admission;
+use crate::gossip::codec::stream::{
+    COMPRESS_BYTES_PER_CALL, StreamEnd, StreamMessage, StreamReader,
+};
+use crate::gossip::config::AdmissionControl;
 use crate::gossip::context::Context;
 use crate::gossip::diagnostics::journal::TcpOutcome;
 use crate::gossip::diagnostics::rejections::{Reason, Transport};
 use crate::gossip::event::{GossipEvent, RequestEvent};
 use crate::gossip::timing::Timer;
-use crate::model::{NO_HTTP, NetworkCommand, StreamId, Task, TaskOutput, is_http, no_rpc};
+use crate::model::{
+    HTTP_WRONG_PORT_RESPONSE, NetworkCommand, StreamId, Task, TaskOutput, is_http_request,
+    rpc_wrong_port_response,
+};
 use crate::util::timer_wheel::TimerKey;
 
 /// Maximum number of inbound streams, if the memory budget allows that many connections.
-pub const ACCEPTED_MAX: usize = 512;
+pub const INBOUND_STREAMS_MAX: usize = 512;
 /// Streams that hold at most this many bytes are exempt from the memory limit, so that pings always get through.
-const LITTLE_BYTES: usize = 4 * 1024;
+const BUDGET_EXEMPT_BYTES_MAX: usize = 4 * 1024;
 
 /// What a stream is waiting for.
 #[derive(Debug)]
-enum Role {
+enum StreamState {
     /// An outbound stream that awaits the response.
-    Opened(Purpose),
+    AwaitingResponse(StreamPurpose),
     /// An inbound stream whose message is incomplete.
-    Accepted,
+    ReadingRequest,
     /// An inbound stream whose message awaits this node's response.
-    Answering,
+    Responding,
     /// The stream only has to flush its written bytes.
     Closing,
 }
 
 /// A stream to or from another node.
 struct Stream {
-    role: Role,
+    state: StreamState,
     reader: StreamReader,
     peer: SocketAddr,
-    opened: Instant,
-    connected: bool,
-    /// The outcome of the connection attempt, if it cannot be inferred from how the stream ended.
-    outcome: Option<TcpOutcome>,
+    opened_at: Instant,
+    is_connected: bool,
+    /// The outcome of the connection attempt, if it cannot be inferred from how the stream closed.
+    tcp_outcome: Option<TcpOutcome>,
     timer: TimerKey,
-    progress: Progress,
+    progress: StreamProgress,
     /// Whether the message for this stream is still being compressed or encrypted. Closing the stream waits for it.
     write_pending: bool,
     /// The encryption of the message for this stream, until the driver can run it.
     encryption: Option<Task>,
     /// Number of bytes written.
-    written: usize,
-    /// Whether nothing was received.
-    silent: bool,
-    /// Set once the connection has closed, with an optional error. Buffered input must still be processed.
-    ended: Option<Option<String>>,
+    written_bytes: usize,
+    /// True until the first bytes arrive.
+    received_nothing: bool,
+    /// `Some` once the connection has closed, with the error if it failed. Buffered input must still be processed.
+    close_status: Option<Option<String>>,
 }
 
 impl Stream {
-    /// Classifies a failed connection attempt.
-    fn outcome(&self, cx: &Context, reason: Reason) -> TcpOutcome {
+    /// Classifies how far the connection got, for the diagnosis of a failed stream.
+    fn tcp_outcome(&self, cx: &Context, reason: Reason) -> TcpOutcome {
         // A peer that closes this late has timed out waiting for the request, rather than rejected it.
-        let is_late = cx.now >= self.opened + cx.timing.stream_timeout / 2;
-        match (self.outcome, reason) {
+        let is_late = cx.now >= self.opened_at + cx.timing.stream_timeout / 2;
+        match (self.tcp_outcome, reason) {
             (Some(outcome), _) => outcome,
-            _ if !self.connected => TcpOutcome::ConnectFailed,
+            _ if !self.is_connected => TcpOutcome::ConnectFailed,
             (None, Reason::Decrypt | Reason::Label) => TcpOutcome::KeyMismatch,
-            _ if !self.silent || self.ended.is_some() && !is_late => TcpOutcome::Closed,
+            _ if !self.received_nothing || self.close_status.is_some() && !is_late => {
+                TcpOutcome::Closed
+            }
             _ => TcpOutcome::NoResponse,
         }
     }
 }
 
-/// All streams.
+/// The open inbound and outbound streams.
 #[derive(Default)]
-pub(crate) struct Streams {
+pub(crate) struct StreamTable {
     streams: HashMap<StreamId, Stream>,
     /// Streams whose unprocessed input is deferred to the next event loop iteration.
-    busy: VecDeque<StreamId>,
+    pending_reads: VecDeque<StreamId>,
     /// Large messages that are being compressed, each with the streams that it is for.
     compressing: VecDeque<(Compression, Vec<StreamId>)>,
     offload: Offload,
-    /// The delegate's payload for TCP acks, which answer nonce challenges.
-    pub(crate) presence: Vec<u8>,
+    /// The delegate's payload for TCP acks, which are the responses to nonce challenges.
+    pub(crate) challenge_payload: Vec<u8>,
 }
 
-impl Streams {
+impl StreamTable {
     /// Number of open streams.
     pub(crate) fn len(&self) -> usize {
         self.streams.len()
     }
 
     /// Bytes buffered by all stream readers, including a message that is being decrypted.
-    pub(crate) fn held(&self) -> usize {
-        let buffered = self.streams.values().map(|stream| stream.reader.held());
+    pub(crate) fn buffered_bytes(&self) -> usize {
+        let buffered = self
+            .streams
+            .values()
+            .map(|stream| stream.reader.buffered_bytes());
         buffered.sum::<usize>() + self.offload.held(Operation::Decrypt)
     }
 
     /// Bytes written to open streams, including messages that are still being compressed or encrypted.
-    pub(crate) fn written(&self) -> usize {
+    pub(crate) fn written_bytes(&self) -> usize {
         let queued = self.compressing.iter();
-        let queued = queued.map(|(compression, _)| compression.message_bytes());
-        let written = self
+        let queued = queued.map(|(compression, _)| compression.message_len());
+        let written_bytes = self
             .streams
             .values()
-            .map(|stream| stream.written + stream.encryption.as_ref().map_or(0, Task::size));
-        written.chain(queued).sum::<usize>() + self.offload.held(Operation::Encrypt)
+            .map(|stream| stream.written_bytes + stream.encryption.as_ref().map_or(0, Task::size));
+        written_bytes.chain(queued).sum::<usize>() + self.offload.held(Operation::Encrypt)
     }
 
     /// Whether a large message is being compressed.
@@ -132,23 +142,25 @@ impl Streams {
 
     /// Whether there are bytes left to decode or compress.
     pub(crate) fn has_work(&self) -> bool {
-        !self.busy.is_empty() || self.is_compressing()
+        !self.pending_reads.is_empty() || self.is_compressing()
     }
 
     /// Whether the outbound push/pull on this stream is a join; `None` if the stream is not an outbound push/pull.
-    pub(crate) fn joins(&self, id: StreamId) -> Option<bool> {
-        match &self.streams.get(&id)?.role {
-            Role::Opened(Purpose::Exchange(exchange)) => {
-                Some(matches!(exchange, Exchange::Join(_)))
+    pub(crate) fn is_join(&self, id: StreamId) -> Option<bool> {
+        match &self.streams.get(&id)?.state {
+            StreamState::AwaitingResponse(StreamPurpose::PushPull(kind)) => {
+                Some(matches!(kind, PushPullKind::Join(_)))
             }
             _ => None,
         }
     }
 
     /// The peer's name, if this stream is an outbound periodic push/pull.
-    pub(crate) fn partner(&self, id: StreamId) -> Option<&str> {
-        match &self.streams.get(&id)?.role {
-            Role::Opened(Purpose::Exchange(Exchange::Periodic(name))) => Some(name),
+    pub(crate) fn peer_name(&self, id: StreamId) -> Option<&str> {
+        match &self.streams.get(&id)?.state {
+            StreamState::AwaitingResponse(StreamPurpose::PushPull(PushPullKind::Periodic(
+                name,
+            ))) => Some(name),
             _ => None,
         }
     }
@@ -159,34 +171,34 @@ impl Streams {
         cx: &mut Context,
         stream: StreamId,
         to: SocketAddr,
-        purpose: Purpose,
+        purpose: StreamPurpose,
     ) {
-        self.add(cx, stream, to, Role::Opened(purpose));
-        cx.command(NetworkCommand::Connect { stream, to });
+        self.insert(cx, stream, to, StreamState::AwaitingResponse(purpose));
+        cx.queue_command(NetworkCommand::Connect { stream, to });
     }
 
-    fn add(&mut self, cx: &mut Context, id: StreamId, peer: SocketAddr, role: Role) {
-        let until = cx.now + cx.timing.stream_timeout;
-        let accepted = id.is_accepted();
-        let speaker = if accepted {
-            StreamEnd::Opener
+    fn insert(&mut self, cx: &mut Context, id: StreamId, peer: SocketAddr, state: StreamState) {
+        let deadline = cx.now + cx.timing.stream_timeout;
+        let is_inbound = id.is_inbound();
+        let remote_end = if is_inbound {
+            StreamEnd::Initiator
         } else {
-            StreamEnd::Accepter
+            StreamEnd::Acceptor
         };
         let stream = Stream {
-            role,
-            reader: StreamReader::with_limit(speaker, cx.memory.stream_message_bytes()),
+            state,
+            reader: StreamReader::with_limit(remote_end, cx.memory.stream_message_bytes()),
             peer,
-            opened: cx.now,
-            connected: accepted,
-            outcome: None,
-            timer: cx.timers.insert(until, Timer::Stream(id)),
-            progress: Progress::new(cx.now),
+            opened_at: cx.now,
+            is_connected: is_inbound,
+            tcp_outcome: None,
+            timer: cx.timers.insert(deadline, Timer::Stream(id)),
+            progress: StreamProgress::new(cx.now),
             write_pending: false,
             encryption: None,
-            written: 0,
-            silent: true,
-            ended: None,
+            written_bytes: 0,
+            received_nothing: true,
+            close_status: None,
         };
         self.streams.insert(id, stream);
     }
@@ -195,67 +207,68 @@ impl Streams {
     pub(crate) fn accept(
         &mut self,
         cx: &mut Context,
-        admission: &Admission,
+        admission: &AdmissionControl,
         id: StreamId,
         from: SocketAddr,
     ) {
         cx.counters.streams_accepted += 1;
-        let accepted = self.streams.iter().filter(|(id, _)| id.is_accepted());
-        let limit = ACCEPTED_MAX.min(cx.memory.connections());
-        if self.streams.len() >= limit && accepted.clone().count() >= limit {
-            let waiting = accepted.filter(|(_, stream)| matches!(stream.role, Role::Accepted));
-            let silent =
-                waiting.min_by_key(|(_, stream)| (!stream.silent, stream.progress.opened()));
-            let silent = silent.map(|(id, _)| *id);
+        let inbound = self.streams.iter().filter(|(id, _)| id.is_inbound());
+        let limit = INBOUND_STREAMS_MAX.min(cx.memory.connections());
+        if self.streams.len() >= limit && inbound.clone().count() >= limit {
+            let incomplete =
+                inbound.filter(|(_, stream)| matches!(stream.state, StreamState::ReadingRequest));
+            let victim = incomplete
+                .min_by_key(|(_, stream)| (!stream.received_nothing, stream.progress.opened_at()));
+            let victim = victim.map(|(id, _)| *id);
             cx.counters.streams_refused += 1;
             cx.rejections
                 .add(cx.now, from, Transport::Stream, Reason::TooMany);
-            let Some(silent) = silent else {
-                return cx.command(NetworkCommand::Reset { stream: id });
+            let Some(victim) = victim else {
+                return cx.queue_command(NetworkCommand::Reset { stream: id });
             };
-            self.abandon(cx, silent);
+            self.abort(cx, victim);
         }
-        self.add(cx, id, from, Role::Accepted);
+        self.insert(cx, id, from, StreamState::ReadingRequest);
         if let Err(error) = admission.check_ip(from.ip()) {
             self.fail(cx, id, Reason::NotAllowed, &error.to_string());
         }
     }
 
     /// Removes a stream, and resets the connection if it is still open.
-    pub(crate) fn abandon(&mut self, cx: &mut Context, id: StreamId) {
-        self.take(cx, id);
+    pub(crate) fn abort(&mut self, cx: &mut Context, id: StreamId) {
+        self.remove(cx, id);
     }
 
-    fn take(&mut self, cx: &mut Context, id: StreamId) -> Option<Stream> {
+    fn remove(&mut self, cx: &mut Context, id: StreamId) -> Option<Stream> {
         let stream = self.streams.remove(&id)?;
         cx.timers.cancel(stream.timer);
-        if stream.ended.is_none() {
-            cx.command(NetworkCommand::Reset { stream: id });
+        if stream.close_status.is_none() {
+            cx.queue_command(NetworkCommand::Reset { stream: id });
         }
         Some(stream)
     }
 
     /// Closes a stream once everything is written.
     pub(crate) fn close(&mut self, cx: &mut Context, id: StreamId) {
-        self.finish(cx, id);
+        self.begin_close(cx, id);
     }
 
-    /// Closes a stream and returns its previous role.
-    fn finish(&mut self, cx: &mut Context, id: StreamId) -> Option<Role> {
+    /// Closes a stream once everything is written, and returns the state that the stream was in.
+    fn begin_close(&mut self, cx: &mut Context, id: StreamId) -> Option<StreamState> {
         let stream = self.streams.get_mut(&id)?;
-        if stream.ended.is_some() {
-            return self.take(cx, id).map(|stream| stream.role);
+        if stream.close_status.is_some() {
+            return self.remove(cx, id).map(|stream| stream.state);
         }
         if !stream.write_pending {
-            cx.command(NetworkCommand::Close { stream: id });
+            cx.queue_command(NetworkCommand::Close { stream: id });
         }
-        stream.reader = StreamReader::new(StreamEnd::Accepter);
-        Some(std::mem::replace(&mut stream.role, Role::Closing))
+        stream.reader = StreamReader::new(StreamEnd::Acceptor);
+        Some(std::mem::replace(&mut stream.state, StreamState::Closing))
     }
 
     /// Writes the one message that this end of a stream sends.
     pub(crate) fn write(&mut self, cx: &mut Context, id: StreamId, message: &[u8]) {
-        if message.len() > COMPRESSED_PER_CALL {
+        if message.len() > COMPRESS_BYTES_PER_CALL {
             self.write_to_all(cx, &[id], message.to_vec());
         } else {
             self.seal_and_write(cx, id, message);
@@ -269,8 +282,8 @@ impl Streams {
         }
         let mut compression = Compression::new(message);
         // A short message does not wait behind long ones.
-        if compression.message_bytes() <= COMPRESSED_PER_CALL
-            && let Some(message) = compression.step(COMPRESSED_PER_CALL)
+        if compression.message_len() <= COMPRESS_BYTES_PER_CALL
+            && let Some(message) = compression.step(COMPRESS_BYTES_PER_CALL)
         {
             return self.write_compressed(cx, ids, &message);
         }
@@ -288,12 +301,12 @@ impl Streams {
             return;
         };
         ids.retain(|id| self.streams.contains_key(id));
-        let mut share = cx.share().begun();
+        let mut slice = cx.time_slice().started();
         while !ids.is_empty() {
-            if let Some(message) = compression.step(COMPRESSED_PER_CALL) {
+            if let Some(message) = compression.step(COMPRESS_BYTES_PER_CALL) {
                 return self.write_compressed(cx, &ids, &message);
             }
-            if share.is_over() {
+            if slice.is_expired() {
                 return self.compressing.push_front((compression, ids));
             }
         }
@@ -303,7 +316,7 @@ impl Streams {
     fn write_compressed(&mut self, cx: &mut Context, ids: &[StreamId], message: &[u8]) {
         for &id in ids {
             if let Some(stream) = self.streams.get_mut(&id)
-                && stream.ended.is_none()
+                && stream.close_status.is_none()
                 && let Some(task) = cx.seal_stream_task(local_end(id), message)
             {
                 (stream.encryption, stream.write_pending) = (Some(task), true);
@@ -320,9 +333,9 @@ impl Streams {
     fn complete_write(&mut self, cx: &mut Context, id: StreamId) {
         if let Some(stream) = self.streams.get_mut(&id)
             && std::mem::take(&mut stream.write_pending)
-            && matches!(stream.role, Role::Closing)
+            && matches!(stream.state, StreamState::Closing)
         {
-            cx.command(NetworkCommand::Close { stream: id });
+            cx.queue_command(NetworkCommand::Close { stream: id });
         }
     }
 
@@ -336,7 +349,7 @@ impl Streams {
             }
         });
         if let Some(task) = task {
-            cx.command(NetworkCommand::Compute(task));
+            cx.queue_command(NetworkCommand::Compute(task));
         }
     }
 
@@ -345,21 +358,21 @@ impl Streams {
         &mut self,
         cx: &mut Context,
         output: TaskOutput,
-        held_elsewhere: usize,
+        push_pull_bytes: usize,
     ) {
         if let Some((id, operation)) = self.offload.complete()
             && let Some(stream) = self.streams.get_mut(&id)
         {
             match operation {
-                Operation::Encrypt if stream.ended.is_some() => {}
+                Operation::Encrypt if stream.close_status.is_some() => {}
                 Operation::Encrypt => {
                     self.write_bytes(cx, id, output.bytes);
                     self.complete_write(cx, id);
                 }
                 Operation::Decrypt => {
                     stream.reader.handle_task_output(output);
-                    self.handle_received(cx, id, &[], held_elsewhere);
-                    self.end_if_read(cx, id);
+                    self.handle_received(cx, id, &[], push_pull_bytes);
+                    self.finish_if_drained(cx, id);
                 }
             }
         }
@@ -368,7 +381,7 @@ impl Streams {
 
     fn seal_and_write(&mut self, cx: &mut Context, id: StreamId, message: &[u8]) {
         let stream = self.streams.get(&id);
-        if stream.is_none_or(|stream| stream.ended.is_some()) {
+        if stream.is_none_or(|stream| stream.close_status.is_some()) {
             return;
         }
         let bytes = cx.seal_stream(local_end(id), message);
@@ -377,10 +390,10 @@ impl Streams {
 
     fn write_bytes(&mut self, cx: &mut Context, id: StreamId, bytes: Vec<u8>) {
         if let Some(stream) = self.streams.get_mut(&id) {
-            stream.written += bytes.len();
-            stream.progress.handle_written(cx.now, bytes.len());
+            stream.written_bytes += bytes.len();
+            stream.progress.record_written(cx.now, bytes.len());
             cx.counters.stream_bytes_out += bytes.len() as u64;
-            cx.command(NetworkCommand::Write { stream: id, bytes });
+            cx.queue_command(NetworkCommand::Write { stream: id, bytes });
         }
     }
 
@@ -389,112 +402,120 @@ impl Streams {
         let Some(stream) = self.streams.get_mut(&id) else {
             return;
         };
-        stream.connected = true;
-        let Role::Opened(purpose) = &mut stream.role else {
+        stream.is_connected = true;
+        let StreamState::AwaitingResponse(purpose) = &mut stream.state else {
             return;
         };
         match purpose {
-            Purpose::Exchange(Exchange::First { .. }) => {
-                let mut question = Vec::new();
-                // A request without nodes only pulls.
+            StreamPurpose::PushPull(PushPullKind::FirstContact { .. }) => {
+                let mut request = Vec::new();
+                // The first contact sends an empty state, so it only pulls the peer's state.
                 let header = PushPullHeader {
                     extensions: Extensions::EMPTY,
                     ..PushPullHeader::default()
                 };
-                header.encode(&mut question);
-                self.write(cx, id, &question);
+                header.encode(&mut request);
+                self.write(cx, id, &request);
             }
-            Purpose::Request => cx.emit(GossipEvent::Request(id, RequestEvent::Connected)),
-            Purpose::Exchange(_) => cx.emit(GossipEvent::LocalStateRequested(id)),
-            Purpose::Proof { ping, .. } => {
+            StreamPurpose::Request => cx.emit(GossipEvent::Request(id, RequestEvent::Connected)),
+            StreamPurpose::PushPull(_) => cx.emit(GossipEvent::LocalStateRequested(id)),
+            StreamPurpose::NonceChallenge { ping, .. } => {
                 let ping = std::mem::take(ping);
                 self.write(cx, id, &ping);
             }
-            Purpose::Ping { sequence, ping } => {
-                cx.act(Action::NoteTcp(*sequence, TcpOutcome::NoResponse));
+            StreamPurpose::FallbackPing { sequence, ping } => {
+                cx.queue_action(Action::RecordTcpPing(*sequence, TcpOutcome::NoResponse));
                 let ping = std::mem::take(ping);
                 self.write(cx, id, &ping);
             }
-            Purpose::User(message) => {
+            StreamPurpose::UserMessage(message) => {
                 let message = message.clone();
-                // The message stops counting against the sender's queue now, so it must not wait in another queue for compression.
+                // Bypass the compression queue. The message is no longer charged to the sender's memory limit, so it
+                // must not be buffered any longer.
                 self.seal_and_write(cx, id, &message);
                 self.close(cx, id);
-                cx.act(Action::NoteSent(id));
+                cx.queue_action(Action::RecordMessageSent(id));
             }
         }
     }
 
-    /// Handles received bytes. `held_elsewhere` is the part of the memory budget that push/pulls are using.
+    /// Handles received bytes. `push_pull_bytes` is the part of the memory budget that pending push/pulls are using.
     pub(crate) fn handle_received(
         &mut self,
         cx: &mut Context,
         id: StreamId,
         bytes: &[u8],
-        held_elsewhere: usize,
+        push_pull_bytes: usize,
     ) {
         cx.counters.stream_bytes_in += bytes.len() as u64;
         let Some(stream) = self.streams.get_mut(&id) else {
             return;
         };
-        stream.silent = false;
-        if matches!(stream.role, Role::Answering | Role::Closing) {
+        stream.received_nothing = false;
+        if matches!(stream.state, StreamState::Responding | StreamState::Closing) {
             return;
         }
-        stream.progress.handle_received(cx.now, bytes.len());
+        stream.progress.record_received(cx.now, bytes.len());
         match stream.reader.handle_received(&cx.envelope, bytes) {
-            // A short compressed request can be complete before any check of incomplete streams has seen it.
+            // Check the budget here too, because a short compressed state can expand and complete in a single call.
             Ok(Some(StreamMessage::PushPull(state)))
-                if state.held() > LITTLE_BYTES
-                    && state.held() + held_elsewhere > cx.memory.stream_bytes() =>
+                if state.buffered_bytes() > BUDGET_EXEMPT_BYTES_MAX
+                    && state.buffered_bytes() + push_pull_bytes > cx.memory.stream_bytes() =>
             {
                 self.fail_over_budget(cx, id);
             }
-            Ok(Some(message)) => self.deliver(cx, id, message),
+            Ok(Some(message)) => self.dispatch_message(cx, id, message),
             Ok(None) => {
-                if stream.reader.is_busy() && !self.busy.contains(&id) {
-                    self.busy.push_back(id);
+                if stream.reader.is_busy() && !self.pending_reads.contains(&id) {
+                    self.pending_reads.push_back(id);
                 }
                 if stream.reader.awaits_task() {
                     self.offload.push(id, Operation::Decrypt);
                 }
-                if stream.reader.held() > LITTLE_BYTES {
-                    self.shed(cx, id, held_elsewhere);
+                if stream.reader.buffered_bytes() > BUDGET_EXEMPT_BYTES_MAX {
+                    self.shed_over_budget(cx, id, push_pull_bytes);
                 }
                 self.start_task(cx);
             }
-            Err(error) if is_http(bytes) => {
-                self.write_bytes(cx, id, NO_HTTP.as_bytes().to_vec());
-                let text =
+            Err(error) if is_http_request(bytes) => {
+                self.write_bytes(cx, id, HTTP_WRONG_PORT_RESPONSE.as_bytes().to_vec());
+                let message =
                     "received an HTTP request on the gossip port; HTTP is served on http_addr";
-                self.fail(cx, id, Reason::of(&error), text);
+                self.fail(cx, id, Reason::of(&error), message);
             }
-            // Let the client close the stream, because Serf's client may miss the response if the server closes immediately.
-            Err(error) => match no_rpc(bytes, "gossip", "rpc_addr, by default port 7373") {
-                Some(answer) => {
-                    // One reply is enough, and the reader must not keep what it has rejected.
-                    let bytes_max = cx.memory.stream_message_bytes();
-                    stream.reader = StreamReader::with_limit(StreamEnd::Opener, bytes_max);
-                    if stream.written == 0 {
-                        self.write_bytes(cx, id, answer);
+            // An RPC client that has dialed the gossip port gets a hint. Leave it to the client to close the stream,
+            // because Serf's client may miss the response if the server closes immediately.
+            Err(error) => {
+                match rpc_wrong_port_response(bytes, "gossip", "rpc_addr, by default port 7373") {
+                    Some(response) => {
+                        // Respond only once, and replace the reader so that the rejected input is freed.
+                        let bytes_max = cx.memory.stream_message_bytes();
+                        stream.reader = StreamReader::with_limit(StreamEnd::Initiator, bytes_max);
+                        if stream.written_bytes == 0 {
+                            self.write_bytes(cx, id, response);
+                        }
                     }
+                    None => self.fail(cx, id, Reason::of(&error), &error.to_string()),
                 }
-                None => self.fail(cx, id, Reason::of(&error), &error.to_string()),
-            },
+            }
         }
     }
 
-    /// Closes streams until the received bytes fit into their share of the memory budget again, after `grown` has received more.
+    /// Load shedding: closes streams until the received bytes fit into the memory budget again. `grown_id` is the
+    /// stream that has just received more, and is closed if no inbound stream is large enough.
     ///
-    /// Inbound streams go first, because anybody can open them. That keeps this node's own push/pulls working during an attack.
-    fn shed(&mut self, cx: &mut Context, grown: StreamId, held_elsewhere: usize) {
-        while self.held() + held_elsewhere > cx.memory.stream_bytes() {
-            let inbound = self.streams.iter().filter(|(id, _)| id.is_accepted());
-            let sizes = inbound.map(|(id, stream)| (stream.reader.held(), *id));
-            let largest = sizes.max().filter(|(held, _)| *held > LITTLE_BYTES);
-            let victim = largest.map_or(grown, |(_, id)| id);
+    /// Inbound streams go first, because any peer can open them. That keeps this node's own push/pulls working
+    /// during an attack.
+    fn shed_over_budget(&mut self, cx: &mut Context, grown_id: StreamId, push_pull_bytes: usize) {
+        while self.buffered_bytes() + push_pull_bytes > cx.memory.stream_bytes() {
+            let inbound = self.streams.iter().filter(|(id, _)| id.is_inbound());
+            let sizes = inbound.map(|(id, stream)| (stream.reader.buffered_bytes(), *id));
+            let largest = sizes
+                .max()
+                .filter(|(size, _)| *size > BUDGET_EXEMPT_BYTES_MAX);
+            let victim = largest.map_or(grown_id, |(_, id)| id);
             self.fail_over_budget(cx, victim);
-            if victim == grown {
+            if victim == grown_id {
                 return;
             }
         }
@@ -507,59 +528,68 @@ impl Streams {
     }
 
     /// Resumes decoding the stream that has waited longest.
-    pub(crate) fn continue_reading(&mut self, cx: &mut Context, held_elsewhere: usize) {
-        if let Some(id) = self.busy.pop_front() {
-            self.handle_received(cx, id, &[], held_elsewhere);
-            self.end_if_read(cx, id);
+    pub(crate) fn continue_reading(&mut self, cx: &mut Context, push_pull_bytes: usize) {
+        if let Some(id) = self.pending_reads.pop_front() {
+            self.handle_received(cx, id, &[], push_pull_bytes);
+            self.finish_if_drained(cx, id);
         }
     }
 
-    /// Dispatches a complete message if its type is valid for the stream's role.
-    fn deliver(&mut self, cx: &mut Context, id: StreamId, message: StreamMessage) {
+    /// Dispatches a complete message if its type is valid in the stream's state, and fails the stream otherwise.
+    fn dispatch_message(&mut self, cx: &mut Context, id: StreamId, message: StreamMessage) {
         let Some(stream) = self.streams.get_mut(&id) else {
             return;
         };
         let from = stream.peer;
-        let belongs = match (&stream.role, &message) {
+        let is_expected = match (&stream.state, &message) {
             (
-                Role::Opened(
-                    Purpose::Request
-                    | Purpose::Exchange(_)
-                    | Purpose::Ping { .. }
-                    | Purpose::Proof { .. },
+                StreamState::AwaitingResponse(
+                    StreamPurpose::Request
+                    | StreamPurpose::PushPull(_)
+                    | StreamPurpose::FallbackPing { .. }
+                    | StreamPurpose::NonceChallenge { .. },
                 ),
                 StreamMessage::Error(error),
             ) => {
-                stream.outcome = Some(TcpOutcome::Rejected);
+                stream.tcp_outcome = Some(TcpOutcome::Rejected);
                 let error = format!("remote error: {error}");
                 return self.fail(cx, id, Reason::Unfinished, &error);
             }
             (
-                Role::Opened(Purpose::Ping { sequence, .. } | Purpose::Proof { sequence, .. }),
+                StreamState::AwaitingResponse(
+                    StreamPurpose::FallbackPing { sequence, .. }
+                    | StreamPurpose::NonceChallenge { sequence, .. },
+                ),
                 StreamMessage::Ack { seq, .. },
             ) => seq == sequence,
-            (Role::Opened(Purpose::Exchange(_)), StreamMessage::PushPull(_))
-            | (Role::Opened(Purpose::Request) | Role::Accepted, StreamMessage::Request(_))
+            (
+                StreamState::AwaitingResponse(StreamPurpose::PushPull(_)),
+                StreamMessage::PushPull(_),
+            )
             | (
-                Role::Accepted,
+                StreamState::AwaitingResponse(StreamPurpose::Request) | StreamState::ReadingRequest,
+                StreamMessage::Request(_),
+            )
+            | (
+                StreamState::ReadingRequest,
                 StreamMessage::PushPull(_) | StreamMessage::User(_) | StreamMessage::Ping { .. },
             ) => true,
             _ => false,
         };
-        if !belongs {
+        if !is_expected {
             let error = "unexpected message type for this connection";
             return self.fail(cx, id, Reason::Malformed, error);
         }
-        let purpose = if id.is_accepted() {
-            stream.role = Role::Answering;
+        let purpose = if id.is_inbound() {
+            stream.state = StreamState::Responding;
             None
         } else {
-            match self.finish(cx, id) {
-                Some(Role::Opened(purpose)) => Some(purpose),
+            match self.begin_close(cx, id) {
+                Some(StreamState::AwaitingResponse(purpose)) => Some(purpose),
                 _ => None,
             }
         };
-        cx.act(Action::Receive(Box::new(Received {
+        cx.queue_action(Action::RouteMessage(Box::new(ReceivedMessage {
             stream: id,
             from,
             purpose,
@@ -570,47 +600,47 @@ impl Streams {
     /// Handles a refused connection.
     pub(crate) fn handle_refused(&mut self, cx: &mut Context, id: StreamId) {
         if let Some(stream) = self.streams.get_mut(&id) {
-            stream.outcome = Some(TcpOutcome::Refused);
-            self.handle_ended(cx, id, Some("connection refused".to_owned()));
+            stream.tcp_outcome = Some(TcpOutcome::Refused);
+            self.handle_closed(cx, id, Some("connection refused".to_owned()));
         }
     }
 
     /// Handles a connection that was closed or failed.
-    pub(crate) fn handle_ended(&mut self, cx: &mut Context, id: StreamId, error: Option<String>) {
+    pub(crate) fn handle_closed(&mut self, cx: &mut Context, id: StreamId, error: Option<String>) {
         if let Some(stream) = self.streams.get_mut(&id) {
-            stream.ended = Some(error);
-            self.end_if_read(cx, id);
+            stream.close_status = Some(error);
+            self.finish_if_drained(cx, id);
         }
     }
 
-    /// Handles the end of a stream once everything received before is processed.
-    fn end_if_read(&mut self, cx: &mut Context, id: StreamId) {
+    /// Finishes a closed stream once all of its buffered input has been processed.
+    fn finish_if_drained(&mut self, cx: &mut Context, id: StreamId) {
         let Some(stream) = self.streams.get(&id) else {
             return;
         };
         let is_read = !stream.reader.is_busy() && !stream.reader.awaits_task();
-        let Some(error) = stream.ended.as_ref().filter(|_| is_read) else {
+        let Some(error) = stream.close_status.as_ref().filter(|_| is_read) else {
             return;
         };
-        let error = match (&stream.role, error.as_deref()) {
-            (Role::Answering, _) => return,
+        let error = match (&stream.state, error.as_deref()) {
+            (StreamState::Responding, _) => return,
             // An accepted stream without any data is a port check, not an error.
-            (Role::Accepted, None) if stream.silent => None,
-            (Role::Closing, _) => None,
-            (_, error) if !stream.connected => {
+            (StreamState::ReadingRequest, None) if stream.received_nothing => None,
+            (StreamState::Closing, _) => None,
+            (_, error) if !stream.is_connected => {
                 let peer = stream.peer;
                 let error = error.unwrap_or("connection closed");
                 Some(format!("dial tcp {peer}: connect: {error}"))
             }
-            (Role::Opened(Purpose::Exchange(_) | Purpose::Proof { .. }), None) => Some(
+            (StreamState::AwaitingResponse(StreamPurpose::PushPull(_) | StreamPurpose::NonceChallenge { .. }), None) => Some(
                 "EOF: the peer closed the connection without responding; it may use a different encryption key or label"
                     .to_owned(),
             ),
             (_, error) => Some(error.unwrap_or("EOF").to_owned()),
         };
         match error {
-            Some(error) => self.give_up(cx, id, Reason::Unfinished, &error),
-            None => self.abandon(cx, id),
+            Some(error) => self.abort_with_error(cx, id, Reason::Unfinished, &error),
+            None => self.abort(cx, id),
         }
     }
 
@@ -624,23 +654,25 @@ impl Streams {
             stream.timer = cx.timers.insert(deadline, Timer::Stream(id));
             return;
         }
-        let error = if stream.connected {
+        let error = if stream.is_connected {
             "i/o timeout".to_owned()
         } else {
             format!("dial tcp {}: i/o timeout", stream.peer)
         };
-        self.give_up(cx, id, Reason::Unfinished, &error);
+        self.abort_with_error(cx, id, Reason::Unfinished, &error);
     }
 
-    /// Handles invalid data on a stream: sends an error to the node that opened it, and closes it.
+    /// Fails a stream. An inbound stream gets an error message and is closed; any other stream is aborted.
     pub(crate) fn fail(&mut self, cx: &mut Context, id: StreamId, reason: Reason, error: &str) {
         let stream = self.streams.get(&id);
-        let can_be_told = |role: &Role| matches!(role, Role::Accepted | Role::Answering);
-        let Some(stream) = stream.filter(|stream| can_be_told(&stream.role)) else {
-            return self.give_up(cx, id, reason, error);
+        let can_send_error = |state: &StreamState| {
+            matches!(state, StreamState::ReadingRequest | StreamState::Responding)
+        };
+        let Some(stream) = stream.filter(|stream| can_send_error(&stream.state)) else {
+            return self.abort_with_error(cx, id, reason, error);
         };
         let from = stream.peer;
-        count_failed(cx, id, from, reason);
+        count_failure(cx, id, from, reason);
         error!("memberlist: failed to receive: {error} from={from}");
         let mut message = Vec::new();
         let error = error.into();
@@ -649,46 +681,46 @@ impl Streams {
         self.close(cx, id);
     }
 
-    /// Handles a stream that failed before completing its exchange.
-    fn give_up(&mut self, cx: &mut Context, id: StreamId, reason: Reason, error: &str) {
-        let Some(stream) = self.take(cx, id) else {
+    /// Aborts a stream that failed before completing its exchange. An outbound failure is reported to the component
+    /// that opened the stream.
+    fn abort_with_error(&mut self, cx: &mut Context, id: StreamId, reason: Reason, error: &str) {
+        let Some(stream) = self.remove(cx, id) else {
             return;
         };
-        let to = stream.peer;
-        let outcome = stream.outcome(cx, reason);
-        match stream.role {
-            Role::Opened(purpose) => {
-                count_failed(cx, id, to, reason);
-                cx.act(Action::GiveUp(Box::new(FailedStream {
+        let peer = stream.peer;
+        let tcp_outcome = stream.tcp_outcome(cx, reason);
+        match stream.state {
+            StreamState::AwaitingResponse(purpose) => {
+                count_failure(cx, id, peer, reason);
+                cx.queue_action(Action::StreamFailed(Box::new(FailedStream {
                     stream: id,
-                    to,
+                    to: peer,
                     purpose,
-                    silent: stream.silent,
+                    received_nothing: stream.received_nothing,
                     reason,
-                    outcome,
+                    tcp_outcome,
                     error: error.to_owned(),
                 })));
             }
-            Role::Accepted | Role::Answering => {
-                count_failed(cx, id, to, reason);
-                debug!("memberlist: failed to receive: {error} from={to}");
+            StreamState::ReadingRequest | StreamState::Responding => {
+                count_failure(cx, id, peer, reason);
+                debug!("memberlist: failed to receive: {error} from={peer}");
             }
-            Role::Closing => {}
+            StreamState::Closing => {}
         }
     }
 }
 
 /// This node's end of a stream.
 const fn local_end(id: StreamId) -> StreamEnd {
-    if id.is_accepted() {
-        StreamEnd::Accepter
+    if id.is_inbound() {
+        StreamEnd::Acceptor
     } else {
-        StreamEnd::Opener
+        StreamEnd::Initiator
     }
 }
 
-/// Counts a failed stream.
-fn count_failed(cx: &mut Context, id: StreamId, from: SocketAddr, reason: Reason) {
+fn count_failure(cx: &mut Context, id: StreamId, from: SocketAddr, reason: Reason) {
     let counters = &mut cx.counters;
     counters.streams_failed += 1;
     match reason {
@@ -698,11 +730,12 @@ fn count_failed(cx: &mut Context, id: StreamId, from: SocketAddr, reason: Reason
         Reason::Malformed | Reason::Checksum | Reason::TooLarge => {
             counters.stream_malformed += 1;
         }
-        // These are counted as refusals only.
+        // These are counted as rejections only.
         Reason::TooMany | Reason::NotAllowed => {}
     }
-    // An unreachable node has not sent anything invalid.
-    if id.is_accepted() || reason != Reason::Unfinished {
+    // Do not record a rejection for an outbound stream that merely failed to complete, because the peer sent nothing
+    // invalid.
+    if id.is_inbound() || reason != Reason::Unfinished {
         cx.rejections.add(cx.now, from, Transport::Stream, reason);
     }
 }

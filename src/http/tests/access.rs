@@ -1,22 +1,26 @@
-//! Access control.
+//! Tests for authentication, CSRF and DNS rebinding protection, and the client limit.
 
 use super::*;
 use crate::rpc::FAILED_AUTHS_MAX;
 
-const STATUS: &str = "GET /v1/agent/members";
+const GET_MEMBERS: &str = "GET /v1/agent/members";
 
 /// Headers that only browsers send.
-const BROWSERS: [&str; 2] = [
+const BROWSER_HEADERS: [&str; 2] = [
     "Accept-Language: en\r\n",
     "User-Agent: Mozilla/5.0 (X11)\r\n",
 ];
 
 #[test]
 fn token_is_required_except_for_status_page() {
-    let mut scene = Scene::with_key("secret");
-    let refused = scene.request(STATUS, "", "");
-    assert_eq!(refused.status, 403);
-    assert!(refused.headers.contains("\r\nWWW-Authenticate: Bearer\r\n"));
+    let mut fixture = Fixture::with_auth_token("secret");
+    let rejected = fixture.request(GET_MEMBERS, "", "");
+    assert_eq!(rejected.status, 403);
+    assert!(
+        rejected
+            .headers
+            .contains("\r\nWWW-Authenticate: Bearer\r\n")
+    );
     for (header, status) in [
         ("Authorization: Bearer secret\r\n", 200),
         ("Authorization: bearer  secret \r\n", 200),
@@ -24,7 +28,7 @@ fn token_is_required_except_for_status_page() {
         ("Authorization: Bearer secre\r\n", 403),
         ("Authorization: Bearer\r\n", 403),
         ("Authorization: Basic secret\r\n", 403),
-        // The Basic credentials are meant for a proxy.
+        // Basic credentials are meant for a proxy, so they do not override the token.
         (
             "X-Consul-Token: secret\r\nAuthorization: Basic eDp5\r\n",
             200,
@@ -35,23 +39,27 @@ fn token_is_required_except_for_status_page() {
         ),
         ("Authorization: Bearer secrets\r\n", 403),
     ] {
-        assert_eq!(scene.request(STATUS, header, "").status, status, "{header}");
+        assert_eq!(
+            fixture.request(GET_MEMBERS, header, "").status,
+            status,
+            "{header}"
+        );
     }
-    assert_eq!(scene.request("GET /ui/", "", "").status, 200);
+    assert_eq!(fixture.request("GET /ui/", "", "").status, 200);
     // Without the auth token, the request has no effect.
-    assert_eq!(scene.request("PUT /v1/agent/leave", "", "").status, 403);
-    assert!(!scene.node.has_ended());
+    assert_eq!(fixture.request("PUT /v1/agent/leave", "", "").status, 403);
+    assert!(!fixture.node.has_exited());
 }
 
 #[test]
 fn cross_site_requests_are_rejected() {
-    let mut scene = Scene::new();
-    for (line, headers, status) in [
-        (STATUS, "Sec-Fetch-Site: same-origin\r\n", 200),
-        (STATUS, "Sec-Fetch-Site: none\r\n", 200),
-        (STATUS, "Sec-Fetch-Site: cross-site\r\n", 403),
+    let mut fixture = Fixture::new();
+    for (request_line, headers, status) in [
+        (GET_MEMBERS, "Sec-Fetch-Site: same-origin\r\n", 200),
+        (GET_MEMBERS, "Sec-Fetch-Site: none\r\n", 200),
+        (GET_MEMBERS, "Sec-Fetch-Site: cross-site\r\n", 403),
         (
-            STATUS,
+            GET_MEMBERS,
             "Sec-Fetch-Site: same-site\r\nSec-Fetch-Mode: navigate\r\n",
             403,
         ),
@@ -65,19 +73,19 @@ fn cross_site_requests_are_rejected() {
             "Sec-Fetch-Site: cross-site\r\nSec-Fetch-Mode: no-cors\r\n",
             403,
         ),
-        (STATUS, "Origin: http://127.0.0.1:7374\r\n", 200),
-        (STATUS, "Origin: http://127.0.0.1:8000\r\n", 403),
-        (STATUS, "Origin: null\r\n", 403),
+        (GET_MEMBERS, "Origin: http://127.0.0.1:7374\r\n", 200),
+        (GET_MEMBERS, "Origin: http://127.0.0.1:8000\r\n", 403),
+        (GET_MEMBERS, "Origin: null\r\n", 403),
         (
             "PUT /v1/agent/leave",
             "Origin: http://evil.example\r\n",
             403,
         ),
         // An old browser submits a form without identifying its origin.
-        ("POST /v1/agent/leave", BROWSERS[0], 403),
-        ("POST /v1/agent/leave", BROWSERS[1], 403),
+        ("POST /v1/agent/leave", BROWSER_HEADERS[0], 403),
+        ("POST /v1/agent/leave", BROWSER_HEADERS[1], 403),
         ("POST /v1/event/fire/x", "", 200),
-        // A proxy may forward its upstream address as the host.
+        // Behind a proxy, `Host` may be the upstream address and differ from `Origin`.
         (
             "PUT /v1/event/fire/x",
             "Sec-Fetch-Site: same-origin\r\nOrigin: https://any.example\r\n",
@@ -89,23 +97,26 @@ fn cross_site_requests_are_rejected() {
             200,
         ),
     ] {
-        let answer = scene.request(line, headers, "");
-        assert_eq!(answer.status, status, "{line} {headers}: {answer:?}");
+        let response = fixture.request(request_line, headers, "");
+        assert_eq!(
+            response.status, status,
+            "{request_line} {headers}: {response:?}"
+        );
     }
-    assert!(!scene.node.has_ended());
+    assert!(!fixture.node.has_exited());
 }
 
 #[test]
 fn dns_rebinding_hosts_are_rejected() {
-    let ask = |scene: &mut Scene, host: &str| {
-        let statuses = BROWSERS.map(|browser| {
-            let request = format!("{STATUS} HTTP/1.1\r\nHost: {host}\r\n{browser}\r\n");
-            scene.ask(&request).status
+    let browser_status = |fixture: &mut Fixture, host: &str| {
+        let statuses = BROWSER_HEADERS.map(|browser_header| {
+            let request = format!("{GET_MEMBERS} HTTP/1.1\r\nHost: {host}\r\n{browser_header}\r\n");
+            fixture.request_raw(&request).status
         });
         assert_eq!(statuses[0], statuses[1]);
         statuses[0]
     };
-    let mut scene = Scene::new();
+    let mut fixture = Fixture::new();
     for (host, status) in [
         ("127.0.0.1:7374", 200),
         ("[::1]:7374", 200),
@@ -120,73 +131,81 @@ fn dns_rebinding_hosts_are_rejected() {
         ("localhost.evil.example", 403),
         ("", 403),
     ] {
-        assert_eq!(ask(&mut scene, host), status, "{host}");
+        assert_eq!(browser_status(&mut fixture, host), status, "{host}");
     }
     // Non-browser clients may use service names and aliases.
-    let request = format!("{STATUS} HTTP/1.1\r\nHost: serf.service\r\nUser-Agent: curl/8\r\n\r\n");
-    assert_eq!(scene.ask(&request).status, 200);
+    let request =
+        format!("{GET_MEMBERS} HTTP/1.1\r\nHost: serf.service\r\nUser-Agent: curl/8\r\n\r\n");
+    assert_eq!(fixture.request_raw(&request).status, 200);
     // A client with the auth token may send any hostname.
-    let mut scene = Scene::with_key("secret");
-    let key = "Authorization: Bearer secret\r\n";
-    let request = format!("{STATUS} HTTP/1.1\r\nHost: any.example\r\n{key}\r\n");
-    assert_eq!(scene.ask(&request).status, 200);
+    let mut fixture = Fixture::with_auth_token("secret");
+    let auth_header = "Authorization: Bearer secret\r\n";
+    let request = format!("{GET_MEMBERS} HTTP/1.1\r\nHost: any.example\r\n{auth_header}\r\n");
+    assert_eq!(fixture.request_raw(&request).status, 200);
 }
 
 /// The metrics page is unauthenticated, so its `Host` header is checked even if an auth token is configured.
 #[test]
 fn metrics_page_rejects_unknown_hosts_from_browsers() {
-    for mut scene in [Scene::new(), Scene::with_key("secret")] {
+    for mut fixture in [Fixture::new(), Fixture::with_auth_token("secret")] {
         for (host, status) in [
             ("10.0.0.1:9102", 200),
             ("db1.internal.example:9102", 200),
             ("db2.example", 200),
             ("evil.example", 403),
         ] {
-            let id = scene.connect_to(Service::Metrics);
-            let [browser, _] = BROWSERS;
-            let request = format!("GET /metrics HTTP/1.1\r\nHost: {host}\r\n{browser}\r\n");
-            scene.send(id, request.as_bytes());
-            assert_eq!(answers(&scene.receive(id))[0].status, status, "{host}");
+            let id = fixture.connect_to(Service::Metrics);
+            let [browser_header, _] = BROWSER_HEADERS;
+            let request = format!("GET /metrics HTTP/1.1\r\nHost: {host}\r\n{browser_header}\r\n");
+            fixture.send(id, request.as_bytes());
+            assert_eq!(
+                parse_responses(&fixture.drain_output(id))[0].status,
+                status,
+                "{host}"
+            );
         }
-        let id = scene.connect_to(Service::Metrics);
-        let scrape =
+        let id = fixture.connect_to(Service::Metrics);
+        let scrape_request =
             b"GET /metrics HTTP/1.1\r\nHost: serf.service\r\nUser-Agent: Prometheus/2.42\r\n\r\n";
-        scene.send(id, scrape);
-        assert_eq!(answers(&scene.receive(id))[0].status, 200);
+        fixture.send(id, scrape_request);
+        assert_eq!(parse_responses(&fixture.drain_output(id))[0].status, 200);
     }
 }
 
 #[test]
 fn http_auth_failures_are_counted_and_limited() {
-    let mut scene = Scene::with_key("secret");
-    let id = scene.connect();
-    let guess = request(STATUS, "Authorization: Bearer guess\r\n", "");
-    scene.send(id, guess.repeat(100).as_bytes());
-    let statuses: Vec<_> = answers(&scene.receive(id))
+    let mut fixture = Fixture::with_auth_token("secret");
+    let id = fixture.connect();
+    let wrong_token_request = format_request(GET_MEMBERS, "Authorization: Bearer guess\r\n", "");
+    fixture.send(id, wrong_token_request.repeat(100).as_bytes());
+    let statuses: Vec<_> = parse_responses(&fixture.drain_output(id))
         .iter()
-        .map(|answer| answer.status)
+        .map(|response| response.status)
         .collect();
     assert_eq!(statuses, [403; FAILED_AUTHS_MAX as usize]);
-    assert!(scene.is_ending(id));
-    let counters = scene.node.sessions().figures();
+    assert!(fixture.flush_and_check_closing(id));
+    let counters = fixture.node.sessions().rpc_stats();
     assert_eq!(counters.auth_failures, u64::from(FAILED_AUTHS_MAX));
 }
 
 #[test]
 fn client_over_limit_gets_429_until_slot_frees() {
-    let mut scene = Scene::with(rpc::Config {
+    let mut fixture = Fixture::with_config(rpc::Config {
         clients_max: 1,
         ..rpc::Config::default()
     });
-    let one = scene.begin(STATUS, "", "");
-    let other = scene.connect();
+    let admitted = fixture.start_request(GET_MEMBERS, "", "");
+    let waiting = fixture.connect();
     let mut statuses = Vec::new();
     for _ in 0..3 {
-        scene.send(other, request(STATUS, "", "").as_bytes());
-        statuses.push(answers(&scene.receive(other))[0].status);
+        fixture.send(waiting, format_request(GET_MEMBERS, "", "").as_bytes());
+        statuses.push(parse_responses(&fixture.drain_output(waiting))[0].status);
     }
     assert_eq!(statuses, [429; 3]);
-    scene.node.handle_gone(scene.now, one);
-    scene.send(other, request(STATUS, "", "").as_bytes());
-    assert_eq!(answers(&scene.receive(other))[0].status, 200);
+    fixture.node.handle_disconnect(fixture.now, admitted);
+    fixture.send(waiting, format_request(GET_MEMBERS, "", "").as_bytes());
+    assert_eq!(
+        parse_responses(&fixture.drain_output(waiting))[0].status,
+        200
+    );
 }

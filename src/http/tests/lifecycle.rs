@@ -1,69 +1,73 @@
-//! Client limits, timeouts and disconnects.
+//! Tests for client limits, timeouts and disconnects.
 
 use super::*;
 use crate::cluster::testing::Fleet;
 use crate::http::queries::QueryReplies;
 use crate::http::response::ResponseOptions;
-use crate::model::{Member, RpcFigures};
+use crate::model::{Member, RpcStats};
 
-const MEMBERS: &str = "GET /v1/agent/members HTTP/1.1\r\nHost: ::1\r\n\r\n";
+const MEMBERS_REQUEST: &str = "GET /v1/agent/members HTTP/1.1\r\nHost: ::1\r\n\r\n";
 /// A small memory budget for client buffers, in bytes.
-const MEMORY: usize = 300 * 1024;
+const MEMORY_BUDGET: usize = 300 * 1024;
 
 /// Returns the total size of all client buffers, in bytes.
-fn memory(sessions: &Sessions) -> usize {
-    sessions.figures().memory_bytes as usize
+fn memory_bytes(sessions: &Sessions) -> usize {
+    sessions.rpc_stats().memory_bytes as usize
 }
 
 #[test]
 fn slow_requests_and_idle_connections_time_out() {
-    let mut scene = Scene::new();
-    let (slow, idle, silent) = (scene.connect(), scene.connect(), scene.connect());
-    scene.send(slow, b"GET /v1/agent/mem");
-    scene.send(idle, MEMBERS.as_bytes());
-    scene.receive(idle);
+    let mut fixture = Fixture::new();
+    let (slow_client, idle_client, silent_client) =
+        (fixture.connect(), fixture.connect(), fixture.connect());
+    fixture.send(slow_client, b"GET /v1/agent/mem");
+    fixture.send(idle_client, MEMBERS_REQUEST.as_bytes());
+    fixture.drain_output(idle_client);
+    // Trickling bytes does not extend the 10-second limit for the first request.
     for _ in 0..9 {
-        scene.wait(Duration::from_secs(1));
-        scene.send(slow, b"b");
-        assert_eq!(scene.closed(), []);
+        fixture.advance(Duration::from_secs(1));
+        fixture.send(slow_client, b"b");
+        assert_eq!(fixture.drain_closed(), []);
     }
-    scene.wait(Duration::from_secs(2));
-    let mut closed = scene.closed();
+    fixture.advance(Duration::from_secs(2));
+    let mut closed = fixture.drain_closed();
     closed.sort();
-    assert_eq!(closed, [slow, silent]);
-    scene.wait(Duration::from_secs(40));
-    assert_eq!(scene.closed(), []);
-    scene.wait(Duration::from_secs(20));
-    assert_eq!(scene.closed(), [idle]);
+    assert_eq!(closed, [slow_client, silent_client]);
+    // A client that has completed a request has an idle timeout of 60 seconds.
+    fixture.advance(Duration::from_secs(40));
+    assert_eq!(fixture.drain_closed(), []);
+    fixture.advance(Duration::from_secs(20));
+    assert_eq!(fixture.drain_closed(), [idle_client]);
 }
 
 #[test]
-fn a_client_that_does_not_read_is_closed() {
-    let mut scene = Scene::new();
-    let id = scene.connect();
-    scene.send(id, MEMBERS.as_bytes());
-    scene.wait(Duration::from_secs(59));
-    scene.node.connections_mut().handle_sent(id, 1);
-    scene.wait(Duration::from_secs(50));
-    assert_eq!(scene.closed(), []);
-    scene.wait(Duration::from_secs(25));
-    assert_eq!(scene.closed(), [id]);
+fn client_that_stops_reading_times_out() {
+    let mut fixture = Fixture::new();
+    let id = fixture.connect();
+    fixture.send(id, MEMBERS_REQUEST.as_bytes());
+    fixture.advance(Duration::from_secs(59));
+    // Reading a single byte restarts the 60-second idle timeout.
+    fixture.node.connections_mut().handle_sent(id, 1);
+    fixture.advance(Duration::from_secs(50));
+    assert_eq!(fixture.drain_closed(), []);
+    fixture.advance(Duration::from_secs(25));
+    assert_eq!(fixture.drain_closed(), [id]);
 }
 
 #[test]
 fn metrics_clients_have_separate_connection_limit() {
-    let mut scene = Scene::new();
-    let page = b"GET /metrics HTTP/1.1\r\nHost: ::1\r\n\r\n";
-    let other = scene.connect();
+    let mut fixture = Fixture::new();
+    let scrape_request = b"GET /metrics HTTP/1.1\r\nHost: ::1\r\n\r\n";
+    let api_client = fixture.connect();
     let collectors: Vec<_> = (0..100)
         .map(|_| {
-            let id = scene.connect_to(Service::Metrics);
-            scene.send(id, page);
-            assert_eq!(answers(&scene.receive(id))[0].status, 200);
+            let id = fixture.connect_to(Service::Metrics);
+            fixture.send(id, scrape_request);
+            assert_eq!(parse_responses(&fixture.drain_output(id))[0].status, 200);
             id
         })
         .collect();
-    let closed = scene.closed();
+    let closed = fixture.drain_closed();
     assert_eq!(
         closed,
         collectors[..closed.len()]
@@ -72,80 +76,80 @@ fn metrics_clients_have_separate_connection_limit() {
             .copied()
             .collect::<Vec<_>>()
     );
-    assert!(closed.len() > 50 && !closed.contains(&other));
+    assert!(closed.len() > 50 && !closed.contains(&api_client));
 }
 
-/// Uses responses that are not shared between clients.
+/// Requests the metrics page, because those responses are not shared between clients.
 #[test]
 fn total_buffered_output_is_bounded() {
-    let mut scene = Scene::with(rpc::Config {
-        memory_bytes_max: MEMORY,
+    let mut fixture = Fixture::with_config(rpc::Config {
+        memory_bytes_max: MEMORY_BUDGET,
         ..rpc::Config::default()
     });
-    let metrics = "GET /metrics HTTP/1.1\r\nHost: ::1\r\n\r\n";
-    let page = scene.request("GET /metrics", "", "").body.len();
-    let mut most = 0;
+    let metrics_request = "GET /metrics HTTP/1.1\r\nHost: ::1\r\n\r\n";
+    let page_len = fixture.request("GET /metrics", "", "").body.len();
+    let mut peak_bytes = 0;
     for _ in 0..200 {
-        let id = scene.connect();
-        scene.send(id, metrics.repeat(100).as_bytes());
-        // The sockets accept no data.
-        while scene.node.connections_mut().poll_dirty().is_some() {}
-        most = most.max(memory(scene.node.sessions()));
-        scene.now += Duration::from_millis(1);
+        let id = fixture.connect();
+        fixture.send(id, metrics_request.repeat(100).as_bytes());
+        // Simulate a flush in which the sockets accept no data.
+        while fixture.node.connections_mut().poll_flush().is_some() {}
+        peak_bytes = peak_bytes.max(memory_bytes(fixture.node.sessions()));
+        fixture.now += Duration::from_millis(1);
     }
     assert!(
-        page > 5000 && most < 2 * MEMORY + 3 * page,
-        "{most}, {page}"
+        page_len > 5000 && peak_bytes < 2 * MEMORY_BUDGET + 3 * page_len,
+        "{peak_bytes}, {page_len}"
     );
-    assert!(scene.closed().len() > 80);
+    assert!(fixture.drain_closed().len() > 80);
 }
 
 #[test]
 fn large_list_is_chunked_and_shared_between_clients() {
     let mut cluster = Fleet::new("n1");
-    for at in 0..3000 {
-        cluster.put(Member::alive(format!("m{at}"), [10, 0, 0, 1].into(), 1));
+    for index in 0..3000 {
+        cluster.put(Member::alive(format!("m{index}"), [10, 0, 0, 1].into(), 1));
     }
-    let most = 1 << 20;
+    let budget = 1 << 20;
     let config = rpc::Config {
-        memory_bytes_max: most,
+        memory_bytes_max: budget,
         ..rpc::Config::default()
     };
-    let mut scene = Scene::around(config, cluster);
-    let expected: Vec<String> = scene
+    let mut fixture = Fixture::with_cluster(config, cluster);
+    let expected_names: Vec<String> = fixture
         .node
         .cluster()
         .members()
         .iter()
         .map(|member| member.name.to_string())
         .collect();
-    let ids = [0; 100].map(|_| scene.connect());
+    let ids = [0; 100].map(|_| fixture.connect());
     for id in ids {
-        scene.send(id, MEMBERS.as_bytes());
-        assert!(scene.node.connections().pending_bytes(id) > 0);
-        assert!(memory(scene.node.sessions()) < most);
+        fixture.send(id, MEMBERS_REQUEST.as_bytes());
+        assert!(fixture.node.connections().sendable_bytes(id) > 0);
+        assert!(memory_bytes(fixture.node.sessions()) < budget);
     }
-    let targets =
+    let targets_request =
         "GET /v1/sd/prometheus?port=9100 HTTP/1.1\r\nHost: ::1\r\nConnection: close\r\n\r\n";
-    for (request, is_kept) in [(MEMBERS, true), (targets, false)] {
-        let id = scene.connect();
-        scene.send(id, request.as_bytes());
-        let answer = scene.receive(id);
-        let (head, mut rest) = answer.split_once("\r\n\r\n").unwrap();
+    for (request, keep_alive) in [(MEMBERS_REQUEST, true), (targets_request, false)] {
+        let id = fixture.connect();
+        fixture.send(id, request.as_bytes());
+        let response = fixture.drain_output(id);
+        let (head, mut rest) = response.split_once("\r\n\r\n").unwrap();
         assert!(!head.contains("Content-Length"));
         let mut body = String::new();
-        if is_kept {
+        if keep_alive {
             assert!(head.contains("Transfer-Encoding: chunked"));
-            while let Some((size, after)) = rest.split_once("\r\n") {
-                let size = usize::from_str_radix(size, 16).unwrap();
-                body += &after[..size];
-                rest = after[size..].strip_prefix("\r\n").unwrap();
+            while let Some((chunk_size, after_size_line)) = rest.split_once("\r\n") {
+                let chunk_size = usize::from_str_radix(chunk_size, 16).unwrap();
+                body += &after_size_line[..chunk_size];
+                rest = after_size_line[chunk_size..].strip_prefix("\r\n").unwrap();
             }
         } else {
             assert!(head.contains("Connection: close"));
             body += rest;
         }
-        assert_eq!(scene.is_ending(id), !is_kept);
+        assert_eq!(fixture.flush_and_check_closing(id), !keep_alive);
         let list: serde_json::Value = serde_json::from_str(&body).unwrap();
         let name = |item: &serde_json::Value| {
             let name = item
@@ -153,64 +157,68 @@ fn large_list_is_chunked_and_shared_between_clients() {
                 .unwrap_or_else(|| &item["labels"]["__meta_serf_name"]);
             name.as_str().unwrap().to_owned()
         };
-        let listed: Vec<String> = list.as_array().unwrap().iter().map(name).collect();
-        assert_eq!(listed, expected);
+        let listed_names: Vec<String> = list.as_array().unwrap().iter().map(name).collect();
+        assert_eq!(listed_names, expected_names);
     }
 }
 
 /// Covers both streamed responses that the client does not read and responses that are collected for it.
 #[test]
 fn query_responses_are_bounded_and_drops_counted() {
-    for as_they_come in [true, false] {
+    for is_streaming in [true, false] {
         let now = Instant::now();
         let config = rpc::Config {
-            memory_bytes_max: MEMORY,
+            memory_bytes_max: MEMORY_BUDGET,
             ..rpc::Config::default()
         };
         let mut sessions = Sessions::new(now, config, Arc::default()).unwrap();
         let id = sessions
             .connections
             .accept(now, Peer::Unix(1), Service::Http);
-        let mut answers = QueryReplies::new(as_they_come, false);
+        let mut replies = QueryReplies::new(is_streaming, false);
         let response = crate::cluster::Output::QueryResponse {
             query: crate::model::QueryId { ltime: 1, id: 1 },
             from: "n2".to_owned(),
             payload: vec![7; 1000],
         };
         for _ in 0..1000 {
-            answers.add(&mut sessions.connections, id, &response);
+            replies.handle_output(&mut sessions.connections, id, &response);
         }
-        let most = memory(&sessions);
-        assert!(most > MEMORY / 2 && most <= 2 * MEMORY, "{most}");
-        let response = answers.finish(&mut sessions.connections, id);
-        let mut told = sessions
+        let peak_bytes = memory_bytes(&sessions);
+        assert!(
+            peak_bytes > MEMORY_BUDGET / 2 && peak_bytes <= 2 * MEMORY_BUDGET,
+            "{peak_bytes}"
+        );
+        let response = replies.finish(&mut sessions.connections, id);
+        let mut output = sessions
             .connections
-            .pending(id, &mut GatherBuffer::default())
+            .next_write_bytes(id, &mut GatherBuffer::default())
             .to_vec();
         if let Some(response) = response {
-            assert!(told.is_empty() && memory(&sessions) < most / 2);
-            response.push(&mut told, ResponseOptions::default());
+            assert!(output.is_empty() && memory_bytes(&sessions) < peak_bytes / 2);
+            response.encode(&mut output, ResponseOptions::default());
         }
-        let told = String::from_utf8(told).unwrap();
-        let (_, dropped) = told.rsplit_once("\"Dropped\":").unwrap();
+        let output = String::from_utf8(output).unwrap();
+        let (_, dropped) = output.rsplit_once("\"Dropped\":").unwrap();
         let dropped: usize = dropped.split('}').next().unwrap().parse().unwrap();
         assert!(dropped > 500, "{dropped}");
-        assert_eq!(told.matches("\"Node\":\"n2\"").count() + dropped, 1000);
+        assert_eq!(output.matches("\"Node\":\"n2\"").count() + dropped, 1000);
     }
 }
 
 #[test]
 fn http_disconnects_leave_no_state() {
-    let mut scene = Scene::new();
+    let mut fixture = Fixture::new();
     for line in [
         "GET /v1/event/stream",
         "PUT /v1/query/x?timeout=5s",
         "GET /v1/agent/members",
     ] {
-        let id = scene.begin(line, "", "");
-        scene.node.handle_gone(scene.now, id);
+        let id = fixture.start_request(line, "", "");
+        fixture.node.handle_disconnect(fixture.now, id);
     }
-    assert_eq!(scene.node.sessions().gauges(), RpcFigures::default());
-    assert!(!scene.node.connections().has_waiting());
-    scene.wait(Duration::from_secs(6));
+    assert_eq!(fixture.node.sessions().gauges(), RpcStats::default());
+    assert!(!fixture.node.connections().has_queued_output());
+    // Let the disconnected client's query time out, which must not panic.
+    fixture.advance(Duration::from_secs(6));
 }

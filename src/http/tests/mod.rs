@@ -15,11 +15,11 @@ use crate::node::Node;
 use crate::rpc::{self, Sessions};
 use crate::serf::Serf;
 use crate::serf::testing::{lone_config, lone_node};
-use crate::sessions::{Flushed, GatherBuffer, Peer, Service, SessionId};
+use crate::sessions::{FlushAction, GatherBuffer, Peer, Service, SessionId};
 use crate::util::log_ring::LogRing;
 
-/// Test harness: a server in front of a single-node cluster, with a simulated clock.
-struct Scene<C = Serf> {
+/// A server in front of a single-node cluster, with a simulated clock.
+struct Fixture<C = Serf> {
     now: Instant,
     node: Node<C>,
 }
@@ -38,32 +38,32 @@ impl HttpResponse {
     }
 }
 
-impl Scene {
+impl Fixture {
     fn new() -> Self {
-        Self::with(rpc::Config::default())
+        Self::with_config(rpc::Config::default())
     }
 
-    fn with_key(key: &str) -> Self {
-        Self::with(rpc::Config {
-            auth_key: Some(key.into()),
+    fn with_auth_token(token: &str) -> Self {
+        Self::with_config(rpc::Config {
+            auth_key: Some(token.into()),
             ..rpc::Config::default()
         })
     }
 
-    fn with(config: rpc::Config) -> Self {
-        Self::around(config, lone_node(Instant::now(), lone_config("n1")))
+    fn with_config(config: rpc::Config) -> Self {
+        Self::with_cluster(config, lone_node(Instant::now(), lone_config("n1")))
     }
 }
 
-impl<C: Cluster> Scene<C> {
-    fn around(config: rpc::Config, cluster: C) -> Self {
+impl<C: Cluster> Fixture<C> {
+    fn with_cluster(config: rpc::Config, cluster: C) -> Self {
         let now = Instant::now();
         let sessions = Sessions::new(now, config, Arc::new(LogRing::new())).unwrap();
         let mut node = Node::new(now, cluster, sessions);
         let config = Config {
-            host_names: vec!["db1".to_owned(), "db2.example".to_owned()],
-            allowed_names: vec!["serf.example".to_owned()],
-            run: 7,
+            local_host_names: vec!["db1".to_owned(), "db2.example".to_owned()],
+            proxy_host_names: vec!["serf.example".to_owned()],
+            run_id: 7,
         };
         node.set_http(HttpServer::new(now, config).unwrap());
         node.handle_timeout(now);
@@ -79,107 +79,118 @@ impl<C: Cluster> Scene<C> {
     }
 
     fn send(&mut self, id: SessionId, bytes: &[u8]) {
-        self.node.handle_bytes(self.now, id, bytes);
-        self.go_on();
+        self.node.handle_client_bytes(self.now, id, bytes);
+        self.run_pending();
     }
 
-    fn go_on(&mut self) {
-        while self.node.has_ready() {
-            self.node.handle_ready(self.now);
+    fn run_pending(&mut self) {
+        while self.node.has_deferred_work() {
+            self.node.handle_deferred_requests(self.now);
         }
-        if self.node.poll_timeout().is_some_and(|due| due <= self.now) {
+        if self
+            .node
+            .poll_timeout()
+            .is_some_and(|deadline| deadline <= self.now)
+        {
             self.node.handle_timeout(self.now);
         }
     }
 
-    /// Reads all data queued for the client.
-    fn receive(&mut self, id: SessionId) -> String {
+    /// Drains and returns all data that the client would receive now, running deferred work in between.
+    fn drain_output(&mut self, id: SessionId) -> String {
         let mut bytes = Vec::new();
-        let mut gathered = GatherBuffer::default();
-        self.go_on();
-        while self.node.connections().pending_bytes(id) > 0 {
-            let pending = self.node.connections().pending(id, &mut gathered).to_vec();
+        let mut gather_buffer = GatherBuffer::default();
+        self.run_pending();
+        while self.node.connections().sendable_bytes(id) > 0 {
+            let pending = self
+                .node
+                .connections()
+                .next_write_bytes(id, &mut gather_buffer)
+                .to_vec();
             self.node.connections_mut().handle_sent(id, pending.len());
             bytes.extend(pending);
-            self.go_on();
+            self.run_pending();
         }
         String::from_utf8(bytes).unwrap()
     }
 
     /// Sends a raw request on a new connection and returns the response.
-    fn ask(&mut self, request: &str) -> HttpResponse {
+    fn request_raw(&mut self, request: &str) -> HttpResponse {
         let id = self.connect();
         self.send(id, request.as_bytes());
-        let mut answers = answers(&self.receive(id));
-        assert_eq!(answers.len(), 1, "{request}: {answers:?}");
-        answers.remove(0)
+        let mut responses = parse_responses(&self.drain_output(id));
+        assert_eq!(responses.len(), 1, "{request}: {responses:?}");
+        responses.remove(0)
     }
 
-    /// Sends a request on a new connection and returns the connection.
-    fn begin(&mut self, line: &str, headers: &str, body: &str) -> SessionId {
+    /// Sends a request on a new connection and returns the connection, without reading the response.
+    fn start_request(&mut self, request_line: &str, headers: &str, body: &str) -> SessionId {
         let id = self.connect();
-        self.send(id, request(line, headers, body).as_bytes());
+        self.send(id, format_request(request_line, headers, body).as_bytes());
         id
     }
 
-    /// Sends a request with the required headers on a new connection. `line` has the form `GET /path`.
-    fn request(&mut self, line: &str, headers: &str, body: &str) -> HttpResponse {
-        self.ask(&request(line, headers, body))
+    /// Sends a request with the required headers on a new connection, and returns the response. `request_line` has
+    /// the form `GET /path`.
+    fn request(&mut self, request_line: &str, headers: &str, body: &str) -> HttpResponse {
+        self.request_raw(&format_request(request_line, headers, body))
     }
 
-    /// Advances the time. Timers fire at their deadlines.
-    fn wait(&mut self, time: Duration) {
-        let end = self.now + time;
-        while let Some(next) = self.node.poll_timeout().filter(|next| *next <= end) {
-            self.now = next.max(self.now);
+    /// Advances the clock by `duration`, firing each timer at its deadline, then runs deferred work.
+    fn advance(&mut self, duration: Duration) {
+        let end = self.now + duration;
+        while let Some(deadline) = self.node.poll_timeout().filter(|deadline| *deadline <= end) {
+            self.now = deadline.max(self.now);
             self.node.handle_timeout(self.now);
         }
         self.now = end;
         self.node.handle_timeout(self.now);
-        self.go_on();
+        self.run_pending();
     }
 
-    /// Whether the server closes the connection after everything was sent.
-    fn is_ending(&mut self, id: SessionId) -> bool {
-        self.node.connections_mut().handle_flushed(id) != Flushed::Keep
+    /// Reports the client's outbox as flushed, and returns whether the server then closes the connection.
+    fn flush_and_check_closing(&mut self, id: SessionId) -> bool {
+        self.node.connections_mut().handle_flushed(id) != FlushAction::KeepOpen
     }
 
-    /// Closes and returns the connections that the server wants closed immediately.
-    fn closed(&mut self) -> Vec<SessionId> {
+    /// Disconnects and returns the clients that the server has queued for closing.
+    fn drain_closed(&mut self) -> Vec<SessionId> {
         let closed = std::iter::from_fn(|| self.node.connections_mut().poll_close());
         let closed: Vec<_> = closed.collect();
         for id in &closed {
-            self.node.handle_gone(self.now, *id);
+            self.node.handle_disconnect(self.now, *id);
         }
         closed
     }
 }
 
-fn request(line: &str, headers: &str, body: &str) -> String {
-    let length = match body.len() {
+fn format_request(request_line: &str, headers: &str, body: &str) -> String {
+    let length_header = match body.len() {
         0 => String::new(),
-        length => format!("Content-Length: {length}\r\n"),
+        length_header => format!("Content-Length: {length_header}\r\n"),
     };
-    format!("{line} HTTP/1.1\r\nHost: 127.0.0.1:7374\r\n{headers}{length}\r\n{body}")
+    format!("{request_line} HTTP/1.1\r\nHost: 127.0.0.1:7374\r\n{headers}{length_header}\r\n{body}")
 }
 
 /// Splits text into responses, using `Content-Length` for framing.
-fn answers(mut text: &str) -> Vec<HttpResponse> {
-    let mut answers = Vec::new();
+fn parse_responses(mut text: &str) -> Vec<HttpResponse> {
+    let mut responses = Vec::new();
     while !text.is_empty() {
         let (head, rest) = text.split_once("\r\n\r\n").unwrap();
+        // The status code follows `HTTP/1.1` and a space.
         let status = head[9..12].parse().unwrap();
-        let length = head
+        let content_length = head
             .lines()
             .find_map(|line| line.strip_prefix("Content-Length: "));
-        let (body, rest) = rest.split_at(length.map_or(0, |length| length.parse().unwrap()));
+        let (body, rest) = rest
+            .split_at(content_length.map_or(0, |content_length| content_length.parse().unwrap()));
         let (headers, body) = (head.to_owned(), body.to_owned());
-        answers.push(HttpResponse {
+        responses.push(HttpResponse {
             status,
             headers,
             body,
         });
         text = rest;
     }
-    answers
+    responses
 }

@@ -1,17 +1,20 @@
-//! Event streams and the reporting of missed events.
+//! Tests for server-sent event streams and the reporting of missed events.
+//!
+//! Event IDs have the form `RUN-NUMBER`, and the fixture's run ID is 7.
 
 use super::*;
 use crate::cluster::Cluster as _;
 
-fn fire(scene: &mut Scene, name: &str, bytes: usize) {
-    let (now, payload) = (scene.now, vec![b'x'; bytes]);
-    scene.node.with_cluster(now, |cluster| {
+fn fire_event(fixture: &mut Fixture, name: &str, payload_len: usize) {
+    let (now, payload) = (fixture.now, vec![b'x'; payload_len]);
+    fixture.node.with_cluster(now, |cluster| {
         cluster.user_event(now, name, &payload, false).unwrap();
     });
 }
 
-/// Extracts the user event names from a stream. A gap yields the number of missed events.
-fn told(text: &str) -> Vec<String> {
+/// Extracts the event names from a stream's output. A `gap` event yields `gap N`, where N is the number of missed
+/// events.
+fn event_names(text: &str) -> Vec<String> {
     let data = text.lines().filter_map(|line| line.strip_prefix("data: "));
     let values = data.map(|data| serde_json::from_str::<serde_json::Value>(data).unwrap());
     values
@@ -23,158 +26,175 @@ fn told(text: &str) -> Vec<String> {
         .collect()
 }
 
-fn last_id(text: &str) -> String {
+fn last_event_id(text: &str) -> String {
     let mut ids = text.lines().filter_map(|line| line.strip_prefix("id: "));
     ids.next_back().unwrap().to_owned()
 }
 
 #[test]
 fn stream_resumes_from_last_event_id() {
-    let mut scene = Scene::new();
-    let id = scene.begin("GET /v1/event/stream", "", "");
-    fire(&mut scene, "a", 1);
-    let first = scene.receive(id);
-    assert_eq!(told(&first), ["a"]);
-    fire(&mut scene, "b", 1);
-    let last = format!("Last-Event-ID: {}\r\n", last_id(&first));
-    let id = scene.begin("GET /v1/event/stream", &last, "");
-    fire(&mut scene, "c", 1);
-    assert_eq!(told(&scene.receive(id)), ["b", "c"]);
-    let id = scene.begin("GET /v1/event/stream?replay&event=user", "", "");
-    assert_eq!(told(&scene.receive(id)), ["a", "b", "c"]);
+    let mut fixture = Fixture::new();
+    let id = fixture.start_request("GET /v1/event/stream", "", "");
+    fire_event(&mut fixture, "a", 1);
+    let initial_output = fixture.drain_output(id);
+    assert_eq!(event_names(&initial_output), ["a"]);
+    fire_event(&mut fixture, "b", 1);
+    let last_id_header = format!("Last-Event-ID: {}\r\n", last_event_id(&initial_output));
+    let id = fixture.start_request("GET /v1/event/stream", &last_id_header, "");
+    fire_event(&mut fixture, "c", 1);
+    assert_eq!(event_names(&fixture.drain_output(id)), ["b", "c"]);
+    let id = fixture.start_request("GET /v1/event/stream?replay&event=user", "", "");
+    assert_eq!(event_names(&fixture.drain_output(id)), ["a", "b", "c"]);
     // For an ID from another run, the number of missed events is unknown.
-    for last in ["8-1", "7", "x-y", ""] {
-        let last = format!("Last-Event-ID: {last}\r\n");
-        let id = scene.begin("GET /v1/event/stream?event=user", &last, "");
+    for last_id_header in ["8-1", "7", "x-y", ""] {
+        let last_id_header = format!("Last-Event-ID: {last_id_header}\r\n");
+        let id = fixture.start_request("GET /v1/event/stream?event=user", &last_id_header, "");
         assert_eq!(
-            told(&scene.receive(id)),
+            event_names(&fixture.drain_output(id)),
             ["gap null", "a", "b", "c"],
-            "{last}"
+            "{last_id_header}"
         );
     }
     // An ID from the future replays nothing.
-    let id = scene.begin("GET /v1/event/stream", "Last-Event-ID: 7-99\r\n", "");
-    fire(&mut scene, "d", 1);
-    assert_eq!(told(&scene.receive(id)), ["d"]);
+    let id = fixture.start_request("GET /v1/event/stream", "Last-Event-ID: 7-99\r\n", "");
+    fire_event(&mut fixture, "d", 1);
+    assert_eq!(event_names(&fixture.drain_output(id)), ["d"]);
 }
 
 #[test]
 fn once_stream_closes_after_catching_up() {
-    let mut scene = Scene::new();
-    // More than fits in one batch.
+    let mut fixture = Fixture::new();
+    // Fire more events than fit in one batch.
     for _ in 0..50 {
-        fire(&mut scene, "a", 400);
+        fire_event(&mut fixture, "a", 400);
     }
-    let id = scene.begin("GET /v1/event/stream?replay&once", "", "");
-    let all = scene.receive(id);
-    assert_eq!(told(&all).len(), 50);
-    assert!(scene.is_ending(id));
-    let last = format!("Last-Event-ID: {}\r\n", last_id(&all));
-    let id = scene.begin("GET /v1/event/stream?once", &last, "");
-    assert_eq!(told(&scene.receive(id)), Vec::<String>::new());
-    assert!(scene.is_ending(id));
+    let id = fixture.start_request("GET /v1/event/stream?replay&once", "", "");
+    let replayed = fixture.drain_output(id);
+    assert_eq!(event_names(&replayed).len(), 50);
+    assert!(fixture.flush_and_check_closing(id));
+    let last_id_header = format!("Last-Event-ID: {}\r\n", last_event_id(&replayed));
+    let id = fixture.start_request("GET /v1/event/stream?once", &last_id_header, "");
+    assert_eq!(event_names(&fixture.drain_output(id)), Vec::<String>::new());
+    assert!(fixture.flush_and_check_closing(id));
 }
 
 #[test]
 fn stalled_stream_stays_small_and_reports_gap() {
-    let mut scene = Scene::new();
-    let id = scene.begin("GET /v1/event/stream", "", "");
-    let events = 5000;
-    for _ in 0..events {
-        fire(&mut scene, "e", 400);
+    let mut fixture = Fixture::new();
+    let id = fixture.start_request("GET /v1/event/stream", "", "");
+    let event_count = 5000;
+    for _ in 0..event_count {
+        fire_event(&mut fixture, "e", 400);
     }
-    scene.go_on();
-    let waiting = scene.node.connections().pending_bytes(id);
-    assert!(waiting < 10_000, "{waiting}");
-    let told = told(&scene.receive(id));
-    let gaps: Vec<_> = told
+    fixture.run_pending();
+    let pending_bytes = fixture.node.connections().sendable_bytes(id);
+    assert!(pending_bytes < 10_000, "{pending_bytes}");
+    let names = event_names(&fixture.drain_output(id));
+    let gaps: Vec<_> = names
         .iter()
-        .filter_map(|told| told.strip_prefix("gap "))
+        .filter_map(|names| names.strip_prefix("gap "))
         .collect();
     assert_eq!(gaps.len(), 1);
-    let missed: usize = gaps[0].parse().unwrap();
-    assert_eq!(told.len() - 1 + missed, events);
+    let missed_count: usize = gaps[0].parse().unwrap();
+    assert_eq!(names.len() - 1 + missed_count, event_count);
 }
 
 #[test]
-fn a_stream_has_a_bounded_number_of_filters() {
-    let mut scene = Scene::new();
+fn filters_per_stream_are_limited() {
+    let mut fixture = Fixture::new();
     for (count, status) in [(64, 200), (65, 400)] {
         let filters = "event=user:x&".repeat(count);
-        let stream = scene.begin(&format!("GET /v1/event/stream?{filters}"), "", "");
-        let answer = scene.receive(stream);
+        let stream = fixture.start_request(&format!("GET /v1/event/stream?{filters}"), "", "");
+        let response = fixture.drain_output(stream);
         assert!(
-            answer.starts_with(&format!("HTTP/1.1 {status}")),
-            "{answer}"
+            response.starts_with(&format!("HTTP/1.1 {status}")),
+            "{response}"
         );
     }
 }
 
 #[test]
 fn idle_stream_sends_heartbeat() {
-    let mut scene = Scene::new();
-    let id = scene.begin("GET /v1/event/stream?event=user:x,query", "", "");
-    scene.receive(id);
-    scene.wait(Duration::from_secs(16));
-    assert_eq!(scene.receive(id), ":\n\n");
-    let refused = scene.request("GET /v1/event/stream?event=bogus", "", "");
-    assert_eq!(refused.status, 400);
-    assert!(refused.body.contains("member-join"), "{refused:?}");
-    let now = scene.now;
-    scene.node.handle_eof(now, id);
-    assert_eq!(scene.closed(), [id]);
+    let mut fixture = Fixture::new();
+    let id = fixture.start_request("GET /v1/event/stream?event=user:x,query", "", "");
+    fixture.drain_output(id);
+    fixture.advance(Duration::from_secs(16));
+    assert_eq!(fixture.drain_output(id), ":\n\n");
+    let rejected = fixture.request("GET /v1/event/stream?event=bogus", "", "");
+    assert_eq!(rejected.status, 400);
+    assert!(rejected.body.contains("member-join"), "{rejected:?}");
+    let now = fixture.now;
+    fixture.node.handle_eof(now, id);
+    assert_eq!(fixture.drain_closed(), [id]);
 }
 
 #[test]
 fn streams_wake_once_per_iteration_for_matching_events() {
-    let mut scene = Scene::new();
-    let mut open = |filter: &str| {
-        let ids = [0; 50].map(|_| scene.begin(&format!("GET /v1/event/stream?{filter}"), "", ""));
+    let mut fixture = Fixture::new();
+    let mut open_streams = |filter: &str| {
+        let ids = [0; 50]
+            .map(|_| fixture.start_request(&format!("GET /v1/event/stream?{filter}"), "", ""));
         for id in ids {
-            scene.receive(id);
+            fixture.drain_output(id);
         }
         ids
     };
-    let (rare, all) = (open("event=user:rare"), open("event=user"));
-    let ready = |scene: &Scene| scene.node.connections().ready_len();
+    let (rare_subscribers, all_subscribers) =
+        (open_streams("event=user:rare"), open_streams("event=user"));
+    let ready_count = |fixture: &Fixture| fixture.node.connections().ready_count();
     for _ in 0..20 {
-        fire(&mut scene, "e", 400);
-        assert_eq!(ready(&scene), 0, "no stream is woken for a single event");
+        fire_event(&mut fixture, "e", 400);
+        assert_eq!(
+            ready_count(&fixture),
+            0,
+            "streams are not woken until the next iteration"
+        );
     }
-    scene.node.handle_ready(scene.now);
-    assert_eq!(ready(&scene), 0);
-    for (rare, all) in rare.into_iter().zip(all) {
-        assert_eq!(scene.node.connections().pending_bytes(rare), 0);
-        assert!(scene.node.connections().pending_bytes(all) > 8 * 1024);
+    fixture.node.handle_deferred_requests(fixture.now);
+    assert_eq!(ready_count(&fixture), 0);
+    for (rare_subscribers, all_subscribers) in rare_subscribers.into_iter().zip(all_subscribers) {
+        assert_eq!(
+            fixture.node.connections().sendable_bytes(rare_subscribers),
+            0
+        );
+        assert!(fixture.node.connections().sendable_bytes(all_subscribers) > 8 * 1024);
     }
     // All streams share the same batch.
-    scene.node.handle_timeout(scene.now);
-    let held = scene.node.sessions().figures().memory_bytes;
-    assert!(held < 40 * 1024, "{held}");
-    assert_eq!(told(&scene.receive(all[0])).len(), 20);
+    fixture.node.handle_timeout(fixture.now);
+    let used_bytes = fixture.node.sessions().rpc_stats().memory_bytes;
+    assert!(used_bytes < 40 * 1024, "{used_bytes}");
+    assert_eq!(
+        event_names(&fixture.drain_output(all_subscribers[0])).len(),
+        20
+    );
 
-    // Streams with other filters see no gap.
+    // A stream sees no gap when only events that it does not match are evicted.
     for _ in 0..5000 {
-        fire(&mut scene, "e", 400);
-        scene.node.handle_ready(scene.now);
+        fire_event(&mut fixture, "e", 400);
+        fixture.node.handle_deferred_requests(fixture.now);
     }
-    fire(&mut scene, "rare", 1);
-    assert_eq!(told(&scene.receive(rare[0])), ["rare"]);
+    fire_event(&mut fixture, "rare", 1);
+    assert_eq!(
+        event_names(&fixture.drain_output(rare_subscribers[0])),
+        ["rare"]
+    );
 }
 
 #[test]
 fn loss_report_reaches_every_stream_of_user_events() {
-    let mut scene = Scene::new();
+    let mut fixture = Fixture::new();
     let streams = ["user:deploy", "query"].map(|filter| {
-        let id = scene.begin(&format!("GET /v1/event/stream?event={filter}"), "", "");
-        scene.receive(id);
+        let id = fixture.start_request(&format!("GET /v1/event/stream?event={filter}"), "", "");
+        fixture.drain_output(id);
         id
     });
-    scene.node.publish_loss(scene.now, "web1".into(), 12);
-    let [user, query] = streams.map(|id| scene.receive(id));
+    fixture
+        .node
+        .publish_events_lost(fixture.now, "web1".into(), 12);
+    let [user_output, query_output] = streams.map(|id| fixture.drain_output(id));
     assert!(
-        user.contains("event: events-lost\n") && user.contains(r#""Count":12"#),
-        "{user}"
+        user_output.contains("event: events-lost\n") && user_output.contains(r#""Count":12"#),
+        "{user_output}"
     );
-    assert_eq!(query, "");
+    assert_eq!(query_output, "");
 }

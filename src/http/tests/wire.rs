@@ -1,89 +1,92 @@
-//! Parsing: incomplete and pipelined requests, all kinds of bodies, and invalid data.
+//! Tests for request parsing: incomplete and pipelined requests, body framing, and invalid input.
 
 use proptest::prelude::*;
 
 use super::*;
 
-const EVENT: &str = "PUT /v1/event/fire/e HTTP/1.1\r\nHost: ::1\r\n";
+/// The start of a request head, to which tests append further headers and a body. The response echoes the body.
+const FIRE_EVENT_HEAD: &str = "PUT /v1/event/fire/e HTTP/1.1\r\nHost: ::1\r\n";
 
 #[test]
 fn pipelined_http_requests_get_responses_in_order() {
-    let mut scene = Scene::new();
-    let id = scene.connect();
+    let mut fixture = Fixture::new();
+    let id = fixture.connect();
     let requests = [
-        request("GET /v1/agent/members", "", ""),
+        format_request("GET /v1/agent/members", "", ""),
         "\r\n".to_owned(),
-        request("PUT /v1/query/x?timeout=1s", "", ""),
-        request("GET /nope", "", ""),
-        request("GET /ui", "Connection: close\r\n", ""),
-        request("PUT /v1/agent/leave", "", ""),
+        format_request("PUT /v1/query/x?timeout=1s", "", ""),
+        format_request("GET /nope", "", ""),
+        format_request("GET /ui", "Connection: close\r\n", ""),
+        format_request("PUT /v1/agent/leave", "", ""),
     ];
-    scene.send(id, requests.concat().as_bytes());
+    fixture.send(id, requests.concat().as_bytes());
     assert_eq!(
-        answers(&scene.receive(id)).len(),
+        parse_responses(&fixture.drain_output(id)).len(),
         1,
         "the query is not done"
     );
-    scene.wait(Duration::from_secs(2));
-    let statuses: Vec<_> = answers(&scene.receive(id))
+    fixture.advance(Duration::from_secs(2));
+    let statuses: Vec<_> = parse_responses(&fixture.drain_output(id))
         .iter()
-        .map(|answer| answer.status)
+        .map(|response| response.status)
         .collect();
     assert_eq!(statuses, [200, 404, 302]);
-    assert!(scene.is_ending(id) && !scene.node.has_ended());
+    // The leave request follows `Connection: close`, so it is never executed.
+    assert!(fixture.flush_and_check_closing(id) && !fixture.node.has_exited());
 }
 
 #[test]
 fn bodies_use_content_length_or_chunked_encoding() {
-    let mut scene = Scene::new();
-    let chunked = "Transfer-Encoding: chunked\r\n\r\n";
-    for (rest, text) in [
+    let mut fixture = Fixture::new();
+    let chunked_header = "Transfer-Encoding: chunked\r\n\r\n";
+    for (framed_body, expected_body) in [
         ("Content-Length: 3\r\n\r\nabc", "abc"),
-        (&*format!("{chunked}3\r\nabc\r\n0\r\n\r\n"), "abc"),
+        (&*format!("{chunked_header}3\r\nabc\r\n0\r\n\r\n"), "abc"),
         (
-            &*format!("{chunked}01;x=y\r\na\r\n2 \r\nbc\r\n0\r\nX: y\r\n\r\n"),
+            &*format!("{chunked_header}01;x=y\r\na\r\n2 \r\nbc\r\n0\r\nX: y\r\n\r\n"),
             "abc",
         ),
-        (&*format!("{chunked}0\r\n\r\n"), ""),
+        (&*format!("{chunked_header}0\r\n\r\n"), ""),
     ] {
-        let answer = scene.ask(&format!("{EVENT}{rest}"));
+        let response = fixture.request_raw(&format!("{FIRE_EVENT_HEAD}{framed_body}"));
         assert_eq!(
-            (answer.status, &answer.json()["Text"]),
-            (200, &text.into()),
-            "{rest}"
+            (response.status, &response.json()["Text"]),
+            (200, &expected_body.into()),
+            "{framed_body}"
         );
     }
 }
 
 #[test]
 fn expect_continue_gets_interim_response() {
-    let mut scene = Scene::new();
-    let id = scene.connect();
-    scene.send(
+    let mut fixture = Fixture::new();
+    let id = fixture.connect();
+    fixture.send(
         id,
-        format!("{EVENT}Expect: 100-continue\r\nContent-Length: 1\r\n\r\n").as_bytes(),
+        format!("{FIRE_EVENT_HEAD}Expect: 100-continue\r\nContent-Length: 1\r\n\r\n").as_bytes(),
     );
-    assert_eq!(scene.receive(id), "HTTP/1.1 100 Continue\r\n\r\n");
-    scene.send(id, b"x");
-    assert_eq!(answers(&scene.receive(id))[0].status, 200);
-    let refused = format!("{EVENT}Expect: 100-continue\r\nContent-Length: 70000\r\n\r\n");
-    assert_eq!(scene.ask(&refused).status, 413);
+    assert_eq!(fixture.drain_output(id), "HTTP/1.1 100 Continue\r\n\r\n");
+    fixture.send(id, b"x");
+    assert_eq!(parse_responses(&fixture.drain_output(id))[0].status, 200);
+    let oversized =
+        format!("{FIRE_EVENT_HEAD}Expect: 100-continue\r\nContent-Length: 70000\r\n\r\n");
+    assert_eq!(fixture.request_raw(&oversized).status, 413);
 }
 
 #[test]
 fn tls_handshake_is_rejected_immediately() {
-    let mut scene = Scene::new();
-    let id = scene.connect();
+    let mut fixture = Fixture::new();
+    let id = fixture.connect();
     // The start of a TLS ClientHello, after which the client waits for the server.
-    scene.send(id, b"\x16\x03\x01\x02\x00\x01\x00\x01\xfc");
-    assert_eq!(answers(&scene.receive(id))[0].status, 400);
-    assert!(scene.is_ending(id));
+    fixture.send(id, b"\x16\x03\x01\x02\x00\x01\x00\x01\xfc");
+    assert_eq!(parse_responses(&fixture.drain_output(id))[0].status, 400);
+    assert!(fixture.flush_and_check_closing(id));
 }
 
 #[test]
-fn ambiguous_requests_are_rejected() {
-    let mut scene = Scene::new();
-    let long = "x".repeat(20_000);
+fn malformed_or_ambiguous_request_is_rejected_and_closed() {
+    let mut fixture = Fixture::new();
+    let long_value = "x".repeat(20_000);
     for (request, status) in [
         ("GET / HTTP/1.1\r\n\r\n", 400),
         ("GET / HTTP/1.1\r\nHost: a\r\nHost: b\r\n\r\n", 400),
@@ -91,85 +94,100 @@ fn ambiguous_requests_are_rejected() {
         ("GET /\r\n\r\n", 400),
         ("GET / HTTP/2.0\r\nHost: ::1\r\n\r\n", 400),
         (
-            &*format!("{EVENT}Content-Length: 1\r\nContent-Length: 1\r\n\r\nx"),
+            &*format!("{FIRE_EVENT_HEAD}Content-Length: 1\r\nContent-Length: 1\r\n\r\nx"),
             400,
         ),
-        (&*format!("{EVENT}Content-Length: +1\r\n\r\nx"), 400),
-        (&*format!("{EVENT}Content-Length: 1, 1\r\n\r\nx"), 400),
         (
-            &*format!("{EVENT}Content-Length: 99999999999999999999999\r\n\r\nx"),
+            &*format!("{FIRE_EVENT_HEAD}Content-Length: +1\r\n\r\nx"),
+            400,
+        ),
+        (
+            &*format!("{FIRE_EVENT_HEAD}Content-Length: 1, 1\r\n\r\nx"),
+            400,
+        ),
+        (
+            &*format!("{FIRE_EVENT_HEAD}Content-Length: 99999999999999999999999\r\n\r\nx"),
             413,
         ),
         (
-            &*format!("{EVENT}Content-Length: 1\r\nTransfer-Encoding: chunked\r\n\r\n"),
+            &*format!("{FIRE_EVENT_HEAD}Content-Length: 1\r\nTransfer-Encoding: chunked\r\n\r\n"),
             400,
         ),
         (
-            &*format!("{EVENT}Transfer-Encoding: gzip, chunked\r\n\r\n"),
+            &*format!("{FIRE_EVENT_HEAD}Transfer-Encoding: gzip, chunked\r\n\r\n"),
             501,
         ),
         (
-            &*format!("{EVENT}Transfer-Encoding: chunked\r\n\r\nx\r\n"),
+            &*format!("{FIRE_EVENT_HEAD}Transfer-Encoding: chunked\r\n\r\nx\r\n"),
             400,
         ),
         (
-            &*format!("{EVENT}Transfer-Encoding: chunked\r\n\r\n1\r\nab\r\n"),
+            &*format!("{FIRE_EVENT_HEAD}Transfer-Encoding: chunked\r\n\r\n1\r\nab\r\n"),
             400,
         ),
         (
-            &*format!("{EVENT}Transfer-Encoding: chunked\r\n\r\nffffff\r\n"),
+            &*format!("{FIRE_EVENT_HEAD}Transfer-Encoding: chunked\r\n\r\nffffff\r\n"),
             413,
         ),
         (
-            &*format!("{EVENT}Transfer-Encoding: chunked\r\n\r\n1\na\r\n0\r\n\r\n"),
+            &*format!("{FIRE_EVENT_HEAD}Transfer-Encoding: chunked\r\n\r\n1\na\r\n0\r\n\r\n"),
             400,
         ),
         (
-            &*format!("{EVENT}Transfer-Encoding: chunked\r\n\r\n1\x0c\r\na\r\n0\r\n\r\n"),
+            &*format!("{FIRE_EVENT_HEAD}Transfer-Encoding: chunked\r\n\r\n1\x0c\r\na\r\n0\r\n\r\n"),
             400,
         ),
         (
-            &*format!("{EVENT}Transfer-Encoding: chunked\r\n\r\n0\r\nX: y\rZ: y\r\n\r\n"),
+            &*format!("{FIRE_EVENT_HEAD}Transfer-Encoding: chunked\r\n\r\n0\r\nX: y\rZ: y\r\n\r\n"),
             400,
         ),
-        // Many trailers, and one that ends in a bare line feed.
+        // Trailers over the size limit: many short lines, and one long line that ends in a bare line feed.
         (
             &*format!(
-                "{EVENT}Transfer-Encoding: chunked\r\n\r\n0\r\n{}",
+                "{FIRE_EVENT_HEAD}Transfer-Encoding: chunked\r\n\r\n0\r\n{}",
                 "X: y\r\n".repeat(5000)
             ),
             400,
         ),
         (
             &*format!(
-                "{EVENT}Transfer-Encoding: chunked\r\n\r\n0\r\n{}\n",
+                "{FIRE_EVENT_HEAD}Transfer-Encoding: chunked\r\n\r\n0\r\n{}\n",
                 "x".repeat(16_383)
             ),
             400,
         ),
-        (&*format!("{EVENT}Expect: tea\r\n\r\n"), 417),
-        (&*format!("{EVENT}X: {long}\r\n\r\n"), 431),
-        (&*format!("{EVENT}X: {long}"), 431),
-        (&*format!("{EVENT}{}\r\n", "X: y\r\n".repeat(100)), 431),
+        (&*format!("{FIRE_EVENT_HEAD}Expect: tea\r\n\r\n"), 417),
+        (&*format!("{FIRE_EVENT_HEAD}X: {long_value}\r\n\r\n"), 431),
+        (&*format!("{FIRE_EVENT_HEAD}X: {long_value}"), 431),
+        (
+            &*format!("{FIRE_EVENT_HEAD}{}\r\n", "X: y\r\n".repeat(100)),
+            431,
+        ),
     ] {
-        let id = scene.connect();
-        scene.send(id, request.as_bytes());
-        let answers = answers(&scene.receive(id));
-        assert_eq!(answers.len(), 1, "{request:.200}");
-        assert_eq!(answers[0].status, status, "{request:.200}");
-        assert!(answers[0].headers.contains("Connection: close") && scene.is_ending(id));
+        let id = fixture.connect();
+        fixture.send(id, request.as_bytes());
+        let responses = parse_responses(&fixture.drain_output(id));
+        assert_eq!(responses.len(), 1, "{request:.200}");
+        assert_eq!(responses[0].status, status, "{request:.200}");
+        assert!(
+            responses[0].headers.contains("Connection: close")
+                && fixture.flush_and_check_closing(id)
+        );
     }
 }
 
-fn some_request() -> impl Strategy<Value = String> {
+fn arbitrary_request() -> impl Strategy<Value = String> {
     let chunked = "Transfer-Encoding: chunked\r\n";
     prop_oneof![
-        Just(request("GET /v1/agent/members", "", "")),
-        Just(request("GET /nope?a=%zz&&=b", "", "")),
-        Just(request("HEAD /ui/", "", "")),
-        Just(request("PUT /v1/event/fire/e", "", "payload")),
-        Just(request("PUT /v1/event/fire/e", chunked, "") + "3\r\nabc\r\n2;a\r\nde\r\n0\r\n\r\n"),
-        Just(request("PUT /v1/agent/tags", "", "{\"a\":\"b\"}")),
+        Just(format_request("GET /v1/agent/members", "", "")),
+        Just(format_request("GET /nope?a=%zz&&=b", "", "")),
+        Just(format_request("HEAD /ui/", "", "")),
+        Just(format_request("PUT /v1/event/fire/e", "", "payload")),
+        Just(
+            format_request("PUT /v1/event/fire/e", chunked, "")
+                + "3\r\nabc\r\n2;a\r\nde\r\n0\r\n\r\n"
+        ),
+        Just(format_request("PUT /v1/agent/tags", "", "{\"a\":\"b\"}")),
         Just("\r\n\n".to_owned()),
         Just("GET /v1/coordinate/nodes HTTP/1.1\nHost: ::1\n\n".to_owned()),
     ]
@@ -181,26 +199,26 @@ proptest! {
     /// Responses do not depend on how the request bytes are split across reads.
     #[test]
     fn parsing_is_independent_of_read_boundaries(
-        requests in prop::collection::vec(some_request(), 1..8),
-        cuts in prop::collection::vec(1..40usize, 1..200),
+        requests in prop::collection::vec(arbitrary_request(), 1..8),
+        chunk_lens in prop::collection::vec(1..40usize, 1..200),
     ) {
         let bytes = requests.concat().into_bytes();
-        let mut scene = Scene::new();
-        let whole = scene.connect();
-        scene.send(whole, &bytes);
-        let expected = scene.receive(whole);
-        let mut scene = Scene::new();
-        let cut = scene.connect();
-        let (mut rest, mut got) = (&bytes[..], String::new());
-        for length in cuts.into_iter().cycle() {
-            let (piece, after) = rest.split_at(length.min(rest.len()));
-            scene.send(cut, piece);
-            got += &scene.receive(cut);
-            rest = after;
-            if rest.is_empty() {
+        let mut fixture = Fixture::new();
+        let unsplit_client = fixture.connect();
+        fixture.send(unsplit_client, &bytes);
+        let expected = fixture.drain_output(unsplit_client);
+        let mut fixture = Fixture::new();
+        let split_client = fixture.connect();
+        let (mut unsent, mut actual) = (&bytes[..], String::new());
+        for chunk_len in chunk_lens.into_iter().cycle() {
+            let (chunk, remainder) = unsent.split_at(chunk_len.min(unsent.len()));
+            fixture.send(split_client, chunk);
+            actual += &fixture.drain_output(split_client);
+            unsent = remainder;
+            if unsent.is_empty() {
                 break;
             }
         }
-        prop_assert_eq!(got, expected);
+        prop_assert_eq!(actual, expected);
     }
 }

@@ -18,7 +18,7 @@ use rustix::fs::OFlags;
 pub(crate) const FILE_BYTES_MAX: u64 = 4 * 1024 * 1024;
 /// The UTF-8 byte order mark. Some editors add it, but none of the formats that the agent reads allows it.
 #[cfg(feature = "cli")]
-const UTF8_MARK: &[u8] = b"\xef\xbb\xbf";
+const UTF8_BOM: &[u8] = b"\xef\xbb\xbf";
 
 /// Opens a regular file with the given options.
 ///
@@ -26,13 +26,13 @@ const UTF8_MARK: &[u8] = b"\xef\xbb\xbf";
 /// Fails if the path does not refer to a regular file or the file cannot be opened.
 pub(crate) fn open(path: &Path, options: &OpenOptions) -> io::Result<File> {
     match fs::metadata(path) {
-        Ok(metadata) => check(metadata.file_type())?,
-        // The options may create the file.
+        Ok(metadata) => require_regular_file(metadata.file_type())?,
+        // A missing file is not an error yet, because the options may create it.
         Err(error) if error.kind() == io::ErrorKind::NotFound => {}
         Err(error) => return Err(error),
     }
     let file = nonblocking_options(options).open(path)?;
-    check(file.metadata()?.file_type())?;
+    require_regular_file(file.metadata()?.file_type())?;
     Ok(file)
 }
 
@@ -51,13 +51,13 @@ pub(crate) fn read_all(file: File) -> io::Result<Vec<u8>> {
     let mut bytes = Vec::new();
     file.take(FILE_BYTES_MAX + 1).read_to_end(&mut bytes)?;
     if bytes.len() as u64 <= FILE_BYTES_MAX {
-        if bytes.starts_with(UTF8_MARK) {
-            bytes.drain(..UTF8_MARK.len());
+        if bytes.starts_with(UTF8_BOM) {
+            bytes.drain(..UTF8_BOM.len());
         }
         return Ok(bytes);
     }
-    let text = format!("the file is larger than {FILE_BYTES_MAX} bytes");
-    Err(io::Error::new(io::ErrorKind::FileTooLarge, text))
+    let message = format!("the file is larger than {FILE_BYTES_MAX} bytes");
+    Err(io::Error::new(io::ErrorKind::FileTooLarge, message))
 }
 
 /// Reads a regular text file of at most [`FILE_BYTES_MAX`].
@@ -72,25 +72,30 @@ pub(crate) fn read_to_string(path: &Path) -> io::Result<String> {
 
 /// Returns a warning, including a command that fixes the problem, if the mode bits make a file with secrets world-readable.
 #[cfg(feature = "cli")]
-pub(crate) fn warning_if_public(path: &Path) -> Option<String> {
-    let place = path.canonicalize().ok()?;
-    let allows = |path: &Path, bits: u32| {
+pub(crate) fn world_readable_warning(path: &Path) -> Option<String> {
+    let canonical = path.canonicalize().ok()?;
+    let has_mode_bits = |path: &Path, bits: u32| {
         fs::metadata(path).is_ok_and(|metadata| metadata.mode() & bits == bits)
     };
-    let mut folders = place.ancestors().skip(1);
-    let is_public = allows(&place, 0o004) && folders.all(|folder| allows(folder, 0o001));
-    is_public.then(|| {
-        let (shown, word) = (path.display(), shell_word(path));
-        format!("{shown} contains secrets and is world-readable; run: chmod o-r {word}")
+    let mut ancestors = canonical.ancestors().skip(1);
+    // Other users need read permission on the file, and search permission on every directory above it.
+    let is_world_readable =
+        has_mode_bits(&canonical, 0o004) && ancestors.all(|dir| has_mode_bits(dir, 0o001));
+    is_world_readable.then(|| {
+        let (display_path, quoted_path) = (path.display(), shell_quote(path));
+        format!(
+            "{display_path} contains secrets and is world-readable; run: chmod o-r {quoted_path}"
+        )
     })
 }
 
 /// Quotes a path for use as a shell argument.
 #[cfg(feature = "cli")]
-pub(crate) fn shell_word(path: &Path) -> String {
+pub(crate) fn shell_quote(path: &Path) -> String {
     let text = path.display().to_string();
-    let is_plain = |char: char| char.is_alphanumeric() || "/._-+".contains(char);
-    if text.chars().all(is_plain) {
+    let is_shell_safe =
+        |character: char| character.is_alphanumeric() || "/._-+".contains(character);
+    if text.chars().all(is_shell_safe) {
         text
     } else {
         format!("'{}'", text.replace('\'', r"'\''"))
@@ -106,24 +111,24 @@ pub(crate) fn nonblocking_options(options: &OpenOptions) -> OpenOptions {
 }
 
 /// Rejects anything other than a regular file.
-pub(super) fn check(kind: FileType) -> io::Result<()> {
-    let what = if kind.is_file() {
+pub(super) fn require_regular_file(file_type: FileType) -> io::Result<()> {
+    let description = if file_type.is_file() {
         return Ok(());
-    } else if kind.is_dir() {
+    } else if file_type.is_dir() {
         "a directory"
-    } else if kind.is_fifo() {
+    } else if file_type.is_fifo() {
         "a pipe (FIFO)"
-    } else if kind.is_socket() {
+    } else if file_type.is_socket() {
         "a socket"
     } else {
         "a device"
     };
-    let text = format!("it is {what}, not a regular file");
-    Err(io::Error::new(io::ErrorKind::InvalidInput, text))
+    let message = format!("it is {description}, not a regular file");
+    Err(io::Error::new(io::ErrorKind::InvalidInput, message))
 }
 
-/// Adds the path to an error.
-pub(crate) fn at(path: &Path, error: &io::Error) -> io::Error {
+/// Prefixes an error's message with the path that it concerns.
+pub(crate) fn error_with_path(path: &Path, error: &io::Error) -> io::Error {
     io::Error::new(error.kind(), format!("{}: {error}", path.display()))
 }
 
@@ -138,39 +143,40 @@ mod tests {
 
     use super::*;
 
-    fn refusal(path: &Path) -> String {
-        let appending = open(
+    /// Returns the error for opening `path`, after checking that reading and appending fail identically.
+    fn rejection_message(path: &Path) -> String {
+        let append_result = open(
             path,
             OpenOptions::new().read(true).append(true).create(true),
         );
-        let text = read(path).unwrap_err().to_string();
-        assert_eq!(appending.unwrap_err().to_string(), text);
-        text
+        let message = read(path).unwrap_err().to_string();
+        assert_eq!(append_result.unwrap_err().to_string(), message);
+        message
     }
 
     #[test]
     fn suggested_chmod_command_quotes_file_name() {
-        let folder = tempfile::tempdir().unwrap();
-        fs::set_permissions(folder.path(), Permissions::from_mode(0o755)).unwrap();
+        let dir = tempfile::tempdir().unwrap();
+        fs::set_permissions(dir.path(), Permissions::from_mode(0o755)).unwrap();
         for name in ["keys.json", "my keys", "it's;echo"] {
-            let path = folder.path().join(name);
+            let path = dir.path().join(name);
             fs::write(&path, "").unwrap();
             fs::set_permissions(&path, Permissions::from_mode(0o644)).unwrap();
             // There is nothing to test if the temporary directory is private.
-            let Some(warning) = warning_if_public(&path) else {
+            let Some(warning) = world_readable_warning(&path) else {
                 return;
             };
             let (_, command) = warning.split_once("; run: ").unwrap();
-            let shell = Command::new("sh").args(["-c", command]).status();
-            assert!(shell.unwrap().success(), "{command}");
-            assert_eq!(warning_if_public(&path), None);
+            let exit_status = Command::new("sh").args(["-c", command]).status();
+            assert!(exit_status.unwrap().success(), "{command}");
+            assert_eq!(world_readable_warning(&path), None);
         }
     }
 
     #[test]
     fn reads_regular_files_directly_and_through_symlinks() {
-        let folder = tempfile::tempdir().unwrap();
-        let (path, link) = (folder.path().join("file"), folder.path().join("link"));
+        let dir = tempfile::tempdir().unwrap();
+        let (path, link) = (dir.path().join("file"), dir.path().join("link"));
         fs::write(&path, "text").unwrap();
         symlink(&path, &link).unwrap();
         assert_eq!(read(&path).unwrap(), b"text");
@@ -183,21 +189,28 @@ mod tests {
         fs::write(&path, vec![b' '; FILE_BYTES_MAX as usize + 1]).unwrap();
         let error = read(&path).unwrap_err().to_string();
         assert_eq!(error, "the file is larger than 4194304 bytes");
-        let missing = read(&folder.path().join("missing")).unwrap_err();
-        assert_eq!(missing.kind(), io::ErrorKind::NotFound);
+        let not_found_error = read(&dir.path().join("missing")).unwrap_err();
+        assert_eq!(not_found_error.kind(), io::ErrorKind::NotFound);
     }
 
     #[test]
-    fn only_regular_files_are_opened() {
-        let folder = tempfile::tempdir().unwrap();
-        let expected = |what: &str| format!("it is {what}, not a regular file");
-        assert_eq!(refusal(folder.path()), expected("a directory"));
-        assert_eq!(refusal(Path::new("/dev/null")), expected("a device"));
-        let pipe = folder.path().join("pipe");
+    fn non_regular_files_are_rejected() {
+        let dir = tempfile::tempdir().unwrap();
+        let expected_message =
+            |description: &str| format!("it is {description}, not a regular file");
+        assert_eq!(
+            rejection_message(dir.path()),
+            expected_message("a directory")
+        );
+        assert_eq!(
+            rejection_message(Path::new("/dev/null")),
+            expected_message("a device")
+        );
+        let pipe = dir.path().join("pipe");
         mknodat(CWD, &pipe, FileType::Fifo, Mode::from_raw_mode(0o600), 0).unwrap();
-        assert_eq!(refusal(&pipe), expected("a pipe (FIFO)"));
-        let socket = folder.path().join("socket");
+        assert_eq!(rejection_message(&pipe), expected_message("a pipe (FIFO)"));
+        let socket = dir.path().join("socket");
         let _listener = UnixListener::bind(&socket).unwrap();
-        assert_eq!(refusal(&socket), expected("a socket"));
+        assert_eq!(rejection_message(&socket), expected_message("a socket"));
     }
 }

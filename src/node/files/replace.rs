@@ -29,17 +29,17 @@ use rand::RngExt;
 use rustix::fs::{Mode, OFlags};
 use zeroize::Zeroizing;
 
-use super::place::ResolvedPath;
+use super::resolve::ResolvedPath;
 use crate::reactor::system_random;
 
 /// Extension of the temporary file.
-const EXTENSION: &str = "new";
+const TEMP_EXTENSION: &str = "new";
 /// Mask for the permission bits of a mode.
-const PERMISSIONS: u32 = 0o7777;
+const PERMISSION_BITS: u32 = 0o7777;
 
 /// The permissions for a newly created file.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Access {
+pub(crate) enum FileAccess {
     /// Only the owner may read and write.
     Secret = 0o600,
     /// Readable by all users, subject to the umask, and writable only by the owner.
@@ -47,7 +47,7 @@ pub(crate) enum Access {
     Public = 0o644,
 }
 
-impl Access {
+impl FileAccess {
     /// The mode of a new file.
     pub(super) const fn mode(self) -> Mode {
         Mode::from_bits_truncate(self as _)
@@ -60,14 +60,22 @@ impl Access {
 /// # Errors
 /// Fails if the path does not refer to a regular file or a system call fails. The file then keeps its old contents, barring a
 /// disk failure.
-pub(crate) fn replace(path: &Path, bytes: &[u8], access: Access) -> io::Result<()> {
-    let place = ResolvedPath::find(path)?;
-    let old = place.open_old()?;
-    if old.as_ref().is_some_and(|old| has_content(old, bytes)) {
+pub(crate) fn replace(path: &Path, bytes: &[u8], access: FileAccess) -> io::Result<()> {
+    let resolved = ResolvedPath::resolve(path)?;
+    let original = resolved.open_existing()?;
+    if original
+        .as_ref()
+        .is_some_and(|original| has_content(original, bytes))
+    {
         return Ok(());
     }
-    match (rename_over(&place, bytes, access, old.as_ref()), old) {
-        (Err(error), Some(_)) if requires_in_place_write(&error) => overwrite(&place, bytes),
+    match (
+        rename_over(&resolved, bytes, access, original.as_ref()),
+        original,
+    ) {
+        (Err(error), Some(_)) if requires_in_place_write(&error) => {
+            overwrite_in_place(&resolved, bytes)
+        }
         (result, _) => result,
     }
 }
@@ -78,25 +86,27 @@ fn has_content(file: &File, bytes: &[u8]) -> bool {
     if !file.metadata().is_ok_and(is_same_size) {
         return false;
     }
-    // The file may be a keyring.
+    // Wipe the buffer after use, because the file may be a keyring.
     let mut content = Zeroizing::new(vec![0; bytes.len()]);
     file.read_exact_at(&mut content, 0).is_ok() && *content == bytes
 }
 
 /// Checks whether a file could be [replaced](replace), by creating and removing a temporary sibling.
 #[cfg(feature = "cli")]
-pub(crate) fn try_replacing(path: &Path) -> io::Result<()> {
-    let place = ResolvedPath::find(path)?;
-    let old = place.open_old()?;
-    let tried = successor(&place, Access::Secret, old.as_ref());
-    let tried = tried.and_then(|(temporary, mut file)| {
+pub(crate) fn check_replaceable(path: &Path) -> io::Result<()> {
+    let resolved = ResolvedPath::resolve(path)?;
+    let original = resolved.open_existing()?;
+    let probe_result = create_replacement(&resolved, FileAccess::Secret, original.as_ref());
+    let probe_result = probe_result.and_then(|(temp_name, mut file)| {
         // Write a byte, because a full disk can often still hold empty files.
-        let written = file.write_all(b"\n").and_then(|()| file.sync_all());
-        place.remove(&temporary).and(written)
+        let write_result = file.write_all(b"\n").and_then(|()| file.sync_all());
+        resolved.remove_sibling(&temp_name).and(write_result)
     });
-    match (tried, old) {
-        (Err(error), Some(_)) if requires_in_place_write(&error) => open_in_place(&place).map(drop),
-        (tried, _) => tried,
+    match (probe_result, original) {
+        (Err(error), Some(_)) if requires_in_place_write(&error) => {
+            open_in_place(&resolved).map(drop)
+        }
+        (probe_result, _) => probe_result,
     }
 }
 
@@ -117,123 +127,136 @@ fn requires_in_place_write(error: &io::Error) -> bool {
 
 /// Writes a temporary file and renames it over the original.
 fn rename_over(
-    place: &ResolvedPath,
+    resolved: &ResolvedPath,
     bytes: &[u8],
-    access: Access,
-    old: Option<&File>,
+    access: FileAccess,
+    original: Option<&File>,
 ) -> io::Result<()> {
-    let (temporary, mut file) = successor(place, access, old)?;
+    let (temp_name, mut file) = create_replacement(resolved, access, original)?;
     let result = file
         .write_all(bytes)
         .and_then(|()| file.sync_all())
-        .and_then(|()| match place.rename(&temporary) {
-            Ok(()) => place.sync(),
+        .and_then(|()| match resolved.rename_from(&temp_name) {
+            Ok(()) => resolved.sync_dir(),
             // Keep the complete temporary file as a backup until the in-place write has finished.
-            Err(error) if old.is_some() && requires_in_place_write(&error) => {
-                overwrite(place, bytes)
+            Err(error) if original.is_some() && requires_in_place_write(&error) => {
+                overwrite_in_place(resolved, bytes)
             }
             Err(error) => Err(error),
         });
     // Best-effort cleanup. The temporary file no longer exists if the rename succeeded.
-    let _ = place.remove(&temporary);
+    let _ = resolved.remove_sibling(&temp_name);
     result
 }
 
 /// Creates the empty temporary file that will replace the original.
-fn successor(
-    place: &ResolvedPath,
-    access: Access,
-    old: Option<&File>,
+fn create_replacement(
+    resolved: &ResolvedPath,
+    access: FileAccess,
+    original: Option<&File>,
 ) -> io::Result<(OsString, File)> {
-    if let Some(old) = old
-        && old.metadata()?.nlink() > 1
+    if let Some(original) = original
+        && original.metadata()?.nlink() > 1
     {
         // After a rename, the other hard links would keep the old contents.
         return Err(ErrorKind::TooManyLinks.into());
     }
-    let (temporary, file) = create_beside(place, access)?;
-    if let Some(old) = old
-        && let Err(error) = resemble(&file, place, old)
+    let (temp_name, file) = create_temp_sibling(resolved, access)?;
+    if let Some(original) = original
+        && let Err(error) = copy_metadata(&file, resolved, original)
     {
         // Best-effort cleanup.
-        let _ = place.remove(&temporary);
+        let _ = resolved.remove_sibling(&temp_name);
         return Err(error);
     }
-    Ok((temporary, file))
+    Ok((temp_name, file))
 }
 
 /// Creates a sibling file with a random suffix.
-fn create_beside(place: &ResolvedPath, access: Access) -> io::Result<(OsString, File)> {
-    let number: u32 = system_random().random();
-    place.create_beside(&format!(".{number:08x}.{EXTENSION}"), access.mode())
+fn create_temp_sibling(
+    resolved: &ResolvedPath,
+    access: FileAccess,
+) -> io::Result<(OsString, File)> {
+    let suffix: u32 = system_random().random();
+    resolved.create_sibling(&format!(".{suffix:08x}.{TEMP_EXTENSION}"), access.mode())
 }
 
 /// Copies the owner, extended attributes and permissions of the original to the new file.
-fn resemble(new: &File, place: &ResolvedPath, old: &File) -> io::Result<()> {
-    let (now, before) = (new.metadata()?, old.metadata()?);
-    if now.uid() != before.uid() && !place.is_private()? {
+fn copy_metadata(replacement: &File, resolved: &ResolvedPath, original: &File) -> io::Result<()> {
+    let (new_metadata, original_metadata) = (replacement.metadata()?, original.metadata()?);
+    if new_metadata.uid() != original_metadata.uid() && !resolved.has_private_dir()? {
         // Another user may have planted the original, and would gain access to the new contents.
         return Err(ErrorKind::PermissionDenied.into());
     }
-    if (now.uid(), now.gid()) != (before.uid(), before.gid()) {
-        fchown(new, Some(before.uid()), Some(before.gid()))?;
+    if (new_metadata.uid(), new_metadata.gid())
+        != (original_metadata.uid(), original_metadata.gid())
+    {
+        fchown(
+            replacement,
+            Some(original_metadata.uid()),
+            Some(original_metadata.gid()),
+        )?;
     }
     #[cfg(target_os = "linux")]
-    copy_attributes(new, old)?;
-    new.set_permissions(Permissions::from_mode(before.mode() & PERMISSIONS))
+    copy_xattrs(replacement, original)?;
+    replacement.set_permissions(Permissions::from_mode(
+        original_metadata.mode() & PERMISSION_BITS,
+    ))
 }
 
 /// Copies extended attributes, including the access control list.
 #[cfg(target_os = "linux")]
-fn copy_attributes(new: &File, old: &File) -> io::Result<()> {
+fn copy_xattrs(replacement: &File, original: &File) -> io::Result<()> {
     use rustix::fs::{XattrFlags, fgetxattr, flistxattr, fsetxattr};
     /// Size limit for the list of names and for each value. This fits an access control list for 100 users.
-    const BYTES_MAX: usize = 4096;
-    let (mut names, mut value) = ([0; BYTES_MAX], [0; BYTES_MAX]);
-    let length = match flistxattr(old, &mut names[..]) {
+    const XATTR_BYTES_MAX: usize = 4096;
+    let (mut names, mut value) = ([0; XATTR_BYTES_MAX], [0; XATTR_BYTES_MAX]);
+    let len = match flistxattr(original, &mut names[..]) {
         // The file system does not support extended attributes.
         Err(rustix::io::Errno::NOTSUP) => 0,
-        length => length?,
+        len => len?,
     };
-    let names = names.get(..length).unwrap_or_default();
+    let names = names.get(..len).unwrap_or_default();
     for name in names.split(|byte| *byte == 0) {
         // The system assigns security labels to new files itself.
         if name.is_empty() || name.starts_with(b"security.") {
             continue;
         }
-        let length = fgetxattr(old, name, &mut value[..])?;
-        let value = value.get(..length).unwrap_or_default();
-        fsetxattr(new, name, value, XattrFlags::empty())?;
+        let len = fgetxattr(original, name, &mut value[..])?;
+        let value = value.get(..len).unwrap_or_default();
+        fsetxattr(replacement, name, value, XattrFlags::empty())?;
     }
     Ok(())
 }
 
-fn open_in_place(place: &ResolvedPath) -> io::Result<File> {
-    place.open(OFlags::RDWR, Mode::empty())
+fn open_in_place(resolved: &ResolvedPath) -> io::Result<File> {
+    resolved.open(OFlags::RDWR, Mode::empty())
 }
 
-/// Overwrites a file in place.
-fn overwrite(place: &ResolvedPath, bytes: &[u8]) -> io::Result<()> {
-    let mut file = open_in_place(place)?;
-    let mut old = Vec::new();
-    file.read_to_end(&mut old)?;
-    let missing = vec![b'\n'; bytes.len().saturating_sub(old.len())];
-    let rest = vec![b'\n'; old.len().saturating_sub(bytes.len())];
-    let written = file
-        .write_all_at(&missing, old.len() as u64)
+/// Overwrites a file in place, using the crash-safe padding steps described in the module documentation.
+fn overwrite_in_place(resolved: &ResolvedPath, bytes: &[u8]) -> io::Result<()> {
+    let mut file = open_in_place(resolved)?;
+    let mut old_contents = Vec::new();
+    file.read_to_end(&mut old_contents)?;
+    let growth_padding = vec![b'\n'; bytes.len().saturating_sub(old_contents.len())];
+    let tail_padding = vec![b'\n'; old_contents.len().saturating_sub(bytes.len())];
+    let write_result = file
+        .write_all_at(&growth_padding, old_contents.len() as u64)
         .and_then(|()| file.sync_all())
-        .and_then(|()| file.write_all_at(&[bytes, &rest].concat(), 0))
+        .and_then(|()| file.write_all_at(&[bytes, &tail_padding].concat(), 0))
         .and_then(|()| file.sync_all());
-    let length = match written {
+    let final_len = match write_result {
         Ok(()) => bytes.len(),
         Err(_) => {
-            // Best-effort rollback. The original error is the one to report.
-            let _ = file.write_all_at(&old, 0);
-            old.len()
+            // Best-effort rollback. The write error takes precedence over a rollback error.
+            let _ = file.write_all_at(&old_contents, 0);
+            old_contents.len()
         }
     };
-    let cut = file.set_len(length as u64).and_then(|()| file.sync_all());
-    written.and(cut)
+    let truncate_result = file
+        .set_len(final_len as u64)
+        .and_then(|()| file.sync_all());
+    write_result.and(truncate_result)
 }
 
 #[cfg(test)]
@@ -244,114 +267,114 @@ mod tests {
     use super::*;
 
     fn mode(path: &Path) -> u32 {
-        fs::metadata(path).unwrap().permissions().mode() & PERMISSIONS
+        fs::metadata(path).unwrap().permissions().mode() & PERMISSION_BITS
     }
 
-    fn names(folder: &Path) -> usize {
-        fs::read_dir(folder).unwrap().count()
+    fn entry_count(dir: &Path) -> usize {
+        fs::read_dir(dir).unwrap().count()
     }
 
     #[test]
     fn new_file_is_private_and_existing_mode_is_kept() {
-        let folder = tempfile::tempdir().unwrap();
-        let path = folder.path().join("keyring.json");
-        replace(&path, b"old", Access::Secret).unwrap();
-        assert_eq!((mode(&path), names(folder.path())), (0o600, 1));
+        let dir = tempfile::tempdir().unwrap();
+        let path = dir.path().join("keyring.json");
+        replace(&path, b"old", FileAccess::Secret).unwrap();
+        assert_eq!((mode(&path), entry_count(dir.path())), (0o600, 1));
         for permissions in [0o640, 0o666, 0o444] {
             fs::set_permissions(&path, Permissions::from_mode(permissions)).unwrap();
-            let before = fs::metadata(&path).unwrap().ino();
+            let old_inode = fs::metadata(&path).unwrap().ino();
             let content = permissions.to_string().into_bytes();
-            replace(&path, &content, Access::Secret).unwrap();
+            replace(&path, &content, FileAccess::Secret).unwrap();
             assert_eq!(fs::read(&path).unwrap(), content);
-            assert_eq!((mode(&path), names(folder.path())), (permissions, 1));
+            assert_eq!((mode(&path), entry_count(dir.path())), (permissions, 1));
             assert_ne!(
                 fs::metadata(&path).unwrap().ino(),
-                before,
+                old_inode,
                 "replaced by rename"
             );
         }
-        let public = folder.path().join("address");
-        replace(&public, b"127.0.0.1:7373\n", Access::Public).unwrap();
+        let public = dir.path().join("address");
+        replace(&public, b"127.0.0.1:7373\n", FileAccess::Public).unwrap();
         // The umask may clear additional bits.
         assert_eq!(mode(&public) & !0o644, 0);
     }
 
     #[test]
     fn unchanged_content_is_not_written() {
-        let directory = tempfile::tempdir().unwrap();
-        let path = directory.path().join("tags");
-        let [first, same, changed] = [b"a", b"a", b"b"].map(|content| {
-            replace(&path, content, Access::Secret).unwrap();
+        let dir = tempfile::tempdir().unwrap();
+        let path = dir.path().join("tags");
+        let [initial_inode, unchanged_inode, changed_inode] = [b"a", b"a", b"b"].map(|content| {
+            replace(&path, content, FileAccess::Secret).unwrap();
             path.metadata().unwrap().ino()
         });
-        assert_eq!(first, same);
-        assert_ne!(same, changed);
+        assert_eq!(initial_inode, unchanged_inode);
+        assert_ne!(unchanged_inode, changed_inode);
     }
 
     #[test]
     fn symlinks_are_followed_even_if_dangling() {
-        let folder = tempfile::tempdir().unwrap();
-        let volume = folder.path().join("volume");
+        let dir = tempfile::tempdir().unwrap();
+        let volume = dir.path().join("volume");
         fs::create_dir(&volume).unwrap();
-        let (link, second) = (folder.path().join("tags"), folder.path().join("second"));
+        let (link, link_to_link) = (dir.path().join("tags"), dir.path().join("second"));
         symlink("volume/tags", &link).unwrap();
-        symlink(&link, &second).unwrap();
-        for (path, text) in [(&link, "one"), (&second, "two")] {
-            replace(path, text.as_bytes(), Access::Secret).unwrap();
+        symlink(&link, &link_to_link).unwrap();
+        for (path, text) in [(&link, "one"), (&link_to_link, "two")] {
+            replace(path, text.as_bytes(), FileAccess::Secret).unwrap();
             assert_eq!(fs::read_to_string(volume.join("tags")).unwrap(), text);
             assert!(fs::symlink_metadata(path).unwrap().is_symlink());
         }
-        assert_eq!((names(&volume), names(folder.path())), (1, 3));
-        let circle = folder.path().join("circle");
-        symlink(&circle, &circle).unwrap();
-        assert!(replace(&circle, b"", Access::Secret).is_err());
+        assert_eq!((entry_count(&volume), entry_count(dir.path())), (1, 3));
+        let cycle = dir.path().join("circle");
+        symlink(&cycle, &cycle).unwrap();
+        assert!(replace(&cycle, b"", FileAccess::Secret).is_err());
     }
 
     #[test]
-    fn falls_back_to_in_place_write() {
-        let folder = tempfile::tempdir().unwrap();
+    fn long_name_or_hard_link_falls_back_to_in_place_write() {
+        let dir = tempfile::tempdir().unwrap();
         // The first name is too long to take a suffix, and the other file has two hard links.
-        let long = folder.path().join("x".repeat(255));
-        let (one, two) = (folder.path().join("one"), folder.path().join("two"));
-        fs::write(&one, "old").unwrap();
-        fs::write(&long, "old").unwrap();
-        fs::hard_link(&one, &two).unwrap();
+        let long_name = dir.path().join("x".repeat(255));
+        let (first_link, second_link) = (dir.path().join("one"), dir.path().join("two"));
+        fs::write(&first_link, "old").unwrap();
+        fs::write(&long_name, "old").unwrap();
+        fs::hard_link(&first_link, &second_link).unwrap();
         for text in ["longer than before", "short", "", "again"] {
-            replace(&long, text.as_bytes(), Access::Secret).unwrap();
-            assert_eq!(fs::read_to_string(&long).unwrap(), text);
-            replace(&one, text.as_bytes(), Access::Secret).unwrap();
-            assert_eq!(fs::read_to_string(&two).unwrap(), text);
+            replace(&long_name, text.as_bytes(), FileAccess::Secret).unwrap();
+            assert_eq!(fs::read_to_string(&long_name).unwrap(), text);
+            replace(&first_link, text.as_bytes(), FileAccess::Secret).unwrap();
+            assert_eq!(fs::read_to_string(&second_link).unwrap(), text);
         }
-        assert_eq!(names(folder.path()), 3);
+        assert_eq!(entry_count(dir.path()), 3);
     }
 
     #[test]
-    fn a_failure_leaves_the_old_file() {
-        let folder = tempfile::tempdir().unwrap();
-        let path = folder.path().join("folder");
+    fn replacing_non_regular_file_fails_without_leftovers() {
+        let dir = tempfile::tempdir().unwrap();
+        let path = dir.path().join("folder");
         fs::create_dir(&path).unwrap();
-        let error = replace(&path, b"new", Access::Secret).unwrap_err();
+        let error = replace(&path, b"new", FileAccess::Secret).unwrap_err();
         assert_eq!(error.to_string(), "it is a directory, not a regular file");
-        assert_eq!(names(folder.path()), 1);
-        assert!(replace(&path.join("x".repeat(255)), b"new", Access::Secret).is_err());
-        assert!(replace(Path::new("/dev/full"), b"new", Access::Secret).is_err());
+        assert_eq!(entry_count(dir.path()), 1);
+        assert!(replace(&path.join("x".repeat(255)), b"new", FileAccess::Secret).is_err());
+        assert!(replace(Path::new("/dev/full"), b"new", FileAccess::Secret).is_err());
     }
 
     #[test]
-    fn other_files_and_links_are_left_alone() {
-        let folder = tempfile::tempdir().unwrap();
-        let path = folder.path().join("keyring.json");
+    fn existing_siblings_and_symlinks_are_not_touched() {
+        let dir = tempfile::tempdir().unwrap();
+        let path = dir.path().join("keyring.json");
         let (leftover, link) = (
-            folder.path().join("keyring.json.new"),
-            folder.path().join("keyring.json.compact"),
+            dir.path().join("keyring.json.new"),
+            dir.path().join("keyring.json.compact"),
         );
         fs::write(&leftover, "leftover").unwrap();
-        let elsewhere = folder.path().join("elsewhere");
-        fs::write(&elsewhere, "elsewhere").unwrap();
-        symlink(&elsewhere, &link).unwrap();
-        replace(&path, b"secret", Access::Secret).unwrap();
+        let link_target = dir.path().join("elsewhere");
+        fs::write(&link_target, "elsewhere").unwrap();
+        symlink(&link_target, &link).unwrap();
+        replace(&path, b"secret", FileAccess::Secret).unwrap();
         assert_eq!(fs::read(&leftover).unwrap(), b"leftover");
-        assert_eq!(fs::read(&elsewhere).unwrap(), b"elsewhere");
-        assert_eq!(names(folder.path()), 4);
+        assert_eq!(fs::read(&link_target).unwrap(), b"elsewhere");
+        assert_eq!(entry_count(dir.path()), 4);
     }
 }

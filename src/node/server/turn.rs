@@ -1,4 +1,5 @@
-//! The phases of an event loop iteration: waiting, handling input and dispatching output.
+//! The phases of an event loop iteration, as run by [`Server::turn`]: waiting for readiness, handling input,
+//! dispatching output and advancing shutdown.
 
 use std::io;
 use std::time::{Duration, Instant};
@@ -8,29 +9,30 @@ use log::{debug, warn};
 use signal_hook::consts::SIGCHLD;
 
 #[cfg(target_os = "linux")]
-use super::ADDRESSES;
+use super::ADDRESS_WATCH_TOKEN;
 #[cfg(feature = "mdns")]
-use super::FIRST_MULTICAST;
+use super::FIRST_MULTICAST_TOKEN;
 use super::{
-    EVENTS_MAX, FIRST_CHILD, FIRST_LISTENER, FIRST_STREAM, PACKETS, PARTING_TIMEOUT, QUESTIONS,
-    SIGNALS, STREAMS, Server, ShutdownState, WAKER,
+    DNS_UDP_TOKEN, FIRST_CHILD_TOKEN, FIRST_LISTENER_TOKEN, FIRST_STREAM_TOKEN, GOSSIP_TCP_TOKEN,
+    GOSSIP_UDP_TOKEN, POLL_EVENTS_MAX, SHUTDOWN_LINGER_TIMEOUT, SIGNALS_TOKEN, Server,
+    ShutdownState, WAKER_TOKEN,
 };
 use crate::cluster::Cluster;
 #[cfg(feature = "dns")]
-use crate::dns::Source;
+use crate::dns::QuerySource;
 use crate::model::NetworkEvent;
 use crate::node::{Node, NodeEvent};
 use crate::reactor::socket::PacketSocket;
 use crate::reactor::{Signals, process};
-use crate::util::work::{Clock, TURN_SLICE};
+use crate::util::time_slice::{Clock, ITERATION_SLICE};
 
 /// The clock that measures time slices.
 pub(super) const CLOCK: Clock = Clock::Real(Instant::now);
-/// Packets are read before timers fire, but a packet flood can delay timers by at most this long.
-const TIMERS_WAIT_MAX: Duration = Duration::from_millis(50);
+/// Maximum time by which a packet flood can delay timers, given that packets are normally read before timers fire.
+const TIMER_DELAY_MAX: Duration = Duration::from_millis(50);
 /// Maximum rounds of output dispatch per event loop iteration. A few rounds normally suffice. Needing more means that two
 /// components keep triggering each other.
-const ROUNDS_MAX: usize = 64;
+const DISPATCH_ROUNDS_MAX: usize = 64;
 
 impl<C: Cluster> Server<C> {
     /// Whether work is left over from the last iteration or has been requested since.
@@ -47,214 +49,235 @@ impl<C: Cluster> Server<C> {
         if self.children.has_work() {
             return true;
         }
-        let files = self.files.as_ref();
-        self.more_events
-            || self.clients.has_work()
+        let persistence = self.persistence.as_ref();
+        self.has_more_poll_events
+            || self.client_sockets.has_work()
             || self.network.has_work(now)
             || self
-                .questions
+                .dns_socket
                 .as_ref()
                 .is_some_and(PacketSocket::has_packets)
-            || self.handle.has_jobs(self.node.cluster())
-            || self.handle.is_stopping() && self.life == ShutdownState::Serving
-            || matches!(self.life, ShutdownState::Stopping { .. })
+            || self.handle.has_runnable_job(self.node.cluster())
+            || self.handle.is_stop_requested() && self.shutdown_state == ShutdownState::Serving
+            || matches!(self.shutdown_state, ShutdownState::Flushing { .. })
                 && !self.is_stop_deferred
                 && !self.has_unsent_output()
             || self.node.has_work()
-            || files.is_some_and(|files| files.is_pending(self.node.cluster()))
-            || self.may_accept(now)
+            || persistence
+                .is_some_and(|persistence| persistence.has_pending_write(self.node.cluster()))
+            || self.can_accept_client(now)
     }
 
     /// Whether clients or other members are still owed output, which shutdown waits for.
     fn has_unsent_output(&self) -> bool {
-        self.node.connections().has_waiting() || self.node.cluster().has_unsent_events()
+        self.node.connections().has_queued_output() || self.node.cluster().has_unsent_events()
     }
 
-    /// Whether a connection may be pending and can be accepted. At the file descriptor limit, the event loop sleeps until a
-    /// client disconnects.
-    fn may_accept(&self, now: Instant) -> bool {
+    /// Whether a client connection may be pending and can be accepted. At the file descriptor limit, the event loop
+    /// sleeps until a client disconnects.
+    fn can_accept_client(&self, now: Instant) -> bool {
         self.listeners.iter().any(|(listener, service)| {
             let connections = self.node.connections();
-            listener.may_accept(now) && connections.may_accept(*service, process::clients_max())
+            listener.can_accept(now) && connections.can_accept(*service, process::clients_max())
         })
     }
 
-    /// Waits for readiness events. Anything pending at this point must be reported by `has_work`.
-    pub(super) fn wait(&mut self, timeout: Option<Duration>) -> io::Result<()> {
+    /// Blocks until a readiness event arrives or the next deadline passes. Work that is already pending must be
+    /// reported by `has_work`, which makes the timeout zero.
+    pub(super) fn wait_for_events(&mut self, timeout: Option<Duration>) -> io::Result<()> {
         debug_assert_eq!(
-            self.node.unmoved(),
+            self.node.find_unpolled_output(),
             None,
             "the event loop would sleep on pending output"
         );
-        // From now on a new log line wakes the loop.
-        self.log.watch();
+        // From here until the poll returns, a new log line wakes the event loop.
+        self.log.arm_waker();
         let timeout = [self.poll_timeout(), timeout].into_iter().flatten().min();
-        let polled = self.poll.poll(&mut self.events, timeout);
-        self.log.unwatch();
-        self.handle.look();
-        match polled {
+        let result = self.poll.poll(&mut self.poll_events, timeout);
+        self.log.disarm_waker();
+        self.handle.clear_wakeup();
+        match result {
             Err(error) if error.kind() != io::ErrorKind::Interrupted => return Err(error),
-            Err(_) => self.events.clear(),
+            Err(_) => self.poll_events.clear(),
             Ok(()) => {}
         }
         // If the event buffer is full, more events may be pending, and an outer edge-triggered loop would not be woken for them
         // again.
-        self.more_events = self.events.iter().nth(EVENTS_MAX - 1).is_some();
+        self.has_more_poll_events = self.poll_events.iter().nth(POLL_EVENTS_MAX - 1).is_some();
         Ok(())
     }
 
     /// Handles input and fires timers.
-    pub(super) fn take_in(&mut self, now: Instant) {
-        self.note_ready(now);
-        if self.handle.is_stopping() {
+    pub(super) fn process_input(&mut self, now: Instant) {
+        self.dispatch_readiness(now);
+        if self.handle.is_stop_requested() {
             self.stop();
         }
         self.read_network(now);
         self.read_clients(now);
-        // Accept after reading: clients that have just authenticated can't be evicted any more.
-        self.accept(now);
+        // Accept only after reading, so that clients whose authentication has already arrived are not evicted to
+        // make way for new connections.
+        self.accept_clients(now);
         #[cfg(feature = "mdns")]
         self.read_multicast();
         #[cfg(feature = "dns")]
-        self.answer_packets();
+        self.serve_dns_packets();
         #[cfg(unix)]
-        self.children.read(&mut self.scratch);
+        self.children.read(&mut self.read_buffer);
         self.run_jobs(now);
         // Drain packets before firing timers, so that a packet waiting in the socket buffer is not mistaken for a timeout.
-        let packets_wait = self.network.has_packets();
-        let due = self.node.poll_timeout();
-        if due.is_some_and(|due| due <= now && (!packets_wait || due + TIMERS_WAIT_MAX <= now)) {
+        let has_pending_packets = self.network.has_packets();
+        let deadline = self.node.poll_timeout();
+        if deadline.is_some_and(|deadline| {
+            deadline <= now && (!has_pending_packets || deadline + TIMER_DELAY_MAX <= now)
+        }) {
             self.node.handle_timeout(now);
         }
-        // Sending has made room for events. Waiting jobs and waiting clients take turns at using it.
+        // The cluster may have regained capacity for events. Queued jobs and paused clients take turns using that
+        // capacity first.
         if self.node.connections().awaits_cluster_capacity()
-            && self.handle.has_jobs(self.node.cluster())
+            && self.handle.has_runnable_job(self.node.cluster())
         {
-            self.jobs_go_first = !self.jobs_go_first;
-            if self.jobs_go_first {
+            self.jobs_have_priority = !self.jobs_have_priority;
+            if self.jobs_have_priority {
                 self.run_jobs(now);
             }
         }
-        // Unread clients may have cheap requests, which go before expensive ones.
-        let may_take_long = self.clients.is_pass_complete();
-        self.node.continue_requests(now, may_take_long);
-        self.clients.write_rest(self.node.connections_mut());
+        // Clients that have not been read yet may have cheap requests, which take priority over expensive requests.
+        let allow_expensive = self.client_sockets.is_read_pass_complete();
+        self.node.resume_requests(now, allow_expensive);
+        self.client_sockets
+            .resume_writes(self.node.connections_mut());
     }
 
-    /// Handles input from other nodes.
+    /// Accepts gossip streams, and reads the packets and stream data that other nodes have sent.
     fn read_network(&mut self, now: Instant) {
-        let (network, scratch) = (&mut self.network, &mut self.scratch);
-        let mut sink = sink(&mut self.node, now);
+        let (network, read_buffer) = (&mut self.network, &mut self.read_buffer);
+        let mut sink = network_sink(&mut self.node, now);
         network.accept(now, CLOCK, self.poll.registry(), &mut sink);
-        network.read_packets(CLOCK, &mut sink, scratch);
-        network.serve(CLOCK, &mut sink, scratch);
+        network.read_packets(CLOCK, &mut sink, read_buffer);
+        network.serve_streams(CLOCK, &mut sink, read_buffer);
     }
 
-    /// Dispatches outputs until none remain.
+    /// Executes file writes and network commands and writes to clients, repeating until none of them makes progress,
+    /// because each can trigger the others.
     pub(super) fn drain_outputs(&mut self, now: Instant) {
-        for _ in 0..ROUNDS_MAX {
+        for _ in 0..DISPATCH_ROUNDS_MAX {
             // Handle files first, because their results may cause the cluster to send messages.
-            let files = self.files.as_mut();
-            let mut moved = files.is_some_and(|files| files.carry_out(now, &mut self.node.cluster));
-            if moved {
-                self.node.settle(now);
+            let persistence = self.persistence.as_mut();
+            let mut made_progress = persistence
+                .is_some_and(|persistence| persistence.drive_writes(now, &mut self.node.cluster));
+            if made_progress {
+                self.node.process_pending(now);
             }
             while let Some(command) = self.node.poll_network() {
-                moved = true;
-                let mut sink = sink(&mut self.node, now);
+                made_progress = true;
+                let mut sink = network_sink(&mut self.node, now);
                 self.network
-                    .carry_out(self.poll.registry(), command, &mut sink);
+                    .execute(self.poll.registry(), command, &mut sink);
             }
             #[cfg(unix)]
-            while let Some((number, event)) = self.children.poll_event() {
-                self.node.tell(NodeEvent::Child(number, event));
+            while let Some((child_id, event)) = self.children.poll_event() {
+                self.node.push_event(NodeEvent::Child(child_id, event));
             }
-            if self.node.rpc.has_log() {
-                moved = true;
-                self.node.handle_log(now);
+            if self.node.rpc.has_pending_log_lines() {
+                made_progress = true;
+                self.node.forward_log_lines(now);
             }
-            moved |= self.clients.write(self.node.connections_mut());
-            if self.node.has_ended() {
+            made_progress |= self
+                .client_sockets
+                .flush_and_close_clients(self.node.connections_mut());
+            if self.node.has_exited() {
                 self.stop();
             }
-            if !moved {
+            if !made_progress {
                 return;
             }
         }
     }
 
-    /// Runs jobs submitted by other threads.
+    /// Runs the jobs that other threads have submitted through a handle, for at most one time slice.
     fn run_jobs(&mut self, now: Instant) {
-        let mut share = CLOCK.share(TURN_SLICE);
-        while let Some(job) = self.handle.pop(self.node.cluster()) {
+        let mut slice = CLOCK.slice(ITERATION_SLICE);
+        while let Some(job) = self.handle.pop_job(self.node.cluster()) {
             self.node.with_cluster(now, |cluster| job(cluster, now));
-            if share.is_over() {
+            if slice.is_expired() {
                 return;
             }
         }
     }
 
     /// Routes each readiness event to the component that owns its token.
-    fn note_ready(&mut self, now: Instant) {
+    fn dispatch_readiness(&mut self, now: Instant) {
         let node = &mut self.node;
-        for event in &self.events {
+        for event in &self.poll_events {
             match event.token() {
-                // Nothing to do here: logs, jobs and helper results are checked in every iteration.
-                WAKER => {}
-                SIGNALS => {
+                // The wakeup itself needs no handling, because logs, jobs and helper thread results are checked in
+                // every iteration.
+                WAKER_TOKEN => {}
+                SIGNALS_TOKEN => {
                     for signal in self.signals.iter_mut().flat_map(Signals::pending) {
                         #[cfg(unix)]
                         if signal == SIGCHLD {
                             self.children.reap(self.poll.registry());
                             continue;
                         }
-                        node.tell(NodeEvent::Signal(signal));
+                        node.push_event(NodeEvent::Signal(signal));
                     }
                 }
                 #[cfg(target_os = "linux")]
-                ADDRESSES => {
-                    if let Some(watch) = &self.addresses {
-                        watch.clear(&mut self.scratch);
-                        node.tell(NodeEvent::AddressesChanged);
+                ADDRESS_WATCH_TOKEN => {
+                    if let Some(watch) = &self.address_watch {
+                        watch.drain(&mut self.read_buffer);
+                        node.push_event(NodeEvent::AddressesChanged);
                     }
                 }
-                PACKETS => {
+                GOSSIP_UDP_TOKEN => {
                     if let Some(port) = &mut self.network.port {
-                        port.packets.note_ready(self.poll.registry(), event);
+                        port.udp.handle_readiness(self.poll.registry(), event);
                     }
                 }
-                STREAMS => {
+                GOSSIP_TCP_TOKEN => {
                     if let Some(port) = &mut self.network.port {
-                        port.listener.note_ready();
+                        port.listener.mark_ready();
                     }
                 }
-                QUESTIONS => {
-                    if let Some(questions) = &mut self.questions {
-                        questions.note_ready(self.poll.registry(), event);
+                DNS_UDP_TOKEN => {
+                    if let Some(dns_socket) = &mut self.dns_socket {
+                        dns_socket.handle_readiness(self.poll.registry(), event);
                     }
                 }
-                token if token.0 < FIRST_LISTENER => {
-                    self.clients.note_ready(node.connections(), token, event);
+                token if token.0 < FIRST_LISTENER_TOKEN => {
+                    self.client_sockets
+                        .handle_readiness(node.connections(), token, event);
                 }
-                token if token.0 < FIRST_CHILD => {
-                    if let Some((listener, _)) = self.listeners.get_mut(token.0 - FIRST_LISTENER) {
-                        listener.note_ready();
+                token if token.0 < FIRST_CHILD_TOKEN => {
+                    if let Some((listener, _)) =
+                        self.listeners.get_mut(token.0 - FIRST_LISTENER_TOKEN)
+                    {
+                        listener.mark_ready();
                     }
                 }
                 #[cfg(feature = "mdns")]
-                token if (FIRST_MULTICAST..FIRST_STREAM).contains(&token.0) => {
+                token if (FIRST_MULTICAST_TOKEN..FIRST_STREAM_TOKEN).contains(&token.0) => {
                     if let Some(port) = &mut self.multicast {
-                        port.note_ready(self.poll.registry(), token.0 - FIRST_MULTICAST, event);
+                        port.handle_readiness(
+                            self.poll.registry(),
+                            token.0 - FIRST_MULTICAST_TOKEN,
+                            event,
+                        );
                     }
                 }
                 #[cfg(unix)]
-                token if token.0 < FIRST_STREAM => self.children.note_ready(token, event),
-                token => self.network.note_ready(token, event),
+                token if token.0 < FIRST_STREAM_TOKEN => {
+                    self.children.handle_readiness(token, event)
+                }
+                token => self.network.handle_readiness(token, event),
             }
         }
-        self.network.take_completed(&mut sink(node, now));
+        self.network.take_completed(&mut network_sink(node, now));
         #[cfg(unix)]
-        self.children.take_started(self.poll.registry());
+        self.children.collect_spawned(self.poll.registry());
     }
 
     #[cfg(feature = "mdns")]
@@ -262,50 +285,52 @@ impl<C: Cluster> Server<C> {
         let Some(port) = &mut self.multicast else {
             return;
         };
-        for _ in 0..crate::reactor::multicast::PACKETS_PER_TURN {
-            let Some((length, via, from)) = port.receive(&mut self.scratch) else {
+        for _ in 0..crate::reactor::multicast::ITERATION_PACKETS_MAX {
+            let Some((len, via, from)) = port.receive(&mut self.read_buffer) else {
                 return;
             };
-            let payload = self.scratch.get(..length).unwrap_or_default().to_vec();
+            let payload = self.read_buffer.get(..len).unwrap_or_default().to_vec();
             let event = NodeEvent::Multicast { via, from, payload };
-            self.node.tell(event);
+            self.node.push_event(event);
         }
     }
 
     /// Responds to DNS query packets for at most one time slice.
     #[cfg(feature = "dns")]
-    fn answer_packets(&mut self) {
-        let mut share = CLOCK.share(TURN_SLICE);
-        while let Some(questions) = &mut self.questions
-            && let Some((length, from)) = questions.receive(&mut self.scratch)
+    fn serve_dns_packets(&mut self) {
+        let mut slice = CLOCK.slice(ITERATION_SLICE);
+        while let Some(dns_socket) = &mut self.dns_socket
+            && let Some((len, from)) = dns_socket.receive(&mut self.read_buffer)
         {
-            let packet = self.scratch.get(..length).unwrap_or_default();
-            let source = if questions.is_own(from.ip()) {
-                Source::Here
+            let packet = self.read_buffer.get(..len).unwrap_or_default();
+            let source = if dns_socket.is_local_address(from.ip()) {
+                QuerySource::LocalUdp
             } else {
-                Source::Elsewhere
+                QuerySource::RemoteUdp
             };
-            if let Some(answer) = self.node.answer_packet(source, packet) {
+            if let Some(response) = self.node.handle_dns_packet(source, packet) {
                 // If the response is lost, the resolver retries.
-                let _ = questions.send(self.poll.registry(), from, &answer);
+                let _ = dns_socket.send(self.poll.registry(), from, &response);
             }
-            if share.is_over() {
+            if slice.is_expired() {
                 return;
             }
         }
     }
 
-    fn accept(&mut self, now: Instant) {
-        if !self.may_accept(now) {
+    /// Accepts pending client connections. The listeners split one time slice evenly.
+    fn accept_clients(&mut self, now: Instant) {
+        if !self.can_accept_client(now) {
             return;
         }
         let clients_max = process::clients_max();
-        let each = TURN_SLICE / u32::try_from(self.listeners.len()).unwrap_or(u32::MAX);
+        let slice_per_listener =
+            ITERATION_SLICE / u32::try_from(self.listeners.len()).unwrap_or(u32::MAX);
         for (listener, service) in &mut self.listeners {
-            let mut share = CLOCK.share(each);
-            while !share.is_over() {
+            let mut slice = CLOCK.slice(slice_per_listener);
+            while !slice.is_expired() {
                 let connections = self.node.connections();
-                if !listener.may_accept(now) || !connections.may_accept(*service, clients_max) {
+                if !listener.can_accept(now) || !connections.can_accept(*service, clients_max) {
                     break;
                 }
                 let Some((socket, peer)) = listener.accept(now) else {
@@ -315,19 +340,19 @@ impl<C: Cluster> Server<C> {
                     socket.set_buffer_bytes(bytes);
                 }
                 let id = self.node.accept(now, peer, *service);
-                if let Err(error) = self.clients.add(self.poll.registry(), socket, id) {
+                if let Err(error) = self.client_sockets.add(self.poll.registry(), socket, id) {
                     debug!("agent.ipc: Closing client {peer}: {error}");
-                    self.node.handle_gone(now, id);
+                    self.node.handle_disconnect(now, id);
                 }
-                let clients = self.node.connections().count();
-                if clients == clients_max {
+                let client_count = self.node.connections().client_count();
+                if client_count == clients_max {
                     warn!(
-                        "agent.ipc: Running out of file descriptors with {clients} clients connected; new clients must wait until others disconnect. Raise the limit (LimitNOFILE or ulimit -n)"
+                        "agent.ipc: Running out of file descriptors with {client_count} clients connected; new clients must wait until others disconnect. Raise the limit (LimitNOFILE or ulimit -n)"
                     );
                 }
-                if clients > clients_max {
+                if client_count > clients_max {
                     self.node.connections_mut().evict_unauthenticated(*service);
-                    self.clients.close_one(self.node.connections_mut());
+                    self.client_sockets.close_next(self.node.connections_mut());
                     // Stop accepting, so that the new client is read from before another connection can evict it.
                     break;
                 }
@@ -337,17 +362,18 @@ impl<C: Cluster> Server<C> {
 
     /// Reads once from each readable client that is not paused, for at most one time slice.
     fn read_clients(&mut self, now: Instant) {
-        let mut share = self.node.sessions().clients_share().every(4);
-        for _ in 0..self.clients.continue_pass() {
+        let mut slice = self.node.sessions().phase_slice().check_every(4);
+        for _ in 0..self.client_sockets.begin_or_continue_read_pass() {
             match self
-                .clients
-                .read(self.node.connections_mut(), &mut self.scratch)
+                .client_sockets
+                .read_next(self.node.connections_mut(), &mut self.read_buffer)
             {
+                // An empty read means end of stream.
                 Some((id, [])) => self.node.handle_eof(now, id),
-                Some((id, bytes)) => self.node.handle_bytes(now, id, bytes),
+                Some((id, bytes)) => self.node.handle_client_bytes(now, id, bytes),
                 None => {}
             }
-            if share.is_over() {
+            if slice.is_expired() {
                 return;
             }
         }
@@ -356,34 +382,37 @@ impl<C: Cluster> Server<C> {
     /// Advances shutdown. The server stops once all client output and application events have been delivered, or the deadline
     /// has passed.
     pub(super) fn advance_shutdown(&mut self, now: Instant) {
-        let clients_remain = self.node.connections().count() > 0;
-        match self.life {
+        let has_clients = self.node.connections().client_count() > 0;
+        match self.shutdown_state {
             ShutdownState::Serving | ShutdownState::Stopped => return,
-            ShutdownState::Stopping { .. } if self.is_stop_deferred => return,
-            ShutdownState::Stopping { until }
-                if (self.has_unsent_output() || self.node.has_unseen_events()) && now < until =>
+            ShutdownState::Flushing { .. } if self.is_stop_deferred => return,
+            ShutdownState::Flushing { deadline }
+                if (self.has_unsent_output() || self.node.has_unoffered_events())
+                    && now < deadline =>
             {
                 return;
             }
-            ShutdownState::Stopping { .. } if self.node.left_by_client && clients_remain => {
-                let until = now + PARTING_TIMEOUT;
-                self.life = ShutdownState::Parting { until };
+            ShutdownState::Flushing { .. }
+                if self.node.leave_requested_by_client && has_clients =>
+            {
+                let deadline = now + SHUTDOWN_LINGER_TIMEOUT;
+                self.shutdown_state = ShutdownState::Lingering { deadline };
                 return;
             }
-            ShutdownState::Parting { until } if clients_remain && now < until => return,
-            ShutdownState::Stopping { .. } | ShutdownState::Parting { .. } => {}
+            ShutdownState::Lingering { deadline } if has_clients && now < deadline => return,
+            ShutdownState::Flushing { .. } | ShutdownState::Lingering { .. } => {}
         }
-        self.clients.close_all(self.node.connections_mut());
-        if let Some(files) = &mut self.files {
-            files.finish(now, &mut self.node.cluster);
+        self.client_sockets.close_all(self.node.connections_mut());
+        if let Some(persistence) = &mut self.persistence {
+            persistence.flush_blocking(now, &mut self.node.cluster);
         }
-        self.node.settle(now);
-        self.life = ShutdownState::Stopped;
+        self.node.process_pending(now);
+        self.shutdown_state = ShutdownState::Stopped;
         self.handle.close();
     }
 }
 
 /// Returns a callback that forwards network events to the node.
-fn sink<C: Cluster>(node: &mut Node<C>, now: Instant) -> impl FnMut(NetworkEvent<'_>) {
+fn network_sink<C: Cluster>(node: &mut Node<C>, now: Instant) -> impl FnMut(NetworkEvent<'_>) {
     move |event| node.handle_network(now, event)
 }

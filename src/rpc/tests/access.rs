@@ -1,103 +1,122 @@
-//! Handshake and authentication.
+//! Tests for the handshake and authentication.
 
 use super::*;
 use crate::rpc::FAILED_AUTHS_MAX;
 
-fn key(key: &str) -> Json {
-    json!({"AuthKey": key})
+fn auth_body(token: &str) -> Json {
+    json!({"AuthKey": token})
 }
 
 #[test]
 fn command_before_handshake_closes_connection() {
-    for (command, body) in every_request() {
+    for (command, body) in sample_requests() {
         if command == "handshake" {
             continue;
         }
-        let mut scene = Scene::with_key("secret");
-        let id = scene.connect();
-        assert_eq!(scene.ask(id, command, 5, body), "Handshake required");
-        assert!(scene.is_ending(id), "{command}");
-        scene.send(id, &request("handshake", 6, json!({"Version": 1})));
-        assert!(scene.receive(id).is_empty(), "further input is ignored");
+        let mut fixture = Fixture::with_auth_token("secret");
+        let id = fixture.connect();
+        assert_eq!(
+            fixture.call_for_error(id, command, 5, body),
+            "Handshake required"
+        );
+        assert!(fixture.flush_and_check_closing(id), "{command}");
+        fixture.send(id, &encode_request("handshake", 6, json!({"Version": 1})));
+        assert!(
+            fixture.drain_bytes(id).is_empty(),
+            "further input is ignored"
+        );
     }
 }
 
 #[test]
-fn unauthenticated_command_keeps_the_connection_open_and_is_answered_once() {
-    for (command, body) in every_request() {
+fn unauthenticated_command_gets_one_error_and_connection_stays_open() {
+    for (command, body) in sample_requests() {
         if matches!(command, "handshake" | "auth") {
             continue;
         }
-        let mut scene = Scene::with_key("secret");
-        let id = scene.client();
+        let mut fixture = Fixture::with_auth_token("secret");
+        let id = fixture.connect_and_handshake();
         assert_eq!(
-            scene.ask(id, command, 7, body.clone()),
+            fixture.call_for_error(id, command, 7, body.clone()),
             "Authentication required",
             "{command}"
         );
-        assert!(!scene.is_ending(id));
-        // Repeat with a delayed body, and with an omitted body.
-        scene.send(id, &request(command, 8, NONE));
-        assert_eq!(scene.values(id).len(), 1);
+        assert!(!fixture.flush_and_check_closing(id));
+        // A client may send the rejected request's body late or omit it. Neither must desynchronize the connection.
+        fixture.send(id, &encode_request(command, 8, NO_BODY));
+        assert_eq!(fixture.drain_values(id).len(), 1);
         if !body.is_null() {
-            scene.send(id, &encode(&body));
+            fixture.send(id, &encode_msgpack(&body));
             assert!(
-                scene.values(id).is_empty(),
-                "{command}: the body is no request"
+                fixture.drain_values(id).is_empty(),
+                "{command}: the body must not be treated as a request"
             );
-            scene.send(id, &request(command, 9, NONE));
-            assert_eq!(scene.values(id).len(), 1);
+            fixture.send(id, &encode_request(command, 9, NO_BODY));
+            assert_eq!(fixture.drain_values(id).len(), 1);
         }
-        assert_eq!(scene.ask(id, "auth", 10, key("secret")), "");
-        assert!(scene.exchange(id, "members", 11, NONE).1.is_some());
+        assert_eq!(
+            fixture.call_for_error(id, "auth", 10, auth_body("secret")),
+            ""
+        );
+        assert!(fixture.round_trip(id, "members", 11, NO_BODY).1.is_some());
     }
 }
 
 #[test]
 fn repeated_auth_failures_close_connection() {
-    let mut scene = Scene::with_key("secret");
-    let id = scene.client();
+    let mut fixture = Fixture::with_auth_token("secret");
+    let id = fixture.connect_and_handshake();
     for seq in 1..=u64::from(FAILED_AUTHS_MAX) {
-        assert!(!scene.is_ending(id));
+        assert!(!fixture.flush_and_check_closing(id));
         assert_eq!(
-            scene.ask(id, "auth", seq, key("guess")),
+            fixture.call_for_error(id, "auth", seq, auth_body("guess")),
             "Invalid authentication token"
         );
     }
-    assert!(scene.is_ending(id));
-    assert_eq!(scene.node.sessions().figures().auth_failures, 16);
+    assert!(fixture.flush_and_check_closing(id));
+    assert_eq!(fixture.node.sessions().rpc_stats().auth_failures, 16);
 }
 
 #[test]
-fn slow_handshakes_and_authentications_close_the_connection() {
-    let mut scene = Scene::with_key("secret");
-    let silent = scene.connect();
-    let greeted = scene.client();
-    let let_in = scene.client();
-    assert_eq!(scene.ask(let_in, "auth", 1, key("secret")), "");
-    scene.wait(Duration::from_millis(9_900));
-    assert_eq!(scene.node.connections_mut().poll_close(), None);
-    scene.wait(Duration::from_millis(200));
-    let mut closed = vec![
-        scene.node.connections_mut().poll_close().unwrap(),
-        scene.node.connections_mut().poll_close().unwrap(),
+fn incomplete_handshake_or_auth_times_out() {
+    let mut fixture = Fixture::with_auth_token("secret");
+    let silent_client = fixture.connect();
+    let handshake_only = fixture.connect_and_handshake();
+    let authenticated = fixture.connect_and_handshake();
+    assert_eq!(
+        fixture.call_for_error(authenticated, "auth", 1, auth_body("secret")),
+        ""
+    );
+    // The default handshake timeout is 10 seconds.
+    fixture.advance(Duration::from_millis(9_900));
+    assert_eq!(fixture.node.connections_mut().poll_close(), None);
+    fixture.advance(Duration::from_millis(200));
+    let mut closed_clients = vec![
+        fixture.node.connections_mut().poll_close().unwrap(),
+        fixture.node.connections_mut().poll_close().unwrap(),
     ];
-    closed.sort();
-    assert_eq!(closed, [silent, greeted]);
-    assert_eq!(scene.node.connections_mut().poll_close(), None);
-    assert_eq!(scene.node.sessions().figures().handshake_timeouts, 2);
-    scene.wait(Duration::from_secs(1000));
-    assert_eq!(scene.node.connections_mut().poll_close(), None);
+    closed_clients.sort();
+    assert_eq!(closed_clients, [silent_client, handshake_only]);
+    assert_eq!(fixture.node.connections_mut().poll_close(), None);
+    assert_eq!(fixture.node.sessions().rpc_stats().handshake_timeouts, 2);
+    fixture.advance(Duration::from_secs(1000));
+    assert_eq!(fixture.node.connections_mut().poll_close(), None);
 }
 
 #[test]
-fn unknown_command_closes_connection() {
-    let mut scene = Scene::new();
-    let id = scene.client();
-    assert_eq!(scene.ask(id, "nope", 4, NONE), "Unsupported command");
-    assert!(scene.is_ending(id));
-    let mut scene = Scene::with_key("secret");
-    let id = scene.client();
-    assert_eq!(scene.ask(id, "nope", 4, NONE), "Authentication required");
-    assert!(!scene.is_ending(id));
+fn unknown_command_closes_only_authenticated_connection() {
+    let mut fixture = Fixture::new();
+    let id = fixture.connect_and_handshake();
+    assert_eq!(
+        fixture.call_for_error(id, "nope", 4, NO_BODY),
+        "Unsupported command"
+    );
+    assert!(fixture.flush_and_check_closing(id));
+    let mut fixture = Fixture::with_auth_token("secret");
+    let id = fixture.connect_and_handshake();
+    assert_eq!(
+        fixture.call_for_error(id, "nope", 4, NO_BODY),
+        "Authentication required"
+    );
+    assert!(!fixture.flush_and_check_closing(id));
 }

@@ -1,9 +1,12 @@
-//! Invalid input disconnects its sender and affects no other client.
+//! Tests for misbehaving clients: invalid input disconnects only its sender, and a flood of requests is stopped by
+//! backpressure.
 
 use super::*;
 
 #[test]
 fn undecodable_bytes_close_that_client_only() {
+    // A reserved marker, HTTP, a non-map, invalid `Seq` and `Command` values, huge declared lengths, and deep
+    // nesting.
     for bytes in [
         &b"\xc1"[..],
         b"GET / HTTP/1.1\r\n\r\n",
@@ -15,12 +18,20 @@ fn undecodable_bytes_close_that_client_only() {
         b"\xc6\xff\xff\xff\xff",
         &[&[0x91; 100][..], b"\x05"].concat(),
     ] {
-        let mut scene = Scene::new();
-        let (bad, good) = (scene.client(), scene.client());
-        scene.send(bad, bytes);
-        scene.receive(bad);
-        assert!(scene.is_ending(bad), "{bytes:x?}");
-        assert!(scene.exchange(good, "members", 1, NONE).1.is_some());
+        let mut fixture = Fixture::new();
+        let (offender, bystander) = (
+            fixture.connect_and_handshake(),
+            fixture.connect_and_handshake(),
+        );
+        fixture.send(offender, bytes);
+        fixture.drain_bytes(offender);
+        assert!(fixture.flush_and_check_closing(offender), "{bytes:x?}");
+        assert!(
+            fixture
+                .round_trip(bystander, "members", 1, NO_BODY)
+                .1
+                .is_some()
+        );
     }
 }
 
@@ -34,12 +45,23 @@ fn malformed_body_closes_only_that_client() {
         ("query", json!({"RelayFactor": 256})),
         ("handshake", json!("no map")),
     ] {
-        let mut scene = Scene::new();
-        let (bad, good) = (scene.client(), scene.client());
-        scene.send(bad, &request(command, 1, body.clone()));
-        assert!(scene.receive(bad).is_empty());
-        assert!(scene.is_ending(bad), "{command} {body:?}");
-        assert!(scene.exchange(good, "members", 1, NONE).1.is_some());
+        let mut fixture = Fixture::new();
+        let (offender, bystander) = (
+            fixture.connect_and_handshake(),
+            fixture.connect_and_handshake(),
+        );
+        fixture.send(offender, &encode_request(command, 1, body.clone()));
+        assert!(fixture.drain_bytes(offender).is_empty());
+        assert!(
+            fixture.flush_and_check_closing(offender),
+            "{command} {body:?}"
+        );
+        assert!(
+            fixture
+                .round_trip(bystander, "members", 1, NO_BODY)
+                .1
+                .is_some()
+        );
     }
 }
 
@@ -49,64 +71,78 @@ fn oversized_request_is_rejected_by_declared_length() {
         request_bytes_max: 100_000,
         ..Config::default()
     };
-    let mut scene = Scene::with(config, lone_config("n1"));
-    let id = scene.client();
-    scene.send(id, &request("event", 1, NONE));
-    scene.send(id, b"\x81\xa4Name\xdb\x00\x01\x86\xa0");
-    assert!(scene.is_ending(id));
-    // Before authentication the limit is lower.
-    let stranger = scene.connect();
-    scene.send(stranger, b"\x82\xa7Command\xda\x40\x00");
-    assert!(scene.is_ending(stranger));
+    let mut fixture = Fixture::with_config(config, lone_config("n1"));
+    let id = fixture.connect_and_handshake();
+    fixture.send(id, &encode_request("event", 1, NO_BODY));
+    // The start of a body whose `Name` declares a length of 100,000 bytes.
+    fixture.send(id, b"\x81\xa4Name\xdb\x00\x01\x86\xa0");
+    assert!(fixture.flush_and_check_closing(id));
+    // Before authentication the limit is 16 KiB, which this string's declared length exceeds together with its
+    // prefix.
+    let unauthenticated = fixture.connect();
+    fixture.send(unauthenticated, b"\x82\xa7Command\xda\x40\x00");
+    assert!(fixture.flush_and_check_closing(unauthenticated));
 }
 
 #[test]
 fn requests_behind_a_pending_join_are_bounded() {
-    let mut scene = Scene::new();
-    let id = scene.client();
-    let existing = ["127.0.0.1:1"];
-    scene.send(id, &request("join", 1, json!({"Existing": existing})));
-    let members = request("members", 2, NONE);
-    let mut sent = 0;
-    while scene.node.connections().wants_read(id) {
-        scene.send(id, &members);
-        sent += members.len();
-        assert!(sent < 1_000_000);
+    let mut fixture = Fixture::new();
+    let id = fixture.connect_and_handshake();
+    let join_addresses = ["127.0.0.1:1"];
+    fixture.send(
+        id,
+        &encode_request("join", 1, json!({"Existing": join_addresses})),
+    );
+    let members_request = encode_request("members", 2, NO_BODY);
+    let mut sent_bytes = 0;
+    while fixture.node.connections().wants_read(id) {
+        fixture.send(id, &members_request);
+        sent_bytes += members_request.len();
+        assert!(sent_bytes < 1_000_000);
     }
 }
 
 #[test]
 fn unread_responses_apply_backpressure() {
-    let mut scene = Scene::new();
-    let id = scene.client();
-    let members = request("members", 2, NONE);
-    let mut sent = 0;
-    while scene.node.connections().wants_read(id) {
-        scene.node.handle_bytes(scene.now, id, &members);
-        sent += 1;
-        assert!(sent < 100_000);
+    let mut fixture = Fixture::new();
+    let id = fixture.connect_and_handshake();
+    let members_request = encode_request("members", 2, NO_BODY);
+    let mut request_count = 0;
+    while fixture.node.connections().wants_read(id) {
+        fixture
+            .node
+            .handle_client_bytes(fixture.now, id, &members_request);
+        request_count += 1;
+        assert!(request_count < 100_000);
     }
-    assert!(scene.node.connections().pending_bytes(id) < 1_000_000);
+    assert!(fixture.node.connections().sendable_bytes(id) < 1_000_000);
     // Once the client reads, every request gets a response.
-    let mut answers = 0;
+    let mut value_count = 0;
     loop {
-        let values = scene.values(id);
+        let values = fixture.drain_values(id);
         if values.is_empty() {
             break;
         }
-        answers += values.len();
+        value_count += values.len();
     }
-    assert_eq!(answers, 2 * sent);
+    assert_eq!(value_count, 2 * request_count);
 }
 
 #[test]
 fn paused_client_resumes_below_low_watermark() {
-    let mut scene = Scene::new();
-    let id = scene.client();
-    scene.send(id, &request("members", 2, NONE).repeat(10_000));
-    let waiting = scene.node.connections().pending_bytes(id);
-    scene.node.connections_mut().handle_sent(id, waiting / 4);
-    assert!(!scene.node.has_ready());
-    scene.node.connections_mut().handle_sent(id, waiting / 2);
-    assert!(scene.node.has_ready());
+    let mut fixture = Fixture::new();
+    let id = fixture.connect_and_handshake();
+    fixture.send(id, &encode_request("members", 2, NO_BODY).repeat(10_000));
+    // The client resumes only once its outbox has drained below half of the high-water mark.
+    let pending_bytes = fixture.node.connections().sendable_bytes(id);
+    fixture
+        .node
+        .connections_mut()
+        .handle_sent(id, pending_bytes / 4);
+    assert!(!fixture.node.has_deferred_work());
+    fixture
+        .node
+        .connections_mut()
+        .handle_sent(id, pending_bytes / 2);
+    assert!(fixture.node.has_deferred_work());
 }

@@ -6,33 +6,40 @@ use crate::node::NodeEvent;
 use crate::reactor::system_random;
 use crate::serf::{Serf, SerfConfig};
 
-fn put(scene: &mut Scene<Fleet>, name: &str, status: MemberStatus, tags: &[(&str, &str)]) {
+fn put_member(
+    fixture: &mut Fixture<Fleet>,
+    name: &str,
+    status: MemberStatus,
+    tags: &[(&str, &str)],
+) {
     let member = Member::alive(name, [10, 0, 0, 1].into(), 7946)
         .with_status(status)
         .with_tags(tags.iter().copied().collect());
-    let now = scene.now;
-    scene.node.with_cluster(now, |cluster| cluster.put(member));
+    let now = fixture.now;
+    fixture
+        .node
+        .with_cluster(now, |cluster| cluster.put(member));
 }
 
-fn names(body: &Value) -> Vec<String> {
+fn member_names(body: &Value) -> Vec<String> {
     field(body, "Members")
         .as_array()
         .unwrap()
         .iter()
-        .map(|member| text(member, "Name"))
+        .map(|member| str_field(member, "Name"))
         .collect()
 }
 
-fn filtered(scene: &mut Scene<Fleet>, id: SessionId, body: Json) -> Vec<String> {
-    let (header, body) = scene.exchange(id, "members-filtered", 9, body);
-    assert_eq!(text(&header, "Error"), "");
-    names(&body.unwrap())
+fn fetch_filtered_names(fixture: &mut Fixture<Fleet>, id: SessionId, body: Json) -> Vec<String> {
+    let (header, body) = fixture.round_trip(id, "members-filtered", 9, body);
+    assert_eq!(str_field(&header, "Error"), "");
+    member_names(&body.unwrap())
 }
 
 #[test]
-fn members_filtered_by_name_status_and_tags() {
-    let mut scene = Scene::with_others(Config::default());
-    let id = scene.client();
+fn members_filtered_selects_by_name_status_and_tags() {
+    let mut fixture = Fixture::with_fleet(Config::default());
+    let id = fixture.connect_and_handshake();
     for (name, status, tags) in [
         (
             "web1",
@@ -46,9 +53,9 @@ fn members_filtered_by_name_status_and_tags() {
         ),
         ("api1", MemberStatus::Left, &[("role", "api")]),
     ] {
-        put(&mut scene, name, status, tags);
+        put_member(&mut fixture, name, status, tags);
     }
-    for (request, found) in [
+    for (request, expected) in [
         (json!({}), &["n1", "api1", "web1", "web2"][..]),
         (json!({"Name": "web."}), &["web1", "web2"]),
         (json!({"Status": "failed|left"}), &["api1", "web2"]),
@@ -60,101 +67,118 @@ fn members_filtered_by_name_status_and_tags() {
         (json!({"Name": "nobody"}), &[]),
     ] {
         assert_eq!(
-            filtered(&mut scene, id, request.clone()),
-            found,
+            fetch_filtered_names(&mut fixture, id, request.clone()),
+            expected,
             "{request}"
         );
     }
     // Repeating a request after a membership change must not return the stale cached response.
-    put(&mut scene, "web3", MemberStatus::Alive, &[]);
-    let again = filtered(&mut scene, id, json!({"Name": "web."}));
-    assert_eq!(again, ["web1", "web2", "web3"]);
+    put_member(&mut fixture, "web3", MemberStatus::Alive, &[]);
+    let refreshed = fetch_filtered_names(&mut fixture, id, json!({"Name": "web."}));
+    assert_eq!(refreshed, ["web1", "web2", "web3"]);
 }
 
 #[test]
-fn members_filtered_invalid_regex_fails_with_a_message_and_an_empty_body() {
-    let mut scene = Scene::new();
-    let id = scene.client();
-    for (bad, why) in [
+fn members_filtered_with_invalid_regex_returns_error_and_empty_body() {
+    let mut fixture = Fixture::new();
+    let id = fixture.connect_and_handshake();
+    for (filter, reason) in [
         (json!({"Name": "[invalid"}), "missing closing ]: `[invalid`"),
         (json!({"Tags": {"a": "a)|(b"}}), "unexpected ): `a)|(b`"),
         (json!({"Status": "(?:"}), "unclosed group: `(?:`"),
     ] {
-        let (header, body) = scene.exchange(id, "members-filtered", 3, bad);
-        let expected = format!("Failed to compile regex: error parsing regexp: {why}");
-        assert_eq!(text(&header, "Error"), expected);
-        assert_eq!(names(&body.unwrap()), Vec::<String>::new());
+        let (header, body) = fixture.round_trip(id, "members-filtered", 3, filter);
+        let expected = format!("Failed to compile regex: error parsing regexp: {reason}");
+        assert_eq!(str_field(&header, "Error"), expected);
+        assert_eq!(member_names(&body.unwrap()), Vec::<String>::new());
     }
-    assert!(!scene.is_ending(id));
+    assert!(!fixture.flush_and_check_closing(id));
 }
 
 #[test]
 fn pending_join_blocks_only_its_own_client() {
     let now = Instant::now();
-    let here = "127.0.0.1:7946".parse().unwrap();
-    let serf = Serf::new(now, SerfConfig::new("n1", here), system_random()).unwrap();
-    let mut scene = Scene::before(now, Config::default(), serf);
-    let (joiner, other) = (scene.client(), scene.client());
-    let existing = ["127.0.0.1:1"];
-    scene.send(
-        joiner,
-        &request("join", 1, json!({"Existing": existing, "Replay": false})),
+    let local_addr = "127.0.0.1:7946".parse().unwrap();
+    let serf = Serf::new(now, SerfConfig::new("n1", local_addr), system_random()).unwrap();
+    let mut fixture = Fixture::with_cluster(now, Config::default(), serf);
+    let (joiner, bystander) = (
+        fixture.connect_and_handshake(),
+        fixture.connect_and_handshake(),
     );
-    scene.send(joiner, &request("members", 2, NONE));
-    assert!(scene.receive(joiner).is_empty());
-    assert!(scene.exchange(other, "members", 1, NONE).1.is_some());
+    let join_addresses = ["127.0.0.1:1"];
+    fixture.send(
+        joiner,
+        &encode_request(
+            "join",
+            1,
+            json!({"Existing": join_addresses, "Replay": false}),
+        ),
+    );
+    fixture.send(joiner, &encode_request("members", 2, NO_BODY));
+    assert!(fixture.drain_bytes(joiner).is_empty());
+    assert!(
+        fixture
+            .round_trip(bystander, "members", 1, NO_BODY)
+            .1
+            .is_some()
+    );
     assert_eq!(
-        scene.node.poll_network(),
+        fixture.node.poll_network(),
         Some(NetworkCommand::Connect {
-            stream: StreamId::opened(0),
+            stream: StreamId::outbound(0),
             to: "127.0.0.1:1".parse().unwrap()
         })
     );
-    let event = NetworkEvent::Ended {
-        stream: StreamId::opened(0),
+    let event = NetworkEvent::Closed {
+        stream: StreamId::outbound(0),
         error: Some("connection refused".into()),
     };
-    scene
+    fixture
         .node
         .with_cluster(now, |cluster| cluster.handle_network(now, event));
-    while scene.node.has_ready() {
-        scene.node.handle_ready(now);
+    while fixture.node.has_deferred_work() {
+        fixture.node.handle_deferred_requests(now);
     }
-    let values = scene.values(joiner);
+    let values = fixture.drain_values(joiner);
     assert_eq!(
-        text(&values[0], "Error"),
+        str_field(&values[0], "Error"),
         "1 error occurred:\n\t* Failed to join 127.0.0.1: dial tcp 127.0.0.1:1: connect: connection refused\n\n"
     );
-    assert_eq!(values[1], value(&json!({"Num": 0})));
-    assert_eq!(number(&values[2], "Seq"), 2);
+    assert_eq!(values[1], to_msgpack_value(&json!({"Num": 0})));
+    assert_eq!(u64_field(&values[2], "Seq"), 2);
+    // The join's header and body are followed by those of `members`.
     assert_eq!(values.len(), 4);
 }
 
 #[test]
-fn pipelined_stats_requests_share_a_snapshot() {
-    let mut scene = Scene::new();
-    let id = scene.client();
+fn consecutive_stats_requests_share_cached_response() {
+    let mut fixture = Fixture::new();
+    let id = fixture.connect_and_handshake();
     let event = json!({"Name": "e"});
-    let mut requests = request("stats", 1, NONE).repeat(2);
-    requests.extend(request("event", 2, event));
-    requests.extend(request("stats", 3, NONE));
-    scene.send(id, &requests);
-    let answers = scene.values(id);
-    let requests = |at: usize| text(field(&answers[at], "rpc"), "requests");
-    let events = |at: usize| text(field(&answers[at], "rpc"), "events");
-    assert_eq!([events(1), events(3), events(6)], ["1", "1", "2"]);
+    let mut requests = encode_request("stats", 1, NO_BODY).repeat(2);
+    requests.extend(encode_request("event", 2, event));
+    requests.extend(encode_request("stats", 3, NO_BODY));
+    fixture.send(id, &requests);
+    let responses = fixture.drain_values(id);
+    let requests = |index: usize| str_field(field(&responses[index], "rpc"), "requests");
+    let event_count_at = |index: usize| str_field(field(&responses[index], "rpc"), "events");
+    // Values 1, 3 and 6 are the three `stats` bodies. The `event` request invalidates the cache before the last one.
+    assert_eq!(
+        [event_count_at(1), event_count_at(3), event_count_at(6)],
+        ["1", "1", "2"]
+    );
     assert_eq!(requests(1), requests(3));
-    // A different time, so the cached response is not used.
-    scene.wait(Duration::from_millis(1));
-    let (_, body) = scene.exchange(id, "stats", 4, NONE);
-    assert_eq!(text(field(&body.unwrap(), "rpc"), "requests"), "6");
+    // The clock has advanced, so the cached response is not used.
+    fixture.advance(Duration::from_millis(1));
+    let (_, body) = fixture.round_trip(id, "stats", 4, NO_BODY);
+    assert_eq!(str_field(field(&body.unwrap(), "rpc"), "requests"), "6");
 }
 
 #[test]
 fn stats_include_serf_and_extension_sections() {
-    let mut scene = Scene::new();
-    let id = scene.client();
-    let (_, body) = scene.exchange(id, "stats", 1, NONE);
+    let mut fixture = Fixture::new();
+    let id = fixture.connect_and_handshake();
+    let (_, body) = fixture.round_trip(id, "stats", 1, NO_BODY);
     let body = body.unwrap();
     let sections = body.as_map().unwrap().iter();
     let expected = "agent event_handlers failed gossip handlers missing process refused rpc rpc_clients \
@@ -165,9 +189,9 @@ fn stats_include_serf_and_extension_sections() {
             .eq(expected.split(' ')),
         "{body}"
     );
-    assert_eq!(text(field(&body, "agent"), "name"), "n1");
-    assert_eq!(text(field(&body, "serf"), "members"), "1");
-    assert_eq!(text(field(&body, "rpc"), "clients"), "1");
+    assert_eq!(str_field(field(&body, "agent"), "name"), "n1");
+    assert_eq!(str_field(field(&body, "serf"), "members"), "1");
+    assert_eq!(str_field(field(&body, "rpc"), "clients"), "1");
     // Old clients expect all values to be strings.
     for (_, section) in body.as_map().unwrap() {
         assert!(
@@ -182,9 +206,9 @@ fn stats_include_serf_and_extension_sections() {
 
 #[test]
 fn leave_responds_then_emits_left_event() {
-    let mut scene = Scene::new();
-    let id = scene.client();
-    assert_eq!(scene.ask(id, "leave", 1, NONE), "");
-    assert_eq!(scene.node.poll_event(), Some(NodeEvent::Left));
-    assert_eq!(scene.node.poll_event(), None);
+    let mut fixture = Fixture::new();
+    let id = fixture.connect_and_handshake();
+    assert_eq!(fixture.call_for_error(id, "leave", 1, NO_BODY), "");
+    assert_eq!(fixture.node.poll_event(), Some(NodeEvent::Left));
+    assert_eq!(fixture.node.poll_event(), None);
 }

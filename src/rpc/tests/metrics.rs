@@ -1,18 +1,19 @@
-//! The metrics page.
+//! Tests for the Prometheus metrics page.
 
 use super::*;
 use crate::model::{Member, MemberStatus};
 
 #[test]
 fn metrics_page_has_types_and_lists_failed_members_first() {
+    // Only two members get their own series: the failed member first, then a live one.
     let config = Config {
         metrics_members_max: 2,
         ..Config::default()
     };
-    let mut scene = Scene::with_others(config);
-    scene.client();
-    let now = scene.now;
-    scene.node.with_cluster(now, |cluster| {
+    let mut fixture = Fixture::with_fleet(config);
+    fixture.connect_and_handshake();
+    let now = fixture.now;
+    fixture.node.with_cluster(now, |cluster| {
         for (name, status) in [
             ("n2", MemberStatus::Alive),
             ("n3", MemberStatus::Left),
@@ -22,9 +23,9 @@ fn metrics_page_has_types_and_lists_failed_members_first() {
             cluster.put(member.with_status(status));
         }
     });
-    let page = scene.node.sessions().metrics(scene.node.cluster());
+    let page = fixture.node.sessions().metrics(fixture.node.cluster());
     let lines: Vec<&str> = page.lines().collect();
-    for expected in [
+    for expected_lines in [
         &[
             "# TYPE serfling_members gauge",
             "serfling_members{status=\"alive\"} 2",
@@ -47,7 +48,9 @@ fn metrics_page_has_types_and_lists_failed_members_first() {
             "serfling_rpc_clients 1",
         ],
     ] {
-        let found = lines.windows(expected.len()).any(|some| some == expected);
-        assert!(found, "{expected:?} in {page}");
+        let is_present = lines
+            .windows(expected_lines.len())
+            .any(|window| window == expected_lines);
+        assert!(is_present, "{expected_lines:?} in {page}");
     }
 }

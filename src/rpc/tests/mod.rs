@@ -1,14 +1,17 @@
 //! Byte-level tests of the RPC server, driven by a simulated clock.
+//!
+//! Every response and streamed record is a header, usually followed by a body. Tests that count MessagePack values
+//! therefore see two values for each message with a body.
 
 mod access;
 mod bad_input;
 mod commands;
 mod congestion;
-mod large_answers;
+mod large_responses;
 mod lifecycle;
 mod metrics;
 mod operations;
-mod splits;
+mod read_boundaries;
 mod subscriptions;
 
 use std::sync::Arc;
@@ -17,7 +20,7 @@ use std::time::{Duration, Instant};
 use rmpv::Value;
 use serde_json::{Value as Json, json};
 
-use super::{Config, Flushed, GatherBuffer, Peer, Service, SessionId, Sessions};
+use super::{Config, FlushAction, GatherBuffer, Peer, Service, SessionId, Sessions};
 use crate::cluster::Cluster;
 use crate::cluster::testing::Fleet;
 use crate::node::Node;
@@ -25,8 +28,8 @@ use crate::serf::testing::{lone_config, lone_node};
 use crate::serf::{Serf, SerfConfig};
 use crate::util::log_ring::LogRing;
 
-/// Test harness: a server in front of a single-node cluster, with a simulated clock.
-struct Scene<C = Serf> {
+/// A server in front of a single-node cluster, with a simulated clock.
+struct Fixture<C = Serf> {
     now: Instant,
     node: Node<C>,
     log: Arc<LogRing>,
@@ -34,39 +37,39 @@ struct Scene<C = Serf> {
 }
 
 /// Placeholder for requests without a body.
-const NONE: Json = Json::Null;
+const NO_BODY: Json = Json::Null;
 
-/// A header with its optional body.
-type Message = (Value, Option<Value>);
+/// A response's header and its optional body.
+type Response = (Value, Option<Value>);
 
-impl Scene {
+impl Fixture {
     fn new() -> Self {
-        Self::with(Config::default(), lone_config("n1"))
+        Self::with_config(Config::default(), lone_config("n1"))
     }
 
-    fn with_key(key: &str) -> Self {
+    fn with_auth_token(token: &str) -> Self {
         let config = Config {
-            auth_key: Some(key.into()),
+            auth_key: Some(token.into()),
             ..Config::default()
         };
-        Self::with(config, lone_config("n1"))
+        Self::with_config(config, lone_config("n1"))
     }
 
-    fn with(config: Config, cluster: SerfConfig) -> Self {
+    fn with_config(config: Config, serf_config: SerfConfig) -> Self {
         let now = Instant::now();
-        Self::before(now, config, lone_node(now, cluster))
+        Self::with_cluster(now, config, lone_node(now, serf_config))
     }
 }
 
-impl Scene<Fleet> {
+impl Fixture<Fleet> {
     /// Creates a server in front of a cluster to which other members can be added.
-    fn with_others(config: Config) -> Self {
-        Self::before(Instant::now(), config, Fleet::new("n1"))
+    fn with_fleet(config: Config) -> Self {
+        Self::with_cluster(Instant::now(), config, Fleet::new("n1"))
     }
 }
 
-impl<C: Cluster> Scene<C> {
-    fn before(now: Instant, config: Config, cluster: C) -> Self {
+impl<C: Cluster> Fixture<C> {
+    fn with_cluster(now: Instant, config: Config, cluster: C) -> Self {
         let log = Arc::new(LogRing::new());
         let sessions = Sessions::new(now, config, Arc::clone(&log)).unwrap();
         let mut node = Node::new(now, cluster, sessions);
@@ -87,104 +90,116 @@ impl<C: Cluster> Scene<C> {
     }
 
     /// Connects a client and completes the handshake.
-    fn client(&mut self) -> SessionId {
+    fn connect_and_handshake(&mut self) -> SessionId {
         let id = self.connect();
-        assert_eq!(self.ask(id, "handshake", 0, json!({"Version": 1})), "");
+        assert_eq!(
+            self.call_for_error(id, "handshake", 0, json!({"Version": 1})),
+            ""
+        );
         id
     }
 
+    /// Feeds bytes from a client to the node, then runs deferred requests and any timers that are due.
     fn send(&mut self, id: SessionId, bytes: &[u8]) {
-        self.node.handle_bytes(self.now, id, bytes);
-        while self.node.has_ready() {
-            self.node.handle_ready(self.now);
+        self.node.handle_client_bytes(self.now, id, bytes);
+        while self.node.has_deferred_work() {
+            self.node.handle_deferred_requests(self.now);
         }
-        if self.node.poll_timeout().is_some_and(|due| due <= self.now) {
+        if self
+            .node
+            .poll_timeout()
+            .is_some_and(|deadline| deadline <= self.now)
+        {
             self.node.handle_timeout(self.now);
         }
     }
 
-    /// All bytes that the client would receive now.
-    fn receive(&mut self, id: SessionId) -> Vec<u8> {
+    /// Drains and returns all bytes that the client would receive now.
+    fn drain_bytes(&mut self, id: SessionId) -> Vec<u8> {
         let mut bytes = Vec::new();
-        let mut left = self.node.connections().pending_bytes(id);
-        let mut gathered = GatherBuffer::default();
-        while left > 0 {
-            let pending = self.node.connections().pending(id, &mut gathered);
-            let count = pending.len();
+        let mut remaining_bytes = self.node.connections().sendable_bytes(id);
+        let mut gather_buffer = GatherBuffer::default();
+        while remaining_bytes > 0 {
+            let pending = self
+                .node
+                .connections()
+                .next_write_bytes(id, &mut gather_buffer);
+            let sent_len = pending.len();
             bytes.extend_from_slice(pending);
-            self.node.connections_mut().handle_sent(id, count);
-            left -= count;
+            self.node.connections_mut().handle_sent(id, sent_len);
+            remaining_bytes -= sent_len;
         }
-        while self.node.has_ready() {
-            self.node.handle_ready(self.now);
+        while self.node.has_deferred_work() {
+            self.node.handle_deferred_requests(self.now);
         }
         bytes
     }
 
-    /// Sends a request and returns the error of its response, which must come next and have no body.
-    fn ask(&mut self, id: SessionId, command: &str, seq: u64, body: Json) -> String {
-        let (header, rest) = self.exchange(id, command, seq, body);
-        assert_eq!(rest, None, "{command} has no body");
-        text(&header, "Error")
+    /// Sends a request and returns the `Error` field of its response, which is empty on success. The response must
+    /// have no body.
+    fn call_for_error(&mut self, id: SessionId, command: &str, seq: u64, body: Json) -> String {
+        let (header, response_body) = self.round_trip(id, command, seq, body);
+        assert_eq!(response_body, None, "{command} has no body");
+        str_field(&header, "Error")
     }
 
     /// Sends a request and returns its response, header and body.
-    fn exchange(&mut self, id: SessionId, command: &str, seq: u64, body: Json) -> Message {
-        self.send(id, &request(command, seq, body));
-        let mut values = self.values(id);
-        assert!(!values.is_empty(), "{command} is answered");
+    fn round_trip(&mut self, id: SessionId, command: &str, seq: u64, body: Json) -> Response {
+        self.send(id, &encode_request(command, seq, body));
+        let mut values = self.drain_values(id);
+        assert!(!values.is_empty(), "no response to {command}");
         let header = values.remove(0);
-        assert_eq!(number(&header, "Seq"), seq);
+        assert_eq!(u64_field(&header, "Seq"), seq);
         assert!(values.len() <= 1, "{values:?}");
         (header, values.pop())
     }
 
     /// Simulates a flush in which no socket accepts any data.
-    fn offer(&mut self) {
-        while self.node.connections_mut().poll_dirty().is_some() {}
+    fn flush_to_blocked_sockets(&mut self) {
+        while self.node.connections_mut().poll_flush().is_some() {}
     }
 
-    /// All values that the client would receive now.
-    fn values(&mut self, id: SessionId) -> Vec<Value> {
-        values(&self.receive(id))
+    /// Drains and decodes all values that the client would receive now.
+    fn drain_values(&mut self, id: SessionId) -> Vec<Value> {
+        decode_values(&self.drain_bytes(id))
     }
 
-    /// Returns the values queued for a client, without running another iteration.
-    fn receive_now(&mut self, id: SessionId) -> Vec<Value> {
+    /// Drains and decodes the next write queued for a client, without running deferred work.
+    fn drain_queued_values(&mut self, id: SessionId) -> Vec<Value> {
         let bytes = self
             .node
             .connections()
-            .pending(id, &mut GatherBuffer::default())
+            .next_write_bytes(id, &mut GatherBuffer::default())
             .to_vec();
         self.node.connections_mut().handle_sent(id, bytes.len());
-        values(&bytes)
+        decode_values(&bytes)
     }
 
-    /// Advances the clock. Timers fire when they are due.
-    fn wait(&mut self, time: Duration) {
-        let end = self.now + time;
-        while let Some(next) = self.node.poll_timeout().filter(|next| *next <= end) {
-            self.now = next.max(self.now);
+    /// Advances the clock by `duration`, firing each timer at its deadline, then runs deferred work.
+    fn advance(&mut self, duration: Duration) {
+        let end = self.now + duration;
+        while let Some(deadline) = self.node.poll_timeout().filter(|deadline| *deadline <= end) {
+            self.now = deadline.max(self.now);
             self.node.handle_timeout(self.now);
         }
         self.now = end;
         self.node.handle_timeout(self.now);
-        while self.node.has_ready() {
-            self.node.handle_ready(self.now);
+        while self.node.has_deferred_work() {
+            self.node.handle_deferred_requests(self.now);
         }
     }
 
-    /// Whether the server closes the connection after the last bytes.
-    fn is_ending(&mut self, id: SessionId) -> bool {
+    /// Reports the client's outbox as flushed, and returns whether the server then closes the connection.
+    fn flush_and_check_closing(&mut self, id: SessionId) -> bool {
         matches!(
             self.node.connections_mut().handle_flushed(id),
-            Flushed::EndOurSide | Flushed::Close
+            FlushAction::ShutdownWrite | FlushAction::Close
         )
     }
 }
 
 /// Decodes a sequence of complete values.
-fn values(mut bytes: &[u8]) -> Vec<Value> {
+fn decode_values(mut bytes: &[u8]) -> Vec<Value> {
     let mut values = Vec::new();
     while !bytes.is_empty() {
         values.push(rmpv::decode::read_value(&mut bytes).unwrap());
@@ -193,39 +208,42 @@ fn values(mut bytes: &[u8]) -> Vec<Value> {
 }
 
 /// Converts JSON to the MessagePack value that the server would send.
-fn value(json: &Json) -> Value {
-    rmpv::decode::read_value(&mut &*encode(json)).unwrap()
+fn to_msgpack_value(json: &Json) -> Value {
+    rmpv::decode::read_value(&mut &*encode_msgpack(json)).unwrap()
 }
 
-fn encode(json: &Json) -> Vec<u8> {
+fn encode_msgpack(json: &Json) -> Vec<u8> {
     rmp_serde::to_vec(json).unwrap()
 }
 
-fn request(command: &str, seq: u64, body: Json) -> Vec<u8> {
-    let mut bytes = encode(&json!({"Command": command, "Seq": seq}));
+fn encode_request(command: &str, seq: u64, body: Json) -> Vec<u8> {
+    let mut bytes = encode_msgpack(&json!({"Command": command, "Seq": seq}));
     if !body.is_null() {
-        bytes.extend(encode(&body));
+        bytes.extend(encode_msgpack(&body));
     }
     bytes
 }
 
+/// Returns the value of `key` in a MessagePack map.
 fn field<'a>(value: &'a Value, key: &str) -> &'a Value {
     let pairs = value.as_map().unwrap_or_else(|| panic!("a map: {value:?}"));
-    let found = pairs.iter().find(|(have, _)| have.as_str() == Some(key));
-    &found.unwrap_or_else(|| panic!("{key} in {value:?}")).1
+    let entry = pairs
+        .iter()
+        .find(|(candidate, _)| candidate.as_str() == Some(key));
+    &entry.unwrap_or_else(|| panic!("{key} in {value:?}")).1
 }
 
-fn text(value: &Value, key: &str) -> String {
+fn str_field(value: &Value, key: &str) -> String {
     field(value, key).as_str().unwrap().to_owned()
 }
 
-fn number(value: &Value, key: &str) -> u64 {
+fn u64_field(value: &Value, key: &str) -> u64 {
     field(value, key).as_u64().unwrap()
 }
 
-/// A simple request for each command.
-fn every_request() -> Vec<(&'static str, Json)> {
-    let key = || json!({"Key": "AAAAAAAAAAAAAAAAAAAAAA=="});
+/// Returns a sample request for each command, except `monitor` and `leave`.
+fn sample_requests() -> Vec<(&'static str, Json)> {
+    let key_body = || json!({"Key": "AAAAAAAAAAAAAAAAAAAAAA=="});
     vec![
         (
             "event",
@@ -233,20 +251,20 @@ fn every_request() -> Vec<(&'static str, Json)> {
         ),
         ("force-leave", json!({"Node": "nobody", "Prune": false})),
         ("join", json!({"Existing": [], "Replay": false})),
-        ("members", NONE),
+        ("members", NO_BODY),
         (
             "members-filtered",
             json!({"Name": "n1", "Status": "", "Tags": null}),
         ),
         ("stream", json!({"Type": "user:never"})),
         ("stop", json!({"Stop": 999})),
-        ("install-key", key()),
-        ("use-key", key()),
-        ("remove-key", key()),
-        ("list-keys", NONE),
+        ("install-key", key_body()),
+        ("use-key", key_body()),
+        ("remove-key", key_body()),
+        ("list-keys", NO_BODY),
         ("tags", json!({"Tags": {"a": "1"}, "DeleteTags": null})),
         ("respond", json!({"ID": 77, "Payload": null})),
-        ("stats", NONE),
+        ("stats", NO_BODY),
         ("get-coordinate", json!({"Node": "n1"})),
         ("query", json!({"Name": "never", "FilterNodes": ["x"]})),
         ("handshake", json!({"Version": 1})),

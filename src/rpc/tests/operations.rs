@@ -1,19 +1,21 @@
-//! A response's shape depends only on its command, regardless of how the cluster completes the operation.
+//! Tests for operations and queries with a custom cluster backend: a response's shape depends only on its command,
+//! and the watchdog times out work that the backend never completes.
 
 use super::*;
 use crate::cluster::Output;
 use crate::model::{
-    ClusterError, JoinFailures, Member, Operation, OperationId, Outcome, QueryId, QueryRequest,
+    ClusterError, JoinFailures, Member, Operation, OperationId, OperationOutcome, QueryId,
+    QueryRequest,
 };
 use crate::wire::rpc::Command;
 
 /// A cluster that completes every operation with the same outcome. Without an outcome, it never completes operations or queries.
-struct Ends {
+struct FixedOutcomeCluster {
     fleet: Fleet,
-    outcome: Option<Outcome>,
+    outcome: Option<OperationOutcome>,
 }
 
-impl Cluster for Ends {
+impl Cluster for FixedOutcomeCluster {
     fn local(&self) -> &Member {
         self.fleet.local()
     }
@@ -72,32 +74,32 @@ impl Cluster for Ends {
 #[test]
 fn response_shape_matches_command_for_every_outcome() {
     let error = || ClusterError::Other("no".to_owned());
-    let keys = |error| Outcome::Keys {
+    let keys_outcome = |error| OperationOutcome::Keys {
         report: Default::default(),
         error,
     };
-    let joined = |count| {
+    let join_outcome = |count| {
         let failures = Some(JoinFailures(vec!["nobody there".to_owned()]));
-        Outcome::Joined { count, failures }
+        OperationOutcome::Joined { count, failures }
     };
-    for (outcome, says) in [
-        (Outcome::Done(Ok(())), ""),
-        (Outcome::Done(Err(error())), "no"),
-        (Outcome::Left, ""),
-        (Outcome::LeftUnconfirmed { events: 3 }, ""),
-        // One of two addresses responded.
-        (joined(1), ""),
-        (joined(0), "1 error occurred:\n\t* nobody there\n\n"),
-        (keys(None), ""),
-        (keys(Some(error())), "no"),
+    for (outcome, expected_error) in [
+        (OperationOutcome::Done(Ok(())), ""),
+        (OperationOutcome::Done(Err(error())), "no"),
+        (OperationOutcome::Left, ""),
+        (OperationOutcome::LeftUnconfirmed { events: 3 }, ""),
+        // A join that reaches at least one address is reported as a success.
+        (join_outcome(1), ""),
+        (join_outcome(0), "1 error occurred:\n\t* nobody there\n\n"),
+        (keys_outcome(None), ""),
+        (keys_outcome(Some(error())), "no"),
     ] {
         let fleet = Fleet::new("n1");
         let outcome = Some(outcome);
-        let cluster = Ends { fleet, outcome };
-        let mut scene = Scene::before(Instant::now(), Config::default(), cluster);
-        let id = scene.client();
-        let mut requests = every_request();
-        requests.push(("leave", NONE));
+        let cluster = FixedOutcomeCluster { fleet, outcome };
+        let mut fixture = Fixture::with_cluster(Instant::now(), Config::default(), cluster);
+        let id = fixture.connect_and_handshake();
+        let mut requests = sample_requests();
+        requests.push(("leave", NO_BODY));
         for (command, body) in requests {
             let is_operation = [
                 "join",
@@ -112,8 +114,8 @@ fn response_shape_matches_command_for_every_outcome() {
             .contains(&command);
             if is_operation {
                 let has_body = Command::from_name(command).unwrap().response_has_body();
-                let (header, body) = scene.exchange(id, command, 1, body);
-                assert_eq!(text(&header, "Error"), says, "{command}");
+                let (header, body) = fixture.round_trip(id, command, 1, body);
+                assert_eq!(str_field(&header, "Error"), expected_error, "{command}");
                 assert_eq!(body.is_some(), has_body, "{command}");
             }
         }
@@ -121,58 +123,61 @@ fn response_shape_matches_command_for_every_outcome() {
 }
 
 /// Returns a server whose cluster never completes anything, and a connected client.
-fn forgetful() -> (Scene<Ends>, SessionId) {
+fn unresponsive_fixture() -> (Fixture<FixedOutcomeCluster>, SessionId) {
     let fleet = Fleet::new("n1");
     let outcome = None;
-    let cluster = Ends { fleet, outcome };
-    let mut scene = Scene::before(Instant::now(), Config::default(), cluster);
-    let id = scene.client();
-    (scene, id)
+    let cluster = FixedOutcomeCluster { fleet, outcome };
+    let mut fixture = Fixture::with_cluster(Instant::now(), Config::default(), cluster);
+    let id = fixture.connect_and_handshake();
+    (fixture, id)
 }
 
 #[test]
-fn abandoned_operation_times_out() {
-    let (mut scene, id) = forgetful();
-    scene.send(
+fn operation_that_backend_never_completes_times_out() {
+    let (mut fixture, id) = unresponsive_fixture();
+    fixture.send(
         id,
-        &request("join", 1, json!({"Existing": ["a"], "Replay": false})),
+        &encode_request("join", 1, json!({"Existing": ["a"], "Replay": false})),
     );
-    scene.send(id, &request("stats", 2, NONE));
-    scene.wait(Duration::from_secs(25));
-    assert_eq!(scene.values(id), []);
-    scene.wait(Duration::from_secs(10));
-    let answers = scene.values(id);
+    fixture.send(id, &encode_request("stats", 2, NO_BODY));
+    fixture.advance(Duration::from_secs(25));
+    assert_eq!(fixture.drain_values(id), []);
+    fixture.advance(Duration::from_secs(10));
+    let responses = fixture.drain_values(id);
     assert_eq!(
-        text(&answers[0], "Error"),
+        str_field(&responses[0], "Error"),
         "timed out: the operation did not complete within 30s"
     );
     assert_eq!(
-        (number(&answers[1], "Num"), number(&answers[2], "Seq")),
+        (
+            u64_field(&responses[1], "Num"),
+            u64_field(&responses[2], "Seq")
+        ),
         (0, 2)
     );
-    assert_eq!(scene.node.poll_timeout(), None, "no timers remain");
+    assert_eq!(fixture.node.poll_timeout(), None, "no timers remain");
 }
 
 #[test]
-fn abandoned_query_times_out() {
-    for (timeout, lasts) in [(Duration::from_secs(3), 3), (Duration::ZERO, 30)] {
-        let (mut scene, id) = forgetful();
+fn query_that_backend_never_completes_times_out() {
+    for (timeout, expected_secs) in [(Duration::from_secs(3), 3), (Duration::ZERO, 30)] {
+        let (mut fixture, id) = unresponsive_fixture();
         let body = json!({"Name": "load", "Timeout": timeout.as_nanos() as u64});
-        assert_eq!(scene.ask(id, "query", 1, body), "");
-        scene.wait(Duration::from_secs(lasts - 1));
-        assert_eq!(scene.values(id), []);
-        scene.wait(Duration::from_secs(4));
-        let values = scene.values(id);
-        let last = values.last().map(|record| text(record, "Type"));
-        assert_eq!(last.as_deref(), Some("done"), "{values:?}");
+        assert_eq!(fixture.call_for_error(id, "query", 1, body), "");
+        fixture.advance(Duration::from_secs(expected_secs - 1));
+        assert_eq!(fixture.drain_values(id), []);
+        fixture.advance(Duration::from_secs(4));
+        let values = fixture.drain_values(id);
+        let last_record_type = values.last().map(|record| str_field(record, "Type"));
+        assert_eq!(last_record_type.as_deref(), Some("done"), "{values:?}");
     }
 }
 
 #[test]
 fn internal_query_names_are_reserved_for_any_backend() {
-    let (mut scene, id) = forgetful();
-    let mut ask = |name: &str| scene.ask(id, "query", 1, json!({"Name": name}));
-    let reserved = "Queries cannot contain the '_serf_' prefix";
-    assert_eq!(ask("_serf_list-keys"), reserved);
-    assert_eq!(ask("_serf_ping"), "");
+    let (mut fixture, id) = unresponsive_fixture();
+    let mut send_query = |name: &str| fixture.call_for_error(id, "query", 1, json!({"Name": name}));
+    let reserved_error = "Queries cannot contain the '_serf_' prefix";
+    assert_eq!(send_query("_serf_list-keys"), reserved_error);
+    assert_eq!(send_query("_serf_ping"), "");
 }

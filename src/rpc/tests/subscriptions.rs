@@ -1,239 +1,324 @@
-//! Streams, monitors, queries and query responses.
+//! Tests for streams, monitors, queries and query responses.
 
 use super::*;
 use crate::util::log_ring::Level;
 
-fn stream(filter: &str) -> Json {
+fn stream_body(filter: &str) -> Json {
     json!({"Type": filter})
 }
 
-fn publish(scene: &mut Scene, id: SessionId, name: &str) {
+fn publish_event(fixture: &mut Fixture, id: SessionId, name: &str) {
     let body = json!({"Name": name, "Payload": null, "Coalesce": false});
-    scene.send(id, &request("event", 1000, body));
+    fixture.send(id, &encode_request("event", 1000, body));
 }
 
-/// The records that a client receives, by Seq, without responses.
-fn records(scene: &mut Scene, id: SessionId) -> Vec<(u64, Value)> {
-    let mut values = scene.values(id).into_iter().peekable();
+/// Drains the records queued for a client, and returns each with its `Seq`. Responses without a body are skipped.
+fn drain_records(fixture: &mut Fixture, id: SessionId) -> Vec<(u64, Value)> {
+    let mut values = fixture.drain_values(id).into_iter().peekable();
     let mut records = Vec::new();
     while let Some(header) = values.next() {
-        assert_eq!(text(&header, "Error"), "");
+        assert_eq!(str_field(&header, "Error"), "");
         let is_header = |value: &Value| {
             value
                 .as_map()
                 .is_some_and(|map| map[0].0.as_str() == Some("Error"))
         };
-        if let Some(body) = values.next_if(|next| !is_header(next)) {
-            records.push((number(&header, "Seq"), body));
+        if let Some(body) = values.next_if(|value| !is_header(value)) {
+            records.push((u64_field(&header, "Seq"), body));
         }
     }
     records
 }
 
-fn query(name: &str, ack: bool, millis: u64) -> Json {
-    let timeout = millis * 1_000_000;
-    json!({"Name": name, "RequestAck": ack, "Timeout": timeout})
+fn query_body(name: &str, request_ack: bool, timeout_millis: u64) -> Json {
+    let timeout_nanos = timeout_millis * 1_000_000;
+    json!({"Name": name, "RequestAck": request_ack, "Timeout": timeout_nanos})
 }
 
 #[test]
 fn events_are_delivered_to_streams_whose_filter_matches() {
-    let mut scene = Scene::new();
-    let (publisher, a, b) = (scene.client(), scene.client(), scene.client());
-    assert_eq!(scene.ask(a, "stream", 1, stream("user:x,member-join")), "");
-    assert_eq!(scene.ask(a, "stream", 2, stream("*")), "");
-    assert_eq!(scene.ask(b, "stream", 3, stream("user:y,query")), "");
-    publish(&mut scene, publisher, "x");
-    publish(&mut scene, publisher, "z");
-    let names: Vec<_> = records(&mut scene, a)
+    let mut fixture = Fixture::new();
+    let (publisher, client_a, client_b) = (
+        fixture.connect_and_handshake(),
+        fixture.connect_and_handshake(),
+        fixture.connect_and_handshake(),
+    );
+    assert_eq!(
+        fixture.call_for_error(client_a, "stream", 1, stream_body("user:x,member-join")),
+        ""
+    );
+    assert_eq!(
+        fixture.call_for_error(client_a, "stream", 2, stream_body("*")),
+        ""
+    );
+    assert_eq!(
+        fixture.call_for_error(client_b, "stream", 3, stream_body("user:y,query")),
+        ""
+    );
+    publish_event(&mut fixture, publisher, "x");
+    publish_event(&mut fixture, publisher, "z");
+    let names: Vec<_> = drain_records(&mut fixture, client_a)
         .iter()
-        .map(|(seq, body)| (*seq, text(body, "Name")))
+        .map(|(seq, body)| (*seq, str_field(body, "Name")))
         .collect();
     // Each stream of a client gets the event.
     assert_eq!(names, [(1, "x".into()), (2, "x".into()), (2, "z".into())]);
-    assert!(records(&mut scene, b).is_empty());
+    assert!(drain_records(&mut fixture, client_b).is_empty());
 }
 
 #[test]
-fn nothing_follows_the_reply_to_stop() {
-    let mut scene = Scene::new();
-    let id = scene.client();
-    assert_eq!(scene.ask(id, "stream", 1, stream("user")), "");
+fn no_records_follow_stop_response() {
+    let mut fixture = Fixture::new();
+    let id = fixture.connect_and_handshake();
     assert_eq!(
-        scene.ask(id, "monitor", 2, json!({"LogLevel": "debug"})),
+        fixture.call_for_error(id, "stream", 1, stream_body("user")),
         ""
     );
-    publish(&mut scene, id, "x");
+    assert_eq!(
+        fixture.call_for_error(id, "monitor", 2, json!({"LogLevel": "debug"})),
+        ""
+    );
+    publish_event(&mut fixture, id, "x");
+    // Stopping a subscription twice, or one that does not exist, also succeeds.
     for stop in [1u64, 2, 2, 77] {
-        scene.send(id, &request("stop", 3, json!({"Stop": stop})));
+        fixture.send(id, &encode_request("stop", 3, json!({"Stop": stop})));
     }
-    publish(&mut scene, id, "y");
-    scene.log.push(Level::Error, None, "a line");
-    scene.wait(Duration::from_secs(1));
-    let values = scene.values(id);
-    let last = values
+    publish_event(&mut fixture, id, "y");
+    fixture.log.push(Level::Error, None, "a line");
+    fixture.advance(Duration::from_secs(1));
+    let values = fixture.drain_values(id);
+    let last_stop_index = values
         .iter()
-        .rposition(|next| *next == value(&json!({"Error": "", "Seq": 3})))
+        .rposition(|value| *value == to_msgpack_value(&json!({"Error": "", "Seq": 3})))
         .unwrap();
     assert_eq!(
         values.len(),
-        last + 2,
+        last_stop_index + 2,
         "only the reply to the event follows: {values:?}"
     );
     assert_eq!(
-        scene.node.sessions().gauges().streams + scene.node.sessions().gauges().monitors,
+        fixture.node.sessions().gauges().streams + fixture.node.sessions().gauges().monitors,
         0
     );
 }
 
 #[test]
 fn monitor_replays_and_streams_at_requested_level() {
-    let mut scene = Scene::new();
-    let id = scene.client();
-    scene.log.push(Level::Debug, None, "d1");
-    scene.log.push(Level::Warn, None, "w1");
+    let mut fixture = Fixture::new();
+    let id = fixture.connect_and_handshake();
+    fixture.log.push(Level::Debug, None, "d1");
+    fixture.log.push(Level::Warn, None, "w1");
     assert_eq!(
-        scene.ask(id, "monitor", 1, json!({"LogLevel": "bogus"})),
+        fixture.call_for_error(id, "monitor", 1, json!({"LogLevel": "bogus"})),
         "Unknown log level: BOGUS"
     );
-    scene.send(id, &request("monitor", 2, json!({"LogLevel": "warn"})));
-    scene.log.push(Level::Info, None, "i2");
-    scene.log.push(Level::Error, None, "e2");
-    scene.wait(Duration::ZERO);
-    let lines: Vec<_> = records(&mut scene, id)
+    fixture.send(
+        id,
+        &encode_request("monitor", 2, json!({"LogLevel": "warn"})),
+    );
+    fixture.log.push(Level::Info, None, "i2");
+    fixture.log.push(Level::Error, None, "e2");
+    fixture.advance(Duration::ZERO);
+    let lines: Vec<_> = drain_records(&mut fixture, id)
         .iter()
-        .map(|(seq, body)| (*seq, text(body, "Log")))
+        .map(|(seq, body)| (*seq, str_field(body, "Log")))
         .collect();
     assert_eq!(lines, [(2, "w1".into()), (2, "e2".into())]);
     assert_eq!(
-        scene.ask(id, "monitor", 3, json!({"LogLevel": "warn"})),
+        fixture.call_for_error(id, "monitor", 3, json!({"LogLevel": "warn"})),
         "Monitor already exists"
     );
-    assert_eq!(scene.ask(id, "stop", 4, json!({"Stop": 2})), "");
-    scene.send(id, &request("monitor", 5, json!({"LogLevel": "err"})));
-    assert_eq!(records(&mut scene, id).len(), 1);
+    assert_eq!(
+        fixture.call_for_error(id, "stop", 4, json!({"Stop": 2})),
+        ""
+    );
+    fixture.send(
+        id,
+        &encode_request("monitor", 5, json!({"LogLevel": "err"})),
+    );
+    assert_eq!(drain_records(&mut fixture, id).len(), 1);
 }
 
 #[test]
 fn each_monitor_gets_each_line_once() {
-    let mut scene = Scene::new();
-    let clients = [scene.client(), scene.client(), scene.client()];
+    let mut fixture = Fixture::new();
+    let clients = [
+        fixture.connect_and_handshake(),
+        fixture.connect_and_handshake(),
+        fixture.connect_and_handshake(),
+    ];
     for (id, line) in clients.into_iter().zip(["a", "b", "c"]) {
         // This line is still pending when the monitor is opened.
-        scene.log.push(Level::Info, None, line);
-        scene.send(id, &request("monitor", 1, json!({"LogLevel": "info"})));
+        fixture.log.push(Level::Info, None, line);
+        fixture.send(
+            id,
+            &encode_request("monitor", 1, json!({"LogLevel": "info"})),
+        );
     }
     for id in clients {
-        let records = records(&mut scene, id);
-        let lines: Vec<_> = records.iter().map(|(_, body)| text(body, "Log")).collect();
+        let records = drain_records(&mut fixture, id);
+        let lines: Vec<_> = records
+            .iter()
+            .map(|(_, body)| str_field(body, "Log"))
+            .collect();
         assert_eq!(lines, ["a", "b", "c"]);
     }
 }
 
 #[test]
-fn a_line_about_a_client_is_not_shown_to_that_client() {
-    let mut scene = Scene::new();
-    let (a, b) = (scene.client(), scene.client());
-    for id in [a, b] {
-        assert_eq!(scene.ask(id, "monitor", 1, json!({"LogLevel": "info"})), "");
+fn monitor_skips_lines_about_its_own_client() {
+    let mut fixture = Fixture::new();
+    let (client_a, client_b) = (
+        fixture.connect_and_handshake(),
+        fixture.connect_and_handshake(),
+    );
+    for id in [client_a, client_b] {
+        assert_eq!(
+            fixture.call_for_error(id, "monitor", 1, json!({"LogLevel": "info"})),
+            ""
+        );
     }
-    scene.log.push(Level::Warn, Some(a.number()), "about a");
-    scene.wait(Duration::ZERO);
-    assert!(records(&mut scene, a).is_empty());
-    assert_eq!(records(&mut scene, b).len(), 1);
+    fixture
+        .log
+        .push(Level::Warn, Some(client_a.as_u64()), "about a");
+    fixture.advance(Duration::ZERO);
+    assert!(drain_records(&mut fixture, client_a).is_empty());
+    assert_eq!(drain_records(&mut fixture, client_b).len(), 1);
 }
 
 #[test]
-fn query_ack_response_done() {
-    let mut scene = Scene::new();
-    let (asker, answerer) = (scene.client(), scene.client());
-    assert_eq!(scene.ask(answerer, "stream", 1, stream("query:q")), "");
-    scene.send(asker, &request("query", 2, query("q", true, 500)));
-    let asked = records(&mut scene, answerer);
+fn query_yields_ack_response_and_done_in_order() {
+    let mut fixture = Fixture::new();
+    let (requester, responder) = (
+        fixture.connect_and_handshake(),
+        fixture.connect_and_handshake(),
+    );
     assert_eq!(
-        (number(&asked[0].1, "ID"), number(&asked[0].1, "LTime")),
+        fixture.call_for_error(responder, "stream", 1, stream_body("query:q")),
+        ""
+    );
+    fixture.send(
+        requester,
+        &encode_request("query", 2, query_body("q", true, 500)),
+    );
+    let delivered = drain_records(&mut fixture, responder);
+    assert_eq!(
+        (
+            u64_field(&delivered[0].1, "ID"),
+            u64_field(&delivered[0].1, "LTime")
+        ),
         (1, 1)
     );
-    let answer = |payload: &[u8]| json!({"ID": 1, "Payload": payload.to_vec()});
+    let respond_body = |payload: &[u8]| json!({"ID": 1, "Payload": payload.to_vec()});
     assert_eq!(
-        scene.ask(answerer, "respond", 3, answer(&[0; 1100])),
+        fixture.call_for_error(responder, "respond", 3, respond_body(&[0; 1100])),
         "failed to respond to key query: response exceeds limit of 1024 bytes"
     );
-    assert_eq!(scene.ask(answerer, "respond", 3, answer(b"yes")), "");
     assert_eq!(
-        scene.ask(answerer, "respond", 4, answer(b"yes")),
+        fixture.call_for_error(responder, "respond", 3, respond_body(b"yes")),
+        ""
+    );
+    assert_eq!(
+        fixture.call_for_error(responder, "respond", 4, respond_body(b"yes")),
         "failed to respond to key query: response already sent"
     );
-    scene.wait(Duration::from_millis(501));
-    let kinds: Vec<_> = records(&mut scene, asker)
+    fixture.advance(Duration::from_millis(501));
+    let record_types: Vec<_> = drain_records(&mut fixture, requester)
         .iter()
-        .map(|(seq, body)| (*seq, text(body, "Type")))
+        .map(|(seq, body)| (*seq, str_field(body, "Type")))
         .collect();
     assert_eq!(
-        kinds,
+        record_types,
         [
             (2, "ack".into()),
             (2, "response".into()),
             (2, "done".into())
         ]
     );
-    scene.wait(Duration::from_secs(60));
+    fixture.advance(Duration::from_secs(60));
     assert!(
-        records(&mut scene, asker).is_empty(),
+        drain_records(&mut fixture, requester).is_empty(),
         "done is sent only once"
     );
 }
 
 #[test]
 fn query_registration_expires_at_deadline() {
-    let mut scene = Scene::new();
-    let id = scene.client();
-    assert_eq!(scene.ask(id, "stream", 1, stream("query")), "");
-    scene.send(id, &request("query", 2, query("q", false, 100)));
-    assert_eq!(scene.node.sessions().gauges().pending_queries, 1);
-    scene.wait(Duration::from_millis(99));
-    assert_eq!(scene.node.sessions().gauges().pending_queries, 1);
-    scene.wait(Duration::from_millis(2));
-    assert_eq!(scene.node.sessions().gauges().pending_queries, 0);
-    records(&mut scene, id);
+    let mut fixture = Fixture::new();
+    let id = fixture.connect_and_handshake();
+    assert_eq!(
+        fixture.call_for_error(id, "stream", 1, stream_body("query")),
+        ""
+    );
+    fixture.send(id, &encode_request("query", 2, query_body("q", false, 100)));
+    assert_eq!(fixture.node.sessions().gauges().pending_queries, 1);
+    fixture.advance(Duration::from_millis(99));
+    assert_eq!(fixture.node.sessions().gauges().pending_queries, 1);
+    fixture.advance(Duration::from_millis(2));
+    assert_eq!(fixture.node.sessions().gauges().pending_queries, 0);
+    drain_records(&mut fixture, id);
     let body = json!({"ID": 1, "Payload": null});
     assert_eq!(
-        scene.ask(id, "respond", 3, body),
+        fixture.call_for_error(id, "respond", 3, body),
         "No pending queries matching ID"
     );
 }
 
 #[test]
-fn query_already_expired_gets_an_id_and_is_not_registered() {
-    let mut scene = Scene::new();
-    let id = scene.client();
-    assert_eq!(scene.ask(id, "stream", 1, stream("query")), "");
+fn expired_query_gets_id_but_is_not_pending() {
+    let mut fixture = Fixture::new();
+    let id = fixture.connect_and_handshake();
+    assert_eq!(
+        fixture.call_for_error(id, "stream", 1, stream_body("query")),
+        ""
+    );
     let body = json!({"Name": "q", "Timeout": -5});
-    scene.send(id, &request("query", 2, body));
-    let got = records(&mut scene, id);
-    assert_eq!(number(&got[0].1, "ID"), 1);
-    assert_eq!(scene.node.sessions().gauges().pending_queries, 0);
-    assert_eq!(text(&got[1].1, "Type"), "done");
+    fixture.send(id, &encode_request("query", 2, body));
+    let received = drain_records(&mut fixture, id);
+    assert_eq!(u64_field(&received[0].1, "ID"), 1);
+    assert_eq!(fixture.node.sessions().gauges().pending_queries, 0);
+    assert_eq!(str_field(&received[1].1, "Type"), "done");
 }
 
 #[test]
-fn query_ids_count_per_client_and_stream() {
-    let mut scene = Scene::new();
-    let (a, b) = (scene.client(), scene.client());
-    assert_eq!(scene.ask(a, "stream", 1, stream("query")), "");
-    assert_eq!(scene.ask(a, "stream", 2, stream("*")), "");
-    scene.send(b, &request("query", 3, query("first", false, 100)));
-    scene.send(b, &request("stream", 4, stream("query:second")));
-    scene.send(b, &request("query", 5, query("second", false, 100)));
-    let ids = |records: Vec<(u64, Value)>| {
-        let ids = records
+fn query_ids_are_consecutive_per_client_across_streams() {
+    let mut fixture = Fixture::new();
+    let (client_a, client_b) = (
+        fixture.connect_and_handshake(),
+        fixture.connect_and_handshake(),
+    );
+    assert_eq!(
+        fixture.call_for_error(client_a, "stream", 1, stream_body("query")),
+        ""
+    );
+    assert_eq!(
+        fixture.call_for_error(client_a, "stream", 2, stream_body("*")),
+        ""
+    );
+    fixture.send(
+        client_b,
+        &encode_request("query", 3, query_body("first", false, 100)),
+    );
+    fixture.send(
+        client_b,
+        &encode_request("stream", 4, stream_body("query:second")),
+    );
+    fixture.send(
+        client_b,
+        &encode_request("query", 5, query_body("second", false, 100)),
+    );
+    // Extracts `(Seq, ID)` from query events, which are the records with five fields.
+    let query_ids = |records: Vec<(u64, Value)>| {
+        let query_ids = records
             .iter()
             .filter(|(_, body)| body.as_map().unwrap().len() == 5);
-        ids.map(|(seq, body)| (*seq, number(body, "ID")))
+        query_ids
+            .map(|(seq, body)| (*seq, u64_field(body, "ID")))
             .collect::<Vec<_>>()
     };
     assert_eq!(
-        ids(records(&mut scene, a)),
+        query_ids(drain_records(&mut fixture, client_a)),
         [(1, 1), (2, 2), (1, 3), (2, 4)]
     );
-    assert_eq!(ids(records(&mut scene, b)), [(4, 1)]);
+    assert_eq!(query_ids(drain_records(&mut fixture, client_b)), [(4, 1)]);
 }

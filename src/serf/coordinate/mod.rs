@@ -1,12 +1,14 @@
-//! Network coordinates: each node computes a position such that distances approximate round-trip times.
+//! Network coordinates: each node computes a position such that the distance between two nodes approximates their
+//! round-trip time (RTT).
 //!
-//! The model is Vivaldi with a height for the access link, extended like Serf's (`coordinate/client.go`,
-//! `config.go`): a median of the last round-trip times filters spikes, an adjustment term absorbs what the model can't
-//! explain, and a weak gravity keeps all nodes near the origin. The tuning constants must be Serf's, because
-//! all nodes of a cluster share one coordinate space.
+//! The model is Vivaldi (Dabek et al., "Vivaldi: A Decentralized Network Coordinate System", 2004), in which each
+//! RTT measurement acts as a spring that moves the local node. A height represents the latency of the node's access
+//! link. The extensions are Serf's (`coordinate/client.go`, `config.go`): a median of the last RTTs filters spikes,
+//! an adjustment term absorbs the residual error, and a weak gravity keeps all nodes near the origin. The tuning
+//! constants must be Serf's, because all nodes of a cluster share one coordinate space.
 //!
-//! Invariant: all coordinates stored here are of a plausible size and have the right number of dimensions. If the
-//! computation ever violates this, this node's coordinate is reset, which is counted.
+//! Invariant: all stored coordinates have a plausible magnitude and the right number of dimensions. If an update
+//! violates this, the local coordinate is reset and the reset is counted.
 
 use std::collections::HashMap;
 use std::time::Duration;
@@ -18,14 +20,14 @@ use crate::model::Coordinate;
 use crate::util::msgpack;
 use crate::util::sort;
 
-/// Maximum weight of one observation in the error estimate.
-const ERROR_SHARE: f64 = 0.25;
-/// Maximum fraction of the distance error that one observation can correct.
-const MOVE_SHARE: f64 = 0.25;
+/// Vivaldi's `c_e`: the maximum weight of one observation in the error estimate.
+const VIVALDI_CE: f64 = 0.25;
+/// Vivaldi's `c_c`: the maximum fraction of the distance error that one observation can correct.
+const VIVALDI_CC: f64 = 0.25;
 /// Number of observations that the adjustment term averages.
-const ADJUSTMENT_WINDOW: usize = 20;
+const ADJUSTMENT_WINDOW_LEN: usize = 20;
 /// Number of round-trip times per node that the median filter keeps.
-const LATENCY_WINDOW: usize = 3;
+const RTT_WINDOW_LEN: usize = 3;
 /// Distance from the origin, in seconds, at which gravity pulls by one second.
 const GRAVITY_RHO_SECONDS: f64 = 150.0;
 /// Differences below this are treated as zero.
@@ -34,69 +36,69 @@ const ZERO_THRESHOLD: f64 = 1.0e-6;
 const RTT_MAX: Duration = Duration::from_secs(10);
 /// Upper bound for each component of a coordinate, in seconds. Real coordinates are far smaller, because round-trip times are at
 /// most [`RTT_MAX`].
-const PART_MAX: f64 = 1000.0;
+const COMPONENT_MAX: f64 = 1000.0;
 
-/// The only version of the encoding.
-const VERSION: u8 = 1;
+/// The version byte of a probe ack's payload. No other version exists.
+const PAYLOAD_VERSION: u8 = 1;
 
-/// Why an observation was rejected.
+/// Why an observation, which is a peer's coordinate and a measured round-trip time, was rejected.
 #[derive(Debug, thiserror::Error)]
-pub enum Rejected {
-    /// The version of the other node's coordinate is unknown.
-    #[error("unsupported ping version {0}, expected {VERSION}")]
-    Version(u8),
-    /// The other node's coordinate can't be decoded.
+pub enum ObservationError {
+    /// The payload has an unknown version byte.
+    #[error("unsupported ping version {0}, expected {PAYLOAD_VERSION}")]
+    UnsupportedVersion(u8),
+    /// The payload is not a valid MessagePack coordinate.
     #[error("malformed coordinate in ack: {0}")]
     Malformed(#[from] rmp_serde::decode::Error),
     /// The peer's coordinate has the wrong dimensions or an out-of-range component.
     #[error(
-        "invalid coordinate: wrong dimensionality, a component above {PART_MAX}, or a negative height or error"
+        "invalid coordinate: wrong dimensionality, a component above {COMPONENT_MAX}, or a negative height or error"
     )]
-    Invalid,
+    InvalidCoordinate,
     /// The round-trip time is implausible.
     #[error("round-trip time of {0:?} exceeds 10s")]
-    RoundTrip(Duration),
+    RttTooLong(Duration),
 }
 
 #[derive(Debug, Default)]
-struct Peer {
+struct PeerState {
     coordinate: Coordinate,
     /// The last round-trip times in seconds, oldest first.
-    latencies: Vec<f64>,
+    rtt_samples: Vec<f64>,
 }
 
-/// This node's coordinate, and the last known ones of other nodes.
+/// The local node's coordinate, and the last known coordinate of each peer.
 #[derive(Debug)]
 pub struct CoordinateClient {
-    own: Coordinate,
+    local: Coordinate,
     /// Boxed to keep the unused slots of the map small.
-    peers: HashMap<Box<str>, Box<Peer>>,
-    adjustments: [f64; ADJUSTMENT_WINDOW],
-    adjustment_at: usize,
-    resets: u64,
+    peers: HashMap<Box<str>, Box<PeerState>>,
+    residuals: [f64; ADJUSTMENT_WINDOW_LEN],
+    next_residual_index: usize,
+    reset_count: u64,
     rng: StdRng,
 }
 
 impl CoordinateClient {
-    /// Starts at the origin.
+    /// Creates a client whose coordinate starts at the origin.
     pub fn new(rng: StdRng) -> Self {
         Self::with_dimensions(Coordinate::DIMENSIONS, rng)
     }
 
     fn with_dimensions(dimensions: usize, rng: StdRng) -> Self {
         Self {
-            own: origin(dimensions),
+            local: origin(dimensions),
             peers: HashMap::new(),
-            adjustments: [0.0; ADJUSTMENT_WINDOW],
-            adjustment_at: 0,
-            resets: 0,
+            residuals: [0.0; ADJUSTMENT_WINDOW_LEN],
+            next_residual_index: 0,
+            reset_count: 0,
             rng,
         }
     }
 
     /// This node's coordinate.
-    pub const fn own(&self) -> &Coordinate {
-        &self.own
+    pub const fn local(&self) -> &Coordinate {
+        &self.local
     }
 
     /// The last known coordinate of another node.
@@ -105,122 +107,129 @@ impl CoordinateClient {
     }
 
     /// Number of other nodes with a known coordinate.
-    pub fn peers(&self) -> usize {
+    pub fn peer_count(&self) -> usize {
         self.peers.len()
     }
 
     /// Removes another node's coordinate.
-    pub fn forget(&mut self, name: &str) {
+    pub fn remove_peer(&mut self, name: &str) {
         self.peers.remove(name);
     }
 
     /// Number of times that this node's coordinate was reset.
-    pub const fn resets(&self) -> u64 {
-        self.resets
+    pub const fn reset_count(&self) -> u64 {
+        self.reset_count
     }
 
-    /// Updates this node's coordinate from a round-trip time to the node `name`, whose coordinate is `there`.
+    /// Updates the local coordinate from a measured round-trip time to the node `name`, whose coordinate is
+    /// `remote`. An implausible observation is rejected and changes nothing.
     pub fn observe(
         &mut self,
         name: &str,
-        there: Coordinate,
+        remote: Coordinate,
         rtt: Duration,
-    ) -> Result<(), Rejected> {
-        if there.vec.len() != self.own.vec.len() || !is_valid(&there) {
-            return Err(Rejected::Invalid);
+    ) -> Result<(), ObservationError> {
+        if remote.vec.len() != self.local.vec.len() || !is_valid_coordinate(&remote) {
+            return Err(ObservationError::InvalidCoordinate);
         }
         if rtt > RTT_MAX {
-            return Err(Rejected::RoundTrip(rtt));
+            return Err(ObservationError::RttTooLong(rtt));
         }
-        let rtt_seconds = self.remember(name, &there, rtt.as_secs_f64());
-        self.pull(&there, rtt_seconds);
-        self.adjust(&there, rtt_seconds);
-        self.gravitate();
-        if !is_valid(&self.own) {
-            self.resets += 1;
-            self.own = origin(self.own.vec.len());
-            self.adjustments = [0.0; ADJUSTMENT_WINDOW];
+        let rtt_seconds = self.record_sample(name, &remote, rtt.as_secs_f64());
+        self.update_vivaldi(&remote, rtt_seconds);
+        self.update_adjustment(&remote, rtt_seconds);
+        self.apply_gravity();
+        if !is_valid_coordinate(&self.local) {
+            self.reset_count += 1;
+            self.local = origin(self.local.vec.len());
+            self.residuals = [0.0; ADJUSTMENT_WINDOW_LEN];
         }
         Ok(())
     }
 
-    /// Stores another node's coordinate. Returns the median of its last round-trip times.
-    fn remember(&mut self, name: &str, there: &Coordinate, rtt_seconds: f64) -> f64 {
-        let known = self.peers.remove_entry(name);
-        let (name, mut peer) = known.unwrap_or_else(|| (name.into(), Box::default()));
-        peer.coordinate.clone_from(there);
-        let median = median(&mut peer.latencies, rtt_seconds);
+    /// Stores a peer's coordinate and round-trip time. Returns the median of the peer's recent round-trip times.
+    fn record_sample(&mut self, name: &str, remote: &Coordinate, rtt_seconds: f64) -> f64 {
+        let existing = self.peers.remove_entry(name);
+        let (name, mut peer) = existing.unwrap_or_else(|| (name.into(), Box::default()));
+        peer.coordinate.clone_from(remote);
+        let median = push_and_get_median(&mut peer.rtt_samples, rtt_seconds);
         self.peers.insert(name, peer);
         median
     }
 
-    /// Vivaldi's spring: the node with the lower error estimate moves less.
-    fn pull(&mut self, there: &Coordinate, rtt_seconds: f64) {
-        let distance = self.own.seconds_to(there);
+    /// Applies Vivaldi's spring force. The node with the lower error estimate moves less.
+    fn update_vivaldi(&mut self, remote: &Coordinate, rtt_seconds: f64) {
+        let distance = self.local.distance_seconds_to(remote);
         let rtt_seconds = rtt_seconds.max(ZERO_THRESHOLD);
-        let wrongness = (distance - rtt_seconds).abs() / rtt_seconds;
-        let weight = self.own.error / (self.own.error + there.error).max(ZERO_THRESHOLD);
-        let share = ERROR_SHARE * weight;
-        self.own.error =
-            (share * wrongness + self.own.error * (1.0 - share)).min(Coordinate::ERROR_MAX);
-        let force = MOVE_SHARE * weight * (rtt_seconds - distance);
-        self.push_from(there, force);
+        let relative_error = (distance - rtt_seconds).abs() / rtt_seconds;
+        let weight = self.local.error / (self.local.error + remote.error).max(ZERO_THRESHOLD);
+        let smoothing = VIVALDI_CE * weight;
+        self.local.error = (smoothing * relative_error + self.local.error * (1.0 - smoothing))
+            .min(Coordinate::ERROR_MAX);
+        let force = VIVALDI_CC * weight * (rtt_seconds - distance);
+        self.apply_force(remote, force);
     }
 
-    fn adjust(&mut self, there: &Coordinate, rtt_seconds: f64) {
-        let unexplained = rtt_seconds - self.own.raw_distance_to(there);
-        if let Some(sample) = self.adjustments.get_mut(self.adjustment_at) {
-            *sample = unexplained;
+    /// Sets the adjustment term to half of the mean residual, which is the measured minus the predicted round-trip
+    /// time. Each node corrects only half, because a distance includes the adjustments of both ends.
+    fn update_adjustment(&mut self, remote: &Coordinate, rtt_seconds: f64) {
+        let residual = rtt_seconds - self.local.raw_distance_to(remote);
+        if let Some(sample) = self.residuals.get_mut(self.next_residual_index) {
+            *sample = residual;
         }
-        self.adjustment_at = (self.adjustment_at + 1) % ADJUSTMENT_WINDOW;
-        let sum: f64 = self.adjustments.iter().sum();
-        self.own.adjustment = sum / (2.0 * ADJUSTMENT_WINDOW as f64);
+        self.next_residual_index = (self.next_residual_index + 1) % ADJUSTMENT_WINDOW_LEN;
+        let sum: f64 = self.residuals.iter().sum();
+        self.local.adjustment = sum / (2.0 * ADJUSTMENT_WINDOW_LEN as f64);
     }
 
-    fn gravitate(&mut self) {
-        let centre = origin(self.own.vec.len());
-        let ratio = centre.seconds_to(&self.own) / GRAVITY_RHO_SECONDS;
-        self.push_from(&centre, -ratio * ratio);
+    /// Pulls the coordinate toward the origin, with a force that grows quadratically with the distance.
+    fn apply_gravity(&mut self) {
+        let center = origin(self.local.vec.len());
+        let ratio = center.distance_seconds_to(&self.local) / GRAVITY_RHO_SECONDS;
+        self.apply_force(&center, -ratio * ratio);
     }
 
-    /// Moves this node away from `there` by `force` seconds, or towards it if that is negative.
-    fn push_from(&mut self, there: &Coordinate, force: f64) {
-        let (direction, distance) = self.direction_from(there);
-        for (place, step) in self.own.vec.iter_mut().zip(direction) {
-            *place += step * force;
+    /// Moves this node away from `remote` by `force` seconds, or toward it if `force` is negative.
+    fn apply_force(&mut self, remote: &Coordinate, force: f64) {
+        let (direction, distance) = self.direction_from(remote);
+        for (component, unit_component) in self.local.vec.iter_mut().zip(direction) {
+            *component += unit_component * force;
         }
         if distance > ZERO_THRESHOLD {
-            let height = self.own.height;
-            let moved = (height + there.height) * force / distance + height;
+            let height = self.local.height;
+            let new_height = (height + remote.height) * force / distance + height;
             // `f64::max` would replace NaN with the minimum, and so hide an invalid height.
-            self.own.height = if moved < Coordinate::HEIGHT_MIN {
+            self.local.height = if new_height < Coordinate::HEIGHT_MIN {
                 Coordinate::HEIGHT_MIN
             } else {
-                moved
+                new_height
             };
         }
     }
 
-    /// The unit vector from `there` to this node, and their distance. The vector is random if the distance is 0.
-    fn direction_from(&mut self, there: &Coordinate) -> (Vec<f64>, f64) {
-        let pairs = self.own.vec.iter().zip(&there.vec);
-        let apart: Vec<f64> = pairs.map(|(here, there)| here - there).collect();
-        if let Some((unit, length)) = normalize(apart) {
+    /// Returns the unit vector from `remote` to this node, and their Euclidean distance. If the two coincide, as all
+    /// nodes do at startup, the direction is random so that they can separate.
+    fn direction_from(&mut self, remote: &Coordinate) -> (Vec<f64>, f64) {
+        let pairs = self.local.vec.iter().zip(&remote.vec);
+        let difference: Vec<f64> = pairs.map(|(local, remote)| local - remote).collect();
+        if let Some((unit, length)) = normalize(difference) {
             return (unit, length);
         }
-        let any = self.own.vec.iter();
-        let any = any.map(|_| self.rng.random_range(-0.5..0.5)).collect();
-        normalize(any).map_or_else(|| (Vec::new(), 0.0), |(unit, _)| (unit, 0.0))
+        let random_vector = self.local.vec.iter();
+        let random_vector = random_vector
+            .map(|_| self.rng.random_range(-0.5..0.5))
+            .collect();
+        normalize(random_vector).map_or_else(|| (Vec::new(), 0.0), |(unit, _)| (unit, 0.0))
     }
 }
 
 /// Adds a round-trip time and returns the median of the window. With two samples, returns the larger.
-fn median(latencies: &mut Vec<f64>, seconds: f64) -> f64 {
-    if latencies.len() == LATENCY_WINDOW {
-        latencies.remove(0);
+fn push_and_get_median(rtt_samples: &mut Vec<f64>, rtt_seconds: f64) -> f64 {
+    if rtt_samples.len() == RTT_WINDOW_LEN {
+        rtt_samples.remove(0);
     }
-    latencies.push(seconds);
-    let mut sorted = latencies.clone();
+    rtt_samples.push(rtt_seconds);
+    let mut sorted = rtt_samples.clone();
     sort::by(&mut sorted, f64::total_cmp);
     sorted[sorted.len() / 2]
 }
@@ -232,41 +241,47 @@ fn origin(dimensions: usize) -> Coordinate {
     }
 }
 
-fn is_valid(coordinate: &Coordinate) -> bool {
-    let places = coordinate.vec.iter().chain([&coordinate.adjustment]);
+fn is_valid_coordinate(coordinate: &Coordinate) -> bool {
+    let components = coordinate.vec.iter().chain([&coordinate.adjustment]);
     // NaN fails every range check.
-    places.into_iter().all(|part| part.abs() <= PART_MAX)
+    components
+        .into_iter()
+        .all(|component| component.abs() <= COMPONENT_MAX)
         && [coordinate.error, coordinate.height]
             .iter()
-            .all(|part| (0.0..=PART_MAX).contains(part))
+            .all(|component| (0.0..=COMPONENT_MAX).contains(component))
 }
 
+/// Scales a vector to unit length. Returns the unit vector and the original length, or `None` if the length is close
+/// to zero.
 fn normalize(mut vector: Vec<f64>) -> Option<(Vec<f64>, f64)> {
-    let length = vector.iter().map(|part| part * part).sum::<f64>().sqrt();
+    let length = vector
+        .iter()
+        .map(|component| component * component)
+        .sum::<f64>()
+        .sqrt();
     if length <= ZERO_THRESHOLD {
         return None;
     }
-    for part in &mut vector {
-        *part /= length;
+    for component in &mut vector {
+        *component /= length;
     }
     Some((vector, length))
 }
 
-// The encoding of a coordinate in the payload of an ack: a version byte and a MsgPack map (`serf/ping_delegate.go`). Keys
-// are written in alphabetical order and read in any order.
-
-/// Encodes a coordinate.
+/// Encodes a coordinate as the payload of a probe ack: a version byte followed by a MessagePack map
+/// (`serf/ping_delegate.go`).
 pub fn encode_payload(coordinate: &Coordinate) -> Vec<u8> {
-    let mut bytes = vec![VERSION];
+    let mut bytes = vec![PAYLOAD_VERSION];
     msgpack::write_raw(&mut bytes, coordinate);
     bytes
 }
 
-/// Decodes a coordinate.
-pub fn decode_payload(bytes: &[u8]) -> Result<Coordinate, Rejected> {
+/// Decodes a coordinate from the payload of a probe ack.
+pub fn decode_payload(bytes: &[u8]) -> Result<Coordinate, ObservationError> {
     match bytes.split_first() {
-        Some((&VERSION, map)) => Ok(msgpack::decode(map)?),
-        version => Err(Rejected::Version(
+        Some((&PAYLOAD_VERSION, map)) => Ok(msgpack::decode(map)?),
+        version => Err(ObservationError::UnsupportedVersion(
             version.map_or(0, |(version, _)| *version),
         )),
     }

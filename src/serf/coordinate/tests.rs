@@ -1,61 +1,63 @@
-//! Simulated networks, with the error limits of Serf's `coordinate/performance_test.go`.
+//! Convergence tests on simulated networks, with the error limits of Serf's `coordinate/performance_test.go`.
 //!
-//! The result of a run depends on the order of measurements, by a factor of three and more. Serf's limits were
-//! chosen for one seed of its generator. Here the better runs of several seeds must keep them, and the median run must
-//! come close.
+//! The error of a run varies with the order of measurements by a factor of three or more, and Serf's limits were
+//! chosen for one seed of its generator. These tests therefore run several seeds: the lower quartile must meet the
+//! limit, and the median must be within 1.5 times the limit.
 
 use proptest::prelude::*;
 use rand::SeedableRng;
 
 use super::*;
 
-const CYCLES: usize = 1000;
-const SEEDS: u64 = 7;
+const CYCLE_COUNT: usize = 1000;
+const SEED_COUNT: u64 = 7;
 
-fn clients(count: usize, dimensions: usize) -> Vec<CoordinateClient> {
+fn new_clients(count: usize, dimensions: usize) -> Vec<CoordinateClient> {
     (0..count as u64)
         .map(|seed| CoordinateClient::with_dimensions(dimensions, StdRng::seed_from_u64(seed)))
         .collect()
 }
 
-/// The true round-trip times in seconds.
-struct Network {
-    nodes: usize,
+/// A simulated network, defined by its true round-trip times in seconds.
+struct SimulatedNetwork {
+    node_count: usize,
     rtt: Box<dyn Fn(usize, usize) -> f64>,
 }
 
-impl Network {
-    fn new(nodes: usize, rtt: impl Fn(usize, usize) -> f64 + 'static) -> Self {
+impl SimulatedNetwork {
+    fn new(node_count: usize, rtt: impl Fn(usize, usize) -> f64 + 'static) -> Self {
         Self {
-            nodes,
+            node_count,
             rtt: Box::new(rtt),
         }
     }
 
-    /// In each cycle every node measures the round trip to one other node.
+    /// Runs the simulation. In each cycle, every node measures the round-trip time to one random other node.
     fn run(&self, clients: &mut [CoordinateClient], cycles: usize, seed: u64) {
         let mut rng = StdRng::seed_from_u64(seed);
         for _ in 0..cycles {
-            for here in 0..self.nodes {
-                let there = rng.random_range(0..self.nodes);
-                if here == there {
+            for local in 0..self.node_count {
+                let remote = rng.random_range(0..self.node_count);
+                if local == remote {
                     continue;
                 }
-                let coordinate = clients[there].own().clone();
-                let rtt = Duration::from_secs_f64((self.rtt)(here, there));
-                let observed = clients[here].observe(&format!("node_{there}"), coordinate, rtt);
-                observed.expect("a real observation");
+                let coordinate = clients[remote].local().clone();
+                let rtt = Duration::from_secs_f64((self.rtt)(local, remote));
+                let result = clients[local].observe(&format!("node_{remote}"), coordinate, rtt);
+                result.expect("valid observation");
             }
         }
     }
 
     /// Average and largest relative error of the estimated distances.
-    fn errors(&self, clients: &[CoordinateClient]) -> (f64, f64) {
+    fn relative_errors(&self, clients: &[CoordinateClient]) -> (f64, f64) {
         let (mut sum, mut largest, mut count) = (0.0, 0.0_f64, 0);
-        for here in 0..self.nodes {
-            for there in here + 1..self.nodes {
-                let estimate = clients[here].own().seconds_to(clients[there].own());
-                let actual = (self.rtt)(here, there);
+        for local in 0..self.node_count {
+            for remote in local + 1..self.node_count {
+                let estimate = clients[local]
+                    .local()
+                    .distance_seconds_to(clients[remote].local());
+                let actual = (self.rtt)(local, remote);
                 let error = (estimate - actual).abs() / actual;
                 sum += error;
                 largest = largest.max(error);
@@ -65,85 +67,93 @@ impl Network {
         (sum / f64::from(count), largest)
     }
 
+    /// Runs the simulation with several seeds, and checks the average and the largest relative error of the runs.
     fn assert_errors_within(&self, average_max: f64, largest_max: f64) {
-        let runs = (0..SEEDS).map(|seed| {
-            let mut clients = clients(self.nodes, Coordinate::DIMENSIONS);
-            self.run(&mut clients, CYCLES, seed);
-            assert!(clients.iter().all(|client| client.resets() == 0));
-            self.errors(&clients)
+        let runs = (0..SEED_COUNT).map(|seed| {
+            let mut clients = new_clients(self.node_count, Coordinate::DIMENSIONS);
+            self.run(&mut clients, CYCLE_COUNT, seed);
+            assert!(clients.iter().all(|client| client.reset_count() == 0));
+            self.relative_errors(&clients)
         });
         let (averages, largest): (Vec<_>, Vec<_>) = runs.unzip();
-        assert_within(averages, average_max);
-        assert_within(largest, largest_max);
+        assert_quantiles_within(averages, average_max);
+        assert_quantiles_within(largest, largest_max);
     }
 }
 
-fn assert_within(mut values: Vec<f64>, limit: f64) {
+/// Asserts that the lower quartile of `values` is within `limit`, and the median within 1.5 times `limit`.
+fn assert_quantiles_within(mut values: Vec<f64>, limit: f64) {
     values.sort_by(f64::total_cmp);
     assert!(values[values.len() / 4] <= limit, "{values:?}");
     assert!(values[values.len() / 2] <= 1.5 * limit, "{values:?}");
 }
 
-fn apart(a: (f64, f64), b: (f64, f64)) -> f64 {
+fn euclidean_distance(a: (f64, f64), b: (f64, f64)) -> f64 {
     (a.0 - b.0).hypot(a.1 - b.1)
 }
 
 #[test]
 fn grid_distances_converge() {
-    let place = |node: usize| ((node % 5) as f64, (node / 5) as f64);
-    Network::new(25, move |a, b| 0.010 * apart(place(a), place(b)))
-        .assert_errors_within(0.0016, 0.0230);
+    // A 5 × 5 grid with 10 ms between neighbors.
+    let position = |node: usize| ((node % 5) as f64, (node / 5) as f64);
+    SimulatedNetwork::new(25, move |a, b| {
+        0.010 * euclidean_distance(position(a), position(b))
+    })
+    .assert_errors_within(0.0016, 0.0230);
 }
 
 #[test]
-fn noise_is_averaged() {
+fn noisy_rtts_converge_within_error_limits() {
     let mut rng = StdRng::seed_from_u64(1);
-    // Approximately normal, with a mean of 100 ms and a deviation of 10 ms.
-    let mut sample = || {
+    // The sum of twelve uniform samples is approximately normal. Scale it to a mean of 100 ms and a standard
+    // deviation of 10 ms.
+    let mut sample_rtt = || {
         let sum: f64 = (0..12).map(|_| rng.random_range(0.0..1.0)).sum();
         0.100 + (sum - 6.0) * 0.010
     };
-    let table: Vec<f64> = (0..25 * 25).map(|_| sample()).collect();
-    Network::new(25, move |a, b| table[a.min(b) * 25 + a.max(b)]).assert_errors_within(0.075, 0.33);
+    let rtt_matrix: Vec<f64> = (0..25 * 25).map(|_| sample_rtt()).collect();
+    SimulatedNetwork::new(25, move |a, b| rtt_matrix[a.min(b) * 25 + a.max(b)])
+        .assert_errors_within(0.075, 0.33);
 }
 
 #[test]
 fn height_models_non_euclidean_latency() {
     const RADIUS: f64 = 0.100;
-    const NODES: usize = 25;
-    let place = |node: usize| {
-        let angle = std::f64::consts::TAU * node as f64 / NODES as f64;
+    const NODE_COUNT: usize = 25;
+    let position = |node: usize| {
+        let angle = std::f64::consts::TAU * node as f64 / NODE_COUNT as f64;
         (RADIUS * angle.cos(), RADIUS * angle.sin())
     };
-    // The first node is in the middle, but at twice the radius from all others. Only a height can explain that.
-    let network = Network::new(NODES, move |a, b| {
+    // The nodes form a circle. Node 0 is at its center, but twice the radius away from all others. No Euclidean
+    // position can explain that, so node 0 must develop a height.
+    let network = SimulatedNetwork::new(NODE_COUNT, move |a, b| {
         if a == 0 || b == 0 {
             2.0 * RADIUS
         } else {
-            apart(place(a), place(b))
+            euclidean_distance(position(a), position(b))
         }
     });
-    let runs = (0..SEEDS).map(|seed| {
-        let mut clients = clients(NODES, 2);
-        network.run(&mut clients, CYCLES, seed);
-        let heights: Vec<f64> = clients.iter().map(|client| client.own().height).collect();
+    let runs = (0..SEED_COUNT).map(|seed| {
+        let mut clients = new_clients(NODE_COUNT, 2);
+        network.run(&mut clients, CYCLE_COUNT, seed);
+        let heights: Vec<f64> = clients.iter().map(|client| client.local().height).collect();
         assert!(heights[0] >= 0.97 * RADIUS, "{heights:?}");
-        let others = heights[1..].iter().copied().fold(0.0, f64::max);
-        let (average, largest) = network.errors(&clients);
-        (others, (average, largest))
+        let max_outer_height = heights[1..].iter().copied().fold(0.0, f64::max);
+        let (average, largest) = network.relative_errors(&clients);
+        (max_outer_height, (average, largest))
     });
-    let (others, errors): (Vec<f64>, Vec<_>) = runs.unzip();
-    assert_within(others, 0.03 * RADIUS);
+    let (max_outer_height, errors): (Vec<f64>, Vec<_>) = runs.unzip();
+    assert_quantiles_within(max_outer_height, 0.03 * RADIUS);
     let (averages, largest): (Vec<_>, Vec<_>) = errors.into_iter().unzip();
-    assert_within(averages, 0.0028);
-    assert_within(largest, 0.064);
+    assert_quantiles_within(averages, 0.0028);
+    assert_quantiles_within(largest, 0.064);
 }
 
 #[test]
 #[ignore = "slow"]
 fn gravity_pulls_nodes_toward_origin() {
     const SIDE: f64 = 0.5;
-    let network = Network::new(4, |a, b| {
+    let network = SimulatedNetwork::new(4, |a, b| {
         if a % 2 == 0 && b % 2 == 0 {
             SIDE * std::f64::consts::SQRT_2
         } else {
@@ -151,79 +161,91 @@ fn gravity_pulls_nodes_toward_origin() {
         }
     });
     let corners = [[0.0, 0.0], [0.0, SIDE], [SIDE, SIDE], [SIDE, SIDE]];
-    let runs = (0..SEEDS).map(|seed| {
-        let mut clients = clients(4, 2);
+    let runs = (0..SEED_COUNT).map(|seed| {
+        let mut clients = new_clients(4, 2);
         for (client, corner) in clients.iter_mut().zip(corners) {
-            client.own.vec = corner.to_vec();
+            client.local.vec = corner.to_vec();
         }
         network.run(&mut clients, 1000, seed);
-        let before = off_centre(&clients);
+        let initial_offset = center_offset(&clients);
         network.run(&mut clients, 10_000, seed + 1);
-        off_centre(&clients) / before
+        center_offset(&clients) / initial_offset
     });
-    assert_within(runs.collect(), 0.8);
+    // The center must have moved at least 20% closer to the origin.
+    assert_quantiles_within(runs.collect(), 0.8);
 }
 
 /// Distance of the nodes' center from the origin.
-fn off_centre(clients: &[CoordinateClient]) -> f64 {
-    let middle = |axis: usize| {
-        let places = clients.iter().map(|client| client.own().vec[axis]);
-        let low = places.clone().fold(f64::INFINITY, f64::min);
-        let high = places.fold(f64::NEG_INFINITY, f64::max);
+fn center_offset(clients: &[CoordinateClient]) -> f64 {
+    let midpoint = |axis: usize| {
+        let components = clients.iter().map(|client| client.local().vec[axis]);
+        let low = components.clone().fold(f64::INFINITY, f64::min);
+        let high = components.fold(f64::NEG_INFINITY, f64::max);
         f64::midpoint(low, high)
     };
-    middle(0).hypot(middle(1))
+    midpoint(0).hypot(midpoint(1))
 }
 
-fn client() -> CoordinateClient {
+fn new_client() -> CoordinateClient {
     CoordinateClient::new(StdRng::seed_from_u64(7))
 }
 
-fn observe(client: &mut CoordinateClient, there: Coordinate, rtt: Duration) -> bool {
-    client.observe("peer", there, rtt).is_ok()
+fn is_observation_accepted(
+    client: &mut CoordinateClient,
+    remote: Coordinate,
+    rtt: Duration,
+) -> bool {
+    client.observe("peer", remote, rtt).is_ok()
 }
 
 #[test]
 fn out_of_range_coordinates_are_rejected() {
     let rtt = Duration::from_millis(10);
-    for bad in [f64::NAN, f64::INFINITY, f64::NEG_INFINITY, 1.7e308, -1e4] {
-        let spoilers: [fn(&mut Coordinate, f64); 4] = [
-            |c, bad| c.vec[7] = bad,
-            |c, bad| c.error = bad,
-            |c, bad| c.adjustment = bad,
-            |c, bad| c.height = bad,
+    for invalid in [f64::NAN, f64::INFINITY, f64::NEG_INFINITY, 1.7e308, -1e4] {
+        let corruptions: [fn(&mut Coordinate, f64); 4] = [
+            |c, invalid| c.vec[7] = invalid,
+            |c, invalid| c.error = invalid,
+            |c, invalid| c.adjustment = invalid,
+            |c, invalid| c.height = invalid,
         ];
-        for spoil in spoilers {
-            let (mut client, mut there) = (client(), Coordinate::default());
-            spoil(&mut there, bad);
-            assert!(!observe(&mut client, there, rtt), "{bad}");
-            assert_eq!(*client.own(), Coordinate::default());
+        for corrupt in corruptions {
+            let (mut client, mut remote) = (new_client(), Coordinate::default());
+            corrupt(&mut remote, invalid);
+            assert!(
+                !is_observation_accepted(&mut client, remote, rtt),
+                "{invalid}"
+            );
+            assert_eq!(*client.local(), Coordinate::default());
             assert_eq!(client.peer("peer"), None);
         }
     }
-    let there = Coordinate {
+    let remote = Coordinate {
         height: -1.0,
         ..Coordinate::default()
     };
-    assert!(!observe(&mut client(), there, rtt));
+    assert!(!is_observation_accepted(&mut new_client(), remote, rtt));
 }
 
 #[test]
 fn wrong_dimensions_and_long_rtts_are_rejected() {
     let rtt = Duration::from_millis(10);
-    assert!(!observe(&mut client(), origin(7), rtt));
-    let (mut client, there) = (client(), Coordinate::default());
-    assert!(observe(&mut client, there.clone(), RTT_MAX));
+    assert!(!is_observation_accepted(&mut new_client(), origin(7), rtt));
+    let (mut client, remote) = (new_client(), Coordinate::default());
+    assert!(is_observation_accepted(
+        &mut client,
+        remote.clone(),
+        RTT_MAX
+    ));
     let too_long = RTT_MAX + Duration::from_nanos(1);
-    assert!(!observe(&mut client, there, too_long));
+    assert!(!is_observation_accepted(&mut client, remote, too_long));
 }
 
 #[test]
 fn zero_rtt_is_accepted() {
-    let mut client = client();
-    let there = Coordinate::default();
-    assert!(observe(&mut client, there, Duration::ZERO));
-    assert!(is_valid(client.own()));
+    let mut client = new_client();
+    let remote = Coordinate::default();
+    assert!(is_observation_accepted(&mut client, remote, Duration::ZERO));
+    assert!(is_valid_coordinate(client.local()));
 }
 
 #[test]
@@ -231,66 +253,67 @@ fn median_filters_latency_spike() {
     let mut window = Vec::new();
     let medians: Vec<f64> = [0.201, 0.200, 0.207, 1.9, 0.203, 0.199]
         .into_iter()
-        .map(|sample| median(&mut window, sample))
+        .map(|sample| push_and_get_median(&mut window, sample))
         .collect();
     assert_eq!(medians, [0.201, 0.201, 0.201, 0.207, 0.207, 0.203]);
 }
 
 #[test]
-fn a_peer_is_remembered_until_forgotten() {
-    let mut client = client();
-    let mut there = Coordinate::default();
-    there.vec[0] = 0.5;
-    observe(&mut client, there.clone(), Duration::from_millis(10));
-    assert_eq!(client.peer("peer"), Some(&there));
-    client.forget("peer");
+fn peer_coordinate_is_kept_until_removed() {
+    let mut client = new_client();
+    let mut remote = Coordinate::default();
+    remote.vec[0] = 0.5;
+    is_observation_accepted(&mut client, remote.clone(), Duration::from_millis(10));
+    assert_eq!(client.peer("peer"), Some(&remote));
+    client.remove_peer("peer");
     assert_eq!(client.peer("peer"), None);
 }
 
 #[test]
 fn invalid_local_coordinate_is_reset_and_counted() {
-    let mut client = client();
-    client.own.vec[0] = f64::NAN;
-    observe(&mut client, Coordinate::default(), Duration::from_millis(1));
-    assert_eq!(client.resets(), 1);
-    assert_eq!(*client.own(), Coordinate::default());
+    let mut client = new_client();
+    client.local.vec[0] = f64::NAN;
+    is_observation_accepted(&mut client, Coordinate::default(), Duration::from_millis(1));
+    assert_eq!(client.reset_count(), 1);
+    assert_eq!(*client.local(), Coordinate::default());
 }
 
 proptest! {
-    /// Whatever numbers other nodes send, this node's coordinate stays valid.
+    /// The local coordinate stays valid for any coordinates that peers send.
     #[test]
     fn local_coordinate_stays_valid(
         observations in proptest::collection::vec(
-            (proptest::collection::vec(-PART_MAX..PART_MAX, 11), 0u64..11_000_000), 1..50
+            (proptest::collection::vec(-COMPONENT_MAX..COMPONENT_MAX, 11), 0u64..11_000_000), 1..50
         )
     ) {
-        let mut client = client();
-        for (parts, rtt_us) in observations {
-            let there = Coordinate {
-                vec: parts[..8].to_vec(),
-                error: parts[8],
-                adjustment: parts[9],
-                height: parts[10],
+        let mut client = new_client();
+        for (components, rtt_us) in observations {
+            let remote = Coordinate {
+                vec: components[..8].to_vec(),
+                error: components[8],
+                adjustment: components[9],
+                height: components[10],
             };
-            let _ = client.observe("peer", there, Duration::from_micros(rtt_us));
-            prop_assert!(is_valid(client.own()));
-            prop_assert!(client.own().error <= Coordinate::ERROR_MAX);
-            prop_assert!(client.own().height >= Coordinate::HEIGHT_MIN);
+            let _ = client.observe("peer", remote, Duration::from_micros(rtt_us));
+            prop_assert!(is_valid_coordinate(client.local()));
+            prop_assert!(client.local().error <= Coordinate::ERROR_MAX);
+            prop_assert!(client.local().height >= Coordinate::HEIGHT_MIN);
         }
     }
 }
 
-/// Computed with Serf's formulas (`updateVivaldi`).
+/// The expected error is computed with Serf's formulas (`updateVivaldi`).
 #[test]
 fn first_observation_updates_error_like_serf() {
-    let mut here = clients(1, 8).remove(0);
-    let there = here.own().clone();
+    let mut local = new_clients(1, 8).remove(0);
+    let remote = local.local().clone();
     let rtt = Duration::from_millis(100);
-    here.observe("there", there, rtt).unwrap();
-    // Both nodes have an error of 1.5 and a height of 10 µs, so the distance is 20 µs.
-    let wrongness = (0.1 - 0.000_02) / 0.1;
-    let expected = 0.125 * wrongness + 0.875 * 1.5;
-    let error = here.own().error;
+    local.observe("there", remote, rtt).unwrap();
+    // Both nodes start at the origin with a height of 10 µs, so their distance is 20 µs. Both have an error of 1.5,
+    // so the observation's weight is `VIVALDI_CE` / 2 = 0.125.
+    let relative_error = (0.1 - 0.000_02) / 0.1;
+    let expected = 0.125 * relative_error + 0.875 * 1.5;
+    let error = local.local().error;
     assert!((error - expected).abs() < 1e-9, "{error}, {expected}");
 }
 
@@ -307,15 +330,18 @@ fn absent_and_nil_fields_are_zero() {
 }
 
 #[test]
-fn other_versions_are_refused() {
-    let refused = decode_payload(b"\x02\x80");
-    assert!(matches!(refused, Err(Rejected::Version(2))));
+fn unknown_payload_version_is_rejected() {
+    let result = decode_payload(b"\x02\x80");
+    assert!(matches!(
+        result,
+        Err(ObservationError::UnsupportedVersion(2))
+    ));
 }
 
 proptest! {
     #[test]
-    fn garbage_never_panics(bytes in proptest::collection::vec(any::<u8>(), 0..200)) {
-        let mut payload = vec![VERSION];
+    fn decoding_arbitrary_payload_never_panics(bytes in proptest::collection::vec(any::<u8>(), 0..200)) {
+        let mut payload = vec![PAYLOAD_VERSION];
         payload.extend(bytes);
         let _ = decode_payload(&payload);
     }

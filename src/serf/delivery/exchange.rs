@@ -70,7 +70,7 @@ pub(super) fn build_response<'a>(
     let has_reliable_times = stall.is_none_or(|stall| !stall.contains(&cutoff));
     let mut response = Response {
         nonce: request.nonce,
-        floors: history.floors(cx.now),
+        floors: history.recommended_floors(cx.now),
         ..Response::default()
     };
     let mut merge_heap = BinaryHeap::new();
@@ -178,7 +178,7 @@ pub(super) fn apply_response(
         let Some((id, ltime)) =
             event.and_then(|event| Some((EventId::decode(event.extensions)?, event.ltime)))
         else {
-            cx.invalid_messages += 1;
+            cx.invalid_message_count += 1;
             continue;
         };
         let is_contiguous = contiguous.contains(&id.origin);
@@ -227,9 +227,11 @@ fn record_nack(
     };
     gap.record_nack(peer, evicted);
     let gossip = &cx.gossip;
-    let peer_count = gossip.present().saturating_sub(1 + gossip.serf_agents());
+    let peer_count = gossip
+        .live_count()
+        .saturating_sub(1 + gossip.serf_agent_count());
     let sender = &*origin.name;
-    let is_sender_alive = *sender != *cx.config.name && gossip.living(sender).is_some();
+    let is_sender_alive = *sender != *cx.config.name && gossip.live_member(sender).is_some();
     if gap.evicted.is_some()
         && gap.nack_count() >= NACK_QUORUM.min(peer_count)
         && (gap.has_nack_from(sender) || !is_sender_alive)

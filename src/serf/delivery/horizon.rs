@@ -16,7 +16,7 @@ pub(super) const DISTANT_PAST: Millis = Millis::MIN / 4;
 
 /// The current time. Unlike `Instant`, it includes the time for which the machine was suspended.
 pub(super) fn now_millis(cx: &Context) -> Millis {
-    Millis::try_from((cx.age() + cx.suspended).as_millis()).unwrap_or(-DISTANT_PAST)
+    Millis::try_from((cx.uptime() + cx.suspended_duration).as_millis()).unwrap_or(-DISTANT_PAST)
 }
 
 /// Converts an untrusted age from a peer to a local time.

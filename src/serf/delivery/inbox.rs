@@ -56,7 +56,7 @@ pub(super) fn reorder_delay(cx: &Context) -> Duration {
 }
 
 fn origins_max(cx: &Context) -> usize {
-    (2 * cx.gossip.present()).clamp(ORIGINS_MIN, ORIGINS_MAX)
+    (2 * cx.gossip.live_count()).clamp(ORIGINS_MIN, ORIGINS_MAX)
 }
 
 impl Inbox {
@@ -177,7 +177,7 @@ impl Inbox {
         origin.is_past_horizon |= entry.sent_at >= self.horizon.time();
         let is_replayed = self.horizon.is_replaying() && event.ltime >= history.event_floor();
         let should_emit = origin.is_past_horizon || is_replayed;
-        if history.note_identified(event) && should_emit {
+        if history.record_identified(event) && should_emit {
             cx.emit(Event::User(event.into()));
         }
         self.log.append(id.origin, id.seq, entry);

@@ -10,7 +10,7 @@
 use std::collections::{BTreeMap, VecDeque};
 
 use crate::model::NodeName;
-use crate::serf::events::SLOTS;
+use crate::serf::lamport::PUSH_PULL_WINDOW;
 
 /// Identifies one run of a sender. It is drawn at random.
 pub(super) type OriginId = u64;
@@ -282,7 +282,7 @@ impl EventLog {
 
     /// Retains an anonymous event, and drops those that have fallen out of the Lamport window.
     pub(super) fn append_anonymous(&mut self, entry: Entry) {
-        let oldest = entry.ltime.saturating_sub(SLOTS as u64);
+        let oldest = entry.ltime.saturating_sub(PUSH_PULL_WINDOW as u64);
         self.retained_bytes += entry.bytes();
         self.anonymous.push(entry);
         while let Some(first) = self.anonymous.entries.front()
@@ -302,8 +302,8 @@ impl EventLog {
     /// The retained events of all origins, from a Lamport time on.
     pub(super) fn identified_since(&self, ltime: u64) -> impl Iterator<Item = &Entry> {
         self.origins.values().flat_map(move |origin| {
-            // A sender's Lamport times ascend, so at most `SLOTS` of its events are in Serf's window.
-            let newest_first = origin.retained.entries.iter().rev().take(SLOTS);
+            // A sender's Lamport times ascend, so at most `PUSH_PULL_WINDOW` of its events are in Serf's window.
+            let newest_first = origin.retained.entries.iter().rev().take(PUSH_PULL_WINDOW);
             newest_first.take_while(move |entry| entry.ltime >= ltime)
         })
     }

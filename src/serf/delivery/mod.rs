@@ -42,7 +42,7 @@ use super::history::History;
 use super::message::UserEventMessage;
 use super::snapshot::{Recovered, SavedCursor, Snapshot};
 use crate::gossip::codec::extension::Extensions;
-use crate::gossip::{Queue, RequestEvent};
+use crate::gossip::{BroadcastKind, RequestEvent};
 use crate::model::{ClusterError, Event, NodeName, StreamId};
 
 /// The summary in acks is encoded at most this often.
@@ -56,7 +56,7 @@ const SOCKET_BACKLOG_MILLIS: Millis = 50;
 
 /// Draws a random ID from the operating system, so that clones of a machine draw different IDs.
 fn random_id(cx: &mut Context) -> u64 {
-    u64::from(cx.gossip.unguessable()) << 32 | u64::from(cx.gossip.unguessable())
+    u64::from(cx.gossip.random_nonce()) << 32 | u64::from(cx.gossip.random_nonce())
 }
 
 /// Counters and gauges for `stats`.
@@ -216,7 +216,7 @@ impl Delivery {
         event: &UserEventMessage<'_>,
     ) -> Result<usize, ClusterError> {
         let limit = cx.config.user_event_bytes_max;
-        if event.length() > limit {
+        if event.content_len() > limit {
             return Err(ClusterError::EventTooLarge(limit));
         }
         let id = self.inbox.next_id(cx);
@@ -231,7 +231,7 @@ impl Delivery {
         UserEventMessage::append_extensions(&mut self.encoded, Extensions::new(&self.records));
         self.inbox
             .deliver_local(cx, history, id, event, &self.encoded);
-        cx.spread(Queue::Events, &self.encoded);
+        cx.broadcast_direct(BroadcastKind::Events, &self.encoded);
         Ok(ENTRY_BYTES + self.encoded.len())
     }
 
@@ -252,17 +252,17 @@ impl Delivery {
             return false;
         }
         if !history.witness_event(event) {
-            cx.invalid_messages += 1;
+            cx.invalid_message_count += 1;
             return false;
         }
         if let Some(id) = EventId::decode(event.extensions) {
-            history.quarantine.start(cx.now);
+            history.quarantine.start_countdown(cx.now);
             let is_new = self.inbox.handle_event(cx, history, id, event, message);
             self.inbox.deliver_ready(cx, history);
             // Do not forward an event that waited in the socket buffer, because receivers would mistake it for a recent event.
             return is_new && self.socket_delay(cx).is_zero();
         }
-        let is_new = history.note_anonymous(event);
+        let is_new = history.record_anonymous(event);
         if is_new {
             cx.emit(Event::User(event.into()));
             self.inbox.log.append_anonymous(Entry {
@@ -318,16 +318,17 @@ impl Delivery {
 
     /// How far other members have confirmed this node's events.
     pub(super) fn handover(&self, cx: &Context, has_failed_members: bool) -> Handover {
-        let peers = cx.gossip.present() - 1;
+        let peers = cx.gossip.live_count() - 1;
         // Serf agents cannot confirm events, so for them it is enough that the events were sent.
-        let can_confirm = self.has_met_serfling() && peers > cx.gossip.serf_agents();
+        let can_confirm = self.has_met_serfling() && peers > cx.gossip.serf_agent_count();
         // Failed members may only be partitioned, and would have caught up from this node.
         let is_isolated = self.has_met_serfling() && peers == 0 && has_failed_members;
-        let unconfirmed = if can_confirm || is_isolated || !cx.gossip.is_flushed(Queue::Events) {
-            self.syncs.unconfirmed_events(&self.inbox)
-        } else {
-            0
-        };
+        let unconfirmed =
+            if can_confirm || is_isolated || !cx.gossip.is_flushed(BroadcastKind::Events) {
+                self.syncs.unconfirmed_events(&self.inbox)
+            } else {
+                0
+            };
         Handover {
             unconfirmed,
             is_in_progress: can_confirm && unconfirmed > 0,
@@ -387,7 +388,7 @@ impl Delivery {
             RequestEvent::Connected => syncs.handle_connected(cx, inbox, history, stream),
             RequestEvent::Received(_) if self.is_stopped => {
                 cx.gossip
-                    .refuse_request(cx.now, stream, "the node is shutting down");
+                    .reject_request(cx.now, stream, "the node is shutting down");
             }
             RequestEvent::Received(message) => {
                 syncs.handle_request(cx, inbox, history, stream, &message)
@@ -418,12 +419,12 @@ impl Delivery {
             && let Some(suspended_time) = cx.config.suspended_time
         {
             let suspended = suspended_time().saturating_sub(self.suspended_at_start);
-            cx.suspended = cx.suspended.max(suspended);
+            cx.suspended_duration = cx.suspended_duration.max(suspended);
         }
         let now = now_millis(cx);
         let previous = std::mem::replace(&mut self.last_input, now);
         let stall_threshold = STALL_PROBE_INTERVALS * cx.gossip.timing().probe_interval;
-        if cx.gossip.present() > 1
+        if cx.gossip.live_count() > 1
             && u128::from(now.abs_diff(previous)) > stall_threshold.as_millis()
         {
             self.syncs.handle_stall(cx, previous);

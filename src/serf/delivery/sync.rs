@@ -28,7 +28,7 @@ use super::log::Millis;
 use super::wire::{EventId, Request, Summary, SyncMessage};
 use crate::model::{NodeName, StreamId};
 use crate::serf::context::Context;
-use crate::serf::history::{Evidence, History};
+use crate::serf::history::{FloorTrust, History};
 
 /// Maximum number of concurrent connections. A further connection is opened only if the latest is overdue (a hedged request).
 const ATTEMPTS_MAX: usize = 3;
@@ -110,7 +110,7 @@ impl SyncScheduler {
     /// Whether peers should open a sync with this node. That is the case if this node cannot open connections, or if its cluster
     /// is encrypted and no nonce exchange has verified its Lamport floors yet.
     pub(super) fn wants_sync(&self, cx: &Context, history: &History) -> bool {
-        self.cannot_connect || cx.gossip.keyring().is_some() && !history.is_verified()
+        self.cannot_connect || cx.gossip.keyring().is_some() && !history.has_verified_floors()
     }
 
     /// Whether any serfling node has ever sent this node a summary.
@@ -270,7 +270,7 @@ impl SyncScheduler {
     }
 
     fn open_connection(&mut self, cx: &mut Context, peer: NodeName, peer_request: Option<Request>) {
-        let Some(node) = cx.gossip.living(&peer) else {
+        let Some(node) = cx.gossip.live_member(&peer) else {
             return;
         };
         self.opened_count += 1;
@@ -333,7 +333,7 @@ impl SyncScheduler {
             response,
         };
         let message = message.encode();
-        cx.gossip.write_request(cx.now, stream, &message);
+        cx.gossip.write_request_or_reply(cx.now, stream, &message);
     }
 
     /// Responds to the message on an incoming connection.
@@ -346,15 +346,15 @@ impl SyncScheduler {
         message: &[u8],
     ) {
         let Some(message) = SyncMessage::decode(message) else {
-            cx.invalid_messages += 1;
+            cx.invalid_message_count += 1;
             return cx
                 .gossip
-                .refuse_request(cx.now, stream, "malformed event sync");
+                .reject_request(cx.now, stream, "malformed event sync");
         };
         if message.to != cx.config.name {
             return cx
                 .gossip
-                .refuse_request(cx.now, stream, "the event sync is for another node");
+                .reject_request(cx.now, stream, "the event sync is for another node");
         }
         if self.handle_response(cx, inbox, history, &message) {
             // Deliver the events first, so that the reply does not request them again.
@@ -376,7 +376,7 @@ impl SyncScheduler {
             }),
         };
         let reply = reply.encode();
-        cx.gossip.write_request(cx.now, stream, &reply);
+        cx.gossip.write_request_or_reply(cx.now, stream, &reply);
     }
 
     /// Handles the reply on an outgoing connection. `reply` is `None` if the connection failed.
@@ -462,7 +462,7 @@ impl SyncScheduler {
             self.batch_bytes / 2
         };
         self.batch_bytes = batch_bytes.clamp(BATCH_BYTES_MIN, BATCH_BYTES_MAX);
-        history.handle_floors(cx.now, &response.floors, Evidence::Verified);
+        history.adopt_floors(cx.now, &response.floors, FloorTrust::Verified);
         inbox.handle_contact(cx);
         exchange::apply_response(cx, inbox, history, (&message.from, requested_at), response)
     }

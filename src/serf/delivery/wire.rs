@@ -7,8 +7,8 @@ use rmp::decode::read_int;
 use super::log::OriginId;
 use crate::gossip::codec::extension::{Extensions, RecordType, push_record};
 use crate::gossip::codec::message::NAME_BYTES_MAX;
-use crate::serf::message::records::{push_numbers, read_numbers};
-use crate::serf::presence::{Floors, QUERY_SAMPLES_MAX, QuerySample};
+use crate::serf::challenge_payload::{LamportFloors, QUERY_SAMPLES_MAX, QuerySample};
+use crate::serf::message::records::{push_uint_record, read_uints};
 use crate::util::lossless;
 use crate::util::msgpack::RawWriter;
 use crate::util::msgpack::frame::split_text;
@@ -34,7 +34,7 @@ pub(super) struct EventId {
 impl EventId {
     /// Appends the records of an event. The first event of an origin also names the sender.
     pub(super) fn encode(self, sender: &str, records: &mut Vec<u8>) {
-        push_numbers(records, RecordType::EventId, &[self.origin, self.seq]);
+        push_uint_record(records, RecordType::EventId, &[self.origin, self.seq]);
         if self.seq == 1 {
             push_sender(records, sender);
         }
@@ -45,7 +45,7 @@ impl EventId {
     }
 
     fn from_value(value: &[u8]) -> Option<Self> {
-        let [origin, seq] = read_numbers(value)?;
+        let [origin, seq] = read_uints(value)?;
         (1..=SEQ_MAX).contains(&seq).then_some(Self { origin, seq })
     }
 }
@@ -74,10 +74,10 @@ impl Summary {
     /// Appends the records. A node that has never seen an event adds none.
     pub(super) fn encode(&self, records: &mut Vec<u8>) {
         for head in &self.heads {
-            push_numbers(records, RecordType::Head, &[head.origin, head.seq]);
+            push_uint_record(records, RecordType::Head, &[head.origin, head.seq]);
         }
         if self.digest != 0 {
-            push_numbers(records, RecordType::CursorDigest, &[self.digest.into()]);
+            push_uint_record(records, RecordType::CursorDigest, &[self.digest.into()]);
         }
         if self.wants_sync {
             push_record(records, RecordType::SyncWanted, &[]);
@@ -86,7 +86,7 @@ impl Summary {
 
     pub(super) fn decode(records: Extensions<'_>) -> Self {
         let heads = records.get_all(RecordType::Head).take(HEADS_MAX);
-        let digest = records.get(RecordType::CursorDigest).and_then(read_numbers);
+        let digest = records.get(RecordType::CursorDigest).and_then(read_uints);
         Self {
             heads: heads.filter_map(EventId::from_value).collect(),
             digest: digest.map_or(0, |[digest]| digest as u32),
@@ -135,7 +135,7 @@ pub(super) struct Offer<'a> {
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub(super) struct Response<'a> {
     pub(super) nonce: u64,
-    pub(super) floors: Floors,
+    pub(super) floors: LamportFloors,
     /// Whether some offered events did not fit.
     pub(super) is_truncated: bool,
     pub(super) offers: Vec<Offer<'a>>,
@@ -214,7 +214,7 @@ impl<'a> SyncMessage<'a> {
             }
         }
         if let Some(response) = &self.response {
-            let Floors { event, query, .. } = response.floors;
+            let LamportFloors { event, query, .. } = response.floors;
             let numbers = [response.nonce, event, query, response.is_truncated.into()];
             writer.push(item::RESPONSE, &numbers, None);
             for sample in &response.floors.recent_queries {
@@ -263,7 +263,7 @@ impl<'a> SyncMessage<'a> {
             item::FROM => self.from = decode_node_name(split_text(value)?.0)?,
             item::TO => self.to = decode_node_name(split_text(value)?.0)?,
             item::REQUEST => {
-                let [nonce, max_age, bytes_max] = read_numbers(value)?;
+                let [nonce, max_age, bytes_max] = read_uints(value)?;
                 self.request = Some(Request {
                     nonce,
                     max_age,
@@ -272,24 +272,24 @@ impl<'a> SyncMessage<'a> {
                 });
             }
             item::CURSOR => {
-                let [origin, seq] = read_numbers(value).filter(|[_, seq]| *seq <= SEQ_MAX)?;
+                let [origin, seq] = read_uints(value).filter(|[_, seq]| *seq <= SEQ_MAX)?;
                 self.request.as_mut()?.cursors.push((origin, seq));
             }
             item::RESPONSE => {
-                let [nonce, event, query, is_truncated] = read_numbers(value)?;
+                let [nonce, event, query, is_truncated] = read_uints(value)?;
                 self.response = Some(Response {
                     nonce,
-                    floors: Floors {
+                    floors: LamportFloors {
                         event,
                         query,
-                        ..Floors::default()
+                        ..LamportFloors::default()
                     },
                     is_truncated: is_truncated != 0,
                     ..Response::default()
                 });
             }
             item::RECENT_QUERY => {
-                let [age, ltime] = read_numbers(value)?;
+                let [age, ltime] = read_uints(value)?;
                 let samples = &mut self.response.as_mut()?.floors.recent_queries;
                 if samples.len() < QUERY_SAMPLES_MAX {
                     samples.push(QuerySample { age, ltime });
@@ -338,7 +338,7 @@ mod tests {
             }),
             response: Some(Response {
                 nonce: 6,
-                floors: Floors {
+                floors: LamportFloors {
                     event: 7,
                     query: 8,
                     recent_queries: vec![QuerySample { age: 15, ltime: 3 }],

@@ -8,66 +8,72 @@ use crate::serf::ReconnectTimeoutOverride;
 
 const DAY: Duration = Duration::from_secs(24 * 60 * 60);
 
-fn node(name: &str) -> Member {
+fn alive_member(name: &str) -> Member {
     Member::alive(name, IpAddr::V4(Ipv4Addr::LOCALHOST), 7946)
 }
 
-/// A member list with shorthand methods and a simulated clock.
-struct Talk {
+/// A member list for the local node `me`, with a simulated clock.
+///
+/// The `report_*` methods simulate the gossip layer's failure detection. The `*_intent` methods deliver an intent (a
+/// broadcast that announces a join or leave) with a Lamport time, and return the list's reaction. A prune intent
+/// also removes the member, and leaves a tombstone that keeps it out.
+struct Fixture {
     now: Instant,
     config: SerfConfig,
     members: MemberList,
 }
 
-impl Talk {
+impl Fixture {
     fn new() -> Self {
         let now = Instant::now();
-        let mut talk = Self {
+        let mut fixture = Self {
             now,
-            config: SerfConfig::new("me", node("me").socket_addr()),
-            members: MemberList::new(now, node("me")),
+            config: SerfConfig::new("me", alive_member("me").socket_addr()),
+            members: MemberList::new(now, alive_member("me")),
         };
-        assert_eq!(talk.heard(), ["join me"]);
-        talk
+        assert_eq!(fixture.drain_events(), ["join me"]);
+        fixture
     }
 
-    fn pass(&mut self, time: Duration) {
-        self.now += time;
+    /// Advances the clock, and reaps the members and intents that have expired.
+    fn advance(&mut self, duration: Duration) {
+        self.now += duration;
         self.members.reap(self.now, &self.config);
     }
 
-    fn alive(&mut self, name: &str) -> &mut Self {
-        self.members.handle_alive(self.now, node(name));
+    fn report_alive(&mut self, name: &str) -> &mut Self {
+        self.members.handle_alive(self.now, alive_member(name));
         self
     }
 
-    fn silent(&mut self, name: &str) -> &mut Self {
-        self.members.handle_gone(self.now, name, false, None);
+    fn report_failed(&mut self, name: &str) -> &mut Self {
+        self.members.handle_departure(self.now, name, false, None);
         self
     }
 
-    fn join(&mut self, name: &str, ltime: u64) -> IntentReaction {
+    fn join_intent(&mut self, name: &str, ltime: u64) -> IntentReaction {
         self.members
             .handle_intent(self.now, name, ltime, Intent::Join)
     }
 
-    /// Serf agents send this intent both to join and to refute a leave or prune.
-    fn stay(&mut self, name: &str, ltime: u64) -> IntentReaction {
+    /// Delivers the intent that Serf agents send both to join and to refute a leave or prune.
+    fn stay_intent(&mut self, name: &str, ltime: u64) -> IntentReaction {
         self.members
             .handle_intent(self.now, name, ltime, Intent::Stay)
     }
 
-    fn leave(&mut self, name: &str, ltime: u64) -> IntentReaction {
+    fn leave_intent(&mut self, name: &str, ltime: u64) -> IntentReaction {
         self.members
             .handle_intent(self.now, name, ltime, Intent::Leave)
     }
 
-    fn prune(&mut self, name: &str, ltime: u64) -> IntentReaction {
+    fn prune_intent(&mut self, name: &str, ltime: u64) -> IntentReaction {
         self.members
             .handle_intent(self.now, name, ltime, Intent::Prune)
     }
 
-    fn heard(&mut self) -> Vec<String> {
+    /// Drains the member events, each formatted as "kind name".
+    fn drain_events(&mut self) -> Vec<String> {
         std::iter::from_fn(|| self.members.poll_event())
             .map(|(event, _)| {
                 let kind = event.kind.as_str().trim_start_matches("member-").to_owned();
@@ -76,149 +82,194 @@ impl Talk {
             .collect()
     }
 
-    fn status(&self, name: &str) -> Option<MemberStatus> {
+    fn member_status(&self, name: &str) -> Option<MemberStatus> {
         self.members.get(name).map(|member| member.status)
     }
 }
 
-use IntentReaction::{Ignore, PassOn};
+use IntentReaction::{Ignore, Rebroadcast};
 use MemberStatus::{Alive, Failed, Leaving, Left};
 
 #[test]
 fn leave_intent_distinguishes_leave_from_failure() {
-    let mut talk = Talk::new();
-    talk.alive("a").alive("b");
-    assert_eq!(talk.leave("a", 5), PassOn);
-    assert_eq!(talk.status("a"), Some(Leaving));
-    talk.silent("a").silent("b");
-    assert_eq!(talk.heard(), ["join a", "join b", "leave a", "failed b"]);
+    let mut fixture = Fixture::new();
+    fixture.report_alive("a").report_alive("b");
+    assert_eq!(fixture.leave_intent("a", 5), Rebroadcast);
+    assert_eq!(fixture.member_status("a"), Some(Leaving));
+    fixture.report_failed("a").report_failed("b");
     assert_eq!(
-        (talk.status("a"), talk.status("b")),
+        fixture.drain_events(),
+        ["join a", "join b", "leave a", "failed b"]
+    );
+    assert_eq!(
+        (fixture.member_status("a"), fixture.member_status("b")),
         (Some(Left), Some(Failed))
     );
-    assert_eq!((talk.members.left, talk.members.failed), (1, 1));
-    assert_eq!(talk.members.present(), 1);
-    assert_eq!(talk.members.clock.time(), 6);
+    assert_eq!(
+        (fixture.members.left_count, fixture.members.failed_count),
+        (1, 1)
+    );
+    assert_eq!(fixture.members.active_count(), 1);
+    assert_eq!(fixture.members.clock.time(), 6);
 }
 
 #[test]
 fn status_records_start_time_and_reporter() {
-    let mut talk = Talk::new();
-    let since = |talk: &Talk| talk.members.status_since("a");
-    let status = |since, from| {
+    let mut fixture = Fixture::new();
+    let since = |fixture: &Fixture| fixture.members.status_since("a");
+    let expected_status = |since, from| {
         let why = None;
         Some(StatusSince { since, from, why })
     };
-    let alive = |since| status(since, None);
-    assert_eq!(since(&talk), None);
-    talk.alive("a");
-    assert_eq!(since(&talk), alive(talk.now));
-    talk.pass(Duration::from_secs(1));
-    let (lost, from) = (talk.now, Some("b".into()));
-    talk.members.handle_gone(lost, "a", false, from.clone());
-    talk.pass(Duration::from_secs(1));
-    assert_eq!(since(&talk), status(lost, from));
-    talk.alive("a");
-    assert_eq!(since(&talk), alive(talk.now));
+    let alive_status = |since| expected_status(since, None);
+    assert_eq!(since(&fixture), None);
+    fixture.report_alive("a");
+    assert_eq!(since(&fixture), alive_status(fixture.now));
+    fixture.advance(Duration::from_secs(1));
+    let (failed_at, from) = (fixture.now, Some("b".into()));
+    fixture
+        .members
+        .handle_departure(failed_at, "a", false, from.clone());
+    fixture.advance(Duration::from_secs(1));
+    assert_eq!(since(&fixture), expected_status(failed_at, from));
+    fixture.report_alive("a");
+    assert_eq!(since(&fixture), alive_status(fixture.now));
 }
 
 #[test]
 fn gossip_leave_needs_no_intent() {
-    let mut talk = Talk::new();
-    talk.alive("a");
-    talk.members.handle_gone(talk.now, "a", true, None);
-    assert_eq!(talk.heard(), ["join a", "leave a"]);
+    let mut fixture = Fixture::new();
+    fixture.report_alive("a");
+    fixture
+        .members
+        .handle_departure(fixture.now, "a", true, None);
+    assert_eq!(fixture.drain_events(), ["join a", "leave a"]);
 }
 
 #[test]
 fn intents_are_rebroadcast_once() {
-    let mut talk = Talk::new();
-    talk.alive("a");
-    assert_eq!((talk.join("a", 3), talk.join("a", 3)), (PassOn, Ignore));
-    assert_eq!((talk.leave("a", 3), talk.leave("a", 4)), (Ignore, PassOn));
-    assert_eq!((talk.leave("a", 4), talk.leave("a", 5)), (Ignore, PassOn));
-    assert_eq!((talk.join("x", 1), talk.join("x", 1)), (PassOn, Ignore));
-    assert_eq!(talk.join("a", u64::MAX), Ignore);
-    assert_eq!(talk.members.clock.time(), 6);
+    let mut fixture = Fixture::new();
+    fixture.report_alive("a");
+    assert_eq!(
+        (fixture.join_intent("a", 3), fixture.join_intent("a", 3)),
+        (Rebroadcast, Ignore)
+    );
+    assert_eq!(
+        (fixture.leave_intent("a", 3), fixture.leave_intent("a", 4)),
+        (Ignore, Rebroadcast)
+    );
+    assert_eq!(
+        (fixture.leave_intent("a", 4), fixture.leave_intent("a", 5)),
+        (Ignore, Rebroadcast)
+    );
+    assert_eq!(
+        (fixture.join_intent("x", 1), fixture.join_intent("x", 1)),
+        (Rebroadcast, Ignore)
+    );
+    // An implausible time is ignored and does not advance the clock.
+    assert_eq!(fixture.join_intent("a", u64::MAX), Ignore);
+    assert_eq!(fixture.members.clock.time(), 6);
 }
 
 #[test]
 fn join_wins_tie_with_leave() {
-    let mut talk = Talk::new();
-    talk.alive("a").alive("b");
-    assert_eq!((talk.join("a", 5), talk.leave("a", 5)), (PassOn, Ignore));
-    assert_eq!((talk.leave("b", 5), talk.join("b", 5)), (PassOn, PassOn));
+    let mut fixture = Fixture::new();
+    fixture.report_alive("a").report_alive("b");
     assert_eq!(
-        (talk.status("a"), talk.status("b")),
+        (fixture.join_intent("a", 5), fixture.leave_intent("a", 5)),
+        (Rebroadcast, Ignore)
+    );
+    assert_eq!(
+        (fixture.leave_intent("b", 5), fixture.join_intent("b", 5)),
+        (Rebroadcast, Rebroadcast)
+    );
+    assert_eq!(
+        (fixture.member_status("a"), fixture.member_status("b")),
         (Some(Alive), Some(Alive))
     );
-    assert_eq!((talk.join("b", 5), talk.leave("b", 5)), (Ignore, Ignore));
-    // The local node refutes unless it is leaving, in which case it rebroadcasts its own intent only once.
-    talk.join("me", 6);
-    assert_eq!(talk.leave("me", 6), IntentReaction::Refute);
-    talk.members.leaves = true;
-    assert_eq!((talk.leave("me", 7), talk.leave("me", 7)), (PassOn, Ignore));
+    assert_eq!(
+        (fixture.join_intent("b", 5), fixture.leave_intent("b", 5)),
+        (Ignore, Ignore)
+    );
+    // The local node refutes even a tied leave intent. Once it is really leaving, it rebroadcasts the intent
+    // instead, and only once.
+    fixture.join_intent("me", 6);
+    assert_eq!(fixture.leave_intent("me", 6), IntentReaction::Refute);
+    fixture.members.is_leaving = true;
+    assert_eq!(
+        (fixture.leave_intent("me", 7), fixture.leave_intent("me", 7)),
+        (Rebroadcast, Ignore)
+    );
 }
 
 #[test]
-fn intents_may_come_before_the_member() {
-    let mut talk = Talk::new();
-    talk.leave("gone", 5);
-    talk.join("back", 5);
-    talk.alive("gone").alive("back");
-    assert_eq!(talk.status("gone"), Some(Leaving));
-    assert_eq!(talk.status("back"), Some(Alive));
-    assert_eq!(talk.leave("back", 5), Ignore);
+fn intent_is_buffered_until_member_appears() {
+    let mut fixture = Fixture::new();
+    fixture.leave_intent("gone", 5);
+    fixture.join_intent("back", 5);
+    fixture.report_alive("gone").report_alive("back");
+    assert_eq!(fixture.member_status("gone"), Some(Leaving));
+    assert_eq!(fixture.member_status("back"), Some(Alive));
+    assert_eq!(fixture.leave_intent("back", 5), Ignore);
 }
 
 #[test]
-fn a_failed_node_can_be_forced_to_leave() {
-    let mut talk = Talk::new();
-    talk.alive("a").silent("a");
-    assert_eq!(talk.leave("a", 5), PassOn);
-    assert_eq!(talk.heard(), ["join a", "failed a", "leave a"]);
-    assert_eq!((talk.members.left, talk.members.failed), (1, 0));
-    talk.alive("a");
-    assert_eq!((talk.members.left, talk.status("a")), (0, Some(Alive)));
+fn leave_intent_moves_failed_member_to_left() {
+    let mut fixture = Fixture::new();
+    fixture.report_alive("a").report_failed("a");
+    assert_eq!(fixture.leave_intent("a", 5), Rebroadcast);
+    assert_eq!(fixture.drain_events(), ["join a", "failed a", "leave a"]);
+    assert_eq!(
+        (fixture.members.left_count, fixture.members.failed_count),
+        (1, 0)
+    );
+    fixture.report_alive("a");
+    assert_eq!(
+        (fixture.members.left_count, fixture.member_status("a")),
+        (0, Some(Alive))
+    );
 }
 
 #[test]
 fn departed_members_are_reaped_after_a_day() {
-    let mut talk = Talk::new();
-    talk.alive("a").alive("b").silent("a");
-    talk.leave("b", 5);
-    talk.silent("b");
-    talk.heard();
-    talk.pass(DAY);
-    assert_eq!(talk.heard(), Vec::<String>::new());
-    talk.pass(Duration::from_secs(1));
-    assert_eq!(talk.heard(), ["reap a", "reap b"]);
-    assert_eq!(talk.members.count(), 1);
+    let mut fixture = Fixture::new();
+    fixture
+        .report_alive("a")
+        .report_alive("b")
+        .report_failed("a");
+    fixture.leave_intent("b", 5);
+    fixture.report_failed("b");
+    fixture.drain_events();
+    fixture.advance(DAY);
+    assert_eq!(fixture.drain_events(), Vec::<String>::new());
+    fixture.advance(Duration::from_secs(1));
+    assert_eq!(fixture.drain_events(), ["reap a", "reap b"]);
+    assert_eq!(fixture.members.count(), 1);
 }
 
 #[test]
 fn reaping_is_batched_across_iterations() {
-    let mut talk = Talk::new();
-    for number in 0..=2 * NEWS_PER_TURN {
+    let mut fixture = Fixture::new();
+    for number in 0..=2 * MEMBER_EVENTS_PER_ITERATION_MAX {
         let name = format!("n{number}");
-        talk.alive(&name).silent(&name);
+        fixture.report_alive(&name).report_failed(&name);
     }
-    talk.heard();
-    let end = talk.now + DAY + Duration::from_secs(1);
-    let mut turns = Vec::new();
-    while turns.is_empty() || talk.members.count() > 1 {
-        let more = talk.members.reap(end, &talk.config);
-        turns.push((talk.heard().len(), more));
+    fixture.drain_events();
+    let after_timeout = fixture.now + DAY + Duration::from_secs(1);
+    let mut batches = Vec::new();
+    while batches.is_empty() || fixture.members.count() > 1 {
+        let has_more = fixture.members.reap(after_timeout, &fixture.config);
+        batches.push((fixture.drain_events().len(), has_more));
     }
-    let full = (NEWS_PER_TURN, true);
-    assert_eq!(turns, [full, full, (1, false)]);
+    let full_batch = (MEMBER_EVENTS_PER_ITERATION_MAX, true);
+    assert_eq!(batches, [full_batch, full_batch, (1, false)]);
 }
 
-/// Keeps `a` for an hour, and the others for the usual time.
+/// Reaps `a` after an hour, and all other members after the default timeout.
 #[derive(Debug)]
-struct HourForA;
+struct ShortTimeoutForA;
 
-impl ReconnectTimeoutOverride for HourForA {
+impl ReconnectTimeoutOverride for ShortTimeoutForA {
     fn reconnect_timeout(&self, member: &Member, timeout: Duration) -> Duration {
         assert_eq!(timeout, DAY);
         if *member.name == *"a" {
@@ -231,228 +282,274 @@ impl ReconnectTimeoutOverride for HourForA {
 
 #[test]
 fn reap_timeout_can_be_overridden_per_member() {
-    let mut talk = Talk::new();
-    talk.config.reconnect_timeout_override = Some(Arc::new(HourForA));
-    talk.alive("a").alive("b").silent("a").silent("b");
-    talk.heard();
-    for (time, reaped) in [
+    let mut fixture = Fixture::new();
+    fixture.config.reconnect_timeout_override = Some(Arc::new(ShortTimeoutForA));
+    fixture
+        .report_alive("a")
+        .report_alive("b")
+        .report_failed("a")
+        .report_failed("b");
+    fixture.drain_events();
+    for (duration, expected_event) in [
         (DAY / 24, None),
         (DAY / 2, Some("reap a")),
         (DAY, Some("reap b")),
     ] {
-        talk.pass(time);
-        assert_eq!(talk.heard(), Vec::from_iter(reaped));
+        fixture.advance(duration);
+        assert_eq!(fixture.drain_events(), Vec::from_iter(expected_event));
     }
 }
 
 #[test]
 fn pruned_failed_node_is_reaped_immediately() {
-    let mut talk = Talk::new();
-    talk.alive("a").silent("a");
-    talk.heard();
-    assert_eq!(talk.prune("a", 5), PassOn);
-    assert_eq!(talk.heard(), ["leave a", "reap a"]);
-    assert_eq!((talk.prune("a", 5), talk.leave("a", 6)), (Ignore, PassOn));
-    assert_eq!(talk.status("a"), None);
+    let mut fixture = Fixture::new();
+    fixture.report_alive("a").report_failed("a");
+    fixture.drain_events();
+    assert_eq!(fixture.prune_intent("a", 5), Rebroadcast);
+    assert_eq!(fixture.drain_events(), ["leave a", "reap a"]);
+    assert_eq!(
+        (fixture.prune_intent("a", 5), fixture.leave_intent("a", 6)),
+        (Ignore, Rebroadcast)
+    );
+    assert_eq!(fixture.member_status("a"), None);
 }
 
 #[test]
 fn leaving_node_is_pruned_after_grace_period() {
-    let mut talk = Talk::new();
-    talk.alive("a").alive("b");
-    talk.leave("a", 5);
-    talk.leave("b", 5);
-    talk.prune("a", 6);
-    talk.prune("b", 6);
-    talk.heard();
-    talk.pass(Duration::from_secs(5));
-    assert_eq!(talk.status("b"), Some(Leaving));
-    // A Serf agent refutes the prune.
-    assert_eq!(talk.stay("b", 7), PassOn);
-    talk.silent("a");
-    talk.pass(Duration::from_secs(1));
-    assert_eq!(talk.heard(), ["leave a", "reap a", "reap b"]);
+    let mut fixture = Fixture::new();
+    fixture.report_alive("a").report_alive("b");
+    fixture.leave_intent("a", 5);
+    fixture.leave_intent("b", 5);
+    fixture.prune_intent("a", 6);
+    fixture.prune_intent("b", 6);
+    fixture.drain_events();
+    fixture.advance(Duration::from_secs(5));
+    assert_eq!(fixture.member_status("b"), Some(Leaving));
+    // A Serf agent refutes the prune, which does not prevent its removal.
+    assert_eq!(fixture.stay_intent("b", 7), Rebroadcast);
+    fixture.report_failed("a");
+    fixture.advance(Duration::from_secs(1));
+    assert_eq!(fixture.drain_events(), ["leave a", "reap a", "reap b"]);
 }
 
 #[test]
 fn node_pruned_while_running_returns_only_by_rejoining() {
-    let mut talk = Talk::new();
-    talk.alive("a").alive("b");
-    assert_eq!((talk.prune("a", 5), talk.prune("b", 5)), (PassOn, PassOn));
-    assert_eq!(talk.heard(), ["join a", "join b", "reap a", "reap b"]);
+    let mut fixture = Fixture::new();
+    fixture.report_alive("a").report_alive("b");
+    assert_eq!(
+        (fixture.prune_intent("a", 5), fixture.prune_intent("b", 5)),
+        (Rebroadcast, Rebroadcast)
+    );
+    assert_eq!(
+        fixture.drain_events(),
+        ["join a", "join b", "reap a", "reap b"]
+    );
     // A Serf agent refutes the prune once, and repeats the refutation in every push/pull.
-    assert_eq!((talk.stay("a", 6), talk.stay("a", 6)), (PassOn, Ignore));
-    talk.pass(Duration::from_secs(60));
-    assert_eq!(talk.stay("a", 6), Ignore);
+    assert_eq!(
+        (fixture.stay_intent("a", 6), fixture.stay_intent("a", 6)),
+        (Rebroadcast, Ignore)
+    );
+    fixture.advance(Duration::from_secs(60));
+    assert_eq!(fixture.stay_intent("a", 6), Ignore);
     assert!(
-        !talk.members.remove_tombstone("a"),
+        !fixture.members.remove_tombstone("a"),
         "the node has been running since the prune"
     );
-    assert_eq!(talk.stay("a", 7), PassOn);
-    talk.alive("a");
-    assert_eq!(talk.heard(), ["join a"]);
+    assert_eq!(fixture.stay_intent("a", 7), Rebroadcast);
+    fixture.report_alive("a");
+    assert_eq!(fixture.drain_events(), ["join a"]);
     // Node `b` is shut down. As a non-member, it causes no failure event.
-    talk.silent("b");
-    assert_eq!(talk.heard(), Vec::<String>::new());
-    assert!(talk.members.remove_tombstone("b"), "the node has restarted");
+    fixture.report_failed("b");
+    assert_eq!(fixture.drain_events(), Vec::<String>::new());
+    assert!(
+        fixture.members.remove_tombstone("b"),
+        "the node has restarted"
+    );
     // A duplicate of the prune arrives from another node.
-    assert_eq!(talk.alive("b").prune("b", 5), Ignore);
-    assert_eq!(talk.status("b"), Some(Alive));
+    assert_eq!(fixture.report_alive("b").prune_intent("b", 5), Ignore);
+    assert_eq!(fixture.member_status("b"), Some(Alive));
 }
 
-/// After a stall, a node receives messages back to back that other nodes received far apart.
+/// After a stall, a node may receive a prune and a much later join intent back to back. The join must not be
+/// mistaken for a refutation.
 #[test]
 fn join_intent_right_after_prune_readmits_node() {
-    let mut talk = Talk::new();
-    talk.alive("a").alive("b").alive("c").alive("d").alive("e");
-    talk.prune("a", 5);
-    assert_eq!((talk.join("a", 6), talk.join("a", 6)), (PassOn, Ignore));
-    talk.leave("b", 5);
-    talk.prune("b", 6);
-    assert_eq!((talk.join("b", 7), talk.join("b", 7)), (PassOn, Ignore));
+    let mut fixture = Fixture::new();
+    fixture
+        .report_alive("a")
+        .report_alive("b")
+        .report_alive("c")
+        .report_alive("d")
+        .report_alive("e");
+    fixture.prune_intent("a", 5);
+    assert_eq!(
+        (fixture.join_intent("a", 6), fixture.join_intent("a", 6)),
+        (Rebroadcast, Ignore)
+    );
+    fixture.leave_intent("b", 5);
+    fixture.prune_intent("b", 6);
+    assert_eq!(
+        (fixture.join_intent("b", 7), fixture.join_intent("b", 7)),
+        (Rebroadcast, Ignore)
+    );
     // The join and the prune are concurrent. Nodes that receive the join first keep the member.
-    talk.prune("c", 5);
-    assert_eq!((talk.join("c", 5), talk.join("c", 5)), (PassOn, Ignore));
-    talk.join("d", 5);
-    assert_eq!(talk.prune("d", 5), Ignore);
+    fixture.prune_intent("c", 5);
+    assert_eq!(
+        (fixture.join_intent("c", 5), fixture.join_intent("c", 5)),
+        (Rebroadcast, Ignore)
+    );
+    fixture.join_intent("d", 5);
+    assert_eq!(fixture.prune_intent("d", 5), Ignore);
     // Another node sends the join intent on behalf of a Serf agent. The agent's own intent, which may be a refutation, arrives
     // first.
-    talk.prune("e", 5);
-    assert_eq!((talk.stay("e", 7), talk.join("e", 4)), (PassOn, Ignore));
-    assert_eq!((talk.join("e", 6), talk.join("e", 6)), (PassOn, Ignore));
-    talk.alive("a").alive("c").alive("e");
-    talk.pass(Duration::from_secs(60));
+    fixture.prune_intent("e", 5);
+    assert_eq!(
+        (fixture.stay_intent("e", 7), fixture.join_intent("e", 4)),
+        (Rebroadcast, Ignore)
+    );
+    assert_eq!(
+        (fixture.join_intent("e", 6), fixture.join_intent("e", 6)),
+        (Rebroadcast, Ignore)
+    );
+    fixture
+        .report_alive("a")
+        .report_alive("c")
+        .report_alive("e");
+    fixture.advance(Duration::from_secs(60));
     for name in ["a", "b", "c", "d", "e"] {
-        assert_eq!(talk.status(name), Some(Alive), "{name}");
+        assert_eq!(fixture.member_status(name), Some(Alive), "{name}");
     }
 }
 
 #[test]
 fn local_node_reports_prune_without_refuting() {
-    let mut talk = Talk::new();
-    assert_eq!(talk.prune("me", 5), IntentReaction::Removed);
+    let mut fixture = Fixture::new();
+    assert_eq!(fixture.prune_intent("me", 5), IntentReaction::LocalPruned);
     assert_eq!(
-        (talk.prune("me", 5), talk.status("me")),
+        (fixture.prune_intent("me", 5), fixture.member_status("me")),
         (Ignore, Some(Alive))
     );
 }
 
 #[test]
 fn join_intent_clears_tombstone() {
-    let mut talk = Talk::new();
+    let mut fixture = Fixture::new();
     for name in ["a", "b"] {
-        talk.alive(name).silent(name);
-        talk.prune(name, 5);
+        fixture.report_alive(name).report_failed(name);
+        fixture.prune_intent(name, 5);
     }
-    talk.heard();
-    assert_eq!(talk.join("a", 6), PassOn);
-    talk.alive("a").alive("b");
-    assert_eq!(talk.heard(), ["join a"]);
-    assert_eq!(talk.leave("a", 6), Ignore);
+    fixture.drain_events();
+    assert_eq!(fixture.join_intent("a", 6), Rebroadcast);
+    fixture.report_alive("a").report_alive("b");
+    assert_eq!(fixture.drain_events(), ["join a"]);
+    assert_eq!(fixture.leave_intent("a", 6), Ignore);
 }
 
 #[test]
 fn tombstones_expire_after_a_day() {
-    let mut talk = Talk::new();
-    talk.alive("a").silent("a");
-    talk.prune("a", 5);
-    talk.heard();
-    talk.pass(DAY + Duration::from_secs(1));
-    talk.alive("a");
-    assert_eq!(talk.heard(), ["join a"]);
+    let mut fixture = Fixture::new();
+    fixture.report_alive("a").report_failed("a");
+    fixture.prune_intent("a", 5);
+    fixture.drain_events();
+    fixture.advance(DAY + Duration::from_secs(1));
+    fixture.report_alive("a");
+    assert_eq!(fixture.drain_events(), ["join a"]);
 }
 
 #[test]
-fn updates_keep_the_status() {
-    let mut talk = Talk::new();
-    talk.alive("a");
-    talk.leave("a", 5);
-    let version = talk.members.version;
-    let tagged = node("a").with_tags([("role", "web")].into_iter().collect());
-    talk.members.handle_update(tagged.clone());
-    assert_eq!(talk.heard(), ["join a", "update a"]);
-    let member = talk.members.get("a").expect("a member");
+fn tag_update_preserves_status() {
+    let mut fixture = Fixture::new();
+    fixture.report_alive("a");
+    fixture.leave_intent("a", 5);
+    let version = fixture.members.version;
+    let tagged = alive_member("a").with_tags([("role", "web")].into_iter().collect());
+    fixture.members.handle_update(tagged.clone());
+    assert_eq!(fixture.drain_events(), ["join a", "update a"]);
+    let member = fixture.members.get("a").expect("a member");
     assert_eq!((member.status, &member.tags), (Leaving, &tagged.tags));
-    assert!(talk.members.version > version);
-    talk.members.handle_update(node("unknown"));
-    assert_eq!(talk.heard(), Vec::<String>::new());
+    assert!(fixture.members.version > version);
+    fixture.members.handle_update(alive_member("unknown"));
+    assert_eq!(fixture.drain_events(), Vec::<String>::new());
 }
 
 proptest! {
-    /// Whatever gossip and other nodes report, the counts match the members, the local node is a member, and the events
-    /// describe the member list completely.
+    /// For any sequence of gossip events and intents, the counts match the members, the local node is a member, and
+    /// the emitted events are enough to reconstruct the member list.
     #[test]
     fn counts_and_events_match_member_list(
         steps in proptest::collection::vec((0u8..8, 0usize..4, 0u64..12), 0..80)
     ) {
-        let mut talk = Talk::new();
+        let mut fixture = Fixture::new();
         let names = ["me", "a", "b", "c"];
-        let mut listener = std::collections::BTreeSet::from(["me".to_owned()]);
-        for (step, name, ltime) in steps {
+        let mut names_from_events = std::collections::BTreeSet::from(["me".to_owned()]);
+        for (action, name, ltime) in steps {
             let name = names[name];
-            let version = talk.members.version;
-            match step {
-                0 | 1 if name != "me" => { talk.alive(name); }
-                2 if name != "me" => { talk.silent(name); }
-                3 => { talk.join(name, ltime); }
-                4 => { talk.leave(name, ltime); }
-                5 => { talk.prune(name, ltime); }
-                6 if name != "me" => talk.members.handle_gone(talk.now, name, true, None),
-                _ => talk.pass(Duration::from_secs(ltime * 3600)),
+            let version = fixture.members.version;
+            match action {
+                0 | 1 if name != "me" => { fixture.report_alive(name); }
+                2 if name != "me" => { fixture.report_failed(name); }
+                3 => { fixture.join_intent(name, ltime); }
+                4 => { fixture.leave_intent(name, ltime); }
+                5 => { fixture.prune_intent(name, ltime); }
+                6 if name != "me" => fixture.members.handle_departure(fixture.now, name, true, None),
+                _ => fixture.advance(Duration::from_secs(ltime * 3600)),
             }
-            while let Some((event, _)) = talk.members.poll_event() {
-                prop_assert!(talk.members.version > version);
+            while let Some((event, _)) = fixture.members.poll_event() {
+                prop_assert!(fixture.members.version > version);
                 for member in event.members {
                     if event.kind == MemberEventKind::Reap {
-                        listener.remove(&*member.name);
+                        names_from_events.remove(&*member.name);
                     } else {
-                        listener.insert(member.name.to_string());
+                        names_from_events.insert(member.name.to_string());
                     }
                 }
             }
-            let known: std::collections::BTreeSet<String> =
-                talk.members.iter().map(|member| member.name.to_string()).collect();
-            prop_assert_eq!(&known, &listener);
-            prop_assert_eq!(talk.members.with_status(Failed).count(), talk.members.failed);
-            prop_assert_eq!(talk.members.with_status(Left).count(), talk.members.left);
-            prop_assert!(talk.members.get(talk.members.local_name()).is_some());
-            prop_assert!(known.iter().all(|name| !talk.members.traces.contains_key(&talk.members.key(name))));
+            let listed_names: std::collections::BTreeSet<String> =
+                fixture.members.iter().map(|member| member.name.to_string()).collect();
+            prop_assert_eq!(&listed_names, &names_from_events);
+            prop_assert_eq!(fixture.members.iter_with_status(Failed).count(), fixture.members.failed_count);
+            prop_assert_eq!(fixture.members.iter_with_status(Left).count(), fixture.members.left_count);
+            prop_assert!(fixture.members.get(fixture.members.local_name()).is_some());
+            prop_assert!(listed_names.iter().all(|name| !fixture.members.buffered_intents.contains_key(&fixture.members.name_hash(name))));
         }
     }
 }
 
 #[test]
 fn leaving_status_expires_if_node_stays_alive() {
-    let mut talk = Talk::new();
-    talk.alive("a").alive("b");
-    assert_eq!(talk.leave("a", 5), PassOn);
-    talk.pass(LEAVE_MAX / 2);
-    assert_eq!(talk.status("a"), Some(Leaving));
-    talk.pass(LEAVE_MAX / 2);
-    assert_eq!(talk.status("a"), Some(Alive));
-    // A member that goes silent within the limit has left.
-    assert_eq!(talk.leave("b", 6), PassOn);
-    talk.pass(LEAVE_MAX / 2);
-    talk.silent("b").pass(LEAVE_MAX);
-    assert_eq!(talk.status("b"), Some(Left));
+    let mut fixture = Fixture::new();
+    fixture.report_alive("a").report_alive("b");
+    assert_eq!(fixture.leave_intent("a", 5), Rebroadcast);
+    fixture.advance(LEAVING_DURATION_MAX / 2);
+    assert_eq!(fixture.member_status("a"), Some(Leaving));
+    fixture.advance(LEAVING_DURATION_MAX / 2);
+    assert_eq!(fixture.member_status("a"), Some(Alive));
+    // A leaving member that stops responding within the limit counts as left.
+    assert_eq!(fixture.leave_intent("b", 6), Rebroadcast);
+    fixture.advance(LEAVING_DURATION_MAX / 2);
+    fixture.report_failed("b").advance(LEAVING_DURATION_MAX);
+    assert_eq!(fixture.member_status("b"), Some(Left));
 }
 
 #[test]
 fn buffered_intents_are_bounded_and_expire() {
-    let mut talk = Talk::new();
-    for number in 0..TRACES_MIN - 1 {
-        assert_eq!(talk.join(&number.to_string(), 1), PassOn);
+    let mut fixture = Fixture::new();
+    for number in 0..INTENT_CAPACITY_MIN - 1 {
+        assert_eq!(fixture.join_intent(&number.to_string(), 1), Rebroadcast);
     }
-    assert_eq!(talk.join("renewed", 1), PassOn);
-    assert_eq!(talk.join("one too many", 1), Ignore);
-    talk.pass(Duration::from_secs(60));
-    assert_eq!(talk.leave("renewed", 2), PassOn);
-    talk.pass(INTENT_LIFETIME);
-    assert_eq!(talk.members.traces(), 1);
+    assert_eq!(fixture.join_intent("renewed", 1), Rebroadcast);
+    assert_eq!(fixture.join_intent("one too many", 1), Ignore);
+    fixture.advance(Duration::from_secs(60));
+    assert_eq!(fixture.leave_intent("renewed", 2), Rebroadcast);
+    fixture.advance(INTENT_LIFETIME);
+    assert_eq!(fixture.members.buffered_intent_count(), 1);
     assert_eq!(
-        (talk.leave("renewed", 2), talk.join("0", 1)),
-        (Ignore, PassOn)
+        (
+            fixture.leave_intent("renewed", 2),
+            fixture.join_intent("0", 1)
+        ),
+        (Ignore, Rebroadcast)
     );
-    talk.pass(INTENT_LIFETIME);
-    assert!(talk.members.traces.capacity() < 100);
+    fixture.advance(INTENT_LIFETIME);
+    assert!(fixture.members.buffered_intents.capacity() < 100);
 }

@@ -1,10 +1,13 @@
-//! Payloads of internal queries and their responses: key operations and name conflicts.
+//! Wire format of the payloads of Serf's internal queries and their responses.
+//!
+//! Nodes send internal queries to each other for two purposes: to change or list encryption keys, and to vote on a
+//! name conflict. Like a top-level message, each payload is a type byte followed by MessagePack.
 
 use std::net::{IpAddr, SocketAddr};
 
 use serde::{Deserialize, Deserializer, Serialize};
 
-use super::{DecodeError, body, ip, messages, payload};
+use super::{DecodeError, ip, message_body, messages, payload};
 use crate::model::{Member, Tags};
 use crate::util::msgpack;
 use crate::util::msgpack::value::{Text, nil_if_empty, or_zero};
@@ -14,88 +17,98 @@ messages! {
     NodeKeyResponse: 8;
 }
 
-/// The payload of a key query.
+/// The payload of a query that installs, uses, removes or lists encryption keys.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct NodeKeyRequest<'a> {
-    /// The key; empty for queries that need none.
+    /// The raw encryption key. Empty in a `list-keys` query.
     #[serde(rename = "Key", borrow, with = "payload")]
     pub key: &'a [u8],
 }
 
-/// The response to a key query.
+/// One node's response to a [`NodeKeyRequest`].
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default, rename_all = "PascalCase")]
 pub struct NodeKeyResponse {
     /// The node's keys in base64, if they were requested.
-    #[serde(serialize_with = "nil_if_empty", deserialize_with = "strings")]
+    #[serde(
+        serialize_with = "nil_if_empty",
+        deserialize_with = "deserialize_strings"
+    )]
     pub keys: Vec<String>,
     /// An error or an informational message.
-    #[serde(deserialize_with = "string")]
+    #[serde(deserialize_with = "deserialize_string")]
     pub message: String,
     /// The node's primary key in base64, if keys were requested.
-    #[serde(deserialize_with = "string")]
+    #[serde(deserialize_with = "deserialize_string")]
     pub primary_key: String,
     /// Whether the operation succeeded.
     #[serde(deserialize_with = "or_zero")]
     pub result: bool,
-    /// Whether the node saves its keyring to a file. An extension record, which is only sent to serfling nodes.
+    /// Whether the node saves its keyring to a file, or `None` if it does not report that. This is a serfling
+    /// extension, which is sent only to serfling nodes.
     #[serde(
         rename = "X",
         with = "keyring_persisted",
         skip_serializing_if = "Option::is_none"
     )]
-    pub kept: Option<bool>,
+    pub persisted: Option<bool>,
 }
 
-/// The extension records of a [`NodeKeyResponse`].
+/// Serde adapter that encodes `NodeKeyResponse::persisted` as an extension record: type, length 1, and the flag.
 mod keyring_persisted {
     use serde::{Deserialize, Deserializer, Serializer};
 
     use crate::gossip::codec::extension::{Extensions, RecordType};
 
-    pub(super) fn serialize<S: Serializer>(kept: &Option<bool>, to: S) -> Result<S::Ok, S::Error> {
-        let flag = u8::from(*kept == Some(true));
-        to.serialize_bytes(&[RecordType::KeyringPersisted.into(), 1, flag])
+    pub(super) fn serialize<S: Serializer>(
+        persisted: &Option<bool>,
+        serializer: S,
+    ) -> Result<S::Ok, S::Error> {
+        let flag = u8::from(*persisted == Some(true));
+        serializer.serialize_bytes(&[RecordType::KeyringPersisted.into(), 1, flag])
     }
 
     pub(super) fn deserialize<'de, D: Deserializer<'de>>(
-        from: D,
+        deserializer: D,
     ) -> Result<Option<bool>, D::Error> {
-        let value = Extensions::deserialize(from)?.get(RecordType::KeyringPersisted);
+        let value = Extensions::deserialize(deserializer)?.get(RecordType::KeyringPersisted);
         Ok(value.and_then(<[u8]>::first).map(|flag| *flag != 0))
     }
 }
 
-fn string<'de, D: Deserializer<'de>>(deserializer: D) -> Result<String, D::Error> {
+fn deserialize_string<'de, D: Deserializer<'de>>(deserializer: D) -> Result<String, D::Error> {
     Text::deserialize(deserializer).map(Text::into_owned)
 }
 
-fn strings<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Vec<String>, D::Error> {
+fn deserialize_strings<'de, D: Deserializer<'de>>(
+    deserializer: D,
+) -> Result<Vec<String>, D::Error> {
     let texts: Vec<Text<'_>> = or_zero(deserializer)?;
     Ok(texts.into_iter().map(Text::into_owned).collect())
 }
 
-/// A vote in a name conflict.
+/// A vote in a name conflict: the member that the voter knows under the contested name.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct ConflictResponse {
     /// Address of the member with the contested name; `None` if the voter knows no such member.
     pub addr: Option<SocketAddr>,
 }
 
-/// The fields of a vote that are needed for the tally.
+/// The fields of a [`WireMember`] that are needed to count a vote. The other fields are skipped when decoding.
 #[derive(Deserialize)]
-struct Voted {
+struct VoteAddress {
     #[serde(rename = "Addr", with = "ip")]
     addr: IpAddr,
     #[serde(rename = "Port", default, deserialize_with = "or_zero")]
     port: u16,
 }
 
-/// A member as Serf encodes it.
+/// A member as Serf encodes it in a vote. The `delegate` versions are those of Serf, and the `protocol` versions
+/// those of memberlist.
 #[derive(Serialize)]
 #[serde(rename_all = "PascalCase")]
-struct Known<'a> {
+struct WireMember<'a> {
     #[serde(with = "ip")]
     addr: IpAddr,
     delegate_cur: u8,
@@ -106,7 +119,7 @@ struct Known<'a> {
     protocol_cur: u8,
     protocol_max: u8,
     protocol_min: u8,
-    /// The numbers are those of Serf (`MemberStatus` in `serf/serf.go`).
+    /// The status, numbered as in Serf (`MemberStatus` in `serf/serf.go`).
     status: u8,
     tags: &'a Tags,
 }
@@ -118,7 +131,7 @@ impl ConflictResponse {
     /// Appends a vote for `member`, which is `None` if the voter does not know the name.
     pub fn encode(member: Option<&Member>, out: &mut Vec<u8>) {
         out.push(Self::TYPE);
-        let known = member.map(|member| Known {
+        let wire_member = member.map(|member| WireMember {
             addr: member.addr,
             delegate_cur: member.delegate.cur,
             delegate_max: member.delegate.max,
@@ -131,15 +144,17 @@ impl ConflictResponse {
             status: member.status as u8,
             tags: &member.tags,
         });
-        msgpack::write_raw(out, &known);
+        msgpack::write_raw(out, &wire_member);
     }
 
-    /// Decodes the message, type byte included.
+    /// Decodes the message, including its type byte.
     ///
-    /// # Errors [`DecodeError`].
+    /// # Errors
+    ///
+    /// Returns [`DecodeError`] if the type byte does not match or the body is malformed.
     pub fn decode(bytes: &[u8]) -> Result<Self, DecodeError> {
-        let voted: Option<Voted> = msgpack::decode(body(bytes, Self::TYPE)?)?;
-        let addr = voted.map(|voted| SocketAddr::new(voted.addr, voted.port));
+        let vote: Option<VoteAddress> = msgpack::decode(message_body(bytes, Self::TYPE)?)?;
+        let addr = vote.map(|vote| SocketAddr::new(vote.addr, vote.port));
         Ok(Self { addr })
     }
 }

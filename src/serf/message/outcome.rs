@@ -1,4 +1,9 @@
-//! The extension records of queries and their responses. `docs/protocol.md` specifies them under "Query outcomes".
+//! Wire format of query outcomes, serfling's extension with which a node reports whether its query handler
+//! succeeded.
+//!
+//! Requests and reports are extension records, each a type byte, a length byte and a value, in ordinary query and
+//! response messages. An outcome travels as an ack whose payload is the tail of the handler's output.
+//! `docs/protocol.md` specifies the records under "Query outcomes".
 
 use super::{FLAG_ACK, QueryMessage, QueryResponseMessage};
 use crate::gossip::codec::extension::{Extensions, RecordType, push_record};
@@ -6,17 +11,17 @@ use crate::model::{OutcomeStatus, QueryId, QueryOutcome};
 
 /// The maximum length of a transmitted reason, in bytes.
 const REASON_BYTES_MAX: usize = 128;
-/// The flag that marks truncated output, in the second byte of an `Outcome` record.
-const TRUNCATED: u8 = 1;
+/// The flag that marks truncated output, in the second byte of the outcome record.
+const FLAG_TRUNCATED: u8 = 1;
 
-/// What the sender of a query wants to know about its handlers.
+/// Which outcomes the sender of a query wants to have reported.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Reporting {
-    /// Nothing: the sender is a Serf agent, which would count an outcome as a duplicate ack.
+pub enum OutcomeReporting {
+    /// No outcomes. The sender is a Serf agent, which would count an outcome as a duplicate ack.
     None,
     /// Failures, on a best-effort basis. This is a plain query from a serfling agent.
     Failures,
-    /// Every outcome. The sender retransmits until it has one.
+    /// Every outcome. The sender retransmits the query until it receives an outcome.
     All,
 }
 
@@ -24,7 +29,7 @@ impl<'a> QueryMessage<'a> {
     /// The extensions of a query that requests outcomes.
     pub const OUTCOME_REQUEST: Extensions<'a> =
         Extensions::new(&[RecordType::OutcomeRequest as u8, 0]);
-    /// The extensions of a retransmission of that query.
+    /// The extensions of a retransmitted query, which both requests the outcome and polls for it.
     pub const RETRANSMISSION: Extensions<'a> = Extensions::new(&[
         RecordType::OutcomeRequest as u8,
         0,
@@ -35,13 +40,13 @@ impl<'a> QueryMessage<'a> {
     pub const OUTCOME_POLL: Extensions<'a> = Extensions::new(&[RecordType::OutcomePoll as u8, 0]);
 
     /// Which outcomes the receiver must report.
-    pub fn reporting(&self) -> Reporting {
+    pub fn reporting(&self) -> OutcomeReporting {
         if self.extensions.get(RecordType::OutcomeRequest).is_some() {
-            Reporting::All
+            OutcomeReporting::All
         } else if self.extensions.is_present() {
-            Reporting::Failures
+            OutcomeReporting::Failures
         } else {
-            Reporting::None
+            OutcomeReporting::None
         }
     }
 
@@ -52,33 +57,40 @@ impl<'a> QueryMessage<'a> {
 }
 
 impl QueryResponseMessage<'_> {
-    /// Appends the message in which the node `from` reports its outcome of `query`.
+    /// Appends the message in which the node `from` reports its outcome of a query. Long output and long reasons are
+    /// truncated.
     ///
-    /// A status that only the sender of a query can infer is transmitted as a failure.
-    pub fn encode_outcome(from: &str, query: QueryId, outcome: &QueryOutcome, out: &mut Vec<u8>) {
-        let status = match outcome.status {
+    /// The wire format has three statuses: 0 for success, 1 for failure and 2 for no handler. Any other status,
+    /// which only the sender of a query can infer, is transmitted as a failure.
+    pub fn encode_outcome(
+        from: &str,
+        query_id: QueryId,
+        outcome: &QueryOutcome,
+        out: &mut Vec<u8>,
+    ) {
+        let status_byte = match outcome.status {
             OutcomeStatus::Ok => 0,
             OutcomeStatus::NoHandler => 2,
             _ => 1,
         };
-        let start = outcome.output.len();
-        let start = start.saturating_sub(QueryOutcome::OUTPUT_BYTES_MAX);
-        let output = outcome.output.get(start..).unwrap_or_default();
-        let truncated = outcome.truncated || start > 0;
-        let flags = if truncated { TRUNCATED } else { 0 };
+        let output_start = outcome.output.len();
+        let output_start = output_start.saturating_sub(QueryOutcome::OUTPUT_BYTES_MAX);
+        let output = outcome.output.get(output_start..).unwrap_or_default();
+        let truncated = outcome.truncated || output_start > 0;
+        let flags = if truncated { FLAG_TRUNCATED } else { 0 };
 
         let mut records = Vec::new();
-        push_record(&mut records, RecordType::Outcome, &[status, flags]);
+        push_record(&mut records, RecordType::Outcome, &[status_byte, flags]);
         if let Some(code) = outcome.exit_code {
             push_record(&mut records, RecordType::ExitCode, &[code]);
         }
-        let end = outcome.reason.floor_char_boundary(REASON_BYTES_MAX);
-        if let Some(reason @ [_, ..]) = outcome.reason.as_bytes().get(..end) {
+        let reason_end = outcome.reason.floor_char_boundary(REASON_BYTES_MAX);
+        if let Some(reason @ [_, ..]) = outcome.reason.as_bytes().get(..reason_end) {
             push_record(&mut records, RecordType::OutcomeReason, reason);
         }
         QueryResponseMessage {
             extensions: Extensions::new(&records),
-            ..QueryResponseMessage::new(from, query, FLAG_ACK, output)
+            ..QueryResponseMessage::new(from, query_id, FLAG_ACK, output)
         }
         .encode(out);
     }
@@ -96,7 +108,7 @@ impl QueryResponseMessage<'_> {
         let exit_code = self.extensions.get(RecordType::ExitCode);
         let mut outcome = QueryOutcome::new(status, reason).with_output(self.payload);
         outcome.exit_code = exit_code.and_then(|value| value.first().copied());
-        outcome.truncated |= flags & TRUNCATED != 0;
+        outcome.truncated |= flags & FLAG_TRUNCATED != 0;
         Some(outcome)
     }
 }
@@ -105,15 +117,15 @@ impl QueryResponseMessage<'_> {
 mod tests {
     use super::*;
 
-    const QUERY: QueryId = QueryId { ltime: 9, id: 77 };
+    const QUERY_ID: QueryId = QueryId { ltime: 9, id: 77 };
 
     /// Asserts that the specification contains `bytes` as a test vector.
-    fn assert_specified(bytes: &[u8]) {
+    fn assert_is_documented_test_vector(bytes: &[u8]) {
         let hex: Vec<String> = bytes.iter().map(|byte| format!("{byte:02x}")).collect();
         let specification = include_str!("../../../docs/protocol.md");
-        let words: Vec<&str> = specification.split_whitespace().collect();
+        let tokens: Vec<&str> = specification.split_whitespace().collect();
         let vector = format!("```text {} ```", hex.join(" "));
-        assert!(words.join(" ").contains(&vector), "{vector}");
+        assert!(tokens.join(" ").contains(&vector), "{vector}");
     }
 
     #[test]
@@ -123,8 +135,8 @@ mod tests {
             addr: [10, 0, 0, 1].into(),
             filters: Vec::new(),
             flags: FLAG_ACK,
-            id: QUERY.id,
-            ltime: QUERY.ltime,
+            id: QUERY_ID.id,
+            ltime: QUERY_ID.ltime,
             name: "deploy".into(),
             payload: b"v2",
             port: 7946,
@@ -134,19 +146,19 @@ mod tests {
             extensions: QueryMessage::OUTCOME_REQUEST,
         }
         .encode(&mut bytes);
-        assert_specified(&bytes);
+        assert_is_documented_test_vector(&bytes);
         let query = QueryMessage::decode(&bytes).unwrap();
         assert_eq!(
             (query.reporting(), query.is_poll()),
-            (Reporting::All, false)
+            (OutcomeReporting::All, false)
         );
 
         let outcome = QueryOutcome::failed("exit status 2")
             .with_exit_code(2)
             .with_output(b"No space left");
         let mut bytes = Vec::new();
-        QueryResponseMessage::encode_outcome("n2", QUERY, &outcome, &mut bytes);
-        assert_specified(&bytes);
+        QueryResponseMessage::encode_outcome("n2", QUERY_ID, &outcome, &mut bytes);
+        assert_is_documented_test_vector(&bytes);
         let response = QueryResponseMessage::decode(&bytes).unwrap();
         assert_eq!(response.outcome(), Some(outcome));
     }
@@ -156,19 +168,21 @@ mod tests {
         let mut outcome = QueryOutcome::failed("é".repeat(500));
         outcome.output = vec![b'x'; 5000];
         let mut bytes = Vec::new();
-        QueryResponseMessage::encode_outcome(&"n".repeat(64), QUERY, &outcome, &mut bytes);
+        QueryResponseMessage::encode_outcome(&"n".repeat(64), QUERY_ID, &outcome, &mut bytes);
         assert!(bytes.len() <= 1024, "{}", bytes.len());
         let decoded = QueryResponseMessage::decode(&bytes).unwrap().outcome();
         let decoded = decoded.unwrap();
         assert!(decoded.truncated);
+        // Each "é" takes two of the reason's 128 bytes.
         assert_eq!(decoded.reason, "é".repeat(64));
     }
 
     #[test]
     fn unrecognized_status_is_a_failure() {
         let response = QueryResponseMessage {
+            // A three-byte value: the unknown status 200, no flags, and a trailing byte that is ignored.
             extensions: Extensions::new(&[RecordType::Outcome as u8, 3, 200, 0, 7]),
-            ..QueryResponseMessage::new("n2", QUERY, FLAG_ACK, b"")
+            ..QueryResponseMessage::new("n2", QUERY_ID, FLAG_ACK, b"")
         };
         assert_eq!(response.outcome().unwrap().status, OutcomeStatus::Failed);
     }

@@ -1,7 +1,8 @@
-//! Query filters, which select the nodes that respond.
+//! Evaluates query filters, which select the nodes that respond to a query by name or by tag.
 //!
-//! Filters are untrusted input, so all filters of a query share one [`Budget`]. This node does not respond to a query that
-//! exceeds the budget or has an invalid filter. The query is still rebroadcast, because other nodes may accept it.
+//! Filters are untrusted input and may contain expensive regular expressions. All filters of a query therefore share
+//! one [`Budget`], which counts work in abstract *steps*. This node does not respond to a query that exceeds the
+//! budget or has an invalid filter. The query is still rebroadcast, because other nodes may accept it.
 
 use std::collections::HashSet;
 
@@ -12,16 +13,16 @@ use crate::serf::message::{DecodeError, Filter, TagFilter};
 use crate::util::expression::{Anchors, Budget, Expression, ExpressionError, Matcher, OverBudget};
 use crate::util::lossless;
 
-/// Cost of checking a member, and of each of its tags.
+/// Steps deducted from the budget for each member that is checked, and for each tag that is searched.
 const STEPS_PER_CHECK: usize = 2;
 
 /// Evaluates query filters, and counts their cost and failures.
 #[derive(Debug, Default)]
 pub(crate) struct QueryFilters {
     /// Number of queries that were ignored because their filters were invalid or over budget.
-    pub(crate) refused: u64,
+    pub(crate) rejected_count: u64,
     /// Total cost of evaluating filters, in steps.
-    pub(crate) steps: u64,
+    pub(crate) total_steps: u64,
 }
 
 /// Why a filter could not be evaluated.
@@ -29,7 +30,7 @@ pub(crate) struct QueryFilters {
 pub(crate) enum FilterError {
     #[error("failed to decode query filter: {0}")]
     Decode(#[from] DecodeError),
-    /// The expression can be of any length; the error quotes only the relevant part.
+    /// The regular expression is invalid. It can be of any length, so the message quotes only the relevant part.
     #[error("failed to compile filter regex: {0}")]
     Compile(#[from] ExpressionError),
     #[error("failed to match filter regex: {0}")]
@@ -37,52 +38,54 @@ pub(crate) enum FilterError {
 }
 
 impl QueryFilters {
-    /// Whether a node matches all filters of a received query.
+    /// Whether a node matches all filters of a received query. A filter that cannot be evaluated is logged, and
+    /// counts as a mismatch.
     pub(crate) fn matches_all_filters(&mut self, filters: &[&[u8]], node: &Member) -> bool {
-        let count = self.count(filters, std::iter::once(node));
-        count.map_or_else(
+        let match_count = self.count_matching(filters, std::iter::once(node));
+        match_count.map_or_else(
             |error| {
-                self.refused += 1;
+                self.rejected_count += 1;
                 warn!("serf: {error}");
                 false
             },
-            |count| count > 0,
+            |match_count| match_count > 0,
         )
     }
 
-    /// Number of these nodes that pass all filters.
-    pub(crate) fn count<'m>(
+    /// Counts the nodes that match all of the encoded `filters`, within the budget of one query.
+    pub(crate) fn count_matching<'m>(
         &mut self,
         filters: &[&[u8]],
         nodes: impl Iterator<Item = &'m Member>,
     ) -> Result<usize, FilterError> {
-        let mut budget = Budget::query();
-        let count = count(filters, nodes.collect(), &mut budget);
-        self.steps += budget.steps();
-        count
+        let mut budget = Budget::for_query();
+        let match_count = count_matching(filters, nodes.collect(), &mut budget);
+        self.total_steps += budget.steps();
+        match_count
     }
 }
 
-/// Applies each filter in turn to the remaining nodes, and stops early when no node is left.
-fn count(
+/// Applies each filter in turn to the remaining candidates, and returns how many are left. Stops early when none is
+/// left.
+fn count_matching(
     filters: &[&[u8]],
-    mut through: Vec<&Member>,
+    mut candidates: Vec<&Member>,
     budget: &mut Budget,
 ) -> Result<usize, FilterError> {
     let mut matcher = Matcher::default();
     for filter in filters {
-        if through.is_empty() {
+        if candidates.is_empty() {
             break;
         }
-        budget.charge_steps(STEPS_PER_CHECK * through.len() + filter.len())?;
+        budget.charge_steps(STEPS_PER_CHECK * candidates.len() + filter.len())?;
         match Filter::decode(filter)? {
-            Filter::Nodes(names) => match through[..] {
-                // Fast path for the common case of checking only the local node.
-                [node] if !names.contains(&&*lossless::to_bytes(&node.name)) => through.clear(),
+            Filter::Nodes(names) => match candidates[..] {
+                // Fast path for the common case of checking only the local node, which needs no hash set.
+                [node] if !names.contains(&&*lossless::to_bytes(&node.name)) => candidates.clear(),
                 [_] => {}
                 _ => {
                     let names: HashSet<&[u8]> = names.into_iter().collect();
-                    through.retain(|node| names.contains(&*lossless::to_bytes(&node.name)));
+                    candidates.retain(|node| names.contains(&*lossless::to_bytes(&node.name)));
                 }
             },
             Filter::Tag(TagFilter { tag, expression }) => {
@@ -92,15 +95,15 @@ fn count(
                     let value = tags.get(&tag).unwrap_or_default();
                     matcher.matches(&expression, value, budget)
                 };
-                let mut passed = Vec::new();
-                for node in through {
+                let mut matching_nodes = Vec::new();
+                for node in candidates {
                     if matches(&node.tags)? {
-                        passed.push(node);
+                        matching_nodes.push(node);
                     }
                 }
-                through = passed;
+                candidates = matching_nodes;
             }
         }
     }
-    Ok(through.len())
+    Ok(candidates.len())
 }

@@ -1,15 +1,18 @@
 //! Received queries that are still open for a response, in a bounded table with per-sender quotas.
 //!
-//! An entry also caches the outcome that this node has reported, so that a lost outcome can be resent without running the
-//! handler again. Eviction loses that cache, but not the duplicate detection, which `History` owns.
+//! A query is kept until its deadline, but at most for [`QUERY_LIFETIME_MAX`]. It belongs to three *quota groups*:
+//! the queries that name the same source node, the queries that arrived from the same address, and the whole table.
+//! When a group reaches its limit, its oldest query is evicted. Both of the first two quotas are needed, because a
+//! spoofed query can name any source, and a member's address also sends the queries that the member forwards.
+//! Internal queries, which include key rotation, have separate capacity, so that a flood of user queries cannot
+//! evict them.
 //!
-//! A query is kept until its deadline, but at most for [`LIFETIME`]. Eviction removes the oldest query of the first group that
-//! has reached its limit: the same source node, the same sender address, or the whole table. Both quotas are needed, because a
-//! spoofed query can name any source, and a member's address also sends the queries that the member forwards. Internal queries,
-//! which include key rotation, have separate capacity.
+//! An entry also caches the outcome (success or failure of the handler) that this node has reported, so that a lost
+//! outcome can be resent without running the handler again. Eviction loses that cache, but not the duplicate
+//! detection, which `History` owns.
 //!
-//! Invariant: each query in `entries` has a timer and one entry in `order` per group, and `counts` holds the size of each group.
-//! A local query is also removed when it completes.
+//! Invariant: each query in `entries` has a timer and one entry per group in `queries_by_group`, and `group_sizes`
+//! holds the size of each group.
 
 use std::collections::{BTreeMap, HashMap};
 use std::hash::{BuildHasher, RandomState};
@@ -19,17 +22,17 @@ use std::time::{Duration, Instant};
 use super::INTERNAL_PREFIX;
 use crate::model::{ClusterError, QueryId};
 use crate::serf::context::Timer;
-use crate::serf::message::{QueryMessage, Reporting};
+use crate::serf::message::{OutcomeReporting, QueryMessage};
 use crate::util::timer_wheel::{TimerKey, TimerWheel};
 
-/// Maximum number of internal queries.
-const INTERNAL_MAX: usize = 1024;
+/// Maximum number of open internal queries, which do not count toward the configured capacity.
+const INTERNAL_QUERIES_MAX: usize = 1024;
 /// Longest time that a query is kept.
-pub(crate) const LIFETIME: Duration = Duration::from_secs(60 * 60);
+pub(crate) const QUERY_LIFETIME_MAX: Duration = Duration::from_secs(60 * 60);
 /// One source node can use a quarter of the capacity.
-const SOURCE_SHARE: usize = 4;
+const SOURCE_QUOTA_DIVISOR: usize = 4;
 /// One sender address can use half of the capacity.
-const FROM_SHARE: usize = 2;
+const SENDER_QUOTA_DIVISOR: usize = 2;
 
 /// Where to send the responses to a query.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -40,64 +43,65 @@ pub(crate) struct ReplyTo {
     pub(crate) relay_factor: u8,
 }
 
-/// A received query that can be answered.
+/// A received query that is open for a response.
 #[derive(Debug)]
 pub(crate) struct IncomingQuery {
     deadline: Instant,
     timer: TimerKey,
     pub(crate) reply_to: ReplyTo,
-    pub(super) reporting: Reporting,
-    /// Whether the owner reports the outcome explicitly, so that a response does not imply success.
-    pub(super) outcome_deferred: bool,
+    pub(super) reporting: OutcomeReporting,
+    /// Whether the application reports the outcome explicitly, so that a response does not imply success.
+    pub(super) is_outcome_deferred: bool,
     /// The encoded outcome, once it has been reported.
-    pub(super) outcome: Option<Box<[u8]>>,
-    /// When a poll was last answered.
-    pub(super) last_poll: Option<Instant>,
-    pub(super) answered: bool,
-    number: u64,
-    groups: [Group; 3],
+    pub(super) encoded_outcome: Option<Box<[u8]>>,
+    /// When this node last replied to a poll for the outcome. Used for rate limiting.
+    pub(super) last_poll_reply_at: Option<Instant>,
+    pub(super) has_responded: bool,
+    /// The insertion number, which orders the query within its groups.
+    sequence: u64,
+    quota_groups: [QuotaGroupId; 3],
 }
 
 impl IncomingQuery {
-    /// Marks the query as answered, unless it is already answered or has expired.
-    pub(crate) fn answer(&mut self, now: Instant) -> Result<(), ClusterError> {
-        if self.answered {
+    /// Records that the response is being sent. Fails if this node has already responded or the deadline has passed.
+    pub(crate) fn mark_responded(&mut self, now: Instant) -> Result<(), ClusterError> {
+        if self.has_responded {
             return Err(ClusterError::AlreadyResponded);
         }
         if self.deadline < now {
             return Err(ClusterError::ResponsePastDeadline);
         }
-        self.answered = true;
+        self.has_responded = true;
         Ok(())
     }
 }
 
-/// A set of queries that share a limit: all queries, the queries of one source node, or the queries from one address.
-type Group = u64;
+/// Identifies a set of queries that share a limit. This is a hash of the source node or sender address, or a
+/// constant for the whole table.
+type QuotaGroupId = u64;
 
-/// Received queries that can be answered.
+/// The received queries that are open for a response.
 #[derive(Debug, Default)]
 pub(crate) struct IncomingQueries {
-    /// Maximum number of client queries.
-    count_max: usize,
+    /// Maximum number of open user queries.
+    capacity: usize,
     entries: HashMap<QueryId, IncomingQuery>,
-    /// The queries of each group, oldest first.
-    order: BTreeMap<(Group, u64), QueryId>,
-    counts: HashMap<Group, usize>,
+    /// The queries keyed by group and insertion number, so that a group's oldest query is the first in its range.
+    queries_by_group: BTreeMap<(QuotaGroupId, u64), QueryId>,
+    group_sizes: HashMap<QuotaGroupId, usize>,
     hasher: RandomState,
-    next_number: u64,
-    pub(crate) displaced: u64,
+    next_sequence: u64,
+    pub(crate) evicted_count: u64,
 }
 
 impl IncomingQueries {
-    pub(crate) fn new(count_max: usize) -> Self {
+    pub(crate) fn new(capacity: usize) -> Self {
         Self {
-            count_max,
+            capacity,
             ..Self::default()
         }
     }
 
-    /// Number of queries.
     pub(crate) fn len(&self) -> usize {
         self.entries.len()
     }
@@ -118,38 +122,40 @@ impl IncomingQueries {
         deadline: Instant,
         timers: &mut TimerWheel<Timer>,
     ) {
-        let id = query.query();
+        let id = query.query_id();
         self.remove(id, timers);
-        let internal = query.name.starts_with(INTERNAL_PREFIX);
+        let is_internal = query.name.starts_with(INTERNAL_PREFIX);
         let groups = [
-            // The source node, which can be spoofed.
-            self.hasher.hash_one((0, internal, &query.source_node)),
-            // The sender address: the querying node, or a node that forwarded the query.
-            self.hasher.hash_one((1, internal, from)),
-            u64::from(internal),
+            // Queries that name the same source node, which can be spoofed. The leading 0 or 1 keeps the two kinds
+            // of hashes apart.
+            self.hasher.hash_one((0, is_internal, &query.source_node)),
+            // Queries from the same address, which belongs to the querying node or to a node that forwarded the
+            // query.
+            self.hasher.hash_one((1, is_internal, from)),
+            u64::from(is_internal),
         ];
-        self.make_room(internal, groups, timers);
-        let number = self.next_number;
-        self.next_number += 1;
+        self.evict_if_full(is_internal, groups, timers);
+        let sequence = self.next_sequence;
+        self.next_sequence += 1;
         for group in groups {
-            self.order.insert((group, number), id);
-            *self.counts.entry(group).or_default() += 1;
+            self.queries_by_group.insert((group, sequence), id);
+            *self.group_sizes.entry(group).or_default() += 1;
         }
         let query = IncomingQuery {
             deadline,
-            timer: timers.insert(deadline, Timer::Incoming(id)),
+            timer: timers.insert(deadline, Timer::IncomingQueryDeadline(id)),
             reply_to: ReplyTo {
                 addr: SocketAddr::new(query.addr, query.port),
                 name: (*query.source_node).to_owned(),
                 relay_factor: query.relay_factor,
             },
             reporting: query.reporting(),
-            outcome_deferred: false,
-            outcome: None,
-            last_poll: None,
-            answered: false,
-            number,
-            groups,
+            is_outcome_deferred: false,
+            encoded_outcome: None,
+            last_poll_reply_at: None,
+            has_responded: false,
+            sequence,
+            quota_groups: groups,
         };
         self.entries.insert(id, query);
     }
@@ -159,40 +165,49 @@ impl IncomingQueries {
             return;
         };
         timers.cancel(entry.timer);
-        for group in entry.groups {
-            self.order.remove(&(group, entry.number));
-            if let Some(count) = self.counts.get_mut(&group) {
+        for group in entry.quota_groups {
+            self.queries_by_group.remove(&(group, entry.sequence));
+            if let Some(count) = self.group_sizes.get_mut(&group) {
                 *count -= 1;
                 if *count == 0 {
-                    self.counts.remove(&group);
+                    self.group_sizes.remove(&group);
                 }
             }
         }
         if self.entries.is_empty() {
-            // Release the capacity left over from a flood.
+            // Release the capacity that a flood of queries has left allocated.
             self.entries = HashMap::new();
-            self.counts = HashMap::new();
+            self.group_sizes = HashMap::new();
         }
     }
 
     /// Evicts the oldest query of the first group that has reached its limit.
-    fn make_room(&mut self, internal: bool, groups: [Group; 3], timers: &mut TimerWheel<Timer>) {
-        let limit = if internal {
-            INTERNAL_MAX
+    fn evict_if_full(
+        &mut self,
+        is_internal: bool,
+        groups: [QuotaGroupId; 3],
+        timers: &mut TimerWheel<Timer>,
+    ) {
+        let limit = if is_internal {
+            INTERNAL_QUERIES_MAX
         } else {
-            self.count_max
+            self.capacity
         };
-        let limits = [limit / SOURCE_SHARE, limit / FROM_SHARE, limit];
-        let full = groups.into_iter().zip(limits).find(|(group, limit)| {
-            let count = self.counts.get(group).copied().unwrap_or_default();
+        let limits = [
+            limit / SOURCE_QUOTA_DIVISOR,
+            limit / SENDER_QUOTA_DIVISOR,
+            limit,
+        ];
+        let full_group = groups.into_iter().zip(limits).find(|(group, limit)| {
+            let count = self.group_sizes.get(group).copied().unwrap_or_default();
             count > 0 && count >= *limit
         });
-        let Some((group, _)) = full else {
+        let Some((group, _)) = full_group else {
             return;
         };
-        let mut oldest = self.order.range((group, 0)..=(group, u64::MAX));
-        if let Some((_, &id)) = oldest.next() {
-            self.displaced += 1;
+        let mut group_queries = self.queries_by_group.range((group, 0)..=(group, u64::MAX));
+        if let Some((_, &id)) = group_queries.next() {
+            self.evicted_count += 1;
             self.remove(id, timers);
         }
     }
@@ -204,16 +219,16 @@ mod tests {
 
     use super::*;
 
-    const COUNT_MAX: usize = 16;
+    const CAPACITY: usize = 16;
 
-    fn query(number: u32, source: u8, internal: bool) -> QueryMessage<'static> {
+    fn query_message(number: u32, source: u8, is_internal: bool) -> QueryMessage<'static> {
         QueryMessage {
             addr: IpAddr::from([10, 0, 0, 1]),
             filters: Vec::new(),
             flags: 0,
             id: number,
             ltime: number.into(),
-            name: if internal { "_serf_ping" } else { "load" }.into(),
+            name: if is_internal { "_serf_ping" } else { "load" }.into(),
             payload: b"",
             port: 7946,
             relay_factor: 0,
@@ -223,7 +238,7 @@ mod tests {
         }
     }
 
-    fn id(number: u32) -> QueryId {
+    fn query_id(number: u32) -> QueryId {
         QueryId {
             ltime: u64::from(number),
             id: number,
@@ -236,27 +251,27 @@ mod tests {
             steps in proptest::collection::vec((0u32..60, 0u8..6, 0u8..4, any::<bool>(), any::<bool>()), 1..300),
         ) {
             let now = Instant::now();
-            let mut queries = IncomingQueries::new(COUNT_MAX);
+            let mut queries = IncomingQueries::new(CAPACITY);
             let mut timers = TimerWheel::new(now);
-            for (number, source, from, internal, comes) in steps {
-                if comes {
+            for (number, source, from, is_internal, is_insert) in steps {
+                if is_insert {
                     let from = IpAddr::from([10, 0, 0, from]);
                     let deadline = now + Duration::from_secs(number.into());
-                    queries.insert(&query(number, source, internal), from, deadline, &mut timers);
-                    prop_assert!(queries.entries.contains_key(&id(number)));
+                    queries.insert(&query_message(number, source, is_internal), from, deadline, &mut timers);
+                    prop_assert!(queries.entries.contains_key(&query_id(number)));
                 } else {
-                    queries.remove(id(number), &mut timers);
+                    queries.remove(query_id(number), &mut timers);
                 }
-                prop_assert!(queries.entries.len() <= COUNT_MAX + INTERNAL_MAX);
-                prop_assert_eq!(queries.order.len(), 3 * queries.entries.len());
+                prop_assert!(queries.entries.len() <= CAPACITY + INTERNAL_QUERIES_MAX);
+                prop_assert_eq!(queries.queries_by_group.len(), 3 * queries.entries.len());
                 prop_assert_eq!(timers.len(), queries.entries.len());
-                let counted: usize = queries.counts.values().sum();
-                prop_assert_eq!(counted, queries.order.len());
+                let total: usize = queries.group_sizes.values().sum();
+                prop_assert_eq!(total, queries.queries_by_group.len());
             }
-            while let Some(Timer::Incoming(id)) = timers.pop_expired(now + Duration::from_secs(60)) {
+            while let Some(Timer::IncomingQueryDeadline(id)) = timers.pop_expired(now + Duration::from_secs(60)) {
                 queries.remove(id, &mut timers);
             }
-            prop_assert!(queries.order.is_empty() && queries.counts.is_empty());
+            prop_assert!(queries.queries_by_group.is_empty() && queries.group_sizes.is_empty());
         }
     }
 }

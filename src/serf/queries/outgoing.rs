@@ -1,6 +1,8 @@
-//! Outgoing queries: deduplicates responses and decides when a query is complete.
+//! Tracks the replies to the queries that this node has sent, and decides when a query is complete.
 //!
-//! Each node is counted once per query. Responses from non-members share a global limit, because their names can be spoofed.
+//! A node can send three kinds of replies: an ack, a response and an outcome. Relaying and retransmission cause
+//! duplicates, so each kind is counted once per node. Replies from non-members share a global limit, because an
+//! attacker can invent any number of names.
 
 use std::collections::HashMap;
 use std::hash::{BuildHasher, RandomState};
@@ -15,41 +17,42 @@ use crate::serf::message::{FLAG_ACK, QueryResponseMessage};
 use crate::util::timer_wheel::TimerKey;
 
 /// Maximum number of concurrent client queries.
-const ASKED_MAX: usize = 64 * 1024;
+const CLIENT_QUERIES_MAX: usize = 64 * 1024;
 /// Maximum number of responders per query in a small cluster. A larger cluster allows four times the number of members.
-const RESPONDERS_MIN: usize = 1024;
+const RESPONDER_LIMIT_MIN: usize = 1024;
 /// Maximum number of replies from non-members, across all queries.
 const NON_MEMBER_REPLIES_MAX: usize = 8 * 1024;
 
-/// The kinds of replies, as bits of the set that a node has sent.
-const ANSWER: u8 = 1;
-const ACK: u8 = 2;
-const OUTCOME: u8 = 4;
+/// Bit flag for a response. The flags of all replies from one node are combined in a `u8`.
+const REPLY_KIND_RESPONSE: u8 = 1;
+const REPLY_KIND_ACK: u8 = 2;
+const REPLY_KIND_OUTCOME: u8 = 4;
 
-fn said(answer: &QueryResponseMessage<'_>) -> u8 {
-    if answer.extensions.get(RecordType::Outcome).is_some() {
-        OUTCOME
-    } else if answer.flags & FLAG_ACK != 0 {
-        ACK
+/// Classifies a reply. An outcome also has the ack flag set, so it is checked first.
+fn reply_kind(reply: &QueryResponseMessage<'_>) -> u8 {
+    if reply.extensions.get(RecordType::Outcome).is_some() {
+        REPLY_KIND_OUTCOME
+    } else if reply.flags & FLAG_ACK != 0 {
+        REPLY_KIND_ACK
     } else {
-        ANSWER
+        REPLY_KIND_RESPONSE
     }
 }
 
-/// An outgoing query.
+/// A query that this node has sent, with the replies so far.
 #[derive(Debug)]
 pub(crate) struct OutgoingQuery {
-    pub(crate) asker: QueryOrigin,
-    /// The deadline timer.
-    pub(crate) timer: TimerKey,
+    pub(crate) origin: QueryOrigin,
+    /// Completes the query at its deadline.
+    pub(crate) deadline_timer: TimerKey,
     /// The kinds of replies received from each node. Keyed by name hash, because spoofed names can be long.
-    heard: HashMap<u64, u8>,
-    answers: usize,
-    acks: usize,
+    reply_kinds_by_node: HashMap<u64, u8>,
+    response_count: usize,
+    ack_count: usize,
     /// Number of replies from non-members.
-    strangers: usize,
-    /// The query completes early once this many nodes have responded, and acked if acks were requested.
-    enough: Option<usize>,
+    non_member_reply_count: usize,
+    /// If set, the query completes early once this many nodes have responded, and acked if acks were requested.
+    expected_responses: Option<usize>,
     wants_acks: bool,
 }
 
@@ -57,101 +60,110 @@ pub(crate) struct OutgoingQuery {
 #[derive(Debug, Default)]
 pub(crate) struct OutgoingQueries {
     entries: HashMap<QueryId, OutgoingQuery>,
-    strangers: usize,
+    non_member_reply_count: usize,
     hasher: RandomState,
     /// Number of replies that were ignored as unrequested, oversized, over a limit, or from an ineligible sender.
-    pub(crate) ignored: u64,
+    pub(crate) ignored_count: u64,
 }
 
 impl OutgoingQueries {
-    /// Number of queries.
     pub(crate) fn len(&self) -> usize {
         self.entries.len()
     }
 
-    pub(crate) fn check_room(&self, memory: MemoryBudget) -> Result<(), ClusterError> {
-        let limit = ASKED_MAX.min(2 * memory.remembered_entries());
+    /// Fails if the memory budget does not allow another client query.
+    pub(crate) fn check_capacity(&self, memory: MemoryBudget) -> Result<(), ClusterError> {
+        let limit = CLIENT_QUERIES_MAX.min(2 * memory.index_entries());
         if self.entries.len() >= limit {
             return Err(ClusterError::TooManyQueries(limit));
         }
         Ok(())
     }
 
-    /// Adds a query.
     pub(crate) fn insert(
         &mut self,
         id: QueryId,
-        timer: TimerKey,
-        asker: QueryOrigin,
-        enough: Option<usize>,
+        deadline_timer: TimerKey,
+        origin: QueryOrigin,
+        expected_responses: Option<usize>,
         wants_acks: bool,
     ) {
         let query = OutgoingQuery {
-            asker,
-            timer,
-            heard: HashMap::new(),
-            answers: 0,
-            acks: 0,
-            strangers: 0,
-            enough,
+            origin,
+            deadline_timer,
+            reply_kinds_by_node: HashMap::new(),
+            response_count: 0,
+            ack_count: 0,
+            non_member_reply_count: 0,
+            expected_responses,
             wants_acks,
         };
         self.entries.insert(id, query);
     }
 
-    pub(crate) fn asker(&self, id: QueryId) -> Option<QueryOrigin> {
-        self.entries.get(&id).map(|query| query.asker)
+    pub(crate) fn origin(&self, id: QueryId) -> Option<QueryOrigin> {
+        self.entries.get(&id).map(|query| query.origin)
     }
 
-    /// Counts a reply, unless it is a duplicate or `has_say` is false. `members` is the cluster size. Returns whether the query
-    /// is now complete, or `None` if the reply is ignored.
-    pub(crate) fn handle_response(
+    /// Counts a reply, unless it is a duplicate or its sender is not eligible. Returns whether the query is now
+    /// complete, or `None` if the reply is ignored.
+    pub(crate) fn record_reply(
         &mut self,
-        answer: &QueryResponseMessage<'_>,
+        reply: &QueryResponseMessage<'_>,
         is_member: bool,
-        members: usize,
-        has_say: bool,
+        member_count: usize,
+        is_eligible: bool,
     ) -> Option<bool> {
-        let query = self.entries.get_mut(&answer.query())?;
-        let said = said(answer);
-        let node = self.hasher.hash_one(&*answer.from);
-        let before = query.heard.get(&node).copied().unwrap_or_default();
-        if before & said != 0 {
+        let query = self.entries.get_mut(&reply.query_id())?;
+        let kind = reply_kind(reply);
+        let name_hash = self.hasher.hash_one(&*reply.from);
+        let seen_kinds = query
+            .reply_kinds_by_node
+            .get(&name_hash)
+            .copied()
+            .unwrap_or_default();
+        if seen_kinds & kind != 0 {
             return None;
         }
-        if !has_say
-            || (said == ACK && !query.wants_acks)
-            || answer.payload.len() > PACKET_BYTES_MAX
-            || (before == 0 && query.heard.len() >= RESPONDERS_MIN.max(4 * members))
-            || (!is_member && self.strangers >= NON_MEMBER_REPLIES_MAX)
+        // Ignore ineligible senders, unrequested acks and oversized payloads, and bound the memory that spoofed
+        // names can use.
+        if !is_eligible
+            || (kind == REPLY_KIND_ACK && !query.wants_acks)
+            || reply.payload.len() > PACKET_BYTES_MAX
+            || (seen_kinds == 0
+                && query.reply_kinds_by_node.len() >= RESPONDER_LIMIT_MIN.max(4 * member_count))
+            || (!is_member && self.non_member_reply_count >= NON_MEMBER_REPLIES_MAX)
         {
-            self.ignored += 1;
+            self.ignored_count += 1;
             debug!(
                 "serf: ignoring a duplicate or unexpected reply from {} (LTime: {})",
-                answer.from, answer.ltime
+                reply.from, reply.ltime
             );
             return None;
         }
-        query.heard.insert(node, before | said);
-        query.answers += usize::from(said == ANSWER);
-        query.acks += usize::from(said == ACK);
-        query.strangers += usize::from(!is_member);
-        self.strangers += usize::from(!is_member);
-        let is_enough =
-            |enough| query.answers >= enough && (!query.wants_acks || query.acks >= enough);
-        Some(query.enough.is_some_and(is_enough))
+        query
+            .reply_kinds_by_node
+            .insert(name_hash, seen_kinds | kind);
+        query.response_count += usize::from(kind == REPLY_KIND_RESPONSE);
+        query.ack_count += usize::from(kind == REPLY_KIND_ACK);
+        query.non_member_reply_count += usize::from(!is_member);
+        self.non_member_reply_count += usize::from(!is_member);
+        let is_complete = |expected_responses| {
+            query.response_count >= expected_responses
+                && (!query.wants_acks || query.ack_count >= expected_responses)
+        };
+        Some(query.expected_responses.is_some_and(is_complete))
     }
 
-    /// Whether a node responded to a completed query.
-    pub(crate) fn has_answered(&self, query: &OutgoingQuery, name: &str) -> bool {
-        let said = query.heard.get(&self.hasher.hash_one(name));
-        said.is_some_and(|said| said & ANSWER != 0)
+    /// Whether the node `name` responded to `query`, which has already been removed from the table.
+    pub(crate) fn has_responded(&self, query: &OutgoingQuery, name: &str) -> bool {
+        let kinds = query.reply_kinds_by_node.get(&self.hasher.hash_one(name));
+        kinds.is_some_and(|kinds| kinds & REPLY_KIND_RESPONSE != 0)
     }
 
-    /// Removes a query.
     pub(crate) fn remove(&mut self, id: QueryId) -> Option<OutgoingQuery> {
         let query = self.entries.remove(&id)?;
-        self.strangers -= query.strangers;
+        self.non_member_reply_count -= query.non_member_reply_count;
         Some(query)
     }
 }

@@ -1,303 +1,366 @@
-//! Tests of name conflicts and votes.
+//! Tests of name conflict resolution.
+//!
+//! The node under test is `me` at 10.0.0.1, and its *rival* is another node with the same name at 10.0.0.66. The
+//! node asks the members to vote on which address owns the name. Only *verified* members, which have acked a ping,
+//! may vote. The loser is evicted once the winner has acked a ping.
 
 use std::collections::BTreeSet;
 
 use super::*;
 use crate::gossip::codec::message::{Ack, Ping};
 
-/// Another node uses this node's name. Returns the query of the vote, if there is one.
-fn contested(scene: &mut Scene) -> Option<QueryId> {
-    scene.meet("me", 66);
-    asked(scene).first().copied()
+/// Receives an alive message from a rival at 10.0.0.66 with this node's name. Returns the conflict query, if a vote
+/// starts.
+fn trigger_conflict(fixture: &mut Fixture) -> Option<QueryId> {
+    fixture.add_member("me", 66);
+    drain_sent_queries(fixture).first().copied()
 }
 
-/// A vote for this address.
-fn vote(last: u8) -> Vec<u8> {
-    let member = Member::alive("me", addr(last).ip(), 7946);
+/// Encodes a vote for the node at `10.0.0.<last_octet>`.
+fn encode_vote_for(last_octet: u8) -> Vec<u8> {
+    let member = Member::alive("me", addr(last_octet).ip(), 7946);
     let mut payload = Vec::new();
     ConflictResponse::encode(Some(&member), &mut payload);
     payload
 }
 
 /// Advances the clock by ten seconds while the rival acks its pings.
-fn answer_as_rival(scene: &mut Scene) {
+fn advance_while_rival_acks(fixture: &mut Fixture) {
     for _ in 0..100 {
-        scene.wait(Duration::from_millis(100));
-        for seq in pings(scene, addr(66)) {
-            scene.handle_gossip(&Message::Ack(Ack::new(seq, &[])));
+        fixture.advance(Duration::from_millis(100));
+        for seq in drain_sent_pings(fixture, addr(66)) {
+            fixture.receive_gossip(&Message::Ack(Ack::new(seq, &[])));
         }
     }
 }
 
-fn is_told_to_go(scene: &mut Scene) -> bool {
-    let gone = |output: &Output| matches!(output, Output::Evicted { .. });
-    scene.outputs().iter().any(gone)
+fn drain_and_check_eviction(fixture: &mut Fixture) -> bool {
+    let is_eviction = |output: &Output| matches!(output, Output::Evicted { .. });
+    fixture.drain_outputs().iter().any(is_eviction)
 }
 
-fn evicted(scene: &mut Scene) -> bool {
-    answer_as_rival(scene);
-    is_told_to_go(scene)
+/// Advances the clock by ten seconds while the rival acks its pings, and returns whether the local node was evicted.
+fn run_rival_and_check_eviction(fixture: &mut Fixture) -> bool {
+    advance_while_rival_acks(fixture);
+    drain_and_check_eviction(fixture)
 }
 
 #[test]
 fn name_conflict_evicts_minority() {
-    for (known_as, goes) in [(1, false), (66, true)] {
-        let mut scene = Scene::new();
-        for last in [2, 3] {
-            scene.meet(&format!("n{last}"), last);
-            scene.verify(&format!("n{last}"));
+    for (voted_octet, is_evicted) in [(1, false), (66, true)] {
+        let mut fixture = Fixture::new();
+        for last_octet in [2, 3] {
+            fixture.add_member(&format!("n{last_octet}"), last_octet);
+            fixture.mark_verified(&format!("n{last_octet}"));
         }
-        scene.outputs();
-        let query = contested(&mut scene).expect("the cluster is asked");
-        for last in [2, 3] {
-            let name = format!("n{last}");
-            scene.handle_from(addr(last), answer(&name, query, &vote(known_as), 0));
+        fixture.drain_outputs();
+        let query = trigger_conflict(&mut fixture).expect("a vote starts");
+        for last_octet in [2, 3] {
+            let name = format!("n{last_octet}");
+            fixture.receive_from(
+                addr(last_octet),
+                reply_encoder(&name, query, &encode_vote_for(voted_octet), 0),
+            );
         }
-        // There is only one vote at a time.
-        scene.meet("me", 66);
-        assert!(asked(&mut scene).iter().all(|other| *other == query));
-        assert_eq!(evicted(&mut scene), goes);
+        // A second report of the conflict does not start another vote.
+        fixture.add_member("me", 66);
+        assert!(
+            drain_sent_queries(&mut fixture)
+                .iter()
+                .all(|other| *other == query)
+        );
+        assert_eq!(run_rival_and_check_eviction(&mut fixture), is_evicted);
     }
 }
 
 #[test]
 fn unresponsive_winner_causes_no_eviction() {
-    let mut scene = Scene::new();
-    scene.meet("n2", 2);
-    scene.verify("n2");
-    let first = contested(&mut scene).expect("the cluster is asked");
-    scene.handle_from(addr(2), answer("n2", first, &vote(66), 0));
+    let mut fixture = Fixture::new();
+    fixture.add_member("n2", 2);
+    fixture.mark_verified("n2");
+    let first_vote = trigger_conflict(&mut fixture).expect("a vote starts");
+    fixture.receive_from(
+        addr(2),
+        reply_encoder("n2", first_vote, &encode_vote_for(66), 0),
+    );
     // The winner's acks may have been lost, so another vote follows.
-    let second = (0..100).find_map(|_| {
-        scene.wait(Duration::from_millis(100));
-        asked(&mut scene).into_iter().find(|query| *query != first)
+    let second_vote = (0..100).find_map(|_| {
+        fixture.advance(Duration::from_millis(100));
+        drain_sent_queries(&mut fixture)
+            .into_iter()
+            .find(|query| *query != first_vote)
     });
-    let second = second.expect("another vote");
-    assert!(!is_told_to_go(&mut scene));
-    scene.handle_from(addr(2), answer("n2", second, &vote(66), 0));
-    assert!(evicted(&mut scene));
+    let second_vote = second_vote.expect("another vote");
+    assert!(!drain_and_check_eviction(&mut fixture));
+    fixture.receive_from(
+        addr(2),
+        reply_encoder("n2", second_vote, &encode_vote_for(66), 0),
+    );
+    assert!(run_rival_and_check_eviction(&mut fixture));
 }
 
 #[test]
-fn the_winner_is_at_the_address_with_most_votes() {
-    for (most, last, goes) in [(66, 77, true), (77, 66, false)] {
-        let mut scene = Scene::new();
-        for voter in 2..=4 {
-            scene.meet(&format!("n{voter}"), voter);
-            scene.verify(&format!("n{voter}"));
+fn address_with_most_votes_wins() {
+    // Only the node at 10.0.0.66 acks pings, so the local node is evicted only if that node wins.
+    for (majority_octet, minority_octet, is_evicted) in [(66, 77, true), (77, 66, false)] {
+        let mut fixture = Fixture::new();
+        for voter_octet in 2..=4 {
+            fixture.add_member(&format!("n{voter_octet}"), voter_octet);
+            fixture.mark_verified(&format!("n{voter_octet}"));
         }
-        let query = contested(&mut scene).expect("the cluster is asked");
-        for (voter, known_as) in [(2, most), (3, most), (4, last)] {
-            let name = format!("n{voter}");
-            scene.handle_from(addr(voter), answer(&name, query, &vote(known_as), 0));
+        let query = trigger_conflict(&mut fixture).expect("a vote starts");
+        for (voter_octet, voted_octet) in [
+            (2, majority_octet),
+            (3, majority_octet),
+            (4, minority_octet),
+        ] {
+            let name = format!("n{voter_octet}");
+            fixture.receive_from(
+                addr(voter_octet),
+                reply_encoder(&name, query, &encode_vote_for(voted_octet), 0),
+            );
         }
-        assert_eq!(evicted(&mut scene), goes);
+        assert_eq!(run_rival_and_check_eviction(&mut fixture), is_evicted);
     }
 }
 
-/// The node is bound to a wildcard address, and previously advertised another of the host's addresses.
+/// A node that is bound to a wildcard address may have advertised another of its host's addresses before. The ping
+/// to the supposed rival then reaches the node itself, which must not evict it.
 #[test]
-fn own_former_address_is_not_a_rival() {
-    let mut scene = Scene::new();
-    scene.meet("n2", 2);
-    scene.verify("n2");
-    let query = contested(&mut scene).expect("the cluster is asked");
-    scene.handle_from(addr(2), answer("n2", query, &vote(66), 0));
+fn former_local_address_is_not_a_rival() {
+    let mut fixture = Fixture::new();
+    fixture.add_member("n2", 2);
+    fixture.mark_verified("n2");
+    let query = trigger_conflict(&mut fixture).expect("a vote starts");
+    fixture.receive_from(addr(2), reply_encoder("n2", query, &encode_vote_for(66), 0));
     let seq = (0..100).find_map(|_| {
-        scene.wait(Duration::from_millis(100));
-        pings(&mut scene, addr(66)).pop()
+        fixture.advance(Duration::from_millis(100));
+        drain_sent_pings(&mut fixture, addr(66)).pop()
     });
-    scene.handle_gossip(&Message::Ping(Ping {
-        seq: seq.expect("the winner is asked"),
+    fixture.receive_gossip(&Message::Ping(Ping {
+        seq: seq.expect("the winner is pinged"),
         node: "me".into(),
         source_node: "me".into(),
         ..Ping::default()
     }));
-    assert!(!evicted(&mut scene));
+    assert!(!run_rival_and_check_eviction(&mut fixture));
 }
 
-/// The seeds that have answered since the last call.
-fn found(scene: &mut Scene) -> Vec<String> {
-    let outputs = scene.outputs().into_iter();
-    let found = outputs.filter_map(|output| match output {
+/// Drains the outputs, and returns the seeds through which the node reports having found its cluster.
+fn drain_reported_seeds(fixture: &mut Fixture) -> Vec<String> {
+    let outputs = fixture.drain_outputs().into_iter();
+    let seeds = outputs.filter_map(|output| match output {
         Output::SeedAnswered { seed } => Some(seed.to_string()),
         _ => None,
     });
-    found.collect()
+    seeds.collect()
 }
 
 #[test]
-fn a_node_has_found_its_cluster_once_its_name_is_undisputed() {
-    for (known_as, owns_name) in [(1, true), (66, false)] {
-        let mut scene = Scene::alone(|config| {
-            let file = b"alive: n2 10.0.0.2:7946\n";
-            config.snapshot = Some(Snapshot::new(Instant::now(), file, AfterLeave::StayAway));
+fn cluster_is_found_only_once_name_is_undisputed() {
+    for (voted_octet, owns_name) in [(1, true), (66, false)] {
+        let mut fixture = Fixture::isolated(|config| {
+            let contents = b"alive: n2 10.0.0.2:7946\n";
+            config.snapshot = Some(Snapshot::new(
+                Instant::now(),
+                contents,
+                AfterLeave::StayAway,
+            ));
         });
-        assert!(!scene.serf.has_found_cluster());
+        assert!(!fixture.serf.has_found_cluster());
         // The conflict is detected before any voter is known.
-        assert_eq!(contested(&mut scene), None);
-        for last in [2, 3] {
-            scene.meet(&format!("n{last}"), last);
-            scene.verify(&format!("n{last}"));
+        assert_eq!(trigger_conflict(&mut fixture), None);
+        for last_octet in [2, 3] {
+            fixture.add_member(&format!("n{last_octet}"), last_octet);
+            fixture.mark_verified(&format!("n{last_octet}"));
         }
-        assert_eq!(found(&mut scene), [""; 0], "no state is merged yet");
-        scene.compare(false, &PushPullMessage::default());
-        assert_eq!(found(&mut scene), [""; 0]);
-        let query = asked(&mut scene)[0];
-        for last in [2, 3] {
-            let name = format!("n{last}");
-            scene.handle_from(addr(last), answer(&name, query, &vote(known_as), 0));
+        assert_eq!(
+            drain_reported_seeds(&mut fixture),
+            [""; 0],
+            "no state is merged yet"
+        );
+        fixture.receive_state(false, &PushPullMessage::default());
+        assert_eq!(drain_reported_seeds(&mut fixture), [""; 0]);
+        let query = drain_sent_queries(&mut fixture)[0];
+        for last_octet in [2, 3] {
+            let name = format!("n{last_octet}");
+            fixture.receive_from(
+                addr(last_octet),
+                reply_encoder(&name, query, &encode_vote_for(voted_octet), 0),
+            );
         }
-        answer_as_rival(&mut scene);
-        assert_eq!(scene.serf.has_found_cluster(), owns_name);
-        assert_eq!(found(&mut scene).len(), usize::from(owns_name));
+        advance_while_rival_acks(&mut fixture);
+        assert_eq!(fixture.serf.has_found_cluster(), owns_name);
+        assert_eq!(
+            drain_reported_seeds(&mut fixture).len(),
+            usize::from(owns_name)
+        );
     }
 }
 
 #[test]
 fn node_without_seeds_has_found_its_cluster() {
-    let mut scene = Scene::new();
-    assert!(scene.serf.has_found_cluster());
-    scene.meet("n2", 2);
-    scene.compare(false, &PushPullMessage::default());
-    assert_eq!(found(&mut scene), [""; 0]);
+    let mut fixture = Fixture::new();
+    assert!(fixture.serf.has_found_cluster());
+    fixture.add_member("n2", 2);
+    fixture.receive_state(false, &PushPullMessage::default());
+    assert_eq!(drain_reported_seeds(&mut fixture), [""; 0]);
 }
 
 #[test]
 fn minority_of_voters_causes_no_eviction() {
-    let mut scene = Scene::new();
-    for last in 2..=6 {
-        scene.meet(&format!("n{last}"), last);
-        scene.verify(&format!("n{last}"));
+    let mut fixture = Fixture::new();
+    for last_octet in 2..=6 {
+        fixture.add_member(&format!("n{last_octet}"), last_octet);
+        fixture.mark_verified(&format!("n{last_octet}"));
     }
-    let query = contested(&mut scene).unwrap();
-    for last in 2..=3 {
-        let name = format!("n{last}");
-        scene.handle_from(addr(last), answer(&name, query, &vote(66), 0));
+    let query = trigger_conflict(&mut fixture).unwrap();
+    for last_octet in 2..=3 {
+        let name = format!("n{last_octet}");
+        fixture.receive_from(
+            addr(last_octet),
+            reply_encoder(&name, query, &encode_vote_for(66), 0),
+        );
     }
-    assert!(!evicted(&mut scene));
+    assert!(!run_rival_and_check_eviction(&mut fixture));
 }
 
 #[test]
 fn inconclusive_vote_is_repeated() {
-    let mut scene = Scene::new();
-    for last in [2, 3] {
-        scene.meet(&format!("n{last}"), last);
+    let mut fixture = Fixture::new();
+    for last_octet in [2, 3] {
+        fixture.add_member(&format!("n{last_octet}"), last_octet);
     }
-    let mut votes = BTreeSet::new();
-    votes.insert(contested(&mut scene).expect("the cluster is asked"));
+    let mut vote_query_ids = BTreeSet::new();
+    vote_query_ids.insert(trigger_conflict(&mut fixture).expect("a vote starts"));
     for _ in 0..600 {
-        scene.wait(Duration::from_millis(100));
-        votes.extend(asked(&mut scene));
-        if votes.len() == 2 {
-            // By now all nodes have answered a ping.
-            for last in [2, 3] {
-                let (name, query) = (format!("n{last}"), *votes.last().expect("a vote"));
-                scene.verify(&name);
-                scene.handle_from(addr(last), answer(&name, query, &vote(66), 0));
+        fixture.advance(Duration::from_millis(100));
+        vote_query_ids.extend(drain_sent_queries(&mut fixture));
+        if vote_query_ids.len() == 2 {
+            // The second round has started. This time the members are verified, and vote for the rival.
+            for last_octet in [2, 3] {
+                let (name, query) = (
+                    format!("n{last_octet}"),
+                    *vote_query_ids.last().expect("a vote"),
+                );
+                fixture.mark_verified(&name);
+                fixture.receive_from(
+                    addr(last_octet),
+                    reply_encoder(&name, query, &encode_vote_for(66), 0),
+                );
             }
-            assert!(evicted(&mut scene));
+            assert!(run_rival_and_check_eviction(&mut fixture));
             return;
         }
     }
-    panic!("{votes:?}");
+    panic!("{vote_query_ids:?}");
 }
 
-/// Without voters, the node challenges the rival directly.
+/// Without voters, the node pings the rival directly, and yields the name if the rival acks.
 #[test]
 fn lone_node_is_evicted_if_rival_acks() {
-    for answers in [false, true] {
-        let mut scene = Scene::new();
-        assert_eq!(contested(&mut scene), None);
-        // The lower address waits longer.
-        scene.wait(Duration::from_secs(2));
-        assert_eq!(pings(&mut scene, addr(66)), [0; 0]);
-        scene.wait(Duration::from_secs(1));
-        let asked = pings(&mut scene, addr(66));
-        assert_eq!(asked.len(), 1);
-        if answers {
-            let (seq, payload) = (asked[0], &[][..]);
-            scene.handle_gossip(&Message::Ack(Ack::new(seq, payload)));
+    for rival_acks in [false, true] {
+        let mut fixture = Fixture::new();
+        assert_eq!(trigger_conflict(&mut fixture), None);
+        // The local node has the lower address, so it waits three seconds before it pings.
+        fixture.advance(Duration::from_secs(2));
+        assert_eq!(drain_sent_pings(&mut fixture, addr(66)), [0; 0]);
+        fixture.advance(Duration::from_secs(1));
+        let ping_seqs = drain_sent_pings(&mut fixture, addr(66));
+        assert_eq!(ping_seqs.len(), 1);
+        if rival_acks {
+            let (seq, payload) = (ping_seqs[0], &[][..]);
+            fixture.receive_gossip(&Message::Ack(Ack::new(seq, payload)));
         }
-        scene.wait(Duration::from_secs(10));
-        assert_eq!(is_told_to_go(&mut scene), answers);
+        fixture.advance(Duration::from_secs(10));
+        assert_eq!(drain_and_check_eviction(&mut fixture), rival_acks);
     }
 }
 
 #[test]
 fn only_live_verified_members_vote_once() {
-    let mut scene = Scene::new();
-    for last in [2, 3, 4, 5, 6] {
-        scene.meet(&format!("n{last}"), last);
+    let mut fixture = Fixture::new();
+    for last_octet in [2, 3, 4, 5, 6] {
+        fixture.add_member(&format!("n{last_octet}"), last_octet);
     }
     for name in ["n2", "n3", "n4", "n5"] {
-        scene.verify(name);
+        fixture.mark_verified(name);
     }
-    scene.fail("n5");
-    let query = contested(&mut scene).expect("the cluster is asked");
+    fixture.receive_dead("n5");
+    let query = trigger_conflict(&mut fixture).expect("a vote starts");
     // Invalid votes: spoofed names, a member's name from another address, a failed member, an unverified member, the local name,
     // and duplicates.
     for number in 0..100 {
         let name = format!("x{number}");
-        scene.handle_from(addr(66), answer(&name, query, &vote(66), 0));
+        fixture.receive_from(
+            addr(66),
+            reply_encoder(&name, query, &encode_vote_for(66), 0),
+        );
     }
-    scene.handle_from(addr(66), answer("n2", query, &vote(66), 0));
-    scene.handle_from(addr(66), answer("me", query, &vote(66), 0));
-    scene.handle_from(addr(1), answer("me", query, &vote(66), 0));
-    scene.handle_from(addr(5), answer("n5", query, &vote(66), 0));
-    scene.handle_from(addr(6), answer("n6", query, &vote(66), 0));
-    scene.handle_from(addr(2), answer("n2", query, &vote(1), 0));
+    fixture.receive_from(
+        addr(66),
+        reply_encoder("n2", query, &encode_vote_for(66), 0),
+    );
+    fixture.receive_from(
+        addr(66),
+        reply_encoder("me", query, &encode_vote_for(66), 0),
+    );
+    fixture.receive_from(addr(1), reply_encoder("me", query, &encode_vote_for(66), 0));
+    fixture.receive_from(addr(5), reply_encoder("n5", query, &encode_vote_for(66), 0));
+    fixture.receive_from(addr(6), reply_encoder("n6", query, &encode_vote_for(66), 0));
+    fixture.receive_from(addr(2), reply_encoder("n2", query, &encode_vote_for(1), 0));
     for _ in 0..5 {
-        scene.handle_from(addr(3), answer("n3", query, &vote(66), 0));
+        fixture.receive_from(addr(3), reply_encoder("n3", query, &encode_vote_for(66), 0));
     }
-    scene.handle_from(addr(4), answer("n4", query, &vote(1), 0));
-    assert!(!evicted(&mut scene));
-    assert_eq!(figure(&scene, "responses_ignored"), 105);
+    fixture.receive_from(addr(4), reply_encoder("n4", query, &encode_vote_for(1), 0));
+    assert!(!run_rival_and_check_eviction(&mut fixture));
+    // These are the 100 spoofed names and the 5 other ineligible votes. Duplicates are not counted.
+    assert_eq!(read_stat(&fixture, "responses_ignored"), 105);
 }
 
 #[test]
 fn vote_waits_until_candidate_is_verified() {
-    let mut scene = Scene::new();
-    scene.meet("n3", 3);
-    scene.hear_query(&query("_serf_conflict", b"n3", 0));
-    let votes = |scene: &mut Scene| {
-        let sent = scene.sent();
-        let votes = sent.iter().map(|(_, message)| message);
-        votes
+    let mut fixture = Fixture::new();
+    fixture.add_member("n3", 3);
+    fixture.receive_query(&query_message("_serf_conflict", b"n3", 0));
+    let sent_votes = |fixture: &mut Fixture| {
+        let sent = fixture.drain_sent_messages();
+        let sent_votes = sent.iter().map(|(_, message)| message);
+        sent_votes
             .filter_map(|message| QueryResponseMessage::decode(message).ok())
             .count()
     };
-    assert_eq!(votes(&mut scene), 0);
-    scene.verify("n3");
-    assert_eq!(votes(&mut scene), 1);
+    assert_eq!(sent_votes(&mut fixture), 0);
+    fixture.mark_verified("n3");
+    assert_eq!(sent_votes(&mut fixture), 1);
 }
 
 #[test]
-fn conflict_query_is_answered_only_for_verified_peer() {
-    let mut scene = Scene::new();
-    scene.meet("n3", 3);
-    scene.sent();
-    let mut ask = |id, name: &str, answered: bool| {
-        if answered {
-            scene.verify(name);
+fn conflict_query_gets_response_only_for_verified_peer() {
+    let mut fixture = Fixture::new();
+    fixture.add_member("n3", 3);
+    fixture.drain_sent_messages();
+    let mut request_vote = |id, name: &str, is_verified: bool| {
+        if is_verified {
+            fixture.mark_verified(name);
         }
-        scene.hear_query(&QueryMessage {
+        fixture.receive_query(&QueryMessage {
             id,
-            ..query("_serf_conflict", name.as_bytes(), 0)
+            ..query_message("_serf_conflict", name.as_bytes(), 0)
         });
-        let sent = scene.sent();
+        let sent = fixture.drain_sent_messages();
         let response = sent
             .iter()
             .find_map(|(_, message)| QueryResponseMessage::decode(message).ok());
         response.map(|response| ConflictResponse::decode(response.payload).unwrap().addr)
     };
-    // An unverified address may be wrong.
-    assert_eq!(ask(1, "nobody", false), None);
-    assert_eq!(ask(2, "n3", false), None);
-    assert_eq!(ask(4, "n3", true), Some(Some(addr(3))));
-    scene.hear_query(&QueryMessage {
+    // The node votes neither on an unknown name nor on an unverified member, whose address may be spoofed.
+    assert_eq!(request_vote(1, "nobody", false), None);
+    assert_eq!(request_vote(2, "n3", false), None);
+    assert_eq!(request_vote(4, "n3", true), Some(Some(addr(3))));
+    fixture.receive_query(&QueryMessage {
         id: 3,
-        ..query("_serf_conflict", b"me", 0)
+        ..query_message("_serf_conflict", b"me", 0)
     });
-    assert_eq!(scene.sent(), []);
+    assert_eq!(fixture.drain_sent_messages(), []);
 }

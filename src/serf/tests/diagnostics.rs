@@ -5,21 +5,24 @@ use crate::gossip::diagnostics::journal::{Observation, TcpOutcome};
 use crate::why::{AgentState, PING_QUERY, Report, Symptom, diagnose, encode_request};
 
 /// The node's response to a local client that asks about `subject`.
-fn request_payload(scene: &mut Scene, subject: &str) -> Option<Vec<u8>> {
-    scene.outputs();
+fn request_payload(scene: &mut Fixture, subject: &str) -> Option<Vec<u8>> {
+    scene.drain_outputs();
     let request = QueryRequest {
         name: PING_QUERY.to_owned(),
         payload: Some(encode_request(subject)),
         ..QueryRequest::default()
     };
     scene.serf.query(scene.now, request).unwrap();
-    scene.outputs().into_iter().find_map(|output| match output {
-        Output::QueryResponse { payload, .. } => Some(payload.to_vec()),
-        _ => None,
-    })
+    scene
+        .drain_outputs()
+        .into_iter()
+        .find_map(|output| match output {
+            Output::QueryResponse { payload, .. } => Some(payload.to_vec()),
+            _ => None,
+        })
 }
 
-fn request_report(scene: &mut Scene, subject: &str) -> Option<Report> {
+fn request_report(scene: &mut Fixture, subject: &str) -> Option<Report> {
     Report::decode("me", &request_payload(scene, subject)?)
 }
 
@@ -32,13 +35,13 @@ fn latest_symptom(subject: &str, report: Report) -> Symptom {
 
 #[test]
 fn report_includes_membership_changes() {
-    let mut scene = Scene::new();
-    scene.meet("n2", 2);
-    scene.meet("n9", 9);
+    let mut scene = Fixture::new();
+    scene.add_member("n2", 2);
+    scene.add_member("n9", 9);
     assert_eq!(request_report(&mut scene, "n2").unwrap().records, []);
     assert_eq!(request_report(&mut scene, "nobody"), None);
-    scene.fail("n2");
-    scene.wait(Duration::from_secs(3));
+    scene.receive_dead("n2");
+    scene.advance(Duration::from_secs(3));
     let report = request_report(&mut scene, "n2").unwrap();
     let [record] = &report.records[..] else {
         panic!("{report:?}");
@@ -61,14 +64,14 @@ fn report_includes_membership_changes() {
 
 #[test]
 fn summary_covers_local_node_failed_members_and_recent_problems() {
-    let mut scene = Scene::new();
+    let mut scene = Fixture::new();
     for (name, octet) in [("healthy", 2), ("degraded", 3), ("failed", 4)] {
-        scene.meet(name, octet);
+        scene.add_member(name, octet);
     }
-    scene.fail("failed");
+    scene.receive_dead("failed");
     let now = scene.now;
     let observation = Observation::PushPullFailed(TcpOutcome::ConnectFailed);
-    scene.gossip().record(now, "degraded", observation);
+    scene.gossip_mut().record(now, "degraded", observation);
     let summary = Report::decode_summary("me", &request_payload(&mut scene, "").unwrap());
     let subjects: Vec<&str> = summary.iter().map(|(subject, _)| &**subject).collect();
     assert_eq!(subjects, ["me", "failed", "degraded"]);
@@ -76,17 +79,17 @@ fn summary_covers_local_node_failed_members_and_recent_problems() {
 
 #[test]
 fn truncated_report_keeps_latest_record_of_each_kind() {
-    let mut scene = Scene::new();
-    scene.meet("n2", 2);
+    let mut scene = Fixture::new();
+    scene.add_member("n2", 2);
     let now = scene.now;
     let refused = Observation::PushPullFailed(TcpOutcome::Refused);
     let suspicion = |number: u32| {
         let accuser = format!("a-name-of-typical-length-{number}");
         Observation::Suspected(accuser.into(), TcpOutcome::NotAttempted)
     };
-    scene.gossip().record(now, "n2", refused.clone());
+    scene.gossip_mut().record(now, "n2", refused.clone());
     for number in 0..40 {
-        scene.gossip().record(now, "n2", suspicion(number));
+        scene.gossip_mut().record(now, "n2", suspicion(number));
     }
     let records = request_report(&mut scene, "n2").unwrap().records;
     assert!((10..40).contains(&records.len()), "{}", records.len());
@@ -99,17 +102,17 @@ fn truncated_report_keeps_latest_record_of_each_kind() {
 #[test]
 fn reports_are_sent_only_to_members() {
     for (source, octet, gets_report) in [("n2", 2, true), ("n2", 66, false), ("x", 66, false)] {
-        let mut scene = Scene::new();
-        scene.meet("n2", 2);
-        scene.sent();
+        let mut scene = Fixture::new();
+        scene.add_member("n2", 2);
+        scene.drain_sent_messages();
         let request = encode_request("n2");
-        scene.hear_query(&QueryMessage {
+        scene.receive_query(&QueryMessage {
             source_node: source.into(),
             addr: addr(octet).ip(),
             relay_factor: 1,
-            ..query(PING_QUERY, &request, FLAG_ACK)
+            ..query_message(PING_QUERY, &request, FLAG_ACK)
         });
-        let sent = scene.sent();
+        let sent = scene.drain_sent_messages();
         let replies = sent.iter().filter(|(to, message)| {
             *to == addr(octet) && QueryResponseMessage::decode(message).is_ok()
         });

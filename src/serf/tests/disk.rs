@@ -1,133 +1,154 @@
-//! Tests of changes that take effect only once persisted, including on slow or hung disks.
+//! Tests that tag changes take effect only once the tags file is written, including on slow or hung disks.
+//!
+//! The tests play the role of the disk: they poll each write from the node, and decide when and how it completes.
 
 use super::*;
-use crate::util::work::{Clock, late};
+use crate::util::time_slice::{Clock, slow_clock};
 
 #[test]
 fn tags_change_only_once_they_are_written() {
-    let mut scene = Scene::with(|config| config.tags_file = Some("tags".into()));
+    let mut fixture = Fixture::with_config(|config| config.tags_file = Some("tags".into()));
     let tags: Tags = [("role", "web")].into_iter().collect();
-    let operation_id = scene.start(Operation::SetTags(tags.clone()));
+    let operation_id = fixture.start(Operation::SetTags(tags.clone()));
     assert_eq!(
-        scene.serf.poll_file(),
+        fixture.serf.poll_file(),
         Some(FileCommand::Tags(tags.clone()))
     );
-    assert!(scene.serf.local().tags.is_empty());
-    scene
+    assert!(fixture.serf.local().tags.is_empty());
+    fixture
         .serf
-        .file_written(scene.now, Err(std::io::Error::other("read-only")));
+        .handle_file_written(fixture.now, Err(std::io::Error::other("read-only")));
     let error = "read-only".to_owned();
-    let refused = Outcome::Done(Err(ClusterError::TagsNotWritten(error)));
-    assert_eq!(scene.outcome(operation_id), Some(refused));
-    let operation_id = scene.start(Operation::SetTags(tags.clone()));
-    assert!(scene.serf.poll_file().is_some());
-    scene.serf.file_written(scene.now, Ok(()));
-    assert_eq!(scene.outcome(operation_id), Some(Outcome::Done(Ok(()))));
-    assert_eq!(scene.serf.local().tags, tags);
-    // Oversized tags are not written.
-    assert_eq!(scene.serf.poll_file(), None);
-    let long: Tags = [("long", "x".repeat(600))].into_iter().collect();
-    let operation_id = scene.start(Operation::SetTags(long));
-    let limit = META_BYTES_MAX;
-    let refused = Outcome::Done(Err(ClusterError::TagsTooLarge(limit)));
+    let rejection = OperationOutcome::Done(Err(ClusterError::TagsNotWritten(error)));
+    assert_eq!(fixture.drain_outcome(operation_id), Some(rejection));
+    let operation_id = fixture.start(Operation::SetTags(tags.clone()));
+    assert!(fixture.serf.poll_file().is_some());
+    fixture.serf.handle_file_written(fixture.now, Ok(()));
     assert_eq!(
-        (scene.outcome(operation_id), scene.serf.poll_file()),
-        (Some(refused), None)
+        fixture.drain_outcome(operation_id),
+        Some(OperationOutcome::Done(Ok(())))
+    );
+    assert_eq!(fixture.serf.local().tags, tags);
+    // Oversized tags are not written.
+    assert_eq!(fixture.serf.poll_file(), None);
+    let oversized_tags: Tags = [("long", "x".repeat(600))].into_iter().collect();
+    let operation_id = fixture.start(Operation::SetTags(oversized_tags));
+    let limit = META_BYTES_MAX;
+    let rejection = OperationOutcome::Done(Err(ClusterError::TagsTooLarge(limit)));
+    assert_eq!(
+        (
+            fixture.drain_outcome(operation_id),
+            fixture.serf.poll_file()
+        ),
+        (Some(rejection), None)
     );
 }
 
 #[test]
 fn tag_changes_during_slow_write_are_batched() {
-    let mut scene = Scene::with(|config| {
+    let mut fixture = Fixture::with_config(|config| {
         config.tags_file = Some("tags".into());
         config.tags = [("role", "web"), ("old", "1")].into_iter().collect();
     });
     let tags = |pairs: &[(&str, &str)]| pairs.iter().copied().collect::<Tags>();
-    let start =
-        |scene: &mut Scene, pairs: &[(&str, &str)]| scene.start(Operation::SetTags(tags(pairs)));
-    // All changes start from the same tags, before the first is written.
-    let wide = "x".repeat(100);
-    let first = start(&mut scene, &[("role", "web"), ("old", "1"), ("a", &wide)]);
-    assert!(scene.serf.has_file() && scene.serf.poll_file().is_some());
-    let second = start(&mut scene, &[("role", "db"), ("old", "1")]);
-    let third = start(&mut scene, &[("role", "web")]);
-    let long = "x".repeat(META_BYTES_MAX - 100);
-    let fourth = start(&mut scene, &[("role", "web"), ("old", "1"), ("l", &long)]);
-    assert!(!scene.serf.has_file());
-    assert_eq!(scene.serf.poll_file(), None);
-    scene.serf.file_written(scene.now, Ok(()));
-    assert_eq!(scene.outcome(first), Some(Outcome::Done(Ok(()))));
-    let together = tags(&[("role", "db"), ("a", &wide)]);
-    assert_eq!(
-        scene.serf.poll_file(),
-        Some(FileCommand::Tags(together.clone()))
+    let start_set_tags = |fixture: &mut Fixture, pairs: &[(&str, &str)]| {
+        fixture.start(Operation::SetTags(tags(pairs)))
+    };
+    // All four changes start from the same tags, because the first has not been written yet. The last fits the size
+    // limit on its own, but not together with the first.
+    let long_value = "x".repeat(100);
+    let add_op = start_set_tags(
+        &mut fixture,
+        &[("role", "web"), ("old", "1"), ("a", &long_value)],
     );
-    let outputs = scene.outputs();
+    assert!(fixture.serf.has_pending_file_write() && fixture.serf.poll_file().is_some());
+    let change_role_op = start_set_tags(&mut fixture, &[("role", "db"), ("old", "1")]);
+    let remove_op = start_set_tags(&mut fixture, &[("role", "web")]);
+    let oversized_value = "x".repeat(META_BYTES_MAX - 100);
+    let oversized_op = start_set_tags(
+        &mut fixture,
+        &[("role", "web"), ("old", "1"), ("l", &oversized_value)],
+    );
+    assert!(!fixture.serf.has_pending_file_write());
+    assert_eq!(fixture.serf.poll_file(), None);
+    fixture.serf.handle_file_written(fixture.now, Ok(()));
+    assert_eq!(
+        fixture.drain_outcome(add_op),
+        Some(OperationOutcome::Done(Ok(())))
+    );
+    let merged_tags = tags(&[("role", "db"), ("a", &long_value)]);
+    assert_eq!(
+        fixture.serf.poll_file(),
+        Some(FileCommand::Tags(merged_tags.clone()))
+    );
+    let outputs = fixture.drain_outputs();
     let limit = META_BYTES_MAX;
-    let refused = Outcome::Done(Err(ClusterError::TagsTooLarge(limit)));
+    let rejection = OperationOutcome::Done(Err(ClusterError::TagsTooLarge(limit)));
     assert!(outputs.contains(&Output::Completed {
-        operation_id: fourth,
-        outcome: refused
+        operation_id: oversized_op,
+        outcome: rejection
     }));
-    scene.serf.file_written(scene.now, Ok(()));
-    assert_eq!(scene.serf.local().tags, together);
-    let outputs = scene.outputs();
-    for operation_id in [second, third] {
-        let outcome = Outcome::Done(Ok(()));
+    fixture.serf.handle_file_written(fixture.now, Ok(()));
+    assert_eq!(fixture.serf.local().tags, merged_tags);
+    let outputs = fixture.drain_outputs();
+    for operation_id in [change_role_op, remove_op] {
+        let outcome = OperationOutcome::Done(Ok(()));
         assert!(outputs.contains(&Output::Completed {
             operation_id,
             outcome
         }));
     }
-    assert_eq!(scene.serf.gauges().held, 0);
+    assert_eq!(fixture.serf.gauges().pending_items, 0);
 }
 
 #[test]
 fn pending_tag_changes_are_bounded() {
-    let mut scene = Scene::with(|config| config.tags_file = Some("tags".into()));
-    let mut start = |number: u64| {
+    let mut fixture = Fixture::with_config(|config| config.tags_file = Some("tags".into()));
+    let mut try_set_tags = |number: u64| {
         let tags = [("number", number.to_string())].into_iter().collect();
-        let operation_id = scene.start(Operation::SetTags(tags));
+        let operation_id = fixture.start(Operation::SetTags(tags));
+        // Take the first write and never complete it, as a hung disk would.
         if number == 0 {
-            assert!(scene.serf.poll_file().is_some());
+            assert!(fixture.serf.poll_file().is_some());
         }
-        scene.outcome(operation_id)
+        fixture.drain_outcome(operation_id)
     };
     let mut number = 0;
-    let refused = loop {
-        if let Some(outcome) = start(number) {
+    let rejection = loop {
+        if let Some(outcome) = try_set_tags(number) {
             break outcome;
         }
         number += 1;
-        assert!(number < 10_000, "there is no bound");
+        assert!(number < 10_000, "pending changes are unbounded");
     };
     let error = "too many disk writes are pending".to_owned();
     assert_eq!(
-        refused,
-        Outcome::Done(Err(ClusterError::TagsNotWritten(error)))
+        rejection,
+        OperationOutcome::Done(Err(ClusterError::TagsNotWritten(error)))
     );
 }
 
 #[test]
 fn tag_change_backlog_spans_multiple_writes() {
-    let mut scene = Scene::with(|config| config.tags_file = Some("tags".into()));
-    scene.serf.set_clock(Clock::Real(late));
-    let operations = ["a", "b", "c", "d"].map(|tag| {
+    let mut fixture = Fixture::with_config(|config| config.tags_file = Some("tags".into()));
+    fixture.serf.set_clock(Clock::Real(slow_clock));
+    let operation_ids = ["a", "b", "c", "d"].map(|tag| {
         let tags = [(tag, "1")].into_iter().collect();
-        scene.start(Operation::SetTags(tags))
+        fixture.start(Operation::SetTags(tags))
     });
-    let mut written = Vec::new();
-    while let Some(command) = scene.serf.poll_file() {
+    let mut written_tag_counts = Vec::new();
+    while let Some(command) = fixture.serf.poll_file() {
         let FileCommand::Tags(tags) = command else {
             panic!("{command:?}");
         };
-        written.push(tags.len());
-        scene.serf.file_written(scene.now, Ok(()));
+        written_tag_counts.push(tags.len());
+        fixture.serf.handle_file_written(fixture.now, Ok(()));
     }
-    assert_eq!(written, [2, 4]);
-    let outputs = scene.outputs();
-    for operation_id in operations {
-        let outcome = Outcome::Done(Ok(()));
+    // With the slow clock, one time slice covers two changes.
+    assert_eq!(written_tag_counts, [2, 4]);
+    let outputs = fixture.drain_outputs();
+    for operation_id in operation_ids {
+        let outcome = OperationOutcome::Done(Ok(()));
         assert!(outputs.contains(&Output::Completed {
             operation_id,
             outcome
@@ -137,37 +158,38 @@ fn tag_change_backlog_spans_multiple_writes() {
 
 #[test]
 fn tag_writes_do_not_starve_snapshot() {
-    let mut scene = Scene::with(|config| {
+    let mut fixture = Fixture::with_config(|config| {
         config.tags_file = Some("tags".into());
         config.snapshot = Some(Snapshot::new(Instant::now(), b"", AfterLeave::StayAway));
     });
-    scene.meet("n2", 2);
-    scene.wait(Duration::from_secs(1));
-    let mut kinds = Vec::new();
+    fixture.add_member("n2", 2);
+    fixture.advance(Duration::from_secs(1));
+    let mut is_snapshot_write = Vec::new();
     for number in 0..3 {
         let tags: Tags = [("number", number.to_string())].into_iter().collect();
-        scene.start(Operation::SetTags(tags));
-        let command = scene.serf.poll_file();
-        kinds.push(matches!(command, Some(FileCommand::Snapshot(_))));
-        scene.serf.file_written(scene.now, Ok(()));
+        fixture.start(Operation::SetTags(tags));
+        let command = fixture.serf.poll_file();
+        is_snapshot_write.push(matches!(command, Some(FileCommand::Snapshot(_))));
+        fixture.serf.handle_file_written(fixture.now, Ok(()));
     }
-    assert_eq!(kinds, [false, true, false]);
+    // The snapshot gets its turn after one tags write, although more tag changes are pending.
+    assert_eq!(is_snapshot_write, [false, true, false]);
 }
 
 #[test]
 fn set_tag_preserves_other_tags() {
     for tags_file in [None, Some("tags".into())] {
-        let mut scene = Scene::with(|config| {
+        let mut fixture = Fixture::with_config(|config| {
             config.tags_file = tags_file;
             config.tags = [("role", "web"), ("old", "1")].into_iter().collect();
         });
         for (tag, value) in [("old", None), ("leader", Some("yes"))] {
-            scene.serf.set_tag(scene.now, tag, value);
+            fixture.serf.set_tag(fixture.now, tag, value);
         }
-        while scene.serf.poll_file().is_some() {
-            scene.serf.file_written(scene.now, Ok(()));
+        while fixture.serf.poll_file().is_some() {
+            fixture.serf.handle_file_written(fixture.now, Ok(()));
         }
         let expected: Tags = [("role", "web"), ("leader", "yes")].into_iter().collect();
-        assert_eq!(scene.serf.local().tags, expected);
+        assert_eq!(fixture.serf.local().tags, expected);
     }
 }

@@ -1,8 +1,9 @@
-//! Tests of joins by clients and by the node itself, and of canceled operations.
+//! Tests of joins, whether a client requests them or the node starts them itself through its seeds (configured
+//! addresses), and of canceled operations.
 
 use super::*;
 
-fn join(addresses: &[&str]) -> Operation {
+fn join_operation(addresses: &[&str]) -> Operation {
     Operation::Join {
         addresses: addresses
             .iter()
@@ -14,139 +15,156 @@ fn join(addresses: &[&str]) -> Operation {
 
 #[test]
 fn cancel_stops_joins_and_queued_key_operations() {
-    let mut scene = encrypted(false);
-    scene.meet("n2", 2);
-    scene.outputs();
-    let addresses: Vec<String> = (1..200).map(|last| format!("10.9.9.{last}")).collect();
+    let mut fixture = encrypted_fixture(false);
+    fixture.add_member("n2", 2);
+    fixture.drain_outputs();
+    let addresses: Vec<String> = (1..200)
+        .map(|last_octet| format!("10.9.9.{last_octet}"))
+        .collect();
     let replay = false;
-    let large = scene.start(Operation::Join { addresses, replay });
-    let small = scene.start(join(&["10.0.0.8"]));
-    let keys = scene.start(Operation::Key(KeyOperation::List));
-    let [waiting, given_up] = [(); 2].map(|()| scene.start(Operation::Key(KeyOperation::List)));
-    scene.serf.cancel(scene.now, large);
-    scene.serf.cancel(scene.now, given_up);
-    // An operation that has begun continues.
-    scene.serf.cancel(scene.now, keys);
-    let held = scene.serf.gauges();
-    assert_eq!((held.gossip.joins, held.gossip.join_attempts), (1, 1));
-    scene.wait(Duration::from_secs(30));
-    let completed = |output: &Output| match output {
+    let large_join = fixture.start(Operation::Join { addresses, replay });
+    let small_join = fixture.start(join_operation(&["10.0.0.8"]));
+    let running_key_op = fixture.start(Operation::Key(KeyOperation::List));
+    let [queued_key_op, canceled_key_op] =
+        [(); 2].map(|()| fixture.start(Operation::Key(KeyOperation::List)));
+    fixture.serf.cancel(fixture.now, large_join);
+    fixture.serf.cancel(fixture.now, canceled_key_op);
+    // A key operation that has already started is not canceled.
+    fixture.serf.cancel(fixture.now, running_key_op);
+    let gauges = fixture.serf.gauges();
+    // Only the small join, with its single address, is left.
+    assert_eq!((gauges.gossip.joins, gauges.gossip.join_attempts), (1, 1));
+    fixture.advance(Duration::from_secs(30));
+    let completed_id = |output: &Output| match output {
         Output::Completed { operation_id, .. } => Some(*operation_id),
         _ => None,
     };
-    let mut ended: Vec<OperationId> = scene.outputs().iter().filter_map(completed).collect();
-    ended.sort_unstable();
-    assert_eq!(ended, [small, keys, waiting]);
+    let mut completed_ids: Vec<OperationId> = fixture
+        .drain_outputs()
+        .iter()
+        .filter_map(completed_id)
+        .collect();
+    completed_ids.sort_unstable();
+    assert_eq!(completed_ids, [small_join, running_key_op, queued_key_op]);
     // Canceling again has no effect.
-    scene.serf.cancel(scene.now, large);
-    scene.serf.cancel(scene.now, small);
+    fixture.serf.cancel(fixture.now, large_join);
+    fixture.serf.cancel(fixture.now, small_join);
 }
 
 #[test]
 fn old_events_before_first_state_are_not_delivered() {
-    // Another peer's state may arrive before the state of the joined node.
+    // The first state may come from the join itself, or from another peer's push/pull that overtakes it.
     for is_join in [true, false] {
-        check_first_state(is_join);
+        assert_old_events_are_skipped(is_join);
     }
 }
 
-fn check_first_state(is_join: bool) {
+/// Asserts that a joining node skips events from before the event clock in the first state that it receives, whether
+/// they arrive before or after that state.
+fn assert_old_events_are_skipped(is_join: bool) {
     let seed = "10.0.0.50:7946";
-    let mut scene = Scene::alone(|config| config.gossip.seeds = vec![seed.to_owned()]);
+    let mut fixture = Fixture::isolated(|config| config.gossip.seeds = vec![seed.to_owned()]);
     let event = |ltime| UserEventMessage {
         ltime,
         name: "deploy".into(),
         ..UserEventMessage::default()
     };
-    scene.serf.start_own(scene.now, join(&[seed]));
-    scene.hear(|out| event(4).encode(out));
+    fixture
+        .serf
+        .start_internal(fixture.now, join_operation(&[seed]));
+    fixture.receive(|out| event(4).encode(out));
     let state = PushPullMessage {
         event_ltime: 5,
         ..PushPullMessage::default()
     };
-    scene.compare(is_join, &state);
-    scene.hear(|out| event(4).encode(out));
-    scene.hear(|out| event(5).encode(out));
-    assert_eq!(scene.user_events(), [(5, "deploy".to_owned())]);
+    fixture.receive_state(is_join, &state);
+    fixture.receive(|out| event(4).encode(out));
+    fixture.receive(|out| event(5).encode(out));
+    assert_eq!(fixture.drain_user_events(), [(5, "deploy".to_owned())]);
 }
 
 #[test]
 fn failed_join_broadcasts_no_intent() {
-    let mut scene = Scene::new();
-    scene.meet("n2", 2);
-    let operation_id = scene.start(join(&["10.0.0.8:77"]));
-    for (stream, _) in dialled(&mut scene) {
+    let mut fixture = Fixture::new();
+    fixture.add_member("n2", 2);
+    let operation_id = fixture.start(join_operation(&["10.0.0.8:77"]));
+    for (stream, _) in drain_opened_streams(&mut fixture) {
         let error = Some("connection refused".to_owned());
-        let ended = NetworkEvent::Ended { stream, error };
-        scene.serf.handle_network(scene.now, ended);
+        let closed = NetworkEvent::Closed { stream, error };
+        fixture.serf.handle_network(fixture.now, closed);
     }
-    let Some(Outcome::Joined { count: 0, failures }) = scene.outcome(operation_id) else {
-        panic!("the join has not failed");
+    let Some(OperationOutcome::Joined { count: 0, failures }) = fixture.drain_outcome(operation_id)
+    else {
+        panic!("the join should have failed");
     };
     assert_eq!(failures.map(|failures| failures.0.len()), Some(1));
-    assert_eq!(scene.serf.gossip().queued(Queue::Intents), 0);
+    assert_eq!(fixture.serf.gossip().queue_len(BroadcastKind::Intents), 0);
 }
 
 #[test]
-fn client_joins_do_not_starve_own_joins() {
-    let mut scene = Scene::new();
+fn client_joins_do_not_starve_internal_joins() {
+    let mut fixture = Fixture::new();
+    // Queue far more client join attempts than can run concurrently.
     for client in 0..60 {
         let addresses: Vec<String> = (1..50)
-            .map(|last| format!("10.9.{client}.{last}"))
+            .map(|last_octet| format!("10.9.{client}.{last_octet}"))
             .collect();
         let replay = false;
-        scene.start(Operation::Join { addresses, replay });
+        fixture.start(Operation::Join { addresses, replay });
     }
-    dialled(&mut scene);
-    scene.serf.start_own(scene.now, join(&["10.0.0.8:77"]));
-    let ports: Vec<u16> = dialled(&mut scene)
+    drain_opened_streams(&mut fixture);
+    fixture
+        .serf
+        .start_internal(fixture.now, join_operation(&["10.0.0.8:77"]));
+    let ports: Vec<u16> = drain_opened_streams(&mut fixture)
         .into_iter()
         .map(|(_, port)| port)
         .collect();
+    // The node's own join, recognizable by its port, connects immediately.
     assert_eq!(ports, [77]);
 }
 
 #[test]
 fn seed_failure_and_first_response_are_reported_once() {
-    let [seed, own] = ["10.0.0.2:7946", "10.0.0.1:7946"];
-    let mut scene = Scene::with(|config| {
-        assert_eq!(config.advertise.to_string(), own);
-        config.gossip.seeds = vec![seed.to_owned(), own.to_owned()];
+    let [seed, local_addr] = ["10.0.0.2:7946", "10.0.0.1:7946"];
+    let mut fixture = Fixture::with_config(|config| {
+        assert_eq!(config.advertise.to_string(), local_addr);
+        config.gossip.seeds = vec![seed.to_owned(), local_addr.to_owned()];
     });
-    let news = |scene: &mut Scene| {
-        let outputs = scene.outputs().into_iter();
-        let news = outputs.filter(|output| {
+    let new_seed_outputs = |fixture: &mut Fixture| {
+        let outputs = fixture.drain_outputs().into_iter();
+        let new_seed_outputs = outputs.filter(|output| {
             matches!(
                 output,
                 Output::SeedAnswered { .. } | Output::SeedFailed { .. }
             )
         });
-        news.collect::<Vec<_>>()
+        new_seed_outputs.collect::<Vec<_>>()
     };
-    let mut told = Vec::new();
+    let mut reports = Vec::new();
     for _ in 0..10 {
-        scene.wait(Duration::from_secs(3));
-        for (stream, _) in dialled(&mut scene) {
+        fixture.advance(Duration::from_secs(3));
+        for (stream, _) in drain_opened_streams(&mut fixture) {
             let error = Some("connection refused".to_owned());
-            let ended = NetworkEvent::Ended { stream, error };
-            scene.serf.handle_network(scene.now, ended);
+            let closed = NetworkEvent::Closed { stream, error };
+            fixture.serf.handle_network(fixture.now, closed);
         }
-        told.extend(news(&mut scene));
+        reports.extend(new_seed_outputs(&mut fixture));
     }
     let [
         Output::SeedFailed {
-            seed: silent,
+            seed: failed_seed,
             reason,
         },
-    ] = &told[..]
+    ] = &reports[..]
     else {
-        panic!("{told:?}");
+        panic!("{reports:?}");
     };
-    assert_eq!(**silent, *seed);
+    assert_eq!(**failed_seed, *seed);
     assert!(reason.contains("connection refused"), "{reason}");
     // The seed contacts this node first, so it is a member and need not be dialed.
-    scene.meet("n2", 2);
-    scene.wait(Duration::from_secs(5));
-    let answered = Output::SeedAnswered { seed: seed.into() };
-    assert_eq!(news(&mut scene), [answered]);
+    fixture.add_member("n2", 2);
+    fixture.advance(Duration::from_secs(5));
+    let expected = Output::SeedAnswered { seed: seed.into() };
+    assert_eq!(new_seed_outputs(&mut fixture), [expected]);
 }

@@ -1,90 +1,108 @@
-//! Tests of key operations, on this node and in the whole cluster, and of their limits.
+//! Tests of encryption key operations: executing the key queries of other nodes, collecting the responses to
+//! cluster-wide operations, and the limits on both.
 
 use super::*;
 
 #[test]
-fn key_queries_change_the_ring_and_write_it_only_on_change() {
-    let mut scene = encrypted(true);
-    let done =
-        |answer: Option<NodeKeyResponse>| answer.map(|answer| (answer.result, answer.message));
+fn keyring_is_written_only_when_changed_or_stale() {
+    let mut fixture = encrypted_fixture(true);
+    let result_and_message = |response: Option<NodeKeyResponse>| {
+        response.map(|response| (response.result, response.message))
+    };
     // A key that is already installed causes no write.
-    let known = key_answer(&mut scene, "install-key", key(2).as_bytes(), 1);
-    assert_eq!(done(known), Some((true, String::new())));
-    assert_eq!(scene.serf.poll_file(), None);
-    // A change is answered once it is on disk.
+    let response = run_key_query(&mut fixture, "install-key", test_key(2).as_bytes(), 1);
+    assert_eq!(result_and_message(response), Some((true, String::new())));
+    assert_eq!(fixture.serf.poll_file(), None);
+    // The response to a change is sent only once the keyring is on disk.
     assert_eq!(
-        key_answer(&mut scene, "install-key", key(3).as_bytes(), 2),
+        run_key_query(&mut fixture, "install-key", test_key(3).as_bytes(), 2),
         None
     );
-    let Some(FileCommand::Keyring(ring)) = scene.serf.poll_file() else {
+    let Some(FileCommand::Keyring(keyring)) = fixture.serf.poll_file() else {
         panic!("nothing to write");
     };
-    assert_eq!(ring.keys().len(), 3);
-    scene.serf.file_written(scene.now, Ok(()));
-    assert_eq!(done(said(&mut scene)), Some((true, String::new())));
+    assert_eq!(keyring.keys().len(), 3);
+    fixture.serf.handle_file_written(fixture.now, Ok(()));
     assert_eq!(
-        key_answer(&mut scene, "use-key", key(3).as_bytes(), 3),
+        result_and_message(drain_key_response(&mut fixture)),
+        Some((true, String::new()))
+    );
+    assert_eq!(
+        run_key_query(&mut fixture, "use-key", test_key(3).as_bytes(), 3),
         None
     );
-    assert!(scene.serf.poll_file().is_some());
-    scene
+    assert!(fixture.serf.poll_file().is_some());
+    fixture
         .serf
-        .file_written(scene.now, Err(std::io::Error::other("no space left")));
-    scene.envelope.set_keyring(ring);
-    let text = "Failed to write keyring file: no space left".to_owned();
-    assert_eq!(done(said(&mut scene)), Some((false, text)));
-    // If the last write failed, repeating the query writes the file again.
-    assert_eq!(scene.serf.poll_file(), None);
+        .handle_file_written(fixture.now, Err(std::io::Error::other("no space left")));
+    // The node's primary key has changed despite the error, so the fixture needs the new key to decrypt the
+    // response.
+    fixture.envelope.set_keyring(keyring);
+    let message = "Failed to write keyring file: no space left".to_owned();
     assert_eq!(
-        key_answer(&mut scene, "use-key", key(3).as_bytes(), 5),
+        result_and_message(drain_key_response(&mut fixture)),
+        Some((false, message))
+    );
+    // If the last write failed, repeating the query writes the file again.
+    assert_eq!(fixture.serf.poll_file(), None);
+    assert_eq!(
+        run_key_query(&mut fixture, "use-key", test_key(3).as_bytes(), 5),
         None
     );
     assert!(matches!(
-        scene.serf.poll_file(),
+        fixture.serf.poll_file(),
         Some(FileCommand::Keyring(_))
     ));
-    scene.serf.file_written(scene.now, Ok(()));
-    assert_eq!(done(said(&mut scene)), Some((true, String::new())));
-    let known = key_answer(&mut scene, "use-key", key(3).as_bytes(), 6);
-    assert_eq!(done(known), Some((true, String::new())));
-    let refused = key_answer(&mut scene, "install-key", b"short", 4);
-    let text = "key size must be 16, 24 or 32 bytes".to_owned();
-    assert_eq!(done(refused), Some((false, text)));
+    fixture.serf.handle_file_written(fixture.now, Ok(()));
+    assert_eq!(
+        result_and_message(drain_key_response(&mut fixture)),
+        Some((true, String::new()))
+    );
+    let response = run_key_query(&mut fixture, "use-key", test_key(3).as_bytes(), 6);
+    assert_eq!(result_and_message(response), Some((true, String::new())));
+    let rejected_response = run_key_query(&mut fixture, "install-key", b"short", 4);
+    let message = "key size must be 16, 24 or 32 bytes".to_owned();
+    assert_eq!(
+        result_and_message(rejected_response),
+        Some((false, message))
+    );
 }
 
 #[test]
 fn oversized_key_list_is_truncated_with_notice() {
-    let mut scene = Scene::with(|config| {
-        let mut ring = Keyring::new(key(0));
+    let mut fixture = Fixture::with_config(|config| {
+        let mut keyring = Keyring::new(test_key(0));
         for byte in 1..60 {
-            ring.install(key(byte)).unwrap();
+            keyring.install(test_key(byte)).unwrap();
         }
-        config.gossip.envelope.keyring = Some(ring);
+        config.gossip.envelope.keyring = Some(keyring);
     });
-    let answer = key_answer(&mut scene, "list-keys", b"", 1).unwrap();
-    let shown = answer.keys.len();
-    assert!(shown > 25 && shown < 40, "{shown}");
+    let response = run_key_query(&mut fixture, "list-keys", b"", 1).unwrap();
+    let listed_count = response.keys.len();
+    assert!(listed_count > 25 && listed_count < 40, "{listed_count}");
     assert_eq!(
-        answer.message,
-        format!("truncated key list response, showing first {shown} of 60 keys")
+        response.message,
+        format!("truncated key list response, showing first {listed_count} of 60 keys")
     );
     assert_eq!(
-        (answer.result, answer.primary_key),
-        (true, key(0).to_base64())
+        (response.result, response.primary_key),
+        (true, test_key(0).to_base64())
     );
 }
 
 #[test]
 fn key_operations_run_sequentially_and_count_responses() {
-    let mut scene = encrypted(false);
-    scene.meet("n2", 2);
-    scene.outputs();
-    let first = scene.start(Operation::Key(KeyOperation::Install(key(3).to_base64())));
-    let second = scene.start(Operation::Key(KeyOperation::List));
-    assert_eq!(scene.outcome(first), None);
-    // The other node does not answer: the first operation times out, and the second begins.
-    scene.wait(Duration::from_secs(4));
-    let outputs = scene.outputs();
+    let mut fixture = encrypted_fixture(false);
+    fixture.add_member("n2", 2);
+    fixture.drain_outputs();
+    let install_op = fixture.start(Operation::Key(KeyOperation::Install(
+        test_key(3).to_base64(),
+    )));
+    let list_op = fixture.start(Operation::Key(KeyOperation::List));
+    assert_eq!(fixture.drain_outcome(install_op), None);
+    // The peer does not respond, so the first operation times out and the second starts.
+    fixture.advance(Duration::from_secs(4));
+    let outputs = fixture.drain_outputs();
     let report = KeyReport {
         nodes: 2,
         responses: 1,
@@ -93,50 +111,53 @@ fn key_operations_run_sequentially_and_count_responses() {
         ..KeyReport::default()
     };
     let (responses, nodes) = (1, 2);
-    let error = Some(ClusterError::KeyUnanswered { responses, nodes });
-    let outcome = Outcome::Keys { report, error };
+    let error = Some(ClusterError::KeyResponsesMissing { responses, nodes });
+    let outcome = OperationOutcome::Keys { report, error };
     assert!(
         outputs.contains(&Output::Completed {
-            operation_id: first,
+            operation_id: install_op,
             outcome
         }),
         "{outputs:?}"
     );
-    let query = current(&mut scene);
+    let query = drain_last_key_query(&mut fixture);
     let mut payload = Vec::new();
     NodeKeyResponse {
-        keys: vec![key(1).to_base64()],
-        primary_key: key(3).to_base64(),
+        keys: vec![test_key(1).to_base64()],
+        primary_key: test_key(3).to_base64(),
         result: true,
         ..NodeKeyResponse::default()
     }
     .encode(&mut payload);
-    scene.hear(answer("n2", query, &payload, 0));
-    let Some(Outcome::Keys {
+    fixture.receive(reply_encoder("n2", query, &payload, 0));
+    let Some(OperationOutcome::Keys {
         report,
         error: None,
-    }) = scene.outcome(second)
+    }) = fixture.drain_outcome(list_op)
     else {
-        panic!("the second has not ended well");
+        panic!("the second operation should have succeeded");
     };
-    let mut keys = vec![
-        (key(1).to_base64(), 2),
-        (key(2).to_base64(), 1),
-        (key(3).to_base64(), 1),
+    let mut expected_keys = vec![
+        (test_key(1).to_base64(), 2),
+        (test_key(2).to_base64(), 1),
+        (test_key(3).to_base64(), 1),
     ];
-    keys.sort();
-    assert_eq!(report.keys, Some(keys));
-    let mut primary = vec![(key(1).to_base64(), 1), (key(3).to_base64(), 1)];
-    primary.sort();
-    assert_eq!(report.primary_keys, primary);
+    expected_keys.sort();
+    assert_eq!(report.keys, Some(expected_keys));
+    let mut expected_primary_keys =
+        vec![(test_key(1).to_base64(), 1), (test_key(3).to_base64(), 1)];
+    expected_primary_keys.sort();
+    assert_eq!(report.primary_keys, expected_primary_keys);
 }
 
-/// The query of the current key operation.
-fn current(scene: &mut Scene) -> QueryId {
-    *asked(scene).last().expect("it is asked")
+/// Drains the sent queries and returns the last, which belongs to the running key operation.
+fn drain_last_key_query(fixture: &mut Fixture) -> QueryId {
+    *drain_sent_queries(fixture)
+        .last()
+        .expect("a key query was sent")
 }
 
-fn report(keys: Vec<String>, message: String, result: bool) -> Vec<u8> {
+fn encode_key_response(keys: Vec<String>, message: String, result: bool) -> Vec<u8> {
     let mut payload = Vec::new();
     NodeKeyResponse {
         keys,
@@ -150,58 +171,64 @@ fn report(keys: Vec<String>, message: String, result: bool) -> Vec<u8> {
 
 #[test]
 fn key_report_counts_only_members_and_is_bounded() {
-    let mut scene = encrypted(false);
-    for last in 2..6 {
-        scene.meet(&format!("n{last}"), last);
+    let mut fixture = encrypted_fixture(false);
+    for last_octet in 2..6 {
+        fixture.add_member(&format!("n{last_octet}"), last_octet);
     }
-    scene.outputs();
-    let operation_id = scene.start(Operation::Key(KeyOperation::List));
-    let query = current(&mut scene);
+    fixture.drain_outputs();
+    let operation_id = fixture.start(Operation::Key(KeyOperation::List));
+    let query = drain_last_key_query(&mut fixture);
     // Responses from spoofed names are neither counted nor stored.
     for number in 0..100 {
         let name = format!("x{number}");
-        scene.hear(answer(
+        fixture.receive(reply_encoder(
             &name,
             query,
-            &report(vec![], "no".repeat(400), false),
+            &encode_key_response(vec![], "no".repeat(400), false),
             0,
         ));
     }
-    assert_eq!(scene.outcome(operation_id), None);
-    // Two malformed responses, an oversized response, and an overlong key.
-    scene.hear(answer("n2", query, &[9; 1000], 0));
-    scene.hear(answer("n3", query, b"\x08\xc1", 0));
+    assert_eq!(fixture.drain_outcome(operation_id), None);
+    // Members send, in this order: an unknown response type, invalid MessagePack, too many keys with an overlong
+    // message, and a key that is longer than any base64 key.
+    fixture.receive(reply_encoder("n2", query, &[9; 1000], 0));
+    fixture.receive(reply_encoder("n3", query, b"\x08\xc1", 0));
     let keys: Vec<String> = (0..3000).map(|key| key.to_string()).collect();
-    scene.hear(answer(
+    fixture.receive(reply_encoder(
         "n4",
         query,
-        &report(keys, "y".repeat(5_000), true),
+        &encode_key_response(keys, "y".repeat(5_000), true),
         0,
     ));
     let keys = vec!["z".repeat(45)];
-    scene.hear(answer("n5", query, &report(keys, String::new(), true), 0));
-    let Some(Outcome::Keys { report, .. }) = scene.outcome(operation_id) else {
-        panic!("it has not ended");
+    fixture.receive(reply_encoder(
+        "n5",
+        query,
+        &encode_key_response(keys, String::new(), true),
+        0,
+    ));
+    let Some(OperationOutcome::Keys { report, .. }) = fixture.drain_outcome(operation_id) else {
+        panic!("the operation should have completed");
     };
     assert_eq!((report.nodes, report.responses, report.errors), (5, 5, 2));
     let keys = report.keys.unwrap();
     assert_eq!(keys.len(), 1024);
     assert!(keys.iter().all(|(key, _)| key.len() <= 44));
-    let said: Vec<_> = report
+    let messages: Vec<_> = report
         .messages
         .iter()
-        .map(|(from, text)| (&**from, &**text))
+        .map(|(from, message)| (&**from, &**message))
         .collect();
-    let long = "y".repeat(1024);
+    let truncated = "y".repeat(1024);
     assert_eq!(
-        said,
+        messages,
         [
             ("n2", "Invalid key query response type: 9"),
             (
                 "n3",
                 "Failed to decode key query response: malformed message: wrong msgpack marker Reserved"
             ),
-            ("n4", &*long),
+            ("n4", &*truncated),
         ]
     );
 }
@@ -209,86 +236,101 @@ fn key_report_counts_only_members_and_is_bounded() {
 #[test]
 #[ignore = "slow"]
 fn concurrent_key_changes_are_batched() {
-    let mut scene = encrypted(true);
-    scene.meet("n2", 2);
-    let mut answers = Vec::new();
-    let mut writes = 0;
+    let mut fixture = encrypted_fixture(true);
+    fixture.add_member("n2", 2);
+    let mut responses = Vec::new();
+    let mut write_count = 0;
     for number in 0..2_000u32 {
-        let install = if number % 2 == 0 {
+        let query_name = if number % 2 == 0 {
             "install-key"
         } else {
             "remove-key"
         };
-        let new = key(3 + (number / 2 % 7) as u8);
-        answers.extend(key_answer(&mut scene, install, new.as_bytes(), number));
-        writes += usize::from(scene.serf.poll_file().is_some());
+        let changed_key = test_key(3 + (number / 2 % 7) as u8);
+        responses.extend(run_key_query(
+            &mut fixture,
+            query_name,
+            changed_key.as_bytes(),
+            number,
+        ));
+        write_count += usize::from(fixture.serf.poll_file().is_some());
     }
-    // One write is in progress; a limited number of changes wait for the next, and the rest get an error.
-    assert_eq!(writes, 1);
-    let refused = answers.iter().filter(|answer| !answer.result);
-    let refused = refused.filter(|answer| answer.message.contains("too many disk writes"));
-    assert!(refused.count() > 500);
-    scene.serf.file_written(scene.now, Ok(()));
+    // One write is in flight. A limited number of changes wait for the next write, and the remainder get an error.
+    assert_eq!(write_count, 1);
+    let rejected = responses.iter().filter(|response| !response.result);
+    let rejected = rejected.filter(|response| response.message.contains("too many disk writes"));
+    assert!(rejected.count() > 500);
+    fixture.serf.handle_file_written(fixture.now, Ok(()));
     assert!(matches!(
-        scene.serf.poll_file(),
+        fixture.serf.poll_file(),
         Some(FileCommand::Keyring(_))
     ));
-    scene.sent();
-    scene.serf.file_written(scene.now, Ok(()));
-    let done = scene.sent();
-    let done = done
+    fixture.drain_sent_messages();
+    fixture.serf.handle_file_written(fixture.now, Ok(()));
+    let completed = fixture.drain_sent_messages();
+    let completed = completed
         .iter()
         .filter_map(|(_, message)| QueryResponseMessage::decode(message).ok());
-    let done = done.filter(|done| NodeKeyResponse::decode(done.payload).unwrap().result);
-    assert_eq!(done.count(), 128);
-    assert_eq!(scene.serf.poll_file(), None);
+    let completed =
+        completed.filter(|completed| NodeKeyResponse::decode(completed.payload).unwrap().result);
+    // The second write completes all 128 changes that were allowed to wait.
+    assert_eq!(completed.count(), 128);
+    assert_eq!(fixture.serf.poll_file(), None);
 }
 
 #[test]
 fn key_change_requires_confirmed_challenge() {
-    let says = |key_query| {
-        let presence = Presence {
-            key_query,
-            ..Presence::default()
+    let challenge_response = |key_query_id| {
+        let challenge_payload = ChallengePayload {
+            key_query_id,
+            ..ChallengePayload::default()
         };
-        let mut said = Vec::new();
-        presence.encode(&mut said);
-        Some(said)
+        let mut response = Vec::new();
+        challenge_payload.encode(&mut response);
+        Some(response)
     };
-    let (serfs, ours) = (Extensions::default(), Extensions::EMPTY);
-    for (extensions, said, counts) in [
-        (ours, says(Some(7)), true),
+    // The node confirms a key query with a nonce challenge. A serfling requester responds with the ID of its running
+    // query, and a Serf agent with an empty payload.
+    let (serf_agent, serfling) = (Extensions::default(), Extensions::EMPTY);
+    for (extensions, response, is_applied) in [
+        (serfling, challenge_response(Some(7)), true),
         // The requester is running a different operation, or none.
-        (ours, says(Some(8)), false),
-        (ours, says(None), false),
-        (serfs, says(None), false),
-        // Serf agents do not report their running operation.
-        (ours, Some(Vec::new()), false),
-        (serfs, Some(Vec::new()), true),
-        (serfs, None, false),
+        (serfling, challenge_response(Some(8)), false),
+        (serfling, challenge_response(None), false),
+        (serf_agent, challenge_response(None), false),
+        // An empty response comes from a Serf agent, so it confirms only a query without extensions.
+        (serfling, Some(Vec::new()), false),
+        (serf_agent, Some(Vec::new()), true),
+        (serf_agent, None, false),
     ] {
-        let mut scene = encrypted(false);
+        let mut fixture = encrypted_fixture(false);
         let mut payload = Vec::new();
-        let removed = key(2);
+        let removed_key = test_key(2);
         let request = NodeKeyRequest {
-            key: removed.as_bytes(),
+            key: removed_key.as_bytes(),
         };
         request.encode(&mut payload);
-        let held = scene.serf.gauges().held;
+        let pending_before = fixture.serf.gauges().pending_items;
         let query = QueryMessage {
             id: 7,
             extensions,
-            ..query("_serf_remove-key", &payload, 0)
+            ..query_message("_serf_remove-key", &payload, 0)
         };
-        scene.hear_query(&query);
-        let keys = |scene: &Scene| scene.serf.gossip().keyring().unwrap().keys().len();
-        // An unanswered challenge is retried a limited number of times.
-        while !dialled(&mut scene).is_empty() {
-            assert_eq!(keys(&scene), 2);
-            scene.serf.handle_proved(Some(7), said.as_deref());
-            scene.serf.settle();
+        fixture.receive_query(&query);
+        let key_count = |fixture: &Fixture| fixture.serf.gossip().keyring().unwrap().keys().len();
+        // A challenge without a response is retried a limited number of times.
+        while !drain_opened_streams(&mut fixture).is_empty() {
+            assert_eq!(key_count(&fixture), 2);
+            fixture
+                .serf
+                .handle_challenge_result(Some(7), response.as_deref());
+            fixture.serf.process_pending();
         }
-        assert_eq!(keys(&scene) == 1, counts, "{extensions:?} {said:?}");
-        assert_eq!(scene.serf.gauges().held, held);
+        assert_eq!(
+            key_count(&fixture) == 1,
+            is_applied,
+            "{extensions:?} {response:?}"
+        );
+        assert_eq!(fixture.serf.gauges().pending_items, pending_before);
     }
 }

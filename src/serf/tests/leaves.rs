@@ -1,9 +1,12 @@
 //! Tests of graceful leaves, and of leave intents from other nodes.
+//!
+//! A *leave intent* is a broadcast that announces a node's departure. A node that is not leaving *refutes* an intent
+//! about itself by broadcasting a join intent with a later Lamport time.
 
 use super::*;
 
-/// The push/pull of a node that lists `node` as left since `ltime`.
-fn left_elsewhere(node: &str, ltime: u64) -> PushPullMessage<'_> {
+/// The push/pull state of a peer that lists `node` as left since `ltime`.
+fn state_listing_as_left(node: &str, ltime: u64) -> PushPullMessage<'_> {
     PushPullMessage {
         ltime: ltime + 1,
         status_ltimes: vec![(node.into(), ltime)],
@@ -14,11 +17,11 @@ fn left_elsewhere(node: &str, ltime: u64) -> PushPullMessage<'_> {
 
 #[test]
 fn leave_intent_about_local_node_is_refuted() {
-    let mut scene = Scene::new();
-    scene.meet("n2", 2);
-    scene.hear_leave("me", 30, false);
-    assert_eq!(scene.status("me"), Some(MemberStatus::Alive));
-    scene.wait(Duration::from_secs(1));
+    let mut fixture = Fixture::new();
+    fixture.add_member("n2", 2);
+    fixture.receive_leave("me", 30, false);
+    assert_eq!(fixture.member_status("me"), Some(MemberStatus::Alive));
+    fixture.advance(Duration::from_secs(1));
     let mut refutation = Vec::new();
     JoinMessage {
         ltime: 31,
@@ -26,103 +29,122 @@ fn leave_intent_about_local_node_is_refuted() {
         ..JoinMessage::default()
     }
     .encode(&mut refutation);
-    assert!(scene.sent().iter().any(|(_, sent)| *sent == refutation));
-    let operation_id = scene.start(Operation::Leave);
-    let second = scene.start(Operation::Leave);
-    let in_progress = Outcome::Done(Err(ClusterError::LeaveInProgress));
-    assert_eq!(scene.outcome(second), Some(in_progress));
-    assert_eq!(scene.status("me"), Some(MemberStatus::Leaving));
-    scene.wait(Duration::from_secs(12));
-    assert_eq!(scene.outcome(operation_id), Some(Outcome::Left));
-    assert_eq!(scene.status("me"), Some(MemberStatus::Left));
-    let operation_id = scene.start(Operation::Leave);
-    assert_eq!(scene.outcome(operation_id), Some(Outcome::Left));
+    assert!(
+        fixture
+            .drain_sent_messages()
+            .iter()
+            .any(|(_, sent)| *sent == refutation)
+    );
+    let operation_id = fixture.start(Operation::Leave);
+    // A real leave is not refuted, and a second leave fails while the first is in progress.
+    let second_leave_id = fixture.start(Operation::Leave);
+    let in_progress = OperationOutcome::Done(Err(ClusterError::LeaveInProgress));
+    assert_eq!(fixture.drain_outcome(second_leave_id), Some(in_progress));
+    assert_eq!(fixture.member_status("me"), Some(MemberStatus::Leaving));
+    fixture.advance(Duration::from_secs(12));
+    assert_eq!(
+        fixture.drain_outcome(operation_id),
+        Some(OperationOutcome::Left)
+    );
+    assert_eq!(fixture.member_status("me"), Some(MemberStatus::Left));
+    let operation_id = fixture.start(Operation::Leave);
+    assert_eq!(
+        fixture.drain_outcome(operation_id),
+        Some(OperationOutcome::Left)
+    );
+    // A node that has left cannot join again.
     let (addresses, replay) = (vec!["10.0.0.9".to_owned()], false);
-    let operation_id = scene.start(Operation::Join { addresses, replay });
+    let operation_id = fixture.start(Operation::Join { addresses, replay });
     let failures = Some(JoinFailures(vec![
         "Serf can't Join after Leave or Shutdown".into(),
     ]));
     let count = 0;
     assert_eq!(
-        scene.outcome(operation_id),
-        Some(Outcome::Joined { count, failures })
+        fixture.drain_outcome(operation_id),
+        Some(OperationOutcome::Joined { count, failures })
     );
 }
 
+/// A leaving node's state may overtake its leave intent. If the state carried the intent's Lamport time, the
+/// observer would discard the intent as a duplicate.
 #[test]
-fn leave_intent_applies_after_leaving_nodes_state() {
-    let mut leaves = Scene::new();
-    leaves.meet("n2", 2);
-    leaves.start(Operation::Leave);
-    let state = leaves.state();
-    leaves.wait(Duration::ZERO);
-    let sent = leaves.sent();
+fn leave_intent_still_applies_after_merging_leavers_state() {
+    let mut leaver = Fixture::new();
+    leaver.add_member("n2", 2);
+    leaver.start(Operation::Leave);
+    let state = leaver.encode_local_state();
+    leaver.advance(Duration::ZERO);
+    let sent = leaver.drain_sent_messages();
     let intent = sent
         .iter()
         .find_map(|(_, message)| LeaveMessage::decode(message).ok());
-    let ltime = intent.expect("it is told").ltime;
-    let mut other = Scene::with(|config| config.name = "n2".to_owned());
-    other.meet("me", 9);
-    other.compare_encoded(false, &state);
-    other.hear_leave("me", ltime, false);
-    assert_eq!(other.status("me"), Some(MemberStatus::Leaving));
+    let ltime = intent.expect("a leave intent was sent").ltime;
+    let mut observer = Fixture::with_config(|config| config.name = "n2".to_owned());
+    observer.add_member("me", 9);
+    observer.receive_encoded_state(false, &state);
+    observer.receive_leave("me", ltime, false);
+    assert_eq!(observer.member_status("me"), Some(MemberStatus::Leaving));
 }
 
 #[test]
-fn a_lone_node_leaves_at_once_and_emits_its_coalesced_events() {
-    let mut scene = Scene::with(|config| {
+fn lone_node_leaves_immediately_and_flushes_coalesced_events() {
+    let mut fixture = Fixture::with_config(|config| {
         config.coalescer = Some(Coalescer::default());
     });
-    let operation_id = scene.start(Operation::Leave);
-    scene.wait(Duration::from_millis(5));
-    let outputs = scene.outputs();
-    let leave = outputs.iter().position(|output| {
+    let operation_id = fixture.start(Operation::Leave);
+    fixture.advance(Duration::from_millis(5));
+    let outputs = fixture.drain_outputs();
+    let leave_index = outputs.iter().position(|output| {
         matches!(output, Output::Event(Event::Member(event)) if event.kind == MemberEventKind::Leave)
     });
-    let outcome = Outcome::Left;
-    let done = Output::Completed {
+    let outcome = OperationOutcome::Left;
+    let completed = Output::Completed {
         operation_id,
         outcome,
     };
     assert_eq!(
-        outputs.iter().position(|output| *output == done),
+        outputs.iter().position(|output| *output == completed),
         Some(outputs.len() - 1)
     );
-    assert!(leave.is_some());
+    assert!(leave_index.is_some());
 }
 
 #[test]
 fn force_leave_bypasses_backlog_and_scales_timeout() {
-    for (others, seconds) in [(2, 5), (20, 10)] {
-        let mut scene = Scene::new();
-        for last in 2..2 + others {
-            scene.meet(&format!("n{last}"), last);
+    for (peer_count, timeout_secs) in [(2, 5), (20, 10)] {
+        let mut fixture = Fixture::new();
+        for last_octet in 2..2 + peer_count {
+            fixture.add_member(&format!("n{last_octet}"), last_octet);
         }
+        // Fill the intent queue with a backlog that the force-leave must overtake.
         for number in 0..4000u32 {
             let filler = [number.to_be_bytes(), [9; 4]].concat().repeat(20);
-            let (now, options) = (scene.now, BroadcastOptions::default());
-            let gossip = scene.gossip();
-            gossip.broadcast(now, Queue::Intents, &filler, options);
+            let (now, options) = (fixture.now, BroadcastOptions::default());
+            let gossip = fixture.gossip_mut();
+            gossip.broadcast(now, BroadcastKind::Intents, &filler, options);
         }
         let (node, prune) = ("n2".to_owned(), false);
-        let operation_id = scene.start(Operation::ForceLeave { node, prune });
+        let operation_id = fixture.start(Operation::ForceLeave { node, prune });
         assert_eq!(
-            scene.serf.cx.broadcast_timeout(),
-            Duration::from_secs(seconds)
+            fixture.serf.cx.broadcast_timeout(),
+            Duration::from_secs(timeout_secs)
         );
-        scene.wait(Duration::from_secs(seconds) - Duration::from_millis(1));
-        assert_eq!(scene.outcome(operation_id), Some(Outcome::Done(Ok(()))));
+        fixture.advance(Duration::from_secs(timeout_secs) - Duration::from_millis(1));
+        assert_eq!(
+            fixture.drain_outcome(operation_id),
+            Some(OperationOutcome::Done(Ok(())))
+        );
     }
 }
 
 #[test]
 fn only_latest_intent_per_node_is_queued() {
-    let mut scene = Scene::new();
-    scene.meet("n2", 2);
-    scene.meet("n3", 3);
+    let mut fixture = Fixture::new();
+    fixture.add_member("n2", 2);
+    fixture.add_member("n3", 3);
     for ltime in 10..30 {
         let node = if ltime % 2 == 0 { "n2" } else { "n3" };
-        scene.hear(|out| {
+        fixture.receive(|out| {
             JoinMessage {
                 ltime,
                 node: node.into(),
@@ -131,37 +153,42 @@ fn only_latest_intent_per_node_is_queued() {
             .encode(out)
         });
     }
-    assert_eq!(scene.serf.gossip().queued(Queue::Intents), 2);
+    assert_eq!(fixture.serf.gossip().queue_len(BroadcastKind::Intents), 2);
 }
 
 #[test]
-fn a_live_member_is_not_seen_as_leaving() {
-    let mut scene = Scene::new();
-    scene.meet("n2", 2);
-    scene.compare(false, &left_elsewhere("n2", 7));
-    assert_eq!(scene.status("n2"), Some(MemberStatus::Alive));
-    // This node refutes its own leave.
-    scene.sent();
-    scene.compare(false, &left_elsewhere("me", 9));
-    scene.wait(Duration::from_secs(1));
-    let join = |(_, message): &(SocketAddr, Vec<u8>)| matches!(JoinMessage::decode(message), Ok(join) if join.node == "me");
-    assert!(scene.sent().iter().any(join));
+fn live_member_listed_as_left_by_peer_stays_alive() {
+    let mut fixture = Fixture::new();
+    fixture.add_member("n2", 2);
+    fixture.receive_state(false, &state_listing_as_left("n2", 7));
+    assert_eq!(fixture.member_status("n2"), Some(MemberStatus::Alive));
+    // The local node refutes a claim that it has left.
+    fixture.drain_sent_messages();
+    fixture.receive_state(false, &state_listing_as_left("me", 9));
+    fixture.advance(Duration::from_secs(1));
+    let is_local_join_intent = |(_, message): &(SocketAddr, Vec<u8>)| matches!(JoinMessage::decode(message), Ok(is_local_join_intent) if is_local_join_intent.node == "me");
+    assert!(
+        fixture
+            .drain_sent_messages()
+            .iter()
+            .any(is_local_join_intent)
+    );
 }
 
 #[test]
 fn repeated_push_pull_does_not_advance_member_clock() {
-    let mut scene = Scene::new();
-    scene.meet("n2", 2);
-    scene.fail("n2");
-    assert_eq!(scene.status("n2"), Some(MemberStatus::Failed));
-    scene.compare(false, &left_elsewhere("n2", 7));
-    assert_eq!(scene.status("n2"), Some(MemberStatus::Left));
-    let time = |scene: &Scene| figure(scene, "member_time");
-    let before = time(&scene);
+    let mut fixture = Fixture::new();
+    fixture.add_member("n2", 2);
+    fixture.receive_dead("n2");
+    assert_eq!(fixture.member_status("n2"), Some(MemberStatus::Failed));
+    fixture.receive_state(false, &state_listing_as_left("n2", 7));
+    assert_eq!(fixture.member_status("n2"), Some(MemberStatus::Left));
+    let member_time = |fixture: &Fixture| read_stat(fixture, "member_time");
+    let initial_time = member_time(&fixture);
     // Simulate a peer that learned the status from this node.
     for _ in 0..3 {
-        let ltime = before - 1;
-        scene.compare(false, &left_elsewhere("n2", ltime));
+        let ltime = initial_time - 1;
+        fixture.receive_state(false, &state_listing_as_left("n2", ltime));
     }
-    assert_eq!(time(&scene), before);
+    assert_eq!(member_time(&fixture), initial_time);
 }

@@ -1,27 +1,31 @@
-//! Query outcomes, from the perspective of the sender and of a receiver.
+//! Tests of query outcomes, from the perspective of the sender and of a receiver.
+//!
+//! An *outcome* reports whether a node's query handler succeeded. The sender retransmits the query to nodes that
+//! have not acked it, and polls the nodes that have, until each node has an outcome.
 
 use super::*;
 use crate::model::{OutcomeStatus, QueryOutcome};
 use crate::serf::message::FLAG_NO_BROADCAST;
 
-const ROUND: Duration = Duration::from_millis(200);
+/// The minimum time between rounds of retransmissions, which is the default gossip interval.
+const ROUND_INTERVAL: Duration = Duration::from_millis(200);
 /// The ID of the message that [`query`] builds.
-const RECEIVED: QueryId = QueryId { ltime: 9, id: 77 };
+const RECEIVED_QUERY_ID: QueryId = QueryId { ltime: 9, id: 77 };
 
 /// Sends `deploy` to the given nodes and requests outcomes.
-fn deploy(scene: &mut Scene, nodes: &[&str]) -> Result<QueryId, ClusterError> {
+fn send_deploy_query(fixture: &mut Fixture, nodes: &[&str]) -> Result<QueryId, ClusterError> {
     let request = QueryRequest {
         filter_nodes: nodes.iter().map(|&node| node.to_owned()).collect(),
         request_outcomes: true,
-        ..request("deploy")
+        ..query_request("deploy")
     };
-    scene.serf.query(scene.now, request)
+    fixture.serf.query(fixture.now, request)
 }
 
-/// The outcomes since the last call as `NODE STATUS`, and `done` for the end of a query.
-fn rows(scene: &mut Scene) -> Vec<String> {
-    let rows = scene
-        .outputs()
+/// Drains the outputs, and formats each outcome as `NODE STATUS` and the completion of a query as `done`.
+fn drain_outcomes(fixture: &mut Fixture) -> Vec<String> {
+    let rows = fixture
+        .drain_outputs()
         .into_iter()
         .filter_map(|output| match output {
             Output::QueryOutcome { node, outcome, .. } => {
@@ -33,190 +37,219 @@ fn rows(scene: &mut Scene) -> Vec<String> {
     rows.collect()
 }
 
-/// The retransmissions and polls since the last call, as the recipient and the name of the query.
-fn retries(scene: &mut Scene) -> Vec<(SocketAddr, String)> {
-    let retries = scene.sent().into_iter().filter_map(|(to, message)| {
-        let query = QueryMessage::decode(&message).ok()?;
-        query.is_poll().then(|| (to, query.name.into_owned()))
-    });
+/// Drains the sent messages, and returns the recipient and query name of each retransmission or poll.
+fn drain_retries(fixture: &mut Fixture) -> Vec<(SocketAddr, String)> {
+    let retries = fixture
+        .drain_sent_messages()
+        .into_iter()
+        .filter_map(|(to, message)| {
+            let query = QueryMessage::decode(&message).ok()?;
+            query.is_poll().then(|| (to, query.name.into_owned()))
+        });
     retries.collect()
 }
 
-/// The acks, responses and outcomes since the last call. Only outcomes have a status.
-fn replies(scene: &mut Scene) -> Vec<Option<OutcomeStatus>> {
-    let replies = scene.sent().into_iter().filter_map(|(_, message)| {
-        let reply = QueryResponseMessage::decode(&message).ok()?;
-        Some(reply.outcome().map(|outcome| outcome.status))
-    });
+/// Drains the sent messages, and returns the status of each outcome, and `None` for each ack or response.
+fn drain_reply_statuses(fixture: &mut Fixture) -> Vec<Option<OutcomeStatus>> {
+    let replies = fixture
+        .drain_sent_messages()
+        .into_iter()
+        .filter_map(|(_, message)| {
+            let reply = QueryResponseMessage::decode(&message).ok()?;
+            Some(reply.outcome().map(|outcome| outcome.status))
+        });
     replies.collect()
 }
 
-fn hear_serfling_ack(scene: &mut Scene, from: &str, id: QueryId) {
+/// Receives an ack with an empty extension field, which marks the sender as a serfling agent that will report an
+/// outcome.
+fn receive_serfling_ack(fixture: &mut Fixture, from: &str, id: QueryId) {
     let ack = QueryResponseMessage {
         extensions: Extensions::EMPTY,
         ..QueryResponseMessage::new(from, id, FLAG_ACK, b"")
     };
-    scene.hear(|out| ack.encode(out));
+    fixture.receive(|out| ack.encode(out));
 }
 
-fn hear_outcome(scene: &mut Scene, from: &str, id: QueryId, outcome: &QueryOutcome) {
-    scene.hear(|out| QueryResponseMessage::encode_outcome(from, id, outcome, out));
+fn receive_outcome(fixture: &mut Fixture, from: &str, id: QueryId, outcome: &QueryOutcome) {
+    fixture.receive(|out| QueryResponseMessage::encode_outcome(from, id, outcome, out));
 }
 
-fn hear_deploy(scene: &mut Scene, flags: u32, extensions: Extensions<'_>) {
-    scene.hear_query(&QueryMessage {
+fn receive_deploy_query(fixture: &mut Fixture, flags: u32, extensions: Extensions<'_>) {
+    fixture.receive_query(&QueryMessage {
         extensions,
-        ..query("deploy", b"v2", flags)
+        ..query_message("deploy", b"v2", flags)
     });
 }
 
-fn with_members(count: u8) -> Scene {
-    let mut scene = Scene::new();
-    for last in 2..2 + count {
-        scene.meet(&format!("n{last}"), last);
+fn fixture_with_members(peer_count: u8) -> Fixture {
+    let mut fixture = Fixture::new();
+    for last_octet in 2..2 + peer_count {
+        fixture.add_member(&format!("n{last_octet}"), last_octet);
     }
-    scene.outputs();
-    scene.sent();
-    scene
+    fixture.drain_outputs();
+    fixture.drain_sent_messages();
+    fixture
 }
 
 #[test]
-fn sender_retransmits_to_silent_nodes_and_polls_running_ones() {
-    let mut scene = with_members(5);
-    scene.fail("n6");
-    let id = deploy(&mut scene, &["n2", "n3", "n4", "n5", "n6", "typo"]).unwrap();
-    assert_eq!(rows(&mut scene), ["n6 down", "typo down"]);
-    hear_serfling_ack(&mut scene, "n3", id);
-    scene.hear(answer("n4", id, b"", FLAG_ACK));
-    scene.hear(answer("n5", id, b"deployed", 0));
-    assert_eq!(rows(&mut scene), ["n5 ok"]);
+fn sender_retransmits_until_acked_and_then_polls() {
+    let mut fixture = fixture_with_members(5);
+    fixture.receive_dead("n6");
+    let id = send_deploy_query(&mut fixture, &["n2", "n3", "n4", "n5", "n6", "typo"]).unwrap();
+    assert_eq!(drain_outcomes(&mut fixture), ["n6 down", "typo down"]);
+    // `n2` stays silent, `n3` acks as a serfling agent, `n4` acks as a Serf agent, and `n5` responds as a Serf
+    // agent.
+    receive_serfling_ack(&mut fixture, "n3", id);
+    fixture.receive(reply_encoder("n4", id, b"", FLAG_ACK));
+    fixture.receive(reply_encoder("n5", id, b"deployed", 0));
+    assert_eq!(drain_outcomes(&mut fixture), ["n5 ok"]);
 
-    scene.wait(ROUND + ROUND / 2);
+    fixture.advance(ROUND_INTERVAL + ROUND_INTERVAL / 2);
     let expected = [(addr(2), "deploy".into()), (addr(3), "_serf_ping".into())];
-    assert_eq!(retries(&mut scene), expected);
+    assert_eq!(drain_retries(&mut fixture), expected);
 
-    scene.wait(Duration::from_secs(1));
+    fixture.advance(Duration::from_secs(1));
     let expected = ["n2 unreachable", "n3 timed-out", "n4 unknown", "done"];
-    assert_eq!(rows(&mut scene), expected);
-    scene.sent();
-    scene.wait(Duration::from_secs(1));
-    assert_eq!(retries(&mut scene), []);
+    assert_eq!(drain_outcomes(&mut fixture), expected);
+    fixture.drain_sent_messages();
+    fixture.advance(Duration::from_secs(1));
+    assert_eq!(drain_retries(&mut fixture), []);
 }
 
 #[test]
 fn query_completes_when_every_target_and_unexpected_responder_has_an_outcome() {
-    let mut scene = with_members(3);
-    let id = deploy(&mut scene, &["n2", "n3"]).unwrap();
-    hear_serfling_ack(&mut scene, "n4", id);
-    hear_outcome(&mut scene, "n2", id, &QueryOutcome::ok());
-    hear_outcome(&mut scene, "n2", id, &QueryOutcome::failed("duplicate"));
-    scene.fail("n3");
-    scene.wait(ROUND + ROUND / 2);
-    hear_outcome(&mut scene, "n3", id, &QueryOutcome::ok());
-    assert_eq!(rows(&mut scene), ["n2 ok", "n3 down"]);
-    hear_outcome(&mut scene, "n4", id, &QueryOutcome::no_handler());
-    assert_eq!(rows(&mut scene), ["n4 no-handler", "done"]);
+    let mut fixture = fixture_with_members(3);
+    let id = send_deploy_query(&mut fixture, &["n2", "n3"]).unwrap();
+    // `n4` is not a target, but its ack makes the query wait for its outcome too.
+    receive_serfling_ack(&mut fixture, "n4", id);
+    receive_outcome(&mut fixture, "n2", id, &QueryOutcome::ok());
+    receive_outcome(&mut fixture, "n2", id, &QueryOutcome::failed("duplicate"));
+    fixture.receive_dead("n3");
+    fixture.advance(ROUND_INTERVAL + ROUND_INTERVAL / 2);
+    receive_outcome(&mut fixture, "n3", id, &QueryOutcome::ok());
+    assert_eq!(drain_outcomes(&mut fixture), ["n2 ok", "n3 down"]);
+    receive_outcome(&mut fixture, "n4", id, &QueryOutcome::no_handler());
+    assert_eq!(drain_outcomes(&mut fixture), ["n4 no-handler", "done"]);
 }
 
 #[test]
 fn abandoned_query_is_not_retransmitted() {
-    let mut scene = with_members(1);
-    let id = deploy(&mut scene, &["n2"]).unwrap();
-    scene.serf.abandon_query(scene.now, id);
-    scene.wait(Duration::from_secs(2));
-    assert_eq!(retries(&mut scene), []);
-    assert_eq!(rows(&mut scene), ["done"]);
+    let mut fixture = fixture_with_members(1);
+    let id = send_deploy_query(&mut fixture, &["n2"]).unwrap();
+    fixture.serf.abandon_query(fixture.now, id);
+    fixture.advance(Duration::from_secs(2));
+    assert_eq!(drain_retries(&mut fixture), []);
+    assert_eq!(drain_outcomes(&mut fixture), ["done"]);
 }
 
 #[test]
 fn query_without_targets_or_with_an_invalid_filter_is_not_sent() {
-    let mut scene = with_members(1);
+    let mut fixture = fixture_with_members(1);
     let mut send = |regex: &str| {
         let request = QueryRequest {
             filter_tags: vec![("role".into(), regex.into())],
             request_outcomes: true,
-            ..request("deploy")
+            ..query_request("deploy")
         };
-        scene.serf.query(scene.now, request)
+        fixture.serf.query(fixture.now, request)
     };
     assert_eq!(send("web"), Err(ClusterError::NoMatchingMember));
     assert!(matches!(send("("), Err(ClusterError::InvalidFilter(_))));
-    assert_eq!(asked(&mut scene), []);
+    assert_eq!(drain_sent_queries(&mut fixture), []);
 }
 
 #[test]
 fn number_of_tracked_queries_is_bounded() {
-    let mut scene = with_members(0);
+    let mut fixture = fixture_with_members(0);
     let request = QueryRequest {
         request_outcomes: true,
         timeout: Some(Duration::from_secs(60)),
-        ..request("deploy")
+        ..query_request("deploy")
     };
     let mut results = (0..).map(|_| {
         // Stay below the rate limit.
-        scene.wait(Duration::from_millis(20));
-        scene.serf.query(scene.now, request.clone()).map(drop)
+        fixture.advance(Duration::from_millis(20));
+        fixture.serf.query(fixture.now, request.clone()).map(drop)
     });
     assert!(results.by_ref().take(256).all(|result| result.is_ok()));
     assert_eq!(results.next(), Some(Err(ClusterError::TooManyQueries(256))));
-    scene.wait(Duration::from_secs(60));
-    assert!(scene.serf.query(scene.now, request).is_ok());
+    fixture.advance(Duration::from_secs(60));
+    assert!(fixture.serf.query(fixture.now, request).is_ok());
 }
 
 #[test]
 fn receiver_delivers_once_and_repeats_its_last_reply() {
-    let mut scene = with_members(1);
-    let retry = FLAG_ACK | FLAG_NO_BROADCAST;
+    let mut fixture = fixture_with_members(1);
+    let retry_flags = FLAG_ACK | FLAG_NO_BROADCAST;
     for _ in 0..2 {
-        hear_deploy(&mut scene, retry, QueryMessage::RETRANSMISSION);
-        assert_eq!(replies(&mut scene), [None]);
+        receive_deploy_query(&mut fixture, retry_flags, QueryMessage::RETRANSMISSION);
+        assert_eq!(drain_reply_statuses(&mut fixture), [None]);
     }
-    assert_eq!(scene.outputs().len(), 1);
+    assert_eq!(fixture.drain_outputs().len(), 1);
 
+    // Only the first of two reported outcomes is sent.
     let failure = QueryOutcome::failed("exit status 2");
     for outcome in [failure, QueryOutcome::ok()] {
-        scene.serf.report_outcome(scene.now, RECEIVED, &outcome);
+        fixture
+            .serf
+            .report_outcome(fixture.now, RECEIVED_QUERY_ID, &outcome);
     }
-    assert_eq!(replies(&mut scene), [Some(OutcomeStatus::Failed)]);
+    assert_eq!(
+        drain_reply_statuses(&mut fixture),
+        [Some(OutcomeStatus::Failed)]
+    );
 
     // A copy that arrives by gossip is not a poll, and a burst of polls gets one reply.
-    scene.wait(ROUND);
-    hear_deploy(&mut scene, FLAG_ACK, QueryMessage::OUTCOME_REQUEST);
-    assert_eq!(replies(&mut scene), []);
+    fixture.advance(ROUND_INTERVAL);
+    receive_deploy_query(&mut fixture, FLAG_ACK, QueryMessage::OUTCOME_REQUEST);
+    assert_eq!(drain_reply_statuses(&mut fixture), []);
     for _ in 0..3 {
-        hear_deploy(&mut scene, retry, QueryMessage::RETRANSMISSION);
+        receive_deploy_query(&mut fixture, retry_flags, QueryMessage::RETRANSMISSION);
     }
-    assert_eq!(replies(&mut scene), [Some(OutcomeStatus::Failed)]);
-    assert_eq!(scene.outputs(), []);
+    assert_eq!(
+        drain_reply_statuses(&mut fixture),
+        [Some(OutcomeStatus::Failed)]
+    );
+    assert_eq!(fixture.drain_outputs(), []);
 }
 
 #[test]
 fn response_implies_success_unless_the_outcome_is_deferred() {
-    for (length, is_deferred, expected) in [
+    // A response of 3000 bytes exceeds the size limit, so only the outcome is sent.
+    for (response_len, is_deferred, expected_replies) in [
         (10, false, &[None, Some(OutcomeStatus::Ok)][..]),
         (3000, false, &[Some(OutcomeStatus::Ok)]),
         (10, true, &[None]),
     ] {
-        let mut scene = with_members(1);
-        hear_deploy(&mut scene, 0, QueryMessage::OUTCOME_REQUEST);
+        let mut fixture = fixture_with_members(1);
+        receive_deploy_query(&mut fixture, 0, QueryMessage::OUTCOME_REQUEST);
         if is_deferred {
-            scene.serf.defer_outcome(RECEIVED);
+            fixture.serf.defer_outcome(RECEIVED_QUERY_ID);
         }
-        let _ = scene.serf.respond(scene.now, RECEIVED, &vec![b'x'; length]);
-        assert_eq!(replies(&mut scene), expected);
+        let _ = fixture
+            .serf
+            .respond(fixture.now, RECEIVED_QUERY_ID, &vec![b'x'; response_len]);
+        assert_eq!(drain_reply_statuses(&mut fixture), expected_replies);
     }
 }
 
 #[test]
 fn plain_query_gets_only_failures_and_a_serf_agent_gets_no_outcome() {
-    for (extensions, outcome, expected) in [
+    // An empty extension field marks a serfling sender, and an absent field marks a Serf agent.
+    for (extensions, outcome, expected_reply_count) in [
         (Extensions::EMPTY, QueryOutcome::failed(""), 1),
         (Extensions::EMPTY, QueryOutcome::no_handler(), 0),
         (Extensions::default(), QueryOutcome::failed(""), 0),
     ] {
-        let mut scene = with_members(1);
-        hear_deploy(&mut scene, 0, extensions);
-        scene.serf.report_outcome(scene.now, RECEIVED, &outcome);
-        assert_eq!(replies(&mut scene).len(), expected);
+        let mut fixture = fixture_with_members(1);
+        receive_deploy_query(&mut fixture, 0, extensions);
+        fixture
+            .serf
+            .report_outcome(fixture.now, RECEIVED_QUERY_ID, &outcome);
+        assert_eq!(
+            drain_reply_statuses(&mut fixture).len(),
+            expected_reply_count
+        );
     }
 }

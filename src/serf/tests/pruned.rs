@@ -1,116 +1,134 @@
-//! Tests of pruned nodes that are reported alive again.
+//! Tests of when a pruned node is readmitted to the member list.
+//!
+//! *Pruning* (`force-leave -prune`) removes a member and leaves a tombstone, so that stale gossip cannot bring the
+//! node back. A Serf agent that is still running *refutes* the prune with a join intent, which must not readmit it
+//! either.
 
 use super::*;
 use crate::gossip::codec::message::Ack;
 
-/// `n2` was pruned, and is reported alive again.
-fn returned() -> Scene {
-    let mut scene = Scene::new();
-    scene.meet("n2", 2);
-    scene.fail("n2");
-    scene.hear_leave("n2", 5, true);
-    assert_eq!(scene.status("n2"), None);
-    while scene.serf.poll_network().is_some() {}
-    scene.handle_alive("n2", 2, 2);
+/// Creates a fixture in which `n2` has failed, was pruned, and is reported alive again.
+fn fixture_with_pruned_node_reported_alive() -> Fixture {
+    let mut fixture = Fixture::new();
+    fixture.add_member("n2", 2);
+    fixture.receive_dead("n2");
+    fixture.receive_leave("n2", 5, true);
+    assert_eq!(fixture.member_status("n2"), None);
+    while fixture.serf.poll_network().is_some() {}
+    fixture.receive_alive("n2", 2, 2);
     assert_eq!(
-        scene.status("n2"),
+        fixture.member_status("n2"),
         None,
         "an unverified claim is not enough"
     );
-    scene
+    fixture
 }
 
 #[test]
 fn pruned_node_is_readmitted_on_ack() {
-    let mut scene = returned();
-    scene.wait(Duration::ZERO);
-    let asked = pings(&mut scene, addr(2));
-    assert_eq!(asked.len(), 1);
-    for seq in [asked[0] ^ 2, asked[0]] {
-        assert_eq!(scene.status("n2"), None);
+    let mut fixture = fixture_with_pruned_node_reported_alive();
+    fixture.advance(Duration::ZERO);
+    let ping_seqs = drain_sent_pings(&mut fixture, addr(2));
+    assert_eq!(ping_seqs.len(), 1);
+    // An ack with the wrong sequence number has no effect, and the matching ack readmits the node.
+    for seq in [ping_seqs[0] ^ 2, ping_seqs[0]] {
+        assert_eq!(fixture.member_status("n2"), None);
         let payload = &[];
-        scene.handle_gossip_from(addr(2), &Message::Ack(Ack::new(seq, payload)));
+        fixture.receive_gossip_from(addr(2), &Message::Ack(Ack::new(seq, payload)));
     }
-    assert_eq!(scene.status("n2"), Some(MemberStatus::Alive));
+    assert_eq!(fixture.member_status("n2"), Some(MemberStatus::Alive));
 }
 
-/// Lets `n2` ack every ping for this many seconds.
-fn answer(scene: &mut Scene, seconds: u32) {
+/// Advances the clock by `seconds` while `n2` acks every ping.
+fn ack_pings_for(fixture: &mut Fixture, seconds: u32) {
     for _ in 0..10 * seconds {
-        scene.wait(Duration::from_millis(100));
-        for seq in pings(scene, addr(2)) {
+        fixture.advance(Duration::from_millis(100));
+        for seq in drain_sent_pings(fixture, addr(2)) {
             let payload = &[];
-            scene.handle_gossip_from(addr(2), &Message::Ack(Ack::new(seq, payload)));
+            fixture.receive_gossip_from(addr(2), &Message::Ack(Ack::new(seq, payload)));
         }
     }
 }
 
-/// The node acks pings throughout, which is no reason to readmit it.
+/// A node that is pruned while running keeps acking pings, which must not readmit it.
 #[test]
 fn node_pruned_while_running_stays_out_until_it_fails() {
-    let mut scene = Scene::new();
-    scene.meet("n2", 2);
-    scene.hear_leave("n2", 5, true);
-    assert_eq!(scene.status("n2"), None);
-    answer(&mut scene, 40);
-    assert_eq!(scene.status("n2"), None);
-    scene.fail("n2");
-    assert_eq!(scene.status("n2"), None, "a non-member cannot fail");
-    scene.handle_alive("n2", 2, 2);
-    answer(&mut scene, 40);
-    assert_eq!(scene.status("n2"), Some(MemberStatus::Alive));
+    let mut fixture = Fixture::new();
+    fixture.add_member("n2", 2);
+    fixture.receive_leave("n2", 5, true);
+    assert_eq!(fixture.member_status("n2"), None);
+    ack_pings_for(&mut fixture, 40);
+    assert_eq!(fixture.member_status("n2"), None);
+    fixture.receive_dead("n2");
+    assert_eq!(
+        fixture.member_status("n2"),
+        None,
+        "a non-member cannot fail"
+    );
+    fixture.receive_alive("n2", 2, 2);
+    ack_pings_for(&mut fixture, 40);
+    assert_eq!(fixture.member_status("n2"), Some(MemberStatus::Alive));
 }
 
-/// The node's own join intent was lost, but other members received it.
+/// The pruned node has rejoined, and only this node missed its join intent. A peer's state readmits the node, but
+/// not while the newer status could still stem from a refutation.
 #[test]
 fn pruned_node_listed_by_peer_is_readmitted() {
-    let mut scene = Scene::new();
-    scene.meet("n2", 2);
-    scene.hear_leave("n2", 5, true);
-    let listed = PushPullMessage {
+    let mut fixture = Fixture::new();
+    fixture.add_member("n2", 2);
+    fixture.receive_leave("n2", 5, true);
+    let state = PushPullMessage {
         ltime: 7,
         status_ltimes: vec![("n2".into(), 6), ("n3".into(), 1)],
         ..PushPullMessage::default()
     };
-    scene.compare(false, &listed);
-    assert_eq!(scene.status("n2"), None, "it may have refuted its removal");
-    answer(&mut scene, 10);
-    scene.compare(false, &listed);
-    assert_eq!(scene.status("n2"), Some(MemberStatus::Alive));
+    fixture.receive_state(false, &state);
+    assert_eq!(
+        fixture.member_status("n2"),
+        None,
+        "it may have refuted its removal"
+    );
+    ack_pings_for(&mut fixture, 10);
+    fixture.receive_state(false, &state);
+    assert_eq!(fixture.member_status("n2"), Some(MemberStatus::Alive));
 }
 
-/// A Serf agent's join intent is indistinguishable from a refutation of the prune. However, only a node that has just started
-/// lists no other members, whether it joins or a member starts the push/pull first.
+/// A Serf agent's join intent is indistinguishable from a refutation of the prune, so a restart is recognized from
+/// the push/pull instead: only a node that has just started lists no other members. It does not matter which side
+/// starts the push/pull.
 #[test]
 fn restarted_pruned_node_is_readmitted_and_broadcast() {
     let alive = Some(MemberStatus::Alive);
-    for (join, others, status) in [
+    for (is_join, other_members, expected_status) in [
         (true, vec![], alive),
         (false, vec![], alive),
         (true, vec!["me"], None),
     ] {
-        let mut scene = Scene::new();
-        scene.meet("n2", 2);
-        scene.meet("n3", 3);
-        scene.hear_leave("n2", 5, true);
-        scene.sent();
-        let known = others.into_iter().chain(["n2"]);
+        let mut fixture = Fixture::new();
+        fixture.add_member("n2", 2);
+        fixture.add_member("n3", 3);
+        fixture.receive_leave("n2", 5, true);
+        fixture.drain_sent_messages();
+        let names = other_members.into_iter().chain(["n2"]);
         let state = PushPullMessage {
             ltime: 1,
-            status_ltimes: known.map(|name| (name.into(), 0)).collect(),
+            status_ltimes: names.map(|name| (name.into(), 0)).collect(),
             ..PushPullMessage::default()
         };
-        scene.compare(join, &state);
-        assert_eq!(scene.status("n2"), status);
-        scene.wait(Duration::from_secs(1));
-        let mut joins = Vec::new();
+        fixture.receive_state(is_join, &state);
+        assert_eq!(fixture.member_status("n2"), expected_status);
+        fixture.advance(Duration::from_secs(1));
+        let mut join_intent = Vec::new();
         JoinMessage {
-            joins: true,
+            is_new_join: true,
             ltime: 6,
             node: "n2".into(),
         }
-        .encode(&mut joins);
-        let is_told = scene.sent().iter().any(|(_, sent)| *sent == joins);
-        assert_eq!(is_told, status.is_some());
+        .encode(&mut join_intent);
+        let is_broadcast = fixture
+            .drain_sent_messages()
+            .iter()
+            .any(|(_, sent)| *sent == join_intent);
+        assert_eq!(is_broadcast, expected_status.is_some());
     }
 }

@@ -1,56 +1,60 @@
-//! Tests of incoming queries, and of the completion of outgoing queries.
+//! Tests of receiving and responding to queries, and of when an outgoing query completes.
+//!
+//! An outgoing query normally runs until its deadline. With the `early_done` option, it completes as soon as all
+//! matching members have responded.
 
 use super::*;
 
 #[test]
-fn remote_query_is_delivered_acked_and_answered() {
-    let mut scene = Scene::new();
-    scene.meet("n2", 2);
-    scene.outputs();
-    scene.sent();
-    scene.hear_query(&query("load", b"?", FLAG_ACK));
-    let outputs = scene.outputs();
+fn remote_query_is_delivered_acked_and_responded_to_once() {
+    let mut fixture = Fixture::new();
+    fixture.add_member("n2", 2);
+    fixture.drain_outputs();
+    fixture.drain_sent_messages();
+    fixture.receive_query(&query_message("load", b"?", FLAG_ACK));
+    let outputs = fixture.drain_outputs();
     let [Output::Event(Event::Query(QueryEvent { id, name, .. }))] = &outputs[..] else {
         panic!("{outputs:?}");
     };
     assert_eq!((id.ltime, id.id, &**name), (9, 77, "load"));
     let id = *id;
     let mut ack = Vec::new();
-    answer("me", id, b"", FLAG_ACK)(&mut ack);
-    assert!(scene.sent().contains(&(addr(2), ack)));
-    let now = scene.now;
-    assert_eq!(scene.serf.respond(now, id, b"0.7"), Ok(()));
-    let mut said = Vec::new();
-    answer("me", id, b"0.7", 0)(&mut said);
-    assert_eq!(scene.sent(), [(addr(2), said)]);
-    let again = scene.serf.respond(now, id, b"0.8");
-    assert_eq!(again, Err(ClusterError::AlreadyResponded));
-    scene.wait(Duration::from_secs(6));
-    let late = scene.serf.respond(scene.now, id, b"0.8");
-    assert_eq!(late, Err(ClusterError::UnknownQuery));
+    reply_encoder("me", id, b"", FLAG_ACK)(&mut ack);
+    assert!(fixture.drain_sent_messages().contains(&(addr(2), ack)));
+    let now = fixture.now;
+    assert_eq!(fixture.serf.respond(now, id, b"0.7"), Ok(()));
+    let mut response = Vec::new();
+    reply_encoder("me", id, b"0.7", 0)(&mut response);
+    assert_eq!(fixture.drain_sent_messages(), [(addr(2), response)]);
+    let duplicate_result = fixture.serf.respond(now, id, b"0.8");
+    assert_eq!(duplicate_result, Err(ClusterError::AlreadyResponded));
+    // The query's timeout is five seconds.
+    fixture.advance(Duration::from_secs(6));
+    let late_result = fixture.serf.respond(fixture.now, id, b"0.8");
+    assert_eq!(late_result, Err(ClusterError::UnknownQuery));
 }
 
 #[test]
 fn relay_factor_sends_reply_through_other_members() {
-    let mut scene = Scene::new();
-    for last in [2, 3] {
-        scene.meet(&format!("n{last}"), last);
+    let mut fixture = Fixture::new();
+    for last_octet in [2, 3] {
+        fixture.add_member(&format!("n{last_octet}"), last_octet);
     }
-    scene.sent();
-    scene.hear_query(&QueryMessage {
+    fixture.drain_sent_messages();
+    fixture.receive_query(&QueryMessage {
         relay_factor: 2,
-        ..query("load", b"", FLAG_ACK)
+        ..query_message("load", b"", FLAG_ACK)
     });
     let id = QueryId { ltime: 9, id: 77 };
     let (mut ack, mut relayed) = (Vec::new(), Vec::new());
-    answer("me", id, b"", FLAG_ACK)(&mut ack);
+    reply_encoder("me", id, b"", FLAG_ACK)(&mut ack);
     RelayMessage {
         to: addr(2),
-        name: "n2".into(),
+        to_name: "n2".into(),
         message: &ack,
     }
     .encode(&mut relayed);
-    let sent = scene.sent();
+    let sent = fixture.drain_sent_messages();
     for expected in [
         (addr(2), ack),
         (addr(2), relayed.clone()),
@@ -62,28 +66,29 @@ fn relay_factor_sends_reply_through_other_members() {
 
 #[test]
 fn responses_are_deduplicated_and_stop_at_deadline() {
-    let mut scene = Scene::new();
-    for last in [2, 3] {
-        scene.meet(&format!("n{last}"), last);
+    let mut fixture = Fixture::new();
+    for last_octet in [2, 3] {
+        fixture.add_member(&format!("n{last_octet}"), last_octet);
     }
-    scene.outputs();
+    fixture.drain_outputs();
     let request = QueryRequest {
         filter_nodes: vec!["n2".into(), "n3".into()],
         request_ack: true,
-        ..request("load")
+        ..query_request("load")
     };
-    let id = scene.serf.query(scene.now, request).unwrap();
-    // The filter excludes this node.
-    assert_eq!(scene.outputs(), []);
-    let other = QueryId { id: 1, ..id };
+    let id = fixture.serf.query(fixture.now, request).unwrap();
+    // The filter excludes the local node, so the query is not delivered locally.
+    assert_eq!(fixture.drain_outputs(), []);
+    // Every reply arrives twice, and `n3` replies to a query that this node never sent.
+    let unknown_id = QueryId { id: 1, ..id };
     for _ in 0..2 {
-        scene.hear(answer("n2", id, b"", FLAG_ACK));
-        scene.hear(answer("n2", id, b"1", 0));
-        scene.hear(answer("n3", other, b"2", 0));
+        fixture.receive(reply_encoder("n2", id, b"", FLAG_ACK));
+        fixture.receive(reply_encoder("n2", id, b"1", 0));
+        fixture.receive(reply_encoder("n3", unknown_id, b"2", 0));
     }
     let (from, payload) = ("n2".to_owned(), b"1".to_vec());
     assert_eq!(
-        scene.outputs(),
+        fixture.drain_outputs(),
         [
             Output::QueryAck {
                 query: id,
@@ -96,47 +101,48 @@ fn responses_are_deduplicated_and_stop_at_deadline() {
             },
         ]
     );
-    scene.wait(Duration::from_secs(2));
-    assert_eq!(scene.outputs(), [Output::QueryDone { query: id }]);
-    scene.hear(answer("n3", id, b"late", 0));
-    assert_eq!(scene.outputs(), []);
+    fixture.advance(Duration::from_secs(2));
+    assert_eq!(fixture.drain_outputs(), [Output::QueryDone { query: id }]);
+    fixture.receive(reply_encoder("n3", id, b"late", 0));
+    assert_eq!(fixture.drain_outputs(), []);
 }
 
 #[test]
 fn early_done_completes_after_all_responses() {
     for request_ack in [false, true] {
-        let mut scene = Scene::with(|config| config.early_done = true);
-        scene.meet("n2", 2);
-        scene.meet("n3", 3);
-        scene.outputs();
+        let mut fixture = Fixture::with_config(|config| config.early_done = true);
+        fixture.add_member("n2", 2);
+        fixture.add_member("n3", 3);
+        fixture.drain_outputs();
         let request = QueryRequest {
             filter_nodes: vec!["n2".into(), "n3".into(), "gone".into()],
             request_ack,
-            ..request("load")
+            ..query_request("load")
         };
-        let id = scene.serf.query(scene.now, request).unwrap();
-        let done = Output::QueryDone { query: id };
-        scene.hear(answer("n2", id, b"1", 0));
-        scene.hear(answer("n2", id, b"", FLAG_ACK));
-        scene.hear(answer("n3", id, b"2", 0));
-        assert_eq!(scene.outputs().contains(&done), !request_ack);
-        scene.hear(answer("n3", id, b"", FLAG_ACK));
-        assert_eq!(scene.outputs().contains(&done), request_ack);
+        let id = fixture.serf.query(fixture.now, request).unwrap();
+        let query_done = Output::QueryDone { query: id };
+        fixture.receive(reply_encoder("n2", id, b"1", 0));
+        fixture.receive(reply_encoder("n2", id, b"", FLAG_ACK));
+        fixture.receive(reply_encoder("n3", id, b"2", 0));
+        // Both members have responded, but the ack of `n3` is still missing.
+        assert_eq!(fixture.drain_outputs().contains(&query_done), !request_ack);
+        fixture.receive(reply_encoder("n3", id, b"", FLAG_ACK));
+        assert_eq!(fixture.drain_outputs().contains(&query_done), request_ack);
         // The query does not complete a second time at its deadline.
-        scene.wait(Duration::from_secs(2));
-        assert_eq!(scene.outputs(), []);
+        fixture.advance(Duration::from_secs(2));
+        assert_eq!(fixture.drain_outputs(), []);
     }
 }
 
 #[test]
 fn early_done_without_targets_completes_immediately() {
-    let mut scene = Scene::with(|config| config.early_done = true);
+    let mut fixture = Fixture::with_config(|config| config.early_done = true);
     let request = QueryRequest {
         filter_nodes: vec!["gone".into()],
-        ..request("load")
+        ..query_request("load")
     };
-    let id = scene.serf.query(scene.now, request).unwrap();
-    scene.outputs();
-    scene.wait(Duration::from_millis(1));
-    assert_eq!(scene.outputs(), [Output::QueryDone { query: id }]);
+    let id = fixture.serf.query(fixture.now, request).unwrap();
+    fixture.drain_outputs();
+    fixture.advance(Duration::from_millis(1));
+    assert_eq!(fixture.drain_outputs(), [Output::QueryDone { query: id }]);
 }

@@ -1,26 +1,28 @@
-//! Tests of reconnecting to the nodes in a snapshot.
+//! Tests that a restarted node reconnects to the peers that its snapshot file lists from the previous run.
 
 use std::collections::BTreeSet;
 
 use super::*;
 
 #[test]
-fn snapshot_nodes_are_retried_repeatedly() {
+fn node_keeps_reconnecting_to_peers_from_snapshot() {
     let now = Instant::now();
-    let file =
+    // The snapshot lists the live peer `a` on port 1 and the failed peer `b` on port 2. Neither ever responds.
+    let snapshot_contents =
         b"alive: me 10.0.0.1:7946\nalive: a 10.0.0.7:1\n#failed: b 10.0.0.8:2\nevent-clock: 40\n";
-    let mut scene = Scene::with(|config| {
-        config.snapshot = Some(Snapshot::new(now, file, AfterLeave::StayAway));
+    let mut fixture = Fixture::with_config(|config| {
+        config.snapshot = Some(Snapshot::new(now, snapshot_contents, AfterLeave::StayAway));
     });
-    assert_eq!(figure(&scene, "event_time"), 41);
+    // The event clock resumes after the saved time.
+    assert_eq!(read_stat(&fixture, "event_time"), 41);
     for _ in 0..2 {
-        scene.wait(Duration::from_secs(30));
-        let mut asked = BTreeSet::new();
-        while let Some(command) = scene.serf.poll_network() {
+        fixture.advance(Duration::from_secs(30));
+        let mut contacted_ports = BTreeSet::new();
+        while let Some(command) = fixture.serf.poll_network() {
             if let NetworkCommand::SendPacket { to, .. } = command {
-                asked.insert(to.port());
+                contacted_ports.insert(to.port());
             }
         }
-        assert_eq!(asked, BTreeSet::from([1, 2]));
+        assert_eq!(contacted_ports, BTreeSet::from([1, 2]));
     }
 }

@@ -1,39 +1,45 @@
-//! Tests of unverified members, which may be spoofed.
+//! Tests of the limit on unverified members.
+//!
+//! A member is *unverified* until it has acked a ping. Such members may be spoofed, so their number is limited, and
+//! the excess is evicted.
 
 use super::*;
 
-fn reaped(scene: &mut Scene) -> usize {
-    let members = |output| match output {
+fn drain_reaped_count(fixture: &mut Fixture) -> usize {
+    let count_reaped = |output| match output {
         Output::Event(Event::Member(event)) if event.kind == MemberEventKind::Reap => {
             event.members.len()
         }
         _ => 0,
     };
-    scene.outputs().into_iter().map(members).sum()
+    fixture.drain_outputs().into_iter().map(count_reaped).sum()
 }
 
 #[test]
 fn evicted_members_are_reported_and_can_return() {
-    let mut scene = Scene::with(|config| config.gossip.unverified.count = 2);
-    for last in 2..6 {
-        scene.meet(&format!("n{last}"), last);
+    let mut fixture = Fixture::with_config(|config| config.gossip.unverified.count = 2);
+    for last_octet in 2..6 {
+        fixture.add_member(&format!("n{last_octet}"), last_octet);
     }
-    assert_eq!(reaped(&mut scene), 2);
-    assert_eq!(figure(&scene, "members"), 3);
-    let removed = (2..6).find(|last| scene.status(&format!("n{last}")).is_none());
-    let removed = removed.expect("two are no members");
-    scene.meet(&format!("n{removed}"), removed);
-    assert_eq!(figure(&scene, "members"), 3);
-    let mut shown = Vec::new();
-    let mut show = |name: &'static str, figure: StatValue<'_>| {
+    // Two of the four peers exceed the limit. The other two remain, along with the local node.
+    assert_eq!(drain_reaped_count(&mut fixture), 2);
+    assert_eq!(read_stat(&fixture, "members"), 3);
+    let evicted_octet =
+        (2..6).find(|last_octet| fixture.member_status(&format!("n{last_octet}")).is_none());
+    let evicted_octet = evicted_octet.expect("two members were evicted");
+    // An evicted member can return, which evicts a third.
+    fixture.add_member(&format!("n{evicted_octet}"), evicted_octet);
+    assert_eq!(read_stat(&fixture, "members"), 3);
+    let mut stats = Vec::new();
+    let mut visit = |name: &'static str, value: StatValue<'_>| {
         if name.starts_with("unverified") {
-            shown.push((name, figure.to_string()));
+            stats.push((name, value.to_string()));
         }
     };
-    scene.serf.visit_counters(&mut show);
+    fixture.serf.visit_counters(&mut visit);
     let expected = [("unverified_evicted", "3"), ("unverified_nodes", "2")];
     assert_eq!(
-        shown,
+        stats,
         expected.map(|(name, value)| (name, value.to_owned()))
     );
 }

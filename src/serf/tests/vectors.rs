@@ -1,15 +1,16 @@
-//! Checks Serf's extension records against the test vectors in `docs/protocol.md`.
+//! Checks the encoding of serfling's extensions to Serf messages against the test vectors in `docs/protocol.md`, so
+//! that the specification and the code cannot diverge.
 
 use crate::gossip::codec::extension::test_vector;
 use crate::serf::message::{JoinMessage, NodeKeyResponse};
 use crate::why::encode_request;
 
 #[test]
-fn join_intent_matches_its_vector() {
+fn join_intent_matches_test_vector() {
     let intent = JoinMessage {
         ltime: 3,
         node: "n2".into(),
-        joins: true,
+        is_new_join: true,
     };
     let mut bytes = Vec::new();
     intent.encode(&mut bytes);
@@ -18,10 +19,10 @@ fn join_intent_matches_its_vector() {
 }
 
 #[test]
-fn key_response_matches_its_vector() {
+fn key_response_matches_test_vector() {
     let response = NodeKeyResponse {
         result: true,
-        kept: Some(true),
+        persisted: Some(true),
         ..NodeKeyResponse::default()
     };
     let mut bytes = Vec::new();
@@ -31,7 +32,7 @@ fn key_response_matches_its_vector() {
 }
 
 #[test]
-fn diagnosis_request_matches_its_vector_and_splits_long_names() {
+fn diagnosis_request_matches_test_vector_and_splits_long_names() {
     assert_eq!(encode_request("n2"), test_vector("diagnose"));
     assert_eq!(encode_request(""), [5, 0]);
     assert_eq!(encode_request(&"x".repeat(256))[257..], [5, 1, b'x']);

@@ -6,19 +6,20 @@
 use std::borrow::Cow;
 use std::time::Instant;
 
-use super::{Access, Connections, OUTBOX_HIGH_WATER_BYTES, Pause, Session, SessionId};
-use crate::util::msgpack::frame::{Scanner, TooLong};
+use super::{AuthState, Connections, OUTBOX_HIGH_WATER_BYTES, PauseReason, Session, SessionId};
+use crate::util::msgpack::frame::{FrameTooLong, Scanner};
 
 /// Maximum bytes of pipelined requests buffered while a client is paused.
-const INBOX_HELD_BYTES_MAX: usize = 64 * 1024;
+const INBOX_BYTES_MAX: usize = 64 * 1024;
 /// Maximum size of a header or body before the handshake and authentication complete, in bytes.
 const HANDSHAKE_BYTES_MAX: usize = 16 * 1024;
 
 impl Connections {
-    /// Outbox size, in bytes, at which a client's requests stop being processed.
+    /// Returns the outbox size, in bytes, at which a client's requests stop being processed. Once responses use more
+    /// than half of the memory budget, the mark drops to one byte, so that any queued output pauses the client.
     #[inline]
-    fn high_water(&self) -> usize {
-        if self.shared.responses() > self.config.memory_bytes_max / 2 {
+    fn outbox_high_water(&self) -> usize {
+        if self.outbox_state.response_bytes() > self.config.memory_bytes_max / 2 {
             1
         } else {
             OUTBOX_HIGH_WATER_BYTES
@@ -26,23 +27,27 @@ impl Connections {
     }
 
     /// Whether a client's requests can be executed immediately, without going through a scheduling queue.
-    pub(crate) fn may_proceed(&self, id: SessionId) -> bool {
-        let high_water = self.high_water();
+    pub(crate) fn can_execute(&self, id: SessionId) -> bool {
+        let high_water = self.outbox_high_water();
         self.get(id)
-            .is_some_and(|session| !session.is_ready && session.may_proceed(high_water))
+            .is_some_and(|session| !session.is_scheduled && session.can_execute(high_water))
     }
 
-    /// Whether to read from the client. For fairness, a client that is already in a scheduling queue is not read from.
+    /// Whether the client's socket should be read. That is the case in three situations:
+    ///
+    /// - The connection is closing, so input is discarded while waiting for end of stream.
+    /// - The inbox has space. For fairness, this does not apply to a client that is already in a scheduling queue.
+    /// - The first frame is incomplete, and could be executed as soon as the rest arrives.
     pub fn wants_read(&self, id: SessionId) -> bool {
         self.get(id).is_some_and(|session| {
             !session.is_open()
-                || !session.is_ready && session.inbox.len() < INBOX_HELD_BYTES_MAX
-                || session.scanner.is_some() && session.may_proceed(self.high_water())
+                || !session.is_scheduled && session.inbox.len() < INBOX_BYTES_MAX
+                || session.scanner.is_some() && session.can_execute(self.outbox_high_water())
         })
     }
 
     /// Returns the client's buffered input followed by `bytes`, or `None` if the client no longer accepts requests. Call
-    /// [`keep_rest`](Self::keep_rest) after processing the input.
+    /// [`buffer_unprocessed`](Self::buffer_unprocessed) after processing the input.
     pub(crate) fn take_input<'a>(
         &mut self,
         now: Instant,
@@ -59,143 +64,153 @@ impl Connections {
         Some(inbox.into())
     }
 
-    /// Buffers the input that remains after the first `used` bytes. `elsewhere` is the number of request bytes that the protocol
-    /// buffers itself.
+    /// Buffers the input that remains after the first `consumed` bytes. `external_bytes` is the number of request
+    /// bytes that the protocol buffers itself.
     ///
     /// If the client has reached end of stream and nothing is in progress, closes the connection instead.
-    pub(crate) fn keep_rest(
+    pub(crate) fn buffer_unprocessed(
         &mut self,
         id: SessionId,
         input: Cow<'_, [u8]>,
-        used: usize,
-        elsewhere: usize,
+        consumed: usize,
+        external_bytes: usize,
     ) {
-        self.finish_after_eof(id);
-        if used < input.len()
+        self.close_if_eof(id);
+        if consumed < input.len()
             && let Some(session) = self.get_mut(id)
             && session.is_open()
         {
             session.inbox = match input {
-                Cow::Borrowed(bytes) => bytes.get(used..).unwrap_or_default().to_vec(),
+                Cow::Borrowed(bytes) => bytes.get(consumed..).unwrap_or_default().to_vec(),
                 Cow::Owned(mut bytes) => {
-                    bytes.drain(..used);
+                    bytes.drain(..consumed);
                     bytes
                 }
             };
         }
-        self.update_request_memory(id, elsewhere);
+        self.update_request_memory(id, external_bytes);
     }
 
-    /// Updates the memory charged for a client's incomplete or deferred requests: the inbox plus `elsewhere` bytes.
-    pub(crate) fn update_request_memory(&mut self, id: SessionId, elsewhere: usize) {
-        if let Some(session) = self.table.get_mut(id) {
-            let bytes = session.inbox.capacity() + elsewhere;
-            let before = std::mem::replace(&mut session.request_bytes, bytes);
-            let total = &mut self.shared.taken.requests;
-            *total = *total + bytes - before;
+    /// Recomputes how much of the memory budget a client's incomplete or deferred requests use: the inbox plus
+    /// `external_bytes`.
+    pub(crate) fn update_request_memory(&mut self, id: SessionId, external_bytes: usize) {
+        if let Some(session) = self.session_table.get_mut(id) {
+            let new_bytes = session.inbox.capacity() + external_bytes;
+            let old_bytes = std::mem::replace(&mut session.request_bytes, new_bytes);
+            let total_bytes = &mut self.outbox_state.usage.requests;
+            *total_bytes = *total_bytes + new_bytes - old_bytes;
         }
     }
 
-    /// Length of the object at the start of `input`, or `None` if it is incomplete.
+    /// Returns the length of the MessagePack value at the start of `input`, or `None` if it is incomplete.
     pub(crate) fn next_frame(
         &mut self,
         id: SessionId,
         input: &[u8],
-    ) -> Result<Option<usize>, TooLong> {
-        let most = self.config.request_bytes_max;
+    ) -> Result<Option<usize>, FrameTooLong> {
+        let limit = self.config.request_bytes_max;
         let Some(session) = self.get_mut(id).filter(|_| !input.is_empty()) else {
             return Ok(None);
         };
-        let most = match session.access {
-            Access::Granted => most,
-            Access::AwaitHandshake | Access::AwaitAuth => most.min(HANDSHAKE_BYTES_MAX),
+        let limit = match session.auth_state {
+            AuthState::Authenticated => limit,
+            AuthState::AwaitingHandshake | AuthState::AwaitingAuth => {
+                limit.min(HANDSHAKE_BYTES_MAX)
+            }
         };
-        let mut scanner = session.scanner.take().unwrap_or_else(|| Scanner::new(most));
-        let length = scanner.scan(input)?;
-        session.scanner = length.is_none().then_some(scanner);
-        Ok(length)
+        // Resume scanning where the previous call stopped, so that a frame is scanned only once.
+        let mut scanner = session
+            .scanner
+            .take()
+            .unwrap_or_else(|| Scanner::new(limit));
+        let frame_len = scanner.scan(input)?;
+        session.scanner = frame_len.is_none().then_some(scanner);
+        Ok(frame_len)
     }
 
     /// Handles end of stream from a client. Requests that were already received still get responses.
     pub(crate) fn handle_eof(&mut self, now: Instant, id: SessionId) {
         self.now = now;
         if let Some(session) = self.get_mut(id) {
-            session.eof = true;
-            if matches!(session.pause, Some(Pause::Stream | Pause::Change)) {
-                return self.closing.push(id);
+            session.received_eof = true;
+            if matches!(
+                session.pause_reason,
+                Some(PauseReason::Stream | PauseReason::BlockingQuery)
+            ) {
+                return self.close_queue.push(id);
             }
-            self.finish_after_eof(id);
-            // The client can be closed now if its outbox is already empty.
-            self.mark_dirty(id);
+            self.close_if_eof(id);
+            // Schedule a flush, which closes the client if its outbox is already empty.
+            self.schedule_flush(id);
         }
     }
 
     /// Closes a half-closed client once all of its requests have been handled.
-    fn finish_after_eof(&mut self, id: SessionId) {
+    fn close_if_eof(&mut self, id: SessionId) {
         if let Some(session) = self.get(id)
-            && session.eof
-            && !session.is_ready
-            && session.may_proceed(self.high_water())
+            && session.received_eof
+            && !session.is_scheduled
+            && session.can_execute(self.outbox_high_water())
         {
-            self.finish(id);
+            self.close_after_flush(id);
         }
     }
 
     /// Unpauses a client and schedules its remaining requests.
     pub(crate) fn resume(&mut self, id: SessionId) {
         if let Some(session) = self.get_mut(id) {
-            session.pause = None;
-            self.mark_ready_if_more(id);
+            session.pause_reason = None;
+            self.mark_ready_if_pending(id);
         }
     }
 
-    /// Schedules a client if it has requests left.
-    pub(super) fn mark_ready_if_more(&mut self, id: SessionId) {
-        if self.get(id).is_some_and(Session::has_more) {
+    /// Schedules a client if it has buffered requests or other pending work.
+    pub(super) fn mark_ready_if_pending(&mut self, id: SessionId) {
+        if self.get(id).is_some_and(Session::has_pending_work) {
             self.mark_ready(id);
         }
     }
 
-    /// Queues the client for [`next_ready`](Self::next_ready).
+    /// Queues the client for [`pop_ready`](Self::pop_ready).
     pub(crate) fn mark_ready(&mut self, id: SessionId) {
-        if self.begin_queueing(id) {
-            self.ready.push_back(id);
+        if self.mark_scheduled(id) {
+            self.ready_queue.push_back(id);
         }
     }
 
-    /// Queues the client for [`next_slow`](Self::next_slow).
+    /// Queues the client for [`pop_slow`](Self::pop_slow).
     pub(crate) fn mark_slow(&mut self, id: SessionId) {
-        if self.begin_queueing(id) {
-            self.slow.push_back(id);
+        if self.mark_scheduled(id) {
+            self.slow_queue.push_back(id);
         }
     }
 
     /// Marks a client as queued. Returns `false` if it was already queued or has disconnected.
-    fn begin_queueing(&mut self, id: SessionId) -> bool {
+    fn mark_scheduled(&mut self, id: SessionId) -> bool {
         let session = self.get_mut(id);
-        session.is_some_and(|session| !std::mem::replace(&mut session.is_ready, true))
+        session.is_some_and(|session| !std::mem::replace(&mut session.is_scheduled, true))
     }
 
     /// Marks a client as dequeued. Returns whether it is still connected.
-    fn end_queueing(&mut self, id: SessionId) -> bool {
+    fn mark_unscheduled(&mut self, id: SessionId) -> bool {
         let Some(session) = self.get_mut(id) else {
             return false;
         };
-        session.is_ready = false;
-        // Reading resumes after the next flush.
-        self.mark_dirty(id);
+        session.is_scheduled = false;
+        // The socket was not read while the client was queued. Schedule a flush, after which reading resumes.
+        self.schedule_flush(id);
         true
     }
 
     /// Number of clients in the ready queue.
-    pub(crate) fn ready_len(&self) -> usize {
-        self.ready.len()
+    pub(crate) fn ready_count(&self) -> usize {
+        self.ready_queue.len()
     }
 
     /// Pops the next client from the ready queue.
-    pub(crate) fn next_ready(&mut self) -> Option<SessionId> {
-        while let Some(id) = self.ready.pop_front() {
-            if self.end_queueing(id) {
+    pub(crate) fn pop_ready(&mut self) -> Option<SessionId> {
+        while let Some(id) = self.ready_queue.pop_front() {
+            if self.mark_unscheduled(id) {
                 return Some(id);
             }
         }
@@ -203,14 +218,14 @@ impl Connections {
     }
 
     /// Whether any clients are waiting with expensive requests.
-    pub(crate) fn has_slow(&self) -> bool {
-        !self.slow.is_empty()
+    pub(crate) fn has_slow_requests(&self) -> bool {
+        !self.slow_queue.is_empty()
     }
 
     /// Pops the next client with an expensive request.
-    pub(crate) fn next_slow(&mut self) -> Option<SessionId> {
-        while let Some(id) = self.slow.pop_front() {
-            if self.end_queueing(id) {
+    pub(crate) fn pop_slow(&mut self) -> Option<SessionId> {
+        while let Some(id) = self.slow_queue.pop_front() {
+            if self.mark_unscheduled(id) {
                 return Some(id);
             }
         }

@@ -16,20 +16,20 @@
 //!   flushed. HTTP clients also have an idle timeout.
 //! - Unauthenticated clients have a separate, small limit and are evicted to make way for new connections.
 
-mod counted;
 mod inbox;
+mod memory_accounting;
 mod outbox;
 mod outboxes;
+mod pool;
 mod records;
 mod session;
-mod spares;
 
-pub(crate) use counted::{Counted, InUse, Part};
+pub(crate) use memory_accounting::{AccountedSlice, SharedResponsePart, UsageGuard};
 pub use outbox::GatherBuffer;
-pub use session::{FAILED_AUTHS_MAX, Flushed, Peer, Service, SessionId};
+pub use session::{FAILED_AUTHS_MAX, FlushAction, Peer, Service, SessionId};
 
-pub(crate) use session::{Access, Expect, Session};
-pub(crate) use session::{Pause, RequestId};
+pub(crate) use session::{AuthState, ExpectedFrame, Session};
+pub(crate) use session::{PauseReason, RequestId};
 
 use std::collections::{BTreeSet, VecDeque};
 use std::sync::Arc;
@@ -37,20 +37,20 @@ use std::time::{Duration, Instant};
 
 use log::{Level, debug, log, warn};
 
-use self::outbox::Shared;
-use self::session::{Lifecycle, Table};
+use self::outbox::SharedOutboxState;
+use self::session::{Lifecycle, SessionTable};
 use super::Config;
-use crate::model::RpcFigures;
+use crate::model::RpcStats;
 use crate::model::agent_error::TOO_MANY_CLIENTS;
+use crate::util::time_slice::TimeSlice;
 use crate::util::timer_wheel::{TimerKey, TimerWheel};
-use crate::util::work::TimeSlice;
 
 /// Outbox size above which reads from a client are paused.
 pub const OUTBOX_HIGH_WATER_BYTES: usize = 256 * 1024;
 /// How long a connection lingers after the final write, so that the data can reach the client.
-const LINGER: Duration = Duration::from_secs(1);
-/// How long an HTTP or DNS client may go without sending a request or reading pending output. Also bounds the final flush to any
-/// client.
+const LINGER_TIMEOUT: Duration = Duration::from_secs(1);
+/// How long an HTTP or DNS client may go without sending a request or reading pending output. Also the time limit
+/// for flushing any client's remaining output before its connection is closed.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(60);
 /// Interval between idle checks, and between heartbeats on idle streams.
 const HEARTBEAT_INTERVAL: Duration = Duration::from_secs(15);
@@ -70,51 +70,54 @@ enum Timer {
     /// Closes the client if it has timed out.
     Deadline(SessionId),
     /// Checks whether a lagging subscriber is making progress.
-    Pace(SessionId),
+    StallCheck(SessionId),
     /// Closes stalled clients to free memory for waiting clients.
-    Memory,
+    ReclaimMemory,
 }
 
-/// The connected clients.
+/// The table of connected clients, with their buffers, timers and scheduling queues.
 pub struct Connections {
     config: Arc<Config>,
     /// The most recent time passed in by the caller.
     pub(crate) now: Instant,
-    table: Table,
+    session_table: SessionTable,
     /// Unauthenticated clients in three groups: RPC and HTTP, the metrics page, and DNS.
     ///
     /// Each group has its own small limit, so that idle connections cannot lock out other clients. At the limit, the oldest
     /// connection is evicted. A legitimate client needs only one round trip, so it is unlikely to be the oldest.
     unauthenticated: [BTreeSet<SessionId>; 3],
     /// Number of clients that have completed the handshake and authentication.
-    granted: usize,
+    authenticated_count: usize,
     timers: TimerWheel<Timer>,
-    shared: Shared,
+    outbox_state: SharedOutboxState,
     /// Number of lagging subscribers that are applying backpressure to publishers.
-    behind: usize,
+    lagging_count: usize,
     /// Whether the cluster is at capacity for events, which also applies backpressure to publishers.
     cluster_is_full: bool,
     /// Publishers paused by backpressure.
     paused_publishers: Vec<SessionId>,
-    /// The publisher that was first when they were last resumed.
-    first_resumed: Option<SessionId>,
+    /// The publisher that was resumed first last time. The next round starts after it, so that publishers take
+    /// turns.
+    round_robin_cursor: Option<SessionId>,
     /// Clients that have responses to flush or need to be closed.
-    dirty: VecDeque<SessionId>,
-    /// Clients that had only records to flush when they were queued.
-    dirty_subscribers: VecDeque<SessionId>,
-    ready: VecDeque<SessionId>,
+    flush_queue: VecDeque<SessionId>,
+    /// Clients that had only streamed records to flush when they were queued. They are served after `flush_queue`.
+    subscriber_flush_queue: VecDeque<SessionId>,
+    /// Clients that have buffered requests to execute, or a response to continue.
+    ready_queue: VecDeque<SessionId>,
     /// Clients whose next request is expensive.
-    slow: VecDeque<SessionId>,
-    closing: Vec<SessionId>,
+    slow_queue: VecDeque<SessionId>,
+    close_queue: Vec<SessionId>,
     /// Clients waiting for memory to continue a response. `memory_timer` ensures that they eventually get it.
     waiting_for_memory: VecDeque<SessionId>,
     memory_timer: Option<TimerKey>,
-    /// A time range in which no client can qualify as stalled, cached to avoid rescanning the table.
-    all_read: Option<(Instant, Instant)>,
+    /// The interval in which no client can become stalled, according to the last scan of the table. It avoids
+    /// rescanning.
+    stall_free_interval: Option<(Instant, Instant)>,
     /// Disconnected clients whose subscriptions and operations still need cleanup, each with its pause reason.
-    pub(crate) gone: Vec<(SessionId, Option<Pause>)>,
+    pub(crate) disconnected: Vec<(SessionId, Option<PauseReason>)>,
     /// Client counters, which the protocol modules also update.
-    pub(crate) counters: RpcFigures,
+    pub(crate) counters: RpcStats,
 }
 
 impl Connections {
@@ -122,33 +125,33 @@ impl Connections {
         Self {
             config,
             now,
-            table: Table::default(),
+            session_table: SessionTable::default(),
             unauthenticated: Default::default(),
-            granted: 0,
+            authenticated_count: 0,
             timers: TimerWheel::new(now),
-            shared: Shared::default(),
-            behind: 0,
+            outbox_state: SharedOutboxState::default(),
+            lagging_count: 0,
             cluster_is_full: false,
             paused_publishers: Vec::new(),
-            first_resumed: None,
-            dirty: VecDeque::new(),
-            dirty_subscribers: VecDeque::new(),
-            ready: VecDeque::new(),
-            slow: VecDeque::new(),
-            closing: Vec::new(),
+            round_robin_cursor: None,
+            flush_queue: VecDeque::new(),
+            subscriber_flush_queue: VecDeque::new(),
+            ready_queue: VecDeque::new(),
+            slow_queue: VecDeque::new(),
+            close_queue: Vec::new(),
             waiting_for_memory: VecDeque::new(),
             memory_timer: None,
-            all_read: None,
-            gone: Vec::new(),
-            counters: RpcFigures::default(),
+            stall_free_interval: None,
+            disconnected: Vec::new(),
+            counters: RpcStats::default(),
         }
     }
 
-    /// Returns this component's part of the `rpc` section of `stats`.
-    pub(crate) fn figures(&self) -> RpcFigures {
+    /// Returns the connection and memory values of the `rpc` section of `stats`.
+    pub(crate) fn stats(&self) -> RpcStats {
         let memory = self.memory();
-        RpcFigures {
-            clients: self.table.len() as u64,
+        RpcStats {
+            clients: self.session_table.len() as u64,
             handshakes: self
                 .unauthenticated
                 .iter()
@@ -156,7 +159,7 @@ impl Connections {
                 .sum(),
             memory_bytes: memory.total() as u64,
             record_bytes: memory.records as u64,
-            records_waiting: self.shared.log.held() as u64,
+            records_waiting: self.outbox_state.log.live_count() as u64,
             response_bytes: memory.responses as u64,
             timers: self.timers.len() as u64,
             ..self.counters
@@ -164,20 +167,20 @@ impl Connections {
     }
 
     /// Number of clients.
-    pub fn count(&self) -> usize {
-        self.table.len()
+    pub fn client_count(&self) -> usize {
+        self.session_table.len()
     }
 
     pub(crate) fn get(&self, id: SessionId) -> Option<&Session> {
-        self.table.get(id)
+        self.session_table.get(id)
     }
 
     pub(crate) fn get_mut(&mut self, id: SessionId) -> Option<&mut Session> {
-        self.table.get_mut(id)
+        self.session_table.get_mut(id)
     }
 
     pub(crate) fn iter(&self) -> impl Iterator<Item = (SessionId, &Session)> {
-        self.table.iter()
+        self.session_table.iter()
     }
 
     /// Returns the client's protocol, or `None` if it has disconnected.
@@ -186,62 +189,65 @@ impl Connections {
     }
 
     /// Whether an HTTP or DNS client has yet to make an authorized request.
-    pub(crate) fn is_new(&self, id: SessionId) -> bool {
-        self.get(id).is_some_and(|session| session.pulse.is_none())
+    pub(crate) fn awaits_first_request(&self, id: SessionId) -> bool {
+        self.get(id)
+            .is_some_and(|session| session.heartbeat.is_none())
     }
 
     /// Adds a new, unauthenticated client.
     pub(crate) fn accept(&mut self, now: Instant, peer: Peer, service: Service) -> SessionId {
         self.now = now;
-        let id = self.table.insert(now, peer, service);
+        let id = self.session_table.insert(now, peer, service);
         self.set_deadline(id, now + self.config.handshake_timeout);
         self.counters.accepted += 1;
-        let most = match service {
+        let limit = match service {
             Service::Rpc | Service::Http => self.config.handshakes_max,
             Service::Metrics | Service::Dns => PUBLIC_CLIENTS_MAX,
         };
-        log!(level(service, Level::Info), client = id.number(); "agent.ipc: Accepted client: {peer}");
-        let unauthenticated = &mut self.unauthenticated[first_group(service)];
+        log!(log_level(service, Level::Info), client = id.as_u64(); "agent.ipc: Accepted client: {peer}");
+        let unauthenticated = &mut self.unauthenticated[first_evictable_group(service)];
         unauthenticated.insert(id);
-        if unauthenticated.len() > most {
+        if unauthenticated.len() > limit {
             self.evict_unauthenticated(service);
         }
         id
     }
 
-    /// Whether a new connection can be accepted, either because there are fewer than `most` or because one can be evicted.
-    pub(crate) fn may_accept(&self, service: Service, most: usize) -> bool {
-        let mut groups = self.unauthenticated[first_group(service)..].iter();
-        self.count() < most || groups.any(|group| !group.is_empty())
+    /// Whether a new connection can be accepted, either because there are fewer than `limit` connections or because
+    /// an unauthenticated one can be evicted.
+    pub(crate) fn can_accept(&self, service: Service, limit: usize) -> bool {
+        let mut groups = self.unauthenticated[first_evictable_group(service)..].iter();
+        self.client_count() < limit || groups.any(|group| !group.is_empty())
     }
 
     /// Evicts the oldest unauthenticated connection to make way for a new one.
     pub(crate) fn evict_unauthenticated(&mut self, service: Service) {
-        let mut groups = self.unauthenticated[first_group(service)..].iter_mut();
+        let mut groups = self.unauthenticated[first_evictable_group(service)..].iter_mut();
         if let Some(oldest) = groups.find_map(BTreeSet::pop_first) {
             self.counters.clients_evicted += 1;
-            debug!(client = oldest.number(); "agent.ipc: Closing the oldest unauthenticated connection to make room for a new one");
-            self.closing.push(oldest);
+            debug!(client = oldest.as_u64(); "agent.ipc: Closing the oldest unauthenticated connection to make room for a new one");
+            self.close_queue.push(oldest);
         }
     }
 
     /// Marks a client as having completed the handshake and authentication.
-    pub(crate) fn grant(&mut self, id: SessionId) -> Result<(), TooManyClients> {
+    pub(crate) fn mark_authenticated(&mut self, id: SessionId) -> Result<(), TooManyClients> {
         let limit = self.config.clients_max;
         if self
             .get(id)
-            .is_none_or(|session| session.access == Access::Granted)
+            .is_none_or(|session| session.auth_state == AuthState::Authenticated)
         {
             return Ok(());
         }
-        if self.granted >= limit {
+        if self.authenticated_count >= limit {
             self.counters.refused += 1;
-            warn!(client = id.number(); "agent.ipc: Rejecting a client: the limit of {limit} connections is reached");
+            warn!(client = id.as_u64(); "agent.ipc: Rejecting a client: the limit of {limit} connections is reached");
             return Err(TooManyClients { limit });
         }
         if let Some(session) = self.get_mut(id) {
-            session.access = Access::Granted;
-            self.granted += 1;
+            session.auth_state = AuthState::Authenticated;
+            self.authenticated_count += 1;
+            // Only RPC and HTTP clients authenticate, and they form the first group.
             self.unauthenticated[0].remove(&id);
         }
         self.clear_deadline(id);
@@ -251,40 +257,45 @@ impl Connections {
     /// Records an authorized request from an HTTP or DNS client, which resets its idle timeout. HTTP clients count toward the
     /// client limit, and a rejected client may retry.
     #[cfg(any(feature = "dns", feature = "http"))]
-    pub(crate) fn permit(&mut self, id: SessionId) -> Result<(), TooManyClients> {
+    pub(crate) fn record_authorized_request(
+        &mut self,
+        id: SessionId,
+    ) -> Result<(), TooManyClients> {
         if self.service(id) == Some(Service::Http) {
-            self.grant(id)?;
+            self.mark_authenticated(id)?;
         }
         let now = self.now;
         if let Some(session) = self.get_mut(id) {
-            session.progress = now;
-            if session.pulse.is_none() {
-                session.pulse = Some(b"");
+            session.last_progress = now;
+            if session.heartbeat.is_none() {
+                // An empty heartbeat sends nothing, but switches from the handshake timeout to the idle timeout.
+                session.heartbeat = Some(b"");
                 self.set_deadline(id, now + HEARTBEAT_INTERVAL);
             }
         }
         Ok(())
     }
 
-    /// Pauses a client's subsequent requests. From now on, the client times out unless it reads its output. `pulse` is sent as a
-    /// heartbeat while the connection is idle.
-    pub(crate) fn pause(&mut self, id: SessionId, why: Pause, pulse: &'static [u8]) {
-        let at = self.now + HEARTBEAT_INTERVAL;
+    /// Stops executing a client's requests for the given `reason`. While paused, the client times out only if it
+    /// stops reading its output. Unless `heartbeat` is empty, those bytes are sent periodically while there is no
+    /// other output.
+    pub(crate) fn pause(&mut self, id: SessionId, reason: PauseReason, heartbeat: &'static [u8]) {
+        let deadline = self.now + HEARTBEAT_INTERVAL;
         if let Some(session) = self.get_mut(id) {
-            session.pause = Some(why);
-            session.pulse = Some(pulse);
-            if session.deadline.is_none() {
-                self.set_deadline(id, at);
+            session.pause_reason = Some(reason);
+            session.heartbeat = Some(heartbeat);
+            if session.deadline_timer.is_none() {
+                self.set_deadline(id, deadline);
             }
         }
     }
 
     /// Completes a multipart response, and resumes the client if the response had paused it.
-    pub(crate) fn end_response(&mut self, id: SessionId) {
-        self.set_incomplete(id, false);
+    pub(crate) fn complete_response(&mut self, id: SessionId) {
+        self.set_response_incomplete(id, false);
         if self
             .get(id)
-            .is_none_or(|session| session.pause != Some(Pause::Response))
+            .is_none_or(|session| session.pause_reason != Some(PauseReason::Response))
         {
             return;
         }
@@ -292,7 +303,7 @@ impl Connections {
         if let Some(session) = self.get_mut(id)
             && session.service == Service::Rpc
         {
-            session.pulse = None;
+            session.heartbeat = None;
             self.clear_deadline(id);
         }
         self.resume(id);
@@ -305,133 +316,139 @@ impl Connections {
 
     /// Records whether a client has more output to come beyond its outbox. If so, the client is scheduled as soon as the outbox
     /// drains.
-    pub(crate) fn set_has_more_output(&mut self, id: SessionId, feeds: bool) {
+    pub(crate) fn set_has_more_output(&mut self, id: SessionId, has_more_output: bool) {
         if let Some(session) = self.get_mut(id) {
-            session.feeds = feeds;
-            if feeds && session.outbox.sendable() == 0 {
+            session.has_more_output = has_more_output;
+            if has_more_output && session.outbox.sendable_bytes() == 0 {
                 self.mark_ready(id);
             }
         }
     }
 
     /// Removes a client whose connection has closed.
-    pub fn handle_gone(&mut self, id: SessionId) {
+    pub fn handle_disconnect(&mut self, id: SessionId) {
         self.clear_deadline(id);
-        let Some(mut session) = self.table.remove(id) else {
+        let Some(mut session) = self.session_table.remove(id) else {
             return;
         };
-        self.shared.taken.requests -= session.request_bytes;
+        self.outbox_state.usage.requests -= session.request_bytes;
         // The outbox must be cleared explicitly, because it holds references to records.
-        session.outbox.clear(&mut self.shared);
-        self.end_wait(session.pace);
-        if session.access == Access::Granted {
-            self.granted -= 1;
+        session.outbox.clear(&mut self.outbox_state);
+        self.release_backpressure(session.pace);
+        if session.auth_state == AuthState::Authenticated {
+            self.authenticated_count -= 1;
         } else {
-            self.unauthenticated[first_group(session.service)].remove(&id);
+            self.unauthenticated[first_evictable_group(session.service)].remove(&id);
         }
-        if self.table.len() == 0 {
+        if self.session_table.len() == 0 {
             // Release the capacity left over from a large number of clients.
-            self.dirty = VecDeque::new();
-            self.dirty_subscribers = VecDeque::new();
-            self.ready = VecDeque::new();
-            self.slow = VecDeque::new();
+            self.flush_queue = VecDeque::new();
+            self.subscriber_flush_queue = VecDeque::new();
+            self.ready_queue = VecDeque::new();
+            self.slow_queue = VecDeque::new();
         }
         self.resume_publishers();
-        self.resume_with_memory();
-        self.gone.push((id, session.pause));
-        debug!(client = id.number(); "agent.ipc: Client disconnected: {}", session.peer);
+        self.resume_memory_waiter();
+        self.disconnected.push((id, session.pause_reason));
+        debug!(client = id.as_u64(); "agent.ipc: Client disconnected: {}", session.peer);
     }
 
     /// Queues the client for [`poll_close`](Self::poll_close).
     pub(crate) fn close(&mut self, id: SessionId) {
-        self.closing.push(id);
+        self.close_queue.push(id);
     }
 
     /// Returns the next connection that should be closed immediately.
     pub fn poll_close(&mut self) -> Option<SessionId> {
-        self.closing.pop()
+        self.close_queue.pop()
     }
 
     /// Closes the connection once its outbox is empty.
-    pub(crate) fn finish(&mut self, id: SessionId) {
+    pub(crate) fn close_after_flush(&mut self, id: SessionId) {
         if let Some(session) = self.get_mut(id).filter(|session| session.is_open()) {
-            session.life = Lifecycle::Finishing;
+            session.lifecycle = Lifecycle::Draining;
             (session.inbox, session.scanner) = (Vec::new(), None);
             self.update_request_memory(id, 0);
-            self.mark_dirty(id);
+            self.schedule_flush(id);
             self.set_deadline(id, self.now + IDLE_TIMEOUT);
         }
     }
 
-    /// Returns what to do with a connection whose outbox has drained.
-    pub fn handle_flushed(&mut self, id: SessionId) -> Flushed {
+    /// Advances the closing sequence of a connection whose outbox has drained, and returns what to do with its
+    /// socket.
+    pub fn handle_flushed(&mut self, id: SessionId) -> FlushAction {
         let Some(session) = self.get_mut(id) else {
-            return Flushed::Close;
+            return FlushAction::Close;
         };
-        match session.life {
-            Lifecycle::Finishing | Lifecycle::Lingering if session.eof => Flushed::Close,
-            Lifecycle::Finishing => {
-                session.life = Lifecycle::Lingering;
-                self.set_deadline(id, self.now + LINGER);
-                Flushed::EndOurSide
+        match session.lifecycle {
+            Lifecycle::Draining | Lifecycle::Lingering if session.received_eof => {
+                FlushAction::Close
             }
-            Lifecycle::Open | Lifecycle::Lingering => Flushed::Keep,
+            Lifecycle::Draining => {
+                session.lifecycle = Lifecycle::Lingering;
+                self.set_deadline(id, self.now + LINGER_TIMEOUT);
+                FlushAction::ShutdownWrite
+            }
+            Lifecycle::Open | Lifecycle::Lingering => FlushAction::KeepOpen,
         }
     }
 
-    fn set_deadline(&mut self, id: SessionId, at: Instant) {
+    fn set_deadline(&mut self, id: SessionId, deadline: Instant) {
         self.clear_deadline(id);
-        if let Some(session) = self.table.get_mut(id) {
-            session.deadline = Some(self.timers.insert(at, Timer::Deadline(id)));
+        if let Some(session) = self.session_table.get_mut(id) {
+            session.deadline_timer = Some(self.timers.insert(deadline, Timer::Deadline(id)));
         }
     }
 
     fn clear_deadline(&mut self, id: SessionId) {
-        let session = self.table.get_mut(id);
-        if let Some(old) = session.and_then(|session| session.deadline.take()) {
-            self.timers.cancel(old);
+        let session = self.session_table.get_mut(id);
+        if let Some(timer) = session.and_then(|session| session.deadline_timer.take()) {
+            self.timers.cancel(timer);
         }
     }
 
     /// Fires expired timers until the time slice ends, and releases pooled memory.
-    pub(crate) fn handle_timeout(&mut self, now: Instant, mut share: TimeSlice) {
+    pub(crate) fn handle_timeout(&mut self, now: Instant, mut slice: TimeSlice) {
         self.now = now;
-        self.shared.free_spares();
+        self.outbox_state.clear_pools();
         // Timers left over when the time slice ends remain due.
         while let Some(timer) = self.timers.pop_expired(now) {
             match timer {
-                Timer::Pace(id) => self.check_pace(id),
-                Timer::Memory => self.reclaim_memory(),
-                Timer::Deadline(id) if self.survives_deadline(id) => {
+                Timer::StallCheck(id) => self.check_stall(id),
+                Timer::ReclaimMemory => self.reclaim_memory(),
+                Timer::Deadline(id) if self.handle_deadline(id) => {
                     self.set_deadline(id, now + HEARTBEAT_INTERVAL)
                 }
-                Timer::Deadline(id) => self.closing.push(id),
+                Timer::Deadline(id) => self.close_queue.push(id),
             }
-            if share.is_over() {
+            if slice.is_expired() {
                 break;
             }
         }
         self.resume_publishers();
     }
 
-    /// Decides whether a client stays connected when its deadline fires. Sends a heartbeat on idle streams.
-    fn survives_deadline(&mut self, id: SessionId) -> bool {
+    /// Handles a client's expired deadline and returns whether the client stays connected. Sends a heartbeat on idle
+    /// streams.
+    fn handle_deadline(&mut self, id: SessionId) -> bool {
         let Some(session) = self.get(id).filter(|session| session.is_open()) else {
             return false;
         };
-        let Some(pulse) = session.pulse else {
-            let (peer, limit) = (session.peer, self.config.handshake_timeout);
-            log!(level(session.service, Level::Warn), client = id.number(); "agent.ipc: Closing {peer}: handshake and authentication not completed within {limit:?}");
+        let Some(heartbeat) = session.heartbeat else {
+            let (peer, handshake_timeout) = (session.peer, self.config.handshake_timeout);
+            log!(log_level(session.service, Level::Warn), client = id.as_u64(); "agent.ipc: Closing {peer}: handshake and authentication not completed within {handshake_timeout:?}");
             self.counters.handshake_timeouts += 1;
             return false;
         };
-        let waits = session.outbox.sendable() > 0;
-        let is_idle = waits || session.pause.is_none();
-        if is_idle && self.now.saturating_duration_since(session.progress) >= IDLE_TIMEOUT {
+        let has_pending_output = session.outbox.sendable_bytes() > 0;
+        // A paused client without pending output is waiting for the server, so it never times out.
+        let can_time_out = has_pending_output || session.pause_reason.is_none();
+        if can_time_out && self.now.saturating_duration_since(session.last_progress) >= IDLE_TIMEOUT
+        {
             return false;
         }
-        if !waits && !pulse.is_empty() {
-            self.append(id, |out| out.extend_from_slice(pulse));
+        if !has_pending_output && !heartbeat.is_empty() {
+            self.append(id, |out| out.extend_from_slice(heartbeat));
         }
         true
     }
@@ -443,16 +460,16 @@ impl Connections {
 }
 
 /// Returns the log level for messages about a client. Non-RPC clients connect frequently, so they are logged at debug level.
-const fn level(service: Service, of_rpc: Level) -> Level {
+const fn log_level(service: Service, rpc_level: Level) -> Level {
     match service {
-        Service::Rpc => of_rpc,
+        Service::Rpc => rpc_level,
         Service::Http | Service::Metrics | Service::Dns => Level::Debug,
     }
 }
 
 /// Returns the first group of [unauthenticated clients](Connections::unauthenticated) that a new client of `service` may evict.
 /// A service can evict clients from its own group and later groups, but never from earlier groups.
-const fn first_group(service: Service) -> usize {
+const fn first_evictable_group(service: Service) -> usize {
     match service {
         Service::Rpc | Service::Http => 0,
         Service::Metrics => 1,

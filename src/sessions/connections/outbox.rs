@@ -1,77 +1,78 @@
 //! Per-client output queues.
 //!
-//! An outbox is a single FIFO queue, so responses and records never interleave. It holds three kinds of data: response bytes
-//! owned by the client, response [parts](super::counted) shared with other clients, and [runs](super::records) of shared
-//! records. Data for the next write is either borrowed in place or gathered into a buffer supplied by the caller. When the
-//! socket accepts only part of a record, the remainder is copied into the outbox so that the shared record can be dropped.
+//! An outbox is a single FIFO queue, so responses and streamed records never interleave. It holds three kinds of
+//! data: response bytes owned by the client, response parts shared with other clients, and [runs](super::records) of
+//! shared records. Data for the next write is either borrowed in place or gathered into a buffer supplied by the
+//! caller. When the socket accepts only part of a record, the remainder is copied into the outbox so that the shared
+//! record can be dropped.
 //!
-//! A large response is produced incrementally, each part after the previous parts have been sent. A [`Gap`] holds the response's
-//! position in the queue until then, and anything queued later waits behind the gap.
+//! A large response is produced incrementally, each part after the previous parts have been sent. A gap holds the
+//! response's position in the queue until then, and anything queued later waits behind the gap.
 //!
-//! An empty outbox owns no heap memory: its queue and buffer return to a [shared pool](Shared).
+//! An empty outbox owns no heap memory: its queue and buffer return to the pools in [`SharedOutboxState`].
 
 use std::collections::VecDeque;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 
-use super::counted::{InUse, Part};
-use super::records::{RecordLog, Run};
-use super::spares::BufferPool;
+use super::memory_accounting::{SharedResponsePart, UsageGuard};
+use super::pool::ObjectPool;
+use super::records::{RecordLog, RecordRun};
 
 /// Maximum bytes gathered for one write, although the last record may overshoot. Also the compaction threshold: sent bytes are
 /// removed from the front of a buffer once they reach this size and make up half of the buffer.
-const GATHERED_BYTES: usize = 64 * 1024;
+const GATHER_BYTES_MAX: usize = 64 * 1024;
 /// Minimum gather size. Less is gathered for sockets that accept little per write, because copying bytes that the socket rejects
 /// is wasted work.
-const GATHERED_BYTES_MIN: usize = 4 * 1024;
+const GATHER_BYTES_MIN: usize = 4 * 1024;
 /// Response parts of at least this size are written on their own, without copying.
 const BORROWED_BYTES_MIN: usize = 16 * 1024;
 /// Capacity retained when a queue shrinks.
-const ITEMS_KEPT: usize = 8;
+const QUEUE_CAPACITY_MIN: usize = 8;
 
 /// Size of one queue item, which is the cost of a reference to records, in bytes.
-pub(super) const REFERENCE_BYTES: usize = size_of::<Item>();
+pub(super) const REFERENCE_BYTES: usize = size_of::<QueueItem>();
 
 /// Memory usage by category, in bytes.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
-pub(crate) struct Memory {
-    /// Responses and the remainders of partially sent records.
+pub(crate) struct MemoryUsage {
+    /// Response bytes, and the remainders of partially sent records.
     pub(crate) responses: usize,
-    /// References to records and responses.
+    /// The outbox queues, whose items refer to records and responses.
     pub(crate) references: usize,
-    /// Shared records.
+    /// The shared record log.
     pub(crate) records: usize,
     /// Incomplete or deferred requests.
     pub(super) requests: usize,
     /// Pooled buffers and queues.
-    spare: usize,
+    pooled: usize,
 }
 
-impl Memory {
+impl MemoryUsage {
     pub(crate) const fn total(self) -> usize {
-        self.responses + self.references + self.records + self.requests + self.spare
+        self.responses + self.references + self.records + self.requests + self.pooled
     }
 }
 
 /// An entry in an outbox's queue.
 #[derive(Debug)]
-enum Item {
+enum QueueItem {
     /// This many response bytes from the outbox's own buffer.
-    Own(usize),
-    /// Like `Own`, but the bytes are the remainder of a partially sent record.
-    Rest(usize),
+    Owned(usize),
+    /// Like `Owned`, but the bytes are the remainder of a partially sent record.
+    RecordTail(usize),
     /// A shared response part, and the number of its bytes already sent.
-    Part(InUse<u8>, usize),
-    Records(Run),
+    SharedPart(UsageGuard<u8>, usize),
+    Records(RecordRun),
 }
 
 /// The queue position reserved for the rest of an incomplete response.
 #[derive(Debug, Clone, Copy)]
-struct Gap {
+struct ResponseGap {
     /// Number of items before the gap.
-    at: usize,
+    index: usize,
     /// Number of bytes queued behind the gap, which cannot be sent yet.
-    behind: usize,
+    blocked_bytes: usize,
 }
 
 /// A scratch buffer for gathering the next write. Clients that receive the same records reuse its contents.
@@ -79,9 +80,9 @@ struct Gap {
 pub struct GatherBuffer {
     bytes: Vec<u8>,
     /// The run that the buffer was filled from, if the contents are exactly one run.
-    of: Option<Run>,
+    source_run: Option<RecordRun>,
     /// The size limit in effect when the buffer was filled. A client with a higher limit refills the buffer.
-    room: usize,
+    limit: usize,
 }
 
 /// The output queued for one client.
@@ -91,156 +92,158 @@ pub(crate) struct Outbox(Option<Box<Queue>>);
 /// The contents of a nonempty outbox.
 #[derive(Debug, Default)]
 struct Queue {
-    items: VecDeque<Item>,
-    /// Bytes owned by this outbox, of which the first `sent` have been written.
-    own: Vec<u8>,
-    sent: usize,
+    items: VecDeque<QueueItem>,
+    /// Bytes owned by this outbox, of which the first `sent_offset` have been written to the socket.
+    buffer: Vec<u8>,
+    sent_offset: usize,
     /// Total number of unsent bytes.
-    length: usize,
-    gap: Option<Gap>,
+    unsent_bytes: usize,
+    gap: Option<ResponseGap>,
     /// Number of bytes that the socket accepted in the last write.
-    taken: usize,
+    last_write_len: usize,
 }
 
 impl Queue {
     /// Number of bytes that can be sent now.
     #[inline]
-    fn sendable(&self) -> usize {
-        self.length - self.gap.map_or(0, |gap| gap.behind)
+    fn sendable_bytes(&self) -> usize {
+        self.unsent_bytes - self.gap.map_or(0, |gap| gap.blocked_bytes)
     }
 
     /// Adds response data at the gap, or at the end of the queue if there is no gap.
-    fn insert(&mut self, item: Item) {
+    fn insert(&mut self, item: QueueItem) {
         match &mut self.gap {
             None => self.items.push_back(item),
             Some(gap) => {
-                self.items.insert(gap.at, item);
-                gap.at += 1;
+                self.items.insert(gap.index, item);
+                gap.index += 1;
             }
         }
     }
 
     /// Returns the item before the insertion point for response data, so that it can be extended.
     #[inline]
-    fn last(&mut self) -> Option<&mut Item> {
+    fn last_response_item(&mut self) -> Option<&mut QueueItem> {
         match self.gap {
             None => self.items.back_mut(),
-            Some(gap) => self.items.get_mut(gap.at.checked_sub(1)?),
+            Some(gap) => self.items.get_mut(gap.index.checked_sub(1)?),
         }
     }
 
-    fn sendable_items(&self) -> usize {
-        self.gap.map_or(self.items.len(), |gap| gap.at)
+    fn sendable_item_count(&self) -> usize {
+        self.gap.map_or(self.items.len(), |gap| gap.index)
     }
 
-    /// Removes the first item.
+    /// Removes the first item, keeping the gap's index in step.
     #[inline]
-    fn pop(&mut self) {
+    fn pop_front(&mut self) {
         self.items.pop_front();
         if let Some(gap) = &mut self.gap {
-            gap.at -= 1;
+            gap.index -= 1;
         }
     }
 
-    fn put_back(&mut self, item: Item) {
+    fn push_front(&mut self, item: QueueItem) {
         self.items.push_front(item);
         if let Some(gap) = &mut self.gap {
-            gap.at += 1;
+            gap.index += 1;
         }
     }
 
-    /// Number of bytes to gather for the next write, based on how much the socket last accepted.
-    fn room(&self) -> usize {
-        match self.taken {
-            0 => GATHERED_BYTES,
-            taken => (2 * taken).clamp(GATHERED_BYTES_MIN, GATHERED_BYTES),
+    /// Number of bytes to gather for the next write: twice what the socket last accepted, so that the size adapts to
+    /// the client's speed.
+    fn gather_limit(&self) -> usize {
+        match self.last_write_len {
+            0 => GATHER_BYTES_MAX,
+            last_write_len => (2 * last_write_len).clamp(GATHER_BYTES_MIN, GATHER_BYTES_MAX),
         }
     }
 
+    /// Removes up to `count` sendable bytes from the front, releasing the records that have been sent completely.
     #[inline]
     fn consume(&mut self, count: usize, log: &mut RecordLog) {
-        let mut count = count.min(self.sendable());
-        self.length -= count;
-        self.taken = count;
+        let mut count = count.min(self.sendable_bytes());
+        self.unsent_bytes -= count;
+        self.last_write_len = count;
         while count > 0
             && let Some(item) = self.items.front_mut()
         {
-            let bytes = match item {
-                Item::Own(bytes) | Item::Rest(bytes) => {
-                    let taken = count.min(*bytes);
-                    *bytes -= taken;
-                    self.sent += taken;
-                    if *bytes > 0 {
+            let item_len = match item {
+                QueueItem::Owned(item_len) | QueueItem::RecordTail(item_len) => {
+                    let consumed = count.min(*item_len);
+                    *item_len -= consumed;
+                    self.sent_offset += consumed;
+                    if *item_len > 0 {
                         return;
                     }
-                    taken
+                    consumed
                 }
-                Item::Part(part, sent) => {
-                    let left = part.len() - *sent;
-                    if left > count {
-                        *sent += count;
+                QueueItem::SharedPart(part, sent_offset) => {
+                    let remaining = part.len() - *sent_offset;
+                    if remaining > count {
+                        *sent_offset += count;
                         return;
                     }
-                    left
+                    remaining
                 }
-                Item::Records(run) => {
+                QueueItem::Records(run) => {
                     let run = *run;
                     if run.bytes > count {
-                        self.pop();
+                        self.pop_front();
                         return self.consume_records(run, count, log);
                     }
-                    log.release(run.first, run.count);
+                    log.release(run.first_number, run.count);
                     run.bytes
                 }
             };
-            count -= bytes;
-            self.pop();
+            count -= item_len;
+            self.pop_front();
         }
     }
 
     /// Consumes the first `count` bytes of a run, where `count` is less than the run's length. The remainder of a partially sent
     /// record is copied into the outbox's own buffer.
-    fn consume_records(&mut self, mut run: Run, mut count: usize, log: &mut RecordLog) {
-        let (first, mut rest) = (run.first, Vec::new());
+    fn consume_records(&mut self, mut run: RecordRun, mut count: usize, log: &mut RecordLog) {
+        let (first, mut tail) = (run.first_number, Vec::new());
         while count > 0 {
-            let length = log.first_length(&run);
-            if length > count {
-                log.gather(&Run { count: 1, ..run }, usize::MAX, &mut rest);
-                rest.drain(..count);
+            let record_len = log.first_record_len(&run);
+            if record_len > count {
+                log.gather(&RecordRun { count: 1, ..run }, usize::MAX, &mut tail);
+                tail.drain(..count);
             }
-            count = count.saturating_sub(length);
-            run.advance(length);
+            count = count.saturating_sub(record_len);
+            run.advance(record_len);
         }
-        log.release(first, (run.first - first) as u32);
+        log.release(first, (run.first_number - first) as u32);
         if run.count > 0 {
-            self.put_back(Item::Records(run));
+            self.push_front(QueueItem::Records(run));
         }
-        if !rest.is_empty() {
-            self.put_back(Item::Rest(rest.len()));
-            self.own.splice(self.sent..self.sent, rest);
+        if !tail.is_empty() {
+            self.push_front(QueueItem::RecordTail(tail.len()));
+            self.buffer.splice(self.sent_offset..self.sent_offset, tail);
         }
     }
 
     /// Gathers the next bytes to write into `out`.
     fn gather(&self, log: &RecordLog, out: &mut Vec<u8>) {
         out.clear();
-        let room = self.room();
-        let mut own = self.own.get(self.sent..).unwrap_or_default();
-        for item in self.items.iter().take(self.sendable_items()) {
-            if out.len() >= room {
+        let limit = self.gather_limit();
+        let mut unsent = self.buffer.get(self.sent_offset..).unwrap_or_default();
+        for item in self.items.iter().take(self.sendable_item_count()) {
+            if out.len() >= limit {
                 return;
             }
             match item {
-                Item::Own(bytes) | Item::Rest(bytes) => {
-                    let (next, rest) = own.split_at(*bytes);
-                    out.extend(next.iter().take(room - out.len()));
-                    own = rest;
+                QueueItem::Owned(bytes) | QueueItem::RecordTail(bytes) => {
+                    let (item_bytes, following_bytes) = unsent.split_at(*bytes);
+                    out.extend(item_bytes.iter().take(limit - out.len()));
+                    unsent = following_bytes;
                 }
                 // Copy the whole part, so that the next part can be borrowed.
-                Item::Part(part, sent) => {
-                    out.extend_from_slice(part.get(*sent..).unwrap_or_default());
+                QueueItem::SharedPart(part, sent_len) => {
+                    out.extend_from_slice(part.get(*sent_len..).unwrap_or_default());
                 }
-                Item::Records(run) => log.gather(run, room, out),
+                QueueItem::Records(run) => log.gather(run, limit, out),
             }
         }
     }
@@ -249,65 +252,69 @@ impl Queue {
 impl Outbox {
     /// Number of queued bytes.
     pub(crate) fn len(&self) -> usize {
-        self.0.as_ref().map_or(0, |queue| queue.length)
+        self.0.as_ref().map_or(0, |queue| queue.unsent_bytes)
     }
 
     /// Number of bytes that can be sent now, which excludes anything queued behind an incomplete response.
-    pub(super) fn sendable(&self) -> usize {
-        self.0.as_ref().map_or(0, |queue| queue.sendable())
+    pub(super) fn sendable_bytes(&self) -> usize {
+        self.0.as_ref().map_or(0, |queue| queue.sendable_bytes())
     }
 
     /// Whether the outbox holds an unsent or incomplete response.
     pub(super) fn has_response(&self) -> bool {
-        let is_response = |item: &Item| matches!(item, Item::Own(_) | Item::Part(..));
+        let is_response =
+            |item: &QueueItem| matches!(item, QueueItem::Owned(_) | QueueItem::SharedPart(..));
         self.0
             .as_ref()
             .is_some_and(|queue| queue.gap.is_some() || queue.items.iter().any(is_response))
     }
 
     /// Returns the outbox's memory usage, excluding shared records.
-    pub(crate) fn memory(&self) -> Memory {
-        let memory = |queue: &Queue| Memory {
-            responses: queue.own.capacity(),
+    pub(crate) fn memory(&self) -> MemoryUsage {
+        let memory = |queue: &Queue| MemoryUsage {
+            responses: queue.buffer.capacity(),
             references: size_of::<Queue>() + queue.items.capacity() * REFERENCE_BYTES,
-            ..Memory::default()
+            ..MemoryUsage::default()
         };
-        self.0.as_deref().map_or_else(Memory::default, memory)
+        self.0.as_deref().map_or_else(MemoryUsage::default, memory)
     }
 
-    /// Applies `change` to the queue and updates the shared memory accounting.
-    fn change<R>(
+    /// Applies `mutation` to the queue and updates the shared memory accounting. Also compacts the buffer, and
+    /// returns an empty buffer or queue to its pool.
+    fn modify<R>(
         &mut self,
-        shared: &mut Shared,
-        change: impl FnOnce(&mut Queue, &mut Shared) -> R,
+        shared: &mut SharedOutboxState,
+        mutation: impl FnOnce(&mut Queue, &mut SharedOutboxState) -> R,
     ) -> R {
-        let before = self.memory();
-        let queue = self.0.get_or_insert_with(|| shared.queues.take());
-        let result = change(queue, shared);
-        self.finish_change(shared, before);
+        let memory_before = self.memory();
+        let queue = self.0.get_or_insert_with(|| shared.queue_pool.take());
+        let result = mutation(queue, shared);
+        self.finish_change(shared, memory_before);
         result
     }
 
     /// Releases what the queue no longer needs, and accounts for the difference from `before`. Kept out of the generic
-    /// [`change`](Self::change), which has dozens of instances.
+    /// [`modify`](Self::modify), which has dozens of instances.
     #[inline(never)]
-    fn finish_change(&mut self, shared: &mut Shared, before: Memory) {
+    fn finish_change(&mut self, shared: &mut SharedOutboxState, before: MemoryUsage) {
         let Some(queue) = &mut self.0 else { return };
-        if queue.sent == queue.own.len() {
-            queue.sent = 0;
-            shared.give_buffer(std::mem::take(&mut queue.own));
-        } else if queue.sent >= GATHERED_BYTES && queue.sent * 2 >= queue.own.len() {
-            queue.own.drain(..queue.sent);
-            queue.own.shrink_to(queue.own.len() * 2);
-            queue.sent = 0;
+        if queue.sent_offset == queue.buffer.len() {
+            queue.sent_offset = 0;
+            shared.recycle_buffer(std::mem::take(&mut queue.buffer));
+        } else if queue.sent_offset >= GATHER_BYTES_MAX
+            && queue.sent_offset * 2 >= queue.buffer.len()
+        {
+            queue.buffer.drain(..queue.sent_offset);
+            queue.buffer.shrink_to(queue.buffer.len() * 2);
+            queue.sent_offset = 0;
         }
-        let is_empty = |queue: &mut Box<Queue>| queue.length == 0 && queue.gap.is_none();
+        let is_empty = |queue: &mut Box<Queue>| queue.unsent_bytes == 0 && queue.gap.is_none();
         if let Some(mut queue) = self.0.take_if(is_empty) {
             // Reset the write size estimate, because the next client to use this queue may be faster.
-            queue.taken = 0;
-            shared.give_queue(queue);
+            queue.last_write_len = 0;
+            shared.recycle_queue(queue);
         }
-        let (after, taken) = (self.memory(), &mut shared.taken);
+        let (after, taken) = (self.memory(), &mut shared.usage);
         taken.responses = taken.responses + after.responses - before.responses;
         taken.references = taken.references + after.references - before.references;
     }
@@ -315,20 +322,20 @@ impl Outbox {
     /// Appends bytes to the outbox's own buffer.
     pub(super) fn append<R>(
         &mut self,
-        shared: &mut Shared,
-        append: impl FnOnce(&mut Vec<u8>) -> R,
+        shared: &mut SharedOutboxState,
+        write_bytes: impl FnOnce(&mut Vec<u8>) -> R,
     ) -> R {
-        self.change(shared, |queue, shared| {
-            if queue.own.capacity() == 0 {
-                queue.own = shared.buffers.take();
+        self.modify(shared, |queue, shared| {
+            if queue.buffer.capacity() == 0 {
+                queue.buffer = shared.buffer_pool.take();
             }
-            let before = queue.own.len();
-            let result = append(&mut queue.own);
-            let added = queue.own.len() - before;
-            queue.length += added;
-            match queue.last() {
-                Some(Item::Own(bytes)) => *bytes += added,
-                _ if added > 0 => queue.insert(Item::Own(added)),
+            let old_len = queue.buffer.len();
+            let result = write_bytes(&mut queue.buffer);
+            let added_len = queue.buffer.len() - old_len;
+            queue.unsent_bytes += added_len;
+            match queue.last_response_item() {
+                Some(QueueItem::Owned(bytes)) => *bytes += added_len,
+                _ if added_len > 0 => queue.insert(QueueItem::Owned(added_len)),
                 _ => {}
             }
             result
@@ -336,127 +343,144 @@ impl Outbox {
     }
 
     /// Appends a shared response part.
-    pub(super) fn append_part(&mut self, shared: &mut Shared, part: &Part) {
-        self.change(shared, |queue, _| {
-            queue.length += part.len();
+    pub(super) fn append_part(
+        &mut self,
+        shared: &mut SharedOutboxState,
+        part: &SharedResponsePart,
+    ) {
+        self.modify(shared, |queue, _| {
+            queue.unsent_bytes += part.len();
             if !part.is_empty() {
-                queue.insert(Item::Part(InUse::new(part), 0));
+                queue.insert(QueueItem::SharedPart(UsageGuard::new(part), 0));
             }
         });
     }
 
     /// Sets whether the current response has more parts to come. If so, new records queue behind it.
-    pub(super) fn set_incomplete(&mut self, shared: &mut Shared, is_incomplete: bool) {
-        self.change(shared, |queue, _| {
+    pub(super) fn set_incomplete(&mut self, shared: &mut SharedOutboxState, is_incomplete: bool) {
+        self.modify(shared, |queue, _| {
             queue.gap = match queue.gap {
                 _ if !is_incomplete => None,
-                None => Some(Gap {
-                    at: queue.items.len(),
-                    behind: 0,
+                None => Some(ResponseGap {
+                    index: queue.items.len(),
+                    blocked_bytes: 0,
                 }),
                 gap => gap,
             };
         });
     }
 
-    /// Appends a run of records, which must already be [held](RecordLog::hold) for this outbox.
-    pub(super) fn push(&mut self, shared: &mut Shared, run: Run) {
-        self.change(shared, |queue, _| {
-            queue.length += run.bytes;
-            let is_first_behind = queue.gap.as_mut().is_some_and(|gap| {
-                gap.behind += run.bytes;
-                gap.at == queue.items.len()
+    /// Appends a run of records, which must already have been [acquired](RecordLog::acquire_fresh) for this outbox.
+    pub(super) fn push_run(&mut self, shared: &mut SharedOutboxState, run: RecordRun) {
+        self.modify(shared, |queue, _| {
+            queue.unsent_bytes += run.bytes;
+            // Runs must not be merged across the gap, because the rest of the response goes between them.
+            let is_first_after_gap = queue.gap.as_mut().is_some_and(|gap| {
+                gap.blocked_bytes += run.bytes;
+                gap.index == queue.items.len()
             });
-            if !is_first_behind
-                && let Some(Item::Records(last)) = queue.items.back_mut()
-                && last.extend(&run)
+            if !is_first_after_gap
+                && let Some(QueueItem::Records(last)) = queue.items.back_mut()
+                && last.try_merge(&run)
             {
                 return;
             }
-            queue.items.push_back(Item::Records(run));
+            queue.items.push_back(QueueItem::Records(run));
         });
     }
 
-    /// Returns the next bytes to write, either borrowed in place or gathered into `gathered`. The result is empty only if there
-    /// is nothing to send.
-    pub(super) fn pending<'a>(
+    /// Returns the next bytes to write, either borrowed in place or gathered into `gather_buffer`. The result is
+    /// empty only if there is nothing to send.
+    pub(super) fn next_write_bytes<'a>(
         &'a self,
         log: &RecordLog,
-        gathered: &'a mut GatherBuffer,
+        gather_buffer: &'a mut GatherBuffer,
     ) -> &'a [u8] {
         let Some(queue) = &self.0 else { return &[] };
-        let items = queue.sendable_items();
-        let is_alone = items == 1;
-        let only = match queue.items.front().filter(|_| items > 0) {
+        let item_count = queue.sendable_item_count();
+        let is_only_item = item_count == 1;
+        let sole_run = match queue.items.front().filter(|_| item_count > 0) {
             None => return &[],
-            Some(Item::Own(bytes) | Item::Rest(bytes)) if is_alone || *bytes >= GATHERED_BYTES => {
-                let own = queue.own.get(queue.sent..queue.sent + bytes);
-                return own.unwrap_or_default();
+            Some(QueueItem::Owned(bytes) | QueueItem::RecordTail(bytes))
+                if is_only_item || *bytes >= GATHER_BYTES_MAX =>
+            {
+                let unsent = queue
+                    .buffer
+                    .get(queue.sent_offset..queue.sent_offset + bytes);
+                return unsent.unwrap_or_default();
             }
-            Some(Item::Part(part, sent)) if is_alone || part.len() - sent >= BORROWED_BYTES_MIN => {
+            Some(QueueItem::SharedPart(part, sent))
+                if is_only_item || part.len() - sent >= BORROWED_BYTES_MIN =>
+            {
                 return part.get(*sent..).unwrap_or_default();
             }
-            Some(Item::Records(run)) if is_alone => Some(*run),
+            Some(QueueItem::Records(run)) if is_only_item => Some(*run),
             _ => None,
         };
-        if only.is_none() || gathered.of != only || gathered.room < queue.room() {
-            queue.gather(log, &mut gathered.bytes);
-            (gathered.of, gathered.room) = (only, queue.room());
+        // During fan-out, many clients have the same single run queued, so the gathered bytes are reused.
+        if sole_run.is_none()
+            || gather_buffer.source_run != sole_run
+            || gather_buffer.limit < queue.gather_limit()
+        {
+            queue.gather(log, &mut gather_buffer.bytes);
+            (gather_buffer.source_run, gather_buffer.limit) = (sole_run, queue.gather_limit());
         }
-        &gathered.bytes
+        &gather_buffer.bytes
     }
 
     /// Removes the first `count` bytes after they have been written.
-    pub(super) fn consume(&mut self, shared: &mut Shared, count: usize) {
-        self.change(shared, |queue, shared| {
+    pub(super) fn consume(&mut self, shared: &mut SharedOutboxState, count: usize) {
+        self.modify(shared, |queue, shared| {
             queue.consume(count, &mut shared.log);
         });
     }
 
     /// Discards all queued output.
-    pub(super) fn clear(&mut self, shared: &mut Shared) {
+    pub(super) fn clear(&mut self, shared: &mut SharedOutboxState) {
         self.set_incomplete(shared, false);
         self.consume(shared, usize::MAX);
     }
 
-    /// Drops references to all records numbered below `kept`. Calls `lost` with the `Seq` and the number of dropped records for
-    /// each affected run.
-    pub(super) fn forget_before(
+    /// Drops references to all records numbered below `cutoff`. Calls `on_lost` with the `Seq` and the number of
+    /// dropped records for each affected run.
+    pub(super) fn evict_records_before(
         &mut self,
-        shared: &mut Shared,
-        kept: u64,
-        mut lost: impl FnMut(u64, u32),
+        shared: &mut SharedOutboxState,
+        cutoff: u64,
+        mut on_lost: impl FnMut(u64, u32),
     ) {
-        self.change(shared, |queue, Shared { log, .. }| {
-            let (length, gap) = (&mut queue.length, &mut queue.gap);
-            let mut at = 0;
-            let before_gap = gap.map_or(0, |gap| gap.at);
+        self.modify(shared, |queue, SharedOutboxState { log, .. }| {
+            let (unsent_bytes, gap) = (&mut queue.unsent_bytes, &mut queue.gap);
+            let mut position = 0;
+            let gap_index = gap.map_or(0, |gap| gap.index);
             queue.items.retain_mut(|item| {
-                at += 1;
-                let Item::Records(run) = item else {
+                position += 1;
+                let QueueItem::Records(run) = item else {
                     return true;
                 };
-                let (first, before) = (run.first, run.bytes);
-                while run.count > 0 && run.first < kept {
-                    run.advance(log.first_length(run));
+                let (first, bytes_before) = (run.first_number, run.bytes);
+                while run.count > 0 && run.first_number < cutoff {
+                    run.advance(log.first_record_len(run));
                 }
-                let count = (run.first - first) as u32;
-                if count > 0 {
-                    *length -= before - run.bytes;
-                    log.release(first, count);
-                    lost(run.stamp.seq, count);
+                let evicted_count = (run.first_number - first) as u32;
+                if evicted_count > 0 {
+                    *unsent_bytes -= bytes_before - run.bytes;
+                    log.release(first, evicted_count);
+                    on_lost(run.fields.seq, evicted_count);
                 }
                 if let Some(gap) = gap {
-                    if at > before_gap {
-                        gap.behind -= before - run.bytes;
+                    // Evicted bytes behind the gap no longer count as blocked. Removing an item before the gap moves
+                    // the gap forward.
+                    if position > gap_index {
+                        gap.blocked_bytes -= bytes_before - run.bytes;
                     } else {
-                        gap.at -= usize::from(run.count == 0);
+                        gap.index -= usize::from(run.count == 0);
                     }
                 }
                 run.count > 0
             });
-            if queue.items.capacity() > 2 * queue.items.len().max(ITEMS_KEPT) {
-                queue.items.shrink_to(ITEMS_KEPT);
+            if queue.items.capacity() > 2 * queue.items.len().max(QUEUE_CAPACITY_MIN) {
+                queue.items.shrink_to(QUEUE_CAPACITY_MIN);
             }
         });
     }
@@ -464,63 +488,65 @@ impl Outbox {
 
 /// Buffers larger than this many bytes are freed instead of pooled. A response with 1,000 members is well below the limit. At
 /// that size, mapping, zeroing and unmapping memory for each response would take longer than copying the data.
-const BUFFER_BYTES_EACH_MAX: usize = 512 * 1024;
+const POOLED_BUFFER_BYTES_MAX: usize = 512 * 1024;
 /// Queues with a larger capacity are freed instead of pooled.
-const QUEUE_ITEMS_MAX: usize = 32;
+const POOLED_QUEUE_CAPACITY_MAX: usize = 32;
 
 /// State shared by all outboxes: the record log, and pools of buffers and queues that make fan-out to thousands of clients
 /// allocation-free.
 #[derive(Debug, Default)]
-pub(super) struct Shared {
+pub(super) struct SharedOutboxState {
     pub(super) log: RecordLog,
-    buffers: BufferPool<Vec<u8>>,
-    queues: BufferPool<Box<Queue>>,
+    buffer_pool: ObjectPool<Vec<u8>>,
+    queue_pool: ObjectPool<Box<Queue>>,
     /// Total memory usage of all outboxes.
-    pub(super) taken: Memory,
-    /// Size of the [parts](super::counted) queued for clients, in bytes.
-    pub(super) parts: Arc<AtomicUsize>,
+    pub(super) usage: MemoryUsage,
+    /// Total size of the shared response parts queued for clients, in bytes.
+    pub(super) part_bytes: Arc<AtomicUsize>,
     /// Size of the member list snapshots that responses are being built from, in bytes.
-    pub(super) lists: Arc<AtomicUsize>,
+    pub(super) snapshot_bytes: Arc<AtomicUsize>,
 }
 
-impl Shared {
-    fn give_buffer(&mut self, mut buffer: Vec<u8>) {
+impl SharedOutboxState {
+    fn recycle_buffer(&mut self, mut buffer: Vec<u8>) {
         buffer.clear();
         let bytes = buffer.capacity();
-        if (1..=BUFFER_BYTES_EACH_MAX).contains(&bytes) {
-            self.buffers.give(buffer, bytes);
+        if (1..=POOLED_BUFFER_BYTES_MAX).contains(&bytes) {
+            self.buffer_pool.put(buffer, bytes);
         }
     }
 
-    fn give_queue(&mut self, queue: Box<Queue>) {
-        let items = queue.items.capacity();
-        if items <= QUEUE_ITEMS_MAX {
-            let bytes = size_of::<Queue>() + items * REFERENCE_BYTES;
-            self.queues.give(queue, bytes);
+    fn recycle_queue(&mut self, queue: Box<Queue>) {
+        let item_capacity = queue.items.capacity();
+        if item_capacity <= POOLED_QUEUE_CAPACITY_MAX {
+            let bytes = size_of::<Queue>() + item_capacity * REFERENCE_BYTES;
+            self.queue_pool.put(queue, bytes);
         }
     }
 
     /// Memory used by all queued or in-progress responses, in bytes.
     #[inline]
-    pub(super) fn responses(&self) -> usize {
-        let made = self.parts.load(Ordering::Relaxed);
-        self.taken.responses + made + self.lists.load(Ordering::Relaxed)
+    pub(super) fn response_bytes(&self) -> usize {
+        let part_bytes = self.part_bytes.load(Ordering::Relaxed);
+        self.usage.responses + part_bytes + self.snapshot_bytes.load(Ordering::Relaxed)
     }
 
     /// Returns the total memory usage of client buffers.
-    pub(super) fn memory(&self) -> Memory {
-        Memory {
-            responses: self.responses(),
-            records: self.log.memory(),
-            spare: self.buffers.bytes + self.queues.bytes + self.log.spares.bytes,
-            ..self.taken
+    pub(super) fn memory(&self) -> MemoryUsage {
+        MemoryUsage {
+            responses: self.response_bytes(),
+            records: self.log.memory_bytes(),
+            pooled: self.buffer_pool.total_bytes
+                + self.queue_pool.total_bytes
+                + self.log.buffer_pool.total_bytes,
+            ..self.usage
         }
     }
 
     /// Frees all pooled buffers and queues.
-    pub(super) fn free_spares(&mut self) {
-        (self.buffers, self.queues) = Default::default();
-        self.log.spares = BufferPool::default();
+    pub(super) fn clear_pools(&mut self) {
+        (self.buffer_pool, self.queue_pool) = Default::default();
+        self.log.buffer_pool = ObjectPool::default();
     }
 }
 

@@ -1,72 +1,73 @@
 //! The record log: a shared, reference-counted log of the messages sent to subscribers.
 //!
-//! A record is a stream event, a monitor's log line, or a query response for the client that issued the query. Each record is
-//! encoded once and appended to the log. A subscriber's [outbox](super::outbox) holds [`Run`]s, which reference consecutive
-//! records and supply the per-subscriber `Seq` and query IDs. A delivery therefore costs at most one reference, and consecutive
-//! records share a reference. A client that never reads uses a few hundred bytes of its own, however much is queued for it.
+//! A record is a stream event, a monitor's log line, or a query response for the client that issued the query. Each
+//! record is encoded once and appended to the log. A subscriber's [outbox](super::outbox) holds [`RecordRun`]s,
+//! which reference consecutive records and supply the per-subscriber `Seq` and query IDs. A delivery therefore costs
+//! at most one reference, and consecutive records share a reference. A client that never reads uses a few hundred
+//! bytes of its own, however much is queued for it.
 //!
-//! A record is dropped along with its last reference. Under memory pressure the oldest records are evicted first, and clients
-//! that have not reached them lose them ([`RecordLog::oldest_kept`]).
+//! A record is dropped along with its last reference. Under memory pressure the oldest records are evicted first,
+//! and clients that have not reached them lose them ([`RecordLog::eviction_cutoff`]).
 //!
-//! New records are *fresh* while they are being fanned out. Records with the same subscribers are delivered as a batch, so a
-//! burst costs each subscriber a single reference.
+//! New records are *fresh* while they are being fanned out. Records with the same subscribers are delivered as a
+//! batch, so a burst costs each subscriber a single reference.
 //!
 //! Invariants:
-//! - A record's `holders` is the number of outboxes whose runs reference it, plus one while it is fresh. No run references a
-//!   dropped record.
+//! - A record's `ref_count` is the number of outboxes whose runs reference it, plus one while it is fresh. No run
+//!   references a dropped record.
 //! - The runs in an outbox are sorted by record number and do not overlap.
 
 use std::collections::VecDeque;
 
-use super::spares::BufferPool;
-use crate::wire::encode::{header_bytes, push_header, push_uint, uint_bytes};
+use super::pool::ObjectPool;
+use crate::wire::encode::{header_len, push_header, push_uint, uint_len};
 
 /// Record buffers larger than this many bytes are freed instead of pooled.
-const SPARE_BYTES_EACH_MAX: usize = 1024;
+const POOLED_RECORD_BYTES_MAX: usize = 1024;
 /// Maximum capacity retained by an empty log, in records.
-const RECORDS_KEPT: usize = 1024;
+const EMPTY_LOG_CAPACITY_MAX: usize = 1024;
 
 /// The per-subscriber fields of a record.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) struct Stamp {
+pub(super) struct SubscriberFields {
     /// `Seq` of the subscribing request.
     pub(super) seq: u64,
     /// The ID that the client uses to respond to a query, or `None` for other records.
-    pub(super) query: Option<u64>,
+    pub(super) query_id: Option<u64>,
 }
 
 /// A range of consecutive records for one subscription. Query IDs within a run are consecutive too.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) struct Run {
+pub(super) struct RecordRun {
     /// Sequence number of the first record.
-    pub(super) first: u64,
+    pub(super) first_number: u64,
     pub(super) count: u32,
-    /// Stamp of the first record.
-    pub(super) stamp: Stamp,
+    /// Per-subscriber fields of the first record.
+    pub(super) fields: SubscriberFields,
     /// Total length of the records, in bytes.
     pub(super) bytes: usize,
 }
 
-impl Run {
+impl RecordRun {
     /// Appends `next` if it directly continues this run. Returns whether the runs were merged.
-    pub(super) fn extend(&mut self, next: &Self) -> bool {
+    pub(super) fn try_merge(&mut self, next: &Self) -> bool {
         let count = u64::from(self.count);
-        let follows = next.first == self.first + count
-            && next.stamp.seq == self.stamp.seq
-            && next.stamp.query == self.stamp.query.map(|id| id + count);
-        if follows {
+        let is_contiguous = next.first_number == self.first_number + count
+            && next.fields.seq == self.fields.seq
+            && next.fields.query_id == self.fields.query_id.map(|id| id + count);
+        if is_contiguous {
             self.count += next.count;
             self.bytes += next.bytes;
         }
-        follows
+        is_contiguous
     }
 
-    /// Removes the first record, which is `bytes` long.
-    pub(super) fn advance(&mut self, bytes: usize) {
-        self.first += 1;
+    /// Removes the first record from the run, given its encoded length in bytes.
+    pub(super) fn advance(&mut self, record_len: usize) {
+        self.first_number += 1;
         self.count -= 1;
-        self.bytes -= bytes;
-        self.stamp.query = self.stamp.query.map(|id| id + 1);
+        self.bytes -= record_len;
+        self.fields.query_id = self.fields.query_id.map(|id| id + 1);
     }
 }
 
@@ -74,22 +75,25 @@ impl Run {
 struct Record {
     body: Vec<u8>,
     /// Offset of the one-byte placeholder for a query's ID in the body.
-    query_id_at: Option<u32>,
-    holders: u32,
+    query_id_offset: Option<u32>,
+    ref_count: u32,
 }
 
 impl Record {
     /// Returns the encoded length of the record for a subscriber, in bytes.
-    fn length(&self, stamp: Stamp) -> usize {
-        let bytes = header_bytes(stamp.seq) + self.body.len();
-        stamp.query.map_or(bytes, |id| bytes - 1 + uint_bytes(id))
+    fn encoded_len(&self, fields: SubscriberFields) -> usize {
+        let template_len = header_len(fields.seq) + self.body.len();
+        // A query's ID replaces its one-byte placeholder.
+        fields
+            .query_id
+            .map_or(template_len, |id| template_len - 1 + uint_len(id))
     }
 
-    fn push(&self, stamp: Stamp, out: &mut Vec<u8>) {
-        push_header(out, stamp.seq);
-        match (stamp.query, self.query_id_at) {
-            (Some(id), Some(at)) => {
-                let (before, after) = self.body.split_at(at as usize);
+    fn encode(&self, fields: SubscriberFields, out: &mut Vec<u8>) {
+        push_header(out, fields.seq);
+        match (fields.query_id, self.query_id_offset) {
+            (Some(id), Some(offset)) => {
+                let (before, after) = self.body.split_at(offset as usize);
                 out.extend_from_slice(before);
                 push_uint(out, id);
                 out.extend_from_slice(after.get(1..).unwrap_or_default());
@@ -101,12 +105,12 @@ impl Record {
 
 /// The batch of new records that is currently being fanned out.
 #[derive(Debug, Clone, Copy, Default)]
-struct Fresh {
+struct FreshBatch {
     count: u32,
     /// Total length of the record bodies, in bytes.
-    bytes: usize,
+    body_bytes: usize,
     /// Number of outboxes that reference the entire batch.
-    holders: u32,
+    ref_count: u32,
 }
 
 /// The shared log of records.
@@ -114,158 +118,176 @@ struct Fresh {
 pub(super) struct RecordLog {
     records: VecDeque<Record>,
     /// Sequence number of the first record in `records`.
-    first: u64,
-    fresh: Fresh,
+    first_number: u64,
+    fresh_batch: FreshBatch,
     /// Total capacity of all record bodies, in bytes.
-    bytes: usize,
+    body_bytes: usize,
     /// Number of records that are still referenced.
-    held: usize,
+    live_count: usize,
     /// Pool of buffers from dropped records.
-    pub(super) spares: BufferPool<Vec<u8>>,
+    pub(super) buffer_pool: ObjectPool<Vec<u8>>,
 }
 
 impl RecordLog {
     /// Memory used, in bytes.
-    pub(super) fn memory(&self) -> usize {
-        self.bytes + self.records.len() * size_of::<Record>()
+    pub(super) fn memory_bytes(&self) -> usize {
+        self.body_bytes + self.records.len() * size_of::<Record>()
     }
 
     /// Sequence number of the oldest record.
-    pub(super) const fn oldest(&self) -> u64 {
-        self.first
+    pub(super) const fn oldest_number(&self) -> u64 {
+        self.first_number
     }
 
-    /// Number of records waiting to be sent.
-    pub(super) const fn held(&self) -> usize {
-        self.held
+    /// Number of records that have not been dropped yet.
+    pub(super) const fn live_count(&self) -> usize {
+        self.live_count
     }
 
-    /// Number of fresh records.
-    pub(super) const fn fresh(&self) -> u32 {
-        self.fresh.count
+    pub(super) const fn fresh_count(&self) -> u32 {
+        self.fresh_batch.count
     }
 
     /// Appends a fresh record.
-    pub(super) fn add(&mut self, body: &[u8], query_id_at: Option<usize>) {
-        let mut kept = self.spares.take();
-        kept.extend_from_slice(body);
-        self.bytes += kept.capacity();
+    pub(super) fn append(&mut self, body: &[u8], query_id_offset: Option<usize>) {
+        let mut buffer = self.buffer_pool.take();
+        buffer.extend_from_slice(body);
+        self.body_bytes += buffer.capacity();
         self.records.push_back(Record {
-            body: kept,
+            body: buffer,
             // Bodies derive from network messages, which are far smaller than 4 GiB.
-            query_id_at: query_id_at.map(|at| at as u32),
-            holders: 1,
+            query_id_offset: query_id_offset.map(|offset| offset as u32),
+            ref_count: 1,
         });
-        self.held += 1;
-        self.fresh.count += 1;
-        self.fresh.bytes += body.len();
+        self.live_count += 1;
+        self.fresh_batch.count += 1;
+        self.fresh_batch.body_bytes += body.len();
     }
 
-    /// References as many fresh records as fit in `room` bytes on behalf of an outbox.
-    pub(super) fn hold(&mut self, stamp: Stamp, room: usize) -> Run {
-        let Fresh { count, bytes, .. } = self.fresh;
-        let from = self.records.len() - count as usize;
-        let mut run = Run {
-            first: self.first + from as u64,
+    /// Takes a reference, on behalf of one outbox, to as many fresh records as fit in `available_bytes`. Returns the
+    /// run of those records, which may be empty.
+    pub(super) fn acquire_fresh(
+        &mut self,
+        fields: SubscriberFields,
+        available_bytes: usize,
+    ) -> RecordRun {
+        let FreshBatch {
             count,
-            stamp,
-            bytes: count as usize * header_bytes(stamp.seq) + bytes,
+            body_bytes: bytes,
+            ..
+        } = self.fresh_batch;
+        let start = self.records.len() - count as usize;
+        let mut run = RecordRun {
+            first_number: self.first_number + start as u64,
+            count,
+            fields,
+            bytes: count as usize * header_len(fields.seq) + bytes,
         };
-        // A query is never batched with other records.
-        run.bytes += stamp.query.map_or(0, |id| uint_bytes(id) - 1);
-        if run.bytes <= room {
-            self.fresh.holders += 1;
+        // A query is never batched with other records, so at most one placeholder byte is replaced by an ID.
+        run.bytes += fields.query_id.map_or(0, |id| uint_len(id) - 1);
+        if run.bytes <= available_bytes {
+            self.fresh_batch.ref_count += 1;
             return run;
         }
+        // The whole batch does not fit, so reference individual records until the outbox is full.
         (run.count, run.bytes) = (0, 0);
-        for record in self.records.range_mut(from..) {
-            let bytes = record.length(stamp);
-            if run.bytes + bytes > room {
+        for record in self.records.range_mut(start..) {
+            let bytes = record.encoded_len(fields);
+            if run.bytes + bytes > available_bytes {
                 break;
             }
-            record.holders += 1;
+            record.ref_count += 1;
             run.count += 1;
             run.bytes += bytes;
         }
         run
     }
 
-    /// Completes the fan-out of the fresh records, dropping any that have no holders.
+    /// Completes the fan-out of the fresh records, dropping any that no outbox references.
     pub(super) fn finish_fan_out(&mut self) {
-        let Fresh { count, holders, .. } = std::mem::take(&mut self.fresh);
-        let from = self.records.len() - count as usize;
-        for record in self.records.range_mut(from..) {
-            record.holders += holders;
+        let FreshBatch {
+            count, ref_count, ..
+        } = std::mem::take(&mut self.fresh_batch);
+        let start = self.records.len() - count as usize;
+        for record in self.records.range_mut(start..) {
+            record.ref_count += ref_count;
         }
-        self.release(self.first + from as u64, count);
+        // Release the reference that each record held while it was fresh.
+        self.release(self.first_number + start as u64, count);
         // Records without subscribers were never referenced, so their numbers can be used again.
         for _ in 0..count {
-            if self.records.back().is_some_and(|last| last.holders == 0) {
+            if self.records.back().is_some_and(|last| last.ref_count == 0) {
                 self.records.pop_back();
             }
         }
     }
 
-    fn at(&self, number: u64) -> usize {
-        (number - self.first) as usize
+    /// Converts a record number to an index into `records`.
+    fn index_of(&self, number: u64) -> usize {
+        (number - self.first_number) as usize
     }
 
-    /// Releases one outbox's reference to each of `count` records, starting at `first`.
+    /// Releases one reference to each of `count` consecutive records, starting at number `first`. Records without
+    /// references are dropped.
     pub(super) fn release(&mut self, first: u64, count: u32) {
-        let from = self.at(first);
-        for record in self.records.range_mut(from..from + count as usize) {
-            record.holders -= 1;
-            if record.holders == 0 {
+        let start = self.index_of(first);
+        for record in self.records.range_mut(start..start + count as usize) {
+            record.ref_count -= 1;
+            if record.ref_count == 0 {
                 let mut body = std::mem::take(&mut record.body);
-                let bytes = body.capacity();
+                let body_bytes = body.capacity();
                 body.clear();
-                self.held -= 1;
-                self.bytes -= bytes;
-                if bytes <= SPARE_BYTES_EACH_MAX {
-                    self.spares.give(body, bytes);
+                self.live_count -= 1;
+                self.body_bytes -= body_bytes;
+                if body_bytes <= POOLED_RECORD_BYTES_MAX {
+                    self.buffer_pool.put(body, body_bytes);
                 }
             }
         }
-        while self.records.front().is_some_and(|first| first.holders == 0) {
+        while self
+            .records
+            .front()
+            .is_some_and(|first| first.ref_count == 0)
+        {
             self.records.pop_front();
-            self.first += 1;
+            self.first_number += 1;
         }
-        if self.records.is_empty() && self.records.capacity() > RECORDS_KEPT {
+        if self.records.is_empty() && self.records.capacity() > EMPTY_LOG_CAPACITY_MAX {
             self.records = VecDeque::new();
         }
     }
 
-    /// Appends the records of a run until `out` has at least `most` bytes.
-    pub(super) fn gather(&self, run: &Run, most: usize, out: &mut Vec<u8>) {
-        let (from, mut stamp) = (self.at(run.first), run.stamp);
-        for record in self.records.range(from..from + run.count as usize) {
-            if out.len() >= most {
+    /// Encodes the records of a run into `out`, stopping once `out` has at least `target_len` bytes.
+    pub(super) fn gather(&self, run: &RecordRun, target_len: usize, out: &mut Vec<u8>) {
+        let (start, mut fields) = (self.index_of(run.first_number), run.fields);
+        for record in self.records.range(start..start + run.count as usize) {
+            if out.len() >= target_len {
                 return;
             }
-            record.push(stamp, out);
-            stamp.query = stamp.query.map(|id| id + 1);
+            record.encode(fields, out);
+            fields.query_id = fields.query_id.map(|id| id + 1);
         }
     }
 
     /// Length of the first record of a run, in bytes.
-    pub(super) fn first_length(&self, run: &Run) -> usize {
-        let record = self.records.get(self.at(run.first));
-        record.map_or(0, |record| record.length(run.stamp))
+    pub(super) fn first_record_len(&self, run: &RecordRun) -> usize {
+        let record = self.records.get(self.index_of(run.first_number));
+        record.map_or(0, |record| record.encoded_len(run.fields))
     }
 
-    /// Returns the oldest record that can be kept while freeing `bytes`. Each dropped reference frees another `reference_bytes`.
-    /// The newest record is always kept.
-    pub(super) fn oldest_kept(&self, bytes: usize, reference_bytes: usize) -> u64 {
-        let (mut kept, mut freed) = (self.first, 0);
-        let newest = self.records.len().saturating_sub(1);
-        for record in self.records.iter().take(newest) {
-            if freed >= bytes {
+    /// Returns the record number below which all records must be evicted to free `bytes_to_free`. Each dropped
+    /// reference frees another `reference_bytes`. The newest record is always kept.
+    pub(super) fn eviction_cutoff(&self, bytes_to_free: usize, reference_bytes: usize) -> u64 {
+        let (mut cutoff, mut freed_bytes) = (self.first_number, 0);
+        let newest_index = self.records.len().saturating_sub(1);
+        for record in self.records.iter().take(newest_index) {
+            if freed_bytes >= bytes_to_free {
                 break;
             }
-            freed += size_of::<Record>() + record.body.capacity();
-            freed += record.holders as usize * reference_bytes;
-            kept += 1;
+            freed_bytes += size_of::<Record>() + record.body.capacity();
+            freed_bytes += record.ref_count as usize * reference_bytes;
+            cutoff += 1;
         }
-        kept
+        cutoff
     }
 }

@@ -1,4 +1,4 @@
-//! Per-connection state and the session table.
+//! Per-connection state, and the session table: a slab of all connected clients, addressed by generational IDs.
 
 use std::fmt;
 use std::net::SocketAddr;
@@ -26,7 +26,7 @@ pub struct SessionId {
 impl SessionId {
     /// Creates the ID for a table slot. `generation` distinguishes successive clients in the same slot.
     pub(crate) fn new(slot: usize, generation: u32) -> Self {
-        // The process runs out of file descriptors far below this.
+        // The process runs out of file descriptors long before the slot overflows `u32`.
         let slot = u32::try_from(slot).unwrap_or(u32::MAX);
         Self { slot, generation }
     }
@@ -38,7 +38,7 @@ impl SessionId {
 
     /// Returns the ID as a single integer, for logging.
     #[must_use]
-    pub const fn number(self) -> u64 {
+    pub const fn as_u64(self) -> u64 {
         ((self.generation as u64) << 32) | self.slot as u64
     }
 }
@@ -47,7 +47,7 @@ impl SessionId {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) struct RequestId {
     pub(crate) session: SessionId,
-    /// The request's `Seq`.
+    /// The sequence number that the client chose for the request, called `Seq` in the RPC protocol.
     pub(crate) seq: u64,
 }
 
@@ -86,12 +86,13 @@ pub enum Service {
 
 /// The frame expected next from a client.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Expect {
+pub(crate) enum ExpectedFrame {
     /// The header of a request.
     Header,
     /// The body of this request.
     Body { command: Command, seq: u64 },
-    /// The body of a request that has already received its response. Some clients omit this body.
+    /// The body of a request that has already received its response, which is read and discarded. Some clients omit
+    /// this body.
     SkippedBody,
 }
 
@@ -101,32 +102,32 @@ pub(crate) enum Expect {
     not(feature = "http"),
     expect(dead_code, reason = "some variants are only for HTTP")
 )]
-pub(crate) enum Pause {
+pub(crate) enum PauseReason {
     /// An operation is in progress.
     Operation(OperationId),
     /// A query over HTTP is in progress.
     Query,
-    /// Its next event waits for slow subscribers, or for room in the cluster.
-    BackPressure,
+    /// The client's next event is waiting for lagging subscribers to catch up, or for capacity in the cluster.
+    Backpressure,
     /// The next response is waiting for memory.
     Memory,
     /// A multipart response is being sent.
     Response,
     /// An HTTP blocking query is waiting for a membership change.
-    Change,
+    BlockingQuery,
     /// The connection has become a receive-only stream.
     Stream,
 }
 
 /// A client's progress through the handshake and authentication.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Access {
-    /// Waiting for the handshake.
-    AwaitHandshake,
-    /// Waiting for authentication.
-    AwaitAuth,
+pub(crate) enum AuthState {
+    /// The client must send the `handshake` command first.
+    AwaitingHandshake,
+    /// The handshake is complete, and the client must now present the auth token.
+    AwaitingAuth,
     /// All commands are allowed.
-    Granted,
+    Authenticated,
 }
 
 /// Whether the connection is open or closing.
@@ -134,33 +135,33 @@ pub(crate) enum Access {
 pub(super) enum Lifecycle {
     Open,
     /// No more requests are accepted. The connection is closed once the outbox is empty.
-    Finishing,
+    Draining,
     /// All output has been sent, but the client has not closed its side yet.
     Lingering,
 }
 
-/// Whether a subscriber is keeping up with its records.
+/// Whether a subscriber is reading its streamed records as fast as they are published.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum Pace {
-    KeepsUp,
-    /// Behind but still reading, so publishers are paused.
-    Behind {
+pub(super) enum SubscriberPace {
+    CaughtUp,
+    /// Lagging but still reading, so publishers are paused.
+    Lagging {
         timer: TimerKey,
-        /// Bytes sent since the timer was set.
-        taken: usize,
+        /// Bytes sent since `timer`, the next check for a stall, was set.
+        sent_bytes: usize,
     },
-    /// Behind and not reading, so publishers are not paused.
+    /// Lagging and not reading, so publishers are not paused.
     Stalled,
 }
 
 /// What to do with a connection once its outbox has drained.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Flushed {
-    /// Keep the connection open.
-    Keep,
-    /// Shut down the sending side, and wait until the client closes its own.
-    EndOurSide,
-    /// Close the connection.
+pub enum FlushAction {
+    /// Keep the connection open for further requests or output.
+    KeepOpen,
+    /// Shut down the sending side, and wait for the client to close the connection.
+    ShutdownWrite,
+    /// Close the connection immediately.
     Close,
 }
 
@@ -170,69 +171,70 @@ pub(crate) struct Session {
     generation: u32,
     pub(crate) service: Service,
     pub(crate) peer: Peer,
-    pub(crate) access: Access,
-    pub(crate) expect: Expect,
+    pub(crate) auth_state: AuthState,
+    pub(crate) expected_frame: ExpectedFrame,
     /// The reason the client's requests are paused, if they are.
-    pub(crate) pause: Option<Pause>,
-    pub(super) life: Lifecycle,
+    pub(crate) pause_reason: Option<PauseReason>,
+    pub(super) lifecycle: Lifecycle,
     /// The client has closed its sending side.
-    pub(super) eof: bool,
+    pub(super) received_eof: bool,
     /// Number of failed authentication attempts.
-    pub(crate) failed_auths: u8,
+    pub(crate) failed_auth_count: u8,
     /// Whether the client supports serfling's protocol extensions.
-    pub(crate) is_extended: bool,
+    pub(crate) supports_extensions: bool,
     /// Whether the client is monitoring the log.
     pub(crate) has_monitor: bool,
     /// Number of records dropped because the client fell behind.
-    pub(crate) lost: u64,
+    pub(crate) dropped_record_count: u64,
     /// Whether the client is in a flush queue.
-    pub(super) is_dirty: bool,
+    pub(super) needs_flush: bool,
     /// Whether the client is in the ready queue or the slow queue.
-    pub(super) is_ready: bool,
+    pub(super) is_scheduled: bool,
     /// Whether more output will be produced once the outbox drains.
-    pub(super) feeds: bool,
+    pub(super) has_more_output: bool,
     /// Whether the client is waiting for memory.
-    pub(super) waits_for_memory: bool,
+    pub(super) is_waiting_for_memory: bool,
     /// Timer that closes the client if it times out.
-    pub(super) deadline: Option<TimerKey>,
+    pub(super) deadline_timer: Option<TimerKey>,
     /// The heartbeat to send while the connection is idle. For HTTP and DNS, `None` until the first request.
-    pub(super) pulse: Option<&'static [u8]>,
+    pub(super) heartbeat: Option<&'static [u8]>,
     /// When the client last sent a request, read output, or had output queued into an empty outbox.
-    pub(super) progress: Instant,
-    pub(super) pace: Pace,
+    pub(super) last_progress: Instant,
+    pub(super) pace: SubscriberPace,
     /// Memory used by incomplete or deferred requests, in bytes.
     pub(super) request_bytes: usize,
     /// Unprocessed input, which always starts at a frame boundary.
     pub(super) inbox: Vec<u8>,
-    /// Framing state, if the first frame is incomplete.
+    /// The progress of the MessagePack frame scanner, if the first frame in `inbox` is incomplete.
     pub(crate) scanner: Option<Scanner>,
     pub(crate) outbox: Outbox,
 }
 
 impl Session {
     pub(super) fn is_open(&self) -> bool {
-        self.life == Lifecycle::Open
+        self.lifecycle == Lifecycle::Open
     }
 
     /// Whether the client has pending work. This includes a half-closed client, which must be closed after its last response.
-    pub(super) fn has_more(&self) -> bool {
-        !self.inbox.is_empty() || self.eof || self.feeds
+    pub(super) fn has_pending_work(&self) -> bool {
+        !self.inbox.is_empty() || self.received_eof || self.has_more_output
     }
 
-    /// Whether requests can be executed now.
-    pub(super) fn may_proceed(&self, outbox_high_water: usize) -> bool {
-        self.is_open() && self.pause.is_none() && self.outbox.len() < outbox_high_water
+    /// Whether requests can be executed now: the connection is open, the client is not paused, and its outbox is
+    /// below the high-water mark.
+    pub(super) fn can_execute(&self, outbox_high_water: usize) -> bool {
+        self.is_open() && self.pause_reason.is_none() && self.outbox.len() < outbox_high_water
     }
 }
 
 /// Sessions indexed by ID. IDs are not reused, so looking up a closed session finds nothing.
 #[derive(Debug, Default)]
-pub(super) struct Table {
+pub(super) struct SessionTable {
     sessions: Slab<Session>,
     generation: u32,
 }
 
-impl Table {
+impl SessionTable {
     pub(super) fn len(&self) -> usize {
         self.sessions.len()
     }
@@ -243,23 +245,23 @@ impl Table {
             generation: self.generation,
             service,
             peer,
-            access: Access::AwaitHandshake,
-            expect: Expect::Header,
-            pause: None,
-            life: Lifecycle::Open,
-            eof: false,
-            failed_auths: 0,
-            is_extended: false,
+            auth_state: AuthState::AwaitingHandshake,
+            expected_frame: ExpectedFrame::Header,
+            pause_reason: None,
+            lifecycle: Lifecycle::Open,
+            received_eof: false,
+            failed_auth_count: 0,
+            supports_extensions: false,
             has_monitor: false,
-            lost: 0,
-            is_dirty: false,
-            is_ready: false,
-            feeds: false,
-            waits_for_memory: false,
-            deadline: None,
-            pulse: None,
-            progress: now,
-            pace: Pace::KeepsUp,
+            dropped_record_count: 0,
+            needs_flush: false,
+            is_scheduled: false,
+            has_more_output: false,
+            is_waiting_for_memory: false,
+            deadline_timer: None,
+            heartbeat: None,
+            last_progress: now,
+            pace: SubscriberPace::CaughtUp,
             request_bytes: 0,
             inbox: Vec::new(),
             scanner: None,

@@ -2,17 +2,18 @@ use std::net::Ipv4Addr;
 
 use super::*;
 use crate::cluster::testing::Fleet;
-use crate::wire::rpc::{Pairs, Text};
+use crate::wire::rpc::{Text, TextMap};
 
-fn matches(request: &MembersFilteredRequest<'_>) -> bool {
+/// Whether `request` selects a member named `web-1` with the tag `role=webserver`.
+fn matches_web_member(request: &MembersFilteredRequest<'_>) -> bool {
     let member = Member::alive("web-1", Ipv4Addr::LOCALHOST.into(), 7946)
         .with_tags([("role", "webserver")].into_iter().collect());
     let mut filter = MemberFilter::compile(request).unwrap();
     filter.matches(&Fleet::new("n1"), &member).unwrap()
 }
 
-fn by_role(pattern: &str) -> MembersFilteredRequest<'_> {
-    let tags: Pairs<'_> = [(Text::new("role"), Text::new(pattern))]
+fn request_by_role(pattern: &str) -> MembersFilteredRequest<'_> {
+    let tags: TextMap<'_> = [(Text::new("role"), Text::new(pattern))]
         .into_iter()
         .collect();
     MembersFilteredRequest {
@@ -21,7 +22,7 @@ fn by_role(pattern: &str) -> MembersFilteredRequest<'_> {
     }
 }
 
-fn by_name(pattern: &str) -> MembersFilteredRequest<'_> {
+fn request_by_name(pattern: &str) -> MembersFilteredRequest<'_> {
     MembersFilteredRequest {
         name: Text::new(pattern),
         ..Default::default()
@@ -29,11 +30,17 @@ fn by_name(pattern: &str) -> MembersFilteredRequest<'_> {
 }
 
 #[test]
-fn anchored_regex_matches_whole_texts_only() {
-    assert!(matches(&MembersFilteredRequest::default()));
-    assert!(matches(&by_name("web-.")) && !matches(&by_name("web")));
-    assert!(matches(&by_role("web.*")) && !matches(&by_role("web")));
-    // Serf anchors only the first and last alternative, and would match this.
-    assert!(!matches(&by_role("web|api")));
-    assert!(matches(&by_role("api|webserver")));
+fn patterns_are_anchored_at_both_ends() {
+    assert!(matches_web_member(&MembersFilteredRequest::default()));
+    assert!(
+        matches_web_member(&request_by_name("web-."))
+            && !matches_web_member(&request_by_name("web"))
+    );
+    assert!(
+        matches_web_member(&request_by_role("web.*"))
+            && !matches_web_member(&request_by_role("web"))
+    );
+    // Serf anchors without grouping, as `^web|api$`, so its first alternative would match `webserver`.
+    assert!(!matches_web_member(&request_by_role("web|api")));
+    assert!(matches_web_member(&request_by_role("api|webserver")));
 }

@@ -27,34 +27,37 @@ use regex_automata::util::syntax as parser;
 use crate::util::lossless;
 
 /// Maximum length of a pattern, in bytes.
-pub const SOURCE_BYTES_MAX: usize = 16 * 1024;
+pub const PATTERN_BYTES_MAX: usize = 16 * 1024;
 /// Memory limit for all compiled patterns of one request or query, in bytes. This fits an ASCII class repeated 1,000 times, or
 /// an alternation of 250 node names.
 pub const PROGRAM_BYTES_MAX: usize = 256 * 1024;
-/// Limit on the total [size](size::of) of the patterns in one request or query. At the limit, compilation takes about 2 ms and
-/// cannot be interrupted.
-const SIZE_MAX: usize = 20 * 1024;
+/// Limit on the total estimated size of the patterns in one request or query, in the units of `size::estimate`. At
+/// the limit, compilation takes about 2 ms and cannot be interrupted.
+const ESTIMATED_SIZE_MAX: usize = 20 * 1024;
 /// Fixed memory overhead of a compiled pattern, excluding its states, in bytes.
-const EXPRESSION_BYTES: usize = 1024;
+const PROGRAM_OVERHEAD_BYTES: usize = 1024;
 /// Steps charged per pattern byte for parsing and compilation.
-const SOURCE_STEPS: usize = 256;
+const STEPS_PER_PATTERN_BYTE: usize = 256;
 /// Maximum nesting depth of groups, repetitions and character classes.
 const NESTING_MAX: u32 = 250;
 /// Step budget for a client request, about 10 ms. Matching 10,000 members against `\w+-\d+` uses a fifth of the budget.
-const REQUEST_STEPS: u64 = 4 * 1024 * 1024;
+const REQUEST_STEPS_MAX: u64 = 4 * 1024 * 1024;
 /// Step budget for an incoming query, about 2 ms. This is enough for an alternation of 250 node names, while `\w+-\d+` takes a
 /// few thousand steps.
-const QUERY_STEPS: u64 = 3 * 512 * 1024;
+const QUERY_STEPS_MAX: u64 = 3 * 512 * 1024;
 
 /// Tracks and limits the cost of the regular expressions in one request or query.
 ///
-/// One step corresponds to visiting an NFA state or building one byte of the NFA, roughly four instructions.
+/// CPU time is measured in steps. One step corresponds to visiting an NFA state or building one byte of the NFA,
+/// which takes roughly four instructions. To charge a cost is to deduct it from the budget.
 #[derive(Debug, Clone)]
 pub struct Budget {
-    steps: u64,
-    steps_left: u64,
-    bytes_left: usize,
-    size_left: usize,
+    steps_max: u64,
+    remaining_steps: u64,
+    /// Memory that further compiled patterns may use, in bytes.
+    remaining_bytes: usize,
+    /// What remains of `ESTIMATED_SIZE_MAX`.
+    remaining_estimated_size: usize,
 }
 
 /// The request or query has exhausted its budget.
@@ -64,63 +67,66 @@ pub struct OverBudget;
 
 impl Budget {
     /// Returns the budget for a client request.
-    pub const fn request() -> Self {
-        Self::new(REQUEST_STEPS)
+    pub const fn for_request() -> Self {
+        Self::new(REQUEST_STEPS_MAX)
     }
 
     /// Returns the budget for an incoming query.
-    pub const fn query() -> Self {
-        Self::new(QUERY_STEPS)
+    pub const fn for_query() -> Self {
+        Self::new(QUERY_STEPS_MAX)
     }
 
     /// Creates a budget with the given number of steps.
-    pub(crate) const fn new(steps: u64) -> Self {
+    pub(crate) const fn new(steps_max: u64) -> Self {
         Self {
-            steps,
-            steps_left: steps,
-            bytes_left: PROGRAM_BYTES_MAX,
-            size_left: SIZE_MAX,
+            steps_max,
+            remaining_steps: steps_max,
+            remaining_bytes: PROGRAM_BYTES_MAX,
+            remaining_estimated_size: ESTIMATED_SIZE_MAX,
         }
     }
 
-    /// Number of steps taken.
+    /// Returns the number of steps charged so far.
     pub const fn steps(&self) -> u64 {
-        self.steps - self.steps_left
+        self.steps_max - self.remaining_steps
     }
 
+    /// Deducts `steps`. If too few steps remain, fails and leaves the budget without any steps.
     pub(crate) fn charge_steps(&mut self, steps: usize) -> Result<(), OverBudget> {
         let steps = u64::try_from(steps).unwrap_or(u64::MAX);
-        let left = self.steps_left.checked_sub(steps);
-        self.steps_left = left.unwrap_or(0);
-        left.map(drop).ok_or(OverBudget)
+        let remaining = self.remaining_steps.checked_sub(steps);
+        self.remaining_steps = remaining.unwrap_or(0);
+        remaining.map(drop).ok_or(OverBudget)
     }
 
     /// Largest compiled size that the remaining budget allows, in bytes. Each byte also costs one step.
-    fn bytes_max(&self) -> usize {
-        usize::try_from(self.steps_left).map_or(self.bytes_left, |steps| steps.min(self.bytes_left))
+    fn available_bytes(&self) -> usize {
+        usize::try_from(self.remaining_steps).map_or(self.remaining_bytes, |steps| {
+            steps.min(self.remaining_bytes)
+        })
     }
 
-    /// Charges the entire remaining budget, because hitting the compiler's size limit takes as long as compiling the largest
-    /// allowed pattern.
+    /// Charges the entire remaining budget. This is the cost of a pattern that hits the compiler's size limit, which
+    /// takes as long as compiling the largest allowed pattern.
     const fn exhaust(&mut self) {
-        self.steps_left = 0;
-        self.bytes_left = 0;
+        self.remaining_steps = 0;
+        self.remaining_bytes = 0;
     }
 
     /// Charges a pattern's estimated size before compilation.
-    fn charge_size(&mut self, size: usize) -> Result<(), ExpressionError> {
-        let left = self.size_left.checked_sub(size);
-        self.size_left = left.ok_or(ExpressionError::TooLarge)?;
+    fn charge_estimated_size(&mut self, size: usize) -> Result<(), ExpressionError> {
+        let remaining = self.remaining_estimated_size.checked_sub(size);
+        self.remaining_estimated_size = remaining.ok_or(ExpressionError::TooLarge)?;
         Ok(())
     }
 
     /// Charges for memory and for the time needed to initialize it.
     fn charge_bytes(&mut self, bytes: usize) -> Result<(), ExpressionError> {
-        let left = self.bytes_left.checked_sub(bytes);
-        self.bytes_left = left.unwrap_or(0);
+        let remaining = self.remaining_bytes.checked_sub(bytes);
+        self.remaining_bytes = remaining.unwrap_or(0);
         self.charge_steps(bytes)
             .map_err(|OverBudget| ExpressionError::TooLarge)?;
-        left.map(drop).ok_or(ExpressionError::TooLarge)
+        remaining.map(drop).ok_or(ExpressionError::TooLarge)
     }
 }
 
@@ -136,7 +142,7 @@ pub enum Anchors {
 /// A compiled regular expression.
 #[derive(Debug, Clone)]
 pub struct Expression {
-    automaton: NFA,
+    nfa: NFA,
     anchors: Anchors,
 }
 
@@ -146,45 +152,45 @@ impl Expression {
     /// # Errors
     /// Returns [`ExpressionError`] if the pattern is invalid or too large.
     pub fn compile(
-        source: &str,
+        pattern: &str,
         anchors: Anchors,
         budget: &mut Budget,
     ) -> Result<Self, ExpressionError> {
-        if source.len() > SOURCE_BYTES_MAX {
+        if pattern.len() > PATTERN_BYTES_MAX {
             return Err(ExpressionError::TooLarge);
         }
         budget
-            .charge_steps(SOURCE_STEPS * source.len())
+            .charge_steps(STEPS_PER_PATTERN_BYTE * pattern.len())
             .map_err(|OverBudget| ExpressionError::TooLarge)?;
-        let source = lossless::to_text(source)
+        let pattern = lossless::to_text(pattern)
             .ok_or_else(|| ExpressionError::Syntax("invalid UTF-8".to_owned()))?;
-        let translated = syntax::translate(&source, budget)?;
+        let translated = syntax::translate(&pattern, budget)?;
         let config = parser::Config::new().nest_limit(NESTING_MAX);
-        let parsed = parser::parse_with(&translated, &config).map_err(|error| {
+        let hir = parser::parse_with(&translated, &config).map_err(|error| {
             // Keep only the last line, because the preceding lines quote the translated pattern.
-            let text = error.to_string();
-            let reason = text.lines().last().unwrap_or_default();
-            ExpressionError::syntax(reason.trim_start_matches("error: "), &source)
+            let message = error.to_string();
+            let reason = message.lines().last().unwrap_or_default();
+            ExpressionError::syntax(reason.trim_start_matches("error: "), &pattern)
         })?;
-        budget.charge_size(size::of(&parsed))?;
-        // During construction, a state takes up to twice its final size. Exceeding the size limit is the only remaining failure
-        // mode.
+        budget.charge_estimated_size(size::estimate(&hir))?;
+        // Allow twice the available memory, because a state takes up to twice its final size during construction.
+        // The pattern has already been parsed, so the build can fail only by exceeding this limit.
         let config = NFA::config()
-            .nfa_size_limit(Some(2 * budget.bytes_max()))
+            .nfa_size_limit(Some(2 * budget.available_bytes()))
             .which_captures(WhichCaptures::None);
-        let automaton = Compiler::new().configure(config).build_from_hir(&parsed);
-        let automaton = automaton.map_err(|_| {
+        let nfa = Compiler::new().configure(config).build_from_hir(&hir);
+        let nfa = nfa.map_err(|_| {
             budget.exhaust();
             ExpressionError::TooLarge
         })?;
-        let expression = Self { automaton, anchors };
-        budget.charge_bytes(expression.bytes())?;
+        let expression = Self { nfa, anchors };
+        budget.charge_bytes(expression.memory_usage())?;
         Ok(expression)
     }
 
     /// Returns the memory used by the compiled pattern, in bytes.
-    pub fn bytes(&self) -> usize {
-        EXPRESSION_BYTES + self.automaton.memory_usage()
+    pub fn memory_usage(&self) -> usize {
+        PROGRAM_OVERHEAD_BYTES + self.nfa.memory_usage()
     }
 }
 
@@ -195,13 +201,14 @@ impl Expression {
 /// the size of the largest NFA.
 #[derive(Debug, Default)]
 pub struct Matcher {
-    /// States that have been reached and not yet visited.
-    reached: Vec<StateID>,
+    /// Work list of the epsilon closure: states that have been reached but not yet visited.
+    stack: Vec<StateID>,
     /// States that the current byte leads to.
-    next: Vec<StateID>,
-    /// The round in which each state was last visited. There is one round per input byte.
-    visited: Vec<u64>,
-    round: u64,
+    next_states: Vec<StateID>,
+    /// The generation in which each state was last visited. The generation advances with each input byte, so this
+    /// set never needs clearing.
+    visited_generations: Vec<u64>,
+    generation: u64,
 }
 
 impl Matcher {
@@ -215,64 +222,72 @@ impl Matcher {
         text: &str,
         budget: &mut Budget,
     ) -> Result<bool, OverBudget> {
-        let text = lossless::shown(text);
-        let start = expression.automaton.start_anchored();
-        let states = self.visited.len().max(expression.automaton.states().len());
-        self.visited.resize(states, 0);
-        self.next.clear();
-        for at in 0..=text.len() {
-            std::mem::swap(&mut self.reached, &mut self.next);
-            if at == 0 || expression.anchors == Anchors::None && text.is_char_boundary(at) {
-                self.reached.push(start);
+        let text = lossless::to_display(text);
+        let start = expression.nfa.start_anchored();
+        let state_count = self
+            .visited_generations
+            .len()
+            .max(expression.nfa.states().len());
+        self.visited_generations.resize(state_count, 0);
+        self.next_states.clear();
+        for position in 0..=text.len() {
+            std::mem::swap(&mut self.stack, &mut self.next_states);
+            // An unanchored match may begin at any character, so the start state is added at each one.
+            if position == 0
+                || expression.anchors == Anchors::None && text.is_char_boundary(position)
+            {
+                self.stack.push(start);
             }
-            if self.advance(expression, text.as_bytes(), at, budget)? {
+            if self.advance(expression, text.as_bytes(), position, budget)? {
                 return Ok(true);
             }
         }
         Ok(false)
     }
 
-    /// Computes the epsilon closure of the reached states, then consumes the byte at `at`. Returns whether a match was found.
+    /// Computes the epsilon closure of the reached states, then consumes the byte at `position`. Returns whether a
+    /// match was found.
     fn advance(
         &mut self,
         expression: &Expression,
-        text: &[u8],
-        at: usize,
+        haystack: &[u8],
+        position: usize,
         budget: &mut Budget,
     ) -> Result<bool, OverBudget> {
-        let automaton = &expression.automaton;
-        let looks = automaton.look_matcher();
-        self.round += 1;
-        self.next.clear();
+        let nfa = &expression.nfa;
+        let look_matcher = nfa.look_matcher();
+        self.generation += 1;
+        self.next_states.clear();
         let mut steps = 1;
         let mut matched = false;
-        while let Some(id) = self.reached.pop() {
+        while let Some(id) = self.stack.pop() {
             steps += 1;
-            match self.visited.get_mut(id.as_usize()) {
-                Some(round) if *round != self.round => *round = self.round,
+            match self.visited_generations.get_mut(id.as_usize()) {
+                Some(generation) if *generation != self.generation => *generation = self.generation,
                 _ => continue,
             }
-            match automaton.state(id) {
+            match nfa.state(id) {
                 State::ByteRange { trans } => {
-                    self.next
-                        .extend(trans.matches(text, at).then_some(trans.next));
+                    self.next_states
+                        .extend(trans.matches(haystack, position).then_some(trans.next));
                 }
-                State::Sparse(set) => {
-                    steps += set.transitions.len() / 4;
-                    self.next.extend(set.matches(text, at));
+                State::Sparse(state) => {
+                    // A sparse state is searched linearly. Four comparisons count as one step.
+                    steps += state.transitions.len() / 4;
+                    self.next_states.extend(state.matches(haystack, position));
                 }
-                State::Dense(set) => self.next.extend(set.matches(text, at)),
+                State::Dense(state) => self.next_states.extend(state.matches(haystack, position)),
                 State::Look { look, next } => {
-                    if looks.matches(*look, text, at) {
-                        self.reached.push(*next);
+                    if look_matcher.matches(*look, haystack, position) {
+                        self.stack.push(*next);
                     }
                 }
-                State::Union { alternates } => self.reached.extend_from_slice(alternates),
-                State::BinaryUnion { alt1, alt2 } => self.reached.extend([*alt1, *alt2]),
-                State::Capture { next, .. } => self.reached.push(*next),
+                State::Union { alternates } => self.stack.extend_from_slice(alternates),
+                State::BinaryUnion { alt1, alt2 } => self.stack.extend([*alt1, *alt2]),
+                State::Capture { next, .. } => self.stack.push(*next),
                 State::Fail => {}
                 State::Match { .. } => {
-                    matched |= expression.anchors == Anchors::None || at == text.len();
+                    matched |= expression.anchors == Anchors::None || position == haystack.len();
                 }
             }
         }
@@ -294,9 +309,9 @@ pub enum ExpressionError {
 
 impl ExpressionError {
     /// Creates a syntax error. The quoted pattern is truncated because the error is logged.
-    fn syntax(reason: &str, text: &str) -> Self {
+    fn syntax(reason: &str, pattern: &str) -> Self {
         const QUOTED_CHARS_MAX: usize = 80;
-        let quoted: String = text.chars().take(QUOTED_CHARS_MAX).collect();
+        let quoted: String = pattern.chars().take(QUOTED_CHARS_MAX).collect();
         Self::Syntax(format!("{reason}: `{quoted}`"))
     }
 }

@@ -9,57 +9,58 @@ use std::fmt::Write as _;
 use super::{Budget, ExpressionError};
 
 /// Maximum repetition count in `x{n}`.
-const COUNT_MAX: u32 = 1000;
-/// Steps charged for compiling a character class, which takes a few microseconds.
-const SET_STEPS: usize = 2048;
-/// Steps charged for compiling a Unicode category or script, without and with case folding.
-const UNICODE_STEPS: usize = 32 * 1024;
-const FOLD_STEPS: usize = 192 * 1024;
+const REPEAT_COUNT_MAX: u32 = 1000;
+/// Steps charged to the [`Budget`] for compiling a character class, which takes a few microseconds.
+const CLASS_STEPS: usize = 2048;
+/// Steps charged for compiling a Unicode category or script without case folding.
+const UNICODE_CLASS_STEPS: usize = 32 * 1024;
+/// Steps charged for compiling a Unicode category or script with case folding.
+const FOLDED_UNICODE_CLASS_STEPS: usize = 192 * 1024;
 
 /// Valid class names in `[[:name:]]`.
-const POSIX: &str =
+const POSIX_CLASS_NAMES: &str =
     "alnum alpha ascii blank cntrl digit graph lower print punct space upper word xdigit";
 
 /// Translates a pattern, charging its character classes to `budget`.
-pub(super) fn translate(source: &str, budget: &mut Budget) -> Result<String, ExpressionError> {
+pub(super) fn translate(pattern: &str, budget: &mut Budget) -> Result<String, ExpressionError> {
     let mut translator = Translator {
-        source,
-        rest: source,
-        out: String::with_capacity(source.len()),
+        pattern,
+        rest: pattern,
+        out: String::with_capacity(pattern.len()),
         budget,
-        folds: false,
+        is_case_insensitive: false,
     };
-    let mut open_groups = 0_u32;
-    let mut repeated = false;
-    while let Some(next) = translator.next() {
-        let before = std::mem::take(&mut repeated);
-        match next {
+    let mut group_depth = 0_u32;
+    let mut is_repetition = false;
+    while let Some(ch) = translator.next_char() {
+        let follows_repetition = std::mem::take(&mut is_repetition);
+        match ch {
             '*' | '+' | '?' => {
-                translator.out.push(next);
-                repeated = true;
+                translator.out.push(ch);
+                is_repetition = true;
             }
             '{' => {
-                repeated = translator.count()?;
+                is_repetition = translator.translate_repeat_count()?;
             }
             '(' => {
-                open_groups += u32::from(translator.open()?);
+                group_depth += u32::from(translator.translate_group_start()?);
             }
-            ')' if open_groups == 0 => return Err(translator.error("unexpected )")),
+            ')' if group_depth == 0 => return Err(translator.syntax_error("unexpected )")),
             ')' => {
-                open_groups -= 1;
+                group_depth -= 1;
                 translator.out.push(')');
             }
-            '[' => translator.set()?,
-            '\\' => translator.escaped()?,
+            '[' => translator.translate_bracket_class()?,
+            '\\' => translator.translate_escape()?,
             '.' => {
-                translator.charge(SET_STEPS)?;
+                translator.charge(CLASS_STEPS)?;
                 translator.out.push('.');
             }
-            _ => translator.out.push(next),
+            _ => translator.out.push(ch),
         }
-        if repeated {
-            if before {
-                return Err(translator.error("invalid nested repetition operator"));
+        if is_repetition {
+            if follows_repetition {
+                return Err(translator.syntax_error("invalid nested repetition operator"));
             }
             // Laziness does not affect whether the input matches, so drop the modifier.
             translator.eat("?");
@@ -68,130 +69,136 @@ pub(super) fn translate(source: &str, budget: &mut Budget) -> Result<String, Exp
     Ok(translator.out)
 }
 
+/// A single-pass translator that consumes a Go pattern and builds the equivalent `regex` pattern in `out`.
 struct Translator<'s, 'b> {
-    source: &'s str,
+    pattern: &'s str,
     /// The remaining untranslated input.
     rest: &'s str,
     out: String,
     budget: &'b mut Budget,
     /// Whether the `i` flag has been seen. Case folding is expensive for large classes.
-    folds: bool,
+    is_case_insensitive: bool,
 }
 
 impl<'s> Translator<'s, '_> {
-    fn next(&mut self) -> Option<char> {
+    fn next_char(&mut self) -> Option<char> {
         let mut chars = self.rest.chars();
         let next = chars.next();
         self.rest = chars.as_str();
         next
     }
 
-    fn eat(&mut self, text: &str) -> bool {
-        let rest = self.rest.strip_prefix(text);
+    /// Consumes `prefix` if the remaining input starts with it, and returns whether it did.
+    fn eat(&mut self, prefix: &str) -> bool {
+        let rest = self.rest.strip_prefix(prefix);
         self.rest = rest.unwrap_or(self.rest);
         rest.is_some()
     }
 
-    /// Consumes input up to and including `end`, and returns the text before `end`.
-    fn take_until(&mut self, end: &str) -> Option<&'s str> {
-        let (taken, rest) = self.rest.split_once(end)?;
+    /// Consumes input up to and including `delimiter`, and returns the text before it.
+    fn take_until(&mut self, delimiter: &str) -> Option<&'s str> {
+        let (prefix, rest) = self.rest.split_once(delimiter)?;
         self.rest = rest;
-        Some(taken)
+        Some(prefix)
     }
 
-    fn error(&self, reason: &str) -> ExpressionError {
-        ExpressionError::syntax(reason, self.source)
+    fn syntax_error(&self, reason: &str) -> ExpressionError {
+        ExpressionError::syntax(reason, self.pattern)
     }
 
     fn charge(&mut self, steps: usize) -> Result<(), ExpressionError> {
-        let charged = self.budget.charge_steps(steps);
-        charged.map_err(|_| ExpressionError::TooLarge)
+        let result = self.budget.charge_steps(steps);
+        result.map_err(|_| ExpressionError::TooLarge)
     }
 
+    /// Appends a character as a hexadecimal escape, which has no special meaning in any context.
     fn push_literal(&mut self, literal: char) {
         // Writing to a string cannot fail.
         let _ = write!(self.out, r"\x{{{:x}}}", u32::from(literal));
     }
 
-    /// Parses the input after `{`. Returns whether it is a count such as `{2}`, `{2,}` or `{2,3}`; otherwise the brace is a
-    /// literal.
-    fn count(&mut self) -> Result<bool, ExpressionError> {
-        let end = self
-            .rest
-            .find(|next: char| next != ',' && !next.is_ascii_digit());
-        let (inside, after) = self.rest.split_at(end.unwrap_or(self.rest.len()));
-        let (min, max) = inside.split_once(',').unwrap_or((inside, ""));
+    /// Translates the input after `{`. Returns `true` for a repeat count such as `{2}`, `{2,}` or `{2,3}`, and
+    /// `false` if the brace is a literal.
+    fn translate_repeat_count(&mut self) -> Result<bool, ExpressionError> {
+        let end = self.rest.find(|ch: char| ch != ',' && !ch.is_ascii_digit());
+        let (bounds, tail) = self.rest.split_at(end.unwrap_or(self.rest.len()));
+        let (min, max) = bounds.split_once(',').unwrap_or((bounds, ""));
         let is_number = |text: &str| text == "0" || !text.starts_with('0') && !text.contains(',');
-        if min.is_empty() || !is_number(min) || !is_number(max) || !after.starts_with('}') {
+        if min.is_empty() || !is_number(min) || !is_number(max) || !tail.starts_with('}') {
             self.out.push_str(r"\{");
             return Ok(false);
         }
-        let is_small =
-            |text: &str| text.is_empty() || text.parse().is_ok_and(|count: u32| count <= COUNT_MAX);
-        if !is_small(min) || !is_small(max) {
-            return Err(self.error("invalid repeat count"));
+        let is_within_limit = |text: &str| {
+            text.is_empty()
+                || text
+                    .parse()
+                    .is_ok_and(|count: u32| count <= REPEAT_COUNT_MAX)
+        };
+        if !is_within_limit(min) || !is_within_limit(max) {
+            return Err(self.syntax_error("invalid repeat count"));
         }
-        self.eat(inside);
+        self.eat(bounds);
         self.eat("}");
-        let _ = write!(self.out, "{{{inside}}}");
+        let _ = write!(self.out, "{{{bounds}}}");
         Ok(true)
     }
 
-    /// Parses the group opener or flags after `(`. Returns whether a group was opened.
-    fn open(&mut self) -> Result<bool, ExpressionError> {
+    /// Translates the input after `(`. Returns `true` if it opens a group, and `false` if it only sets flags, as
+    /// `(?i)` does. All groups become non-capturing, because captures are never read.
+    fn translate_group_start(&mut self) -> Result<bool, ExpressionError> {
         if !self.eat("?") {
             self.out.push_str("(?:");
             return Ok(true);
         }
         if self.eat("P<") {
             let name = self.take_until(">").unwrap_or_default();
-            let is_letter = |next: char| next == '_' || next.is_ascii_alphanumeric();
-            if name.is_empty() || !name.chars().all(is_letter) {
-                return Err(self.error("invalid named capture"));
+            let is_name_char = |ch: char| ch == '_' || ch.is_ascii_alphanumeric();
+            if name.is_empty() || !name.chars().all(is_name_char) {
+                return Err(self.syntax_error("invalid named capture"));
             }
             self.out.push_str("(?:");
             return Ok(true);
         }
-        let end = self.rest.find(|next: char| !"imsU-".contains(next));
-        let (flags, after) = self.rest.split_at(end.unwrap_or(self.rest.len()));
-        self.folds |= flags.contains('i');
-        self.rest = after;
+        let end = self.rest.find(|ch: char| !"imsU-".contains(ch));
+        let (flags, tail) = self.rest.split_at(end.unwrap_or(self.rest.len()));
+        self.is_case_insensitive |= flags.contains('i');
+        self.rest = tail;
         let is_group = self.eat(":");
         if !is_group && !self.eat(")") {
-            return Err(self.error("invalid or unsupported Perl syntax"));
+            return Err(self.syntax_error("invalid or unsupported Perl syntax"));
         }
         let _ = write!(self.out, "(?{flags}{}", if is_group { ':' } else { ')' });
         Ok(is_group)
     }
 
     /// Parses an escape sequence outside a character class.
-    fn escaped(&mut self) -> Result<(), ExpressionError> {
-        for (assertion, same) in [
+    fn translate_escape(&mut self) -> Result<(), ExpressionError> {
+        for (assertion, translation) in [
             ("b", r"(?-u:\b)"),
             ("B", r"(?-u:\B)"),
             ("A", r"\A"),
             ("z", r"\z"),
         ] {
             if self.eat(assertion) {
-                self.out.push_str(same);
+                self.out.push_str(translation);
                 return Ok(());
             }
         }
         if self.eat("Q") {
-            let quoted = self.take_until(r"\E");
-            let quoted = quoted.unwrap_or_else(|| std::mem::take(&mut self.rest));
-            quoted
+            let quoted_text = self.take_until(r"\E");
+            let quoted_text = quoted_text.unwrap_or_else(|| std::mem::take(&mut self.rest));
+            quoted_text
                 .chars()
                 .for_each(|literal| self.push_literal(literal));
-        } else if !self.class()? {
-            let literal = self.literal()?;
+        } else if !self.try_translate_class_escape()? {
+            let literal = self.parse_escaped_literal()?;
             self.push_literal(literal);
         }
         Ok(())
     }
 
     /// Tries to parse a class escape such as `\d` or `\p{Greek}` after a backslash. Returns whether one was found.
-    fn class(&mut self) -> Result<bool, ExpressionError> {
+    fn try_translate_class_escape(&mut self) -> Result<bool, ExpressionError> {
         for (letter, class) in [
             ("d", "[0-9]"),
             ("D", "[^0-9]"),
@@ -201,108 +208,115 @@ impl<'s> Translator<'s, '_> {
             ("W", "[^0-9A-Za-z_]"),
         ] {
             if self.eat(letter) {
-                self.charge(SET_STEPS)?;
+                self.charge(CLASS_STEPS)?;
                 self.out.push_str(class);
                 return Ok(true);
             }
         }
-        let negated = self.eat("P");
-        if !negated && !self.eat("p") {
+        let is_negated = self.eat("P");
+        if !is_negated && !self.eat("p") {
             return Ok(false);
         }
-        let cost = if self.folds {
-            FOLD_STEPS
+        let steps = if self.is_case_insensitive {
+            FOLDED_UNICODE_CLASS_STEPS
         } else {
-            UNICODE_STEPS
+            UNICODE_CLASS_STEPS
         };
-        self.charge(cost)?;
+        self.charge(steps)?;
         let name = if self.eat("{") {
             self.take_until("}").unwrap_or_default().to_owned()
         } else {
-            self.next().map(String::from).unwrap_or_default()
+            self.next_char().map(String::from).unwrap_or_default()
         };
         // `\P{^…}` is equivalent to `\p{…}`.
-        let (negated, name) = match name.strip_prefix('^') {
-            Some(name) => (!negated, name),
-            None => (negated, &*name),
+        let (is_negated, name) = match name.strip_prefix('^') {
+            Some(name) => (!is_negated, name),
+            None => (is_negated, &*name),
         };
-        let class = if negated { 'P' } else { 'p' };
+        let class = if is_negated { 'P' } else { 'p' };
         let _ = write!(self.out, r"\{class}{{{name}}}");
         Ok(true)
     }
 
     /// Parses the escaped literal character after a backslash.
-    fn literal(&mut self) -> Result<char, ExpressionError> {
-        let source = self.rest;
-        let code = match self.next() {
+    fn parse_escaped_literal(&mut self) -> Result<char, ExpressionError> {
+        let escape_start = self.rest;
+        let code_point = match self.next_char() {
             Some('a') => Some(0x07),
             Some('f') => Some(0x0C),
             Some('n') => Some(0x0A),
             Some('r') => Some(0x0D),
             Some('t') => Some(0x09),
             Some('v') => Some(0x0B),
-            Some('x') if self.eat("{") => {
-                self.take_until("}").and_then(|digits| number(digits, 16))
-            }
-            Some('x') => Some(self.digits(2, 16))
+            Some('x') if self.eat("{") => self
+                .take_until("}")
+                .and_then(|digits| parse_number(digits, 16)),
+            Some('x') => Some(self.take_digits(2, 16))
                 .filter(|digits| digits.len() == 2)
-                .and_then(|digits| number(digits, 16)),
+                .and_then(|digits| parse_number(digits, 16)),
             // A single nonzero digit would be a backreference, which Go does not support.
             Some(first @ '0'..='7') => {
-                self.rest = source;
-                let digits = self.digits(3, 8);
-                number(digits, 8).filter(|_| first == '0' || digits.len() > 1)
+                self.rest = escape_start;
+                let digits = self.take_digits(3, 8);
+                parse_number(digits, 8).filter(|_| first == '0' || digits.len() > 1)
             }
-            Some(mark) if mark.is_ascii() && !mark.is_ascii_alphanumeric() => Some(mark.into()),
+            Some(punctuation) if punctuation.is_ascii() && !punctuation.is_ascii_alphanumeric() => {
+                Some(punctuation.into())
+            }
             _ => None,
         };
-        let (escaped, _) = source.split_at(source.len() - self.rest.len());
-        let literal = code.and_then(char::from_u32);
+        let (escaped, _) = escape_start.split_at(escape_start.len() - self.rest.len());
+        let literal = code_point.and_then(char::from_u32);
         literal.ok_or_else(|| {
             ExpressionError::syntax("invalid escape sequence", &format!("\\{escaped}"))
         })
     }
 
-    /// Consumes up to `most` digits.
-    fn digits(&mut self, most: usize, radix: u32) -> &'s str {
-        let digits = self.rest.chars().take(most);
-        let count = digits.take_while(|next| next.is_digit(radix)).count();
+    /// Consumes and returns up to `count_max` digits in the given radix.
+    fn take_digits(&mut self, count_max: usize, radix: u32) -> &'s str {
+        let digits = self.rest.chars().take(count_max);
+        let count = digits.take_while(|ch| ch.is_digit(radix)).count();
         let (digits, rest) = self.rest.split_at(count);
         self.rest = rest;
         digits
     }
 
     /// Parses the character class after `[`. Only ranges, named classes and a leading `^` are special inside the brackets.
-    fn set(&mut self) -> Result<(), ExpressionError> {
-        self.charge(SET_STEPS)?;
-        let start = if self.eat("^") { "[^" } else { "[" };
-        self.out.push_str(start);
+    fn translate_bracket_class(&mut self) -> Result<(), ExpressionError> {
+        self.charge(CLASS_STEPS)?;
+        let opening = if self.eat("^") { "[^" } else { "[" };
+        self.out.push_str(opening);
         let mut is_first = true;
-        while let Some(next) = self.next() {
-            match next {
+        while let Some(ch) = self.next_char() {
+            match ch {
+                // A `]` in the first position is a literal.
                 ']' if !is_first => {
                     self.out.push(']');
                     return Ok(());
                 }
-                '[' if self.rest.starts_with(':') && self.posix()? => {}
-                '\\' if self.class()? => {}
-                _ => self.range(next)?,
+                '[' if self.rest.starts_with(':') && self.try_translate_posix_class()? => {}
+                '\\' if self.try_translate_class_escape()? => {}
+                _ => self.translate_class_range(ch)?,
             }
             is_first = false;
         }
-        Err(self.error("missing closing ]"))
+        Err(self.syntax_error("missing closing ]"))
     }
 
     /// Tries to parse a POSIX class such as `[:alpha:]` after an inner `[`. Returns whether one was found.
-    fn posix(&mut self) -> Result<bool, ExpressionError> {
+    fn try_translate_posix_class(&mut self) -> Result<bool, ExpressionError> {
         let end = self.rest.find(":]");
+        // Charge for the search, which would otherwise be quadratic in a pattern with many `[:`.
         self.charge(end.unwrap_or(self.rest.len()))?;
         let Some(end) = end.filter(|end| *end > 0) else {
             return Ok(false);
         };
         let (class, rest) = self.rest.split_at(end);
         let name = class.trim_start_matches(':').trim_start_matches('^');
-        if !POSIX.split(' ').any(|known| known == name) {
+        if !POSIX_CLASS_NAMES
+            .split(' ')
+            .any(|posix_name| posix_name == name)
+        {
             return Err(ExpressionError::syntax(
                 "invalid character class range",
                 class,
@@ -314,14 +328,15 @@ impl<'s> Translator<'s, '_> {
         Ok(true)
     }
 
-    /// Parses a single character, or a range that starts with `next`, inside a character class.
-    fn range(&mut self, next: char) -> Result<(), ExpressionError> {
-        let first = self.member(next)?;
+    /// Translates a single character, or a range that starts with `ch`, inside a character class.
+    fn translate_class_range(&mut self, ch: char) -> Result<(), ExpressionError> {
+        let first = self.parse_class_char(ch)?;
         self.push_literal(first);
         if self.rest.len() > 1 && !self.rest.starts_with("-]") && self.eat("-") {
-            let next = self.next().unwrap_or_default();
-            let last = self.member(next)?;
-            if self.folds {
+            let ch = self.next_char().unwrap_or_default();
+            let last = self.parse_class_char(ch)?;
+            if self.is_case_insensitive {
+                // Case folding visits every code point in the range.
                 self.charge(u32::from(last).saturating_sub(first.into()) as usize)?;
             }
             self.out.push('-');
@@ -330,15 +345,17 @@ impl<'s> Translator<'s, '_> {
         Ok(())
     }
 
-    fn member(&mut self, next: char) -> Result<char, ExpressionError> {
-        match next {
-            '\\' => self.literal(),
-            _ => Ok(next),
+    /// Returns the literal that starts with `ch` in a character class, consuming the rest of an escape sequence.
+    fn parse_class_char(&mut self, ch: char) -> Result<char, ExpressionError> {
+        match ch {
+            '\\' => self.parse_escaped_literal(),
+            _ => Ok(ch),
         }
     }
 }
 
-fn number(digits: &str, radix: u32) -> Option<u32> {
+/// Parses a string that consists only of digits. `from_str_radix` alone would accept a leading plus sign.
+fn parse_number(digits: &str, radix: u32) -> Option<u32> {
     let is_number = digits.chars().all(|digit| digit.is_digit(radix));
     u32::from_str_radix(digits, radix)
         .ok()

@@ -1,46 +1,48 @@
 use super::*;
 
-fn compile(source: &str, anchors: Anchors) -> Result<Expression, ExpressionError> {
-    Expression::compile(source, anchors, &mut Budget::request())
+fn compile(pattern: &str, anchors: Anchors) -> Result<Expression, ExpressionError> {
+    Expression::compile(pattern, anchors, &mut Budget::for_request())
 }
 
-fn matches(source: &str, anchors: Anchors, text: &str) -> bool {
-    let expression = compile(source, anchors).unwrap_or_else(|error| panic!("{source}: {error}"));
-    let mut budget = Budget::request();
+fn is_match(pattern: &str, anchors: Anchors, text: &str) -> bool {
+    let expression = compile(pattern, anchors).unwrap_or_else(|error| panic!("{pattern}: {error}"));
+    let mut budget = Budget::for_request();
     Matcher::default()
         .matches(&expression, text, &mut budget)
         .unwrap()
 }
 
-/// Uses results recorded from the Serf agent, which `tests/rpc/expressions` verifies.
+/// Compares against results recorded from a Serf agent, which `tests/rpc/expressions` verifies. A row holds either a
+/// pattern and its error, or a pattern and its anchored and unanchored results, with one character per input (`x`
+/// for a match).
 #[test]
 #[ignore = "slow"]
 fn matches_agree_with_recorded_serf_results() {
     let table = include_str!("../../../tests/rpc/expressions/table.json");
-    let (texts, cases): (Vec<String>, Vec<Vec<String>>) = serde_json::from_str(table).unwrap();
-    for case in &cases {
-        match &case[..] {
-            [source, whole, part] => {
+    let (inputs, rows): (Vec<String>, Vec<Vec<String>>) = serde_json::from_str(table).unwrap();
+    for row in &rows {
+        match &row[..] {
+            [pattern, anchored, unanchored] => {
                 let matched = |anchors| -> String {
-                    let texts = texts.iter();
-                    let matched = texts.map(|text| matches(source, anchors, text));
+                    let inputs = inputs.iter();
+                    let matched = inputs.map(|input| is_match(pattern, anchors, input));
                     matched
                         .map(|matched| if matched { 'x' } else { '.' })
                         .collect()
                 };
-                assert_eq!(matched(Anchors::Both), *whole, "{source}");
-                assert_eq!(matched(Anchors::None), *part, "{source}");
+                assert_eq!(matched(Anchors::Both), *anchored, "{pattern}");
+                assert_eq!(matched(Anchors::None), *unanchored, "{pattern}");
             }
-            [source, expected] => {
-                let error = compile(source, Anchors::None)
-                    .expect_err(source)
+            [pattern, expected] => {
+                let error = compile(pattern, Anchors::None)
+                    .expect_err(pattern)
                     .to_string();
                 assert!(
                     error.starts_with("error parsing regexp: "),
-                    "{source}: {error}, {expected}"
+                    "{pattern}: {error}, {expected}"
                 );
             }
-            _ => panic!("{case:?}"),
+            _ => panic!("{row:?}"),
         }
     }
 }
@@ -48,7 +50,7 @@ fn matches_agree_with_recorded_serf_results() {
 #[test]
 fn invalid_utf8_matches_as_replacement_character() {
     let matches =
-        |source, anchors, text: &[u8]| matches(source, anchors, &lossless::from_bytes(text));
+        |pattern, anchors, text: &[u8]| is_match(pattern, anchors, &lossless::from_bytes(text));
     assert!(matches(r"^a.b$", Anchors::None, b"a\xffb"));
     assert!(matches(r"\x{fffd}", Anchors::Both, b"\xff"));
     // As in Go, each byte of an incomplete character counts as one character.
@@ -61,93 +63,95 @@ fn nesting_depth_is_limited() {
     let nested = |depth: usize| format!("{}a{}", "(b|".repeat(depth), ")*c".repeat(depth));
     assert!(compile(&nested(40), Anchors::None).is_ok());
     assert!(compile(&nested(1000), Anchors::None).is_err());
-    // Closed groups do not count.
+    // Consecutive groups do not add to the nesting depth.
     assert!(compile(&"(a)".repeat(1000), Anchors::None).is_ok());
 }
 
 #[test]
 fn realistic_name_patterns_fit_the_budget() {
-    for source in [
+    for pattern in [
         ".{1,128}",
         r"\w{1000}",
         "[a-z0-9-]{1,1000}",
         r"(?i)[à-ÿ\d]{1,128}",
     ] {
-        assert!(compile(source, Anchors::Both).is_ok(), "{source}");
+        assert!(compile(pattern, Anchors::Both).is_ok(), "{pattern}");
     }
     let names: Vec<String> = (0..250)
-        .map(|at| format!("web-{at}.east.example"))
+        .map(|index| format!("web-{index}.east.example"))
         .collect();
     let names = names.join("|");
-    assert!(matches(&names, Anchors::Both, "web-249.east.example"));
-    assert!(!matches(&names, Anchors::Both, "web-250.east.example"));
+    assert!(is_match(&names, Anchors::Both, "web-249.east.example"));
+    assert!(!is_match(&names, Anchors::Both, "web-250.east.example"));
 }
 
-/// Compiles a pattern and returns its memory use along with the charged budget.
-fn spent(source: &str) -> (Result<usize, ExpressionError>, Budget) {
-    let mut budget = Budget::request();
-    let compiled = Expression::compile(source, Anchors::None, &mut budget);
-    (compiled.map(|expression| expression.bytes()), budget)
+/// Compiles a pattern with a fresh request budget. Returns the pattern's memory usage, and the budget after
+/// compilation.
+fn compile_with_budget(pattern: &str) -> (Result<usize, ExpressionError>, Budget) {
+    let mut budget = Budget::for_request();
+    let result = Expression::compile(pattern, Anchors::None, &mut budget);
+    (result.map(|expression| expression.memory_usage()), budget)
 }
 
 #[test]
 fn oversized_patterns_are_rejected() {
-    for source in [
+    for pattern in [
         "((a{10}){10}){10}".repeat(12),
         r"\w{1000}".repeat(100),
         r"[\pL0-9]".repeat(2000),
         r"(?i)[\x{80}-\x{10fffe}]".repeat(600),
         r"(?i)\p{Zs}".repeat(1600),
-        "a".repeat(SOURCE_BYTES_MAX + 1),
+        "a".repeat(PATTERN_BYTES_MAX + 1),
         "[[:a".repeat(4000) + ":]",
         "(?:".repeat(100) + &"x{1000}".repeat(1000),
     ] {
-        let start: String = source.chars().take(20).collect();
-        assert!(spent(&source).0.is_err(), "{start}");
+        let prefix: String = pattern.chars().take(20).collect();
+        assert!(compile_with_budget(&pattern).0.is_err(), "{prefix}");
     }
 }
 
 #[test]
 fn size_estimate_rejects_patterns_cheaply() {
-    for source in [
+    for pattern in [
         "(.{99}){99}",
         "((a{10}){10}){1000}",
         r"(x|\w{100}){400}",
         r"\pL{40}",
         ".{900}",
     ] {
-        let (refused, budget) = spent(source);
-        assert_eq!(refused, Err(ExpressionError::TooLarge), "{source}");
-        assert!(budget.steps() < 40_000, "{source}: {}", budget.steps());
+        let (result, budget) = compile_with_budget(pattern);
+        assert_eq!(result, Err(ExpressionError::TooLarge), "{pattern}");
+        assert!(budget.steps() < 40_000, "{pattern}: {}", budget.steps());
     }
 }
 
 #[test]
 fn rejection_during_compilation_exhausts_budget() {
     // These loops use NFA memory but barely count toward the size estimate.
-    let (refused, mut budget) = spent(&"(?:a*){1000}".repeat(13));
-    assert_eq!(refused, Err(ExpressionError::TooLarge));
-    assert_eq!(budget.steps(), REQUEST_STEPS);
-    let next = Expression::compile("a", Anchors::None, &mut budget);
-    assert_eq!(next.err(), Some(ExpressionError::TooLarge));
+    let (result, mut budget) = compile_with_budget(&"(?:a*){1000}".repeat(13));
+    assert_eq!(result, Err(ExpressionError::TooLarge));
+    assert_eq!(budget.steps(), REQUEST_STEPS_MAX);
+    let next_result = Expression::compile("a", Anchors::None, &mut budget);
+    assert_eq!(next_result.err(), Some(ExpressionError::TooLarge));
 }
 
 #[test]
 fn budget_is_shared_across_patterns() {
-    let mut budget = Budget::request();
-    let compiled: Vec<_> = (0..10_000)
-        .map_while(|at| Expression::compile(&at.to_string(), Anchors::Both, &mut budget).ok())
+    let mut budget = Budget::for_request();
+    let expressions: Vec<_> = (0..10_000)
+        .map_while(|index| Expression::compile(&index.to_string(), Anchors::Both, &mut budget).ok())
         .collect();
-    assert!(compiled.len() > 100, "{}", compiled.len());
-    let bytes: usize = compiled.iter().map(Expression::bytes).sum();
-    assert!(bytes <= PROGRAM_BYTES_MAX, "{bytes}");
+    assert!(expressions.len() > 100, "{}", expressions.len());
+    let total_bytes: usize = expressions.iter().map(Expression::memory_usage).sum();
+    assert!(total_bytes <= PROGRAM_BYTES_MAX, "{total_bytes}");
 }
 
-/// Doubling the length of the pattern or the input roughly doubles the step count.
+/// Doubling the length of the pattern or the input may multiply the step count by at most 2.3.
 #[test]
-fn steps_are_linear() {
-    let compiling = |part: &str, count: usize| spent(&part.repeat(count)).1.steps();
-    for part in [
+fn step_count_is_linear_in_pattern_and_input() {
+    let compile_steps =
+        |fragment: &str, count: usize| compile_with_budget(&fragment.repeat(count)).1.steps();
+    for fragment in [
         "a",
         "é",
         "(a|b)",
@@ -158,35 +162,42 @@ fn steps_are_linear() {
         "[[:alpha:][:digit:]]",
         r"\Qa\E",
     ] {
-        let (once, twice) = (compiling(part, 200), compiling(part, 400));
-        assert!(10 * twice <= 23 * once, "{part}: {once}, {twice}");
+        let (base_steps, doubled_steps) =
+            (compile_steps(fragment, 200), compile_steps(fragment, 400));
+        assert!(
+            10 * doubled_steps <= 23 * base_steps,
+            "{fragment}: {base_steps}, {doubled_steps}"
+        );
     }
-    let matching = |source: &str, length: usize| {
-        let expression = compile(source, Anchors::None).unwrap();
-        let mut budget = Budget::request();
+    let match_steps = |pattern: &str, length: usize| {
+        let expression = compile(pattern, Anchors::None).unwrap();
+        let mut budget = Budget::for_request();
         let text = "a".repeat(length);
-        let matched = Matcher::default().matches(&expression, &text, &mut budget);
-        assert_eq!(matched, Ok(false), "{source}");
+        let result = Matcher::default().matches(&expression, &text, &mut budget);
+        assert_eq!(result, Ok(false), "{pattern}");
         budget.steps()
     };
-    for source in [
+    for pattern in [
         "(a*)*b",
         "(a|aa)+$b",
         "(.*)(.*)(.*)(.*)(.*)b",
         "a{1,100}b",
         r"(?:\w+\W?)+!",
     ] {
-        let (once, twice) = (matching(source, 2000), matching(source, 4000));
-        assert!(10 * twice <= 23 * once, "{source}: {once}, {twice}");
+        let (base_steps, doubled_steps) = (match_steps(pattern, 2000), match_steps(pattern, 4000));
+        assert!(
+            10 * doubled_steps <= 23 * base_steps,
+            "{pattern}: {base_steps}, {doubled_steps}"
+        );
     }
 }
 
 #[test]
 fn matching_stops_when_budget_is_exhausted() {
     let expression = compile("(a{0,40}){1,25}b", Anchors::None).unwrap();
-    let mut budget = Budget::query();
+    let mut budget = Budget::for_query();
     let text = "a".repeat(10_000);
-    let matched = Matcher::default().matches(&expression, &text, &mut budget);
-    assert_eq!(matched, Err(OverBudget));
-    assert_eq!(budget.steps(), QUERY_STEPS);
+    let result = Matcher::default().matches(&expression, &text, &mut budget);
+    assert_eq!(result, Err(OverBudget));
+    assert_eq!(budget.steps(), QUERY_STEPS_MAX);
 }

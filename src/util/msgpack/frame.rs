@@ -10,25 +10,25 @@
 /// The object's actual or declared length exceeds the given limit, in bytes.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 #[error("MessagePack object exceeds the limit of {0} bytes")]
-pub struct TooLong(pub usize);
+pub struct FrameTooLong(pub usize);
 
-/// Finds the end of one object.
+/// A resumable scanner that finds the end of one MessagePack object.
 #[derive(Debug, Clone, Copy)]
 pub struct Scanner {
     /// Maximum object length, in bytes.
     bytes_max: usize,
     /// Offset of the next item from the start of the object.
-    at: usize,
+    offset: usize,
     /// Number of items still expected, summed over all nesting levels.
-    missing: usize,
+    pending_items: usize,
 }
 
-/// A parsed item header.
-pub struct Head {
+/// The size of an item, as declared by its header. An item is a scalar, a string, or the header of an array or map.
+pub struct ItemHeader {
     /// Length of the header and its data, excluding nested items, in bytes.
-    pub skip: usize,
-    /// Number of nested items.
-    pub items: usize,
+    pub len: usize,
+    /// Number of items that follow as direct children: one per array element, and two per map entry.
+    pub child_count: usize,
 }
 
 impl Scanner {
@@ -36,8 +36,8 @@ impl Scanner {
     pub const fn new(bytes_max: usize) -> Self {
         Self {
             bytes_max,
-            at: 0,
-            missing: 1,
+            offset: 0,
+            pending_items: 1,
         }
     }
 
@@ -45,73 +45,92 @@ impl Scanner {
     /// `None` if more input is needed.
     ///
     /// # Errors
-    /// Returns [`TooLong`] as soon as the object is known to exceed the limit. The scanner cannot be used afterward.
-    pub fn scan(&mut self, bytes: &[u8]) -> Result<Option<usize>, TooLong> {
-        while self.missing > 0 {
-            let Some(head) = bytes.get(self.at..).and_then(item_head) else {
+    /// Returns [`FrameTooLong`] as soon as the object is known to exceed the limit. The scanner cannot be used afterward.
+    pub fn scan(&mut self, bytes: &[u8]) -> Result<Option<usize>, FrameTooLong> {
+        while self.pending_items > 0 {
+            let Some(header) = bytes.get(self.offset..).and_then(parse_item_header) else {
                 return Ok(None);
             };
-            self.at = self.at.saturating_add(head.skip);
-            self.missing = (self.missing - 1).saturating_add(head.items);
+            self.offset = self.offset.saturating_add(header.len);
+            self.pending_items = (self.pending_items - 1).saturating_add(header.child_count);
             // Each remaining item takes at least one byte.
-            if self.at.saturating_add(self.missing) > self.bytes_max {
-                return Err(TooLong(self.bytes_max));
+            if self.offset.saturating_add(self.pending_items) > self.bytes_max {
+                return Err(FrameTooLong(self.bytes_max));
             }
         }
-        Ok(Some(self.at).filter(|end| *end <= bytes.len()))
+        Ok(Some(self.offset).filter(|end| *end <= bytes.len()))
     }
 }
 
 /// Parses the item header at the start of `bytes`. Returns `None` if the header is incomplete.
 #[inline]
-pub fn item_head(bytes: &[u8]) -> Option<Head> {
+pub fn parse_item_header(bytes: &[u8]) -> Option<ItemHeader> {
     let &marker = bytes.first()?;
-    let leaf = |skip| Some(Head { skip, items: 0 });
-    // Length fields are big-endian and directly follow the marker.
-    let length = |width: usize| {
-        let field = bytes.get(1..=width)?.iter();
-        Some(field.fold(0usize, |length, &byte| length << 8 | usize::from(byte)))
+    let childless = |len| {
+        Some(ItemHeader {
+            len,
+            child_count: 0,
+        })
     };
-    let text = |width, more: usize| leaf(length(width)?.saturating_add(1 + width + more));
-    let list = |width, each: usize| {
-        let (skip, items) = (1 + width, length(width)?.saturating_mul(each));
-        Some(Head { skip, items })
+    // Length fields are big-endian and directly follow the marker.
+    let read_length = |width: usize| {
+        let length_field = bytes.get(1..=width)?.iter();
+        Some(length_field.fold(0usize, |read_length, &byte| {
+            read_length << 8 | usize::from(byte)
+        }))
+    };
+    let length_prefixed = |width, extra_bytes: usize| {
+        childless(read_length(width)?.saturating_add(1 + width + extra_bytes))
+    };
+    let container = |width, items_per_entry: usize| {
+        let (len, child_count) = (
+            1 + width,
+            read_length(width)?.saturating_mul(items_per_entry),
+        );
+        Some(ItemHeader { len, child_count })
     };
     match marker {
         // Fixints, nil and booleans. The reserved marker 0xc1 is rejected later, during decoding.
-        0x00..=0x7f | 0xe0..=0xff | 0xc0..=0xc3 => leaf(1),
-        0xa0..=0xbf => leaf(1 + usize::from(marker & 0x1f)),
+        0x00..=0x7f | 0xe0..=0xff | 0xc0..=0xc3 => childless(1),
+        // Fixstr, then fixmap and fixarray. The low bits of the marker hold the length.
+        0xa0..=0xbf => childless(1 + usize::from(marker & 0x1f)),
         0x80..=0x9f => {
-            let each = if marker < 0x90 { 2 } else { 1 };
-            let items = each * usize::from(marker & 0x0f);
-            Some(Head { skip: 1, items })
+            let items_per_entry = if marker < 0x90 { 2 } else { 1 };
+            let child_count = items_per_entry * usize::from(marker & 0x0f);
+            Some(ItemHeader {
+                len: 1,
+                child_count,
+            })
         }
-        0xc4 | 0xd9 => text(1, 0),
-        0xc5 | 0xda => text(2, 0),
-        0xc6 | 0xdb => text(4, 0),
+        // Bin and str with an 8-, 16- or 32-bit length.
+        0xc4 | 0xd9 => length_prefixed(1, 0),
+        0xc5 | 0xda => length_prefixed(2, 0),
+        0xc6 | 0xdb => length_prefixed(4, 0),
         // Extensions have an additional type byte.
-        0xc7 => text(1, 1),
-        0xc8 => text(2, 1),
-        0xc9 => text(4, 1),
-        0xcc | 0xd0 => leaf(2),
-        0xcd | 0xd1 => leaf(3),
-        0xca | 0xce | 0xd2 => leaf(5),
-        0xcb | 0xcf | 0xd3 => leaf(9),
+        0xc7 => length_prefixed(1, 1),
+        0xc8 => length_prefixed(2, 1),
+        0xc9 => length_prefixed(4, 1),
+        // Integers and floats of 1, 2, 4 and 8 bytes.
+        0xcc | 0xd0 => childless(2),
+        0xcd | 0xd1 => childless(3),
+        0xca | 0xce | 0xd2 => childless(5),
+        0xcb | 0xcf | 0xd3 => childless(9),
         // Fixed extensions: marker, type, then 1, 2, 4, 8 or 16 bytes.
-        0xd4..=0xd8 => leaf(2 + (1 << (marker - 0xd4))),
-        0xdc => list(2, 1),
-        0xdd => list(4, 1),
-        0xde => list(2, 2),
-        0xdf => list(4, 2),
+        0xd4..=0xd8 => childless(2 + (1 << (marker - 0xd4))),
+        // Array 16 and 32, then map 16 and 32.
+        0xdc => container(2, 1),
+        0xdd => container(4, 1),
+        0xde => container(2, 2),
+        0xdf => container(4, 2),
     }
 }
 
-/// Splits a str or bin item off the front of `bytes` and returns its raw contents along with the remaining input. Nil yields
-/// empty contents. Returns `None` for any other type or an incomplete item.
+/// Splits a str or bin item off the front of `bytes` and returns its raw contents along with the remaining input.
+/// Nil yields empty contents. Returns `None` for any other type or an incomplete item.
 ///
-/// This is intended for untrusted lists, which can contain thousands of items.
+/// This neither allocates nor validates UTF-8, which suits untrusted lists with thousands of items.
 pub fn split_text(bytes: &[u8]) -> Option<(&[u8], &[u8])> {
-    let head_bytes = match bytes.first()? {
+    let header_len = match bytes.first()? {
         // Fixstr and nil.
         0xa0..=0xc0 => 1,
         0xc4 | 0xd9 => 2,
@@ -119,8 +138,8 @@ pub fn split_text(bytes: &[u8]) -> Option<(&[u8], &[u8])> {
         0xc6 | 0xdb => 5,
         _ => return None,
     };
-    let (item, rest) = bytes.split_at_checked(item_head(bytes)?.skip)?;
-    Some((item.get(head_bytes..)?, rest))
+    let (item, rest) = bytes.split_at_checked(parse_item_header(bytes)?.len)?;
+    Some((item.get(header_len..)?, rest))
 }
 
 #[cfg(test)]
@@ -130,7 +149,7 @@ mod tests {
 
     use super::*;
 
-    fn scan(bytes: &[u8]) -> Result<Option<usize>, TooLong> {
+    fn scan(bytes: &[u8]) -> Result<Option<usize>, FrameTooLong> {
         Scanner::new(4096).scan(bytes)
     }
 
@@ -153,7 +172,7 @@ mod tests {
 
     #[test]
     fn split_text_accepts_str_bin_and_nil() {
-        for (bytes, text) in [
+        for (bytes, expected) in [
             (&b"\xa2abrest"[..], Some(&b"ab"[..])),
             (b"\xc0rest", Some(b"")),
             (b"\xc4\x02abrest", Some(b"ab")),
@@ -165,7 +184,7 @@ mod tests {
         ] {
             assert_eq!(
                 split_text(bytes),
-                text.map(|text| (text, &b"rest"[..])),
+                expected.map(|expected| (expected, &b"rest"[..])),
                 "{bytes:x?}"
             );
         }
@@ -173,22 +192,24 @@ mod tests {
 
     #[test]
     fn oversized_declared_length_is_rejected_early() {
-        let large = Err(TooLong(4096));
-        assert_eq!(scan(b"\xc6\xff\xff\xff\xff"), large);
-        assert_eq!(scan(b"\xdd\xff\xff\xff\xff"), large);
-        assert_eq!(scan(b"\xdf\xff\xff\xff\xff"), large);
-        assert_eq!(scan(b"\xc9\xff\xff\xff\xff"), large);
+        let too_long = Err(FrameTooLong(4096));
+        assert_eq!(scan(b"\xc6\xff\xff\xff\xff"), too_long);
+        assert_eq!(scan(b"\xdd\xff\xff\xff\xff"), too_long);
+        assert_eq!(scan(b"\xdf\xff\xff\xff\xff"), too_long);
+        assert_eq!(scan(b"\xc9\xff\xff\xff\xff"), too_long);
+        // A 3-byte header and 4,093 (0x0ffd) bytes of content fill the limit exactly.
         assert_eq!(scan(b"\xda\x0f\xfd"), Ok(None));
-        assert_eq!(scan(b"\xda\x0f\xfe"), large);
+        assert_eq!(scan(b"\xda\x0f\xfe"), too_long);
     }
 
     #[test]
     fn pending_nested_items_count_toward_limit() {
-        assert_eq!(scan(&[0x91; 4096]), Err(TooLong(4096)));
+        // Each 0x91 opens an array of one element, so the innermost element needs one more byte.
+        assert_eq!(scan(&[0x91; 4096]), Err(FrameTooLong(4096)));
         assert_eq!(scan(&[0x91; 4095]), Ok(None));
     }
 
-    fn value() -> impl Strategy<Value = Value> {
+    fn arbitrary_value() -> impl Strategy<Value = Value> {
         let leaf = prop_oneof![
             Just(Value::Nil),
             any::<bool>().prop_map(Value::from),
@@ -211,18 +232,18 @@ mod tests {
 
     proptest! {
         #[test]
-        fn any_split_finds_the_same_end(value in value(), cuts in proptest::collection::vec(any::<proptest::sample::Index>(), 0..6)) {
+        fn scan_result_is_independent_of_input_splits(value in arbitrary_value(), split_points in proptest::collection::vec(any::<proptest::sample::Index>(), 0..6)) {
             let mut bytes = Vec::new();
             rmpv::encode::write_value(&mut bytes, &value).unwrap();
-            let length = bytes.len();
+            let object_len = bytes.len();
             bytes.extend_from_slice(b"\xc0\x01next");
-            let mut cuts: Vec<usize> = cuts.iter().map(|cut| cut.index(length)).collect();
-            cuts.sort_unstable();
+            let mut split_points: Vec<usize> = split_points.iter().map(|split_point| split_point.index(object_len)).collect();
+            split_points.sort_unstable();
             let mut scanner = Scanner::new(1 << 20);
-            for cut in cuts {
-                prop_assert_eq!(scanner.scan(&bytes[..cut]), Ok(None));
+            for split_point in split_points {
+                prop_assert_eq!(scanner.scan(&bytes[..split_point]), Ok(None));
             }
-            prop_assert_eq!(scanner.scan(&bytes), Ok(Some(length)));
+            prop_assert_eq!(scanner.scan(&bytes), Ok(Some(object_len)));
         }
     }
 }

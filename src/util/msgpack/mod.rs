@@ -9,7 +9,7 @@ pub mod value;
 
 use serde::{Deserialize, Serialize};
 
-use self::frame::item_head;
+use self::frame::parse_item_header;
 use self::root::Root;
 use crate::util::lossless;
 
@@ -39,10 +39,10 @@ pub fn write<T: Serialize + ?Sized>(
 /// Converts the strings from offset `start` onward back to their original bytes, because `rmp_serde` only writes UTF-8.
 #[inline(never)]
 fn restore_escaped_bytes(out: &mut Vec<u8>, start: usize) {
-    if lossless::is_plain(out.get(start..).unwrap_or_default()) {
+    if lossless::is_escape_free(out.get(start..).unwrap_or_default()) {
         return;
     }
-    rewrite(
+    rewrite_items(
         out,
         start,
         |out, item| match rmp::decode::read_str_from_slice(item) {
@@ -56,15 +56,16 @@ fn restore_escaped_bytes(out: &mut Vec<u8>, start: usize) {
 pub fn write_raw<T: Serialize + ?Sized>(out: &mut Vec<u8>, value: &T) {
     let start = out.len();
     // All gossip messages are representable, and writing to a `Vec` cannot fail.
-    let written = rmp_serde::encode::write_named(out, value);
-    debug_assert!(written.is_ok(), "{written:?}");
+    let result = rmp_serde::encode::write_named(out, value);
+    debug_assert!(result.is_ok(), "{result:?}");
     convert_to_raw(out, start);
 }
 
 /// Converts the strings and byte strings from offset `start` onward to the legacy encoding.
 #[inline(never)]
 fn convert_to_raw(out: &mut Vec<u8>, start: usize) {
-    rewrite(out, start, |out, item| {
+    // `rmp_serde` writes the current format, so convert its str and bin items to the legacy raw type.
+    rewrite_items(out, start, |out, item| {
         let mut bytes = item;
         if let Ok((text, _)) = rmp::decode::read_str_from_slice(item) {
             RawWriter(out).text(text);
@@ -76,16 +77,16 @@ fn convert_to_raw(out: &mut Vec<u8>, start: usize) {
     });
 }
 
-/// Re-encodes every item from offset `start` onward. The traversal is flat: elements of arrays and maps follow their header as
-/// separate items.
-fn rewrite(out: &mut Vec<u8>, start: usize, write: impl Fn(&mut Vec<u8>, &[u8])) {
+/// Re-encodes the contents of `out` from offset `start` onward by passing each item to `write_item`. The traversal
+/// is flat: the header of an array or map is one item, and its elements follow as separate items.
+fn rewrite_items(out: &mut Vec<u8>, start: usize, write_item: impl Fn(&mut Vec<u8>, &[u8])) {
     let mut encoded = out.split_off(start);
     let mut rest = &encoded[..];
-    while let Some((item, after)) =
-        item_head(rest).and_then(|head| rest.split_at_checked(head.skip))
+    while let Some((item, tail)) =
+        parse_item_header(rest).and_then(|header| rest.split_at_checked(header.len))
     {
-        write(out, item);
-        rest = after;
+        write_item(out, item);
+        rest = tail;
     }
     // The buffer may contain a secret. `black_box` keeps the compiler from eliding the zeroing as a dead store.
     encoded.fill(0);
@@ -109,22 +110,22 @@ pub fn write_text(out: &mut Vec<u8>, text: &str) {
 pub struct RawWriter<'a>(pub &'a mut Vec<u8>);
 
 impl RawWriter<'_> {
-    /// Writes a map header, which must be followed by `entries` key-value pairs.
-    pub fn map(&mut self, entries: usize) -> &mut Self {
+    /// Writes a map header, which must be followed by `entry_count` key-value pairs.
+    pub fn map(&mut self, entry_count: usize) -> &mut Self {
         // Here and below, writing to a `Vec` cannot fail.
-        let _ = rmp::encode::write_map_len(self.0, length(entries));
+        let _ = rmp::encode::write_map_len(self.0, saturating_u32(entry_count));
         self
     }
 
-    /// Writes an array header, which must be followed by `items` elements.
-    pub fn array(&mut self, items: usize) -> &mut Self {
-        let _ = rmp::encode::write_array_len(self.0, length(items));
+    /// Writes an array header, which must be followed by `item_count` elements.
+    pub fn array(&mut self, item_count: usize) -> &mut Self {
+        let _ = rmp::encode::write_array_len(self.0, saturating_u32(item_count));
         self
     }
 
     /// Writes a string constant, such as a field name.
-    pub fn word(&mut self, word: &'static str) -> &mut Self {
-        self.bytes(word.as_bytes())
+    pub fn static_str(&mut self, text: &'static str) -> &mut Self {
+        self.bytes(text.as_bytes())
     }
 
     /// Writes the original bytes of a losslessly encoded string.
@@ -132,7 +133,7 @@ impl RawWriter<'_> {
         self.bytes(&lossless::to_bytes(text))
     }
 
-    /// Writes a byte string.
+    /// Writes a byte string with the shortest legacy header: fixraw (0xa0), raw 16 (0xda) or raw 32 (0xdb).
     pub fn bytes(&mut self, bytes: &[u8]) -> &mut Self {
         match u16::try_from(bytes.len()) {
             Ok(length @ 0..=31) => self.0.push(0xa0 | length as u8),
@@ -142,7 +143,8 @@ impl RawWriter<'_> {
             }
             Err(_) => {
                 self.0.push(0xdb);
-                self.0.extend_from_slice(&length(bytes.len()).to_be_bytes());
+                self.0
+                    .extend_from_slice(&saturating_u32(bytes.len()).to_be_bytes());
             }
         }
         self.0.extend_from_slice(bytes);
@@ -177,8 +179,9 @@ impl RawWriter<'_> {
     }
 }
 
-/// Message sizes are limited to far less than `u32::MAX`, so this never saturates in practice.
-fn length(length: usize) -> u32 {
+/// Converts a length for a MessagePack header. Message sizes are limited to far less than `u32::MAX`, so this never
+/// saturates in practice.
+fn saturating_u32(length: usize) -> u32 {
     u32::try_from(length).unwrap_or(u32::MAX)
 }
 
@@ -193,36 +196,36 @@ mod tests {
     proptest! {
         #[test]
         fn non_utf8_strings_are_written_verbatim(
-            texts in proptest::collection::vec(proptest::collection::vec(any::<u8>(), 0..60), 0..6),
+            byte_strings in proptest::collection::vec(proptest::collection::vec(any::<u8>(), 0..60), 0..6),
             number in any::<f64>(),
         ) {
             let text = |bytes: &Vec<u8>| lossless::from_bytes(bytes).into_owned();
             let value: BTreeMap<String, (f64, String)> =
-                texts.iter().map(|bytes| (text(bytes), (number, text(bytes)))).collect();
-            let mut wire = Vec::new();
-            write(&mut wire, &value).unwrap();
-            let read: BTreeMap<value::Text<'_>, (f64, value::Text<'_>)> = decode(&wire).unwrap();
-            prop_assert_eq!(read.len(), value.len());
-            for (bytes, (key, (read, text))) in value.keys().zip(&read) {
-                prop_assert!(&*key.0 == bytes && text == key && read.to_bits() == number.to_bits());
+                byte_strings.iter().map(|bytes| (text(bytes), (number, text(bytes)))).collect();
+            let mut encoded = Vec::new();
+            write(&mut encoded, &value).unwrap();
+            let decoded: BTreeMap<value::Text<'_>, (f64, value::Text<'_>)> = decode(&encoded).unwrap();
+            prop_assert_eq!(decoded.len(), value.len());
+            for (bytes, (key, (decoded, text))) in value.keys().zip(&decoded) {
+                prop_assert!(&*key.0 == bytes && text == key && decoded.to_bits() == number.to_bits());
             }
-            let raw = texts.iter().all(|bytes| wire.windows(bytes.len().max(1)).any(|some| some == bytes) || bytes.is_empty());
-            prop_assert!(raw);
+            let is_verbatim = byte_strings.iter().all(|bytes| encoded.windows(bytes.len().max(1)).any(|window| window == bytes) || bytes.is_empty());
+            prop_assert!(is_verbatim);
         }
     }
 
     #[test]
-    fn raw_uses_three_header_sizes() {
-        let head = |length: usize| {
+    fn raw_writer_uses_fixraw_raw16_and_raw32_headers() {
+        let header = |length: usize| {
             let mut out = Vec::new();
             RawWriter(&mut out).bytes(&vec![0; length]);
             out.truncate(out.len() - length);
             out
         };
-        assert_eq!(head(0), [0xa0]);
-        assert_eq!(head(31), [0xbf]);
-        assert_eq!(head(32), [0xda, 0, 32]);
-        assert_eq!(head(65_535), [0xda, 0xff, 0xff]);
-        assert_eq!(head(65_536), [0xdb, 0, 1, 0, 0]);
+        assert_eq!(header(0), [0xa0]);
+        assert_eq!(header(31), [0xbf]);
+        assert_eq!(header(32), [0xda, 0, 32]);
+        assert_eq!(header(65_535), [0xda, 0xff, 0xff]);
+        assert_eq!(header(65_536), [0xdb, 0, 1, 0, 0]);
     }
 }

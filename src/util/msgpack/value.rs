@@ -51,7 +51,7 @@ pub struct Payload<'a>(pub Option<Cow<'a, [u8]>>);
 
 impl Payload<'_> {
     /// Wraps `bytes`, mapping an empty slice to nil as Serf's clients do.
-    pub fn unless_empty(bytes: &[u8]) -> Payload<'_> {
+    pub fn nil_if_empty(bytes: &[u8]) -> Payload<'_> {
         Payload(Some(Cow::Borrowed(bytes)).filter(|bytes| !bytes.is_empty()))
     }
 
@@ -67,7 +67,7 @@ impl<'a> From<&'a [u8]> for Payload<'a> {
     }
 }
 
-/// Deserializes nil as the type's default value.
+/// Deserializes nil as the type's default value, as Go decodes nil to the zero value.
 pub(crate) fn or_zero<'de, D, T>(deserializer: D) -> Result<T, D::Error>
 where
     D: Deserializer<'de>,
@@ -164,7 +164,7 @@ impl<'de: 'a, 'a> Deserialize<'de> for Bytes<'a> {
 
 impl Serialize for Bytes<'_> {
     fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
-        Payload::unless_empty(self.0).serialize(serializer)
+        Payload::nil_if_empty(self.0).serialize(serializer)
     }
 }
 

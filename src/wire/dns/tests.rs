@@ -3,13 +3,13 @@ use simple_dns::Packet;
 use super::*;
 
 /// Builds a message with a single question for the given wire-format name.
-fn asking(name: &[u8]) -> Vec<u8> {
+fn query_message(name: &[u8]) -> Vec<u8> {
     let header = [0, 7, 1, 0, 0, 1, 0, 0, 0, 0, 0, 0];
     [&header[..], name, &[0, 1, 0, 1]].concat()
 }
 
-fn read(message: &[u8]) -> Option<Question> {
-    Reader::new(message)?.1.question()
+fn parse_question(message: &[u8]) -> Option<Question> {
+    Reader::new(message)?.1.read_question()
 }
 
 #[test]
@@ -17,7 +17,7 @@ fn name_length_limits_are_enforced() {
     let label = |length: usize| [&[length as u8][..], &vec![b'a'; length]].concat();
     // 3 * 64 + 62 bytes, plus the terminating zero.
     let longest = [label(63).repeat(3), label(61), vec![0]].concat();
-    for (name, valid) in [
+    for (name, is_valid) in [
         (longest.clone(), true),
         ([label(1), longest].concat(), false),
         ([label(63).repeat(3), label(62), vec![0]].concat(), false),
@@ -28,8 +28,8 @@ fn name_length_limits_are_enforced() {
         (label(3), false),
         (vec![], false),
     ] {
-        let question = read(&asking(&name));
-        assert_eq!(question.is_some(), valid, "{} bytes", name.len());
+        let question = parse_question(&query_message(&name));
+        assert_eq!(question.is_some(), is_valid, "{} bytes", name.len());
         if let Some(question) = question {
             assert_eq!(question.qname().as_slice(), name);
             assert_eq!(
@@ -54,38 +54,61 @@ fn name_length_limits_are_enforced() {
 
 #[test]
 fn compression_pointers_must_point_backward() {
-    let mut message = asking(b"\x03web\x04serf\0");
-    let end = message.len() as u8;
-    let mut ask = |name: &[u8]| {
-        message.truncate(end.into());
+    let mut message = query_message(b"\x03web\x04serf\0");
+    let message_len = message.len() as u8;
+    let mut parse_second_name = |name: &[u8]| {
+        message.truncate(message_len.into());
         message.extend([name, &[0, 1, 0, 1]].concat());
         let (_, mut reader) = Reader::new(&message)?;
-        reader.question()?;
-        let name = reader.question()?.into_qname();
+        reader.read_question()?;
+        let name = reader.read_question()?.into_qname();
         assert_eq!(reader.0.remaining(), 0);
         Some(name)
     };
-    assert_eq!(ask(&[0xc0, 12]), name_from_text("web.serf"));
-    assert_eq!(ask(b"\x02db\xc0\x10"), name_from_text("DB.Serf"));
-    assert_eq!(ask(&[0xc0, end]), None, "self-referential pointer");
-    assert_eq!(ask(&[0xc0, end + 6]), None, "forward pointer");
-    assert_eq!(ask(&[1, b'a', 0xc0, end]), None, "loop through a label");
-    assert_eq!(ask(&[0xc0]), None, "truncated pointer");
-    assert_eq!(ask(&[0x80, 12]), None, "neither label nor pointer");
+    assert_eq!(parse_second_name(&[0xc0, 12]), name_from_text("web.serf"));
+    assert_eq!(
+        parse_second_name(b"\x02db\xc0\x10"),
+        name_from_text("DB.Serf")
+    );
+    assert_eq!(
+        parse_second_name(&[0xc0, message_len]),
+        None,
+        "self-referential pointer"
+    );
+    assert_eq!(
+        parse_second_name(&[0xc0, message_len + 6]),
+        None,
+        "forward pointer"
+    );
+    assert_eq!(
+        parse_second_name(&[1, b'a', 0xc0, message_len]),
+        None,
+        "loop through a label"
+    );
+    assert_eq!(parse_second_name(&[0xc0]), None, "truncated pointer");
+    assert_eq!(
+        parse_second_name(&[0x80, 12]),
+        None,
+        "neither label nor pointer"
+    );
     // Build a chain in which each pointer refers to the previous pointer.
-    let mut chain = asking(&[0]);
-    let first = chain.len() as u16;
-    for at in 0..300 {
-        let to = if at == 0 { 12 } else { first + 2 * (at - 1) };
-        chain.extend((POINTER | to).to_be_bytes());
+    let mut chain = query_message(&[0]);
+    let first_pointer = chain.len() as u16;
+    for index in 0..300 {
+        let target = if index == 0 {
+            12
+        } else {
+            first_pointer + 2 * (index - 1)
+        };
+        chain.extend((POINTER_MASK | target).to_be_bytes());
     }
     let name_at = |offset: usize| {
         let message = [&chain[..offset + 2], &[0, 1, 0, 1]].concat();
         let (_, mut reader) = Reader::new(&message)?;
         reader.0.seek(offset).unwrap();
-        reader.question().map(Question::into_qname)
+        reader.read_question().map(Question::into_qname)
     };
-    assert_eq!(name_at(usize::from(first) + 20), Some(Name::root()));
+    assert_eq!(name_at(usize::from(first_pointer) + 20), Some(Name::root()));
     assert_eq!(name_at(chain.len() - 2), None, "too many pointers");
 }
 
@@ -102,10 +125,10 @@ fn message_round_trips_and_parses_with_simple_dns() {
     let question = Question::new_in(name("_http._tcp.Web.serf"), Rtype::ANY);
     let ttl = Ttl::from_secs(70_000);
     let records = [
-        Data::Service(Srv::new(1, 2, 0x4142, name("n1.node.serf"))),
+        Data::Srv(Srv::new(1, 2, 0x4142, name("n1.node.serf"))),
         Data::Address("10.1.2.3".parse().unwrap()),
         Data::Address("fd00::7".parse().unwrap()),
-        Data::Pointer(name("n1.serf")),
+        Data::Ptr(name("n1.serf")),
         Data::text(&[b'a'; 300]),
     ];
     let mut message = start_message(512);
@@ -128,20 +151,23 @@ fn message_round_trips_and_parses_with_simple_dns() {
         (header.counts().qdcount(), header.counts().ancount()),
         (1, 5)
     );
-    assert_eq!(reader.question().as_ref(), Some(&question));
+    assert_eq!(reader.read_question().as_ref(), Some(&question));
     for data in &records {
-        let record = reader.record().unwrap();
+        let record = reader.read_record().unwrap();
         assert_eq!(
             (record.owner(), record.ttl(), record.data()),
             (question.qname(), ttl, data)
         );
     }
-    assert!(reader.record().is_none());
+    assert!(reader.read_record().is_none());
 
     let packet = Packet::parse(&bytes).unwrap();
-    let shown = format!("{:?}", packet.answers);
-    for part in ["_http", "16706", "70000"] {
-        assert!(shown.contains(part), "{part} in {shown}");
+    let debug_output = format!("{:?}", packet.answers);
+    for expected in ["_http", "16706", "70000"] {
+        assert!(
+            debug_output.contains(expected),
+            "{expected} in {debug_output}"
+        );
     }
     assert_eq!(packet.answers.len(), 5);
 }

@@ -1,4 +1,7 @@
-//! Realistic handler scripts. Each runs under both Serf and serfling, and must produce the same output file and query responses.
+//! Differential tests with realistic handler scripts.
+//!
+//! Each case runs under both Serf and serfling, and must produce the same output file and query responses. The tests
+//! at the end cover background jobs, which only serfling handles without blocking.
 
 use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
@@ -8,65 +11,73 @@ use rustix::process::{Pid, Signal, kill_process};
 use serfling::client::{Client, QueryReply};
 use serfling::model::QueryRequest;
 
-use super::{counter, read};
-use crate::common::agent::{Agent, Kind, Surroundings, free_port};
+use super::{handler_stat, read_lossy};
+use crate::common::agent::{Agent, AgentKind, LaunchOptions, free_port};
 use crate::common::raw::RawClient;
-use crate::common::{PATIENCE, wait_for};
+use crate::common::{TEST_TIMEOUT, wait_for};
 
 /// An input to the agent. Steps run in order, with no delay between them.
 enum Step {
     /// A user event with this name and payload.
     Event(&'static str, &'static str),
-    /// A query with this name, and the expected response.
+    /// A query with this name, and the expected response. `None` means that the query must time out without one.
     Query(&'static str, Option<&'static str>),
 }
 use Step::{Event, Query};
 
-struct Case {
-    about: &'static str,
+/// A set of handlers, the inputs that trigger them, and the expected result.
+struct ScriptCase {
+    description: &'static str,
     /// Scripts in the agent's working directory, as name and content.
     files: &'static [(&'static str, &'static str)],
     handlers: &'static [&'static str],
     steps: &'static [Step],
     /// The expected final content of the file `out`.
-    out: &'static str,
+    expected_output: &'static str,
 }
 
-/// Starts an agent in its own directory, after running `shell`. Handlers find the binary in `$SERF` and the RPC address in
-/// `$RPC`.
-fn start(kind: Kind, shell: &str, files: &[(&str, &str)], handlers: &[&str]) -> Agent {
-    let folder = tempfile::tempdir().unwrap();
-    for (name, text) in files {
-        let path = folder.path().join(name);
-        std::fs::write(&path, text).unwrap();
+/// Starts an agent in its own directory, after running `shell_setup`. Handlers find the binary in `$SERF` and the
+/// RPC address in `$RPC`.
+fn start_agent(
+    kind: AgentKind,
+    shell_setup: &str,
+    files: &[(&str, &str)],
+    handlers: &[&str],
+) -> Agent {
+    let dir = tempfile::tempdir().unwrap();
+    for (name, content) in files {
+        let path = dir.path().join(name);
+        std::fs::write(&path, content).unwrap();
         std::fs::set_permissions(&path, PermissionsExt::from_mode(0o755)).unwrap();
     }
     let ports = (free_port(), free_port());
-    let shell = format!(
-        "cd {}; export SERF={} RPC=127.0.0.1:{}; {shell}",
-        folder.path().display(),
-        kind.program(),
+    let shell_setup = format!(
+        "cd {}; export SERF={} RPC=127.0.0.1:{}; {shell_setup}",
+        dir.path().display(),
+        kind.binary(),
         ports.0,
     );
-    let surroundings = Surroundings {
-        shell: &shell,
-        ..Surroundings::default()
+    let environment = LaunchOptions {
+        shell_prelude: &shell_setup,
+        ..LaunchOptions::default()
     };
-    let handlers = handlers.iter().map(|text| format!("-event-handler={text}"));
+    let handlers = handlers
+        .iter()
+        .map(|content| format!("-event-handler={content}"));
     let handlers: Vec<String> = handlers.collect();
     let handlers: Vec<&str> = handlers.iter().map(String::as_str).collect();
-    Agent::start_in_environment(folder, kind, &handlers, surroundings, ports)
+    Agent::start_with_options(dir, kind, &handlers, environment, ports)
 }
 
-/// The agent's response to a query, or `None` on timeout.
-fn answer(client: &mut Client, name: &str, timeout: Duration) -> Option<String> {
+/// Sends a query and returns the first response, or `None` if the query times out without one.
+fn fetch_query_response(client: &mut Client, name: &str, timeout: Duration) -> Option<String> {
     let mut request = QueryRequest::default();
     request.name = name.into();
     request.payload = Some(b"?".to_vec());
     request.timeout = Some(timeout);
     let replies = client.query(&request).unwrap();
     loop {
-        match client.next(&replies, Some(PATIENCE)).unwrap().unwrap() {
+        match client.next(&replies, Some(TEST_TIMEOUT)).unwrap().unwrap() {
             // At the deadline, Serf may report responses with an empty sender.
             QueryReply::Response { from, payload } if !from.is_empty() => {
                 return Some(String::from_utf8(payload).unwrap());
@@ -77,9 +88,9 @@ fn answer(client: &mut Client, name: &str, timeout: Duration) -> Option<String> 
     }
 }
 
-fn try_out(kind: Kind, case: &Case) {
-    let agent = start(kind, "", case.files, case.handlers);
-    let about = format!("{}, {kind:?}", case.about);
+fn run_case(kind: AgentKind, case: &ScriptCase) {
+    let agent = start_agent(kind, "", case.files, case.handlers);
+    let context = format!("{}, {kind:?}", case.description);
     let mut client = agent.connect();
     for step in case.steps {
         match step {
@@ -88,28 +99,34 @@ fn try_out(kind: Kind, case: &Case) {
             }
             Query(name, expected) => {
                 // An interpreter may take long to start on a busy machine.
-                let is_expected = expected.is_some();
-                let timeout = Duration::from_secs(if is_expected { 15 } else { 5 });
-                let answer = answer(&mut client, name, timeout);
-                assert_eq!(answer.as_deref(), *expected, "{about}: {name}");
+                let expects_response = expected.is_some();
+                let timeout = Duration::from_secs(if expects_response { 15 } else { 5 });
+                let response = fetch_query_response(&mut client, name, timeout);
+                assert_eq!(response.as_deref(), *expected, "{context}: {name}");
             }
         }
     }
-    let out = agent.folder().join("out");
-    let deadline = Instant::now() + PATIENCE;
-    while read(&out) != case.out && Instant::now() < deadline {
+    let output_path = agent.dir().join("out");
+    let deadline = Instant::now() + TEST_TIMEOUT;
+    while read_lossy(&output_path) != case.expected_output && Instant::now() < deadline {
         std::thread::sleep(Duration::from_millis(5));
     }
-    assert_eq!(read(&out), case.out, "{about}\n{}", agent.log());
+    assert_eq!(
+        read_lossy(&output_path),
+        case.expected_output,
+        "{context}\n{}",
+        agent.log()
+    );
 }
 
-/// A slow read-modify-write of a file, as in handlers that configure a load balancer.
-const EDIT: &str = "#!/bin/sh\ntouch out\ngrep -v \"^$1\\$\" out > $$\nsleep 0.05\n[ $0 = ./add ] && echo $1 >> $$\nmv $$ out\n";
+/// Adds or removes a line with a slow read-modify-write, as handlers that configure a load balancer do. Concurrent
+/// runs would lose updates.
+const EDIT_SCRIPT: &str = "#!/bin/sh\ntouch out\ngrep -v \"^$1\\$\" out > $$\nsleep 0.05\n[ $0 = ./add ] && echo $1 >> $$\nmv $$ out\n";
 
-const CASES: &[Case] = &[
-    Case {
-        about: "two handlers edit one file",
-        files: &[("add", EDIT), ("remove", EDIT)],
+const SCRIPT_CASES: &[ScriptCase] = &[
+    ScriptCase {
+        description: "two handlers edit one file",
+        files: &[("add", EDIT_SCRIPT), ("remove", EDIT_SCRIPT)],
         handlers: &["user:add=./add $(cat)", "user:remove=./remove $(cat)"],
         steps: &[
             Event("add", "a"),
@@ -119,10 +136,10 @@ const CASES: &[Case] = &[
             Event("remove", "b"),
             Event("add", "d"),
         ],
-        out: "c\nd\n",
+        expected_output: "c\nd\n",
     },
-    Case {
-        about: "a deployment stops and starts",
+    ScriptCase {
+        description: "a deployment stops and starts",
         files: &[],
         handlers: &[
             "user:start=test -e running || { touch running; echo started >> out; }",
@@ -134,10 +151,10 @@ const CASES: &[Case] = &[
             Event("start", ""),
             Event("stop", ""),
         ],
-        out: "started\nstopped\nstarted\nstopped\n",
+        expected_output: "started\nstopped\nstarted\nstopped\n",
     },
-    Case {
-        about: "the first handler that prints answers, not the quickest",
+    ScriptCase {
+        description: "the first handler with output responds, not the fastest",
         files: &[],
         handlers: &[
             "query=true",
@@ -145,10 +162,10 @@ const CASES: &[Case] = &[
             "query=echo quickest; echo run >> out",
         ],
         steps: &[Query("q", Some("first\n")), Query("q", Some("first\n"))],
-        out: "run\nrun\n",
+        expected_output: "run\nrun\n",
     },
-    Case {
-        about: "a job in the background prints",
+    ScriptCase {
+        description: "a job in the background prints",
         files: &[],
         handlers: &[
             "user=(sleep 0.5; echo pulling; echo pulled >> out) & echo started",
@@ -159,10 +176,10 @@ const CASES: &[Case] = &[
             Query("pull", Some("started\npulling\n")),
             Event("pull", ""),
         ],
-        out: "pulled\nasked\npulled\n",
+        expected_output: "pulled\nasked\npulled\n",
     },
-    Case {
-        about: "bash logs through tee",
+    ScriptCase {
+        description: "bash logs through tee",
         files: &[(
             "logs",
             "#!/bin/bash\nexec > >(tee -a out) 2>&1\necho \"$SERF_QUERY_NAME\"\n",
@@ -180,20 +197,20 @@ const CASES: &[Case] = &[
             Query("8", Some("8\n")),
             Query("9", Some("9\n")),
         ],
-        out: "0\n1\n2\n3\n4\n5\n6\n7\n8\n9\n",
+        expected_output: "0\n1\n2\n3\n4\n5\n6\n7\n8\n9\n",
     },
-    Case {
-        about: "a fork asks the agent",
+    ScriptCase {
+        description: "a background job calls the agent's RPC",
         files: &[],
         handlers: &[
             "user=($SERF members -rpc-addr=$RPC | cut -d' ' -f1; $SERF tags -rpc-addr=$RPC -set role=$SERF_USER_EVENT) >> out &",
             "query=echo $SERF_TAG_ROLE",
         ],
         steps: &[Event("db", "")],
-        out: "n1\nSuccessfully updated agent tags\n",
+        expected_output: "n1\nSuccessfully updated agent tags\n",
     },
-    Case {
-        about: "input is read late, by a job in the background, or not at all",
+    ScriptCase {
+        description: "input is read late, by a job in the background, or not at all",
         files: &[],
         handlers: &[
             "user:late=sleep 0.3; cat >> out",
@@ -206,10 +223,10 @@ const CASES: &[Case] = &[
             Event("never", "3"),
             Event("late", "4"),
         ],
-        out: "1\n2\nnever\n4\n",
+        expected_output: "1\n2\nnever\n4\n",
     },
-    Case {
-        about: "daemons that have left the handler's output",
+    ScriptCase {
+        description: "daemons detach from the handler's output",
         files: &[],
         handlers: &[
             "user:setsid=setsid sleep 60 > /dev/null 2>&1 < /dev/null & echo $! > pid",
@@ -217,10 +234,10 @@ const CASES: &[Case] = &[
             "user:end=kill $(cat pid) && echo ended >> out",
         ],
         steps: &[Event("setsid", ""), Event("nohup", ""), Event("end", "")],
-        out: "ended\n",
+        expected_output: "ended\n",
     },
-    Case {
-        about: "output is closed, killed, or much too long",
+    ScriptCase {
+        description: "output is closed, killed, or much too long",
         files: &[],
         handlers: &[
             "query:closed=exec >&- 2>&-; sleep 0.2; echo closed >> out",
@@ -234,10 +251,10 @@ const CASES: &[Case] = &[
             Query("long", None),
             Query("after", Some("after\n")),
         ],
-        out: "closed\nkilled\nlong\nafter\n",
+        expected_output: "closed\nkilled\nlong\nafter\n",
     },
-    Case {
-        about: "other languages buffer what they print",
+    ScriptCase {
+        description: "interpreters buffer their output",
         files: &[
             (
                 "python",
@@ -253,17 +270,17 @@ const CASES: &[Case] = &[
             Query("python", Some("python ?\n")),
             Query("perl", Some("PERL")),
         ],
-        out: "?\n",
+        expected_output: "?\n",
     },
-    Case {
-        about: "a shell without pipefail, a trap, and a lock",
+    ScriptCase {
+        description: "a shell without pipefail, a trap, and a lock",
         files: &[(
             "locked",
             "#!/bin/bash\ntrap 'echo over >> out' EXIT\nexec 9>lock\nflock -n 9 || { echo busy >> out; exit 1; }\ncat | sed s/^/got-/ >> out\n",
         )],
         handlers: &["user=./locked"],
         steps: &[Event("a", "1"), Event("b", "2"), Event("c", "3")],
-        out: "got-1\nover\ngot-2\nover\ngot-3\nover\n",
+        expected_output: "got-1\nover\ngot-2\nover\ngot-3\nover\n",
     },
 ];
 
@@ -271,33 +288,35 @@ const CASES: &[Case] = &[
 #[ignore = "needs serf"]
 fn handler_scripts_behave_as_in_serf() {
     std::thread::scope(|scope| {
-        for kind in Kind::BOTH {
+        for kind in AgentKind::BOTH {
             scope.spawn(move || {
-                for case in CASES {
-                    try_out(kind, case);
+                for case in SCRIPT_CASES {
+                    run_case(kind, case);
                 }
             });
         }
     });
 }
 
-/// An agent whose handlers' background processes are killed on drop.
-struct Group(Agent);
+/// An agent whose handlers' background jobs, listed in the file `pids`, are killed on drop.
+struct AgentWithJobs(Agent);
 
-impl Drop for Group {
+impl Drop for AgentWithJobs {
     fn drop(&mut self) {
-        for pid in read(&self.0.folder().join("pids")).lines() {
+        for pid in read_lossy(&self.0.dir().join("pids")).lines() {
             let pid = pid.parse().ok().and_then(Pid::from_raw);
             let _ = pid.map(|pid| kill_process(pid, Signal::KILL));
         }
     }
 }
 
-/// A server that prints forever.
-const SERVER: &str =
+/// A long-running server that keeps printing to the handler's output pipe. It records its PID, and writes `died` if
+/// the pipe is closed.
+const SERVER_SCRIPT: &str =
     "#!/bin/sh\necho $$ >> pids\nwhile echo serving; do sleep 0.05; done\necho died >> out\n";
 
-/// Serf would block forever on the first server.
+/// Runs only against serfling: Serf waits for the handler's output pipe to close, so the first server would block it
+/// forever.
 #[test]
 #[ignore = "needs bash, setsid"]
 fn background_servers_survive_and_do_not_block_later_events() {
@@ -309,45 +328,57 @@ fn background_servers_survive_and_do_not_block_later_events() {
         "user:done=echo done >> out",
         "query=./server & echo started",
     ];
-    let agent = Group(start(Kind::Serfling, "", &[("server", SERVER)], &handlers));
-    let file = |name: &str| read(&agent.0.folder().join(name));
+    let agent = AgentWithJobs(start_agent(
+        AgentKind::Serfling,
+        "",
+        &[("server", SERVER_SCRIPT)],
+        &handlers,
+    ));
+    let read_file = |name: &str| read_lossy(&agent.0.dir().join(name));
     let mut client = agent.0.connect();
     for name in ["plain", "nohup", "setsid", "bash", "done"] {
         client.user_event(name, b"", false).unwrap();
     }
-    wait_for("all are handled", || file("out") == "done\n");
-    let answer = answer(&mut client, "q", Duration::from_secs(5)).unwrap();
-    assert!(answer.contains("started\n"), "{answer}");
-    assert!(answer.contains("serving\nserving\n"), "{answer}");
-    let pids = file("pids");
+    wait_for("all events are handled", || read_file("out") == "done\n");
+    let response = fetch_query_response(&mut client, "q", Duration::from_secs(5)).unwrap();
+    assert!(response.contains("started\n"), "{response}");
+    assert!(response.contains("serving\nserving\n"), "{response}");
+    let pids = read_file("pids");
     assert_eq!(pids.lines().count(), 5);
     // Each server has kept printing since its shell exited, and must still be running.
     client.user_event("plain", b"", false).unwrap();
-    wait_for("one more is started", || file("pids").lines().count() == 6);
+    wait_for("another server has started", || {
+        read_file("pids").lines().count() == 6
+    });
     for pid in pids.lines() {
-        assert!(Path::new("/proc").join(pid).exists(), "{}", file("out"));
+        assert!(
+            Path::new("/proc").join(pid).exists(),
+            "{}",
+            read_file("out")
+        );
     }
 }
 
-/// Under Serf, the output pipe closes when the agent exits, so the handler dies on its next write.
+/// The handler must outlive the agent that started it. Runs only against serfling: under Serf, the output pipe
+/// closes when the agent exits, so the handler dies on its next write.
 #[test]
-fn a_handler_restarts_its_agent() {
-    let restart = "#!/bin/sh\n\
+fn handler_can_restart_its_agent() {
+    let restart_script = "#!/bin/sh\n\
         $SERF leave -rpc-addr=$RPC\n\
         while kill -0 $PPID 2> /dev/null; do sleep 0.05; done\n\
         echo starting\n\
         $SERF agent -node=again -bind=127.0.0.1:0 -rpc-addr=$RPC > /dev/null 2>&1 &\n\
         echo $! >> pids\n";
-    let mut agent = Group(start(
-        Kind::Serfling,
+    let mut agent = AgentWithJobs(start_agent(
+        AgentKind::Serfling,
         "",
-        &[("restart", restart)],
+        &[("restart", restart_script)],
         &["user=exec ./restart"],
     ));
     let mut client = agent.0.connect();
     client.user_event("x", b"", false).unwrap();
-    agent.0.wait_exit();
-    wait_for("it runs again", || {
+    agent.0.wait_for_exit();
+    wait_for("the agent has restarted", || {
         RawClient::try_connect(agent.0.rpc_port).is_some_and(|mut client| client.try_handshake())
     });
     assert_eq!(&*agent.0.connect().members().unwrap()[0].name, "again");
@@ -370,36 +401,45 @@ impl Drop for Gate {
     }
 }
 
-/// Each job keeps a pipe open until it exits. Beyond a fraction of the file descriptor limit, the agent hands these pipes to
-/// other processes to drain.
+/// Each background job keeps its handler's output pipe open until it exits. Once these pipes exceed a fraction of
+/// the file descriptor limit, the agent must hand them to other processes to drain.
 #[test]
 #[ignore = "slow"]
 fn background_jobs_use_bounded_file_descriptors() {
-    const JOBS: usize = 200;
-    let job = "user=(: < gate; echo ended; echo ended >> out) &";
-    let agent = start(Kind::Serfling, "mkfifo gate; ulimit -n 128", &[], &[job]);
-    let gate = Gate(agent.folder().join("gate"));
+    const JOB_COUNT: usize = 200;
+    let job_handler = "user=(: < gate; echo ended; echo ended >> out) &";
+    let agent = start_agent(
+        AgentKind::Serfling,
+        "mkfifo gate; ulimit -n 128",
+        &[],
+        &[job_handler],
+    );
+    let gate = Gate(agent.dir().join("gate"));
     let mut client = agent.connect();
-    let descriptors = || {
-        let folder = format!("/proc/{}/fd", agent.child.id());
-        std::fs::read_dir(folder).unwrap().count()
+    let open_fd_count = || {
+        let fd_dir = format!("/proc/{}/fd", agent.child.id());
+        std::fs::read_dir(fd_dir).unwrap().count()
     };
-    let before = descriptors();
-    for number in 0..JOBS {
+    let initial_fd_count = open_fd_count();
+    for number in 0..JOB_COUNT {
         client.user_event(&number.to_string(), b"", false).unwrap();
     }
-    wait_for("all have started", || {
-        // The pipes may use an eighth of the limit. Spawning a command needs a few more descriptors.
-        assert!(descriptors() < before + 32);
-        counter(&mut client, "started") == JOBS as u64 && counter(&mut client, "running") == 0
+    wait_for("all jobs have started", || {
+        // The pipes may use an eighth of the limit of 128, which is 16 descriptors. Spawning a command briefly needs
+        // a few more.
+        assert!(open_fd_count() < initial_fd_count + 32);
+        handler_stat(&mut client, "started") == JOB_COUNT as u64
+            && handler_stat(&mut client, "running") == 0
     });
-    assert!(descriptors() >= before + 16);
+    assert!(open_fd_count() >= initial_fd_count + 16);
     assert_eq!(agent.log().matches("holding output pipes open").count(), 1);
     // Keep the gate open for jobs that have not reached it yet.
-    let _open = gate.open().unwrap();
-    let out = agent.folder().join("out");
-    wait_for("all have printed and ended", || {
-        read(&out).lines().count() == JOBS
+    let _gate_writer = gate.open().unwrap();
+    let output_path = agent.dir().join("out");
+    wait_for("all jobs have printed and exited", || {
+        read_lossy(&output_path).lines().count() == JOB_COUNT
     });
-    wait_for("their pipes are closed", || descriptors() == before);
+    wait_for("their pipes are closed", || {
+        open_fd_count() == initial_fd_count
+    });
 }

@@ -1,46 +1,51 @@
-//! Attacks by a client of the DNS port.
+//! Attacks by a client of the DNS port: question floods, oversized names, and TCP clients that never read their
+//! responses.
 
 use std::time::Duration;
 
-use crate::case::Case;
+use crate::case::AttackCase;
 
-/// A question for all records of `all.serf`.
-const QUESTION: &[u8] = b"\0\x07\x01\0\0\x01\0\0\0\0\0\0\x03all\x04serf\0\0\xff\0\x01";
-/// A question for a name with this many labels of one byte.
-fn endless(labels: usize) -> Vec<u8> {
+/// A DNS message with one question of type ANY for `all.serf`, the name that lists every member.
+const ANY_QUESTION: &[u8] = b"\0\x07\x01\0\0\x01\0\0\0\0\0\0\x03all\x04serf\0\0\xff\0\x01";
+/// A DNS message with one question of type A, for a name that consists of `label_count` one-byte labels.
+fn long_name_question(label_count: usize) -> Vec<u8> {
     let header = b"\0\x07\x01\0\0\x01\0\0\0\0\0\0";
-    [header, &*b"\x01a".repeat(labels), b"\0\0\x01\0\x01"].concat()
+    [header, &*b"\x01a".repeat(label_count), b"\0\0\x01\0\x01"].concat()
 }
 
 /// How long idle clients stay connected.
-const STAY: Duration = Duration::from_millis(300);
+const IDLE_DURATION: Duration = Duration::from_millis(300);
 
-pub(crate) const CASES: &[Case] = &[
-    Case {
+pub(crate) const CASES: &[AttackCase] = &[
+    AttackCase {
         name: "20,000 DNS questions for everything",
-        keeps_mib: 0,
-        attack: |stage| stage.questions(QUESTION, 20_000),
+        retained_mib_max: 0,
+        attack: |cluster| cluster.send_dns_questions(ANY_QUESTION, 20_000),
     },
-    Case {
+    AttackCase {
         name: "DNS questions with names of up to 32,000 labels",
-        keeps_mib: 0,
-        attack: |stage| {
-            for labels in [127, 600, 32_000] {
-                let question = endless(labels);
-                stage.questions(&question, 500);
-                let message = [&(question.len() as u16).to_be_bytes(), &question[..]].concat();
-                drop(stage.connect_dns(&message.repeat(10)));
+        retained_mib_max: 0,
+        attack: |cluster| {
+            // 127 labels make the longest valid name, 255 bytes. The other two exceed that limit.
+            for label_count in [127, 600, 32_000] {
+                let question = long_name_question(label_count);
+                cluster.send_dns_questions(&question, 500);
+                let framed_question =
+                    [&(question.len() as u16).to_be_bytes(), &question[..]].concat();
+                drop(cluster.connect_dns(&framed_question.repeat(10)));
             }
         },
     },
-    Case {
+    AttackCase {
         name: "128 DNS clients that ask for everything and never read",
-        keeps_mib: 0,
-        attack: |stage| {
-            let message = [&(QUESTION.len() as u16).to_be_bytes(), QUESTION].concat();
-            let clients = (0..128).map(|_| stage.connect_dns(&message.repeat(5000)));
+        retained_mib_max: 0,
+        attack: |cluster| {
+            // Over TCP, each message is prefixed with its length.
+            let framed_question =
+                [&(ANY_QUESTION.len() as u16).to_be_bytes(), ANY_QUESTION].concat();
+            let clients = (0..128).map(|_| cluster.connect_dns(&framed_question.repeat(5000)));
             let clients: Vec<_> = clients.collect();
-            std::thread::sleep(STAY);
+            std::thread::sleep(IDLE_DURATION);
             drop(clients);
         },
     },

@@ -1,32 +1,34 @@
-//! Attacks by a client of the HTTP port.
+//! Attacks by a client of the HTTP port: slow and oversized requests, as in Slowloris, and clients that never read
+//! their responses.
 
 use std::io::Write;
 use std::net::{Shutdown, TcpStream};
 use std::time::Duration;
 
-use crate::case::Case;
-use crate::stage::{Stage, fresh};
+use crate::case::AttackCase;
+use crate::cluster::{AttackCluster, unique_id};
 
-const CLIENTS: usize = 128;
+/// Number of connections that `connect_clients` opens.
+const CLIENT_COUNT: usize = 128;
 /// How long idle clients stay connected.
-const STAY: Duration = Duration::from_millis(300);
+const IDLE_DURATION: Duration = Duration::from_millis(300);
 
-pub(crate) const CASES: &[Case] = &[
-    Case {
+pub(crate) const CASES: &[AttackCase] = &[
+    AttackCase {
         name: "128 HTTP clients whose bodies come in chunks of a byte",
-        keeps_mib: 0,
-        attack: |stage| {
+        retained_mib_max: 0,
+        attack: |cluster| {
             let body = "1\r\nx\r\n".repeat(60_000);
             let head =
                 "PUT /v1/event/fire/e HTTP/1.1\r\nHost: ::1\r\nTransfer-Encoding: chunked\r\n\r\n";
-            drop(clients(stage, &format!("{head}{body}")));
+            drop(connect_clients(cluster, &format!("{head}{body}")));
         },
     },
-    Case {
+    AttackCase {
         name: "128 HTTP clients that send headers a byte at a time",
-        keeps_mib: 0,
-        attack: |stage| {
-            let mut clients = clients(stage, "");
+        retained_mib_max: 0,
+        attack: |cluster| {
+            let mut clients = connect_clients(cluster, "");
             for byte in "GET /v1/agent/self HTTP/1.1\r\nHost: ::1\r\nX: ".bytes() {
                 for client in &mut clients {
                     let _ = client.write_all(&[byte]);
@@ -34,75 +36,79 @@ pub(crate) const CASES: &[Case] = &[
             }
         },
     },
-    Case {
+    AttackCase {
         name: "128 HTTP clients with headers of a megabyte",
-        keeps_mib: 0,
-        attack: |stage| {
-            let header = format!("X: {}\r\n", "x".repeat(1000)).repeat(1000);
-            drop(clients(stage, &format!("GET / HTTP/1.1\r\n{header}")));
+        retained_mib_max: 0,
+        attack: |cluster| {
+            let headers = format!("X: {}\r\n", "x".repeat(1000)).repeat(1000);
+            drop(connect_clients(
+                cluster,
+                &format!("GET / HTTP/1.1\r\n{headers}"),
+            ));
         },
     },
-    Case {
+    AttackCase {
         name: "128 HTTP clients that ask for members and never read",
-        keeps_mib: 0,
-        attack: |stage| {
-            let clients = clients(stage, &get("/v1/agent/members").repeat(5000));
-            std::thread::sleep(STAY);
+        retained_mib_max: 0,
+        attack: |cluster| {
+            let clients = connect_clients(cluster, &http_get("/v1/agent/members").repeat(5000));
+            std::thread::sleep(IDLE_DURATION);
             drop(clients);
         },
     },
-    Case {
+    AttackCase {
         name: "128 half-closed HTTP clients that never read",
-        keeps_mib: 0,
-        attack: |stage| {
-            let clients = clients(stage, &get("/v1/agent/metrics").repeat(500));
+        retained_mib_max: 0,
+        attack: |cluster| {
+            let clients = connect_clients(cluster, &http_get("/v1/agent/metrics").repeat(500));
             for client in &clients {
                 let _ = client.shutdown(Shutdown::Write);
             }
-            std::thread::sleep(STAY);
+            std::thread::sleep(IDLE_DURATION);
             drop(clients);
         },
     },
-    Case {
+    AttackCase {
+        // Each client starts a query and requests its responses as server-sent events.
         name: "128 HTTP clients that ask for answers and never read",
-        keeps_mib: 0,
-        attack: |stage| {
-            let query = format!(
+        retained_mib_max: 0,
+        attack: |cluster| {
+            let query_request = format!(
                 "PUT /v1/query/e{}?timeout=2s HTTP/1.1\r\nHost: ::1\r\nAccept: text/event-stream\r\n\r\n",
-                fresh()
+                unique_id()
             );
-            let clients = clients(stage, &query);
-            std::thread::sleep(STAY);
+            let clients = connect_clients(cluster, &query_request);
+            std::thread::sleep(IDLE_DURATION);
             drop(clients);
         },
     },
-    Case {
-        // The node retains recent events for replay.
+    AttackCase {
+        // The agent retains recent events for replay, which accounts for the extra memory allowance.
         name: "256 streams of events over HTTP that never read",
-        keeps_mib: 4,
-        attack: |stage| {
-            let connect = || clients(stage, &get("/v1/event/stream"));
-            let streams = [connect(), connect()];
-            let event = |_| {
-                let line = format!("PUT /v1/event/fire/e{} HTTP/1.1\r\n", fresh());
+        retained_mib_max: 4,
+        attack: |cluster| {
+            let connect_subscribers = || connect_clients(cluster, &http_get("/v1/event/stream"));
+            let subscribers = [connect_subscribers(), connect_subscribers()];
+            let event_request = |_| {
+                let request_line = format!("PUT /v1/event/fire/e{} HTTP/1.1\r\n", unique_id());
                 format!(
-                    "{line}Host: ::1\r\nContent-Length: 400\r\n\r\n{}",
+                    "{request_line}Host: ::1\r\nContent-Length: 400\r\n\r\n{}",
                     "x".repeat(400)
                 )
             };
-            let events: String = (0..5000).map(event).collect();
-            stage.http_bytes(events.as_bytes());
-            drop(streams);
+            let event_requests: String = (0..5000).map(event_request).collect();
+            cluster.send_http_bytes(event_requests.as_bytes());
+            drop(subscribers);
         },
     },
 ];
 
-fn get(path: &str) -> String {
+fn http_get(path: &str) -> String {
     format!("GET {path} HTTP/1.1\r\nHost: ::1\r\n\r\n")
 }
 
-/// Connects clients that each send `text` and then stay idle.
-fn clients(stage: &Stage, text: &str) -> Vec<TcpStream> {
-    let connect = |_| stage.connect_http(text.as_bytes());
-    (0..CLIENTS).filter_map(connect).collect()
+/// Connects clients that each send `request` and then stay idle.
+fn connect_clients(cluster: &AttackCluster, request: &str) -> Vec<TcpStream> {
+    let connect = |_| cluster.connect_http(request.as_bytes());
+    (0..CLIENT_COUNT).filter_map(connect).collect()
 }

@@ -1,4 +1,7 @@
-//! Attacks by a malicious member that acks probes correctly but forges other messages.
+//! Attacks by a malicious member.
+//!
+//! The attacker has the encryption key and acks probes correctly, so the victim treats it as a verified member. It
+//! then forges query responses, coordinates, failure claims, tags and push/pull state.
 
 use std::io::{Read, Write};
 use std::net::TcpStream;
@@ -6,243 +9,261 @@ use std::time::Duration;
 
 use rmpv::Value;
 
-use crate::case::Case;
+use crate::case::AttackCase;
+use crate::cluster::{AttackCluster, unique_id};
 use crate::common::raw::{encode, map};
-use crate::liar::{Heard, Liar, Lies};
-use crate::stage::{Stage, fresh};
+use crate::malicious_member::{MaliciousMember, Misbehavior, ReceivedQuery};
 use crate::wire::{
-    ALIVE, DEAD, SUSPECT, accusation, alive, intent, list, message, node_state, push_pull, response,
+    ALIVE, DEAD, SUSPECT, alive, intent, list, message, node_state, push_pull, response,
+    suspect_or_dead,
 };
 
-pub(crate) const CASES: &[Case] = &[
-    Case {
+pub(crate) const CASES: &[AttackCase] = &[
+    AttackCase {
         name: "each query answered 2000 times, in invented names",
-        keeps_mib: 0,
-        attack: |stage| {
-            let lies = Lies {
-                answers: |heard| {
-                    let answer = |i: u32| {
+        retained_mib_max: 0,
+        attack: |cluster| {
+            let behavior = Misbehavior {
+                packet_responses: |query| {
+                    let forged_response = |i: u32| {
                         response(
                             &format!("voice{i}"),
-                            heard.id,
-                            heard.ltime,
+                            query.id,
+                            query.ltime,
                             i % 2,
                             &[b'x'; 800],
                         )
                     };
-                    (0..2000).map(answer).collect()
+                    (0..2000).map(forged_response).collect()
                 },
-                ..Lies::NONE
+                ..Misbehavior::NONE
             };
-            let _liar = Liar::join(stage, lies);
-            ask(stage, "what");
-            ask(stage, "when");
+            let _attacker = MaliciousMember::join(cluster, behavior);
+            run_query(cluster, "what");
+            run_query(cluster, "when");
         },
     },
-    Case {
+    AttackCase {
         name: "58 answers of 64 KB to a list of keys",
-        keeps_mib: 0,
-        attack: |stage| {
-            let lies = Lies {
-                stream_answers: |heard| key_answers(heard, 58, 64 * 1024),
-                ..Lies::NONE
+        retained_mib_max: 0,
+        attack: |cluster| {
+            let behavior = Misbehavior {
+                stream_responses: |query| forged_key_responses(query, 58, 64 * 1024),
+                ..Misbehavior::NONE
             };
-            let _liar = Liar::join(stage, lies);
-            stage.requests([("list-keys", Value::Nil)]);
+            let _attacker = MaliciousMember::join(cluster, behavior);
+            cluster.pipeline_requests([("list-keys", Value::Nil)]);
         },
     },
-    Case {
+    AttackCase {
         name: "20,000 keys that nobody has, in answers",
-        keeps_mib: 0,
-        attack: |stage| {
-            let lies = Lies {
-                answers: |heard| key_answers(heard, 100, 8_000),
-                ..Lies::NONE
+        retained_mib_max: 0,
+        attack: |cluster| {
+            let behavior = Misbehavior {
+                packet_responses: |query| forged_key_responses(query, 100, 8_000),
+                ..Misbehavior::NONE
             };
-            let _liar = Liar::join(stage, lies);
-            stage.requests([("list-keys", Value::Nil)]);
+            let _attacker = MaliciousMember::join(cluster, behavior);
+            cluster.pipeline_requests([("list-keys", Value::Nil)]);
         },
     },
-    Case {
+    AttackCase {
         name: "coordinates that are no numbers, or none",
-        keeps_mib: 0,
-        attack: |stage| {
-            let lies = Lies {
-                ack: || match fresh() % 4 {
-                    0 => coordinate(f64::NAN, 8),
-                    1 => coordinate(f64::INFINITY, 8),
-                    2 => coordinate(1e300, 8),
-                    _ => coordinate(1.0, 5000),
+        retained_mib_max: 0,
+        attack: |cluster| {
+            let behavior = Misbehavior {
+                ack_payload: || match unique_id() % 4 {
+                    0 => coordinate_payload(f64::NAN, 8),
+                    1 => coordinate_payload(f64::INFINITY, 8),
+                    2 => coordinate_payload(1e300, 8),
+                    _ => coordinate_payload(1.0, 5000),
                 },
-                ..Lies::NONE
+                ..Misbehavior::NONE
             };
-            let liar = Liar::join(stage, lies);
+            let attacker = MaliciousMember::join(cluster, behavior);
             std::thread::sleep(Duration::from_secs(2));
-            let body = map([("Node", liar.name.as_str().into())]);
-            stage.requests([("get-coordinate", body)]);
+            let body = map([("Node", attacker.name.as_str().into())]);
+            cluster.pipeline_requests([("get-coordinate", body)]);
         },
     },
-    Case {
+    AttackCase {
+        // Suspect and dead messages about all three honest nodes, with rising incarnation numbers.
         name: "that all others are dead, again and again",
-        keeps_mib: 0,
-        attack: |stage| {
-            let liar = Liar::join(stage, Lies::NONE);
-            let accuse = |i: u32| {
+        retained_mib_max: 0,
+        attack: |cluster| {
+            let attacker = MaliciousMember::join(cluster, Misbehavior::NONE);
+            let failure_claim = |i: u32| {
                 let kind = if i.is_multiple_of(2) { SUSPECT } else { DEAD };
-                accusation(
+                suspect_or_dead(
                     kind,
                     ["n1", "p1", "p2"][(i % 3) as usize],
-                    &liar.name,
+                    &attacker.name,
                     i / 30,
                 )
             };
             for round in 0..20 {
-                stage.packets((0..50).map(|i| accuse(50 * round + i)));
+                cluster.send_packets((0..50).map(|i| failure_claim(50 * round + i)));
                 std::thread::sleep(Duration::from_millis(20));
             }
         },
     },
-    Case {
+    AttackCase {
         name: "tags that change 3000 times",
-        keeps_mib: 0,
-        attack: |stage| {
-            let liar = Liar::join(stage, Lies::NONE);
-            let change = |i| alive(&liar.name, liar.port, i, &format!("{i}{}", "x".repeat(400)));
-            stage.packets((2..3000).map(change));
+        retained_mib_max: 0,
+        attack: |cluster| {
+            let attacker = MaliciousMember::join(cluster, Misbehavior::NONE);
+            let tag_update = |i| {
+                alive(
+                    &attacker.name,
+                    attacker.port,
+                    i,
+                    &format!("{i}{}", "x".repeat(400)),
+                )
+            };
+            cluster.send_packets((2..3000).map(tag_update));
         },
     },
-    Case {
+    AttackCase {
         name: "tags that are none",
-        keeps_mib: 0,
-        attack: |stage| {
-            let liar = Liar::join(stage, Lies::NONE);
-            let metas: [&[u8]; 5] = [
+        retained_mib_max: 0,
+        attack: |cluster| {
+            let attacker = MaliciousMember::join(cluster, Misbehavior::NONE);
+            // Malformed tag encodings: a huge map, a truncated map, deeply nested arrays, a reserved MessagePack
+            // marker, and garbage.
+            let malformed_metas: [&[u8]; 5] = [
                 b"\xff\xdf\xff\xff\xff\xff",
                 b"\xff\x82\xa4role",
                 &[0x91; 500],
                 b"\xff\xc1",
                 &[0xff; 512],
             ];
-            let odd = |i: u32| {
+            let malformed_alive = |i: u32| {
                 let fields = [
                     ("Addr", Value::Binary(vec![127, 0, 0, 1])),
                     ("Incarnation", i.into()),
-                    ("Meta", metas[i as usize % 5].into()),
-                    ("Node", liar.name.as_str().into()),
-                    ("Port", liar.port.into()),
+                    ("Meta", malformed_metas[i as usize % 5].into()),
+                    ("Node", attacker.name.as_str().into()),
+                    ("Port", attacker.port.into()),
                     ("Vsn", Value::Binary(vec![1, 5, 2, 2, 5, 4])),
                 ];
                 message(ALIVE, fields)
             };
-            stage.packets((2..1000).map(odd));
+            cluster.send_packets((2..1000).map(malformed_alive));
         },
     },
-    Case {
+    AttackCase {
         name: "intents of its own, back and forth",
-        keeps_mib: 0,
-        attack: |stage| {
-            let liar = Liar::join(stage, Lies::NONE);
-            let of = |i: u64| intent((i % 2) as u8, &liar.name, 200 + i);
-            stage.packets((0..5000).map(of));
+        retained_mib_max: 0,
+        attack: |cluster| {
+            let attacker = MaliciousMember::join(cluster, Misbehavior::NONE);
+            // The member alternates between leave (0) and join (1) intents.
+            let make_intent = |i: u64| intent((i % 2) as u8, &attacker.name, 200 + i);
+            cluster.send_packets((0..5000).map(make_intent));
         },
     },
-    Case {
+    AttackCase {
         name: "joins by who never stops talking",
-        keeps_mib: 0,
-        attack: |stage| {
-            let lies = Lies {
-                serve: |mut stream| {
-                    let head = b"\x08\x81\xaaUserMsgLen\xce\x7f\x00\x00\x00";
-                    let _ = stream.write_all(head);
+        retained_mib_max: 0,
+        attack: |cluster| {
+            let behavior = Misbehavior {
+                serve_stream: |mut stream| {
+                    // The join target declares a user message of almost 2 GiB and sends data forever.
+                    let header = b"\x08\x81\xaaUserMsgLen\xce\x7f\x00\x00\x00";
+                    let _ = stream.write_all(header);
                     while stream.write_all(&[0; 65536]).is_ok() {}
                 },
-                ..Lies::NONE
+                ..Misbehavior::NONE
             };
-            join_liar(stage, lies);
+            join_malicious_member(cluster, behavior);
         },
     },
-    Case {
+    AttackCase {
+        // The join target accepts the push/pull and never responds.
         name: "joins by who never says anything",
-        keeps_mib: 0,
-        attack: |stage| {
-            let lies = Lies {
-                serve: |mut stream| {
+        retained_mib_max: 0,
+        attack: |cluster| {
+            let behavior = Misbehavior {
+                serve_stream: |mut stream| {
                     let _ = stream.read_to_end(&mut Vec::new());
                 },
-                ..Lies::NONE
+                ..Misbehavior::NONE
             };
-            join_liar(stage, lies);
+            join_malicious_member(cluster, behavior);
         },
     },
-    Case {
+    AttackCase {
+        // The join target responds with a huge state in which every node has left (state 3).
         name: "joins by who knows 50,000 nodes that left",
-        keeps_mib: 0,
-        attack: |stage| {
-            let lies = Lies {
-                serve: |stream| {
+        retained_mib_max: 0,
+        attack: |cluster| {
+            let behavior = Misbehavior {
+                serve_stream: |stream| {
                     let nodes = (0..50_000).map(|i| node_state(&format!("ghost{i}"), 9, 1, 3));
-                    answer_state(stream, &push_pull(&nodes.collect::<Vec<_>>(), b""));
+                    respond_with_state(stream, &push_pull(&nodes.collect::<Vec<_>>(), b""));
                 },
-                ..Lies::NONE
+                ..Misbehavior::NONE
             };
-            join_liar(stage, lies);
+            join_malicious_member(cluster, behavior);
         },
     },
-    Case {
+    AttackCase {
+        // The join target reports all three honest nodes as dead (state 2).
         name: "joins by who says that all are dead",
-        keeps_mib: 0,
-        attack: |stage| {
-            let lies = Lies {
-                serve: |stream| {
-                    let dead = ["n1", "p1", "p2"].map(|node| node_state(node, 9, 3, 2));
-                    answer_state(stream, &push_pull(&dead, b""));
+        retained_mib_max: 0,
+        attack: |cluster| {
+            let behavior = Misbehavior {
+                serve_stream: |stream| {
+                    let dead_nodes = ["n1", "p1", "p2"].map(|node| node_state(node, 9, 3, 2));
+                    respond_with_state(stream, &push_pull(&dead_nodes, b""));
                 },
-                ..Lies::NONE
+                ..Misbehavior::NONE
             };
-            join_liar(stage, lies);
+            join_malicious_member(cluster, behavior);
         },
     },
-    Case {
+    AttackCase {
+        // A name conflict: alive messages for one name alternate between two addresses.
         name: "a member of whom another has the name",
-        keeps_mib: 0,
-        attack: |stage| {
-            let liar = Liar::join(stage, Lies::NONE);
+        retained_mib_max: 0,
+        attack: |cluster| {
+            let attacker = MaliciousMember::join(cluster, Misbehavior::NONE);
             for i in 0..200 {
-                stage.packets([
-                    alive(&liar.name, 9, 10 + 2 * i, "other"),
-                    alive(&liar.name, liar.port, 11 + 2 * i, "liar"),
+                cluster.send_packets([
+                    alive(&attacker.name, 9, 10 + 2 * i, "other"),
+                    alive(&attacker.name, attacker.port, 11 + 2 * i, "liar"),
                 ]);
             }
         },
     },
 ];
 
-/// Makes the attacked agent send a query.
-fn ask(stage: &Stage, name: &str) {
+/// Makes the victim send a query, and reads the replies until the query is done or exceeds 20,000 records.
+fn run_query(cluster: &AttackCluster, name: &str) {
     let body = map([
         ("Name", name.into()),
         ("RequestAck", true.into()),
         ("Timeout", 2_000_000_000_i64.into()),
     ]);
-    let mut client = stage.victim.client();
-    client.ok("query", Some(body));
-    let mut records = 0;
-    while let Some((value, _)) = client.try_read(Duration::from_secs(10)) {
-        records += 1;
-        let kind = crate::common::raw::field(&value, "Type").and_then(Value::as_str);
-        if kind == Some("done") || records > 20_000 {
+    let mut client = cluster.victim.raw_client();
+    client.call_ok("query", Some(body));
+    let mut record_count = 0;
+    while let Some((record, _)) = client.try_read(Duration::from_secs(10)) {
+        record_count += 1;
+        let record_type = crate::common::raw::field(&record, "Type").and_then(Value::as_str);
+        if record_type == Some("done") || record_count > 20_000 {
             break;
         }
     }
 }
 
-/// Makes the attacked agent join a malicious member.
-fn join_liar(stage: &Stage, lies: Lies) {
-    let liar = Liar::join(stage, lies);
-    let addresses = list([format!("127.0.0.1:{}", liar.port)]);
+/// Adds a malicious member to the cluster and has five clients ask the victim to join it. The victim opens a
+/// push/pull for each, which `behavior.serve_stream` handles.
+fn join_malicious_member(cluster: &AttackCluster, behavior: Misbehavior) {
+    let attacker = MaliciousMember::join(cluster, behavior);
+    let addresses = list([format!("127.0.0.1:{}", attacker.port)]);
     let body = map([("Existing", addresses), ("Replay", false.into())]);
     // Do not wait for the joins to complete, which may take a long time.
-    let mut clients: Vec<_> = (0..5).map(|_| stage.victim.client()).collect();
+    let mut clients: Vec<_> = (0..5).map(|_| cluster.victim.raw_client()).collect();
     for client in &mut clients {
         client.send("join", Some(body.clone()));
     }
@@ -250,45 +271,46 @@ fn join_liar(stage: &Stage, lies: Lies) {
 }
 
 /// Responds to any push/pull with this state, encrypted with the cluster's key.
-fn answer_state(mut stream: TcpStream, state: &[u8]) {
-    let envelope = crate::stage::envelope(true);
-    let bytes = crate::stage::seal_answer(&envelope, state);
+fn respond_with_state(mut stream: TcpStream, state: &[u8]) {
+    let envelope = crate::cluster::envelope(true);
+    let bytes = crate::cluster::seal_stream_reply(&envelope, state);
     let _ = stream.write_all(&bytes);
     let _ = stream.set_read_timeout(Some(Duration::from_secs(1)));
     let _ = stream.read_to_end(&mut Vec::new());
 }
 
-/// Responses to a key query under spoofed names, with about `bytes` bytes of keys and messages each.
-fn key_answers(heard: &Heard, count: u32, bytes: usize) -> Vec<Vec<u8>> {
-    if heard.name != "_serf_list-keys" {
+/// Responses to a key query under spoofed names, with roughly `response_len` bytes of keys and messages each.
+fn forged_key_responses(query: &ReceivedQuery, count: u32, response_len: usize) -> Vec<Vec<u8>> {
+    if query.name != "_serf_list-keys" {
         return Vec::new();
     }
-    let answer = |i| {
-        let keys = (0..bytes / 40).map(|_| format!("{:044}", fresh()));
+    let forged_response = |i| {
+        let keys = (0..response_len / 40).map(|_| format!("{:044}", unique_id()));
         let fields = [
             ("Keys", list(keys)),
-            ("Message", "x".repeat(bytes / 4).into()),
+            ("Message", "x".repeat(response_len / 4).into()),
             ("PrimaryKey", "".into()),
             ("Result", true.into()),
         ];
         response(
             &format!("holder{i}"),
-            heard.id,
-            heard.ltime,
+            query.id,
+            query.ltime,
             0,
             &message(8, fields),
         )
     };
-    (0..count).map(answer).collect()
+    (0..count).map(forged_response).collect()
 }
 
-/// A coordinate, which nodes send with their acks.
-fn coordinate(at: f64, dimensions: usize) -> Vec<u8> {
+/// An ack payload with a network coordinate whose every component is `value`.
+fn coordinate_payload(value: f64, dimensions: usize) -> Vec<u8> {
     let fields = map([
-        ("Adjustment", at.into()),
-        ("Error", at.into()),
-        ("Height", at.into()),
-        ("Vec", list(vec![at; dimensions])),
+        ("Adjustment", value.into()),
+        ("Error", value.into()),
+        ("Height", value.into()),
+        ("Vec", list(vec![value; dimensions])),
     ]);
+    // The first byte is the version of Serf's ping payload.
     [&[1][..], &encode(&fields)].concat()
 }

@@ -1,111 +1,124 @@
 //! Attacks by a client of the RPC port.
+//!
+//! The cases cover expensive filters, oversized and malformed requests, connection floods, and clients that never
+//! read their responses.
 
 use std::net::{Ipv4Addr, Shutdown, TcpListener};
 use std::time::Duration;
 
 use rmpv::Value;
 
-use crate::case::Case;
-use crate::common::raw::{encode, map, request};
+use crate::case::AttackCase;
+use crate::cluster::{hold_open, unique_id};
+use crate::common::raw::{encode, encode_request, map};
 use crate::common::wait_for;
-use crate::stage::{fresh, hold_open};
 use crate::wire::list;
 
-pub(crate) const CASES: &[Case] = &[
-    Case {
+pub(crate) const CASES: &[AttackCase] = &[
+    AttackCase {
+        // Every `members-filtered` request has a unique pattern, so the agent must compile each.
         name: "400 filters of members, all new",
-        keeps_mib: 0,
-        attack: |stage| {
+        retained_mib_max: 0,
+        attack: |cluster| {
             let filter = |_| {
-                let name = format!("n1|x{}\\w{{200}}", fresh());
-                ("members-filtered", filters(&name, Vec::new()))
+                let name = format!("n1|x{}\\w{{200}}", unique_id());
+                ("members-filtered", member_filter(&name, Vec::new()))
             };
-            stage.requests((0..400).map(filter));
+            cluster.pipeline_requests((0..400).map(filter));
         },
     },
-    Case {
+    AttackCase {
         name: "one filter of members with 600 tags",
-        keeps_mib: 0,
-        attack: |stage| {
-            stage.requests([("members-filtered", filters("", many_tags(600)))]);
+        retained_mib_max: 0,
+        attack: |cluster| {
+            cluster.pipeline_requests([(
+                "members-filtered",
+                member_filter("", expensive_tag_filters(600)),
+            )]);
         },
     },
-    Case {
+    AttackCase {
         name: "one filter of members with 3000 tags",
-        keeps_mib: 0,
-        attack: |stage| {
-            stage.requests([("members-filtered", filters("", many_tags(3000)))]);
+        retained_mib_max: 0,
+        attack: |cluster| {
+            cluster.pipeline_requests([(
+                "members-filtered",
+                member_filter("", expensive_tag_filters(3000)),
+            )]);
         },
     },
-    Case {
+    AttackCase {
         name: "filters that are as long as they may be",
-        keeps_mib: 0,
-        attack: |stage| {
+        retained_mib_max: 0,
+        attack: |cluster| {
             let alternatives: Vec<String> = (0..1500).map(|i| format!("a{i}.*b")).collect();
             let filter = |_| {
-                let name = format!("{}|{}", alternatives.join("|"), fresh());
-                ("members-filtered", filters(&name, Vec::new()))
+                let name = format!("{}|{}", alternatives.join("|"), unique_id());
+                ("members-filtered", member_filter(&name, Vec::new()))
             };
-            stage.requests((0..50).map(filter));
+            cluster.pipeline_requests((0..50).map(filter));
         },
     },
-    Case {
+    AttackCase {
         name: "a stream with 80,000 filters",
-        keeps_mib: 0,
-        attack: |stage| {
+        retained_mib_max: 0,
+        attack: |cluster| {
             let filter: Vec<String> = (0..80_000).map(|i| format!("user:x{i}")).collect();
-            stage.requests([stream(&filter.join(","))]);
+            cluster.pipeline_requests([stream_request(&filter.join(","))]);
         },
     },
-    Case {
+    AttackCase {
         name: "10,000 tags",
-        keeps_mib: 0,
-        attack: |stage| {
+        retained_mib_max: 0,
+        attack: |cluster| {
             let tags = (0..10_000).map(|i| (format!("k{i}").into(), "".into()));
             let body = map([("Tags", Value::Map(tags.collect()))]);
-            stage.requests([("tags", body)]);
-            let deleted = list((0..10_000).map(|i| format!("k{i}")));
-            stage.requests([("tags", map([("DeleteTags", deleted)]))]);
+            cluster.pipeline_requests([("tags", body)]);
+            let deleted_names = list((0..10_000).map(|i| format!("k{i}")));
+            cluster.pipeline_requests([("tags", map([("DeleteTags", deleted_names)]))]);
         },
     },
-    Case {
+    AttackCase {
         name: "tags that change 5 times",
-        keeps_mib: 0,
-        attack: |stage| {
-            let change = |i: u32| {
+        retained_mib_max: 0,
+        attack: |cluster| {
+            let set_role = |i: u32| {
                 let tags = map([("role", i.to_string().into())]);
                 ("tags", map([("Tags", tags)]))
             };
-            stage.requests((0..5).map(change));
+            cluster.pipeline_requests((0..5).map(set_role));
         },
     },
-    Case {
+    AttackCase {
         name: "16,384 queries that last for centuries",
         // Received queries are kept for an hour, so that clients can still respond.
-        keeps_mib: 8,
-        attack: |stage| {
-            stage.requests((0..16_384).map(|_| query(i64::MAX, &[], Vec::new())));
+        retained_mib_max: 8,
+        attack: |cluster| {
+            cluster
+                .pipeline_requests((0..16_384).map(|_| query_request(i64::MAX, &[], Vec::new())));
         },
     },
-    Case {
+    AttackCase {
         name: "a query with 30 filters of tags",
-        keeps_mib: 0,
-        attack: |stage| {
-            stage.requests((0..10).map(|_| query(1_000_000_000, &[], many_tags(30))));
+        retained_mib_max: 0,
+        attack: |cluster| {
+            cluster.pipeline_requests(
+                (0..10).map(|_| query_request(1_000_000_000, &[], expensive_tag_filters(30))),
+            );
         },
     },
-    Case {
+    AttackCase {
         name: "a query for 50,000 nodes",
-        keeps_mib: 0,
-        attack: |stage| {
+        retained_mib_max: 0,
+        attack: |cluster| {
             let nodes: Vec<String> = (0..50_000).map(|i| format!("node{i}")).collect();
-            stage.requests((0..10).map(|_| query(0, &nodes, Vec::new())));
+            cluster.pipeline_requests((0..10).map(|_| query_request(0, &nodes, Vec::new())));
         },
     },
-    Case {
+    AttackCase {
         name: "joins of 3000 addresses that accept and are silent",
-        keeps_mib: 0,
-        attack: |stage| {
+        retained_mib_max: 0,
+        attack: |cluster| {
             let silent = TcpListener::bind((Ipv4Addr::UNSPECIFIED, 0)).unwrap();
             let port = silent.local_addr().unwrap().port();
             let address = |i: u32| format!("127.{}.{}.1:{port}", 1 + i / 200, i % 200);
@@ -113,84 +126,92 @@ pub(crate) const CASES: &[Case] = &[
                 ("Existing", list((0..3000).map(address))),
                 ("Replay", false.into()),
             ]);
-            let mut bytes = hello();
-            bytes.extend(request("join", 1, Some(&body)));
-            let joining = stage.connect(&bytes);
+            let mut bytes = encode_handshake();
+            bytes.extend(encode_request("join", 1, Some(&body)));
+            let joining_client = cluster.connect_rpc(&bytes);
             std::thread::sleep(Duration::from_millis(500));
-            drop(joining);
+            drop(joining_client);
         },
     },
-    Case {
+    AttackCase {
         name: "joins of 20,000 names that nobody has",
-        keeps_mib: 0,
-        attack: |stage| {
+        retained_mib_max: 0,
+        attack: |cluster| {
             let names = list((0..20_000).map(|i| format!("no{i}.invalid:1")));
             let body = map([("Existing", names), ("Replay", false.into())]);
-            let mut bytes = hello();
-            bytes.extend(request("join", 1, Some(&body)));
-            let joining = stage.connect(&bytes);
+            let mut bytes = encode_handshake();
+            bytes.extend(encode_request("join", 1, Some(&body)));
+            let joining_client = cluster.connect_rpc(&bytes);
             std::thread::sleep(Duration::from_millis(500));
-            drop(joining);
+            drop(joining_client);
         },
     },
-    Case {
+    AttackCase {
         name: "2000 connections that say nothing",
-        keeps_mib: 0,
-        attack: |stage| {
-            let silent: Vec<_> = (0..2000).map(|_| stage.connect(b"")).collect();
-            // A client that sends requests is served.
-            stage.requests([("members", Value::Nil)]);
+        retained_mib_max: 0,
+        attack: |cluster| {
+            let silent: Vec<_> = (0..2000).map(|_| cluster.connect_rpc(b"")).collect();
+            // The silent connections must not lock out a client that sends requests.
+            cluster.pipeline_requests([("members", Value::Nil)]);
             drop(silent);
         },
     },
-    Case {
+    AttackCase {
         name: "1500 clients at once, of which nobody is turned away",
-        keeps_mib: 0,
-        attack: |stage| {
-            let mut clients: Vec<_> = (0..1500).map(|_| stage.victim.client()).collect();
+        retained_mib_max: 0,
+        attack: |cluster| {
+            let mut clients: Vec<_> = (0..1500).map(|_| cluster.victim.raw_client()).collect();
             for client in &mut clients {
-                client.ok("get-coordinate", Some(map([("Node", "n1".into())])));
+                client.call_ok("get-coordinate", Some(map([("Node", "n1".into())])));
             }
         },
     },
-    Case {
+    AttackCase {
         name: "5000 clients that come and go",
-        keeps_mib: 0,
-        attack: |stage| {
+        retained_mib_max: 0,
+        attack: |cluster| {
             for _ in 0..5000 {
-                drop(stage.connect(&hello()));
+                drop(cluster.connect_rpc(&encode_handshake()));
             }
         },
     },
-    Case {
+    AttackCase {
         name: "100,000 streams of one client",
-        keeps_mib: 0,
-        attack: |stage| {
-            stage.requests((0..100_000).map(|_| stream("user:x")));
+        retained_mib_max: 0,
+        attack: |cluster| {
+            cluster.pipeline_requests((0..100_000).map(|_| stream_request("user:x")));
         },
     },
-    Case {
+    AttackCase {
         name: "20,000 streams opened and stopped",
-        keeps_mib: 0,
-        attack: |stage| {
-            let pair = |i: u64| [stream("*"), ("stop", map([("Stop", (2 * i + 1).into())]))];
-            stage.requests((0..20_000).flat_map(pair));
+        retained_mib_max: 0,
+        attack: |cluster| {
+            // Sequence numbers start at 1, so the stream of pair `i` has the number `2 * i + 1`.
+            let stream_then_stop = |i: u64| {
+                [
+                    stream_request("*"),
+                    ("stop", map([("Stop", (2 * i + 1).into())])),
+                ]
+            };
+            cluster.pipeline_requests((0..20_000).flat_map(stream_then_stop));
         },
     },
-    Case {
+    AttackCase {
         name: "64 clients that ask for members and never read",
-        keeps_mib: 0,
-        attack: |stage| {
-            let bytes = repeated("members", 5000);
-            hold_open(64, Duration::from_millis(300), |_| stage.connect(&bytes));
+        retained_mib_max: 0,
+        attack: |cluster| {
+            let bytes = repeated_requests("members", 5000);
+            hold_open(64, Duration::from_millis(300), |_| {
+                cluster.connect_rpc(&bytes)
+            });
         },
     },
-    Case {
+    AttackCase {
         name: "64 half-closed clients that never read",
-        keeps_mib: 0,
-        attack: |stage| {
-            let bytes = repeated("stats", 500);
-            let clients: Vec<_> = (0..64).map(|_| stage.connect(&bytes)).collect();
+        retained_mib_max: 0,
+        attack: |cluster| {
+            let bytes = repeated_requests("stats", 500);
+            let clients: Vec<_> = (0..64).map(|_| cluster.connect_rpc(&bytes)).collect();
             for client in clients.iter().flatten() {
                 let _ = client.shutdown(Shutdown::Write);
             }
@@ -198,84 +219,86 @@ pub(crate) const CASES: &[Case] = &[
             drop(clients);
         },
     },
-    Case {
+    AttackCase {
         name: "a request of a million arrays in one another",
-        keeps_mib: 0,
-        attack: |stage| {
-            let mut bytes = hello();
-            bytes.extend(request("event", 1, None));
+        retained_mib_max: 0,
+        attack: |cluster| {
+            let mut bytes = encode_handshake();
+            bytes.extend(encode_request("event", 1, None));
+            // `0x91` starts a MessagePack array of one element, so this nests a million arrays.
             bytes.extend([0x91].repeat(1_000_000));
-            stage.rpc_bytes(&bytes);
+            cluster.send_rpc_bytes(&bytes);
         },
     },
-    Case {
+    AttackCase {
         name: "lengths of 4 GiB in 500 requests",
-        keeps_mib: 0,
-        attack: |stage| {
-            for head in [
+        retained_mib_max: 0,
+        attack: |cluster| {
+            // MessagePack headers of a map, an array, a string and a binary, each with the maximum length.
+            for length_prefix in [
                 b"\xdf\xff\xff\xff\xff",
                 b"\xdd\xff\xff\xff\xff",
                 b"\xdb\xff\xff\xff\xff",
                 b"\xc6\xff\xff\xff\xff",
             ] {
-                let mut bytes = hello();
-                bytes.extend(request("event", 1, None));
-                bytes.extend(head);
-                hold_open(125, Duration::ZERO, |_| stage.connect(&bytes));
+                let mut bytes = encode_handshake();
+                bytes.extend(encode_request("event", 1, None));
+                bytes.extend(length_prefix);
+                hold_open(125, Duration::ZERO, |_| cluster.connect_rpc(&bytes));
             }
         },
     },
-    Case {
+    AttackCase {
         name: "a header of 100,000 equal fields",
-        keeps_mib: 0,
-        attack: |stage| {
+        retained_mib_max: 0,
+        attack: |cluster| {
             let fields = (0..100_000).map(|i| ("Seq".into(), i.into()));
-            let mut bytes = hello();
+            let mut bytes = encode_handshake();
             bytes.extend(encode(&Value::Map(fields.collect())));
-            stage.rpc_bytes(&bytes);
+            cluster.send_rpc_bytes(&bytes);
         },
     },
-    Case {
+    AttackCase {
         name: "a body of 100,000 fields that mean nothing",
-        keeps_mib: 0,
-        attack: |stage| {
+        retained_mib_max: 0,
+        attack: |cluster| {
             let fields = (0..100_000).map(|i| (format!("k{i}").into(), Value::Nil));
-            stage.requests([("event", Value::Map(fields.collect()))]);
+            cluster.pipeline_requests([("event", Value::Map(fields.collect()))]);
         },
     },
-    Case {
+    AttackCase {
         name: "5000 times the stats",
-        keeps_mib: 0,
-        attack: |stage| {
-            stage.requests((0..5000).map(|_| ("stats", Value::Nil)));
+        retained_mib_max: 0,
+        attack: |cluster| {
+            cluster.pipeline_requests((0..5000).map(|_| ("stats", Value::Nil)));
         },
     },
-    Case {
+    AttackCase {
         name: "50,000 answers to queries that nobody asked",
-        keeps_mib: 0,
-        attack: |stage| {
-            let answer = |id: u64| {
+        retained_mib_max: 0,
+        attack: |cluster| {
+            let respond_request = |id: u64| {
                 let body = map([
                     ("ID", id.into()),
                     ("Payload", vec![0; 100].as_slice().into()),
                 ]);
                 ("respond", body)
             };
-            stage.requests((0..50_000).map(answer));
+            cluster.pipeline_requests((0..50_000).map(respond_request));
         },
     },
-    Case {
+    AttackCase {
         name: "50,000 stops of streams that there are not",
-        keeps_mib: 0,
-        attack: |stage| {
-            stage.requests((0..50_000).map(|i| ("stop", map([("Stop", i.into())]))));
+        retained_mib_max: 0,
+        attack: |cluster| {
+            cluster.pipeline_requests((0..50_000).map(|i| ("stop", map([("Stop", i.into())]))));
         },
     },
-    Case {
+    AttackCase {
         name: "5000 nodes that nobody knows are to leave",
-        keeps_mib: 0,
-        attack: |stage| {
-            let leave = |i: u32| {
+        retained_mib_max: 0,
+        attack: |cluster| {
+            let force_leave_request = |i: u32| {
                 let node = format!("nobody{i}");
                 let body = map([
                     ("Node", node.into()),
@@ -283,83 +306,99 @@ pub(crate) const CASES: &[Case] = &[
                 ]);
                 ("force-leave", body)
             };
-            // Each request takes as long as its broadcast, so use many connections.
+            // Each request blocks its connection until its broadcast is sent, so spread the requests over many
+            // connections.
             for i in 0..50 {
-                let requests = requests_of((100 * i..100 * (i + 1)).map(leave));
-                drop(stage.connect(&[hello(), requests].concat()));
+                let requests = encode_requests((100 * i..100 * (i + 1)).map(force_leave_request));
+                drop(cluster.connect_rpc(&[encode_handshake(), requests].concat()));
             }
         },
     },
-    Case {
+    AttackCase {
         name: "50,000 coordinates of nobody",
-        keeps_mib: 0,
-        attack: |stage| {
-            let ask = |i: u32| {
+        retained_mib_max: 0,
+        attack: |cluster| {
+            let get_coordinate = |i: u32| {
                 let body = map([("Node", format!("nobody{i}").into())]);
                 ("get-coordinate", body)
             };
-            stage.requests((0..50_000).map(ask));
+            cluster.pipeline_requests((0..50_000).map(get_coordinate));
         },
     },
-    Case {
+    AttackCase {
+        // The keys are not valid encryption keys.
         name: "5000 keys that are none",
-        keeps_mib: 0,
-        attack: |stage| {
-            let key = |i: u32| ("install-key", map([("Key", format!("key{i}").into())]));
+        retained_mib_max: 0,
+        attack: |cluster| {
+            let install_key_request =
+                |i: u32| ("install-key", map([("Key", format!("key{i}").into())]));
             for _ in 0..50 {
-                drop(stage.connect(&[hello(), requests_of((0..100).map(key))].concat()));
+                drop(
+                    cluster.connect_rpc(
+                        &[
+                            encode_handshake(),
+                            encode_requests((0..100).map(install_key_request)),
+                        ]
+                        .concat(),
+                    ),
+                );
             }
         },
     },
-    Case {
+    AttackCase {
         name: "10,000 events as large as they may be",
-        keeps_mib: 0,
-        attack: |stage| {
-            stage.requests((0..10_000).map(|i| event(&format!("large{i}"), 450)));
+        retained_mib_max: 0,
+        attack: |cluster| {
+            cluster
+                .pipeline_requests((0..10_000).map(|i| event_request(&format!("large{i}"), 450)));
         },
     },
-    Case {
+    AttackCase {
         name: "10,000 events that are too large",
-        keeps_mib: 0,
-        attack: |stage| {
-            stage.requests((0..10_000).map(|_| event("large", 600)));
+        retained_mib_max: 0,
+        attack: |cluster| {
+            cluster.pipeline_requests((0..10_000).map(|_| event_request("large", 600)));
         },
     },
-    Case {
+    AttackCase {
         name: "bodies that are nil, of all commands",
-        keeps_mib: 0,
-        attack: |stage| {
+        retained_mib_max: 0,
+        attack: |cluster| {
             let commands = serfling::wire::rpc::Command::ALL.iter();
-            let with_body = commands.filter(|command| command.request_has_body());
-            for command in with_body {
-                let mut bytes = hello();
-                bytes.extend(request(command.name(), 1, Some(&Value::Nil)));
-                bytes.extend(request("members", 2, None));
+            let commands_with_body = commands.filter(|command| command.request_has_body());
+            for command in commands_with_body {
+                let mut bytes = encode_handshake();
+                bytes.extend(encode_request(command.name(), 1, Some(&Value::Nil)));
+                bytes.extend(encode_request("members", 2, None));
                 assert!(
-                    stage.rpc_bytes(&bytes) > 100,
-                    "{} ends the client",
+                    cluster.send_rpc_bytes(&bytes) > 100,
+                    "{} closed the connection",
                     command.name()
                 );
             }
         },
     },
-    Case {
+    AttackCase {
         name: "500 clients that speak nonsense",
-        keeps_mib: 0,
-        attack: |stage| {
+        retained_mib_max: 0,
+        attack: |cluster| {
             for seed in 0..500_u32 {
                 let byte = |i: u32| (seed.wrapping_mul(31).wrapping_add(i * i) >> 2) as u8;
                 let bytes: Vec<u8> = (0..2000).map(byte).collect();
-                drop(stage.connect(&bytes));
+                drop(cluster.connect_rpc(&bytes));
             }
         },
     },
-    Case {
+    AttackCase {
         name: "200 clients that send a byte at a time",
-        keeps_mib: 0,
-        attack: |stage| {
-            let bytes = [hello(), requests_of([event("slow", 10)])].concat();
-            let mut clients: Vec<_> = (0..200).filter_map(|_| stage.connect(b"")).collect();
+        retained_mib_max: 0,
+        attack: |cluster| {
+            let bytes = [
+                encode_handshake(),
+                encode_requests([event_request("slow", 10)]),
+            ]
+            .concat();
+            let mut clients: Vec<_> = (0..200).filter_map(|_| cluster.connect_rpc(b"")).collect();
             for byte in bytes {
                 for client in &mut clients {
                     let _ = std::io::Write::write_all(client, &[byte]);
@@ -367,52 +406,57 @@ pub(crate) const CASES: &[Case] = &[
             }
         },
     },
-    Case {
+    AttackCase {
         name: "200 clients that ask for keys at once",
-        keeps_mib: 0,
-        attack: |stage| {
-            let bytes = repeated("list-keys", 3);
-            hold_open(200, Duration::from_millis(500), |_| stage.connect(&bytes));
+        retained_mib_max: 0,
+        attack: |cluster| {
+            let bytes = repeated_requests("list-keys", 3);
+            hold_open(200, Duration::from_millis(500), |_| {
+                cluster.connect_rpc(&bytes)
+            });
         },
     },
-    Case {
+    AttackCase {
         name: "a query of each of 500 clients, none of which waits",
-        keeps_mib: 0,
-        attack: |stage| {
+        retained_mib_max: 0,
+        attack: |cluster| {
             let bytes = [
-                hello(),
-                requests_of([query(60_000_000_000, &[], Vec::new())]),
+                encode_handshake(),
+                encode_requests([query_request(60_000_000_000, &[], Vec::new())]),
             ]
             .concat();
             for _ in 0..500 {
-                drop(stage.connect(&bytes));
+                drop(cluster.connect_rpc(&bytes));
             }
-            // The checks after the attack show whether the agent recovers by itself.
-            wait_for("all are gone", || {
-                let mut client = stage.victim.client();
+            // The abandoned queries are still open here. The recovery checks after the attack verify that they do no
+            // harm.
+            wait_for("the agent accepts a new client", || {
+                let mut client = cluster.victim.raw_client();
                 client.try_read(Duration::from_millis(1)).is_none()
             });
         },
     },
 ];
 
-fn hello() -> Vec<u8> {
-    request("handshake", 0, Some(&map([("Version", 1.into())])))
+fn encode_handshake() -> Vec<u8> {
+    encode_request("handshake", 0, Some(&map([("Version", 1.into())])))
 }
 
-fn requests_of(requests: impl IntoIterator<Item = (&'static str, Value)>) -> Vec<u8> {
+/// Encodes requests with consecutive sequence numbers, starting at 1.
+fn encode_requests(requests: impl IntoIterator<Item = (&'static str, Value)>) -> Vec<u8> {
     let numbered = (1..).zip(requests);
-    let encoded = numbered.flat_map(|(seq, (command, body))| request(command, seq, Some(&body)));
+    let encoded =
+        numbered.flat_map(|(seq, (command, body))| encode_request(command, seq, Some(&body)));
     encoded.collect()
 }
 
-/// A handshake, and then the same request without a body this many times.
-fn repeated(command: &str, count: u64) -> Vec<u8> {
-    let requests = (1..=count).flat_map(|seq| request(command, seq, None));
-    hello().into_iter().chain(requests).collect()
+/// A handshake followed by `count` requests for `command`, without a body.
+fn repeated_requests(command: &str, count: u64) -> Vec<u8> {
+    let requests = (1..=count).flat_map(|seq| encode_request(command, seq, None));
+    encode_handshake().into_iter().chain(requests).collect()
 }
 
-fn filters(name: &str, tags: Vec<(Value, Value)>) -> Value {
+fn member_filter(name: &str, tags: Vec<(Value, Value)>) -> Value {
     map([
         ("Name", name.into()),
         ("Status", "".into()),
@@ -420,33 +464,37 @@ fn filters(name: &str, tags: Vec<(Value, Value)>) -> Value {
     ])
 }
 
-/// Tag filters with expensive expressions that are not cached.
-fn many_tags(count: u32) -> Vec<(Value, Value)> {
+/// Tag filters whose regular expressions are expensive to compile. Each is unique, to defeat the agent's cache.
+fn expensive_tag_filters(count: u32) -> Vec<(Value, Value)> {
     let filter = |i| {
-        let expression = format!("\\w{{500}}{}", fresh());
-        (format!("k{i}").into(), expression.into())
+        let pattern = format!("\\w{{500}}{}", unique_id());
+        (format!("k{i}").into(), pattern.into())
     };
     (0..count).map(filter).collect()
 }
 
-fn stream(filter: &str) -> (&'static str, Value) {
+fn stream_request(filter: &str) -> (&'static str, Value) {
     ("stream", map([("Type", filter.into())]))
 }
 
-fn event(name: &str, bytes: usize) -> (&'static str, Value) {
+fn event_request(name: &str, payload_len: usize) -> (&'static str, Value) {
     let body = map([
         ("Coalesce", false.into()),
         ("Name", name.into()),
-        ("Payload", vec![b'x'; bytes].as_slice().into()),
+        ("Payload", vec![b'x'; payload_len].as_slice().into()),
     ]);
     ("event", body)
 }
 
-fn query(timeout_nanos: i64, nodes: &[String], tags: Vec<(Value, Value)>) -> (&'static str, Value) {
+fn query_request(
+    timeout_nanos: i64,
+    nodes: &[String],
+    tags: Vec<(Value, Value)>,
+) -> (&'static str, Value) {
     let body = map([
         ("FilterNodes", list(nodes.iter().cloned())),
         ("FilterTags", Value::Map(tags)),
-        ("Name", format!("q{}", fresh()).into()),
+        ("Name", format!("q{}", unique_id()).into()),
         ("RequestAck", true.into()),
         ("Timeout", timeout_nanos.into()),
     ]);

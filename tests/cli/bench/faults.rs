@@ -1,4 +1,5 @@
-//! Checks that `serfling bench` reports the truth about a fake agent with known faults.
+//! Checks that `serfling bench` reports accurately, by running it against a fake agent with injected faults: stalls,
+//! errors, and lost, duplicated or reordered events.
 //!
 //! The machine may be busy, so latencies are only compared with lower bounds that the fault guarantees.
 
@@ -11,148 +12,171 @@ use std::time::Duration;
 use rmpv::Value as Msgpack;
 use serde_json::Value;
 
-use super::{bench, count};
+use super::{report_count, run_bench};
 
 /// How the fake agent treats an `event` request.
 #[derive(Clone, Copy)]
-enum Behavior {
+enum EventBehavior {
     /// Accept the event, and deliver it this many times.
     Deliver(usize),
     /// Accept the event, and deliver it after the next one.
     Reorder,
     /// Accept and deliver the event after a delay, which also holds up the requests behind it.
     Delay(Duration),
+    /// Respond with an error, and do not deliver the event.
     Reject,
     /// Never respond.
     Ignore,
 }
 
-const NORMAL: Behavior = Behavior::Deliver(1);
+const NORMAL: EventBehavior = EventBehavior::Deliver(1);
 
 #[derive(Default)]
-struct State {
-    events: u64,
-    /// Sockets with a stream, and its `Seq`.
+struct FakeAgentState {
+    event_count: u64,
+    /// Each subscribed socket, with the `Seq` of its stream.
     subscribers: Vec<(TcpStream, Msgpack)>,
+    /// Payloads to deliver after the next event.
     held_back: Vec<Msgpack>,
 }
 
-/// Starts an agent that chooses a behavior from the number of each event, and returns its address.
-fn fake_agent(behavior: fn(u64) -> Behavior) -> String {
+/// Starts a fake agent and returns its RPC address. The callback chooses how to treat each event, given its
+/// zero-based index.
+fn start_fake_agent(choose_behavior: fn(u64) -> EventBehavior) -> String {
     let listener = TcpListener::bind("127.0.0.1:0").unwrap();
     let address = listener.local_addr().unwrap().to_string();
-    let state = Arc::new(Mutex::new(State::default()));
+    let state = Arc::new(Mutex::new(FakeAgentState::default()));
     std::thread::spawn(move || {
         for socket in listener.incoming().flatten() {
             let state = Arc::clone(&state);
-            std::thread::spawn(move || serve(&socket, &state, behavior));
+            std::thread::spawn(move || serve_connection(&socket, &state, choose_behavior));
         }
     });
     address
 }
 
 /// Serves one connection until it closes. Every command that the tests send has a body.
-fn serve(socket: &TcpStream, state: &Mutex<State>, behavior: fn(u64) -> Behavior) {
+fn serve_connection(
+    socket: &TcpStream,
+    state: &Mutex<FakeAgentState>,
+    behavior: fn(u64) -> EventBehavior,
+) {
     socket.set_nodelay(true).unwrap();
     let mut reader = BufReader::new(socket);
-    let mut read = || rmpv::decode::read_value(&mut reader).ok();
-    while let (Some(header), Some(body)) = (read(), read()) {
+    let mut read_value = || rmpv::decode::read_value(&mut reader).ok();
+    while let (Some(header), Some(body)) = (read_value(), read_value()) {
         let (seq, mut state) = (&header["Seq"], state.lock().unwrap());
         let mut error = "";
         match header["Command"].as_str().unwrap() {
             "stream" => (state.subscribers).push((socket.try_clone().unwrap(), seq.clone())),
             "event" => {
-                let behavior = behavior(state.events);
-                state.events += 1;
+                let behavior = behavior(state.event_count);
+                state.event_count += 1;
                 let payload = body["Payload"].clone();
                 match behavior {
-                    Behavior::Deliver(copies) => state.deliver(vec![payload; copies]),
-                    Behavior::Reorder => state.held_back.push(payload),
-                    Behavior::Delay(delay) => {
+                    EventBehavior::Deliver(copies) => state.deliver(vec![payload; copies]),
+                    EventBehavior::Reorder => state.held_back.push(payload),
+                    EventBehavior::Delay(delay) => {
                         std::thread::sleep(delay);
                         state.deliver(vec![payload]);
                     }
-                    Behavior::Reject => error = "out of luck",
-                    Behavior::Ignore => continue,
+                    EventBehavior::Reject => error = "out of luck",
+                    EventBehavior::Ignore => continue,
                 }
             }
             _ => {}
         }
-        send(socket, seq, error, None);
+        send_response(socket, seq, error, None);
     }
 }
 
-impl State {
+impl FakeAgentState {
+    /// Sends `payloads` to every subscriber, followed by any payloads that were held back.
     fn deliver(&mut self, payloads: Vec<Msgpack>) {
         for payload in payloads.into_iter().chain(self.held_back.drain(..)) {
             let fields = [("Event", "user".into()), ("Payload", payload)];
             let record = Msgpack::Map(fields.map(|(key, value)| (key.into(), value)).to_vec());
             for (socket, seq) in &self.subscribers {
-                send(socket, seq, "", Some(&record));
+                send_response(socket, seq, "", Some(&record));
             }
         }
     }
 }
 
-fn send(mut socket: &TcpStream, seq: &Msgpack, error: &str, body: Option<&Msgpack>) {
+fn send_response(mut socket: &TcpStream, seq: &Msgpack, error: &str, body: Option<&Msgpack>) {
     let header = vec![("Error".into(), error.into()), ("Seq".into(), seq.clone())];
     let mut bytes = Vec::new();
     for value in [&Msgpack::Map(header)].into_iter().chain(body) {
         rmpv::encode::write_value(&mut bytes, value).unwrap();
     }
-    // The run may have ended.
+    // The benchmark may already have disconnected.
     let _ = socket.write_all(&bytes);
 }
 
-/// Runs one client against a fake agent. Returns the exit status, the JSON report and standard error.
-fn run(behavior: fn(u64) -> Behavior, arguments: &str) -> (i32, Value, String) {
+/// Runs the benchmark with one client against a fake agent. Returns the exit code, the JSON report and standard
+/// error.
+fn run_against_fake(behavior: fn(u64) -> EventBehavior, arguments: &str) -> (i32, Value, String) {
     let arguments = format!("-format=json -clients=1 {arguments}");
     let arguments: Vec<_> = arguments.split(' ').collect();
     let Output {
         status,
         stdout,
         stderr,
-    } = bench(&fake_agent(behavior), &arguments);
+    } = run_bench(&start_fake_agent(behavior), &arguments);
     let stderr = String::from_utf8(stderr).unwrap();
     let report = serde_json::from_slice(&stdout).unwrap_or_else(|_| panic!("no report: {stderr}"));
     (status.code().unwrap(), report, stderr)
 }
 
-fn millis(report: &Value, statistic: &str) -> f64 {
+/// A response time statistic from the report, converted from microseconds to milliseconds.
+fn response_millis(report: &Value, statistic: &str) -> f64 {
     report["response"][statistic].as_f64().unwrap() / 1e3
 }
 
 #[test]
-fn requests_that_are_due_during_a_final_stall_are_measured() {
-    let stall = |number| match number {
-        200 => Behavior::Delay(Duration::from_secs(2)),
+fn requests_scheduled_during_final_stall_are_measured() {
+    let stall_once = |event_index| match event_index {
+        200 => EventBehavior::Delay(Duration::from_secs(2)),
         _ => NORMAL,
     };
-    let (status, report, _) = run(stall, "-rate=300 -duration=1s -timeout=60s event");
-    assert_eq!((status, count(&report, "answered")), (0, 300), "{report}");
-    assert!(millis(&report, "p90") > 1500.0, "{report}");
+    let (exit_code, report, _) =
+        run_against_fake(stall_once, "-rate=300 -duration=1s -timeout=60s event");
+    assert_eq!(
+        (exit_code, report_count(&report, "answered")),
+        (0, 300),
+        "{report}"
+    );
+    // The last third of the requests is scheduled during the stall. Omitting them would leave the 90th percentile
+    // low.
+    assert!(response_millis(&report, "p90") > 1500.0, "{report}");
 }
 
 #[test]
-fn requests_to_an_agent_that_stays_silent_are_unanswered() {
-    let silence = |number| match number {
+fn requests_to_silent_agent_count_as_unanswered() {
+    let fall_silent = |event_index| match event_index {
         ..20 => NORMAL,
-        _ => Behavior::Ignore,
+        _ => EventBehavior::Ignore,
     };
-    let (status, report, stderr) = run(silence, "-rate=250 -duration=1s -timeout=3s event");
-    let unanswered = count(&report, "unanswered");
-    assert_eq!(count(&report, "answered") + unanswered, 250, "{report}");
-    assert!(unanswered >= 230, "{report}");
-    assert!(millis(&report, "p50") > 3000.0, "{report}");
-    assert_eq!(status, 1);
+    let (exit_code, report, stderr) =
+        run_against_fake(fall_silent, "-rate=250 -duration=1s -timeout=3s event");
+    let unanswered_count = report_count(&report, "unanswered");
+    assert_eq!(
+        report_count(&report, "answered") + unanswered_count,
+        250,
+        "{report}"
+    );
+    assert!(unanswered_count >= 230, "{report}");
+    assert!(response_millis(&report, "p50") > 3000.0, "{report}");
+    assert_eq!(exit_code, 1);
     assert!(stderr.contains("requests had no response"), "{stderr}");
 }
 
 #[test]
 fn missed_rate_causes_a_warning() {
-    let slow = |_| Behavior::Delay(Duration::from_millis(5));
-    let (status, report, stderr) = run(slow, "-rate=1000 -duration=100ms -timeout=60s event");
-    assert_eq!(status, 0, "{stderr}");
+    let delay_all = |_| EventBehavior::Delay(Duration::from_millis(5));
+    let (exit_code, report, stderr) =
+        run_against_fake(delay_all, "-rate=1000 -duration=100ms -timeout=60s event");
+    assert_eq!(exit_code, 0, "{stderr}");
     let warning = "the requested rate was not reached";
     assert!(stderr.contains(warning), "{stderr}");
     assert!(report["warnings"].to_string().contains(warning), "{report}");
@@ -161,62 +185,79 @@ fn missed_rate_causes_a_warning() {
 #[test]
 #[ignore = "slow"]
 fn lost_duplicate_and_reordered_events_are_counted_separately() {
-    let faulty = |number| match number % 10 {
-        1 | 9 => Behavior::Deliver(0),
-        2 | 3 => Behavior::Deliver(2),
-        5 => Behavior::Reorder,
+    let inject_faults = |event_index| match event_index % 10 {
+        1 | 9 => EventBehavior::Deliver(0),
+        2 | 3 => EventBehavior::Deliver(2),
+        5 => EventBehavior::Reorder,
         _ => NORMAL,
     };
-    let load = "-requests=100 -duration=60s -timeout=5s -subscribers=3 -threads=2";
-    let (status, report, stderr) = run(faulty, &format!("{load} -threshold=lost==0 fan-out"));
-    let counts = ["delivered", "lost", "duplicates", "reordered"].map(|name| count(&report, name));
+    let load_flags = "-requests=100 -duration=60s -timeout=5s -subscribers=3 -threads=2";
+    let (exit_code, report, stderr) = run_against_fake(
+        inject_faults,
+        &format!("{load_flags} -threshold=lost==0 fan-out"),
+    );
+    let counts =
+        ["delivered", "lost", "duplicates", "reordered"].map(|name| report_count(&report, name));
+    // Of 100 events, 20 are lost, 20 duplicated and 10 reordered, for each of 3 subscribers.
     assert_eq!(counts, [240, 60, 60, 30], "{report}");
-    assert_eq!(status, 99);
+    assert_eq!(exit_code, 99);
     let violation = "Threshold not met: lost==0 (lost was 60)";
     assert!(stderr.contains(violation), "{stderr}");
 }
 
 #[test]
 fn rejected_request_is_reported_and_is_not_a_loss() {
-    let one_error = |number| match number {
-        0 => Behavior::Reject,
+    let reject_first = |event_index| match event_index {
+        0 => EventBehavior::Reject,
         _ => NORMAL,
     };
-    let load = "-requests=50 -duration=60s -subscribers=2 fan-out";
-    let (status, report, stderr) = run(one_error, load);
-    let counts = ["answered", "errors", "delivered", "lost"].map(|name| count(&report, name));
-    assert_eq!((status, counts), (1, [49, 1, 98, 0]), "{report}");
+    let arguments = "-requests=50 -duration=60s -subscribers=2 fan-out";
+    let (exit_code, report, stderr) = run_against_fake(reject_first, arguments);
+    let counts =
+        ["answered", "errors", "delivered", "lost"].map(|name| report_count(&report, name));
+    assert_eq!((exit_code, counts), (1, [49, 1, 98, 0]), "{report}");
     let message = "rejected 1 of 50 requests. The first error was: out of luck";
     assert!(stderr.contains(message), "{stderr}");
 }
 
 #[test]
 fn intervals_cover_the_whole_run() {
-    let load = "-rate=200 -duration=1s -interval=250ms -timeout=60s -clients=4 -threads=2";
+    let load_flags = "-rate=200 -duration=1s -interval=250ms -timeout=60s -clients=4 -threads=2";
     let thresholds = "-threshold=answered>=200 -threshold=max<1m";
-    let (status, report, stderr) = run(|_| NORMAL, &format!("{load} {thresholds} event"));
-    assert_eq!(status, 0, "{stderr}");
+    let (exit_code, report, stderr) =
+        run_against_fake(|_| NORMAL, &format!("{load_flags} {thresholds} event"));
+    assert_eq!(exit_code, 0, "{stderr}");
     let intervals = report["intervals"].as_array().unwrap();
     assert_eq!(intervals.len(), 4, "{report}");
-    let answered = intervals.iter().map(|interval| count(interval, "answered"));
-    assert_eq!(answered.sum::<u64>(), 200, "{report}");
+    let response_counts = intervals
+        .iter()
+        .map(|interval| report_count(interval, "answered"));
+    assert_eq!(response_counts.sum::<u64>(), 200, "{report}");
 }
 
 #[test]
 #[ignore = "slow"]
 fn sweep_stays_below_the_capacity_of_the_agent() {
-    let slow = |_| Behavior::Delay(Duration::from_millis(10));
-    let directory = tempfile::tempdir().unwrap();
-    let plot = directory.path().join("sweep.svg");
-    let load = "-sweep=10s -rate=40 -duration=500ms -timeout=60s";
-    let (status, sweep, stderr) = run(slow, &format!("{load} -plot={} event", plot.display()));
-    // The agent completes at most 100 requests per second, and on a starved machine none of the rates is sustained.
-    let highest = sweep["highest_sustained_rate"].as_u64();
-    assert!(highest.is_none_or(|rate| rate < 115), "{sweep}");
-    assert_eq!(status, if highest.is_some() { 0 } else { 99 }, "{stderr}");
-    let steps = sweep["steps"].as_array().unwrap();
-    assert!(steps.len() >= 3, "{sweep}");
-    assert_eq!(steps.last().unwrap()["sustained"], false, "{sweep}");
-    let svg = std::fs::read_to_string(plot).unwrap();
+    let delay_all = |_| EventBehavior::Delay(Duration::from_millis(10));
+    let dir = tempfile::tempdir().unwrap();
+    let plot_path = dir.path().join("sweep.svg");
+    let load_flags = "-sweep=10s -rate=40 -duration=500ms -timeout=60s";
+    let (exit_code, report, stderr) = run_against_fake(
+        delay_all,
+        &format!("{load_flags} -plot={} event", plot_path.display()),
+    );
+    // At 10 ms per request, the agent completes at most 100 requests per second. On a starved machine, no rate may
+    // be sustained at all, which exits with 99.
+    let highest_rate = report["highest_sustained_rate"].as_u64();
+    assert!(highest_rate.is_none_or(|rate| rate < 115), "{report}");
+    assert_eq!(
+        exit_code,
+        if highest_rate.is_some() { 0 } else { 99 },
+        "{stderr}"
+    );
+    let steps = report["steps"].as_array().unwrap();
+    assert!(steps.len() >= 3, "{report}");
+    assert_eq!(steps.last().unwrap()["sustained"], false, "{report}");
+    let svg = std::fs::read_to_string(plot_path).unwrap();
     assert_eq!(svg.matches("<circle").count(), 2 * steps.len(), "{svg}");
 }

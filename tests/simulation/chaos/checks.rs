@@ -1,126 +1,139 @@
-//! Invariants that are checked at every step, after all faults have stopped, and once the cluster is idle.
+//! The invariants of a chaos run. Some are checked at every step, some after all faults have stopped, and some once
+//! the cluster is idle.
 
 use std::net::SocketAddr;
 use std::time::Duration;
 
 use serfling::cluster::Output;
-use serfling::model::{Event, Member, MemberEventKind, Outcome, RpcFigures};
+use serfling::model::{Event, Member, MemberEventKind, OperationOutcome, RpcStats};
 use serfling::node::NodeEvent;
 
-use super::{Chaos, Later, SECOND, Weather};
-use crate::client::{Client, Subscription};
+use super::{ChaosRun, DeferredAction, FaultProfile, SECOND};
+use crate::client::{SimClient, Subscription};
 use crate::ledger::ProcessId;
 
 /// Time limit for the cluster to recover.
 const RECOVERY_TIME_MAX: Duration = Duration::from_secs(900);
-/// Longer than any query, suspicion or stream.
-const QUIET: Duration = Duration::from_secs(90);
-/// Timers of an idle node: a probe with its two deadlines, push/pull, gossip, reap and reconnect.
+/// Long enough for every query, suspicion and stream to time out.
+const DRAIN_TIME: Duration = Duration::from_secs(90);
+/// Number of timers that an idle node may hold: a probe with its two deadlines, push/pull, gossip, reap and
+/// reconnect.
 const IDLE_TIMERS_MAX: usize = 8;
 /// Maximum number of streams that a node uses to reconnect to absent members.
 const RECONNECT_STREAMS_MAX: usize = 16;
 
-/// More events than this at one instant are a burst or a catch-up.
-const RECORDS_AT_ONCE_MAX: usize = 100;
+/// More events than this at one instant indicate a burst or a catch-up.
+const RECORDS_PER_INSTANT_MAX: usize = 100;
 
-/// Checks at every step.
-impl Chaos {
-    /// Checks the outputs of a node until there are no new ones.
-    pub(super) fn observe(&mut self, node: usize) {
-        if node >= self.world.strangers_from {
-            return self.assert_apart();
+/// Invariants that are checked at every step.
+impl ChaosRun {
+    /// Exchanges data between a node and its clients and handles the node's events until nothing more happens,
+    /// checking the invariants along the way.
+    pub(super) fn pump_and_check(&mut self, node: usize) {
+        if node >= self.sim.first_foreign_node {
+            return self.assert_foreign_cluster_isolated();
         }
         loop {
-            let written = self.pump_client_requests(node);
-            self.world.settle(node);
-            let quiet = !self.handle_all(node) && !written;
-            let Some(process) = self.world.get_mut(node) else {
+            let did_send_requests = self.pump_client_requests(node);
+            self.sim.process_pending(node);
+            let is_idle = !self.drain_node_events(node) && !did_send_requests;
+            let Some(process) = self.sim.get_mut(node) else {
                 return;
             };
             let id = (node, process.run);
-            self.ledger
-                .assert_clocks_monotonic(id, self.world.serf(node));
-            let read = self.pump_client_responses(node);
-            if quiet && !read {
+            self.ledger.assert_clocks_monotonic(id, self.sim.serf(node));
+            let did_read_responses = self.pump_client_responses(node);
+            if is_idle && !did_read_responses {
                 return;
             }
         }
     }
 
-    /// Handles a node's reports so far. Returns whether there were any.
-    pub(super) fn handle_all(&mut self, node: usize) -> bool {
-        let Some(process) = self.world.get_mut(node) else {
+    /// Handles a node's pending events. Returns whether there were any.
+    pub(super) fn drain_node_events(&mut self, node: usize) -> bool {
+        let Some(process) = self.sim.get_mut(node) else {
             return false;
         };
-        assert_eq!(process.hub.unmoved(), None, "n{node} sleeps on it");
+        assert_eq!(
+            process.core.find_unpolled_output(),
+            None,
+            "n{node} is about to sleep on pending work"
+        );
         let id = (node, process.run);
-        let mut told = std::mem::take(&mut process.told);
-        told.extend(process.take_told());
-        let any = !told.is_empty();
-        if told.len() > RECORDS_AT_ONCE_MAX && process.hub.sessions().figures().dropped > 0 {
-            // Simulated clients cannot read between the turns of one instant, so a long catch-up overflows their queues.
+        let mut events = std::mem::take(&mut process.events);
+        events.extend(process.take_events());
+        let had_events = !events.is_empty();
+        if events.len() > RECORDS_PER_INSTANT_MAX && process.core.sessions().rpc_stats().dropped > 0
+        {
+            // Simulated clients cannot read between the event loop iterations of one instant, so a long catch-up
+            // overflows their queues.
             let clients = self.clients.values_mut();
             for client in clients.filter(|client| client.node == node) {
                 client.was_stalled = true;
             }
         }
-        for event in told {
-            self.hear(id, event);
+        for event in events {
+            self.handle_node_event(id, event);
         }
-        any
+        had_events
     }
 
-    fn hear(&mut self, id: ProcessId, event: NodeEvent) {
-        let delays = self.world.stream_delays.get_or_insert_default();
+    fn handle_node_event(&mut self, id: ProcessId, event: NodeEvent) {
+        let delays = self.sim.stream_delays.get_or_insert_default();
         self.history.record_stream_delays(delays);
-        self.history.observe(id, self.world.now, &event);
+        self.history.record_node_event(id, self.sim.now, &event);
         match event {
             NodeEvent::Output(Output::EventsLost { sender, count }) => {
                 self.trace(format_args!(
                     "n{} has lost {count} events of {sender}",
                     id.0
                 ));
-                // A failed key rotation isolates nodes, and its repair restarts them.
-                let is_only_lossy = self.weather == Weather::Lossy && self.keys.is_none();
+                // Packet loss alone must never lose events. Encrypted runs are exempt, because a failed key rotation
+                // isolates nodes and its repair restarts them.
+                let is_only_lossy =
+                    self.profile == FaultProfile::Lossy && self.key_operator.is_none();
                 assert!(
-                    self.weather != Weather::Calm && !is_only_lossy,
+                    self.profile != FaultProfile::NoFaults && !is_only_lossy,
                     "n{} has lost {count} events of {sender}, which a sync should have repaired",
                     id.0
                 );
             }
             NodeEvent::Event(event) => {
                 if let Event::Member(event) = &event {
-                    self.assert_no_stranger(id.0, &event.members);
-                    let names: Vec<_> = event.members.iter().map(|m| &*m.name).collect();
+                    self.assert_no_foreign_member(id.0, &event.members);
+                    let names: Vec<_> = event.members.iter().map(|member| &*member.name).collect();
                     self.trace(format_args!(
                         "n{} tells {} {names:?}",
                         id.0,
                         event.kind.as_str()
                     ));
                 }
-                self.ledger.told(id, &event);
+                self.ledger.record_event(id, &event);
                 if let Event::Member(event) = &event
                     && event.kind == MemberEventKind::Failed
                 {
-                    let names: Vec<_> = event.members.iter().map(|m| &*m.name).collect();
+                    let names: Vec<_> = event.members.iter().map(|member| &*member.name).collect();
                     self.trace(format_args!("n{} takes {names:?} for failed", id.0));
-                    // A node that has left may be reported as failed by nodes that missed the leave. The same applies to the old
-                    // address of a node that has moved.
-                    let runs = |member: &Member| {
+                    // Only reports about live members count as false failures. A node that has left may be reported
+                    // as failed by peers that missed the leave, and so may the old address of a node that has moved.
+                    let is_live = |member: &Member| {
                         let addr = SocketAddr::new(member.addr, member.port);
-                        let number = member.name[1..].parse();
-                        number.is_ok_and(|n| self.up(n) && self.world.address(n) == addr)
+                        let index = member.name[1..].parse();
+                        index.is_ok_and(|node| {
+                            self.is_responsive(node) && self.sim.current_addr(node) == addr
+                        })
                     };
                     assert!(
-                        self.weather != Weather::Calm || !event.members.iter().any(runs),
-                        "n{} takes {names:?} for failed in calm weather",
+                        self.profile != FaultProfile::NoFaults
+                            || !event.members.iter().any(is_live),
+                        "n{} reported {names:?} as failed although no faults were injected",
                         id.0
                     );
                 }
             }
             NodeEvent::Left => {
                 self.trace(format_args!("n{} has left", id.0));
-                self.after(SECOND, Later::Stop(id));
+                self.schedule(SECOND, DeferredAction::Stop(id));
             }
             NodeEvent::Output(Output::Evicted { reason }) => {
                 panic!("n{} is evicted: {reason}", id.0)
@@ -129,139 +142,153 @@ impl Chaos {
                 operation_id,
                 outcome,
             }) => {
-                if let Outcome::Keys { report, error } = &outcome {
+                if let OperationOutcome::Keys { report, error } = &outcome {
                     self.handle_key_report(id, operation_id, report, error.as_ref());
                 }
-                if self.leaves.remove(&(id, operation_id)) {
+                if self.pending_leaves.remove(&(id, operation_id)) {
                     self.trace(format_args!("n{} has left", id.0));
-                    self.after(SECOND, Later::Stop(id));
+                    self.schedule(SECOND, DeferredAction::Stop(id));
                 }
-                if self.joins.remove(&(id, operation_id))
-                    && matches!(outcome, Outcome::Joined { count: 0, .. })
+                if self.pending_joins.remove(&(id, operation_id))
+                    && matches!(outcome, OperationOutcome::Joined { count: 0, .. })
                 {
-                    self.after(5 * SECOND, Later::Join(id));
+                    self.schedule(5 * SECOND, DeferredAction::Join(id));
                 }
             }
-            // Responses to queries of disconnected clients, and events that need real sockets.
+            // Ignore responses to queries of disconnected clients, and events that need real sockets.
             _ => {}
         }
     }
 }
 
-/// Checks at the end.
-impl Chaos {
-    /// Stops all faults. All nodes must then converge, and every guarantee must have been met.
-    pub(super) fn rest(&mut self) {
-        self.resting = true;
-        self.world.network.heal();
-        self.calm_network();
-        self.later
-            .retain(|(_, later)| matches!(later, Later::Join(_) | Later::Look(_) | Later::Stop(_)));
-        let nodes: Vec<_> = self.world.running().collect();
+/// Invariants that are checked after the faults have stopped.
+impl ChaosRun {
+    /// Stops all faults, then waits until the nodes have converged and every delivery guarantee has been met.
+    pub(super) fn heal_and_recover(&mut self) {
+        self.is_recovering = true;
+        self.sim.network.heal();
+        self.restore_network();
+        self.deferred_actions.retain(|(_, action)| {
+            matches!(
+                action,
+                DeferredAction::Join(_) | DeferredAction::CheckRejoin(_) | DeferredAction::Stop(_)
+            )
+        });
+        let nodes: Vec<_> = self.sim.running_nodes().collect();
         for node in nodes {
-            self.world.disks.entry(node).or_default().full = false;
-            if self.world.node(node).paused {
-                self.world.resume(node);
+            self.sim.disks.entry(node).or_default().is_full = false;
+            if self.sim.node(node).is_paused {
+                self.sim.resume(node);
             }
-            self.observe(node);
+            self.pump_and_check(node);
         }
         for client in self.clients.values_mut() {
-            client.stalled = false;
+            client.is_stalled = false;
         }
-        // If all nodes died at once, too few may be left for a meaningful check.
-        for node in 0..self.options.nodes / 2 {
-            if self.world.get(node).is_none() {
-                self.start(node);
+        // After a mass crash, too few nodes may be left for a meaningful check, so ensure that at least half are
+        // running.
+        for node in 0..self.options.node_count / 2 {
+            if self.sim.get(node).is_none() {
+                self.start_node(node);
             }
         }
-        self.settle_keys();
-        self.summary.rest = self.wait_for_recovery();
+        self.finish_key_rotation();
+        self.summary.recovery_time = self.wait_for_recovery();
         let totals = self.history.totals;
-        (self.summary.deliveries, self.summary.lost) = (totals.delivered, totals.reported);
+        (self.summary.delivery_count, self.summary.lost_events) =
+            (totals.delivered_count, totals.reported_lost);
     }
 
     /// Waits until the cluster has recovered. Returns how long that took.
     pub(super) fn wait_for_recovery(&mut self) -> Duration {
-        let begin = self.world.now;
-        while let Some(wrong) = self.unwell() {
+        let start = self.sim.now;
+        while let Some(problem) = self.find_recovery_blocker() {
             assert!(
-                self.world.now - begin < RECOVERY_TIME_MAX,
-                "the cluster did not recover: {wrong}"
+                self.sim.now - start < RECOVERY_TIME_MAX,
+                "the cluster did not recover: {problem}"
             );
-            self.pass(5 * SECOND);
+            self.advance(5 * SECOND);
         }
-        self.world.now - begin
+        self.sim.now - start
     }
 
-    fn unwell(&mut self) -> Option<String> {
-        let now = self.world.now;
-        let stopping = |(_, later): &(_, Later)| matches!(later, Later::Stop(_));
-        if self.later.iter().any(stopping) {
+    /// Describes a reason why the cluster does not yet count as recovered, if any.
+    fn find_recovery_blocker(&mut self) -> Option<String> {
+        let now = self.sim.now;
+        let is_stop = |(_, action): &(_, DeferredAction)| matches!(action, DeferredAction::Stop(_));
+        if self.deferred_actions.iter().any(is_stop) {
             return Some("a node has left and still runs".to_owned());
         }
-        let late = |client: &Client| {
-            let process = self.world.get(client.node);
-            let dropped = process.map_or(0, |process| process.hub.sessions().figures().dropped);
+        let client_problem = |client: &SimClient| {
+            let process = self.sim.get(client.node);
+            let dropped_count =
+                process.map_or(0, |process| process.core.sessions().rpc_stats().dropped);
             client
-                .overdue(now - SECOND, dropped)
-                .or_else(|| self.behind(client))
-                .map(|what| format!("a client of n{}: {what}", client.node))
+                .find_overdue(now - SECOND, dropped_count)
+                .or_else(|| self.find_lagging_stream(client))
+                .map(|description| format!("a client of n{}: {description}", client.node))
         };
-        let wrong = self.clients.values().find_map(late);
-        let wrong = wrong.or_else(|| self.world.disagreement());
-        wrong.or_else(|| self.history.unreported_loss())
+        let problem = self.clients.values().find_map(client_problem);
+        let problem = problem.or_else(|| self.sim.find_disagreement());
+        problem.or_else(|| self.history.find_unreported_loss())
     }
 
     /// Describes a client's stream that lags behind its node's events, if any.
-    fn behind(&self, client: &Client) -> Option<String> {
+    fn find_lagging_stream(&self, client: &SimClient) -> Option<String> {
         if client.was_stalled {
             return None;
         }
-        let told = self.ledger.processes[&(client.node, client.run)].told.len();
+        let delivered_count = self.ledger.processes[&(client.node, client.run)]
+            .delivered_events
+            .len();
         client.subscriptions.values().find_map(|subscription| {
             let Subscription::Events(stream) = subscription else {
                 return None;
             };
-            let shown = stream.next.unwrap_or(stream.starts.1);
-            (shown < told).then(|| format!("a stream shows {shown} events of {told}"))
+            let streamed_count = stream.next_index.unwrap_or(stream.start_range.1);
+            (streamed_count < delivered_count)
+                .then(|| format!("a stream shows {streamed_count} events of {delivered_count}"))
         })
     }
 
-    /// Closes all clients. The nodes must then free all state held for clients and peers.
-    pub(super) fn go_quiet(&mut self) {
-        let keys: Vec<_> = self.clients.keys().copied().collect();
-        keys.into_iter().for_each(|key| self.vanish(key));
-        self.pass(QUIET);
+    /// Disconnects all clients, then checks that the nodes free all state held for clients and peers.
+    pub(super) fn assert_state_released(&mut self) {
+        let client_keys: Vec<_> = self.clients.keys().copied().collect();
+        client_keys
+            .into_iter()
+            .for_each(|client_key| self.disconnect_client(client_key));
+        self.advance(DRAIN_TIME);
         // Wait for an instant at which no probe or push/pull is in flight.
-        let begin = self.world.now;
-        while let Some(wrong) = self.holding() {
+        let start = self.sim.now;
+        while let Some(problem) = self.find_leaked_state() {
             assert!(
-                self.world.now - begin < 60 * SECOND,
-                "it does not go: {wrong}"
+                self.sim.now - start < 60 * SECOND,
+                "state was not released: {problem}"
             );
-            self.pass(Duration::from_millis(130));
+            self.advance(Duration::from_millis(130));
         }
     }
 
-    fn holding(&self) -> Option<String> {
-        self.world.running().find_map(|node| {
-            let process = self.world.get(node)?;
-            let held = process.hub.sessions().gauges();
-            if held != RpcFigures::default() {
-                return Some(format!("n{node} holds {held:?}"));
+    /// Describes a node that holds more state than an idle node should, if any.
+    fn find_leaked_state(&self) -> Option<String> {
+        self.sim.running_nodes().find_map(|node| {
+            let process = self.sim.get(node)?;
+            let gauges = process.core.sessions().gauges();
+            if gauges != RpcStats::default() {
+                return Some(format!("n{node} holds {gauges:?}"));
             }
-            let held = process.hub.cluster().gauges();
-            // Nodes keep trying to reconnect to absent members.
-            let streams = held.gossip.streams + held.gossip.joins;
-            let nothing = streams.saturating_sub(2 * RECONNECT_STREAMS_MAX)
-                + held.gossip.relays
-                + held.gossip.merges
-                + held.gossip.broadcasts
-                + held.gossip.held_bytes
-                + held.held;
-            let timers = held.gossip.timers;
-            (nothing > 0 || timers > IDLE_TIMERS_MAX + streams)
-                .then(|| format!("n{node} holds {held:?}"))
+            let gauges = process.core.cluster().gauges();
+            // Nodes keep trying to reconnect to absent members, so allow for those streams and their timers.
+            let stream_count = gauges.gossip.streams + gauges.gossip.joins;
+            let leaked_count = stream_count.saturating_sub(2 * RECONNECT_STREAMS_MAX)
+                + gauges.gossip.relays
+                + gauges.gossip.merges
+                + gauges.gossip.broadcasts
+                + gauges.gossip.buffered_bytes
+                + gauges.pending_items;
+            let timer_count = gauges.gossip.timers;
+            (leaked_count > 0 || timer_count > IDLE_TIMERS_MAX + stream_count)
+                .then(|| format!("n{node} holds {gauges:?}"))
         })
     }
 }

@@ -8,153 +8,166 @@ use std::time::Duration;
 use rand::RngExt;
 use serfling::cluster::Cluster as _;
 
-use super::{Chaos, Later, Options, Summary, TICK, Weather};
+use super::{ChaosOptions, ChaosRun, ChaosSummary, DeferredAction, FaultProfile, TICK};
 
-/// Duration of churn between pauses in a long run.
-const CHANGING: Duration = Duration::from_secs(45 * 60);
-/// How long nodes remember failed and left members. It is short so that the simulation covers reaping.
+/// Longest period of churn between two pauses. Short runs use a quarter of their duration instead.
+const CHURN_PERIOD: Duration = Duration::from_secs(45 * 60);
+/// How long nodes retain failed and left members. It is short so that the simulation covers reaping.
 const RETENTION: Duration = Duration::from_secs(5 * 60);
-/// Longer than it takes to reap members and expire intents.
-const FORGETTING: Duration = Duration::from_secs(6 * 60);
+/// Extra time after `RETENTION`, long enough for nodes to reap members and expire buffered intents.
+const REAP_TIME: Duration = Duration::from_secs(6 * 60);
 /// Allowed growth of resident memory, in bytes. Event buffers fill up, and the heap fragments.
-const GROWTH_BYTES_MAX: usize = 16 * 1024 * 1024;
+const RSS_GROWTH_BYTES_MAX: usize = 16 * 1024 * 1024;
 
 /// Runs the churn simulation for one seed.
-pub(crate) fn run(options: Options) -> Summary {
-    let mut chaos = Chaos::new(options);
-    chaos.weather = Weather::Changing;
+pub(crate) fn run(options: ChaosOptions) -> ChaosSummary {
+    let mut chaos = ChaosRun::new(options);
+    chaos.profile = FaultProfile::Churn;
     chaos.retention = Some(RETENTION);
-    chaos.start_all();
-    let begin = chaos.world.now;
-    let changing = CHANGING.min(options.time / 4);
+    chaos.start_all_nodes();
+    let start = chaos.sim.now;
+    let churn_period = CHURN_PERIOD.min(options.duration / 4);
     let mut baseline = None;
-    while chaos.world.now < begin + options.time {
-        let end = chaos.world.now + changing;
-        while chaos.world.now < end {
-            chaos.change();
-            chaos.pass(TICK);
+    while chaos.sim.now < start + options.duration {
+        let end = chaos.sim.now + churn_period;
+        while chaos.sim.now < end {
+            chaos.apply_churn();
+            chaos.advance(TICK);
         }
-        chaos.settle();
-        let resident = chaos.resident_bytes();
+        chaos.quiesce();
+        let resident_bytes = chaos.resident_bytes();
         println!(
             "{:4} min, seed {}: {} packets, {} faults, {} nodes ever, all well after {} s, {} KiB resident",
-            (chaos.world.now - begin).as_secs() / 60,
+            (chaos.sim.now - start).as_secs() / 60,
             options.seed,
-            chaos.world.packets,
-            chaos.summary.faults,
-            chaos.nodes,
-            chaos.summary.rest.as_secs(),
-            resident >> 10,
+            chaos.sim.packets_sent,
+            chaos.summary.fault_count,
+            chaos.nodes_created,
+            chaos.summary.recovery_time.as_secs(),
+            resident_bytes >> 10,
         );
-        let before = *baseline.get_or_insert(resident);
+        let baseline_bytes = *baseline.get_or_insert(resident_bytes);
         assert!(
-            resident <= before + GROWTH_BYTES_MAX,
-            "{resident} bytes are resident, {before} were the first time"
+            resident_bytes <= baseline_bytes + RSS_GROWTH_BYTES_MAX,
+            "{resident_bytes} bytes are resident, {baseline_bytes} were at the first pause"
         );
     }
-    chaos.count();
+    chaos.record_traffic();
     chaos.summary
 }
 
-impl Chaos {
-    /// Applies one tick's random changes.
-    fn change(&mut self) {
+impl ChaosRun {
+    /// Runs one tick of the client workload and injects at most one fault. With 600 ticks per minute, the faults
+    /// below add up to about two per minute.
+    fn apply_churn(&mut self) {
         if self.chance(0.01) {
-            self.connect();
+            self.connect_client();
         }
         if self.chance(0.05) {
             self.step_random_client();
         }
         self.drive_key_rotation();
         match self.rng.random_range(0..100_000) {
-            0..=79 => self.strike(),
+            0..=79 => self.crash_random_node(),
             80..=139 => self.leave_random_node(),
             140..=179 => self.add_temporary_node(),
-            180..=229 => self.pause_one(),
+            180..=229 => self.pause_random_node(),
             230..=279 => self.degrade_network(),
-            280..=299 if !self.divided => self.divide(),
+            280..=299 if !self.is_partitioned => self.partition_network(),
             300..=329 => self.fill_disk(),
             330..=333 => self.crash_many_nodes(),
             _ => {}
         }
     }
 
+    /// Starts a graceful leave on a random node, unless a third of the cluster is already down.
     fn leave_random_node(&mut self) {
-        if self.world.count() < self.options.nodes * 2 / 3 {
+        if self.sim.running_count() < self.options.node_count * 2 / 3 {
             return;
         }
-        let Some(node) = self.any_up() else { return };
-        self.summary.faults += 1;
-        self.operator_leaves(node);
+        let Some(node) = self.random_responsive_node() else {
+            return;
+        };
+        self.summary.fault_count += 1;
+        self.start_leave(node);
     }
 
-    /// Adds a new node, which stays for a while.
+    /// Adds a node that departs permanently after 30 seconds to 20 minutes.
     fn add_temporary_node(&mut self) {
-        let node = self.nodes;
-        self.nodes += 1;
-        self.start(node);
-        self.summary.faults += 1;
-        let id = self.id(node).expect("it runs");
-        let time = self.seconds(30, 1200);
-        self.after(time, Later::Retire(id));
+        let node = self.nodes_created;
+        self.nodes_created += 1;
+        self.start_node(node);
+        self.summary.fault_count += 1;
+        let id = self.process_id(node).expect("the node is running");
+        let lifetime = self.random_duration(30, 1200);
+        self.schedule(lifetime, DeferredAction::Retire(id));
     }
 
     /// Removes a node permanently, by either a graceful leave or a crash.
     pub(super) fn retire(&mut self, node: usize) {
-        self.retired.insert(node);
+        self.retired_nodes.insert(node);
         if self.rng.random() {
-            self.kill(node);
+            self.kill_node(node);
         } else {
-            self.operator_leaves(node);
+            self.start_leave(node);
         }
     }
 
     /// Pauses the churn: starts all permanent nodes, then waits until the cluster has recovered and reaped departed members.
-    fn settle(&mut self) {
-        for node in self.options.nodes..self.nodes {
-            self.retired.insert(node);
-            self.kill(node);
-            self.world.disks.remove(&node);
+    fn quiesce(&mut self) {
+        for node in self.options.node_count..self.nodes_created {
+            self.retired_nodes.insert(node);
+            self.kill_node(node);
+            self.sim.disks.remove(&node);
         }
-        self.rest();
-        for node in 0..self.options.nodes {
-            if self.world.get(node).is_none() {
-                self.start(node);
+        self.heal_and_recover();
+        for node in 0..self.options.node_count {
+            if self.sim.get(node).is_none() {
+                self.start_node(node);
             }
         }
-        self.rest();
-        self.go_quiet();
-        self.pass(RETENTION + FORGETTING);
-        self.go_quiet();
-        if let Some(wrong) = self.world.disagreement().or_else(|| self.remembering()) {
-            panic!("after it all: {wrong}");
+        self.heal_and_recover();
+        self.assert_state_released();
+        self.advance(RETENTION + REAP_TIME);
+        self.assert_state_released();
+        if let Some(problem) = self
+            .sim
+            .find_disagreement()
+            .or_else(|| self.find_unreaped_state())
+        {
+            panic!("after the churn: {problem}");
         }
-        self.ledger.settle();
-        self.resting = false;
+        self.ledger.clear_deliveries();
+        self.is_recovering = false;
     }
 
     /// Describes a node that still holds state for departed members, if any.
-    fn remembering(&self) -> Option<String> {
-        let count = self.world.count();
-        let ends = self.world.streams();
-        let streams = (ends > 0).then(|| format!("{ends} ends of streams are left"));
-        let remembers = |node| {
-            let serf = self.world.serf(node);
-            let held = serf.gauges();
-            let right = (serf.member_count(), held.gossip.nodes) == (count, count)
-                && held.traces == 0
-                && held.peers < count;
-            (!right).then(|| format!("n{node} holds {held:?}, of {count} nodes"))
+    fn find_unreaped_state(&self) -> Option<String> {
+        let running_count = self.sim.running_count();
+        let open_stream_ends = self.sim.streams();
+        let leaked_streams =
+            (open_stream_ends > 0).then(|| format!("{open_stream_ends} ends of streams are left"));
+        let describe_unreaped = |node| {
+            let serf = self.sim.serf(node);
+            let gauges = serf.gauges();
+            let is_reaped = (serf.member_count(), gauges.gossip.nodes)
+                == (running_count, running_count)
+                && gauges.buffered_intents == 0
+                && gauges.peer_coordinates < running_count;
+            (!is_reaped).then(|| format!("n{node} holds {gauges:?}, of {running_count} nodes"))
         };
-        streams.or_else(|| self.world.running().find_map(remembers))
+        leaked_streams.or_else(|| self.sim.running_nodes().find_map(describe_unreaped))
     }
 
-    /// The process's resident memory, without the nodes' simulated disks.
+    /// Returns the resident set size of the test process, excluding the nodes' simulated disks.
     fn resident_bytes(&self) -> usize {
         let statm = std::fs::read_to_string("/proc/self/statm").unwrap_or_default();
-        let pages = statm.split(' ').nth(1).and_then(|pages| pages.parse().ok());
-        let pages: usize = pages.expect("pages");
-        let disks = self.world.disks.values().map(|disk| disk.snapshot_bytes());
-        (pages * 4096).saturating_sub(disks.sum())
+        let resident_pages = statm
+            .split(' ')
+            .nth(1)
+            .and_then(|resident_pages| resident_pages.parse().ok());
+        let resident_pages: usize = resident_pages.expect("pages");
+        let disk_sizes = self.sim.disks.values().map(|disk| disk.snapshot_capacity());
+        (resident_pages * 4096).saturating_sub(disk_sizes.sum())
     }
 }

@@ -1,15 +1,17 @@
-//! Injects each tick's random faults, according to the fault profile (`Weather`).
+//! Fault injection for chaos runs: network degradation, partitions, pauses, full disks and crashes. The run's
+//! `FaultProfile` selects which faults occur. Each fault schedules its own end.
 
 use std::time::Duration;
 
 use rand::RngExt;
 
-use super::{Chaos, Later, SECOND, Weather};
+use super::{ChaosRun, DeferredAction, FaultProfile, SECOND};
 
-impl Chaos {
-    pub(super) fn act(&mut self) {
+impl ChaosRun {
+    /// Runs one tick of the client workload, and injects the faults that the profile allows.
+    pub(super) fn inject_random_faults(&mut self) {
         if self.chance(0.02) {
-            self.connect();
+            self.connect_client();
         }
         if self.chance(0.3) {
             self.step_random_client();
@@ -18,145 +20,174 @@ impl Chaos {
             self.send_burst();
         }
         self.drive_key_rotation();
-        if self.weather == Weather::Calm {
+        if self.profile == FaultProfile::NoFaults {
             return;
         }
-        let lossy = matches!(self.weather, Weather::Lossy | Weather::Stormy);
-        let divided = matches!(self.weather, Weather::Divided | Weather::Stormy);
-        if lossy && self.chance(0.01) {
+        let allows_loss = matches!(self.profile, FaultProfile::Lossy | FaultProfile::AllFaults);
+        let allows_partitions = matches!(
+            self.profile,
+            FaultProfile::Partitioned | FaultProfile::AllFaults
+        );
+        if allows_loss && self.chance(0.01) {
             self.degrade_network();
         }
-        if divided && !self.divided && self.chance(0.004) {
-            self.divide();
+        if allows_partitions && !self.is_partitioned && self.chance(0.004) {
+            self.partition_network();
         }
-        if divided && self.chance(0.01) {
-            self.pause_one();
+        if allows_partitions && self.chance(0.01) {
+            self.pause_random_node();
         }
         if self.chance(0.003) {
             self.fill_disk();
         }
-        if self.weather == Weather::Stormy && self.chance(0.008) {
-            self.strike();
+        if self.profile == FaultProfile::AllFaults && self.chance(0.008) {
+            self.crash_random_node();
         }
-        if self.weather == Weather::Stormy && self.chance(0.0005) {
+        if self.profile == FaultProfile::AllFaults && self.chance(0.0005) {
             self.crash_many_nodes();
         }
     }
 
+    /// Applies random loss, delay, duplication, corruption and stream faults for up to a minute.
     pub(super) fn degrade_network(&mut self) {
         let loss = [0.0, 0.01, 0.05, 0.2][self.rng.random_range(0..4)];
-        let longest = [3, 30, 200][self.rng.random_range(0..3)];
-        let network = &mut self.world.network;
-        network.loss = loss;
-        network.delay.1 = Duration::from_millis(longest);
-        network.duplication = if self.rng.random() { 0.1 } else { 0.0 };
-        network.corruption = if self.rng.random() { 0.02 } else { 0.0 };
-        network.cuts = if self.rng.random() { 0.05 } else { 0.0 };
-        network.piece_bytes = [usize::MAX, 1000, 100][self.rng.random_range(0..3)];
-        self.summary.faults += 1;
-        self.trace(format_args!("the network: loss {loss}, up to {longest} ms"));
-        let time = self.seconds(2, 60);
-        self.after(time, Later::Clear);
+        let delay_max_ms = [3, 30, 200][self.rng.random_range(0..3)];
+        let network = &mut self.sim.network;
+        network.loss_rate = loss;
+        network.delay_range.1 = Duration::from_millis(delay_max_ms);
+        network.duplication_rate = if self.rng.random() { 0.1 } else { 0.0 };
+        network.corruption_rate = if self.rng.random() { 0.02 } else { 0.0 };
+        network.stream_reset_rate = if self.rng.random() { 0.05 } else { 0.0 };
+        network.chunk_bytes_max = [usize::MAX, 1000, 100][self.rng.random_range(0..3)];
+        self.summary.fault_count += 1;
+        self.trace(format_args!(
+            "the network: loss {loss}, up to {delay_max_ms} ms"
+        ));
+        let duration = self.random_duration(2, 60);
+        self.schedule(duration, DeferredAction::RestoreNetwork);
     }
 
-    pub(super) fn divide(&mut self) {
-        let nodes = self.options.nodes;
-        let kind = self.rng.random_range(0..4);
-        let border = self.rng.random_range(1..nodes);
-        for node in 0..nodes {
-            match kind {
-                // A two-way partition, optionally bridged by one node.
-                0 => self.world.network.put(node, 1 + u8::from(node >= border)),
-                1 if node == border => self.world.network.put(node, 3),
-                1 => self.world.network.put(node, 1 + u8::from(node > border)),
+    /// Applies one of four kinds of partition, which heals after 2 to 90 seconds.
+    pub(super) fn partition_network(&mut self) {
+        let node_count = self.options.node_count;
+        let partition_kind = self.rng.random_range(0..4);
+        let boundary = self.rng.random_range(1..node_count);
+        for node in 0..node_count {
+            match partition_kind {
+                // Kind 0 is a two-way partition. Kind 1 is the same, but the node at the boundary reaches both
+                // sides.
+                0 => self
+                    .sim
+                    .network
+                    .set_partitions(node, 1 + u8::from(node >= boundary)),
+                1 if node == boundary => self.sim.network.set_partitions(node, 3),
+                1 => self
+                    .sim
+                    .network
+                    .set_partitions(node, 1 + u8::from(node > boundary)),
                 // A firewall that blocks UDP but not TCP.
-                2 if node == border => self.world.network.block_packets(node),
+                2 if node == boundary => self.sim.network.block_udp(node),
                 2 => {}
                 // All outbound traffic of up to three nodes is dropped.
-                _ => (0..nodes)
-                    .filter(|_| node >= border && node < border + 3)
-                    .for_each(|other| self.world.network.block(node, other)),
+                _ => (0..node_count)
+                    .filter(|_| node >= boundary && node < boundary + 3)
+                    .for_each(|peer| self.sim.network.block_link(node, peer)),
             }
         }
-        self.divided = true;
-        self.summary.faults += 1;
-        self.trace(format_args!("divided, kind {kind}, at {border}"));
-        let time = self.seconds(2, 90);
-        self.after(time, Later::Heal);
+        self.is_partitioned = true;
+        self.summary.fault_count += 1;
+        self.trace(format_args!(
+            "divided, kind {partition_kind}, at {boundary}"
+        ));
+        let duration = self.random_duration(2, 90);
+        self.schedule(duration, DeferredAction::HealPartition);
     }
 
-    pub(super) fn pause_one(&mut self) {
-        let Some(node) = self.any_up() else { return };
-        let time = if self.chance(0.7) {
-            self.seconds(0, 3)
-        } else {
-            self.seconds(3, 60)
+    /// Suspends a random node, usually for up to three seconds and sometimes for up to a minute.
+    pub(super) fn pause_random_node(&mut self) {
+        let Some(node) = self.random_responsive_node() else {
+            return;
         };
-        self.trace(format_args!("n{node} pauses for {time:?}"));
-        self.world.pause(node);
-        let now = self.world.now;
-        self.history.note_pause(now..now + time);
-        self.summary.faults += 1;
-        let id = self.id(node).expect("it runs");
-        self.unsound.insert(id);
-        self.after(time, Later::Resume(id));
+        let duration = if self.chance(0.7) {
+            self.random_duration(0, 3)
+        } else {
+            self.random_duration(3, 60)
+        };
+        self.trace(format_args!("n{node} pauses for {duration:?}"));
+        self.sim.pause(node);
+        let now = self.sim.now;
+        self.history.record_pause(now..now + duration);
+        self.summary.fault_count += 1;
+        let id = self.process_id(node).expect("the node is running");
+        self.unreliable_disks.insert(id);
+        self.schedule(duration, DeferredAction::Resume(id));
     }
 
+    /// Makes all writes of a random node fail for 5 to 60 seconds.
     pub(super) fn fill_disk(&mut self) {
-        let Some(node) = self.any_up() else { return };
+        let Some(node) = self.random_responsive_node() else {
+            return;
+        };
         self.trace(format_args!("the disk of n{node} is full"));
-        self.world.disks.entry(node).or_default().full = true;
-        self.unsound.extend(self.id(node));
-        self.summary.faults += 1;
-        let time = self.seconds(5, 60);
-        self.after(time, Later::MakeRoom(node));
+        self.sim.disks.entry(node).or_default().is_full = true;
+        self.unreliable_disks.extend(self.process_id(node));
+        self.summary.fault_count += 1;
+        let duration = self.random_duration(5, 60);
+        self.schedule(duration, DeferredAction::FreeDiskSpace(node));
     }
 
-    pub(super) fn strike(&mut self) {
-        if self.world.count() < self.options.nodes * 2 / 3 {
+    /// Crashes a node and schedules its restart, unless a third of the cluster is already down.
+    pub(super) fn crash_random_node(&mut self) {
+        if self.sim.running_count() < self.options.node_count * 2 / 3 {
             return;
         }
-        let Some(node) = self.any_up() else { return };
-        self.kill(node);
-        self.summary.faults += 1;
+        let Some(node) = self.random_responsive_node() else {
+            return;
+        };
+        self.kill_node(node);
+        self.summary.fault_count += 1;
         self.damage_disk(node);
-        let mut time = self.seconds(0, 120);
+        let mut downtime = self.random_duration(0, 120);
         if self.chance(0.25) {
-            self.readdress(node);
+            self.change_address(node);
             // Sometimes restart before the cluster detects the failure.
-            time = if self.chance(0.3) {
-                self.seconds(1, 5)
+            downtime = if self.chance(0.3) {
+                self.random_duration(1, 5)
             } else {
-                time.max(SECOND)
+                downtime.max(SECOND)
             };
         }
-        self.after(time, Later::Start(node));
+        self.schedule(downtime, DeferredAction::Start(node));
     }
 
-    /// Damages a node's files at random.
+    /// With equal probability, leaves a crashed node's disk intact, tears its snapshot, or wipes the disk.
     fn damage_disk(&mut self, node: usize) {
-        let fate = self.rng.random_range(0..3);
-        let disk = self.world.disks.entry(node).or_default();
-        match fate {
+        let damage_kind = self.rng.random_range(0..3);
+        let disk = self.sim.disks.entry(node).or_default();
+        match damage_kind {
             0 => return,
-            1 => disk.tear(&mut self.rng),
+            1 => disk.tear_snapshot(&mut self.rng),
             _ => disk.wipe(),
         }
-        self.history.end(node, None);
+        self.history.record_exit(node, None);
     }
 
     /// Crashes many or all nodes simultaneously, and later restarts them together.
     pub(super) fn crash_many_nodes(&mut self) {
-        let up: Vec<_> = self.world.running().filter(|node| self.up(*node)).collect();
-        let share = [0.2, 0.5, 1.0][self.rng.random_range(0..3)];
-        self.trace(format_args!("{share} of all are struck"));
-        let time = self.seconds(0, 60);
-        for node in up {
-            if self.chance(share) {
-                self.kill(node);
-                self.after(time, Later::Start(node));
+        let responsive_nodes: Vec<_> = self
+            .sim
+            .running_nodes()
+            .filter(|node| self.is_responsive(*node))
+            .collect();
+        let crash_probability = [0.2, 0.5, 1.0][self.rng.random_range(0..3)];
+        self.trace(format_args!("{crash_probability} of all are struck"));
+        let downtime = self.random_duration(0, 60);
+        for node in responsive_nodes {
+            if self.chance(crash_probability) {
+                self.kill_node(node);
+                self.schedule(downtime, DeferredAction::Start(node));
             }
         }
-        self.summary.faults += 1;
+        self.summary.fault_count += 1;
     }
 }

@@ -11,93 +11,98 @@ use serfling::rpc;
 use serfling::serf::SerfConfig;
 use serfling::serf::internals::{Coalescer, FLUSH_INTERVAL};
 
-use super::{Chaos, Later, SECOND, Weather};
+use super::{ChaosRun, DeferredAction, FaultProfile, SECOND};
 use crate::ledger::ProcessId;
-use crate::world::Owner;
+use crate::simulator::AgentDriver;
 
-impl Chaos {
-    pub(super) fn start(&mut self, node: usize) {
-        let now = self.world.now;
-        let mut config = self.world.config(node);
-        self.choose(node, &mut config);
+impl ChaosRun {
+    /// Starts a node from its disk, and picks at random how it finds the cluster: passively by waiting for its
+    /// peers, from its snapshot, by `retry_join`, or by an operator's join.
+    pub(super) fn start_node(&mut self, node: usize) {
+        let now = self.sim.now;
+        let mut config = self.sim.config(node);
+        self.configure_node(node, &mut config);
         self.provision_keyring(node);
-        let disk = self.world.disks.entry(node).or_default();
-        disk.full = false;
-        disk.configure(now, &mut config);
-        // This seed joins nobody and must be found by its peers. Node 0 always keeps its seed list.
-        let sought = node == 1 && self.chance(0.5);
-        let alone = !sought && node != 0 && self.can_return_alone(node) && self.chance(0.5);
-        if alone || sought {
+        let disk = self.sim.disks.entry(node).or_default();
+        disk.is_full = false;
+        disk.load_into_config(now, &mut config);
+        // Node 1 is in every seed list, so it may start without joining anyone and wait to be found. Node 0 always
+        // keeps its seed list.
+        let is_passive_seed = node == 1 && self.chance(0.5);
+        let rejoins_unaided =
+            !is_passive_seed && node != 0 && self.can_rejoin_unaided(node) && self.chance(0.5);
+        if rejoins_unaided || is_passive_seed {
             config.gossip.seeds.clear();
         }
-        let mut rpc = rpc::Config::default();
-        rpc.auth_key = self.auth_key.as_deref().map(Into::into);
-        rpc.outbox_bytes_max = 128 * 1024;
-        rpc.clients_max = 8;
-        let joins_itself = !alone && !sought && self.chance(0.4);
-        let agent = self.agent(node, joins_itself);
+        let mut rpc_config = rpc::Config::default();
+        rpc_config.auth_key = self.auth_token.as_deref().map(Into::into);
+        rpc_config.outbox_bytes_max = 128 * 1024;
+        rpc_config.clients_max = 8;
+        let uses_retry_join = !rejoins_unaided && !is_passive_seed && self.chance(0.4);
+        let agent_config = self.agent_config(node, uses_retry_join);
         let snapshot = config.snapshot.as_ref().expect("every node has a snapshot");
         let recovered = snapshot.recovered().clone();
-        self.world.spawn_with(node, config, rpc, agent);
-        let id = self.id(node).expect("it runs");
-        self.slow_disk(id);
+        self.sim.spawn_with(node, config, rpc_config, agent_config);
+        let id = self.process_id(node).expect("the node is running");
+        self.randomize_disk_latency(id);
         self.trace(format_args!("n{node} starts, run {}", id.1));
         self.ledger.processes.insert(id, Default::default());
-        self.history.start(id, now, &recovered);
-        self.observe(node);
-        if sought {
+        self.history.record_start(id, now, &recovered);
+        self.pump_and_check(node);
+        if is_passive_seed {
             self.trace(format_args!("n{node} is to be found"));
-        } else if alone {
+        } else if rejoins_unaided {
             self.trace(format_args!("n{node} is to find the others by itself"));
-            self.alone.insert(id);
-            self.summary.returns += 1;
-            self.after(120 * SECOND, Later::Look(id));
-        } else if joins_itself {
+            self.rejoining_unaided.insert(id);
+            self.summary.snapshot_rejoins += 1;
+            self.schedule(120 * SECOND, DeferredAction::CheckRejoin(id));
+        } else if uses_retry_join {
             self.trace(format_args!("n{node} joins by itself"));
         } else {
-            self.operator_joins(id);
+            self.join_random_peer(id);
         }
     }
 
     /// Builds the agent's configuration: a query handler and, optionally, `retry_join`.
-    fn agent(&mut self, node: usize, joins_itself: bool) -> Config {
-        let mut config = Owner::config();
+    fn agent_config(&mut self, node: usize, uses_retry_join: bool) -> Config {
+        let mut config = AgentDriver::default_config();
         config.event_handlers = vec![EventScript {
             filters: vec![EventFilter::Query(None)],
             script: "answer".into(),
         }];
-        if joins_itself {
-            // Some of these nodes will eventually be running, possibly at new addresses.
-            let others = (0..4).filter(|other| *other != node);
-            config.retry_join = others.map(|other| format!("host-{other}")).collect();
-            config.retry_interval = self.seconds(1, 10);
+        if uses_retry_join {
+            // At least one of nodes 0 to 3 will eventually be running, possibly at a new address.
+            let peers = (0..4).filter(|peer| *peer != node);
+            config.retry_join = peers.map(|peer| format!("host-{peer}")).collect();
+            config.retry_interval = self.random_duration(1, 10);
         }
         config
     }
 
     /// Randomly slows down a node's disk, so that changes made shortly before a crash may be lost.
-    fn slow_disk(&mut self, id: ProcessId) {
-        let slow = if self.chance(0.25) {
+    fn randomize_disk_latency(&mut self, id: ProcessId) {
+        let latency_max = if self.chance(0.25) {
             Duration::from_millis(self.rng.random_range(1..500))
         } else {
             Duration::ZERO
         };
-        self.world.disks.entry(id.0).or_default().slow = slow;
-        if !slow.is_zero() {
-            self.unsound.insert(id);
+        self.sim.disks.entry(id.0).or_default().latency_max = latency_max;
+        if !latency_max.is_zero() {
+            self.unreliable_disks.insert(id);
         }
     }
 
-    /// Gives nodes different settings.
-    pub(super) fn choose(&self, node: usize, config: &mut SerfConfig) {
-        if let Some(keys) = &self.keys {
-            config.gossip.envelope.keyring = Some(keys.ring().clone());
+    /// Varies the settings from node to node, so that a run covers mixed configurations.
+    pub(super) fn configure_node(&self, node: usize, config: &mut SerfConfig) {
+        if let Some(key_operator) = &self.key_operator {
+            config.gossip.envelope.keyring = Some(key_operator.keyring().clone());
         }
         config.gossip.envelope.compress = node.is_multiple_of(3);
         config.coalescer = node.is_multiple_of(2).then(Coalescer::default);
         config.early_done = node.is_multiple_of(5);
-        if self.weather == Weather::Stormy && self.options.seed % 8 == 7 {
-            // Events are evicted before every node has them, and must be reported.
+        if self.profile == FaultProfile::AllFaults && self.options.seed % 8 == 7 {
+            // Keep the event history so small that events are evicted before every node has them. Such losses must
+            // be reported.
             config.event_history_bytes_max = 32 * 1024 * (1 + node % 3);
         }
         if let Some(retention) = self.retention {
@@ -106,88 +111,98 @@ impl Chaos {
         config.gossip.seeds = vec!["host-0:7946".to_owned(), "host-1:7946".to_owned()];
     }
 
-    /// Whether any node in the snapshot is running.
-    fn can_return_alone(&self, node: usize) -> bool {
-        let disk = &self.world.disks[&node];
+    /// Whether a process is running at any of the peer addresses in the node's snapshot.
+    fn can_rejoin_unaided(&self, node: usize) -> bool {
+        let disk = &self.sim.disks[&node];
         let name = format!("n{node}");
-        disk.others(&name)
+        disk.peer_addrs(&name)
             .into_iter()
-            .any(|addr| self.world.runs_at(addr))
+            .any(|addr| self.sim.is_running_at(addr))
     }
 
-    /// Joins a node that has failed to rejoin unaided, because the members in its snapshot may have departed or moved.
-    pub(super) fn look_for(&mut self, id: ProcessId) {
-        let mut alive = 0;
-        self.world.serf(id.0).visit_members(&mut |member| {
-            alive += usize::from(member.status == MemberStatus::Alive);
+    /// Issues a join for a node that has not rejoined on its own, which happens if the members in its snapshot have
+    /// departed or moved.
+    pub(super) fn join_if_not_rejoined(&mut self, id: ProcessId) {
+        let mut alive_count = 0;
+        self.sim.serf(id.0).visit_members(&mut |member| {
+            alive_count += usize::from(member.status == MemberStatus::Alive);
         });
-        if alive < self.world.count() {
-            self.operator_joins(id);
+        if alive_count < self.sim.running_count() {
+            self.join_random_peer(id);
         }
     }
 
     /// Joins a started agent to a random running node, retrying until the join succeeds.
-    pub(super) fn operator_joins(&mut self, id: ProcessId) {
-        let (node, now) = (id.0, self.world.now);
-        let others: Vec<_> = self
-            .world
-            .running()
-            .filter(|other| *other != node)
+    pub(super) fn join_random_peer(&mut self, id: ProcessId) {
+        let (node, now) = (id.0, self.sim.now);
+        let peers: Vec<_> = self
+            .sim
+            .running_nodes()
+            .filter(|peer| *peer != node)
             .collect();
-        if others.is_empty() {
-            self.after(5 * SECOND, Later::Join(id));
+        if peers.is_empty() {
+            self.schedule(5 * SECOND, DeferredAction::Join(id));
             return;
         }
-        let other = others[self.rng.random_range(0..others.len())];
-        let addr = self.world.address(other);
+        let peer = peers[self.rng.random_range(0..peers.len())];
+        let addr = self.sim.current_addr(peer);
+        // Exercise all three address forms: `IP:port`, a host name, and `name/IP:port`.
         let addresses = vec![match self.rng.random_range(0..3) {
             0 => addr.to_string(),
-            1 => format!("host-{other}"),
-            _ => format!("n{other}/{addr}"),
+            1 => format!("host-{peer}"),
+            _ => format!("n{peer}/{addr}"),
         }];
         self.trace(format_args!("n{node} joins {addresses:?}"));
         let replay = false;
-        let operation_id = self.world.with(node, |serf, _| {
+        let operation_id = self.sim.with_serf(node, |serf, _| {
             serf.start(now, Operation::Join { addresses, replay })
         });
-        self.joins.insert((id, operation_id));
-        self.observe(node);
+        self.pending_joins.insert((id, operation_id));
+        self.pump_and_check(node);
     }
 
-    /// An operator makes a node leave.
-    pub(super) fn operator_leaves(&mut self, node: usize) {
-        let Some(id) = self.id(node) else { return };
+    /// Starts a graceful leave on a node.
+    pub(super) fn start_leave(&mut self, node: usize) {
+        let Some(id) = self.process_id(node) else {
+            return;
+        };
         self.trace(format_args!("n{node} leaves"));
-        self.unsound.insert(id);
+        self.unreliable_disks.insert(id);
         let operation_id = self
-            .world
-            .with(node, |serf, now| serf.start(now, Operation::Leave));
-        self.leaves.insert((id, operation_id));
-        self.observe(node);
+            .sim
+            .with_serf(node, |serf, now| serf.start(now, Operation::Leave));
+        self.pending_leaves.insert((id, operation_id));
+        self.pump_and_check(node);
     }
 
-    pub(super) fn kill(&mut self, node: usize) {
-        let Some(id) = self.id(node) else { return };
+    /// Kills a node's process, if it is running, and discards the clients and operations that belonged to it.
+    pub(super) fn kill_node(&mut self, node: usize) {
+        let Some(id) = self.process_id(node) else {
+            return;
+        };
         self.trace(format_args!("n{node} dies"));
-        let sound = !self.unsound.remove(&id) && self.up(node);
-        self.world.kill(node);
+        let is_disk_reliable = !self.unreliable_disks.remove(&id) && self.is_responsive(node);
+        self.sim.kill(node);
         self.ledger.processes.remove(&id);
-        let saved_until = self.world.now - FLUSH_INTERVAL - SECOND / 10;
-        self.history.end(node, sound.then_some(saved_until));
-        self.alone.remove(&id);
-        self.joins.retain(|(of, _)| *of != id);
-        self.leaves.retain(|(of, _)| *of != id);
-        self.clients.retain(|(of, _), _| *of != node);
-        self.sending.retain(|(of, ..), _| *of != node);
+        // With a reliable disk, everything older than the snapshot's flush interval, plus a margin, has been
+        // persisted.
+        let persisted_until = self.sim.now - FLUSH_INTERVAL - SECOND / 10;
+        self.history
+            .record_exit(node, is_disk_reliable.then_some(persisted_until));
+        self.rejoining_unaided.remove(&id);
+        self.pending_joins.retain(|(owner, _)| *owner != id);
+        self.pending_leaves.retain(|(owner, _)| *owner != id);
+        self.clients.retain(|(owner, _), _| *owner != node);
+        self.pending_events.retain(|(owner, ..), _| *owner != node);
     }
 
-    /// Gives the machine of a stopped node another address.
-    pub(super) fn readdress(&mut self, node: usize) {
-        let left = self.world.address(node);
-        self.world.readdress(node);
-        self.summary.moves += 1;
-        self.offer(node, left);
-        let addr = self.world.address(node);
+    /// Moves a stopped node to a new address, and schedules the old address for reuse by the foreign cluster.
+    pub(super) fn change_address(&mut self, node: usize) {
+        let old_addr = self.sim.current_addr(node);
+        self.sim.change_address(node);
+        self.summary.address_changes += 1;
+        self.schedule_address_reuse(node, old_addr);
+        let addr = self.sim.current_addr(node);
         self.trace(format_args!("n{node} moves to {addr}"));
     }
 }

@@ -1,4 +1,4 @@
-//! The client workload: clients connect, send requests, subscribe, stall and disconnect.
+//! The client workload of a chaos run: clients connect, send requests, subscribe, stall and disconnect.
 
 use std::time::Duration;
 
@@ -9,188 +9,222 @@ use serfling::model::ClusterError;
 use serfling::rpc::{Peer, Service, SessionId};
 use serfling::wire::rpc::Command;
 
-use super::Chaos;
-use crate::client::{Client, map};
+use super::ChaosRun;
+use crate::client::{SimClient, map};
 
-/// Events with this prefix may be coalesced.
-pub(super) const COALESCED: &str = "c";
-/// Event handlers respond to queries with this prefix; clients respond to all other queries.
-pub(super) const HANDLED: &str = "h";
+/// User events whose name has this prefix may be coalesced.
+pub(super) const COALESCED_EVENT_PREFIX: &str = "c";
+/// Event handlers respond to queries whose name has this prefix. Clients respond to all other queries.
+pub(super) const HANDLED_QUERY_PREFIX: &str = "h";
 /// A node's own handler must respond within this time, regardless of network faults.
-pub(super) const HANDLED_WITHIN: Duration = Duration::from_secs(5);
+pub(super) const HANDLER_TIME_MAX: Duration = Duration::from_secs(5);
 
-impl Chaos {
-    pub(super) fn connect(&mut self) {
-        let Some(node) = self.any_up() else { return };
-        let now = self.world.now;
-        self.peers += 1;
-        let peer = Peer::Unix(self.peers);
-        let process = self.world.node(node);
+impl ChaosRun {
+    /// Connects a new client to a random node. Half of the clients subscribe to events, and one in eight monitors
+    /// the log.
+    pub(super) fn connect_client(&mut self) {
+        let Some(node) = self.random_responsive_node() else {
+            return;
+        };
+        let now = self.sim.now;
+        self.next_peer_id += 1;
+        let peer = Peer::Unix(self.next_peer_id);
+        let process = self.sim.node(node);
         let run = process.run;
-        let id = process.hub.accept(now, peer, Service::Rpc);
-        if self.clients.keys().filter(|(of, _)| *of == node).count() >= 8 {
-            // The client limit is reached, so this client is rejected.
-            self.world.node(node).hub.handle_gone(now, id);
+        let session_id = process.core.accept(now, peer, Service::Rpc);
+        if self
+            .clients
+            .keys()
+            .filter(|(client_node, _)| *client_node == node)
+            .count()
+            >= 8
+        {
+            // The node already has the 8 clients that its configuration allows, so this client is rejected.
+            self.sim.node(node).core.handle_disconnect(now, session_id);
             return;
         }
-        let mut client = Client::new(node, run);
-        if let Some(key) = &self.auth_key {
-            client.ask(Command::Auth, Some(map([("AuthKey", key.as_str().into())])));
+        let mut client = SimClient::new(node, run);
+        if let Some(token) = &self.auth_token {
+            client.send_request(
+                Command::Auth,
+                Some(map([("AuthKey", token.as_str().into())])),
+            );
         }
-        let told = self.ledger.process((node, run)).told.len();
+        let delivered_count = self.ledger.record_mut((node, run)).delivered_events.len();
         if self.rng.random() {
-            client.subscribe(told);
+            client.subscribe(delivered_count);
         }
         if self.rng.random_range(0..8) == 0 {
-            client.monitor();
+            client.start_monitor();
         }
-        self.clients.insert((node, id), client);
-        self.observe(node);
+        self.clients.insert((node, session_id), client);
+        self.pump_and_check(node);
     }
 
-    /// Sends events from one node until it applies backpressure, or up to a count that may exceed Serf's Lamport time window.
+    /// Sends a burst of user events from a random node, stopping early if the node applies backpressure. A burst can
+    /// be longer than Serf's window of 512 Lamport times.
     pub(super) fn send_burst(&mut self) {
-        let Some(node) = self.any_up() else { return };
-        let count = self.rng.random_range(1..700);
-        self.trace(format_args!("n{node} sends up to {count} events"));
-        for _ in 0..count {
-            if !self.world.serf(node).has_room_for_event() {
+        let Some(node) = self.random_responsive_node() else {
+            return;
+        };
+        let burst_len = self.rng.random_range(1..700);
+        self.trace(format_args!("n{node} sends up to {burst_len} events"));
+        for _ in 0..burst_len {
+            if !self.sim.serf(node).has_event_capacity() {
                 break;
             }
-            let name = format!("b{}", self.numbers);
-            self.numbers += 1;
-            let sent = self
-                .world
-                .with(node, |serf, now| serf.user_event(now, &name, b"", false));
-            assert!(matches!(sent, Ok(()) | Err(ClusterError::Leaving)));
+            let name = format!("b{}", self.next_name_id);
+            self.next_name_id += 1;
+            let result = self
+                .sim
+                .with_serf(node, |serf, now| serf.user_event(now, &name, b"", false));
+            assert!(matches!(result, Ok(()) | Err(ClusterError::Leaving)));
         }
-        self.observe(node);
+        self.pump_and_check(node);
     }
 
     pub(super) fn step_random_client(&mut self) {
-        let busy = self.clients.len();
-        if busy > 0 {
-            let which = self.rng.random_range(0..busy);
-            let key = *self.clients.keys().nth(which).expect("there are so many");
-            self.step_chaos_client(key);
+        let client_count = self.clients.len();
+        if client_count > 0 {
+            let index = self.rng.random_range(0..client_count);
+            let client_key = *self
+                .clients
+                .keys()
+                .nth(index)
+                .expect("the index is in range");
+            self.step_client(client_key);
         }
     }
 
-    fn step_chaos_client(&mut self, key: (usize, SessionId)) {
-        let now = self.world.now;
-        let (node, id) = key;
-        let choice = self.rng.random_range(0..100);
-        let number = self.numbers;
-        self.numbers += 1;
-        let other = self.rng.random_range(0..self.options.nodes);
-        let up = self.up(node);
-        let Some(client) = self.clients.get_mut(&key) else {
+    /// Makes a client perform one random action. The width of each match arm is the action's probability in percent.
+    fn step_client(&mut self, client_key: (usize, SessionId)) {
+        let now = self.sim.now;
+        let (node, session_id) = client_key;
+        let roll = self.rng.random_range(0..100);
+        let name_id = self.next_name_id;
+        self.next_name_id += 1;
+        let target = self.rng.random_range(0..self.options.node_count);
+        let is_responsive = self.is_responsive(node);
+        let Some(client) = self.clients.get_mut(&client_key) else {
             return;
         };
-        let process = (node, client.run);
-        match choice {
+        let process_id = (node, client.run);
+        match roll {
             0..=24 => {
-                let coalesce = choice < 5;
-                let name = format!("{}{number}", if coalesce { COALESCED } else { "e" });
+                let coalesce = roll < 5;
+                let name = format!(
+                    "{}{name_id}",
+                    if coalesce {
+                        COALESCED_EVENT_PREFIX
+                    } else {
+                        "e"
+                    }
+                );
                 let body = map([
                     ("Name", name.as_str().into()),
                     (
                         "Payload",
-                        Value::Binary(vec![b'x'; (number % 300) as usize]),
+                        Value::Binary(vec![b'x'; (name_id % 300) as usize]),
                     ),
                     ("Coalesce", coalesce.into()),
                 ]);
-                let seq = client.ask(Command::Event, Some(body));
-                self.sending.insert((node, id, seq), name);
+                let seq = client.send_request(Command::Event, Some(body));
+                self.pending_events.insert((node, session_id, seq), name);
             }
             25..=36 => {
                 let timeout = Duration::from_millis(self.rng.random_range(50..15_000));
-                let kind = if number.is_multiple_of(2) {
+                let prefix = if name_id.is_multiple_of(2) {
                     "q"
                 } else {
-                    HANDLED
+                    HANDLED_QUERY_PREFIX
                 };
-                client.query(timeout, &format!("{kind}{number}"), (number % 3) as u8);
+                client.send_query(timeout, &format!("{prefix}{name_id}"), (name_id % 3) as u8);
             }
-            37..=42 => drop(client.ask(Command::Members, None)),
-            43..=46 => drop(client.ask(Command::Stats, None)),
+            37..=42 => drop(client.send_request(Command::Members, None)),
+            43..=46 => drop(client.send_request(Command::Stats, None)),
             47..=52 => {
-                let value = "v".repeat((number % 60) as usize);
-                let tags = Value::Map(vec![("role".into(), value.into())]);
-                let none = Value::Array(Vec::new());
-                client.ask(
+                let tag_value = "v".repeat((name_id % 60) as usize);
+                let tags = Value::Map(vec![("role".into(), tag_value.into())]);
+                let no_deletions = Value::Array(Vec::new());
+                client.send_request(
                     Command::Tags,
-                    Some(map([("Tags", tags), ("DeleteTags", none)])),
+                    Some(map([("Tags", tags), ("DeleteTags", no_deletions)])),
                 );
             }
             53..=56 => {
-                let body = map([("Node", format!("n{other}").into())]);
-                client.ask(Command::GetCoordinate, Some(body));
+                let body = map([("Node", format!("n{target}").into())]);
+                client.send_request(Command::GetCoordinate, Some(body));
             }
-            57..=60 => drop(client.ask(Command::ListKeys, None)),
+            57..=60 => drop(client.send_request(Command::ListKeys, None)),
             61..=64 => {
                 let body = map([
                     ("Name", "n1.*".into()),
                     ("Status", "alive".into()),
                     ("Tags", Value::Map(Vec::new())),
                 ]);
-                client.ask(Command::MembersFiltered, Some(body));
+                client.send_request(Command::MembersFiltered, Some(body));
             }
             65..=66 => {
-                let address = Value::from(self.world.address(other).to_string());
+                let address = Value::from(self.sim.current_addr(target).to_string());
                 let body = map([
                     ("Existing", Value::Array(vec![address])),
-                    ("Replay", number.is_multiple_of(2).into()),
+                    ("Replay", name_id.is_multiple_of(2).into()),
                 ]);
-                client.ask(Command::Join, Some(body));
-                if number.is_multiple_of(2) {
+                client.send_request(Command::Join, Some(body));
+                if name_id.is_multiple_of(2) {
                     self.history.allow_replay(node);
                 }
             }
-            // Only when the request executes immediately. Later, the target may be running again and would have to rejoin.
-            69..=70 if up && client.unanswered() == 0 && self.world.get(other).is_none() => {
-                let prune = number.is_multiple_of(2);
+            // Force-leave a stopped node only if the request executes immediately. If it were delayed, the target
+            // might be running again by then and would have to rejoin.
+            69..=70
+                if is_responsive
+                    && client.pending_count() == 0
+                    && self.sim.get(target).is_none() =>
+            {
+                let prune = name_id.is_multiple_of(2);
                 let body = map([
-                    ("Node", format!("n{other}").into()),
+                    ("Node", format!("n{target}").into()),
                     ("Prune", prune.into()),
                 ]);
-                client.ask(Command::ForceLeave, Some(body));
-                let how = if prune { " for good" } else { "" };
-                self.trace(format_args!("n{node} is to remove n{other}{how}"));
+                client.send_request(Command::ForceLeave, Some(body));
+                let prune_suffix = if prune { " for good" } else { "" };
+                self.trace(format_args!("n{node} is to remove n{target}{prune_suffix}"));
             }
             71..=75 => {
-                let told = self.ledger.process(process).told.len();
-                client.subscribe(told);
+                let delivered_count = self.ledger.record_mut(process_id).delivered_events.len();
+                client.subscribe(delivered_count);
             }
-            76..=79 => client.stop(),
+            76..=79 => client.stop_stream(),
             80..=86 => {
-                client.stalled = !client.stalled;
+                client.is_stalled = !client.is_stalled;
                 client.was_stalled = true;
             }
-            87..=90 => self.vanish(key),
+            87..=90 => self.disconnect_client(client_key),
             91..=92 => {
-                client.stalled = false;
-                self.world.node(node).hub.handle_eof(now, id);
-                // The client receives all outstanding responses and is then closed.
-                self.clients.remove(&key);
-                self.world.node(node).hub.handle_gone(now, id);
+                client.is_stalled = false;
+                self.sim.node(node).core.handle_eof(now, session_id);
+                // Remove the client right after its half-close, without reading the outstanding responses.
+                self.clients.remove(&client_key);
+                self.sim.node(node).core.handle_disconnect(now, session_id);
             }
-            93 if self.world.count() > self.options.nodes * 2 / 3 => {
-                client.ask(Command::Leave, None);
-                self.unsound.insert(process);
+            93 if self.sim.running_count() > self.options.node_count * 2 / 3 => {
+                client.send_request(Command::Leave, None);
+                self.unreliable_disks.insert(process_id);
             }
             _ => {}
         }
-        self.world.settle(node);
-        self.observe(node);
+        self.sim.process_pending(node);
+        self.pump_and_check(node);
     }
 
-    pub(super) fn vanish(&mut self, key: (usize, SessionId)) {
-        let now = self.world.now;
-        self.clients.remove(&key);
-        if let Some(process) = self.world.get_mut(key.0) {
-            process.hub.handle_gone(now, key.1);
+    pub(super) fn disconnect_client(&mut self, client_key: (usize, SessionId)) {
+        let now = self.sim.now;
+        self.clients.remove(&client_key);
+        if let Some(process) = self.sim.get_mut(client_key.0) {
+            process.core.handle_disconnect(now, client_key.1);
         }
-        self.sending.retain(|(node, id, _), _| (*node, *id) != key);
+        self.pending_events
+            .retain(|(node, session_id, _), _| (*node, *session_id) != client_key);
     }
 }

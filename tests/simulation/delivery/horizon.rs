@@ -8,48 +8,48 @@ fn new_node_delivers_no_old_events_whichever_node_it_meets_first() {
     // It joins the cluster, itself, or another new node first.
     for first in [0, 3, 4] {
         let mut scenario = Scenario::new(15, 3);
-        scenario.stream(&[0, 1], 5, 20 * MILLISECOND);
+        scenario.send_at_interval(&[0, 1], 5, 20 * MILLISECOND);
         scenario.run(5 * SECOND);
-        scenario.start(3);
-        scenario.start(4);
-        scenario.world.join(3, first);
+        scenario.start_node(3);
+        scenario.start_node(4);
+        scenario.sim.join(3, first);
         scenario.run(SECOND);
-        scenario.world.join(
+        scenario.sim.join(
             if first == 4 { 0 } else { 3 },
             if first == 4 { 3 } else { 0 },
         );
         scenario.run(SECOND);
-        scenario.send(0);
+        scenario.send_event(0);
         scenario.assert_complete_after(60 * SECOND);
-        assert_eq!(scenario.history.delivered(3), 1, "first {first}");
+        assert_eq!(scenario.history.delivered_count(3), 1, "first {first}");
     }
 }
 
 #[test]
 fn node_that_joins_a_paused_member_gets_none_of_the_events_in_its_socket_buffer() {
     let mut scenario = Scenario::new(21, 3);
-    scenario.stream(&[0], 1, SECOND);
-    scenario.world.pause(1);
-    scenario.stream(&[0], 3, 100 * MILLISECOND);
+    scenario.send_at_interval(&[0], 1, SECOND);
+    scenario.sim.pause(1);
+    scenario.send_at_interval(&[0], 3, 100 * MILLISECOND);
     scenario.run(15 * SECOND);
-    scenario.start(3);
-    scenario.world.join(3, 1);
+    scenario.start_node(3);
+    scenario.sim.join(3, 1);
     scenario.run(SECOND);
-    scenario.world.resume(1);
+    scenario.sim.resume(1);
     scenario.run(10 * SECOND);
-    scenario.send(0);
+    scenario.send_event(0);
     scenario.assert_complete_after(5 * SECOND);
-    assert_eq!(scenario.history.delivered(3), 1);
+    assert_eq!(scenario.history.delivered_count(3), 1);
 }
 
 #[test]
 #[cfg_attr(not(optimized), ignore = "slow")]
 fn node_that_joins_during_a_stream_gets_a_gapless_suffix() {
     let mut scenario = Scenario::new(16, 3);
-    scenario.stream(&[0], 500, MILLISECOND);
-    scenario.start(3);
-    scenario.world.join(3, 1);
-    scenario.stream(&[0], 500, MILLISECOND);
+    scenario.send_at_interval(&[0], 500, MILLISECOND);
+    scenario.start_node(3);
+    scenario.sim.join(3, 1);
+    scenario.send_at_interval(&[0], 500, MILLISECOND);
     scenario.assert_complete_after(5 * SECOND);
 }
 
@@ -58,54 +58,56 @@ fn node_that_joins_during_a_stream_gets_a_gapless_suffix() {
 fn restart_soon_after_a_join_delivers_no_old_events() {
     for delay in [10, 100, 700] {
         let mut scenario = Scenario::new(17, 2);
-        scenario.stream(&[0], 5, 4 * SECOND);
-        scenario.start(2);
-        scenario.world.join(2, 0);
+        scenario.send_at_interval(&[0], 5, 4 * SECOND);
+        scenario.start_node(2);
+        scenario.sim.join(2, 0);
         scenario.run(delay * MILLISECOND);
-        scenario.stop(2);
-        scenario.start(2);
-        scenario.world.join(2, 0);
+        scenario.stop_node(2);
+        scenario.start_node(2);
+        scenario.sim.join(2, 0);
         scenario.assert_complete_after(60 * SECOND);
-        assert_eq!(scenario.history.delivered(2), 0, "after {delay} ms");
+        assert_eq!(scenario.history.delivered_count(2), 0, "after {delay} ms");
     }
 }
 
 #[test]
 fn cursor_from_a_lagging_member_brings_no_stale_events_after_a_restart() {
     let mut scenario = Scenario::new(23, 2);
-    scenario.stream(&[0], 1, SECOND);
-    scenario.world.network.put(1, 2);
-    scenario.stream(&[0], 3, 5 * SECOND);
-    scenario.world.network.put(2, 2);
-    scenario.start(2);
-    scenario.world.join(2, 1);
+    scenario.send_at_interval(&[0], 1, SECOND);
+    scenario.sim.network.set_partitions(1, 2);
+    scenario.send_at_interval(&[0], 3, 5 * SECOND);
+    scenario.sim.network.set_partitions(2, 2);
+    scenario.start_node(2);
+    scenario.sim.join(2, 1);
     scenario.run(2 * SECOND);
-    scenario.stop(2);
-    scenario.world.network.heal();
-    scenario.start(2);
-    scenario.world.run_until(60 * SECOND, World::converged);
+    scenario.stop_node(2);
+    scenario.sim.network.heal();
+    scenario.start_node(2);
+    scenario
+        .sim
+        .run_until(60 * SECOND, Simulation::is_converged);
     scenario.assert_complete_after(10 * SECOND);
-    assert_eq!(scenario.history.delivered(2), 0);
+    assert_eq!(scenario.history.delivered_count(2), 0);
 }
 
 #[test]
 #[cfg_attr(not(optimized), ignore = "slow")]
 fn replay_fetches_old_events_even_through_a_member_that_lacks_them() {
     let mut scenario = Scenario::new(18, 2);
-    scenario.stream(&[0], 600, 10 * MILLISECOND);
+    scenario.send_at_interval(&[0], 600, 10 * MILLISECOND);
     scenario.run(15 * SECOND);
-    scenario.start(2);
-    scenario.world.join(2, 0);
+    scenario.start_node(2);
+    scenario.sim.join(2, 0);
     scenario.run(5 * SECOND);
-    scenario.start(3);
+    scenario.start_node(3);
     scenario.history.allow_replay(3);
-    let (addresses, replay) = (vec![World::addr(2).to_string()], true);
-    scenario.world.with(3, |serf, now| {
+    let (addresses, replay) = (vec![Simulation::initial_addr(2).to_string()], true);
+    scenario.sim.with_serf(3, |serf, now| {
         serf.start(now, Operation::Join { addresses, replay })
     });
     scenario.assert_complete_after(5 * SECOND);
     assert_eq!(
-        [2, 3].map(|node| scenario.history.delivered(node)),
+        [2, 3].map(|node| scenario.history.delivered_count(node)),
         [0, 600]
     );
 }
@@ -115,21 +117,25 @@ fn replay_fetches_old_events_even_through_a_member_that_lacks_them() {
 #[cfg_attr(not(optimized), ignore = "slow")]
 fn quick_restart_without_a_snapshot_repeats_no_event_and_no_query() {
     for seed in 0..12 {
-        let configure: fn(&mut SerfConfig) = if seed % 2 == 0 { encrypt } else { |_| {} };
-        let mut scenario = Scenario::with(seed, 5, configure);
+        let configure: fn(&mut SerfConfig) = if seed % 2 == 0 {
+            enable_encryption
+        } else {
+            |_| {}
+        };
+        let mut scenario = Scenario::with_config(seed, 5, configure);
         // The first event of a sender opens a cursor, and later events do not.
-        scenario.stream(&[1], seed as usize / 6, 5 * SECOND);
-        scenario.send(1);
-        scenario.query(1);
+        scenario.send_at_interval(&[1], seed as usize / 6, 5 * SECOND);
+        scenario.send_event(1);
+        scenario.send_query(1);
         scenario.run(30 * MILLISECOND);
-        scenario.destroy(4);
-        scenario.start(4);
+        scenario.destroy_node(4);
+        scenario.start_node(4);
         if seed % 3 > 0 {
-            scenario.world.join(4, 0);
+            scenario.sim.join(4, 0);
         }
         scenario.run(10 * SECOND);
-        assert_eq!(scenario.history.delivered(4), 0, "seed {seed}");
-        let queries = scenario.queried.iter().filter(|node| **node == 4);
+        assert_eq!(scenario.history.delivered_count(4), 0, "seed {seed}");
+        let queries = scenario.query_receivers.iter().filter(|node| **node == 4);
         assert_eq!(queries.count(), 1, "seed {seed}");
     }
 }
@@ -140,16 +146,16 @@ fn quick_restart_without_a_snapshot_repeats_no_event_and_no_query() {
 fn slow_first_sync_delivers_no_old_events() {
     for start_of_delay in 0..30 {
         let mut scenario = Scenario::new(24, 1);
-        scenario.stream(&[0], 5, 100 * MILLISECOND);
-        scenario.start(1);
-        scenario.world.join(1, 0);
+        scenario.send_at_interval(&[0], 5, 100 * MILLISECOND);
+        scenario.start_node(1);
+        scenario.sim.join(1, 0);
         scenario.run(start_of_delay * MILLISECOND);
-        scenario.world.hold(1, scenario.world.now + SECOND);
+        scenario.sim.delay_messages(1, scenario.sim.now + SECOND);
         scenario.run(5 * SECOND);
-        scenario.send(0);
+        scenario.send_event(0);
         scenario.assert_complete_after(5 * SECOND);
         assert_eq!(
-            scenario.history.delivered(1),
+            scenario.history.delivered_count(1),
             1,
             "after {start_of_delay} ms"
         );
@@ -162,15 +168,15 @@ fn slow_first_sync_delivers_no_old_events() {
 fn newcomers_on_a_lossy_network_deliver_no_stale_events() {
     for (seed, loss) in [(29, 0.0), (30, 0.01), (31, 0.01), (32, 0.1)] {
         let mut scenario = Scenario::new(seed, 6);
-        scenario.world.network.loss = loss;
+        scenario.sim.network.loss_rate = loss;
         for round in 0..40 {
             let node = 2 + round % 4;
-            scenario.stream(&[0], 20, 50 * MILLISECOND);
-            scenario.destroy(node);
-            scenario.start(node);
-            scenario.world.join(node, 2 + (round + 3) % 4);
+            scenario.send_at_interval(&[0], 20, 50 * MILLISECOND);
+            scenario.destroy_node(node);
+            scenario.start_node(node);
+            scenario.sim.join(node, 2 + (round + 3) % 4);
         }
-        scenario.world.network.loss = 0.0;
+        scenario.sim.network.loss_rate = 0.0;
         scenario.assert_complete_after(40 * SECOND);
     }
 }

@@ -5,19 +5,19 @@ use super::*;
 #[test]
 fn leaving_node_hands_over_events_that_no_packet_has_delivered() {
     let mut scenario = Scenario::new(14, 3);
-    scenario.world.network.block_packets(2);
-    scenario.world.network.block_connections(0);
-    scenario.world.network.block_connections(1);
-    scenario.stream(&[2], 600, Duration::ZERO);
+    scenario.sim.network.block_udp(2);
+    scenario.sim.network.block_outbound_tcp(0);
+    scenario.sim.network.block_outbound_tcp(1);
+    scenario.send_at_interval(&[2], 600, Duration::ZERO);
     scenario
-        .world
-        .with(2, |serf, now| serf.start(now, Operation::Leave));
+        .sim
+        .with_serf(2, |serf, now| serf.start(now, Operation::Leave));
     scenario.run(SECOND);
-    scenario.destroy(2);
-    scenario.world.network.heal();
+    scenario.destroy_node(2);
+    scenario.sim.network.heal();
     scenario.run(5 * SECOND);
     assert_eq!(
-        [0, 1].map(|node| scenario.history.delivered(node)),
+        [0, 1].map(|node| scenario.history.delivered_count(node)),
         [600; 2]
     );
 }
@@ -30,12 +30,15 @@ fn leave_during_a_partition_reports_the_events_since_the_partition() {
         // After a short time, acks list the sender's cursor. After a long time, their digest covers it.
         for idle_for in [3 * SECOND, 30 * SECOND] {
             let mut scenario = Scenario::new(25, 3);
-            scenario.stream(&[2], 5, MILLISECOND);
+            scenario.send_at_interval(&[2], 5, MILLISECOND);
             scenario.run(idle_for);
-            scenario.world.network.put(2, 2);
+            scenario.sim.network.set_partitions(2, 2);
             scenario.run(partitioned_for);
-            scenario.stream(&[2], 3, MILLISECOND);
-            assert_eq!(scenario.leave(2), Outcome::LeftUnconfirmed { events: 3 });
+            scenario.send_at_interval(&[2], 3, MILLISECOND);
+            assert_eq!(
+                scenario.leave(2),
+                OperationOutcome::LeftUnconfirmed { events: 3 }
+            );
         }
     }
 }
@@ -43,26 +46,31 @@ fn leave_during_a_partition_reports_the_events_since_the_partition() {
 #[test]
 fn leave_waits_for_a_short_partition_to_heal() {
     let mut scenario = Scenario::new(26, 3);
-    scenario.world.hold(2, scenario.world.now + 3 * SECOND);
-    scenario.world.network.block_packets(2);
-    scenario.stream(&[2], 3, MILLISECOND);
-    assert_eq!(scenario.leave(2), Outcome::Left);
-    scenario.destroy(2);
+    scenario
+        .sim
+        .delay_messages(2, scenario.sim.now + 3 * SECOND);
+    scenario.sim.network.block_udp(2);
+    scenario.send_at_interval(&[2], 3, MILLISECOND);
+    assert_eq!(scenario.leave(2), OperationOutcome::Left);
+    scenario.destroy_node(2);
     scenario.run(5 * SECOND);
-    assert_eq!([0, 1].map(|node| scenario.history.delivered(node)), [3; 2]);
+    assert_eq!(
+        [0, 1].map(|node| scenario.history.delivered_count(node)),
+        [3; 2]
+    );
 }
 
 #[test]
 fn leave_reports_nothing_if_no_member_lacks_events() {
     let mut scenario = Scenario::new(27, 3);
-    scenario.stream(&[0, 1], 5, SECOND);
+    scenario.send_at_interval(&[0, 1], 5, SECOND);
     scenario.run(3 * SECOND);
     // Node 0 has sent nothing since it lost contact.
-    scenario.world.network.put(0, 2);
+    scenario.sim.network.set_partitions(0, 2);
     scenario.run(60 * SECOND);
-    assert_eq!(scenario.leave(0), Outcome::Left);
+    assert_eq!(scenario.leave(0), OperationOutcome::Left);
 
     let mut single_node = Scenario::new(28, 1);
-    single_node.send(0);
-    assert_eq!(single_node.leave(0), Outcome::Left);
+    single_node.send_event(0);
+    assert_eq!(single_node.leave(0), OperationOutcome::Left);
 }

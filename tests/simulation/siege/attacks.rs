@@ -1,4 +1,4 @@
-//! Generates the attacker's messages for the siege simulation.
+//! Generates the forged gossip messages and expensive RPC requests that the attack simulation sends.
 
 use rand::rngs::StdRng;
 use rand::{RngExt, SeedableRng};
@@ -13,33 +13,34 @@ use serfling::serf::internals::{
 use serfling::wire::rpc::Command;
 
 use crate::client::map;
-use crate::world::World;
+use crate::simulator::Simulation;
 
-const LIAR: &str = "liar";
+const ATTACKER_NAME: &str = "liar";
 
-/// Creates messages. The attacker knows all nodes.
+/// Forges gossip messages. The attacker knows the name and address of every node.
 pub(super) struct Attacker {
     config: EnvelopeConfig,
     /// The envelope for outgoing packets, which is unencrypted if the attacker lacks the key.
-    outgoing: Envelope,
-    incoming: Envelope,
+    outgoing_envelope: Envelope,
+    incoming_envelope: Envelope,
     rng: StdRng,
-    nodes: usize,
-    numbers: u32,
+    node_count: usize,
+    /// A counter that makes forged names and query IDs unique.
+    last_id: u32,
 }
 
 impl Attacker {
-    pub(super) fn new(config: EnvelopeConfig, keyless: bool, nodes: usize) -> Self {
-        let mut outgoing = config.clone();
-        outgoing.keyring = config.keyring.clone().filter(|_| !keyless);
-        outgoing.compress = false;
+    pub(super) fn new(config: EnvelopeConfig, is_keyless: bool, node_count: usize) -> Self {
+        let mut outgoing_config = config.clone();
+        outgoing_config.keyring = config.keyring.clone().filter(|_| !is_keyless);
+        outgoing_config.compress = false;
         Self {
-            outgoing: Envelope::new(outgoing),
-            incoming: Envelope::new(config.clone()),
+            outgoing_envelope: Envelope::new(outgoing_config),
+            incoming_envelope: Envelope::new(config.clone()),
             config,
             rng: StdRng::seed_from_u64(3),
-            nodes,
-            numbers: 1,
+            node_count,
+            last_id: 1,
         }
     }
 
@@ -48,34 +49,35 @@ impl Attacker {
         self.config.clone()
     }
 
+    /// Wraps a message in a packet, which is encrypted if the attacker has the key.
     pub(super) fn seal(&mut self, message: &[u8]) -> Vec<u8> {
         let mut sealed = Vec::new();
-        let packet = |packet| sealed = packet;
-        let packets = self
-            .outgoing
-            .seal_packets(&[message], 0, &mut self.rng, packet);
-        packets.expect("it is small");
+        let store_packet = |store_packet| sealed = store_packet;
+        let result =
+            self.outgoing_envelope
+                .seal_packets(&[message], 0, &mut self.rng, store_packet);
+        result.expect("the message fits in a packet");
         sealed
     }
 
-    fn number(&mut self) -> u32 {
-        self.numbers += 1;
-        self.numbers
+    fn next_id(&mut self) -> u32 {
+        self.last_id += 1;
+        self.last_id
     }
 
     /// An alive message for the attacker itself, used when it acts as a member.
-    pub(super) fn alive(&self, incarnation: u32, meta: &[u8]) -> Vec<u8> {
-        self.alive_as(LIAR, incarnation, meta)
+    pub(super) fn alive_message(&self, incarnation: u32, meta: &[u8]) -> Vec<u8> {
+        self.spoofed_alive_message(ATTACKER_NAME, incarnation, meta)
     }
 
     /// An alive message that places `node` at the attacker's address.
-    fn alive_as(&self, node: &str, incarnation: u32, meta: &[u8]) -> Vec<u8> {
-        let here = World::addr(self.nodes);
+    fn spoofed_alive_message(&self, node: &str, incarnation: u32, meta: &[u8]) -> Vec<u8> {
+        let attacker_addr = Simulation::initial_addr(self.node_count);
         let alive = Claim {
             incarnation,
             node: node.into(),
-            addr: Some(here.ip()),
-            port: here.port(),
+            addr: Some(attacker_addr.ip()),
+            port: attacker_addr.port(),
             meta,
             versions: Some(Versions::CURRENT),
             ..Claim::default()
@@ -83,39 +85,45 @@ impl Attacker {
         Message::Claim(alive).to_bytes()
     }
 
-    /// The attacker's leave message.
-    pub(super) fn leave(&self) -> Option<Vec<u8>> {
-        let dead = Claim::dead(LIAR, 900, LIAR);
+    /// The message with which the attacker leaves. Its incarnation, 900, exceeds that of all the attacker's alive
+    /// messages.
+    pub(super) fn leave_message(&self) -> Option<Vec<u8>> {
+        let dead = Claim::dead(ATTACKER_NAME, 900, ATTACKER_NAME);
         Some(Message::Claim(dead).to_bytes())
     }
 
-    /// A random message.
-    pub(super) fn message(&mut self, rng: &mut StdRng) -> Vec<u8> {
-        let number = self.number();
-        let node = format!("n{}", rng.random_range(0..self.nodes));
+    /// Forges a random message: a false claim, a spoofed member, an intent, an event, a query, or garbage.
+    pub(super) fn random_message(&mut self, rng: &mut StdRng) -> Vec<u8> {
+        let id = self.next_id();
+        let node = format!("n{}", rng.random_range(0..self.node_count));
         let incarnation = match rng.random_range(0..10) {
             0 => u32::MAX - rng.random_range(0..3),
-            _ => number / 100,
+            _ => id / 100,
         };
         match rng.random_range(0..12) {
             0 => Message::Claim(Claim::dead(node.as_str(), incarnation, "x")).to_bytes(),
             1 => Message::Claim(Claim::suspect(node.as_str(), incarnation, "x")).to_bytes(),
-            2 | 3 => self.alive_as(&format!("invented{number}"), 1, b""),
-            // A name conflict.
-            4 => self.alive_as(&node, incarnation, b""),
-            5 => self.alive(1 + number % 800, &number.to_be_bytes()),
-            6 => user(|out| {
+            2 | 3 => self.spoofed_alive_message(&format!("invented{id}"), 1, b""),
+            // Claim a real member's name for the attacker's address, which causes a name conflict.
+            4 => self.spoofed_alive_message(&node, incarnation, b""),
+            5 => self.alive_message(1 + id % 800, &id.to_be_bytes()),
+            6 => encode_user_message(|out| {
                 let ltime = rng.random_range(1..200);
                 let (node, prune) = (node.as_str().into(), false);
                 LeaveMessage { ltime, node, prune }.encode(out);
             }),
-            7 => user(|out| {
-                let (node, ltime) = (format!("nobody{number}").into(), u64::from(number));
-                let joins = ltime.is_multiple_of(2);
-                JoinMessage { joins, ltime, node }.encode(out);
+            7 => encode_user_message(|out| {
+                let (node, ltime) = (format!("nobody{id}").into(), u64::from(id));
+                let is_new_join = ltime.is_multiple_of(2);
+                JoinMessage {
+                    is_new_join,
+                    ltime,
+                    node,
+                }
+                .encode(out);
             }),
-            8 => user(|out| {
-                let name = format!("attack{number}").into();
+            8 => encode_user_message(|out| {
+                let name = format!("attack{id}").into();
                 let event = UserEventMessage {
                     coalesce: false,
                     ltime: rng.random_range(1..500),
@@ -125,8 +133,9 @@ impl Attacker {
                 };
                 event.encode(out);
             }),
-            9 => self.query(rng, number),
-            // A large message without any effect.
+            9 => self.random_query(rng, id),
+            // A large memberlist user message (type 8) with an unknown Serf message type (99), which the nodes must
+            // ignore.
             10 => [&[8, 99][..], &vec![1; rng.random_range(1..20_000)]].concat(),
             _ => (0..rng.random_range(1..300))
                 .map(|_| rng.random())
@@ -134,9 +143,11 @@ impl Attacker {
         }
     }
 
-    fn query(&self, rng: &mut StdRng, number: u32) -> Vec<u8> {
-        let here = World::addr(self.nodes);
-        let filter = encode_tag_filter("role", &format!("\\w{{200}}{number}"));
+    /// Forges a query with a huge timeout. It may be one of Serf's internal queries, and may carry a tag filter that
+    /// is expensive to compile.
+    fn random_query(&self, rng: &mut StdRng, id: u32) -> Vec<u8> {
+        let attacker_addr = Simulation::initial_addr(self.node_count);
+        let filter = encode_tag_filter("role", &format!("\\w{{200}}{id}"));
         let names = [
             "attack",
             "_serf_conflict",
@@ -144,57 +155,58 @@ impl Attacker {
             "_serf_remove-key",
         ];
         let query = QueryMessage {
-            addr: here.ip(),
+            addr: attacker_addr.ip(),
             filters: if rng.random() {
                 vec![&filter]
             } else {
                 Vec::new()
             },
             flags: 1,
-            id: number,
+            id,
             ltime: rng.random_range(1..500),
             name: names[rng.random_range(0..names.len())].into(),
             payload: b"",
-            port: here.port(),
+            port: attacker_addr.port(),
             relay_factor: rng.random_range(0..4),
             source_node: "x".into(),
             timeout: u64::MAX / 4,
             extensions: Default::default(),
         };
-        user(|out| query.encode(out))
+        encode_user_message(|out| query.encode(out))
     }
 
-    /// The malicious member's responses to a packet.
-    pub(super) fn answers(&mut self, rng: &mut StdRng, packet: &[u8]) -> Vec<Vec<u8>> {
+    /// Returns the malicious member's replies to a packet: an ack for each ping, and five forged responses for each
+    /// query.
+    pub(super) fn respond_to(&mut self, rng: &mut StdRng, packet: &[u8]) -> Vec<Vec<u8>> {
         let mut scratch = PacketScratch::default();
-        let Ok(messages) = self.incoming.open_packet(packet, &mut scratch) else {
+        let Ok(messages) = self.incoming_envelope.open_packet(packet, &mut scratch) else {
             return Vec::new();
         };
-        let mut answers = Vec::new();
+        let mut responses = Vec::new();
         for message in messages {
             match Message::decode(message) {
                 // Ack only the attacker's own name. Acking for other names would let it pose as many members.
-                Ok(Message::Ping(ping)) if ping.node == LIAR => {
+                Ok(Message::Ping(ping)) if ping.node == ATTACKER_NAME => {
                     let ack = Ack::new(ping.seq, &[1; 30]);
-                    answers.push(Message::Ack(ack).to_bytes());
+                    responses.push(Message::Ack(ack).to_bytes());
                 }
                 Ok(Message::User(body)) => {
                     if let Ok(query) = QueryMessage::decode(body) {
-                        answers.extend((0..5).map(|_| self.lie(rng, &query)));
+                        responses.extend((0..5).map(|_| self.forge_response(rng, &query)));
                     }
                 }
                 _ => {}
             }
         }
-        answers
+        responses
     }
 
     /// A query response, usually under a spoofed name. In a name conflict, it votes against the querying node.
-    fn lie(&mut self, rng: &mut StdRng, query: &QueryMessage<'_>) -> Vec<u8> {
+    fn forge_response(&mut self, rng: &mut StdRng, query: &QueryMessage<'_>) -> Vec<u8> {
         let name = match rng.random_range(0..3) {
-            0 => format!("voice{}", self.number()),
-            1 => LIAR.to_owned(),
-            _ => format!("invented{}", rng.random_range(1..=self.numbers)),
+            0 => format!("voice{}", self.next_id()),
+            1 => ATTACKER_NAME.to_owned(),
+            _ => format!("invented{}", rng.random_range(1..=self.last_id)),
         };
         let mut payload = Vec::new();
         if query.name == "_serf_conflict" {
@@ -210,28 +222,29 @@ impl Attacker {
             payload: &payload,
             extensions: Default::default(),
         };
-        user(|out| response.encode(out))
+        encode_user_message(|out| response.encode(out))
     }
 }
 
-fn user(encode: impl FnOnce(&mut Vec<u8>)) -> Vec<u8> {
+/// Wraps the Serf message that `encode` writes in a memberlist user message.
+fn encode_user_message(encode: impl FnOnce(&mut Vec<u8>)) -> Vec<u8> {
     let mut body = Vec::new();
     encode(&mut body);
     Message::User(&body).to_bytes()
 }
 
-fn request(command: Command, seq: u32, body: Value, out: &mut Vec<u8>) {
-    let head = map([("Command", command.name().into()), ("Seq", seq.into())]);
-    rmpv::encode::write_value(out, &head).expect("memory");
+fn encode_request(command: Command, seq: u32, body: Value, out: &mut Vec<u8>) {
+    let header = map([("Command", command.name().into()), ("Seq", seq.into())]);
+    rmpv::encode::write_value(out, &header).expect("writing to a Vec cannot fail");
     if command.request_has_body() {
-        rmpv::encode::write_value(out, &body).expect("memory");
+        rmpv::encode::write_value(out, &body).expect("writing to a Vec cannot fail");
     }
 }
 
-/// A client's first messages.
-pub(super) fn hello() -> Vec<u8> {
+/// Encodes the RPC handshake.
+pub(super) fn encode_handshake() -> Vec<u8> {
     let mut out = Vec::new();
-    request(
+    encode_request(
         Command::Handshake,
         0,
         map([("Version", 1.into())]),
@@ -240,14 +253,18 @@ pub(super) fn hello() -> Vec<u8> {
     out
 }
 
-/// Expensive requests of a client.
-pub(super) fn requests(rng: &mut StdRng) -> Vec<u8> {
+/// Encodes a random batch of RPC requests that are expensive for the server.
+pub(super) fn encode_expensive_requests(rng: &mut StdRng) -> Vec<u8> {
     let mut out = Vec::new();
     for _ in 0..rng.random_range(1..40) {
         let seq = rng.random_range(1..1_000_000);
         let filters = || {
-            let filters =
-                (0..20).map(|i| (format!("k{i}").into(), format!("\\w{{300}}{seq}").into()));
+            let filters = (0..20).map(|index| {
+                (
+                    format!("k{index}").into(),
+                    format!("\\w{{300}}{seq}").into(),
+                )
+            });
             Value::Map(filters.collect())
         };
         let (command, body) = match rng.random_range(0..7) {
@@ -275,7 +292,7 @@ pub(super) fn requests(rng: &mut StdRng) -> Vec<u8> {
                 map([("Name", format!("attack{seq}").into())]),
             ),
         };
-        request(command, seq, body, &mut out);
+        encode_request(command, seq, body, &mut out);
     }
     out
 }

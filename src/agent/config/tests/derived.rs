@@ -1,11 +1,11 @@
-//! Options whose defaults follow the profile or the memory budget.
+//! Tests of the options whose defaults are derived from the timing profile or the memory budget.
 
 use super::*;
 
 #[test]
 fn each_profile_yields_its_timing() {
     for name in ["lan", "wan", "local", "metered", "fast"] {
-        let config = config(&format!(r#"{{"profile": "{name}"}}"#));
+        let config = load_valid(&format!(r#"{{"profile": "{name}"}}"#));
         assert_eq!(config.profile.to_string(), name);
         assert_eq!(config.timing(), config.profile.timing());
         assert_eq!(config.coalesce_period.is_zero(), name == "fast");
@@ -15,9 +15,9 @@ fn each_profile_yields_its_timing() {
 
 #[test]
 fn timing_options_override_a_profile_from_a_later_file() {
-    let options = r#"{"probe_interval": "7s", "probe_timeout": "2s", "suspicion_mult": 2, "gossip_interval": "1s",
+    let json = r#"{"probe_interval": "7s", "probe_timeout": "2s", "suspicion_mult": 2, "gossip_interval": "1s",
         "gossip_nodes": 5, "broadcast_rate": 4096, "retransmit_mult": 6, "push_pull_interval": "1h", "user_coalesce_period": "0s"}"#;
-    let (config, _) = load(&[options, r#"{"profile": "wan"}"#]).unwrap();
+    let (config, _) = load(&[json, r#"{"profile": "wan"}"#]).unwrap();
     let expected = Timing {
         probe_interval: Duration::from_secs(7),
         probe_timeout: Duration::from_secs(2),
@@ -38,13 +38,13 @@ fn event_history_grows_with_the_broadcast_rate_within_the_memory_budget() {
     const MIB: usize = 1024 * 1024;
     for (budget, expected) in [(1024 * MIB, 32 * MIB), (20 * MIB, MIB)] {
         let rate = 64 * MIB;
-        let options = format!(r#"{{"broadcast_rate": {rate}, "memory_budget_bytes": {budget}}}"#);
-        assert_eq!(config(&options).event_history_bytes, expected);
+        let json = format!(r#"{{"broadcast_rate": {rate}, "memory_budget_bytes": {budget}}}"#);
+        assert_eq!(load_valid(&json).event_history_bytes, expected);
     }
 }
 
 #[test]
-fn values_that_cannot_work_are_rejected() {
+fn invalid_timing_and_memory_values_cause_one_error_each() {
     for (json, expected) in [
         (
             r#"{"probe_interval": "100ms"}"#,
@@ -65,19 +65,19 @@ fn values_that_cannot_work_are_rejected() {
             "memory_budget_bytes: 32 is below the minimum",
         ),
     ] {
-        let (_directory, paths) = files(&[json]);
-        let (_, report) = Config::examine(Settings::default(), &paths, Pipes::Read);
-        let problems: Vec<_> = report.problems.iter().map(ToString::to_string).collect();
+        let (_directory, paths) = write_config_files(&[json]);
+        let (_, report) = Config::load_with_report(Settings::default(), &paths, PipePolicy::Read);
+        let errors: Vec<_> = report.errors.iter().map(ToString::to_string).collect();
         assert!(
-            matches!(&problems[..], [problem] if problem.starts_with(expected)),
-            "{problems:?}"
+            matches!(&errors[..], [error] if error.starts_with(expected)),
+            "{errors:?}"
         );
     }
 }
 
 #[test]
-fn limits_follow_the_budget_unless_they_are_set() {
-    let config = config(r#"{"memory_budget_bytes": 8388608, "unverified_nodes_max": 3000}"#);
+fn unset_limits_are_derived_from_the_memory_budget() {
+    let config = load_valid(r#"{"memory_budget_bytes": 8388608, "unverified_nodes_max": 3000}"#);
     assert_eq!(config.rpc_memory_bytes, 512 * 1024);
     assert_eq!(config.rpc_max_clients, 64);
     assert_eq!(config.event_history_bytes, 256 * 1024);

@@ -1,4 +1,7 @@
-//! Claims about a node's state: alive, suspect and dead messages, and the node entries of a push/pull.
+//! Claims: statements that a node is alive, suspect, dead or has left.
+//!
+//! memberlist has separate types for alive, suspect and dead messages and for the node entries of a push/pull. Their
+//! fields overlap, so [`Claim`] represents all of them.
 
 use std::borrow::Cow;
 use std::net::{IpAddr, SocketAddr};
@@ -8,8 +11,8 @@ use serde::de::Error as _;
 use serde::{Deserialize, Deserializer};
 
 use super::{
-    MESSAGE_BYTES_MAX, MessageType, NAME_BYTES_MAX, WireError, addr, begin, bytes, fields, name,
-    read_addr, write_addr, wrong_length,
+    MESSAGE_BYTES_MAX, MessageType, NAME_BYTES_MAX, WireError, addr, begin_message, bytes,
+    decode_fields, length_error, name, parse_addr, write_addr,
 };
 use crate::gossip::codec::extension::{Extensions, RecordType};
 use crate::gossip::diagnostics::journal::TcpOutcome;
@@ -52,7 +55,8 @@ pub struct Claim<'a> {
     /// The claimed state. Encoded only in push/pulls; elsewhere the message type implies the state.
     #[serde(deserialize_with = "state")]
     pub state: NodeState,
-    /// The node's incarnation. An alive claim refutes claims with a lower incarnation.
+    /// The node's incarnation number, a version counter that the node increments to refute a suspicion. An alive
+    /// claim overrides claims with a lower incarnation.
     #[serde(deserialize_with = "or_zero")]
     pub incarnation: u32,
     /// Name of the node.
@@ -133,7 +137,10 @@ impl<'a> Claim<'a> {
     }
 
     /// Decodes the body of a message of this type.
-    pub(in crate::gossip) fn of_type(kind: MessageType, body: &'a [u8]) -> Result<Self, WireError> {
+    pub(in crate::gossip) fn decode_message(
+        kind: MessageType,
+        body: &'a [u8],
+    ) -> Result<Self, WireError> {
         let claim = Self::decode(kind, body)?;
         let state = match kind {
             MessageType::Suspect => NodeState::Suspect,
@@ -147,36 +154,42 @@ impl<'a> Claim<'a> {
     /// Appends the claim as a message, type byte included.
     pub(in crate::gossip) fn encode(&self, out: &mut Vec<u8>) {
         let kind = match self.state {
-            NodeState::Alive => return self.describe(begin(MessageType::Alive, out), false),
+            NodeState::Alive => {
+                return self.encode_node_fields(begin_message(MessageType::Alive, out), false);
+            }
             NodeState::Suspect => MessageType::Suspect,
             NodeState::Dead | NodeState::Left => MessageType::Dead,
         };
-        let mut writer = begin(kind, out);
-        let reason = self
+        let mut writer = begin_message(kind, out);
+        let tcp_code = self
             .extensions
             .tcp
             .code()
             .filter(|_| kind == MessageType::Suspect);
-        writer.map(if reason.is_some() { 4 } else { 3 });
-        writer.word("From").text(&self.from);
-        writer.word("Incarnation").uint(self.incarnation.into());
-        writer.word("Node").text(&self.node);
-        if let Some(code) = reason {
+        writer.map(if tcp_code.is_some() { 4 } else { 3 });
+        writer.static_str("From").text(&self.from);
+        writer
+            .static_str("Incarnation")
+            .uint(self.incarnation.into());
+        writer.static_str("Node").text(&self.node);
+        if let Some(code) = tcp_code {
+            // A single record: its type, a length of 1, and the code.
             Extensions::new(&[RecordType::TcpOutcome.into(), 1, code]).write(&mut writer);
         }
     }
 
     /// Decodes a node in a push/pull, which has no type byte.
     ///
-    /// # Errors [`WireError::Malformed`].
-    pub fn decode_listed(bytes: &'a [u8]) -> Result<Self, WireError> {
+    /// # Errors
+    /// Returns a [`WireError`] if the entry is malformed or too long.
+    pub fn decode_push_pull_node(bytes: &'a [u8]) -> Result<Self, WireError> {
         Self::decode(MessageType::PushPull, bytes)
     }
 
     fn decode(kind: MessageType, body: &'a [u8]) -> Result<Self, WireError> {
-        match Self::read_usual(body) {
+        match Self::decode_canonical(body) {
             Some((claim, _)) => Ok(claim),
-            None => fields(kind, body),
+            None => decode_fields(kind, body),
         }
     }
 
@@ -184,18 +197,20 @@ impl<'a> Claim<'a> {
     /// the claim and the remaining input.
     ///
     /// A state contains one claim per node, and most claims change nothing, so decoding speed matters. Any other encoding falls
-    /// back to [`fields`], which also reports errors.
-    pub(in crate::gossip) fn read_usual(body: &'a [u8]) -> Option<(Self, &'a [u8])> {
-        let (&head, mut rest) = body.split_first()?;
-        let entries = head.checked_sub(0x80).filter(|count| *count <= 0x0f)?;
-        let (mut claim, mut before) = (Self::default(), &b""[..]);
-        for _ in 0..entries {
+    /// back to [`decode_fields`], which also reports errors.
+    pub(in crate::gossip) fn decode_canonical(body: &'a [u8]) -> Option<(Self, &'a [u8])> {
+        let (&marker, mut rest) = body.split_first()?;
+        // A MessagePack fixmap marker is 0x80 plus the number of entries, up to 15.
+        let entry_count = marker.checked_sub(0x80).filter(|count| *count <= 0x0f)?;
+        let (mut claim, mut previous_key) = (Self::default(), &b""[..]);
+        for _ in 0..entry_count {
             let (key, value) = split_text(rest)?;
-            // Reject duplicate keys, including both aliases of the name.
-            if key <= before || before == b"Name" && key == b"Node" {
+            // Leave unsorted or duplicate keys to the general decoder. `Name` and `Node` are aliases, so they count
+            // as duplicates.
+            if key <= previous_key || previous_key == b"Name" && key == b"Node" {
                 return None;
             }
-            before = key;
+            previous_key = key;
             rest = value;
             match key {
                 b"Incarnation" => claim.incarnation = read_int(&mut rest).ok()?,
@@ -205,7 +220,7 @@ impl<'a> Claim<'a> {
                     let bytes;
                     (bytes, rest) = split_text(value)?;
                     match key {
-                        b"Addr" => claim.addr = read_addr(bytes)?,
+                        b"Addr" => claim.addr = parse_addr(bytes)?,
                         b"Meta" => claim.meta = bytes,
                         b"Name" | b"Node" if bytes.len() <= NAME_BYTES_MAX => {
                             claim.node = lossless::from_bytes(bytes);
@@ -221,28 +236,32 @@ impl<'a> Claim<'a> {
     }
 
     /// Appends the claim as a node in a push/pull, which has no type byte.
-    pub fn encode_listed(&self, out: &mut Vec<u8>) {
-        self.describe(RawWriter(out), true);
+    pub fn encode_push_pull_node(&self, out: &mut Vec<u8>) {
+        self.encode_node_fields(RawWriter(out), true);
     }
 
-    fn describe(&self, mut writer: RawWriter<'_>, is_listed: bool) {
+    /// Writes the map of an alive message or of a push/pull node. The latter adds `State`, and has `Name` instead of
+    /// `Node`.
+    fn encode_node_fields(&self, mut writer: RawWriter<'_>, is_push_pull: bool) {
         let is_marked = self.extensions.is_serfling;
-        writer.map(match (is_listed, is_marked) {
+        writer.map(match (is_push_pull, is_marked) {
             (false, false) => 6,
             (true, true) => 8,
             _ => 7,
         });
-        writer.word("Addr");
+        writer.static_str("Addr");
         write_addr(&mut writer, self.addr);
-        writer.word("Incarnation").uint(self.incarnation.into());
-        writer.word("Meta").bytes_or_nil(self.meta);
-        let name = if is_listed { "Name" } else { "Node" };
-        writer.word(name).text(&self.node);
-        writer.word("Port").uint(self.port.into());
-        if is_listed {
-            writer.word("State").uint(self.state as u64);
+        writer
+            .static_str("Incarnation")
+            .uint(self.incarnation.into());
+        writer.static_str("Meta").bytes_or_nil(self.meta);
+        let name_key = if is_push_pull { "Name" } else { "Node" };
+        writer.static_str(name_key).text(&self.node);
+        writer.static_str("Port").uint(self.port.into());
+        if is_push_pull {
+            writer.static_str("State").uint(self.state as u64);
         }
-        writer.word("Vsn");
+        writer.static_str("Vsn");
         match self.versions {
             Some(versions) => writer.bytes(&versions.to_bytes()),
             None => writer.nil(),
@@ -253,7 +272,7 @@ impl<'a> Claim<'a> {
     }
 
     /// Whether the claimed state is alive or suspect.
-    pub(in crate::gossip) const fn is_active(&self) -> bool {
+    pub(in crate::gossip) const fn is_live(&self) -> bool {
         matches!(self.state, NodeState::Alive | NodeState::Suspect)
     }
 
@@ -264,7 +283,7 @@ impl<'a> Claim<'a> {
     }
 
     /// Whether the address is an IPv4-mapped IPv6 address.
-    pub(in crate::gossip) fn has_long_addr(&self) -> bool {
+    pub(in crate::gossip) fn has_ipv4_mapped_addr(&self) -> bool {
         matches!(self.addr, Some(IpAddr::V6(addr)) if addr.to_ipv4_mapped().is_some())
     }
 }
@@ -298,16 +317,23 @@ impl Versions {
     /// Encodes the versions.
     #[must_use]
     pub const fn to_bytes(self) -> [u8; 6] {
-        let (a, b) = (self.protocol, self.delegate);
-        [a.min, a.max, a.cur, b.min, b.max, b.cur]
+        let (protocol, delegate) = (self.protocol, self.delegate);
+        [
+            protocol.min,
+            protocol.max,
+            protocol.cur,
+            delegate.min,
+            delegate.max,
+            delegate.cur,
+        ]
     }
 }
 
 fn versions<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Option<Versions>, D::Error> {
     let bytes = bytes(deserializer)?;
-    // Serf agents read six bytes from any non-empty value.
+    // Reject other lengths, because Serf agents read six bytes from any non-empty value.
     match Versions::from_bytes(bytes) {
-        None if !bytes.is_empty() => Err(wrong_length("versions", bytes.len(), "none or 6")),
+        None if !bytes.is_empty() => Err(length_error("versions", bytes.len(), "none or 6")),
         versions => Ok(versions),
     }
 }
@@ -329,8 +355,8 @@ mod tests {
         fn fast_path_matches_general_decoder(
             (name, meta) in ("\\PC{0,40}", proptest::collection::vec(any::<u8>(), 0..60)),
             (incarnation, port, addr) in (any::<u32>(), any::<u16>(), any::<IpAddr>()),
-            (is_listed, is_serfling) in any::<(bool, bool)>(),
-            change in proptest::option::of((any::<proptest::sample::Index>(), any::<u8>())),
+            (is_push_pull, is_serfling) in any::<(bool, bool)>(),
+            mutation in proptest::option::of((any::<proptest::sample::Index>(), any::<u8>())),
         ) {
             let claim = Claim {
                 incarnation,
@@ -343,18 +369,20 @@ mod tests {
                 ..Claim::default()
             };
             let mut bytes = Vec::new();
-            claim.describe(RawWriter(&mut bytes), is_listed);
-            prop_assert_eq!(Claim::read_usual(&bytes), Some((claim, &b""[..])));
-            if let Some((at, byte)) = change {
-                let at = at.index(bytes.len());
-                bytes[at] = byte;
+            claim.encode_node_fields(RawWriter(&mut bytes), is_push_pull);
+            prop_assert_eq!(Claim::decode_canonical(&bytes), Some((claim, &b""[..])));
+            if let Some((index, byte)) = mutation {
+                let index = index.index(bytes.len());
+                bytes[index] = byte;
             }
-            if let Some((claim, _)) = Claim::read_usual(&bytes) {
-                prop_assert_eq!(fields::<Claim<'_>>(MessageType::PushPull, &bytes).ok(), Some(claim));
+            if let Some((claim, _)) = Claim::decode_canonical(&bytes) {
+                prop_assert_eq!(decode_fields::<Claim<'_>>(MessageType::PushPull, &bytes).ok(), Some(claim));
             }
         }
     }
 
+    /// The cases are, in order: both aliases of the name, a duplicate key, unsorted keys, an unknown key, a nil
+    /// value, an unknown state, truncated versions, a truncated address, and a map16 header.
     #[test]
     fn fast_path_declines_non_canonical_claims() {
         for bytes in [
@@ -368,7 +396,7 @@ mod tests {
             b"\x81\xa4Addr\xa1a",
             b"\xde\x00\x00",
         ] {
-            assert_eq!(Claim::read_usual(bytes), None, "{bytes:x?}");
+            assert_eq!(Claim::decode_canonical(bytes), None, "{bytes:x?}");
         }
     }
 }

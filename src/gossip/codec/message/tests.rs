@@ -2,11 +2,12 @@ use proptest::prelude::*;
 
 use super::*;
 
+/// The ping has its name encoded as bin, an unknown field, a 64-bit signed sequence number, and a nil address.
 #[test]
 fn ping_decodes_from_non_canonical_encoding() {
     let bytes = b"\x00\x84\xa4Node\xc4\x02n1\xa4junk\x93\x01\x80\xc0\xa5SeqNo\xd3\0\0\0\0\0\0\x01\0\xaaSourceAddr\xc0";
     let Message::Ping(ping) = Message::decode(bytes).unwrap() else {
-        panic!("no ping");
+        panic!("expected a ping");
     };
     let expected = Ping {
         seq: 256,
@@ -17,72 +18,84 @@ fn ping_decodes_from_non_canonical_encoding() {
 }
 
 #[test]
-fn errors_say_what_was_expected() {
-    let text = |bytes: &[u8]| Message::decode(bytes).unwrap_err().to_string();
-    assert_eq!(text(b""), "missing message type byte");
-    assert_eq!(text(b"\x06"), "message type 6 is not expected here");
-    assert_eq!(text(b"\x63"), "message type 99 is not expected here");
-    let long = [&b"\x00\x81\xa4Node\xda\x05\x79"[..], &[b'x'; 1401]].concat();
-    assert!(text(&long).contains("a name of 1401 bytes, expected at most 1400"));
-    assert!(text(b"\x04\x81\xa4Addr\xa3abc").contains("an address of 3 bytes, expected 4 or 16"));
-    assert!(text(b"\x01\x81\xa6Target\xa1a").contains("an address of 1 bytes"));
-    let error = Claim::decode_listed(b"\x81\xa5State\x04").unwrap_err();
+fn decode_errors_state_the_expected_value() {
+    let error_message = |bytes: &[u8]| Message::decode(bytes).unwrap_err().to_string();
+    assert_eq!(error_message(b""), "missing message type byte");
+    assert_eq!(
+        error_message(b"\x06"),
+        "message type 6 is not expected here"
+    );
+    assert_eq!(
+        error_message(b"\x63"),
+        "message type 99 is not expected here"
+    );
+    let long_name = [&b"\x00\x81\xa4Node\xda\x05\x79"[..], &[b'x'; 1401]].concat();
+    assert!(error_message(&long_name).contains("a name of 1401 bytes, expected at most 1400"));
+    assert!(
+        error_message(b"\x04\x81\xa4Addr\xa3abc")
+            .contains("an address of 3 bytes, expected 4 or 16")
+    );
+    assert!(error_message(b"\x01\x81\xa6Target\xa1a").contains("an address of 1 bytes"));
+    let error = Claim::decode_push_pull_node(b"\x81\xa5State\x04").unwrap_err();
     assert!(error.to_string().contains("State is 4"));
 }
 
 #[test]
 fn versions_must_be_six_bytes_or_empty() {
-    let alive = |vsn: &[u8]| {
+    let decoded = |version_bytes: &[u8]| {
         let mut bytes = b"\x04\x81\xa3Vsn".to_vec();
-        RawWriter(&mut bytes).bytes(vsn);
+        RawWriter(&mut bytes).bytes(version_bytes);
         match Message::decode(&bytes) {
-            Ok(Message::Claim(alive)) => Ok(alive.versions),
+            Ok(Message::Claim(decoded)) => Ok(decoded.versions),
             Ok(other) => panic!("{other:?}"),
             Err(error) => Err(error.to_string()),
         }
     };
-    assert_eq!(alive(b""), Ok(None));
-    assert_eq!(alive(&[1, 5, 2, 2, 5, 5]), Ok(Some(Versions::CURRENT)));
-    for wrong in [&[1, 5, 2][..], &[1, 5, 2, 2, 5], &[1, 5, 2, 2, 5, 5, 9]] {
-        let error = alive(wrong).unwrap_err();
+    assert_eq!(decoded(b""), Ok(None));
+    assert_eq!(decoded(&[1, 5, 2, 2, 5, 5]), Ok(Some(Versions::CURRENT)));
+    for invalid in [&[1, 5, 2][..], &[1, 5, 2, 2, 5], &[1, 5, 2, 2, 5, 5, 9]] {
+        let error = decoded(invalid).unwrap_err();
         assert!(error.contains("expected none or 6"), "{error}");
     }
 }
 
 #[test]
 fn node_name_length_is_limited() {
-    for (length, reads) in [(NAME_BYTES_MAX, true), (NAME_BYTES_MAX + 1, false)] {
+    for (length, is_valid) in [(NAME_BYTES_MAX, true), (NAME_BYTES_MAX + 1, false)] {
         let name = "x".repeat(length);
         for (node, from) in [(&*name, "x"), ("x", &*name)] {
             let dead = Message::Claim(Claim::dead(node, 1, from)).to_bytes();
-            assert_eq!(Message::decode(&dead).is_ok(), reads);
+            assert_eq!(Message::decode(&dead).is_ok(), is_valid);
         }
         let mut node = Vec::new();
         Claim {
             node: (&*name).into(),
             ..Claim::default()
         }
-        .encode_listed(&mut node);
-        assert_eq!(Claim::decode_listed(&node).is_ok(), reads);
+        .encode_push_pull_node(&mut node);
+        assert_eq!(Claim::decode_push_pull_node(&node).is_ok(), is_valid);
     }
 }
 
-/// Creates a message of each kind that borrows from the fields.
-fn with_any_message(fields: &Fields, check: impl Fn(Message<'_>) -> Result<(), TestCaseError>) {
-    let Fields {
+/// Builds one message of each type from `fields`, and runs `check` on it.
+fn for_each_message_type(
+    fields: &MessageFields,
+    check: impl Fn(Message<'_>) -> Result<(), TestCaseError>,
+) {
+    let MessageFields {
         number,
         port,
         addr,
         node,
-        other,
-        bytes,
-        vsn,
+        sender,
+        payload,
+        versions,
         nack,
     } = fields;
     let source = Ping {
         source_addr: *addr,
         source_port: *port,
-        source_node: other.into(),
+        source_node: sender.into(),
         ..Ping::default()
     };
     let messages = [
@@ -99,79 +112,82 @@ fn with_any_message(fields: &Fields, check: impl Fn(Message<'_>) -> Result<(), T
             nack: *nack,
             ..source
         }),
-        Message::Ack(Ack::new(*number, bytes)),
+        Message::Ack(Ack::new(*number, payload)),
         Message::Nack(*number),
-        Message::Claim(Claim::suspect(node, *number, other)),
+        Message::Claim(Claim::suspect(node, *number, sender)),
         Message::Claim(Claim {
             incarnation: *number,
             node: node.into(),
             addr: *addr,
             port: *port,
-            meta: bytes,
-            versions: vsn.as_ref().and_then(|vsn| Versions::from_bytes(vsn)),
+            meta: payload,
+            versions: versions
+                .as_ref()
+                .and_then(|versions| Versions::from_bytes(versions)),
             ..Claim::default()
         }),
-        Message::Claim(Claim::dead(node, *number, other)),
-        Message::User(bytes),
+        Message::Claim(Claim::dead(node, *number, sender)),
+        Message::User(payload),
     ];
     for message in messages {
         check(message).unwrap();
     }
 }
 
+/// Arbitrary values for the fields of all message types. `number` serves as the sequence number or the incarnation.
 #[derive(Debug)]
-struct Fields {
+struct MessageFields {
     number: u32,
     port: u16,
     addr: Option<IpAddr>,
     node: String,
-    other: String,
-    bytes: Vec<u8>,
-    vsn: Option<[u8; 6]>,
+    sender: String,
+    payload: Vec<u8>,
+    versions: Option<[u8; 6]>,
     nack: bool,
 }
 
-fn any_fields() -> impl Strategy<Value = Fields> {
-    let bytes = prop_oneof![
+fn any_fields() -> impl Strategy<Value = MessageFields> {
+    let payload = prop_oneof![
         proptest::collection::vec(any::<u8>(), 0..300),
         Just(vec![7; 3000])
     ];
     let addr = proptest::option::of(any::<IpAddr>());
-    let vsn = proptest::option::of(any::<[u8; 6]>());
+    let versions = proptest::option::of(any::<[u8; 6]>());
     (
         (any::<u32>(), any::<u16>(), addr, ".{0,70}"),
-        (".{0,40}", bytes, vsn, any::<bool>()),
+        (".{0,40}", payload, versions, any::<bool>()),
     )
         .prop_map(
-            |((number, port, addr, node), (other, bytes, vsn, nack))| Fields {
+            |((number, port, addr, node), (sender, payload, versions, nack))| MessageFields {
                 number,
                 port,
                 addr,
                 node,
-                other,
-                bytes,
-                vsn,
+                sender,
+                payload,
+                versions,
                 nack,
             },
         )
 }
 
-/// Rejects what Serf would not decode or encode.
-fn check_form(mut bytes: &[u8]) -> Result<(), TestCaseError> {
+/// Checks that `bytes` is a map as Serf encodes it: sorted keys, and only raw, integer, boolean and nil values.
+fn check_canonical_encoding(mut bytes: &[u8]) -> Result<(), TestCaseError> {
     let body = bytes;
     let rmpv::Value::Map(entries) = rmpv::decode::read_value(&mut bytes).unwrap() else {
-        panic!("no map");
+        panic!("expected a map");
     };
     prop_assert!(bytes.is_empty(), "bytes after the map");
     let keys: Vec<_> = entries.iter().map(|(key, _)| key.as_str()).collect();
     prop_assert!(keys.is_sorted(), "{keys:?}");
     for (_, value) in &entries {
         // Bytes are encoded as raw, whether they are text or not, but never as bin.
-        let plain = matches!(value, rmpv::Value::String(_))
+        let is_serf_type = matches!(value, rmpv::Value::String(_))
             || value.is_u64()
             || value.is_bool()
             || value.is_nil();
-        prop_assert!(plain, "{value:?} in {body:x?}");
+        prop_assert!(is_serf_type, "{value:?} in {body:x?}");
     }
     Ok(())
 }
@@ -181,11 +197,11 @@ proptest! {
 
     #[test]
     fn gossip_messages_round_trip(fields in any_fields()) {
-        with_any_message(&fields, |message| {
+        for_each_message_type(&fields, |message| {
             let bytes = message.to_bytes();
             prop_assert_eq!(Message::decode(&bytes).unwrap(), message.clone());
             if !matches!(message, Message::User(_)) {
-                check_form(&bytes[1..])?;
+                check_canonical_encoding(&bytes[1..])?;
             }
             Ok(())
         });
@@ -193,22 +209,22 @@ proptest! {
             node: Cow::Borrowed(&fields.node),
             addr: fields.addr,
             port: fields.port,
-            meta: &fields.bytes,
+            meta: &fields.payload,
             incarnation: fields.number,
             state: NodeState::Dead,
             versions: None, ..Claim::default() };
         let mut bytes = Vec::new();
-        node.encode_listed(&mut bytes);
-        prop_assert_eq!(Claim::decode_listed(&bytes).unwrap(), node);
-        check_form(&bytes)?;
+        node.encode_push_pull_node(&mut bytes);
+        prop_assert_eq!(Claim::decode_push_pull_node(&bytes).unwrap(), node);
+        check_canonical_encoding(&bytes)?;
     }
 
     #[test]
-    fn truncated_messages_are_rejected(fields in any_fields(), at in any::<proptest::sample::Index>()) {
-        with_any_message(&fields, |message| {
+    fn truncated_messages_are_rejected(fields in any_fields(), cut in any::<proptest::sample::Index>()) {
+        for_each_message_type(&fields, |message| {
             let bytes = message.to_bytes();
-            let torn = &bytes[..at.index(bytes.len())];
-            prop_assert!(matches!(message, Message::User(_)) || Message::decode(torn).is_err());
+            let truncated = &bytes[..cut.index(bytes.len())];
+            prop_assert!(matches!(message, Message::User(_)) || Message::decode(truncated).is_err());
             Ok(())
         });
     }
@@ -217,6 +233,7 @@ proptest! {
 #[test]
 fn deep_nesting_in_an_unknown_field_is_an_error() {
     let mut bytes = b"\x00\x82\xa1x".to_vec();
+    // Each 0x91 opens an array of one element.
     bytes.extend_from_slice(&[0x91; 4000]);
     let error = Message::decode(&bytes).unwrap_err();
     assert!(error.to_string().contains("depth limit"), "{error}");

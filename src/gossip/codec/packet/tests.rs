@@ -7,33 +7,36 @@ use super::super::envelope::{EnvelopeConfig, Label};
 use super::super::keyring::{Key, Keyring};
 use super::*;
 
+/// The receiver's highest protocol version. Version 5 supports checksums.
 const PROTOCOL_MAX: u8 = 5;
 
 fn keyring(byte: u8) -> Option<Keyring> {
     Some(Keyring::new(Key::new(&[byte; 32]).unwrap()))
 }
 
-fn plain() -> EnvelopeConfig {
+fn plain_config() -> EnvelopeConfig {
     EnvelopeConfig {
         compress: false,
         ..EnvelopeConfig::default()
     }
 }
 
-fn encrypted() -> EnvelopeConfig {
+fn encrypted_config() -> EnvelopeConfig {
     EnvelopeConfig {
         keyring: keyring(1),
-        ..plain()
+        ..plain_config()
     }
 }
 
-fn labeled(label: &str, config: EnvelopeConfig) -> EnvelopeConfig {
+fn with_label(label: &str, config: EnvelopeConfig) -> EnvelopeConfig {
     EnvelopeConfig {
         label: Label::new(label).unwrap(),
         ..config
     }
 }
 
+/// Encodes messages as packets. In these tests, a message that starts with `\x08` is a user message, `\x07` is a
+/// compound, and `\x0c` is a checksum header.
 fn seal(config: EnvelopeConfig, messages: &[&[u8]]) -> Vec<Vec<u8>> {
     let mut packets = Vec::new();
     let mut rng = StdRng::seed_from_u64(1);
@@ -45,31 +48,33 @@ fn seal(config: EnvelopeConfig, messages: &[&[u8]]) -> Vec<Vec<u8>> {
     packets
 }
 
+/// Decodes a packet. Returns its messages and the number of truncated messages.
 fn open(config: EnvelopeConfig, packet: &[u8]) -> Result<(Vec<Vec<u8>>, usize), PacketError> {
     let mut scratch = PacketScratch::default();
     let envelope = Envelope::new(config);
     let messages = envelope.open_packet(packet, &mut scratch)?;
-    let truncated = messages.truncated;
-    Ok((messages.map(<[u8]>::to_vec).collect(), truncated))
+    let truncated_count = messages.truncated_count;
+    Ok((messages.map(<[u8]>::to_vec).collect(), truncated_count))
 }
 
-/// The error text.
-fn refusal(config: EnvelopeConfig, packet: &[u8]) -> String {
+/// Opens a packet that must be rejected, and returns the error message.
+fn rejection_message(config: EnvelopeConfig, packet: &[u8]) -> String {
     open(config, packet).unwrap_err().to_string()
 }
 
 #[test]
 fn single_message_is_sent_without_compound() {
-    let [packet] = &seal(plain(), &[b"\x08hello"])[..] else {
-        panic!("one packet");
+    let [packet] = &seal(plain_config(), &[b"\x08hello"])[..] else {
+        panic!("expected exactly one packet");
     };
+    // The packet starts with the checksum header: type 12 and a CRC-32.
     assert_eq!(packet[0], 12);
     assert_eq!(&packet[5..], b"\x08hello");
-    assert_eq!(open(plain(), packet).unwrap().0, [b"\x08hello"]);
+    assert_eq!(open(plain_config(), packet).unwrap().0, [b"\x08hello"]);
     // Packets for nodes that may not support checksums have none.
     let mut packets = Vec::new();
     let mut rng = StdRng::seed_from_u64(1);
-    Envelope::new(plain())
+    Envelope::new(plain_config())
         .seal_packets(&[b"\x08hello"], 4, &mut rng, |packet| packets.push(packet))
         .unwrap();
     assert_eq!(packets, [b"\x08hello"]);
@@ -77,27 +82,27 @@ fn single_message_is_sent_without_compound() {
 
 #[test]
 fn multiple_messages_form_a_compound() {
-    let packets = seal(plain(), &[b"\x08a", b"", b"\x08ccc"]);
+    let packets = seal(plain_config(), &[b"\x08a", b"", b"\x08ccc"]);
     assert_eq!(
         packets[0][5..],
         *b"\x07\x03\x00\x02\x00\x00\x00\x04\x08a\x08ccc"
     );
-    let (messages, truncated) = open(plain(), &packets[0]).unwrap();
+    let (messages, truncated_count) = open(plain_config(), &packets[0]).unwrap();
     assert_eq!(messages, [&b"\x08a"[..], b"", b"\x08ccc"]);
-    assert_eq!(truncated, 0);
+    assert_eq!(truncated_count, 0);
 }
 
 #[test]
 fn compound_splits_after_255_messages() {
-    for (count, packets) in [(1, 1), (255, 1), (256, 2), (511, 3)] {
-        let sealed = seal(plain(), &vec![&b"\x08m"[..]; count]);
-        assert_eq!(sealed.len(), packets);
-        let opened = sealed
+    for (message_count, packet_count) in [(1, 1), (255, 1), (256, 2), (511, 3)] {
+        let sealed = seal(plain_config(), &vec![&b"\x08m"[..]; message_count]);
+        assert_eq!(sealed.len(), packet_count);
+        let opened_counts = sealed
             .iter()
-            .map(|packet| open(plain(), packet).unwrap().0.len());
-        assert_eq!(opened.sum::<usize>(), count);
+            .map(|packet| open(plain_config(), packet).unwrap().0.len());
+        assert_eq!(opened_counts.sum::<usize>(), message_count);
     }
-    assert_eq!(seal(plain(), &[]), Vec::<Vec<u8>>::new());
+    assert_eq!(seal(plain_config(), &[]), Vec::<Vec<u8>>::new());
 }
 
 #[test]
@@ -105,178 +110,209 @@ fn message_above_udp_limit_is_rejected() {
     let message = vec![8; PACKET_BYTES_MAX + 1];
     let mut rng = StdRng::seed_from_u64(1);
     let result =
-        Envelope::new(plain()).seal_packets(&[&b"\x08"[..], &message], 5, &mut rng, |_| {
-            panic!("no packet");
+        Envelope::new(plain_config()).seal_packets(&[&b"\x08"[..], &message], 5, &mut rng, |_| {
+            panic!("no packet should be sent");
         });
     assert_eq!(result, Err(MessageTooLarge(65_508)));
 }
 
 #[test]
 fn complete_messages_of_a_truncated_compound_are_decoded() {
+    // The compound declares messages of 2, 3 and 1 bytes, but only four bytes follow.
     let packet = b"\x07\x03\x00\x02\x00\x03\x00\x01\x08a\x08b";
-    let (messages, truncated) = open(plain(), packet).unwrap();
+    let (messages, truncated_count) = open(plain_config(), packet).unwrap();
     assert_eq!(messages, [b"\x08a"]);
-    assert_eq!(truncated, 2);
+    assert_eq!(truncated_count, 2);
     for packet in [&b"\x07"[..], b"\x07\x01", b"\x07\x02\x00\x00\x00"] {
-        assert!(matches!(open(plain(), packet), Err(PacketError::Truncated)));
+        assert!(matches!(
+            open(plain_config(), packet),
+            Err(PacketError::Truncated)
+        ));
     }
-    assert_eq!(open(plain(), b"\x07\x00").unwrap(), (vec![], 0));
+    assert_eq!(open(plain_config(), b"\x07\x00").unwrap(), (vec![], 0));
 }
 
 #[test]
 fn invalid_checksum_is_rejected() {
-    let mut packet = seal(plain(), &[b"\x08hello"]).remove(0);
+    let mut packet = seal(plain_config(), &[b"\x08hello"]).remove(0);
     packet[7] ^= 1;
     assert!(matches!(
-        open(plain(), &packet),
+        open(plain_config(), &packet),
         Err(PacketError::Checksum { .. })
     ));
     // Too short for a checksum, so it is decoded as a message of an invalid type.
-    assert_eq!(open(plain(), b"\x0c\0\0\0").unwrap().0, [b"\x0c\0\0\0"]);
+    assert_eq!(
+        open(plain_config(), b"\x0c\0\0\0").unwrap().0,
+        [b"\x0c\0\0\0"]
+    );
     assert!(matches!(
-        open(plain(), b"\x0c\0\0\0\0"),
+        open(plain_config(), b"\x0c\0\0\0\0"),
         Err(PacketError::Empty)
     ));
-    assert!(matches!(open(plain(), b""), Err(PacketError::Empty)));
+    assert!(matches!(open(plain_config(), b""), Err(PacketError::Empty)));
 }
 
 #[test]
 fn encrypted_node_rejects_plaintext_and_unknown_keys() {
-    let [packet] = &seal(encrypted(), &[b"\x08hello"])[..] else {
-        panic!("one packet");
+    let [packet] = &seal(encrypted_config(), &[b"\x08hello"])[..] else {
+        panic!("expected exactly one packet");
     };
+    // Encryption version 1, with 29 bytes of overhead, a 5-byte checksum header and the 6-byte message.
     assert_eq!((packet[0], packet.len()), (1, 29 + 5 + 6));
-    assert_eq!(open(encrypted(), packet).unwrap().0, [b"\x08hello"]);
-    assert!(refusal(encrypted(), b"\x08hello").contains("Unsupported encryption version 8"));
-    assert!(refusal(encrypted(), b"").contains("Cannot decrypt empty payload"));
-    let other = EnvelopeConfig {
+    assert_eq!(open(encrypted_config(), packet).unwrap().0, [b"\x08hello"]);
+    assert!(
+        rejection_message(encrypted_config(), b"\x08hello")
+            .contains("Unsupported encryption version 8")
+    );
+    assert!(rejection_message(encrypted_config(), b"").contains("Cannot decrypt empty payload"));
+    let other_key_config = EnvelopeConfig {
         keyring: keyring(2),
-        ..plain()
+        ..plain_config()
     };
-    assert!(refusal(other, packet).contains("No installed keys"));
-    // Without keys this is an invalid message, which is detected when it is decoded.
-    assert_eq!(open(plain(), packet).unwrap().0, [&packet[..]]);
+    assert!(rejection_message(other_key_config, packet).contains("No installed keys"));
+    // A node without keys takes the ciphertext for a message, and rejects it only when it decodes that message.
+    assert_eq!(open(plain_config(), packet).unwrap().0, [&packet[..]]);
 }
 
 #[test]
 fn verify_options_allow_migration_to_encryption() {
-    let incoming = EnvelopeConfig {
+    let accepts_plaintext = EnvelopeConfig {
         verify_incoming: false,
-        ..encrypted()
+        ..encrypted_config()
     };
-    assert_eq!(open(incoming.clone(), b"\x08a").unwrap().0, [b"\x08a"]);
-    let sealed = seal(encrypted(), &[b"\x08a"]).remove(0);
-    assert_eq!(open(incoming, &sealed).unwrap().0, [b"\x08a"]);
-    let outgoing = EnvelopeConfig {
+    assert_eq!(
+        open(accepts_plaintext.clone(), b"\x08a").unwrap().0,
+        [b"\x08a"]
+    );
+    let sealed = seal(encrypted_config(), &[b"\x08a"]).remove(0);
+    assert_eq!(open(accepts_plaintext, &sealed).unwrap().0, [b"\x08a"]);
+    let sends_plaintext = EnvelopeConfig {
         verify_outgoing: false,
-        ..encrypted()
+        ..encrypted_config()
     };
-    assert_eq!(seal(outgoing, &[b"\x08a"]), seal(plain(), &[b"\x08a"]));
+    assert_eq!(
+        seal(sends_plaintext, &[b"\x08a"]),
+        seal(plain_config(), &[b"\x08a"])
+    );
 }
 
 #[test]
-fn labels_keep_clusters_apart() {
-    for config in [plain(), encrypted()] {
-        let blue = labeled("blue", config.clone());
+fn mismatched_label_is_rejected() {
+    for config in [plain_config(), encrypted_config()] {
+        let blue = with_label("blue", config.clone());
         let packet = seal(blue.clone(), &[b"\x08a"]).remove(0);
         assert_eq!(packet[..6], *b"\xf4\x04blue");
         assert_eq!(open(blue.clone(), &packet).unwrap().0, [b"\x08a"]);
-        for stranger in [config.clone(), labeled("red", config.clone())] {
-            assert!(refusal(stranger, &packet).contains("unacceptable label \"blue\""));
+        for other_config in [config.clone(), with_label("red", config.clone())] {
+            assert!(
+                rejection_message(other_config, &packet).contains("unacceptable label \"blue\"")
+            );
         }
-        let without = seal(config.clone(), &[b"\x08a"]).remove(0);
-        assert!(refusal(blue.clone(), &without).contains("unacceptable label \"\""));
-        let checked_before = EnvelopeConfig {
+        let unlabeled = seal(config.clone(), &[b"\x08a"]).remove(0);
+        assert!(rejection_message(blue.clone(), &unlabeled).contains("unacceptable label \"\""));
+        let behind_proxy = EnvelopeConfig {
             skip_inbound_label_check: true,
             ..blue
         };
-        assert!(refusal(checked_before.clone(), &packet).contains("double label"));
-        // The tag still covers the label.
-        assert!(open(checked_before, &packet[6..]).is_ok());
+        assert!(rejection_message(behind_proxy.clone(), &packet).contains("double label"));
+        // The proxy has removed the six-byte label header. The authentication tag still covers the label.
+        assert!(open(behind_proxy, &packet[6..]).is_ok());
     }
-    assert!(refusal(plain(), b"\xf4").contains("truncated"));
-    assert!(refusal(plain(), b"\xf4\x02a").contains("truncated"));
-    assert!(refusal(plain(), b"\xf4\x00a").contains("cannot be empty"));
+    assert!(rejection_message(plain_config(), b"\xf4").contains("truncated"));
+    assert!(rejection_message(plain_config(), b"\xf4\x02a").contains("truncated"));
+    assert!(rejection_message(plain_config(), b"\xf4\x00a").contains("cannot be empty"));
     assert!(Label::new(&"x".repeat(256)).is_err());
 }
 
 #[test]
-fn compression_is_bounded() {
+fn oversized_or_empty_decompression_is_rejected() {
     let bomb = compress(&vec![8; DECOMPRESSED_BYTES_MAX + 1], false).unwrap();
-    assert!(refusal(plain(), &bomb).contains("larger than limit (65536)"));
+    assert!(rejection_message(plain_config(), &bomb).contains("larger than limit (65536)"));
     let empty = b"\x09\x82\xa4Algo\x00\xa3Buf\xa3\x00\x03\x02";
-    assert!(refusal(plain(), empty).contains("decompressed message is empty"));
+    assert!(rejection_message(plain_config(), empty).contains("decompressed message is empty"));
 }
 
-/// All messages of a packet, nested ones included, and the errors.
-fn unfold(packet: &[u8]) -> (Vec<Vec<u8>>, Vec<String>) {
-    fn each(
-        messages: Messages<'_>,
-        nesting: &mut Nesting,
-        found: &mut (Vec<Vec<u8>>, Vec<String>),
+/// Returns all messages of a packet, including nested messages, and the errors.
+fn open_nested(packet: &[u8]) -> (Vec<Vec<u8>>, Vec<String>) {
+    fn visit(
+        messages: PacketMessages<'_>,
+        nesting: &mut NestingBudget,
+        output: &mut (Vec<Vec<u8>>, Vec<String>),
     ) {
         for message in messages {
-            let mut room = Vec::new();
-            match nesting.enter(message, &mut room) {
-                Ok(None) => found.0.push(message.to_vec()),
+            let mut buffer = Vec::new();
+            match nesting.enter(message, &mut buffer) {
+                Ok(None) => output.0.push(message.to_vec()),
                 Ok(Some(inner)) => {
-                    each(inner, nesting, found);
+                    visit(inner, nesting, output);
                     nesting.leave();
                 }
-                Err(error) => found.1.push(error.to_string()),
+                Err(error) => output.1.push(error.to_string()),
             }
         }
     }
     let mut scratch = PacketScratch::default();
-    let envelope = Envelope::new(plain());
+    let envelope = Envelope::new(plain_config());
     let messages = envelope.open_packet(packet, &mut scratch).unwrap();
-    let mut found = (Vec::new(), Vec::new());
-    each(messages, &mut Nesting::default(), &mut found);
-    found
+    let mut output = (Vec::new(), Vec::new());
+    visit(messages, &mut NestingBudget::default(), &mut output);
+    output
 }
 
 #[test]
-fn nested_compounds_and_compression_are_unpacked() {
-    let plain = [&b"\x08"[..], &[b'x'; 300]].concat();
-    let inner = compound(&[&plain[..], b"\x08a"]);
-    let middle = compound(&[&compress(&inner, false).unwrap()[..], &plain, b"\x07"]);
+fn nested_compounds_and_compression_are_decoded() {
+    let long_message = [&b"\x08"[..], &[b'x'; 300]].concat();
+    let inner = encode_compound(&[&long_message[..], b"\x08a"]);
+    let middle = encode_compound(&[
+        &compress(&inner, false).unwrap()[..],
+        &long_message,
+        b"\x07",
+    ]);
     let outer = compress(&middle, false).unwrap();
-    let packet = compound(&[&outer[..], b"\x08c"]);
-    let (messages, mistakes) = unfold(&packet);
+    let packet = encode_compound(&[&outer[..], b"\x08c"]);
+    let (messages, errors) = open_nested(&packet);
     assert_eq!(
         messages,
-        [plain.clone(), b"\x08a".to_vec(), plain, b"\x08c".to_vec(),]
+        [
+            long_message.clone(),
+            b"\x08a".to_vec(),
+            long_message,
+            b"\x08c".to_vec(),
+        ]
     );
     assert_eq!(
-        mistakes,
+        errors,
         ["Failed to decode compound request: it is truncated"]
     );
 }
 
 #[test]
 fn nesting_is_bounded_in_depth_and_bytes() {
-    let mut deep = b"\x08x".to_vec();
-    let mut depths = Vec::new();
+    let mut nested = b"\x08x".to_vec();
+    let mut results_by_depth = Vec::new();
     for _ in 0..8 {
-        deep = compound(&[deep]);
-        depths.push(unfold(&deep));
+        nested = encode_compound(&[nested]);
+        results_by_depth.push(open_nested(&nested));
     }
     assert_eq!(
-        depths[NESTED_DEPTH_MAX],
+        results_by_depth[NESTED_DEPTH_MAX],
         (vec![b"\x08x".to_vec()], Vec::new())
     );
     let too_deep = "messages are nested more than 4 levels deep".to_owned();
-    assert_eq!(depths[NESTED_DEPTH_MAX + 1], (Vec::new(), vec![too_deep]));
+    assert_eq!(
+        results_by_depth[NESTED_DEPTH_MAX + 1],
+        (Vec::new(), vec![too_deep])
+    );
     // Each message would expand to the full limit.
     let bomb = compress(&vec![8; DECOMPRESSED_BYTES_MAX], false).unwrap();
-    let packet = compound(&vec![bomb; 100]);
+    let packet = encode_compound(&vec![bomb; 100]);
     assert!(packet.len() < PACKET_BYTES_MAX);
-    let (messages, mistakes) = unfold(&packet);
+    let (messages, errors) = open_nested(&packet);
     assert_eq!(messages.concat().len(), DECOMPRESSED_BYTES_MAX);
-    assert_eq!(messages.len() + mistakes.len(), 100);
+    assert_eq!(messages.len() + errors.len(), 100);
 }
 
-fn configs() -> impl Strategy<Value = EnvelopeConfig> {
+fn any_config() -> impl Strategy<Value = EnvelopeConfig> {
     let labels = prop_oneof![Just(String::new()), "[a-z]{1,20}", Just("l".repeat(255))];
     (
         labels,
@@ -286,9 +322,9 @@ fn configs() -> impl Strategy<Value = EnvelopeConfig> {
         any::<bool>(),
     )
         .prop_map(
-            |(label, keys, compress, padded, verify_outgoing)| EnvelopeConfig {
+            |(label, is_encrypted, compress, padded, verify_outgoing)| EnvelopeConfig {
                 label: Label::new(&label).unwrap(),
-                keyring: keyring(1).filter(|_| keys),
+                keyring: keyring(1).filter(|_| is_encrypted),
                 encryption: if padded {
                     EncryptionVersion::Padded
                 } else {
@@ -306,12 +342,13 @@ fn configs() -> impl Strategy<Value = EnvelopeConfig> {
 proptest! {
     #[test]
     fn sealed_packets_round_trip(
-        config in configs(),
-        // Sometimes compressible.
+        config in any_config(),
+        // Only four distinct byte values, so that longer packets are compressible.
         messages in proptest::collection::vec(proptest::collection::vec(8u8..12, 0..40), 1..300),
         protocol_max in 0u8..6,
     ) {
-        // An empty message can't be decoded, and a single message is not distinguishable from a compound by its type.
+        // Prefix the user message type, because an empty message cannot be decoded and a single message must not
+        // look like a compound.
         let messages: Vec<Vec<u8>> = messages.into_iter().map(|message| [vec![8], message].concat()).collect();
         let envelope = Envelope::new(config);
         let mut packets = Vec::new();
@@ -320,23 +357,23 @@ proptest! {
         let mut scratch = PacketScratch::default();
         let mut opened = Vec::new();
         for packet in &packets {
-            let parts = envelope.open_packet(packet, &mut scratch).unwrap();
-            prop_assert_eq!(parts.truncated, 0);
-            opened.extend(parts.map(<[u8]>::to_vec));
+            let decoded = envelope.open_packet(packet, &mut scratch).unwrap();
+            prop_assert_eq!(decoded.truncated_count, 0);
+            opened.extend(decoded.map(<[u8]>::to_vec));
         }
         prop_assert_eq!(opened, messages);
     }
 
     #[test]
-    fn full_packet_stays_within_size_budget(config in configs(), seed in any::<u64>()) {
+    fn full_packet_stays_within_size_budget(config in any_config(), seed in any::<u64>()) {
         let envelope = Envelope::new(config);
         let mut rng = StdRng::seed_from_u64(seed);
-        let mut left = envelope.packet_room();
+        let mut remaining = envelope.max_payload_len();
         let mut messages = Vec::new();
-        while left > COMPOUND_ENTRY_BYTES {
-            let mut message = vec![0; (left - COMPOUND_ENTRY_BYTES).min(97)];
+        while remaining > COMPOUND_ENTRY_BYTES {
+            let mut message = vec![0; (remaining - COMPOUND_ENTRY_BYTES).min(97)];
             rng.fill_bytes(&mut message);
-            left -= message.len() + COMPOUND_ENTRY_BYTES;
+            remaining -= message.len() + COMPOUND_ENTRY_BYTES;
             messages.push(message);
         }
         let mut lengths = Vec::new();

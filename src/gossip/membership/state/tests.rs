@@ -1,4 +1,6 @@
-//! Tests of the changes that claims make to the membership table.
+//! Tests of how alive, suspect and dead claims change the membership table.
+//!
+//! The local node is named `me`, its peer is `n2`, and `x` is a third party that makes accusations.
 
 use std::time::Duration;
 
@@ -7,15 +9,15 @@ use rand::SeedableRng;
 
 use super::*;
 
-fn addr(last: u8) -> SocketAddr {
-    ([10, 0, 0, last], 7946).into()
+fn addr(host: u8) -> SocketAddr {
+    ([10, 0, 0, host], 7946).into()
 }
 
-fn alive(name: &str, last: u8, incarnation: u32) -> Claim<'_> {
+fn alive(name: &str, host: u8, incarnation: u32) -> Claim<'_> {
     Claim {
         incarnation,
         node: name.into(),
-        addr: Some(addr(last).ip()),
+        addr: Some(addr(host).ip()),
         port: 7946,
         meta: b"",
         versions: Some(Versions::CURRENT),
@@ -35,263 +37,319 @@ impl Members {
     /// Creates a table that contains only `me`, for tests of other components.
     pub(in crate::gossip) fn for_tests() -> Self {
         let Versions { protocol, delegate } = Versions::CURRENT;
-        let me = NodeInfo::new("me".into(), addr(1), b"", protocol, delegate).into();
+        let local_info = NodeInfo::new("me".into(), addr(1), b"", protocol, delegate).into();
         Self::new(
-            me,
+            local_info,
             7946,
-            Admission::default(),
+            AdmissionControl::default(),
             None,
             UnverifiedLimits::default(),
         )
     }
 
     /// Creates a table that contains `me` and `count` peers: `n2` at 10.0.0.2, and so on.
-    pub(in crate::gossip) fn among(count: u8) -> Self {
+    pub(in crate::gossip) fn with_peers(count: u8) -> Self {
         let (mut members, mut rng) = (Self::for_tests(), StdRng::seed_from_u64(1));
-        for last in 2..2 + count {
-            let name = format!("n{last}");
-            let claim = alive(&name, last, 1);
-            members.apply(Instant::now(), &mut rng, &claim, Trust::Hearsay);
+        for host in 2..2 + count {
+            let name = format!("n{host}");
+            let claim = alive(&name, host, 1);
+            members.apply(Instant::now(), &mut rng, &claim, ClaimTrust::ThirdParty);
         }
         members
     }
 }
 
 /// A membership table with a simulated clock.
-struct Scene {
+struct Fixture {
     now: Instant,
     rng: StdRng,
     members: Members,
 }
 
-impl Scene {
+impl Fixture {
     /// Starts with `me`, and with `n2` at incarnation 5.
     fn new() -> Self {
-        let mut scene = Self {
+        let mut fixture = Self {
             now: Instant::now(),
             members: Members::for_tests(),
             rng: StdRng::seed_from_u64(1),
         };
-        assert_eq!(scene.apply(&alive("n2", 2, 5)), RETURNS);
-        scene
+        assert_eq!(fixture.apply(&alive("n2", 2, 5)), REJOINED);
+        fixture
     }
 
-    fn apply(&mut self, claim: &Claim<'_>) -> Change {
-        self.apply_trusting(claim, Trust::Hearsay)
+    fn apply(&mut self, claim: &Claim<'_>) -> ClaimOutcome {
+        self.apply_with_trust(claim, ClaimTrust::ThirdParty)
     }
 
-    fn apply_trusting(&mut self, claim: &Claim<'_>, trust: Trust) -> Change {
+    fn apply_with_trust(&mut self, claim: &Claim<'_>, trust: ClaimTrust) -> ClaimOutcome {
         self.members.apply(self.now, &mut self.rng, claim, trust)
     }
 
-    fn state(&self, name: &str) -> (NodeState, u32) {
-        let node = self.members.named(name).unwrap();
+    fn state_and_incarnation(&self, name: &str) -> (NodeState, u32) {
+        let node = self.members.get_by_name(name).unwrap();
         (node.state, node.incarnation)
     }
 }
 
-const N2: NodeId = 1;
+const N2_ID: NodeId = 1;
 
-const LIVES: Change = Change::Lives {
-    id: N2,
-    returned: false,
-    updated: false,
+const STILL_ALIVE: ClaimOutcome = ClaimOutcome::Alive {
+    id: N2_ID,
+    is_new_or_rejoined: false,
+    is_meta_changed: false,
     moved_from: None,
 };
-const RETURNS: Change = Change::Lives {
-    id: N2,
-    returned: true,
-    updated: false,
+const REJOINED: ClaimOutcome = ClaimOutcome::Alive {
+    id: N2_ID,
+    is_new_or_rejoined: true,
+    is_meta_changed: false,
     moved_from: None,
 };
 
 #[test]
 fn claims_follow_swim_precedence() {
     use NodeState::{Alive, Dead, Left, Suspect};
-    let gone = |left| Change::Gone { id: N2, left };
-    // Each case lists an earlier claim, the claim under test, the resulting change, and the resulting state.
+    let departed = |has_left| ClaimOutcome::Departed {
+        id: N2_ID,
+        has_left,
+    };
+    // Each case lists an earlier claim, the claim under test, its expected outcome, and the expected state and
+    // incarnation of `n2`, which starts alive at incarnation 5.
     let cases = [
-        (None, alive("n2", 2, 5), Change::Nothing, (Alive, 5)),
-        (None, alive("n2", 2, 6), LIVES, (Alive, 6)),
-        (None, suspect("n2", 4), Change::Nothing, (Alive, 5)),
-        (None, suspect("n2", 5), Change::Suspected(N2), (Suspect, 5)),
-        (None, dead("n2", "x", 4), Change::Nothing, (Alive, 5)),
-        (None, dead("n2", "x", 7), gone(false), (Dead, 7)),
-        (None, dead("n2", "n2", 5), gone(true), (Left, 5)),
+        (None, alive("n2", 2, 5), ClaimOutcome::Unchanged, (Alive, 5)),
+        (None, alive("n2", 2, 6), STILL_ALIVE, (Alive, 6)),
+        (None, suspect("n2", 4), ClaimOutcome::Unchanged, (Alive, 5)),
+        (
+            None,
+            suspect("n2", 5),
+            ClaimOutcome::Suspected(N2_ID),
+            (Suspect, 5),
+        ),
+        (
+            None,
+            dead("n2", "x", 4),
+            ClaimOutcome::Unchanged,
+            (Alive, 5),
+        ),
+        (None, dead("n2", "x", 7), departed(false), (Dead, 7)),
+        (None, dead("n2", "n2", 5), departed(true), (Left, 5)),
         (
             Some(suspect("n2", 5)),
             alive("n2", 2, 5),
-            Change::Nothing,
+            ClaimOutcome::Unchanged,
             (Suspect, 5),
         ),
-        (Some(suspect("n2", 5)), alive("n2", 2, 6), LIVES, (Alive, 6)),
+        (
+            Some(suspect("n2", 5)),
+            alive("n2", 2, 6),
+            STILL_ALIVE,
+            (Alive, 6),
+        ),
         (
             Some(suspect("n2", 5)),
             suspect("n2", 5),
-            Change::SuspectedAgain(N2),
+            ClaimOutcome::SuspicionConfirmed(N2_ID),
             (Suspect, 5),
         ),
         (
             Some(suspect("n2", 5)),
             dead("n2", "x", 5),
-            gone(false),
+            departed(false),
             (Dead, 5),
         ),
         (
             Some(dead("n2", "x", 5)),
             alive("n2", 2, 5),
-            Change::Nothing,
+            ClaimOutcome::Unchanged,
             (Dead, 5),
         ),
         (
             Some(dead("n2", "x", 5)),
             alive("n2", 2, 6),
-            RETURNS,
+            REJOINED,
             (Alive, 6),
         ),
         (
             Some(dead("n2", "x", 5)),
             suspect("n2", 9),
-            Change::Nothing,
+            ClaimOutcome::Unchanged,
             (Dead, 5),
         ),
         (
             Some(dead("n2", "x", 5)),
             dead("n2", "x", 9),
-            Change::AccusedAgain(N2),
+            ClaimOutcome::DeclaredDeadAgain(N2_ID),
             (Dead, 9),
         ),
         (
             Some(dead("n2", "n2", 5)),
             dead("n2", "x", 9),
-            Change::Nothing,
+            ClaimOutcome::Unchanged,
             (Left, 9),
         ),
     ];
-    for (before, claim, change, state) in cases {
-        let mut scene = Scene::new();
-        before.iter().for_each(|claim| _ = scene.apply(claim));
-        assert_eq!(scene.apply(&claim), change, "{before:?}, then {claim:?}");
-        assert_eq!(scene.state("n2"), state, "{before:?}, then {claim:?}");
-        let active = usize::from(matches!(state.0, Alive | Suspect));
-        assert_eq!(scene.members.peers_active, active);
+    for (earlier_claim, claim, expected_outcome, expected_state) in cases {
+        let mut fixture = Fixture::new();
+        earlier_claim
+            .iter()
+            .for_each(|claim| _ = fixture.apply(claim));
+        assert_eq!(
+            fixture.apply(&claim),
+            expected_outcome,
+            "{earlier_claim:?}, then {claim:?}"
+        );
+        assert_eq!(
+            fixture.state_and_incarnation("n2"),
+            expected_state,
+            "{earlier_claim:?}, then {claim:?}"
+        );
+        let live_count = usize::from(matches!(expected_state.0, Alive | Suspect));
+        assert_eq!(fixture.members.live_peer_count, live_count);
     }
 }
 
 #[test]
 fn address_change_requires_leave_or_validation() {
-    let (existing, other) = (addr(2), addr(9));
-    let conflict = |state| Change::Conflict {
+    let (existing, conflicting) = (addr(2), addr(9));
+    let conflict = |state| ClaimOutcome::Conflict {
         existing,
-        other,
+        conflicting,
         state,
     };
-    let moves = Change::Lives {
-        id: N2,
-        returned: true,
-        updated: false,
+    let moved = ClaimOutcome::Alive {
+        id: N2_ID,
+        is_new_or_rejoined: true,
+        is_meta_changed: false,
         moved_from: Some(existing),
     };
-    let mut scene = Scene::new();
-    let elsewhere = |incarnation| alive("n2", 9, incarnation);
-    assert_eq!(scene.apply(&elsewhere(6)), conflict(NodeState::Alive));
-    scene.apply(&dead("n2", "x", 5));
-    assert_eq!(scene.apply(&elsewhere(5)), conflict(NodeState::Dead));
-    assert_eq!(scene.apply_trusting(&elsewhere(6), Trust::Checked), moves);
+    let mut fixture = Fixture::new();
+    let alive_at_other_addr = |incarnation| alive("n2", 9, incarnation);
+    assert_eq!(
+        fixture.apply(&alive_at_other_addr(6)),
+        conflict(NodeState::Alive)
+    );
+    fixture.apply(&dead("n2", "x", 5));
+    assert_eq!(
+        fixture.apply(&alive_at_other_addr(5)),
+        conflict(NodeState::Dead)
+    );
+    assert_eq!(
+        fixture.apply_with_trust(&alive_at_other_addr(6), ClaimTrust::Validated),
+        moved
+    );
     // A node that has left can move without validation, at any incarnation.
-    let mut scene = Scene::new();
-    scene.apply(&dead("n2", "n2", 5));
-    assert_eq!(scene.apply(&elsewhere(1)), moves);
+    let mut fixture = Fixture::new();
+    fixture.apply(&dead("n2", "n2", 5));
+    assert_eq!(fixture.apply(&alive_at_other_addr(1)), moved);
 }
 
 #[test]
 fn local_node_refutes_until_it_leaves() {
-    let mut scene = Scene::new();
-    let other_meta = |incarnation| Claim {
+    let mut fixture = Fixture::new();
+    let with_other_meta = |incarnation| Claim {
         meta: b"x",
         ..alive("me", 1, incarnation)
     };
-    for (claim, change, incarnation) in [
-        (suspect("me", 0), Change::Nothing, 1),
-        (alive("me", 1, 1), Change::Nothing, 1),
-        (suspect("me", 1), Change::Refuted, 2),
-        (dead("me", "x", 7), Change::Refuted, 8),
-        (other_meta(8), Change::Refuted, 9),
-        (alive("me", 1, 11), Change::Refuted, 12),
+    for (claim, expected_outcome, incarnation) in [
+        (suspect("me", 0), ClaimOutcome::Unchanged, 1),
+        (alive("me", 1, 1), ClaimOutcome::Unchanged, 1),
+        (suspect("me", 1), ClaimOutcome::Refuted, 2),
+        (dead("me", "x", 7), ClaimOutcome::Refuted, 8),
+        (with_other_meta(8), ClaimOutcome::Refuted, 9),
+        (alive("me", 1, 11), ClaimOutcome::Refuted, 12),
     ] {
-        assert_eq!(scene.apply(&claim), change, "{claim:?}");
-        assert_eq!(scene.state("me"), (NodeState::Alive, incarnation));
+        assert_eq!(fixture.apply(&claim), expected_outcome, "{claim:?}");
+        assert_eq!(
+            fixture.state_and_incarnation("me"),
+            (NodeState::Alive, incarnation)
+        );
     }
-    assert_eq!(scene.members.leave(scene.now), 12);
-    assert!(scene.members.left);
+    assert_eq!(fixture.members.leave(fixture.now), 12);
+    assert!(fixture.members.has_left);
     for claim in [suspect("me", 12), dead("me", "x", 12), alive("me", 1, 20)] {
-        assert_eq!(scene.apply(&claim), Change::Nothing, "{claim:?}");
-        assert_eq!(scene.state("me").0, NodeState::Left);
+        assert_eq!(fixture.apply(&claim), ClaimOutcome::Unchanged, "{claim:?}");
+        assert_eq!(fixture.state_and_incarnation("me").0, NodeState::Left);
     }
 }
 
 #[test]
 fn alive_claim_updates_protocol_versions() {
-    let mut scene = Scene::new();
+    let mut fixture = Fixture::new();
     let mut versions = Versions::CURRENT;
     versions.delegate.max += 1;
-    scene.apply(&Claim {
+    fixture.apply(&Claim {
         versions: Some(versions),
         ..alive("n2", 2, 6)
     });
-    let id = scene.members.nodes.find("n2").unwrap();
-    assert_eq!(scene.members.nodes.get(id).unwrap().versions(), versions);
+    let id = fixture.members.nodes.find("n2").unwrap();
+    assert_eq!(fixture.members.nodes.get(id).unwrap().versions(), versions);
 }
 
 #[test]
 fn incarnation_jump_is_accepted_only_from_node_itself() {
-    let far = 5 + 2 * REACH;
-    let mut scene = Scene::new();
-    let implausible = |ask| Change::Disbelieved { ask };
-    assert_eq!(scene.apply(&suspect("n2", far)), implausible(None));
-    assert_eq!(scene.apply(&dead("n2", "x", far)), implausible(None));
-    assert_eq!(scene.apply(&alive("n2", 2, far)), implausible(Some(N2)));
-    assert_eq!(scene.state("n2"), (NodeState::Alive, 5));
+    let implausible_incarnation = 5 + 2 * INCARNATION_DISTANCE_MAX;
+    let mut fixture = Fixture::new();
+    let implausible = |authority| ClaimOutcome::Implausible { authority };
     assert_eq!(
-        scene.apply_trusting(&alive("n2", 2, far), Trust::Own),
-        LIVES
+        fixture.apply(&suspect("n2", implausible_incarnation)),
+        implausible(None)
     );
-    assert_eq!(scene.state("n2"), (NodeState::Alive, far));
+    assert_eq!(
+        fixture.apply(&dead("n2", "x", implausible_incarnation)),
+        implausible(None)
+    );
+    assert_eq!(
+        fixture.apply(&alive("n2", 2, implausible_incarnation)),
+        implausible(Some(N2_ID))
+    );
+    assert_eq!(fixture.state_and_incarnation("n2"), (NodeState::Alive, 5));
+    assert_eq!(
+        fixture.apply_with_trust(
+            &alive("n2", 2, implausible_incarnation),
+            ClaimTrust::Authoritative
+        ),
+        STILL_ALIVE
+    );
+    assert_eq!(
+        fixture.state_and_incarnation("n2"),
+        (NodeState::Alive, implausible_incarnation)
+    );
 }
 
 proptest! {
-    /// For claims in any order, the number of active peers matches the table, and a repeated claim changes nothing.
+    /// For claims in any order, the number of live peers matches the table, and a repeated claim changes nothing.
     #[test]
     fn claims_are_idempotent_and_keep_counts_consistent(
         claims in proptest::collection::vec((0u8..4, 2u8..6, 0u8..2, 0u32..8, 0u64..9), 1..80),
     ) {
         let names = ["", "", "n2", "n3", "n4", "me"];
-        let mut scene = Scene::new();
-        for (kind, node, elsewhere, incarnation, seconds) in claims {
-            scene.now += Duration::from_secs(seconds);
+        let mut fixture = Fixture::new();
+        for (kind, node, is_moved, incarnation, seconds) in claims {
+            fixture.now += Duration::from_secs(seconds);
             let name = names[usize::from(node)];
-            let last = if name == "me" { 1 } else { node };
+            let host = if name == "me" { 1 } else { node };
             let claim = match kind {
-                0 => alive(name, last + 100 * elsewhere, incarnation),
+                0 => alive(name, host + 100 * is_moved, incarnation),
                 1 => suspect(name, incarnation),
                 2 => dead(name, "x", incarnation),
                 _ => dead(name, name, incarnation),
             };
-            scene.apply(&claim);
-            let before = scene.members.named(name).map(|node| (node.state, node.incarnation));
-            let again = scene.apply(&claim);
-            let refutes = matches!(again, Change::Refuted);
-            let after = scene.members.named(name).map(|node| (node.state, node.incarnation));
-            prop_assert!(refutes || before == after, "{:?}: {:?}", claim, again);
-            let me = &*scene.members.name;
-            let others = scene.members.nodes.iter().filter(|node| &*node.info.name != me);
-            prop_assert_eq!(scene.members.peers_active, others.filter(|node| !node.is_gone()).count());
+            fixture.apply(&claim);
+            let before = fixture.members.get_by_name(name).map(|node| (node.state, node.incarnation));
+            let repeat_outcome = fixture.apply(&claim);
+            let is_refuted = matches!(repeat_outcome, ClaimOutcome::Refuted);
+            let after = fixture.members.get_by_name(name).map(|node| (node.state, node.incarnation));
+            prop_assert!(is_refuted || before == after, "{:?}: {:?}", claim, repeat_outcome);
+            let local_name = &*fixture.members.name;
+            let peers = fixture.members.nodes.iter().filter(|node| &*node.info.name != local_name);
+            prop_assert_eq!(fixture.members.live_peer_count, peers.filter(|node| !node.is_departed()).count());
         }
     }
 }
 
 /// Builds a claim about `n2` from a kind (alive, dead or suspect) and an incarnation.
-fn about_n2((kind, incarnation): (u8, u32)) -> Claim<'static> {
+fn claim_about_n2((kind, incarnation): (u8, u32)) -> Claim<'static> {
     match kind {
         0 => alive("n2", 2, incarnation),
         1 => dead("n2", "x", incarnation),
@@ -307,14 +365,14 @@ proptest! {
         seed in any::<u64>(),
     ) {
         use rand::seq::SliceRandom;
-        let mut other_order = claims.clone();
-        other_order.shuffle(&mut StdRng::seed_from_u64(seed));
-        let [one, other] = [claims, other_order].map(|claims| {
-            let mut scene = Scene::new();
-            claims.into_iter().for_each(|claim| _ = scene.apply(&about_n2(claim)));
-            (scene.state("n2"), scene.members.peers_active)
+        let mut shuffled = claims.clone();
+        shuffled.shuffle(&mut StdRng::seed_from_u64(seed));
+        let [original_result, shuffled_result] = [claims, shuffled].map(|claims| {
+            let mut fixture = Fixture::new();
+            claims.into_iter().for_each(|claim| _ = fixture.apply(&claim_about_n2(claim)));
+            (fixture.state_and_incarnation("n2"), fixture.members.live_peer_count)
         });
-        prop_assert_eq!(one, other);
+        prop_assert_eq!(original_result, shuffled_result);
     }
 
     /// As in memberlist, only the order of incarnations counts, not their values.
@@ -323,37 +381,42 @@ proptest! {
         claims in proptest::collection::vec((0u8..3, 0u32..12), 1..20),
         base in prop_oneof![Just(0), Just(u32::MAX - 12), 0..u32::MAX - 12],
     ) {
-        let (mut low, mut high) = (Scene::new(), Scene::new());
-        let n2 = high.members.nodes.get_mut(N2).unwrap();
+        let (mut low, mut high) = (Fixture::new(), Fixture::new());
+        let n2 = high.members.nodes.get_mut(N2_ID).unwrap();
         n2.incarnation += base;
         for (kind, incarnation) in claims {
-            let change = low.apply(&about_n2((kind, incarnation)));
-            prop_assert_eq!(high.apply(&about_n2((kind, base + incarnation))), change);
-            let (state, incarnation) = low.state("n2");
-            prop_assert_eq!(high.state("n2"), (state, base + incarnation));
+            let outcome = low.apply(&claim_about_n2((kind, incarnation)));
+            prop_assert_eq!(high.apply(&claim_about_n2((kind, base + incarnation))), outcome);
+            let (state, incarnation) = low.state_and_incarnation("n2");
+            prop_assert_eq!(high.state_and_incarnation("n2"), (state, base + incarnation));
         }
     }
 }
 
 #[test]
-fn claim_beyond_reach_is_rejected() {
-    let implausible = Change::Disbelieved { ask: Some(N2) };
-    for (known, claimed, expected) in [
-        (5, 5, Change::Nothing),
-        (5, 6, LIVES),
-        (5, 4, Change::Nothing),
-        (5, 5 + REACH, LIVES),
-        (5, 6 + REACH, implausible.clone()),
-        (6 + REACH, 5, implausible.clone()),
-        (5 + REACH, 5, Change::Nothing),
+fn claim_beyond_incarnation_distance_is_rejected() {
+    let implausible = ClaimOutcome::Implausible {
+        authority: Some(N2_ID),
+    };
+    for (known_incarnation, claimed_incarnation, expected) in [
+        (5, 5, ClaimOutcome::Unchanged),
+        (5, 6, STILL_ALIVE),
+        (5, 4, ClaimOutcome::Unchanged),
+        (5, 5 + INCARNATION_DISTANCE_MAX, STILL_ALIVE),
+        (5, 6 + INCARNATION_DISTANCE_MAX, implausible.clone()),
+        (6 + INCARNATION_DISTANCE_MAX, 5, implausible.clone()),
+        (5 + INCARNATION_DISTANCE_MAX, 5, ClaimOutcome::Unchanged),
         (0, u32::MAX, implausible.clone()),
         (u32::MAX, 0, implausible),
-        (u32::MAX - 1, u32::MAX, LIVES),
+        (u32::MAX - 1, u32::MAX, STILL_ALIVE),
     ] {
-        let mut scene = Scene::new();
-        scene.members.nodes.get_mut(N2).unwrap().incarnation = known;
-        let change = scene.apply(&alive("n2", 2, claimed));
-        assert_eq!(change, expected, "{known} {claimed}");
+        let mut fixture = Fixture::new();
+        fixture.members.nodes.get_mut(N2_ID).unwrap().incarnation = known_incarnation;
+        let outcome = fixture.apply(&alive("n2", 2, claimed_incarnation));
+        assert_eq!(
+            outcome, expected,
+            "{known_incarnation} {claimed_incarnation}"
+        );
     }
 }
 

@@ -1,5 +1,8 @@
-//! Model-based tests that compare outboxes, which reference shared records, with a model that copies every record for each
-//! client.
+//! Model-based tests that compare outboxes, which reference shared records, with a simple model that copies every
+//! record for each client.
+//!
+//! In a `recipients` array, each entry is the `Seq` of that client's subscription, or `None` if the client is not
+//! subscribed.
 
 use std::collections::VecDeque;
 
@@ -7,12 +10,12 @@ use proptest::prelude::*;
 use proptest::sample::Index;
 
 use super::*;
-use crate::sessions::connections::counted::Counted;
-use crate::sessions::connections::records::Stamp;
-use crate::sessions::connections::spares::SPARE_BYTES_MAX;
+use crate::sessions::connections::memory_accounting::AccountedSlice;
+use crate::sessions::connections::pool::POOL_BYTES_MAX;
+use crate::sessions::connections::records::SubscriberFields;
 use crate::wire::encode::{push_header, push_uint};
 
-const CLIENTS: usize = 4;
+const CLIENT_COUNT: usize = 4;
 
 /// An operation on the outboxes.
 #[derive(Debug, Clone)]
@@ -22,196 +25,214 @@ enum Step {
         bytes: usize,
     },
     /// Sends a shared response part to the selected clients.
-    TimeSlice {
-        to: [bool; CLIENTS],
+    SharePart {
+        recipients: [bool; CLIENT_COUNT],
         bytes: usize,
     },
     /// Marks the client's latest response as complete or incomplete.
-    Complete {
+    SetComplete {
         client: usize,
         is_complete: bool,
     },
     /// Publishes a record to the selected clients, each with its own `Seq`.
     Publish {
-        body: usize,
+        body_len: usize,
         is_query: bool,
-        to: [Option<u64>; CLIENTS],
+        recipients: [Option<u64>; CLIENT_COUNT],
     },
     /// Publishes a batch of records, of which each client can accept a limited number.
     Burst {
-        bodies: Vec<usize>,
-        to: [Option<u64>; CLIENTS],
-        room: [usize; CLIENTS],
+        body_lens: Vec<usize>,
+        recipients: [Option<u64>; CLIENT_COUNT],
+        capacity: [usize; CLIENT_COUNT],
     },
     /// The socket accepts some of the pending bytes.
-    Take {
+    Write {
         client: usize,
-        share: Index,
+        fraction: Index,
     },
     /// The oldest records are dropped.
     Evict(Index),
     /// A client disconnects and another one connects.
-    Replace {
+    Reconnect {
         client: usize,
     },
 }
 
-fn step() -> impl Strategy<Value = Step> {
-    // Most clients subscribe with the same Seq.
-    let seq = || prop_oneof![4 => Just(Some(1)), 1 => Just(Some(300)), 1 => Just(None), 1 => any::<u64>().prop_map(Some)];
-    let size = || prop_oneof![20 => 1..600usize, 1 => 60_000..70_000usize];
+fn arb_step() -> impl Strategy<Value = Step> {
+    // Most clients subscribe with the same `Seq`, so that they can share a gathered buffer. Larger values have
+    // longer encodings.
+    let arb_seq = || prop_oneof![4 => Just(Some(1)), 1 => Just(Some(300)), 1 => Just(None), 1 => any::<u64>().prop_map(Some)];
+    let arb_size = || prop_oneof![20 => 1..600usize, 1 => 60_000..70_000usize];
     prop_oneof![
-        2 => (0..CLIENTS, prop_oneof![9 => 0..400usize, 1 => 0..200_000usize])
+        2 => (0..CLIENT_COUNT, prop_oneof![9 => 0..400usize, 1 => 0..200_000usize])
             .prop_map(|(client, bytes)| Step::Respond { client, bytes }),
-        2 => (any::<[bool; CLIENTS]>(), size()).prop_map(|(to, bytes)| Step::TimeSlice { to, bytes }),
-        2 => (0..CLIENTS, any::<bool>()).prop_map(|(client, is_complete)| Step::Complete { client, is_complete }),
-        6 => (size(), any::<bool>(), [seq(), seq(), seq(), seq()])
-            .prop_map(|(body, is_query, to)| Step::Publish { body, is_query, to }),
-        3 => (proptest::collection::vec(size(), 1..6), [seq(), seq(), seq(), seq()], [0..9usize, 0..9, 0..9, 0..9])
-            .prop_map(|(bodies, to, room)| Step::Burst { bodies, to, room }),
-        3 => (0..CLIENTS, any::<Index>()).prop_map(|(client, share)| Step::Take { client, share }),
+        2 => (any::<[bool; CLIENT_COUNT]>(), arb_size()).prop_map(|(recipients, bytes)| Step::SharePart { recipients, bytes }),
+        2 => (0..CLIENT_COUNT, any::<bool>()).prop_map(|(client, is_complete)| Step::SetComplete { client, is_complete }),
+        6 => (arb_size(), any::<bool>(), [arb_seq(), arb_seq(), arb_seq(), arb_seq()])
+            .prop_map(|(body_len, is_query, recipients)| Step::Publish { body_len, is_query, recipients }),
+        3 => (proptest::collection::vec(arb_size(), 1..6), [arb_seq(), arb_seq(), arb_seq(), arb_seq()], [0..9usize, 0..9, 0..9, 0..9])
+            .prop_map(|(body_lens, recipients, capacity)| Step::Burst { body_lens, recipients, capacity }),
+        3 => (0..CLIENT_COUNT, any::<Index>()).prop_map(|(client, fraction)| Step::Write { client, fraction }),
         1 => any::<Index>().prop_map(Step::Evict),
-        1 => (0..CLIENTS).prop_map(|client| Step::Replace { client }),
+        1 => (0..CLIENT_COUNT).prop_map(|client| Step::Reconnect { client }),
     ]
 }
 
 /// A response or a copy of a record in the model.
 #[derive(Debug)]
-struct Piece {
+struct ModelEntry {
+    /// The record's number and `Seq`, or `None` for a response.
     record: Option<(u64, u64)>,
     bytes: VecDeque<u8>,
-    is_begun: bool,
+    is_partially_sent: bool,
 }
 
 #[derive(Debug, Default)]
 struct Client {
     outbox: Outbox,
-    copies: VecDeque<Piece>,
-    /// Number of copies queued before the gap of an incomplete response.
-    gap: Option<usize>,
-    queries: u64,
+    model: VecDeque<ModelEntry>,
+    /// Number of model entries queued before the gap of an incomplete response.
+    gap_index: Option<usize>,
+    query_count: u64,
 }
 
 impl Client {
-    fn copied_bytes(&self, pieces: usize) -> usize {
-        let copies = self.copies.iter().take(pieces);
-        copies.map(|piece| piece.bytes.len()).sum()
+    fn model_bytes(&self, entry_count: usize) -> usize {
+        let model = self.model.iter().take(entry_count);
+        model.map(|entry| entry.bytes.len()).sum()
     }
 
-    fn wait(&mut self, record: Option<(u64, u64)>, bytes: Vec<u8>) {
+    fn enqueue(&mut self, record: Option<(u64, u64)>, bytes: Vec<u8>) {
         if bytes.is_empty() {
             return;
         }
-        let piece = Piece {
+        let entry = ModelEntry {
             record,
             bytes: bytes.into(),
-            is_begun: false,
+            is_partially_sent: false,
         };
-        match &mut self.gap {
-            Some(gap) if record.is_none() => {
-                self.copies.insert(*gap, piece);
-                *gap += 1;
+        match &mut self.gap_index {
+            Some(gap_index) if record.is_none() => {
+                self.model.insert(*gap_index, entry);
+                *gap_index += 1;
             }
-            _ => self.copies.push_back(piece),
+            _ => self.model.push_back(entry),
         }
     }
 
     /// Consumes `count` bytes from the model and returns them.
-    fn take_copies(&mut self, mut count: usize) -> Vec<u8> {
-        let mut taken = Vec::new();
+    fn consume_model(&mut self, mut count: usize) -> Vec<u8> {
+        let mut consumed = Vec::new();
         while count > 0
-            && let Some(piece) = self.copies.front_mut()
+            && let Some(entry) = self.model.front_mut()
         {
-            let some = count.min(piece.bytes.len());
-            taken.extend(piece.bytes.drain(..some));
-            piece.is_begun = true;
-            count -= some;
-            if piece.bytes.is_empty() {
-                self.copies.pop_front();
-                self.gap = self.gap.map(|gap| gap - 1);
+            let chunk_len = count.min(entry.bytes.len());
+            consumed.extend(entry.bytes.drain(..chunk_len));
+            entry.is_partially_sent = true;
+            count -= chunk_len;
+            if entry.bytes.is_empty() {
+                self.model.pop_front();
+                self.gap_index = self.gap_index.map(|gap_index| gap_index - 1);
             }
         }
-        taken
+        consumed
     }
 }
 
+/// The outboxes under test, each paired with its model.
 #[derive(Default)]
-struct World {
-    shared: Shared,
-    gathered: GatherBuffer,
-    clients: [Client; CLIENTS],
+struct Simulation {
+    shared: SharedOutboxState,
+    gather_buffer: GatherBuffer,
+    clients: [Client; CLIENT_COUNT],
     next_byte: u8,
-    published: u64,
+    last_record_number: u64,
 }
 
-impl World {
-    fn bytes(&mut self, count: usize) -> Vec<u8> {
-        let bytes = (0..count).map(|at| self.next_byte.wrapping_add(at as u8));
+impl Simulation {
+    /// Returns a byte pattern that differs between calls, so that reordered output is detected.
+    fn generate_bytes(&mut self, count: usize) -> Vec<u8> {
+        let bytes = (0..count).map(|index| self.next_byte.wrapping_add(index as u8));
         let bytes = bytes.collect();
         self.next_byte = self.next_byte.wrapping_add(13);
         bytes
     }
 
-    fn carry_out(&mut self, step: Step) {
+    fn apply(&mut self, step: Step) {
         match step {
             Step::Respond { client, bytes } => {
-                let bytes = self.bytes(bytes);
+                let bytes = self.generate_bytes(bytes);
                 let client = &mut self.clients[client];
                 client
                     .outbox
                     .append(&mut self.shared, |out| out.extend_from_slice(&bytes));
-                client.wait(None, bytes);
+                client.enqueue(None, bytes);
             }
-            Step::TimeSlice { to, bytes } => {
-                let bytes = self.bytes(bytes);
-                let part = Counted::new(bytes.clone(), 0, &self.shared.parts);
-                let clients = self.clients.iter_mut().zip(to);
-                for (client, _) in clients.filter(|(_, gets)| *gets) {
+            Step::SharePart { recipients, bytes } => {
+                let bytes = self.generate_bytes(bytes);
+                let part = AccountedSlice::new(bytes.clone(), 0, &self.shared.part_bytes);
+                let clients = self.clients.iter_mut().zip(recipients);
+                for (client, _) in clients.filter(|(_, is_recipient)| *is_recipient) {
                     client.outbox.append_part(&mut self.shared, &part);
-                    client.wait(None, bytes.clone());
+                    client.enqueue(None, bytes.clone());
                 }
             }
-            Step::Complete {
+            Step::SetComplete {
                 client,
                 is_complete,
             } => {
                 let client = &mut self.clients[client];
                 client.outbox.set_incomplete(&mut self.shared, !is_complete);
-                client.gap = match client.gap {
+                client.gap_index = match client.gap_index {
                     _ if is_complete => None,
-                    None => Some(client.copies.len()),
+                    None => Some(client.model.len()),
                     gap => gap,
                 };
             }
-            Step::Publish { body, is_query, to } => {
-                self.publish(&[body], is_query, to, [1; CLIENTS]);
+            Step::Publish {
+                body_len,
+                is_query,
+                recipients,
+            } => {
+                self.publish(&[body_len], is_query, recipients, [1; CLIENT_COUNT]);
             }
-            Step::Burst { bodies, to, room } => self.publish(&bodies, false, to, room),
-            Step::Take { client, share } => self.take(client, |pending| 1 + share.index(pending)),
-            Step::Evict(share) => {
-                let kept = share.index(self.published as usize + 1) as u64;
+            Step::Burst {
+                body_lens,
+                recipients,
+                capacity,
+            } => self.publish(&body_lens, false, recipients, capacity),
+            Step::Write { client, fraction } => {
+                self.write(client, |pending| 1 + fraction.index(pending))
+            }
+            Step::Evict(fraction) => {
+                let cutoff = fraction.index(self.last_record_number as usize + 1) as u64;
                 for client in &mut self.clients {
                     let mut lost = Vec::new();
-                    let is_lost = |piece: &Piece| {
-                        piece
+                    let evicted_record = |entry: &ModelEntry| {
+                        entry
                             .record
-                            .filter(|(number, _)| *number < kept && !piece.is_begun)
+                            .filter(|(number, _)| *number < cutoff && !entry.is_partially_sent)
                     };
-                    let expected = client.copies.iter().filter_map(is_lost);
+                    let expected = client.model.iter().filter_map(evicted_record);
                     let expected: Vec<u64> = expected.map(|(_, seq)| seq).collect();
-                    if let Some(gap) = &mut client.gap {
-                        let before = client.copies.iter().take(*gap);
-                        *gap -= before.filter(|piece| is_lost(piece).is_some()).count();
+                    if let Some(gap) = &mut client.gap_index {
+                        let before = client.model.iter().take(*gap);
+                        *gap -= before
+                            .filter(|entry| evicted_record(entry).is_some())
+                            .count();
                     }
-                    client.copies.retain(|piece| is_lost(piece).is_none());
+                    client.model.retain(|entry| evicted_record(entry).is_none());
                     let shared = &mut self.shared;
-                    client.outbox.forget_before(shared, kept, |seq, count| {
-                        lost.extend((0..count).map(|_| seq));
-                    });
+                    client
+                        .outbox
+                        .evict_records_before(shared, cutoff, |seq, count| {
+                            lost.extend((0..count).map(|_| seq));
+                        });
                     assert_eq!(lost, expected);
                 }
             }
-            Step::Replace { client } => {
+            Step::Reconnect { client } => {
                 let client = &mut self.clients[client];
                 client.outbox.clear(&mut self.shared);
                 *client = Client::default();
@@ -219,72 +240,80 @@ impl World {
         }
     }
 
-    /// Simulates a write in which the socket accepts the number of bytes that `some` returns.
-    fn take(&mut self, client: usize, some: impl FnOnce(usize) -> usize) {
+    /// Simulates a write in which the socket accepts the number of bytes that `accepted_len` returns.
+    fn write(&mut self, client: usize, accepted_len: impl FnOnce(usize) -> usize) {
         let client = &mut self.clients[client];
-        let pending = client.outbox.pending(&self.shared.log, &mut self.gathered);
-        let sendable = client.copied_bytes(client.gap.unwrap_or(usize::MAX));
-        assert_eq!(client.outbox.sendable(), sendable);
-        assert_eq!(pending.is_empty(), sendable == 0);
+        let pending = client
+            .outbox
+            .next_write_bytes(&self.shared.log, &mut self.gather_buffer);
+        let sendable_bytes = client.model_bytes(client.gap_index.unwrap_or(usize::MAX));
+        assert_eq!(client.outbox.sendable_bytes(), sendable_bytes);
+        assert_eq!(pending.is_empty(), sendable_bytes == 0);
         if !pending.is_empty() {
-            let taken = pending[..some(pending.len())].to_vec();
-            client.outbox.consume(&mut self.shared, taken.len());
-            let copies = client.take_copies(taken.len());
-            assert!(taken == copies, "output differs from the model");
+            let written = pending[..accepted_len(pending.len())].to_vec();
+            client.outbox.consume(&mut self.shared, written.len());
+            let expected = client.consume_model(written.len());
+            assert!(written == expected, "output differs from the model");
         }
     }
 
     fn publish(
         &mut self,
-        bodies: &[usize],
+        body_lens: &[usize],
         is_query: bool,
-        to: [Option<u64>; CLIENTS],
-        room: [usize; CLIENTS],
+        recipients: [Option<u64>; CLIENT_COUNT],
+        capacity: [usize; CLIENT_COUNT],
     ) {
-        let id_at = bodies[0] / 2;
-        let mut copies = Vec::new();
-        for length in bodies {
-            let mut body = self.bytes(*length);
+        let id_offset = body_lens[0] / 2;
+        let mut encoded = Vec::new();
+        for body_len in body_lens {
+            let mut body = self.generate_bytes(*body_len);
             if is_query {
-                body[id_at] = 0;
+                body[id_offset] = 0;
             }
-            self.shared.log.add(&body, is_query.then_some(id_at));
-            copies.push(body);
+            self.shared.log.append(&body, is_query.then_some(id_offset));
+            encoded.push(body);
         }
-        let mut first = None;
-        for ((client, seq), room) in self.clients.iter_mut().zip(to).zip(room) {
+        let mut first_number = None;
+        for ((client, seq), capacity) in self.clients.iter_mut().zip(recipients).zip(capacity) {
             let Some(seq) = seq else { continue };
-            let query = is_query.then(|| {
-                client.queries += 1;
-                // The encoded length of IDs changes during the test.
-                client.queries + 120
+            let query_id = is_query.then(|| {
+                client.query_count += 1;
+                // Start just below 128, where MessagePack integers grow to two bytes, so that both lengths are
+                // tested.
+                client.query_count + 120
             });
-            let copies = copies.iter().take(room).map(|body| {
+            let encoded = encoded.iter().take(capacity).map(|body| {
                 let mut copy = Vec::new();
                 push_header(&mut copy, seq);
-                match query {
+                match query_id {
                     Some(id) => {
-                        copy.extend_from_slice(&body[..id_at]);
+                        copy.extend_from_slice(&body[..id_offset]);
                         push_uint(&mut copy, id);
-                        copy.extend_from_slice(&body[id_at + 1..]);
+                        copy.extend_from_slice(&body[id_offset + 1..]);
                     }
                     None => copy.extend_from_slice(body),
                 }
                 copy
             });
-            let copies: Vec<_> = copies.collect();
-            let bytes = copies.iter().map(Vec::len).sum();
-            let run = self.shared.log.hold(Stamp { seq, query }, bytes);
-            assert_eq!((run.count as usize, run.bytes), (copies.len(), bytes));
-            first = Some(run.first);
-            for (number, copy) in (run.first..).zip(copies) {
-                client.wait(Some((number, seq)), copy);
+            let encoded: Vec<_> = encoded.collect();
+            let bytes = encoded.iter().map(Vec::len).sum();
+            let run = self
+                .shared
+                .log
+                .acquire_fresh(SubscriberFields { seq, query_id }, bytes);
+            assert_eq!((run.count as usize, run.bytes), (encoded.len(), bytes));
+            first_number = Some(run.first_number);
+            for (number, copy) in (run.first_number..).zip(encoded) {
+                client.enqueue(Some((number, seq)), copy);
             }
             if run.count > 0 {
-                client.outbox.push(&mut self.shared, run);
+                client.outbox.push_run(&mut self.shared, run);
             }
         }
-        self.published = first.map_or(self.published, |first| first + bodies.len() as u64 - 1);
+        self.last_record_number = first_number.map_or(self.last_record_number, |first_number| {
+            first_number + body_lens.len() as u64 - 1
+        });
         self.shared.log.finish_fan_out();
     }
 }
@@ -293,90 +322,100 @@ proptest! {
     #![proptest_config(ProptestConfig::with_cases(100))]
     #[test]
     #[ignore = "slow"]
-    fn outbox_output_matches_copying_model(steps in proptest::collection::vec(step(), 1..120)) {
-        let mut world = World::default();
+    fn outbox_output_matches_copying_model(steps in proptest::collection::vec(arb_step(), 1..120)) {
+        let mut sim = Simulation::default();
         for step in steps {
-            world.carry_out(step);
-            for client in &world.clients {
-                prop_assert_eq!(client.outbox.len(), client.copied_bytes(usize::MAX));
+            sim.apply(step);
+            for client in &sim.clients {
+                prop_assert_eq!(client.outbox.len(), client.model_bytes(usize::MAX));
             }
         }
-        for client in 0..CLIENTS {
-            world.carry_out(Step::Complete { client, is_complete: true });
-            while world.clients[client].outbox.len() > 0 {
-                world.take(client, |pending| pending);
+        for client in 0..CLIENT_COUNT {
+            sim.apply(Step::SetComplete { client, is_complete: true });
+            while sim.clients[client].outbox.len() > 0 {
+                sim.write(client, |pending| pending);
             }
         }
-        world.shared.free_spares();
-        prop_assert_eq!(world.shared.memory(), Memory::default());
+        sim.shared.clear_pools();
+        prop_assert_eq!(sim.shared.memory(), MemoryUsage::default());
     }
 }
 
 #[test]
-fn a_slow_reader_does_not_shrink_the_batches_of_others() {
-    let mut world = World::default();
-    let publish = |world: &mut World, is_query, to| {
-        world.carry_out(Step::Publish {
-            body: 400,
+fn slow_reader_does_not_shrink_batches_of_other_clients() {
+    let mut sim = Simulation::default();
+    let publish = |sim: &mut Simulation, is_query, recipients| {
+        sim.apply(Step::Publish {
+            body_len: 400,
             is_query,
-            to,
+            recipients,
         });
     };
-    publish(&mut world, false, [Some(1), None, None, None]);
-    let first = world.clients[0].outbox.len();
+    publish(&mut sim, false, [Some(1), None, None, None]);
+    let first_record_len = sim.clients[0].outbox.len();
     // Both clients have the same run of queries, so they could share one gathered buffer.
     for _ in 0..200 {
-        publish(&mut world, true, [Some(1), Some(1), None, None]);
+        publish(&mut sim, true, [Some(1), Some(1), None, None]);
     }
-    world.take(0, |_| first);
-    let mut offered = |client: usize| {
-        let outbox = &world.clients[client].outbox;
-        outbox.pending(&world.shared.log, &mut world.gathered).len()
+    // Client 0 accepts only one record, which lowers its gather limit.
+    sim.write(0, |_| first_record_len);
+    let mut pending_len = |client: usize| {
+        let outbox = &sim.clients[client].outbox;
+        outbox
+            .next_write_bytes(&sim.shared.log, &mut sim.gather_buffer)
+            .len()
     };
-    let (slow, other) = (offered(0), offered(1));
+    let (slow_len, fast_len) = (pending_len(0), pending_len(1));
     assert!(
-        slow < GATHERED_BYTES && other >= GATHERED_BYTES,
-        "{slow} and {other}"
+        slow_len < GATHER_BYTES_MAX && fast_len >= GATHER_BYTES_MAX,
+        "{slow_len} and {fast_len}"
     );
 }
 
 #[test]
-fn sent_responses_are_released_while_others_wait() {
-    let (mut shared, mut outbox) = (Shared::default(), Outbox::default());
+fn sent_bytes_are_freed_while_outbox_stays_nonempty() {
+    let (mut shared, mut outbox) = (SharedOutboxState::default(), Outbox::default());
     for _ in 0..1000 {
         outbox.append(&mut shared, |out| out.extend_from_slice(&[0; 1000]));
         if outbox.len() > 1000 {
             outbox.consume(&mut shared, 1000);
         }
-        let held = outbox.memory().responses;
-        assert!(held <= 4 * GATHERED_BYTES, "{held}");
+        let retained_bytes = outbox.memory().responses;
+        assert!(retained_bytes <= 4 * GATHER_BYTES_MAX, "{retained_bytes}");
     }
 }
 
 #[test]
 fn undelivered_records_use_no_memory() {
-    let mut world = World::default();
-    world.publish(&[500], false, [Some(1), None, None, None], [1; CLIENTS]);
-    let before = world.shared.log.memory();
+    let mut sim = Simulation::default();
+    sim.publish(
+        &[500],
+        false,
+        [Some(1), None, None, None],
+        [1; CLIENT_COUNT],
+    );
+    let before = sim.shared.log.memory_bytes();
     for _ in 0..1000 {
-        world.publish(&[500], false, [None; CLIENTS], [1; CLIENTS]);
-        world.publish(&[500], false, [Some(1); CLIENTS], [0; CLIENTS]);
+        sim.publish(&[500], false, [None; CLIENT_COUNT], [1; CLIENT_COUNT]);
+        sim.publish(&[500], false, [Some(1); CLIENT_COUNT], [0; CLIENT_COUNT]);
     }
-    assert_eq!(world.shared.log.memory(), before);
+    assert_eq!(sim.shared.log.memory_bytes(), before);
 }
 
 #[test]
 fn buffer_pool_is_bounded_and_freed() {
-    let mut shared = Shared::default();
-    let use_some = |shared: &mut Shared, count: usize| {
-        let taken: Vec<_> = (0..count).map(|_| shared.buffers.take()).collect();
+    let mut shared = SharedOutboxState::default();
+    let cycle_buffers = |shared: &mut SharedOutboxState, count: usize| {
+        let taken: Vec<_> = (0..count).map(|_| shared.buffer_pool.take()).collect();
         for mut buffer in taken {
             buffer.resize(40 * 1024, 0);
-            shared.give_buffer(buffer);
+            shared.recycle_buffer(buffer);
         }
     };
-    use_some(&mut shared, 200);
-    assert!(shared.buffers.spare.len() > 20 && shared.buffers.bytes <= SPARE_BYTES_MAX);
-    shared.free_spares();
-    assert_eq!(shared.memory(), Memory::default());
+    cycle_buffers(&mut shared, 200);
+    assert!(
+        shared.buffer_pool.objects.len() > 20 && shared.buffer_pool.total_bytes <= POOL_BYTES_MAX
+    );
+    shared.clear_pools();
+    assert_eq!(shared.memory(), MemoryUsage::default());
 }

@@ -1,0 +1,132 @@
+//! Doubling cases for DNS and mDNS messages, scaled by the number of labels, questions, records or members.
+//!
+//! Each case is a name, a base size and a workload that is run at that size `n` and at twice that size.
+
+use std::time::{Duration, Instant};
+
+use rand::SeedableRng;
+use rand::rngs::StdRng;
+use serfling::dns::{DnsServer, QuerySource};
+use serfling::mdns::{Mdns, SocketKind};
+use serfling::model::{Member, Tags};
+
+use crate::Case;
+use crate::counting::measured;
+use crate::node::fleet::Fleet;
+
+/// The DNS type code of PTR records.
+const TYPE_PTR: u8 = 12;
+/// The DNS type code of SRV records.
+const TYPE_SRV: u8 = 33;
+/// A compression pointer to the name in the first question, which follows the 12-byte header.
+const FIRST_NAME_POINTER: &[u8] = &[0xc0, 12];
+
+pub(crate) const CASES: &[Case] = &[
+    ("dns-labels", 60, |n| {
+        measure_lookup(
+            1,
+            &encode_message(0, &[encode_question(&b"\x01a".repeat(n), TYPE_PTR)], &[]),
+        );
+    }),
+    // Overlong names are invalid and must cost no more than their first 255 bytes.
+    ("dns-labels-endless", 16_000, |n| {
+        measure_lookup(
+            1,
+            &encode_message(0, &[encode_question(&b"\x01a".repeat(n), TYPE_PTR)], &[]),
+        );
+    }),
+    ("dns-members", 800, |n| {
+        let name = b"\x03web\x04role\x03tag\x04serf";
+        measure_lookup(
+            n,
+            &encode_message(0, &[encode_question(name, TYPE_SRV)], &[]),
+        );
+    }),
+    ("dns-members-more-than-fit", 8000, |n| {
+        let name = b"\x03web\x04role\x03tag\x04serf";
+        measure_lookup(
+            n,
+            &encode_message(0, &[encode_question(name, TYPE_SRV)], &[]),
+        );
+    }),
+    ("dns-members-one", 8000, |n| {
+        measure_lookup(
+            n,
+            &encode_message(0, &[encode_question(b"\x02n7\x04node\x04serf", 1)], &[]),
+        );
+    }),
+    ("mdns-labels", 60, |n| {
+        measure_mdns(&[encode_question(&b"\x01a".repeat(n), TYPE_PTR)], &[])
+    }),
+    ("mdns-questions", 16, |n| {
+        let name = b"\x01a".repeat(120);
+        measure_mdns(&vec![encode_question(&name, TYPE_PTR); n], &[]);
+    }),
+    ("mdns-questions-pointers", 16, |n| {
+        let compressed_question = [FIRST_NAME_POINTER, &[0, TYPE_PTR, 0, 1]].concat();
+        let first = encode_question(&b"\x01a".repeat(120), TYPE_PTR);
+        measure_mdns(&[vec![first], vec![compressed_question; n]].concat(), &[]);
+    }),
+    ("mdns-records", 32, |n| {
+        let service = b"\x08_serf_zz\x04_tcp\x05local";
+        // The SRV data is priority 0, weight 0, port 7946 and a target name. The record adds class IN, a TTL of 9
+        // and the data length of 8.
+        let target = [&[0, 0, 0, 0, 31, 10], FIRST_NAME_POINTER].concat();
+        let record = [
+            FIRST_NAME_POINTER,
+            &[0, TYPE_SRV, 0, 1, 0, 0, 0, 9, 0, 8],
+            &target,
+        ]
+        .concat();
+        measure_mdns(&[encode_question(service, TYPE_PTR)], &vec![record; n]);
+    }),
+];
+
+/// Encodes a question of class IN. `labels` is a wire-format name without its terminating zero.
+fn encode_question(labels: &[u8], record_type: u8) -> Vec<u8> {
+    [labels, &[0, 0, record_type, 0, 1]].concat()
+}
+
+/// Encodes a message with ID 7 whose `records` form the answer section. `flags` is the high byte of the header's
+/// flags, where 0x80 marks a response.
+fn encode_message(flags: u8, questions: &[Vec<u8>], records: &[Vec<u8>]) -> Vec<u8> {
+    let counts = [questions.len() as u8, 0, records.len() as u8, 0, 0, 0, 0];
+    [
+        &[0, 7, flags, 0, 0],
+        &counts[..],
+        &questions.concat(),
+        &records.concat(),
+    ]
+    .concat()
+}
+
+/// Measures a DNS lookup over TCP in a cluster of `member_count` members.
+fn measure_lookup(member_count: usize, message: &[u8]) {
+    let mut cluster = Fleet::new("me");
+    let mut tags = Tags::new();
+    tags.insert("role", "web");
+    tags.insert("port", "80");
+    for index in 0..member_count {
+        let ip = [10, 0, (index >> 8) as u8, index as u8].into();
+        cluster.put(Member::alive(format!("n{index}"), ip, 7946).with_tags(tags.clone()));
+    }
+    let mut dns = DnsServer::new("serf", 1, StdRng::seed_from_u64(1)).expect("the domain is valid");
+    // The first lookup builds the member index, so it is not measured.
+    dns.respond(message, QuerySource::Tcp, &cluster);
+    measured(&mut || drop(dns.respond(message, QuerySource::Tcp, &cluster)));
+}
+
+/// Measures receiving the same mDNS message as a query and as a response.
+fn measure_mdns(questions: &[Vec<u8>], records: &[Vec<u8>]) {
+    let now = Instant::now();
+    let mut mdns =
+        Mdns::new(now, "zz", "me", ([10, 0, 0, 1], 7946).into(), [1; 32]).expect("a valid name");
+    mdns.handle_timeout(now);
+    let packets = [0, 0x80].map(|flags| encode_message(flags, questions, records));
+    measured(&mut || {
+        for packet in &packets {
+            mdns.handle_packet(now, SocketKind::Group, ([10, 0, 0, 2], 4000).into(), packet);
+        }
+        mdns.handle_timeout(now + Duration::from_millis(600));
+    });
+}

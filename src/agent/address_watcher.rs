@@ -1,0 +1,235 @@
+//! Keeps a node reachable when the host's addresses change.
+//!
+//! [`AddressWatcher`] detects changes and updates everything that depends on them:
+//!
+//! - the advertised address, which is chosen by [`AdvertiseHistory`] or resolved from the host name in `-advertise`;
+//! - the gossip sockets, if `-iface` is set;
+//! - the mDNS sockets and records.
+//!
+//! Explicitly configured IP addresses never change. Linux sends change notifications; on other systems, the
+//! addresses are polled.
+
+use std::io;
+use std::net::{IpAddr, SocketAddr};
+use std::time::{Duration, Instant};
+
+use log::{info, warn};
+
+use super::addresses::{AddressScope, AdvertiseHistory, HostAddresses};
+use super::agent_core::AgentCore;
+use super::config::Config;
+use crate::cluster::Cluster;
+use crate::model::NodeInfo;
+use crate::node::Server;
+use crate::reactor::GossipPort;
+use crate::reactor::helpers::Resolver;
+use crate::serf::Serf;
+
+/// How long to wait after a change notification before checking, because addresses and routes usually change in
+/// bursts.
+const DEBOUNCE_DELAY: Duration = Duration::from_secs(1);
+/// Maximum debounce delay while changes keep arriving.
+const DEBOUNCE_DELAY_MAX: Duration = Duration::from_secs(5);
+/// The polling interval on systems without change notifications, and the retry delay after a failure.
+const POLL_INTERVAL: Duration = Duration::from_secs(30);
+/// Interval between lookups of the host name in `-advertise`, which matches the typical TTL of dynamic DNS records.
+const RESOLVE_INTERVAL: Duration = Duration::from_secs(60);
+
+/// The host name in `-advertise`, which is periodically resolved again in the background.
+struct AdvertisedHostname {
+    host: String,
+    resolver: Resolver,
+    next_resolve_at: Instant,
+}
+
+/// Watches the host's addresses. The default value is inactive, for configurations in which nothing depends on them.
+#[derive(Default)]
+pub(super) struct AddressWatcher {
+    /// The automatically chosen address and its predecessors; `None` if the address is configured explicitly.
+    history: Option<AdvertiseHistory>,
+    /// Whether gossip is bound to the chosen address (`-iface`), and must be rebound when that address changes.
+    is_bound_to_interface: bool,
+    /// Whether the node advertises the chosen address rather than a configured address.
+    is_auto_advertised: bool,
+    advertised_hostname: Option<AdvertisedHostname>,
+    /// The gossip bind address.
+    bind_addr: Option<SocketAddr>,
+    /// Whether the system sends change notifications.
+    has_notifications: bool,
+    /// The time of the first change notification since the last check, which bounds the debounce delay.
+    first_change_at: Option<Instant>,
+    next_check_at: Option<Instant>,
+}
+
+impl AddressWatcher {
+    /// Starts watching the host's addresses if anything depends on them. `bind` is the gossip bind address.
+    pub(super) fn new(config: &Config, bind_addr: SocketAddr, server: &mut Server<Serf>) -> Self {
+        let advertise = config.advertise.as_ref();
+        let is_bound_to_interface = config.interface.is_some() && config.bind.is_wildcard();
+        let is_auto_advertised = match advertise {
+            Some(advertise) => advertise.is_wildcard(),
+            None => is_bound_to_interface || config.bind.is_wildcard(),
+        };
+        let name = advertise.filter(|advertise| advertise.is_hostname());
+        if !is_bound_to_interface
+            && !is_auto_advertised
+            && name.is_none()
+            && config.discover.is_none()
+        {
+            return Self::default();
+        }
+        let now = Instant::now();
+        let has_notifications = server.watch_addresses().is_ok();
+        let host_addresses = HostAddresses::query()
+            .ok()
+            .filter(|_| is_bound_to_interface || is_auto_advertised);
+        let history = host_addresses.map(|host_addresses| match &config.interface {
+            Some(name) if is_bound_to_interface => {
+                let scope = AddressScope::Interface(name.clone());
+                AdvertiseHistory::new(scope, bind_addr.ip(), &host_addresses)
+            }
+            _ => {
+                let ip = server.node().cluster().local().addr;
+                AdvertiseHistory::new(AddressScope::Private, ip, &host_addresses)
+            }
+        });
+        Self {
+            history,
+            is_bound_to_interface,
+            is_auto_advertised,
+            advertised_hostname: name.map(|name| AdvertisedHostname {
+                host: name.host.clone(),
+                resolver: Resolver::new_resolver(server.waker()),
+                next_resolve_at: now + RESOLVE_INTERVAL,
+            }),
+            bind_addr: Some(bind_addr),
+            has_notifications,
+            first_change_at: None,
+            // Addresses may have changed before the watch began.
+            next_check_at: Some(now + DEBOUNCE_DELAY),
+        }
+    }
+
+    /// Schedules a debounced check after the operating system has reported an address change.
+    pub(super) fn handle_address_change(&mut self, now: Instant) {
+        let first_change = *self.first_change_at.get_or_insert(now);
+        self.next_check_at = Some((now + DEBOUNCE_DELAY).min(first_change + DEBOUNCE_DELAY_MAX));
+    }
+
+    /// The latest time at which [`run_due_checks`](Self::run_due_checks) must be called next.
+    pub(super) fn poll_timeout(&self) -> Option<Instant> {
+        let resolve_at = self
+            .advertised_hostname
+            .as_ref()
+            .map(|hostname| hostname.next_resolve_at);
+        self.next_check_at.into_iter().chain(resolve_at).min()
+    }
+
+    /// Checks the host's addresses and resolves the advertised host name if either is due, and applies any change.
+    ///
+    /// Call this after every event loop iteration, because it also collects the results of background lookups.
+    pub(super) fn run_due_checks(
+        &mut self,
+        now: Instant,
+        server: &mut Server<Serf>,
+        #[cfg_attr(
+            not(feature = "mdns"),
+            expect(unused_variables, reason = "only used for multicast DNS")
+        )]
+        agent_core: &mut AgentCore,
+    ) {
+        if self
+            .next_check_at
+            .take_if(|deadline| *deadline <= now)
+            .is_some()
+        {
+            self.first_change_at = None;
+            self.next_check_at = (!self.has_notifications).then(|| now + POLL_INTERVAL);
+            if let Err(error) = self.reselect_address(now, server) {
+                warn!("agent: Failed to watch for address changes: {error}");
+                self.next_check_at = Some(now + POLL_INTERVAL);
+            }
+            #[cfg(feature = "mdns")]
+            if let Some(bind_addr) = self.bind_addr
+                && let Some(port) =
+                    agent_core.rebind_discovery(now, &bind_addr.ip(), server.node_mut())
+                && let Err(error) = server.open_multicast(port)
+            {
+                warn!("agent.mdns: Failed to reopen the multicast sockets: {error}");
+            }
+            // An address change is often accompanied by a DNS update.
+            if let Some(hostname) = &mut self.advertised_hostname {
+                hostname.next_resolve_at = now;
+            }
+        }
+        if let Some(ip) = self
+            .advertised_hostname
+            .as_mut()
+            .and_then(|hostname| hostname.poll_new_address(now, server))
+        {
+            set_advertise_ip(now, server, ip);
+        }
+    }
+
+    /// Chooses an address from the host's current ones. If it differs from the previous choice, rebinds gossip and
+    /// advertises it, as far as the configuration calls for either.
+    fn reselect_address(&mut self, now: Instant, server: &mut Server<Serf>) -> io::Result<()> {
+        let Some(history) = &self.history else {
+            return Ok(());
+        };
+        let next_history = history.with_next_address(&HostAddresses::query()?);
+        let ip = next_history.ip();
+        if ip != history.ip() {
+            if let Some(bind_addr) = self
+                .bind_addr
+                .as_mut()
+                .filter(|_| self.is_bound_to_interface)
+            {
+                let new_bind_addr = SocketAddr::new(ip, bind_addr.port());
+                server.open_gossip_port(GossipPort::bind(new_bind_addr)?)?;
+                info!(
+                    "agent: Interface address changed; now listening for gossip on {new_bind_addr}"
+                );
+                *bind_addr = new_bind_addr;
+            }
+            if self.is_auto_advertised {
+                set_advertise_ip(now, server, ip);
+            }
+        }
+        self.history = Some(next_history);
+        Ok(())
+    }
+}
+
+impl AdvertisedHostname {
+    /// Resolves the host name when due. Returns a new address if a lookup has completed and its result does not include the
+    /// advertised address.
+    fn poll_new_address(&mut self, now: Instant, server: &Server<Serf>) -> Option<IpAddr> {
+        if self.next_resolve_at <= now {
+            self.next_resolve_at = now + RESOLVE_INTERVAL;
+            if !self.resolver.is_busy() {
+                self.resolver.resolve(0, self.host.clone());
+            }
+        }
+        // Keep the current address if the lookup fails.
+        let (_, resolved) = self.resolver.poll()?;
+        let resolved = resolved.ok()?;
+        let advertised = server.node().cluster().local().addr;
+        if resolved.contains(&advertised) {
+            return None;
+        }
+        // Prefer IPv4, as at startup.
+        resolved.into_iter().min_by_key(|ip| !ip.is_ipv4())
+    }
+}
+
+/// Changes the node's advertised address.
+fn set_advertise_ip(now: Instant, server: &mut Server<Serf>, ip: IpAddr) {
+    server.node_mut().with_cluster(now, |serf| {
+        let NodeInfo { addr, port, .. } = **serf.local();
+        if addr != ip {
+            info!("agent: Host address changed; advertising {ip} instead of {addr}");
+            serf.set_advertise(now, SocketAddr::new(ip, port));
+        }
+    });
+}

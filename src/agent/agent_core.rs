@@ -1,0 +1,519 @@
+//! The agent's application logic: how the agent reacts to events, timers and signals.
+//!
+//! [`AgentCore`] owns the event handlers, the startup joins, mDNS discovery and metrics reporting. It is sans-I/O
+//! and never blocks. Its owner passes in the node's events and executes the resulting commands, which lets the
+//! daemon run it with real processes and the simulator with simulated ones.
+
+use std::collections::VecDeque;
+#[cfg(feature = "mdns")]
+use std::net::IpAddr;
+use std::time::{Duration, Instant};
+
+use log::{error, info, warn};
+use signal_hook::consts::{SIGHUP, SIGINT, SIGUSR1};
+
+use super::StartError;
+use super::config::{Config, RPC_AUTH_ENV};
+#[cfg(feature = "mdns")]
+use super::discovery::Discovery;
+use super::handlers::{HandlerCommand, Handlers, child_spec};
+use super::log::{Logger, print_to_stderr};
+use super::metrics::{self, MetricsReporter};
+use super::startup_join::StartupJoins;
+use super::systemd::NOTIFY_SOCKET_ENV;
+use crate::cluster::{Cluster, Output};
+use crate::model::{Event, Operation, OperationId, OperationOutcome, QueryOutcome, Tags};
+use crate::node::{Node, NodeEvent};
+use crate::reactor::ChildSpec;
+#[cfg(feature = "mdns")]
+use crate::reactor::MulticastPort;
+use crate::serf::Serf;
+use crate::util::log_ring::{Level, level_name};
+
+/// How long a graceful leave may take after a signal (Serf's `gracefulTimeout`), and how long queued handlers may run at shutdown.
+const GRACEFUL_SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(3);
+/// How long user event handlers keep starting at shutdown if the snapshot can save the rest of the queue. The remainder of
+/// [`GRACEFUL_SHUTDOWN_TIMEOUT`] lets the last handlers finish, because a service manager kills them when the agent exits.
+const SAVE_DELAY: Duration = Duration::from_secs(1);
+/// The options that take effect on a reload. Changing any other option requires a restart.
+const RELOADABLE_OPTIONS: [&str; 4] = ["log_level", "event_handlers", "tags", "role"];
+/// Environment variables that are private to the agent, and that handlers do not inherit.
+const PRIVATE_ENV_VARS: &[&str] = &[RPC_AUTH_ENV, NOTIFY_SOCKET_ENV];
+
+/// How the agent exited.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub enum ExitReason {
+    /// The agent left the cluster.
+    #[default]
+    Graceful,
+    /// The agent exited without leaving the cluster, either on request or because it could not continue.
+    Abrupt,
+}
+
+/// An I/O action that the owner of an [`AgentCore`] must execute.
+#[derive(Debug)]
+pub enum AgentCommand {
+    /// Start a child process.
+    StartChild(ChildSpec),
+    /// Send a signal to a child and its descendants. Holds the child's ID and the signal number.
+    SignalChild(u64, i32),
+    /// Send a packet for multicast DNS.
+    #[cfg(feature = "mdns")]
+    SendMulticast(crate::mdns::Transmit),
+    /// Reload the configuration, which may block on a slow disk, and pass the result to
+    /// [`handle_config_loaded`](AgentCore::handle_config_loaded).
+    ReloadConfig,
+    /// Stop the event loop.
+    Stop,
+}
+
+/// The sans-I/O state machine for everything that the agent does on top of its node.
+#[derive(Default)]
+pub struct AgentCore {
+    startup_joins: StartupJoins,
+    handlers: Handlers,
+    config: Config,
+    log: Option<&'static Logger>,
+    /// Number of unfinished reloads: at most one in progress and one queued.
+    pending_reload_count: u8,
+    /// The periodic metrics reporter, or `None` if no collector is configured.
+    pub(super) metrics_reporter: Option<MetricsReporter>,
+    #[cfg(feature = "mdns")]
+    discovery: Option<Discovery>,
+    /// The tag change that a reload has started, with the previously configured tags to restore if it fails.
+    pending_tag_change: Option<(OperationId, Tags)>,
+    /// When to give up on a graceful leave and exit abruptly. Only set while a signal-triggered leave is in
+    /// progress.
+    leave_deadline: Option<Instant>,
+    is_stopping: bool,
+    /// The deadline for draining the handler queue at shutdown. Cleared when it expires.
+    drain_deadline: Option<Instant>,
+    /// During shutdown: when the queued user events are saved, until that time has passed.
+    save_at: Option<Instant>,
+    /// How the agent will exit.
+    pub(super) exit_reason: ExitReason,
+    commands: VecDeque<AgentCommand>,
+}
+
+impl AgentCore {
+    /// Creates the agent core and starts the joins configured with `-join` and `-retry-join`.
+    pub fn new(now: Instant, config: Config, node: &mut Node<Serf>) -> Self {
+        let handler_timeout = (!config.handler_timeout.is_zero()).then_some(config.handler_timeout);
+        let (scripts, max_delay) = (&config.event_handlers, config.handler_max_delay);
+        let mut agent_core = Self {
+            startup_joins: node.with_cluster(now, |serf| StartupJoins::start(now, &config, serf)),
+            handlers: Handlers::new(scripts, max_delay, handler_timeout)
+                .with_memory_budget(config.memory_budget()),
+            config,
+            ..Self::default()
+        };
+        let unhandled = node.with_cluster(now, |serf| serf.take_unhandled(now));
+        if !unhandled.is_empty() {
+            let count = unhandled.len();
+            info!("agent: Restored {count} events that were waiting for handlers at shutdown");
+        }
+        agent_core.handlers.restore(now, unhandled);
+        agent_core.publish_configuration(node);
+        agent_core
+    }
+
+    /// Attaches the log and prints the rest of the startup banner.
+    pub(super) fn finish_banner(&mut self, log: &'static Logger) {
+        self.log = Some(log);
+        self.startup_joins.finish_banner(log);
+    }
+
+    /// Starts mDNS discovery.
+    #[cfg(feature = "mdns")]
+    pub(super) fn start_discovery(&mut self, now: Instant, serf: &mut Serf, discovery: Discovery) {
+        self.discovery = Some(discovery);
+        self.advance_discovery(now, serf);
+    }
+
+    /// Resumes discovery after the host's addresses have changed. `bind_ip` is the address that gossip is bound to.
+    ///
+    /// Returns new multicast sockets for the caller to register, or `None` if discovery is disabled or currently has
+    /// no usable interface.
+    #[cfg(feature = "mdns")]
+    pub(super) fn rebind_discovery(
+        &mut self,
+        now: Instant,
+        bind_ip: &IpAddr,
+        node: &mut Node<Serf>,
+    ) -> Option<MulticastPort> {
+        let advertise_addr = node.cluster().local().socket_addr();
+        let port = self.discovery.as_mut()?.handle_address_change(
+            &self.config,
+            bind_ip,
+            advertise_addr,
+        )?;
+        node.with_cluster(now, |serf| self.advance_discovery(now, serf));
+        Some(port)
+    }
+
+    /// Joins newly discovered nodes and queues the pending mDNS packets for sending.
+    #[cfg(feature = "mdns")]
+    fn advance_discovery(&mut self, now: Instant, serf: &mut Serf) {
+        if let Some(discovery) = &mut self.discovery {
+            discovery.join_discovered(now, serf);
+            let packets = std::iter::from_fn(|| discovery.mdns.poll_transmit());
+            self.commands
+                .extend(packets.map(AgentCommand::SendMulticast));
+        }
+    }
+
+    /// Prints a status line, unless no log is attached yet.
+    fn print_status(&self, text: &str) {
+        if let Some(log) = &self.log {
+            log.print_status(text);
+        }
+    }
+
+    /// Reloads the configuration on SIGHUP, and shuts down on SIGINT or SIGTERM.
+    ///
+    /// Whether the agent leaves the cluster first depends on the configuration. A second signal cuts a graceful
+    /// leave short.
+    fn handle_signal(&mut self, now: Instant, signal: i32, serf: &mut Serf) {
+        let (name, is_graceful) = match signal {
+            SIGHUP => ("hangup", false),
+            SIGINT => ("interrupt", !self.config.skip_leave_on_interrupt),
+            _ => ("terminated", self.config.leave_on_terminate),
+        };
+        self.print_status(&format!("==> Caught signal: {name}"));
+        if signal == SIGHUP {
+            self.print_status("==> Reloading configuration...");
+            if self.pending_reload_count == 0 {
+                self.commands.push_back(AgentCommand::ReloadConfig);
+            }
+            self.pending_reload_count = 2.min(self.pending_reload_count + 1);
+            return;
+        }
+        if self.is_stopping {
+            // A signal during shutdown skips the handlers' grace period.
+            (self.drain_deadline, self.save_at) = (None, None);
+        } else if is_graceful && self.leave_deadline.is_none() {
+            self.print_status("==> Gracefully shutting down agent...");
+            info!("agent: requesting graceful leave from Serf");
+            self.leave_deadline = Some(now + GRACEFUL_SHUTDOWN_TIMEOUT);
+            serf.start(now, Operation::Leave);
+        } else {
+            self.stop_abruptly();
+        }
+    }
+
+    /// Starts draining the handler queue at shutdown.
+    pub(super) fn start_draining(&mut self, now: Instant) {
+        if !std::mem::replace(&mut self.is_stopping, true) {
+            self.drain_deadline = Some(now + GRACEFUL_SHUTDOWN_TIMEOUT);
+            self.save_at = Some(now + SAVE_DELAY);
+            self.handlers.start_draining();
+        }
+    }
+
+    /// Moves the queued user events into the snapshot once their time to start is up. Call it after every event loop iteration.
+    pub(super) fn save_unhandled(&mut self, now: Instant, node: &mut Node<Serf>) {
+        if !self.is_stopping || self.save_at.is_some() || !node.cluster().can_save_unhandled() {
+            return;
+        }
+        let events = self.handlers.take_unhandled();
+        if !events.is_empty() {
+            let count = events.len();
+            info!(
+                "agent: Saving {count} events in the snapshot; their handlers run after the restart"
+            );
+            node.with_cluster(now, |serf| serf.save_unhandled(now, events));
+        }
+    }
+
+    /// Whether the agent is stopping and its event handlers have either finished or run out of time.
+    pub(super) fn is_drained(&self) -> bool {
+        self.is_stopping && (self.drain_deadline.is_none() || self.handlers.is_drained())
+    }
+
+    /// Logs the events whose handlers will never run, or may not finish.
+    pub(super) fn log_unhandled_events(&mut self) {
+        self.handlers.log_unhandled();
+    }
+
+    fn stop_abruptly(&mut self) {
+        self.exit_reason = ExitReason::Abrupt;
+        self.leave_deadline = None;
+        self.commands.push_back(AgentCommand::Stop);
+    }
+
+    /// Applies the configuration loaded for [`AgentCommand::ReloadConfig`], and starts the next reload if one is
+    /// queued.
+    pub(super) fn handle_config_loaded(
+        &mut self,
+        now: Instant,
+        load_result: Result<Config, StartError>,
+        node: &mut Node<Serf>,
+    ) {
+        self.pending_reload_count = self.pending_reload_count.saturating_sub(1);
+        if self.pending_reload_count > 0 {
+            self.commands.push_back(AgentCommand::ReloadConfig);
+        }
+        node.with_cluster(now, |serf| {
+            self.apply_reloaded_config(now, load_result, serf)
+        });
+        self.publish_configuration(node);
+    }
+
+    /// Applies the reloadable options of a new configuration.
+    fn apply_reloaded_config(
+        &mut self,
+        now: Instant,
+        load_result: Result<Config, StartError>,
+        serf: &mut Serf,
+    ) {
+        let mut new_config = match load_result {
+            Ok(new_config) => new_config,
+            Err(error) => {
+                warn!("agent: Failed to reload the configuration; keeping the old one: {error}");
+                return;
+            }
+        };
+        let mut changes = Vec::new();
+        let level = new_config.log_level.unwrap_or(Level::Info);
+        if self.config.log_level != new_config.log_level {
+            changes.push(format!("the log level, {}", level_name(level)));
+        }
+        if self.config.event_handlers != new_config.event_handlers {
+            changes.push(format!(
+                "{} event handlers",
+                new_config.event_handlers.len()
+            ));
+        }
+        let new_tags = self
+            .config
+            .tags_after_reload(&new_config, &serf.local().tags);
+        if !changes.is_empty() {
+            info!("agent: Reloaded {}", changes.join(", "));
+        } else if new_tags.is_none() {
+            info!("agent: Reloaded the configuration; no reloadable setting changed");
+        }
+        let mut restart_required = self.config.settings.differing_options(&new_config.settings);
+        restart_required.retain(|option| !RELOADABLE_OPTIONS.contains(option));
+        if !restart_required.is_empty() {
+            warn!(
+                "agent: Changes to {} require a restart; only the log level, event handlers and tags are reloaded",
+                restart_required.join(", ")
+            );
+        }
+        if let Some(log) = &self.log {
+            log.set_level(level);
+        }
+        self.handlers.set_scripts(&new_config.event_handlers);
+        // This option is read whenever a handler starts, but is not reloadable, so keep its old value.
+        new_config.handler_stdout_only = self.config.handler_stdout_only;
+        let previous_tags = std::mem::replace(&mut self.config, new_config).tags;
+        if let Some(new_tags) = new_tags {
+            // This supersedes any pending tag change.
+            self.pending_tag_change =
+                Some((serf.start(now, Operation::SetTags(new_tags)), previous_tags));
+        }
+    }
+
+    /// Logs the result of the tag change that a reload started. Other operations are ignored.
+    fn handle_tag_change_result(&mut self, operation_id: OperationId, outcome: &OperationOutcome) {
+        let Some((_, previous_tags)) = self
+            .pending_tag_change
+            .take_if(|(id, _)| *id == operation_id)
+        else {
+            return;
+        };
+        let OperationOutcome::Done(Err(error)) = outcome else {
+            info!("agent: Reloaded tags");
+            return;
+        };
+        // Restore the old tags, so that the next reload tries again.
+        self.config.tags = previous_tags;
+        self.print_status(&format!("==> Failed to update tags: {error}"));
+        warn!("agent: Failed to reload tags; keeping the old ones: {error}");
+    }
+
+    /// Propagates the current configuration to the node.
+    ///
+    /// This enables event delivery if handlers or collectors need it, and updates the event handlers listed in
+    /// `stats`. If HTTP is enabled, it also stores the effective configuration as JSON.
+    fn publish_configuration(&self, node: &mut Node<Serf>) {
+        let handlers = &self.config.event_handlers;
+        if !handlers.is_empty() || !self.config.collectors.is_empty() {
+            node.enable_events();
+        }
+        let stats = node.owner_stats_mut();
+        let filters_and_scripts = handlers.iter().flat_map(|handler| {
+            let filters = handler.filters.iter();
+            filters.map(|filter| (filter.to_string(), handler.script.to_string()))
+        });
+        stats.event_handlers = filters_and_scripts.collect();
+        stats.config_json = self.config.http_addr.as_ref().and_then(|_| {
+            let json = serde_json::to_string(&self.config.settings.to_effective_json());
+            json.ok().map(Into::into)
+        });
+    }
+
+    /// Handles an event from the node.
+    pub fn handle_event(&mut self, now: Instant, event: NodeEvent, node: &mut Node<Serf>) {
+        if let NodeEvent::Event(query_event @ Event::Query(query)) = &event {
+            if self.handlers.matches(query_event) {
+                // Defer the query's outcome until all matching handlers have finished, because one handler may
+                // respond before another one fails.
+                node.with_cluster(now, |serf| serf.defer_outcome(query.id));
+            } else if !node.has_responder(query) {
+                let outcome = QueryOutcome::no_handler();
+                node.with_cluster(now, |serf| serf.report_outcome(now, query.id, &outcome));
+            }
+        }
+        match event {
+            NodeEvent::Signal(SIGUSR1) => print_to_stderr(&metrics::format_signal_dump(node)),
+            NodeEvent::Signal(signal) => {
+                node.with_cluster(now, |serf| self.handle_signal(now, signal, serf));
+            }
+            #[cfg(feature = "mdns")]
+            NodeEvent::Multicast { via, from, payload } => {
+                if let Some(discovery) = &mut self.discovery {
+                    discovery.mdns.handle_packet(now, via, from, &payload);
+                }
+                node.with_cluster(now, |serf| self.advance_discovery(now, serf));
+            }
+            event => self.dispatch_event(now, event, node.cluster()),
+        }
+    }
+
+    /// Forwards an event to the components that it concerns. Events that need mutable access to the node are handled
+    /// by `handle_event` instead.
+    fn dispatch_event(&mut self, now: Instant, event: NodeEvent, serf: &Serf) {
+        match event {
+            NodeEvent::Left => self.leave_deadline = None,
+            NodeEvent::Event(event) => {
+                if let Some(reporter) = &mut self.metrics_reporter {
+                    reporter.handle_event(&event);
+                }
+                self.handlers.handle_event(now, event);
+            }
+            NodeEvent::Child(job, event) => self.handlers.handle_child(now, job, event),
+            NodeEvent::Output(Output::Evicted { reason }) => {
+                error!(
+                    "agent: {reason}: restart this agent with a different name (-node=NAME), or stop the other agent"
+                );
+                self.exit_reason = ExitReason::Abrupt;
+            }
+            NodeEvent::Output(Output::Completed {
+                operation_id,
+                outcome,
+            }) => {
+                #[cfg(feature = "mdns")]
+                if let Some(discovery) = &mut self.discovery {
+                    discovery.handle_completed(operation_id, &outcome);
+                }
+                if self
+                    .startup_joins
+                    .handle_completed(now, operation_id, &outcome, self.log, serf)
+                {
+                    self.stop_abruptly();
+                }
+                self.handle_tag_change_result(operation_id, &outcome);
+            }
+            NodeEvent::Dropped(count) => {
+                warn!("agent: Dropped {count} events: the event queue overflowed");
+            }
+            // The remaining events need no action. In particular, the agent itself sends no queries and so expects
+            // no replies.
+            _ => {}
+        }
+    }
+
+    /// Fires the timers that are due.
+    pub fn handle_timeout(&mut self, now: Instant, node: &mut Node<Serf>) {
+        if let Some(reporter) = &mut self.metrics_reporter
+            && reporter.next_report_at <= now
+        {
+            reporter.report(now, &node.sessions().rpc_stats(), node.cluster());
+        }
+        if self.poll_timeout().is_some_and(|deadline| deadline <= now) {
+            node.with_cluster(now, |serf| self.fire_timers(now, serf));
+        }
+    }
+
+    fn fire_timers(&mut self, now: Instant, serf: &mut Serf) {
+        if self.leave_deadline.is_some_and(|deadline| deadline <= now) {
+            self.stop_abruptly();
+        }
+        self.drain_deadline.take_if(|deadline| *deadline <= now);
+        self.save_at.take_if(|at| *at <= now);
+        self.startup_joins.handle_timeout(now, serf);
+        self.handlers.handle_timeout(now);
+        #[cfg(feature = "mdns")]
+        if let Some(discovery) = &mut self.discovery {
+            discovery.mdns.handle_timeout(now);
+            self.advance_discovery(now, serf);
+        }
+    }
+
+    /// When to call [`handle_timeout`](Self::handle_timeout) next.
+    pub fn poll_timeout(&self) -> Option<Instant> {
+        [
+            self.leave_deadline,
+            self.drain_deadline,
+            self.save_at,
+            self.metrics_reporter
+                .as_ref()
+                .map(|reporter| reporter.next_report_at),
+            self.startup_joins.next_retry_at,
+            self.handlers.poll_timeout(),
+            #[cfg(feature = "mdns")]
+            self.discovery
+                .as_ref()
+                .and_then(|discovery| discovery.mdns.poll_timeout()),
+        ]
+        .into_iter()
+        .flatten()
+        .min()
+    }
+
+    /// Returns the next command to execute. Call this until it returns `None` after calling any other method.
+    ///
+    /// Query responses and outcomes from event handlers are not returned as commands; they are passed directly to
+    /// `node`.
+    pub fn poll_command(&mut self, now: Instant, node: &mut Node<Serf>) -> Option<AgentCommand> {
+        while let Some(command) = self.handlers.poll_command() {
+            match command {
+                HandlerCommand::Launch { job, script, event } => {
+                    return Some(AgentCommand::StartChild(ChildSpec {
+                        id: job,
+                        script,
+                        removed_env: PRIVATE_ENV_VARS,
+                        separate_stderr: self.config.handler_stdout_only,
+                        ..child_spec(&event, node.cluster().local())
+                    }));
+                }
+                HandlerCommand::Signal(job, signal) => {
+                    return Some(AgentCommand::SignalChild(job, signal));
+                }
+                HandlerCommand::Respond {
+                    query,
+                    name,
+                    payload,
+                } => {
+                    let result = node.with_cluster(now, |serf| serf.respond(now, query, &payload));
+                    if let Err(error) = result {
+                        let length = payload.len();
+                        warn!(
+                            "agent: Failed to respond to query 'query: {name}': {error} (the response is {length} bytes)"
+                        );
+                    }
+                }
+                HandlerCommand::Outcome(query, outcome) => {
+                    node.with_cluster(now, |serf| serf.report_outcome(now, query, &outcome));
+                }
+            }
+        }
+        let (handler_stats, stats) = (self.handlers.stats(), node.owner_stats_mut());
+        if stats.handlers != Some(handler_stats) {
+            stats.handlers = Some(handler_stats);
+            stats.handler_durations = self.handlers.run_times;
+        }
+        self.commands.pop_front()
+    }
+}

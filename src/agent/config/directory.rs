@@ -1,0 +1,120 @@
+//! Scans a configuration directory: decides which files to read, and which ignored files to warn about.
+//!
+//! As in Serf, every file whose name ends in `.json` is read. Any other file, including hidden files and those in
+//! subdirectories, might contain an encryption key that the user expects to be loaded. Such a file causes a warning unless
+//! it has a known purpose: an option refers to it, the agent writes it, or it belongs to a tool such as git.
+
+use std::io;
+use std::path::{Path, PathBuf};
+
+use super::Settings;
+use crate::util::sort;
+
+/// The entries of a configuration directory, classified and sorted by name.
+#[derive(Debug, Default)]
+pub(super) struct ConfigDirEntries {
+    /// The files to read, whose names end in `.json`.
+    pub(super) config_files: Vec<PathBuf>,
+    /// All other files and subdirectories, except those that belong to tools.
+    pub(super) ignored: Vec<PathBuf>,
+}
+
+impl ConfigDirEntries {
+    pub(super) fn scan(dir: &Path) -> io::Result<Self> {
+        let entries = dir.read_dir()?.map(|entry| Ok(entry?.path()));
+        let mut paths = entries.collect::<io::Result<Vec<_>>>()?;
+        // Skip Emacs lock files.
+        paths.retain(|path| !file_name_bytes(path).starts_with(b".#"));
+        sort::by(&mut paths, Ord::cmp);
+        // `is_dir` follows links, which matters because mounted configuration often consists of links to files next
+        // to links to directories.
+        let is_config_file =
+            |path: &PathBuf| file_name_bytes(path).ends_with(b".json") && !path.is_dir();
+        let (config_files, mut ignored): (Vec<_>, Vec<_>) =
+            paths.into_iter().partition(is_config_file);
+        ignored.retain(|path| !is_tool_artifact(path));
+        Ok(Self {
+            config_files,
+            ignored,
+        })
+    }
+}
+
+fn file_name_bytes(path: &Path) -> &[u8] {
+    path.file_name().unwrap_or_default().as_encoded_bytes()
+}
+
+/// Whether an entry belongs to the file system, git, Kubernetes or vi, or is an empty placeholder such as `.keep`.
+fn is_tool_artifact(path: &Path) -> bool {
+    match file_name_bytes(path) {
+        b"lost+found" | b".git" | b".gitignore" | b".gitattributes" => true,
+        // Kubernetes keeps the data of a mounted volume in directories such as `..data`.
+        [b'.', b'.', ..] => path.is_dir(),
+        // A vi swap file, such as `.agent.json.swp`.
+        [b'.', .., b'.', b's', b'w', _] => true,
+        [b'.', ..] => path.metadata().is_ok_and(|metadata| metadata.len() == 0),
+        _ => false,
+    }
+}
+
+/// The files that have a known purpose, and that can therefore be ignored without a warning.
+pub(super) struct KnownFiles<'a> {
+    /// Canonical paths of the files and directories that were read.
+    loaded_paths: Vec<PathBuf>,
+    settings: [&'a Settings; 2],
+}
+
+impl<'a> KnownFiles<'a> {
+    pub(super) fn new(
+        loaded_paths: impl Iterator<Item = &'a PathBuf>,
+        settings: [&'a Settings; 2],
+    ) -> Self {
+        let loaded_paths = loaded_paths
+            .filter_map(|path| path.canonicalize().ok())
+            .collect();
+        Self {
+            loaded_paths,
+            settings,
+        }
+    }
+
+    /// Whether `path` was loaded as configuration, is mentioned by an option, or is written by the agent.
+    fn contains(&self, path: &Path) -> bool {
+        // A snapshot can be accompanied by a keyring and by Serf's temporary compaction file, named by appending an
+        // extension.
+        let is_snapshot_sidecar = |extension| extension == "keyring" || extension == "compact";
+        let is_snapshot_sidecar = path.extension().is_some_and(is_snapshot_sidecar);
+        let path_without_extension = path.with_extension("");
+        let is_referenced = |settings: &&Settings| {
+            settings.mentions_path(&path.to_string_lossy())
+                || settings.option_owning_file(path).is_some()
+                || is_snapshot_sidecar
+                    && settings.option_owning_file(&path_without_extension) == Some("snapshot_path")
+        };
+        self.settings.iter().any(is_referenced)
+            || path
+                .canonicalize()
+                .is_ok_and(|canonical| self.loaded_paths.contains(&canonical))
+    }
+
+    /// Returns the warning for an ignored directory entry, or `None` if the entry has a known purpose.
+    ///
+    /// For a subdirectory, the warning names the first unexplained file in it.
+    pub(super) fn ignored_entry_warning(&self, entry: &Path) -> Option<String> {
+        let is_known = self.contains(entry);
+        if !entry.is_dir() {
+            let entry = entry.display();
+            return (!is_known)
+                .then(|| format!("{entry} is ignored because its name does not end in .json"));
+        }
+        let Ok(subdir_entries) = ConfigDirEntries::scan(entry) else {
+            let entry = entry.display();
+            return (!is_known).then(|| format!("{entry} is ignored because it is a subdirectory"));
+        };
+        // In a subdirectory with a known purpose, such as one for event handlers, warn only about `*.json` files.
+        let ignored = subdir_entries.ignored.iter().filter(|_| !is_known);
+        let mut files = subdir_entries.config_files.iter().chain(ignored);
+        let file = files.find(|file| !self.contains(file))?.display();
+        Some(format!("{file} is ignored because it is in a subdirectory"))
+    }
+}

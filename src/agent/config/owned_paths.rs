@@ -1,0 +1,91 @@
+//! Checks the paths that the agent owns: the files that it writes and the Unix sockets that it creates.
+//!
+//! These paths must be distinct from each other, from the configuration files and from standard output. Otherwise
+//! one file would overwrite another, or the next start would fail. Different paths can refer to the same file
+//! through links, so the check compares [`FileIdentity`]s instead of paths.
+
+use std::io;
+use std::path::{Path, PathBuf};
+
+use super::{ConfigReport, OptionError, Settings};
+use crate::node::files::FileIdentity;
+use crate::util::address::RpcAddr;
+
+/// Stands in for an option name in errors about the default keyring file, which no option names.
+const DEFAULT_KEYRING_LABEL: &str = "the keyring next to snapshot_path";
+
+impl Settings {
+    /// Returns the path of the keyring file: `keyring_file`, or else the default path if `encrypt_key` is set.
+    /// Returns `None` if encryption is off or there is nowhere to save keys.
+    pub(in crate::agent) fn keyring_path(&self) -> Option<PathBuf> {
+        let configured = self.text("keyring_file").map(PathBuf::from);
+        configured.or_else(|| {
+            self.text("encrypt_key")?;
+            self.default_keyring_path()
+        })
+    }
+
+    /// Returns the default keyring path, which is `snapshot_path` plus `.keyring`, or `None` if there is no
+    /// snapshot.
+    pub(in crate::agent) fn default_keyring_path(&self) -> Option<PathBuf> {
+        Some(format!("{}.keyring", self.text("snapshot_path")?).into())
+    }
+
+    /// Returns each owned path with the name of the option that sets it.
+    fn owned_paths(&self) -> Vec<(&'static str, PathBuf)> {
+        let file_path = |option| Some((option, self.text(option)?.into()));
+        let socket_path = |option| match RpcAddr::parse(self.text(option)?) {
+            Ok(RpcAddr::Unix(path)) => Some((option, path)),
+            _ => None,
+        };
+        let keyring_path = || match self.text("keyring_file") {
+            None => Some((DEFAULT_KEYRING_LABEL, self.keyring_path()?)),
+            Some(path) => Some(("keyring_file", path.into())),
+        };
+        let paths = [
+            file_path("snapshot_path"),
+            keyring_path(),
+            file_path("tags_file"),
+            file_path("rpc_addr_file"),
+            socket_path("rpc_addr"),
+            socket_path("http_addr"),
+        ];
+        paths.into_iter().flatten().collect()
+    }
+
+    /// If `file` is one of the owned paths, returns the name of the option that sets it.
+    pub(super) fn option_owning_file(&self, file: &Path) -> Option<&'static str> {
+        let mut owned = self.owned_paths().into_iter().peekable();
+        // Avoid accessing the file system if the agent owns no paths.
+        owned.peek()?;
+        let identity = FileIdentity::of_path(file).ok()?;
+        let found = owned.find(|(_, path)| {
+            FileIdentity::of_path(path).is_ok_and(|candidate| candidate == identity)
+        });
+        found.map(|(option, _)| option)
+    }
+
+    /// Checks that no owned path is a directory or refers to the same file as another.
+    pub(super) fn check_owned_paths(&self, report: &mut ConfigReport) {
+        let stdout_identity = FileIdentity::of_stream(io::stdout());
+        let mut seen: Vec<_> = stdout_identity
+            .map(|stdout_identity| ("standard output", stdout_identity))
+            .into_iter()
+            .collect();
+        for (option, path) in self.owned_paths() {
+            let path_bytes = path.as_os_str().as_encoded_bytes();
+            if path_bytes.ends_with(b"/") || path_bytes.ends_with(b"/.") {
+                report.reject(option, OptionError::IsDirectory(path));
+                continue;
+            }
+            // An unresolvable path is reported later, when it is opened.
+            let Ok(identity) = FileIdentity::of_path(&path) else {
+                continue;
+            };
+            if let Some((other, _)) = seen.iter().find(|(_, other)| *other == identity) {
+                report.reject(option, OptionError::SameFile(other));
+            }
+            seen.push((option, identity));
+        }
+    }
+}

@@ -1,0 +1,116 @@
+//! Generates man pages from the command definitions: one page for the binary and one for each command.
+//!
+//! The output uses the `man` macros of roff: `.TH` for the title, `.SH` for a section, `.PP` for a paragraph, `.TP`
+//! for a list item, and `.nf` and `.fi` around preformatted text.
+
+use super::spec::{COMMANDS, CommandSpec, DEFINITIONS, EXAMPLES_TITLE, describe_option};
+use crate::agent::config::OPTION_GROUPS;
+
+/// Returns the file name and content of each page.
+pub(super) fn render_all() -> Vec<(String, String)> {
+    let main_page = DEFINITIONS.first().map(|main_page| {
+        let commands = COMMANDS.iter();
+        let commands =
+            commands.map(|command| (format!("serfling-{}(1)", command.name), command.summary));
+        let page = render_page("serfling", main_page) + &render_section("Commands", commands);
+        ("serfling.1".to_owned(), page)
+    });
+    let command_pages = COMMANDS.iter().map(|command| {
+        let title = format!("serfling-{}", command.name);
+        let mut page = render_page(&title, command);
+        // Every command's page except the agent's repeats the "Exit status" and "Environment" sections of the main
+        // page.
+        let main_spec = DEFINITIONS.first().into_iter();
+        let main_spec = main_spec.filter(|_| !command.is_agent());
+        for (title, items) in main_spec.flat_map(CommandSpec::titled_lists) {
+            if ["Exit status", "Environment"].contains(&title) {
+                page.push_str(&render_section(title, items.into_iter()));
+            }
+        }
+        page.push_str(".SH SEE ALSO\n.BR serfling (1)\n");
+        (format!("{title}.1"), page)
+    });
+    main_page.into_iter().chain(command_pages).collect()
+}
+
+fn render_page(title: &str, command: &CommandSpec) -> String {
+    let (name, uppercase_title) = (escape_roff(title), escape_roff(title).to_uppercase());
+    let (summary, usage) = (escape_roff(command.summary), escape_roff(&command.usage()));
+    let version = env!("CARGO_PKG_VERSION");
+    // The synopsis prints the binary name separately, so strip it from the main page's usage line.
+    let usage = usage
+        .strip_prefix("serfling")
+        .unwrap_or(&usage)
+        .trim_start();
+    let mut page = format!(
+        ".TH {uppercase_title} 1 \"\" \"serfling {version}\" \"Serf\"\n.SH NAME\n{name} \\- {summary}\n\
+         .SH SYNOPSIS\n.B serfling\n{usage}\n.SH DESCRIPTION\n"
+    );
+    for paragraph in command.paragraphs() {
+        page.push_str(&if paragraph.starts_with(' ') {
+            format!(".PP\n.nf\n{}\n.fi\n", escape_roff(paragraph))
+        } else {
+            format!(".PP\n{}\n", escape_roff(paragraph))
+        });
+    }
+    for (title, flags) in command.flag_groups() {
+        let flags = flags.iter();
+        let flags = flags.map(|flag| (flag.syntax(), flag.description()));
+        page.push_str(&render_section(title, flags));
+    }
+    if command.is_agent() {
+        let options = OPTION_GROUPS.iter().flat_map(|group| group.options);
+        let options = options.map(|option| match option.flag {
+            "" => (option.path, format!("{}.", describe_option(option))),
+            // The option is described under its flag.
+            flag => (option.path, format!("See -{flag}.")),
+        });
+        page.push_str(&render_section("Configuration file options", options));
+    }
+    for (title, items) in command.titled_lists() {
+        let prefix = if title == EXAMPLES_TITLE {
+            "serfling "
+        } else {
+            ""
+        };
+        let items = items.into_iter();
+        let items = items.map(|(term, page)| (format!("{prefix}{term}"), page));
+        page.push_str(&render_section(title, items));
+    }
+    page
+}
+
+fn render_section<T: AsRef<str>, E: AsRef<str>>(
+    title: &str,
+    items: impl Iterator<Item = (T, E)>,
+) -> String {
+    let mut section = format!(".SH {}\n", escape_roff(title).to_uppercase());
+    for (term, description) in items {
+        let (term, description) = (
+            escape_roff(term.as_ref()),
+            escape_roff(description.as_ref()),
+        );
+        section.push_str(&format!(".TP\n.B {term}\n{description}\n"));
+    }
+    section
+}
+
+/// Escapes text for roff, so that no line is interpreted as a roff command, and dashes and quotes are rendered as
+/// ASCII that can be pasted into a shell.
+fn escape_roff(text: &str) -> String {
+    let text = text
+        .replace("{program}", "serfling")
+        .replace('\\', "\\e")
+        .replace('-', "\\-")
+        .replace('\'', "\\(aq")
+        .replace('`', "\\(ga")
+        .replace('"', "\\(dq");
+    let lines = text.lines().map(|line| {
+        if line.starts_with(['.', '\'']) {
+            format!("\\&{line}")
+        } else {
+            line.to_owned()
+        }
+    });
+    lines.collect::<Vec<_>>().join("\n")
+}

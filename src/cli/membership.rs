@@ -1,0 +1,107 @@
+//! The `join`, `leave`, `force-leave` and `tags` commands, which change cluster membership and member tags.
+
+use super::arguments::Arguments;
+use super::error::{CommandError, UsageError};
+use super::messages::binary_name;
+use super::output::{print, print_error, wait_with_progress};
+use super::rpc::{connect, fetch_unrejoined_nodes};
+use super::{Result, fail, usage_error};
+use crate::client::Client;
+use crate::model::MemberStatus;
+use crate::util::printable::quote_like_go;
+
+pub(super) fn join(arguments: &Arguments) -> Result {
+    let addresses = arguments.positional_strings();
+    if addresses.is_empty() {
+        return usage_error(UsageError::JoinArguments);
+    }
+    let mut client = connect(arguments)?;
+    let pending = client.begin_join(&addresses, arguments.is_enabled("replay"))?;
+    let activity = format!("Joining {} addresses", addresses.len());
+    let outcome = wait_with_progress(&mut client, &pending, &activity)?;
+    if let Some(message) = outcome.error {
+        return fail(CommandError::Join {
+            message,
+            responded: outcome.count,
+            addresses: addresses.len(),
+        });
+    }
+    let contacted_count = outcome.count;
+    print(&format!(
+        "Successfully joined cluster by contacting {contacted_count} nodes."
+    ));
+    // As in Serf, joining the agent's own address counts as a success, so warn if the agent is still alone.
+    let members = client.members().unwrap_or_default();
+    let alive_members = members
+        .iter()
+        .filter(|member| member.status == MemberStatus::Alive);
+    if alive_members.count() == 1 {
+        print_error(
+            "Warning: the agent reached only itself and has no other live members; specify the address of another node",
+        );
+    }
+    Ok(())
+}
+
+pub(super) fn leave(arguments: &Arguments) -> Result {
+    let count = connect(arguments)?.leave()?.unconfirmed_events;
+    print("Graceful leave complete");
+    if count > 0 {
+        print_error(&format!(
+            "Warning: no other member has confirmed the last {count} user events from this agent; if they matter, send them again through another node"
+        ));
+    }
+    Ok(())
+}
+
+pub(super) fn force_leave(arguments: &Arguments) -> Result {
+    let nodes = arguments.positional_strings();
+    let [node] = &nodes[..] else {
+        return usage_error(UsageError::ForceLeaveArguments(nodes.len()));
+    };
+    let (mut client, quoted_name) = (connect(arguments)?, quote_like_go(node));
+    let previous_status = fetch_member_status(&mut client, node)?;
+    let is_unrejoined =
+        previous_status.is_none() && fetch_unrejoined_nodes(&mut client)?.contains(node.as_str());
+    let prune = arguments.is_enabled("prune");
+    client.force_leave(node, prune)?;
+    // As in Serf, the command succeeds without waiting for the outcome. The cases below are only warnings because
+    // the request may still be valid: a node that has just crashed is still listed as alive, and other members may
+    // know a node that this agent does not.
+    let binary = binary_name();
+    match previous_status {
+        Some(MemberStatus::Alive) if !prune => print_error(&format!(
+            "Warning: {quoted_name} was listed as alive and stays a member if it is still running; to stop it, run `{binary} leave` on its host"
+        )),
+        None if !is_unrejoined => print_error(&format!(
+            "Warning: there is no member named {quoted_name}; run `{binary} members` to list all members"
+        )),
+        _ => {}
+    }
+    Ok(())
+}
+
+/// Returns the status of `node`, or `None` if it is not a member.
+fn fetch_member_status(client: &mut Client, node: &str) -> Result<Option<MemberStatus>> {
+    let members = client.members()?;
+    let matching_member = members.iter().find(|member| *member.name == *node);
+    Ok(matching_member.map(|member| member.status))
+}
+
+pub(super) fn update_tags(arguments: &Arguments) -> Result {
+    let (tags_to_set, tags_to_delete) = (
+        arguments.key_value_pairs("set")?,
+        arguments.values(&["delete"]),
+    );
+    if tags_to_set.is_empty() && tags_to_delete.is_empty() {
+        return usage_error(UsageError::TagsArguments);
+    }
+    let tags_to_set: Vec<_> = tags_to_set
+        .iter()
+        .map(|(key, value)| (&**key, &**value))
+        .collect();
+    let tags_to_delete: Vec<&str> = tags_to_delete.iter().map(String::as_str).collect();
+    connect(arguments)?.update_tags(&tags_to_set, &tags_to_delete)?;
+    print("Successfully updated agent tags");
+    Ok(())
+}

@@ -1,0 +1,90 @@
+//! Message helpers shared by all commands: the binary name, error prefixes, hints and suggestions.
+//!
+//! Existing scripts can run serfling through a link named `serf`. Messages that suggest a command therefore contain
+//! the placeholder `{program}`, which expands to the name that the binary was invoked as.
+
+use std::ffi::OsStr;
+use std::path::Path;
+
+use crate::agent::config::similar_names;
+
+/// Returns the name that the binary was invoked as: `serf` or `serfling`.
+pub(super) fn binary_name() -> &'static str {
+    binary_name_from_argv0(&std::env::args_os().next().unwrap_or_default())
+}
+
+fn binary_name_from_argv0(argv0: &OsStr) -> &'static str {
+    if Path::new(argv0).file_name() == Some(OsStr::new("serf")) {
+        "serf"
+    } else {
+        "serfling"
+    }
+}
+
+/// Replaces `{program}` with the binary name.
+pub(super) fn expand_binary_name(text: &str) -> String {
+    text.replace("{program}", binary_name())
+}
+
+/// Appends the hint, if any, on a new line.
+pub(super) fn with_hint(message: &str, hint: Option<&str>) -> String {
+    match hint {
+        Some(hint) => format!("{message}\nHint: {}", expand_binary_name(hint)),
+        None => message.to_owned(),
+    }
+}
+
+/// Suggests the names that are similar to `unknown`, or returns `fallback` if there are none.
+pub(super) fn suggest_similar(unknown: &str, names: &[&str], fallback: &str) -> String {
+    did_you_mean(&similar_names(unknown, names), fallback)
+}
+
+/// Formats `names` as a suggestion, or returns `fallback` if there are none.
+pub(super) fn did_you_mean(names: &[&str], fallback: &str) -> String {
+    match names {
+        [] => fallback.to_owned(),
+        names => format!("did you mean {}?", names.join(" or ")),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn binary_name_is_serf_only_for_exact_file_name() {
+        for (argv0, name) in [
+            ("serf", "serf"),
+            ("/usr/bin/serf", "serf"),
+            ("serfling", "serfling"),
+            ("./serf/serfling", "serfling"),
+            ("serf.reference", "serfling"),
+            ("", "serfling"),
+        ] {
+            assert_eq!(binary_name_from_argv0(OsStr::new(argv0)), name, "{argv0}");
+        }
+    }
+
+    const NAMES: &[&str] = &["members", "monitor", "rpc-addr", "rpc-auth", "use", "tags"];
+
+    #[test]
+    fn suggestions_match_typos_and_prefixes() {
+        for (input, expected) in [
+            ("member", &["members"][..]),
+            ("membesr", &["members"]),
+            ("MEMBERS", &["members"]),
+            ("mon", &["monitor"]),
+            ("rpc", &["rpc-addr", "rpc-auth"]),
+            ("rpc-adr", &["rpc-addr"]),
+            ("usr", &["use"]),
+            ("tag", &["tags"]),
+            ("m", &["members", "monitor"]),
+            ("", &[]),
+            ("xyz", &[]),
+            ("nothing-like-it", &[]),
+        ] {
+            assert_eq!(similar_names(input, NAMES), expected, "{input}");
+        }
+        assert_eq!(similar_names(&"members".repeat(100), NAMES), [""; 0]);
+    }
+}

@@ -1,0 +1,165 @@
+//! Recovers events from before the dashboard was started, so that its event log does not start out empty.
+//!
+//! The event stream has no history, but both serfling and Serf agents send their most recent log lines (the backlog)
+//! to each new `monitor` client. This module parses the events out of those lines.
+
+use std::time::Duration;
+
+use jiff::civil::DateTime;
+
+use crate::client::{Client, ClientError};
+use crate::model::MemberEventKind;
+use crate::util::log_ring::RING_CAPACITY;
+
+/// The agent sends its backlog in one burst, so a pause this long marks the end.
+const BACKLOG_IDLE_TIMEOUT: Duration = Duration::from_millis(100);
+
+/// An event parsed from the agent's log.
+#[derive(Debug, PartialEq, Eq)]
+pub(super) struct PastEvent {
+    /// When the event was logged, according to the agent's clock.
+    pub(super) timestamp: DateTime,
+    /// The event type as the agent's event stream names it, such as `member-join` or `user`.
+    pub(super) kind: &'static str,
+    /// The name of the member, user event or query.
+    pub(super) subject: String,
+}
+
+/// Fetches the events in the agent's log backlog, oldest first.
+pub(super) fn fetch_past_events(client: &mut Client) -> Result<Vec<PastEvent>, ClientError> {
+    let log_stream = client.monitor("info")?;
+    let mut lines = Vec::new();
+    // Stop after the largest possible backlog, because a busy agent's log may never pause.
+    while lines.len() < RING_CAPACITY
+        && let Some(line) = client.next(&log_stream, Some(BACKLOG_IDLE_TIMEOUT))?
+    {
+        lines.push(line);
+    }
+    Ok(extract_events(&lines))
+}
+
+/// Returns the events that the agent has already delivered to its subscribers.
+///
+/// A member change is logged when it happens, but its event is coalesced for up to a second before delivery. Changes
+/// that are still pending are left out, because they will arrive on the event stream and would otherwise appear
+/// twice.
+fn extract_events(lines: &[String]) -> Vec<PastEvent> {
+    let (mut delivered, mut pending) = (Vec::new(), Vec::new());
+    for line in lines {
+        match parse_line(line) {
+            Some(ParsedLine::MemberChanged(event)) => pending.push(event),
+            Some(ParsedLine::MemberEventsFlushed(kind)) => {
+                delivered.extend(pending.extract_if(.., |event| event.kind == kind));
+            }
+            Some(ParsedLine::Delivered(event)) => delivered.push(event),
+            None => {}
+        }
+    }
+    delivered
+}
+
+/// A log line that concerns events.
+#[derive(Debug, PartialEq, Eq)]
+enum ParsedLine<'a> {
+    /// A member changed, but the event may not have been delivered yet.
+    MemberChanged(PastEvent),
+    /// All pending member events of this kind were delivered.
+    MemberEventsFlushed(&'a str),
+    /// A user event or query, which is logged on delivery.
+    Delivered(PastEvent),
+}
+
+/// Parses a log line in Serf's format, `DATE TIME [LEVEL] MESSAGE`. Returns `None` if the line is not about an
+/// event.
+fn parse_line(line: &str) -> Option<ParsedLine<'_>> {
+    let (timestamp_text, rest) = line.split_at_checked("2026/12/31 23:59:59".len())?;
+    let timestamp = DateTime::strptime("%Y/%m/%d %H:%M:%S", timestamp_text).ok()?;
+    let new_event = |kind, subject: &str| PastEvent {
+        timestamp,
+        kind,
+        subject: subject.to_owned(),
+    };
+    let (_, message) = rest.split_once("] ")?;
+    if let Some(description) = message.strip_prefix("agent: Received event: ") {
+        return Some(match description.split_once(": ") {
+            Some(("user-event", name)) => ParsedLine::Delivered(new_event("user", name)),
+            Some(("query", name)) => ParsedLine::Delivered(new_event("query", name)),
+            _ => ParsedLine::MemberEventsFlushed(description),
+        });
+    }
+    let (kind, name_and_address) = message
+        .strip_prefix("serf: EventMember")?
+        .split_once(": ")?;
+    let (kind, is_forced) = match kind.strip_suffix(" (forced)") {
+        Some(kind) => (kind, true),
+        None => (kind, false),
+    };
+    let kind = match kind {
+        "Join" => MemberEventKind::Join,
+        "Leave" => MemberEventKind::Leave,
+        "Failed" => MemberEventKind::Failed,
+        "Update" => MemberEventKind::Update,
+        "Reap" => MemberEventKind::Reap,
+        _ => return None,
+    };
+    let omits_address = matches!(kind, MemberEventKind::Update | MemberEventKind::Reap);
+    let name = if omits_address && !is_forced {
+        name_and_address
+    } else {
+        // Strip the trailing address. The name itself may contain spaces.
+        name_and_address.rsplit_once(' ')?.0
+    };
+    Some(ParsedLine::MemberChanged(new_event(kind.as_str(), name)))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn delivered_events_are_extracted_in_order() {
+        let lines = [
+            "[INFO] serf: EventMemberJoin: web 1 10.0.0.1",
+            "[INFO] agent: Serf agent starting",
+            "[INFO] agent: Received event: member-join",
+            "[INFO] serf: EventMemberUpdate: web 1",
+            "[INFO] serf: EventMemberFailed: db-3 10.0.0.3",
+            "[INFO] agent: Received event: user-event: a: b",
+            "[INFO] agent: Received event: query: uptime",
+            "[INFO] agent: Received event: member-failed",
+            "[INFO] serf: EventMemberReap (forced): db-3 10.0.0.3",
+            "[INFO] agent: Received event: member-reap",
+            "[INFO] agent: Received event: member-update",
+            // Not delivered yet, so it will arrive on the stream.
+            "[INFO] serf: EventMemberJoin: new 10.0.0.4",
+        ];
+        let lines = lines.map(|line| format!("2026/12/22 08:50:03 {line}"));
+        let events = extract_events(&lines);
+        let events: Vec<_> = events
+            .iter()
+            .map(|event| (event.kind, &*event.subject))
+            .collect();
+        let expected = [
+            ("member-join", "web 1"),
+            ("user", "a: b"),
+            ("query", "uptime"),
+            ("member-failed", "db-3"),
+            ("member-reap", "db-3"),
+            ("member-update", "web 1"),
+        ];
+        assert_eq!(events, expected);
+    }
+
+    #[test]
+    fn unrelated_lines_are_ignored() {
+        for line in [
+            "",
+            "é",
+            "no line of a log",
+            "2026/12/22 08:50:03 [INFO] serf: EventMemberOther: x 10.0.0.1",
+            "2026/13/22 08:50:03 [INFO] serf: EventMemberUpdate: x",
+        ] {
+            assert_eq!(parse_line(line), None, "{line}");
+        }
+    }
+}

@@ -1,0 +1,67 @@
+//! Nonce challenges, which protect an encrypted cluster against replay attacks.
+//!
+//! A replayed message decrypts just as a fresh message does. To establish freshness, this node sends the peer a TCP
+//! ping with a random sequence number. The ack echoes the number, and a serfling node adds its delegate's current
+//! state as the payload.
+//!
+//! A challenge precedes two operations:
+//!
+//! - Every join, and the first push/pull of a node that has just started. The response supplies current *Lamport
+//!   floors*, the logical times below which events and queries are rejected as old.
+//! - A key operation that another node requests, so that a replayed request cannot change the keyring.
+//!
+//! Without encryption there are no challenges, because an attacker could respond to them as well.
+
+use std::net::SocketAddr;
+
+use crate::gossip::action::{ChallengeSubject, PushPullKind, StreamPurpose};
+use crate::gossip::context::Context;
+use crate::gossip::membership::state::Members;
+
+/// Wraps a push/pull in a nonce challenge if the cluster is encrypted. Other purposes are returned unchanged.
+pub(crate) fn wrap_in_challenge(
+    cx: &mut Context,
+    members: &Members,
+    purpose: StreamPurpose,
+) -> StreamPurpose {
+    let name = match &purpose {
+        StreamPurpose::PushPull(
+            PushPullKind::Periodic(name) | PushPullKind::FirstContact { name, .. },
+        ) => name.clone(),
+        // The peer's name is not known yet.
+        StreamPurpose::PushPull(PushPullKind::Join(_)) => "".into(),
+        _ => return purpose,
+    };
+    match purpose {
+        StreamPurpose::PushPull(kind) if cx.envelope.keyring().is_some() => {
+            new_challenge(cx, members, &name, ChallengeSubject::PushPull(kind))
+        }
+        purpose => purpose,
+    }
+}
+
+/// Challenges the node with this name and address to confirm that it sent a message.
+pub(crate) fn challenge_sender(
+    cx: &mut Context,
+    members: &Members,
+    (name, addr): (&str, SocketAddr),
+    challenge_id: u32,
+) {
+    let purpose = new_challenge(cx, members, name, ChallengeSubject::Message(challenge_id));
+    cx.open_stream(addr, purpose);
+}
+
+fn new_challenge(
+    cx: &mut Context,
+    members: &Members,
+    name: &str,
+    subject: ChallengeSubject,
+) -> StreamPurpose {
+    let nonce = cx.random_nonce();
+    let ping = members.encode_ping(nonce, name);
+    StreamPurpose::NonceChallenge {
+        sequence: nonce,
+        ping,
+        subject,
+    }
+}

@@ -1,0 +1,266 @@
+//! Routes the messages of incoming UDP packets, and the results of [challenges](super::challenge), to the components.
+//!
+//! An address can pass from one cluster to another while the previous cluster still gossips to it. Without an encryption key or a
+//! label, such packets look valid, so three rules keep the clusters apart:
+//!
+//! - A packet that starts with a ping for another node is dropped.
+//! - An alive message about an unknown node is accepted only from a member's host, or in a packet that pings this node by name.
+//! - An indirect ping is served only if its source or its target is known.
+
+use std::net::SocketAddr;
+
+use log::{error, warn};
+use zeroize::Zeroizing;
+
+use super::Gossip;
+use super::challenge::{Challenge, ChallengeEvent, ChallengeGoal};
+use super::codec::message::{Ack, Claim, Message, NodeState, Ping};
+use super::codec::packet::{NestingBudget, PacketError, PacketMessages};
+use super::diagnostics::journal::Observation;
+use super::diagnostics::rejections::{Reason, Transport};
+use super::event::GossipEvent;
+use super::failure_detector::probe::send_indirect_pings;
+use super::failure_detector::responder::PingResponder;
+use super::join::reconnect::Reconnector;
+use super::membership::state::{ClaimTrust, Members};
+use super::membership::table::Implementation;
+use super::membership::updates::RebroadcastPolicy;
+use super::membership::validation::ClaimValidator;
+use crate::model::NodeName;
+
+/// What the messages of a packet have revealed about its sender so far.
+struct PacketSender {
+    addr: SocketAddr,
+    /// Whether the packet contains a ping that names this node.
+    has_pinged_by_name: bool,
+    /// The name, address and implementation of the ping's source, if that node is not a member yet. A later message
+    /// in the packet may add the node, as in a greeting; its implementation is then recorded.
+    unknown_source: Option<(NodeName, SocketAddr, Implementation)>,
+}
+
+impl PacketSender {
+    /// Whether a claim from this sender is plausibly about this node's cluster.
+    fn is_plausible_claim(&self, members: &Members, claim: &Claim<'_>) -> bool {
+        claim.state != NodeState::Alive
+            || self.has_pinged_by_name
+            || members.get_by_name(&claim.node).is_some()
+            || members.has_member_with_ip(self.addr.ip())
+    }
+}
+
+/// Decoding and dispatching packets.
+impl Gossip {
+    pub(super) fn handle_packet(&mut self, from: SocketAddr, packet: &[u8]) {
+        let cx = &mut self.cx;
+        cx.counters.packets_in += 1;
+        cx.counters.bytes_in += packet.len() as u64;
+        if let Err(error) = self.members.admission.check_ip(from.ip()) {
+            cx.rejections
+                .add(cx.now, from, Transport::Packet, Reason::NotAllowed);
+            warn!("memberlist: Rejecting a packet: {error} from={from}");
+            return;
+        }
+        let mut sender = PacketSender {
+            addr: from,
+            has_pinged_by_name: false,
+            unknown_source: None,
+        };
+        let mut scratch = std::mem::take(&mut self.scratch);
+        match cx.envelope.open_packet(packet, &mut scratch) {
+            // The messages borrow from the scratch buffer, which was moved out of `self` so that the handlers can
+            // borrow `self` mutably.
+            Ok(messages) => {
+                self.paths.record_packet(from);
+                self.responder.begin_packet(packet.len());
+                self.handle_messages(&mut sender, messages, &mut NestingBudget::default());
+            }
+            Err(error) => self.reject_packet(from, &error),
+        }
+        scratch.wipe();
+        self.scratch = scratch;
+        if let Some((name, addr, implementation)) = sender.unknown_source
+            && let Some(id) = self.members.find_at(&name, addr)
+        {
+            self.members.nodes.set_implementation(id, implementation);
+        }
+    }
+
+    /// Handles messages, including nested ones.
+    fn handle_messages(
+        &mut self,
+        sender: &mut PacketSender,
+        messages: PacketMessages<'_>,
+        nesting_budget: &mut NestingBudget,
+    ) {
+        let truncated_count = messages.truncated_count;
+        for message in messages.in_processing_order() {
+            let mut decompressed = Zeroizing::new(Vec::new());
+            match nesting_budget.enter(message, &mut decompressed) {
+                Ok(None) => {
+                    let is_for_local_node = self.handle_message(sender, message);
+                    self.execute_actions();
+                    if !is_for_local_node {
+                        return;
+                    }
+                }
+                Ok(Some(nested_messages)) => {
+                    self.handle_messages(sender, nested_messages, nesting_budget);
+                    nesting_budget.leave();
+                }
+                Err(error) => {
+                    self.reject_packet(sender.addr, &error);
+                    if matches!(error, PacketError::TooManyMessages) {
+                        return;
+                    }
+                }
+            }
+        }
+        if truncated_count > 0 {
+            self.reject_packet(sender.addr, &PacketError::MissingMessages(truncated_count));
+        }
+    }
+
+    fn reject_packet(&mut self, from: SocketAddr, error: &PacketError) {
+        let counters = &mut self.cx.counters;
+        let (counter, reason) = match error {
+            PacketError::Label(_) => (&mut counters.label_errors, Reason::Label),
+            PacketError::Decrypt(_) => (&mut counters.decrypt_errors, Reason::Decrypt),
+            PacketError::Checksum { .. } => (&mut counters.checksum_errors, Reason::Checksum),
+            _ => (&mut counters.malformed, Reason::Malformed),
+        };
+        *counter += 1;
+        self.cx
+            .rejections
+            .add(self.cx.now, from, Transport::Packet, reason);
+        error!("memberlist: {error} from={from}");
+    }
+
+    /// Handles one message. Returns whether the rest of the packet is meant for this node.
+    fn handle_message(&mut self, sender: &mut PacketSender, message: &[u8]) -> bool {
+        let (cx, members, from) = (&mut self.cx, &self.members, sender.addr);
+        match Message::decode(message) {
+            Ok(Message::Ping(ping)) if !ping.node.is_empty() && *ping.node != *members.name => {
+                let target_name = &ping.node;
+                warn!("memberlist: Got ping for unexpected node '{target_name}' from={from}");
+                cx.record_in_journal(members, target_name, Observation::MisdirectedPing);
+                return false;
+            }
+            Ok(Message::Ping(ping)) => self.handle_ping(sender, &ping),
+            Ok(Message::IndirectPing(request)) => {
+                self.responder
+                    .handle_indirect_ping(cx, members, from, &request);
+            }
+            Ok(Message::Ack(ack)) => self.handle_ack(from, &ack),
+            Ok(Message::Nack(nonce)) => self.prober.handle_nack(cx, nonce),
+            Ok(Message::Claim(claim)) if sender.is_plausible_claim(members, &claim) => {
+                self.handle_claim(&claim, ClaimTrust::ThirdParty, RebroadcastPolicy::All);
+            }
+            // Drop the claim, but let anti-entropy repair the loss: the sender may be a member behind NAT, whose
+            // packets do not come from its advertised address.
+            Ok(Message::Claim(_)) => self.push_pull_scheduler.handle_dropped_update(),
+            Ok(Message::User(body)) => cx.emit_message(from, body),
+            Err(error) => self.reject_packet(from, &error.into()),
+        }
+        true
+    }
+
+    fn handle_ping(&mut self, sender: &mut PacketSender, ping: &Ping<'_>) {
+        let (cx, members) = (&mut self.cx, &mut self.members);
+        let challenge = cx.challenges.get(ping.seq);
+        if challenge.is_some_and(|challenge| matches!(challenge.goal, ChallengeGoal::NameConflict))
+        {
+            // This node has received its own challenge, so the suspected name conflict is with another address of
+            // the same host.
+            cx.challenges.take(ping.seq);
+            return cx.emit(GossipEvent::NameUncontested);
+        }
+        sender.has_pinged_by_name |= !ping.node.is_empty();
+        let (name, addr) = (&*ping.source_node, ping.reply_addr(sender.addr));
+        let implementation = Implementation::from_extensions(ping.extensions);
+        let member_id = members.find_at(name, addr);
+        if let Some(id) = member_id {
+            members.nodes.set_implementation(id, implementation);
+            if sender.has_pinged_by_name {
+                self.greeter.handle_ping(cx, members);
+            }
+        } else if !name.is_empty() && members.get_by_name(name).is_none() {
+            // Only unknown names are pinged back. A member that has just left may ping one last time, and must not
+            // be joined.
+            self.reconnector
+                .handle_unknown_pinger(cx, members, name, addr);
+            sender.unknown_source = Some((name.into(), addr, implementation));
+        }
+        // The sender may also have come back at another address, which it cannot confirm if it receives nothing.
+        let known = member_id.map_or_else(|| members.get_by_name(name), |id| members.get(id));
+        if known.is_some_and(|node| node.state != NodeState::Alive) {
+            cx.record_in_journal(members, name, Observation::HeardFrom(sender.addr));
+        }
+        self.prober.handle_ping(cx);
+        self.responder
+            .handle_ping(cx, members, (addr, member_id), ping);
+    }
+}
+
+/// Dispatching the acks and timeouts of challenges.
+impl Gossip {
+    fn handle_ack(&mut self, from: SocketAddr, ack: &Ack<'_>) {
+        let (cx, members) = (&mut self.cx, &mut self.members);
+        let Some(challenge) = cx.challenges.take(ack.seq) else {
+            return;
+        };
+        self.prober.handle_response(cx);
+        let Challenge { goal, name, addr } = &challenge;
+        match goal {
+            ChallengeGoal::Probe => self.prober.handle_ack(cx, members, from, ack),
+            ChallengeGoal::Relay(requester) => {
+                self.responder.relay_ack(cx, members, requester);
+                if let Some(id) = members.find_at(name, *addr) {
+                    self.dissemination.record_relayed_ack(cx, members, id);
+                }
+            }
+            ChallengeGoal::Greeting => {
+                self.greeter.fill_window(cx, members);
+                if members.find_at(name, *addr).is_some() {
+                    members
+                        .set_implementation(name, Implementation::from_extensions(ack.extensions));
+                    self.mark_verified(name);
+                }
+            }
+            ChallengeGoal::Reconnect => Reconnector::handle_ack(cx, name, *addr),
+            _ => ClaimValidator::handle_ack(cx, challenge),
+        }
+    }
+
+    /// Retries or expires the challenges whose deadline has passed, for one time slice.
+    pub(super) fn handle_challenge_timeouts(&mut self) {
+        let (now, probe_timeout) = (self.cx.now, self.cx.timing.probe_timeout);
+        let mut slice = self.cx.time_slice();
+        while let Some(event) = self.cx.challenges.poll_event(now, probe_timeout) {
+            let (cx, members) = (&mut self.cx, &self.members);
+            match event {
+                ChallengeEvent::Ping {
+                    nonce,
+                    name,
+                    addr,
+                    indirect,
+                } => {
+                    // The target may be dead or spoofed, so no rumors are piggybacked.
+                    cx.send_without_rumors(addr, &members.encode_ping(nonce, &name));
+                    if indirect {
+                        send_indirect_pings(cx, members, &self.paths, (&name, addr), nonce);
+                    }
+                }
+                ChallengeEvent::Expired(challenge) => match &challenge.goal {
+                    ChallengeGoal::Probe | ChallengeGoal::Reconnect => {}
+                    ChallengeGoal::Relay(requester) => PingResponder::relay_nack(cx, requester),
+                    ChallengeGoal::Greeting => self.greeter.fill_window(cx, members),
+                    _ => self.validator.handle_timeout(cx, members, challenge),
+                },
+            }
+            self.execute_actions();
+            if slice.is_expired() {
+                return;
+            }
+        }
+    }
+}

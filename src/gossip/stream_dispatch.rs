@@ -1,0 +1,292 @@
+//! Dispatches the messages and failures of TCP streams to the components of [`Gossip`].
+//!
+//! A stream carries a push/pull, a TCP ping, a nonce challenge, a user message or a delegate's request. The result
+//! of an outbound stream is routed by the stream's purpose, and a message on an inbound stream by its type. This
+//! module also sends the local state once the delegate has supplied its part.
+
+use std::net::SocketAddr;
+use std::time::Instant;
+
+use log::{debug, error, warn};
+
+use super::action::{
+    ChallengeSubject, FailedStream, JoinResult, PushPullKind, ReceivedMessage, RejoinReason,
+    StreamPurpose,
+};
+use super::anti_entropy::push_pull::{SHARED_STATE_BYTES_MAX, encode_state};
+use super::codec::message::{Ack, Message};
+use super::codec::stream::{RemoteState, StreamMessage};
+use super::diagnostics::journal::{Observation, TcpOutcome};
+use super::diagnostics::rejections::Reason;
+use super::{Gossip, GossipEvent, PushPullPeer, RequestEvent};
+use crate::model::StreamId;
+use crate::model::agent_error::KEY_MISMATCH;
+
+impl Gossip {
+    /// Dispatches a message that arrived on a stream. The purpose is `None` for an inbound stream.
+    pub(super) fn handle_stream_message(&mut self, received: ReceivedMessage) {
+        let ReceivedMessage {
+            stream,
+            from,
+            purpose,
+            message,
+        } = received;
+        let (cx, members) = (&mut self.cx, &self.members);
+        match (purpose, message) {
+            (Some(StreamPurpose::PushPull(kind)), StreamMessage::PushPull(state)) => {
+                if let PushPullKind::Periodic(name) = &kind {
+                    self.paths.record_push_pull(name, from, true);
+                }
+                self.enqueue_merge(state, kind, Some(from));
+            }
+            (
+                Some(StreamPurpose::NonceChallenge { subject, .. }),
+                StreamMessage::Ack { payload, .. },
+            ) => {
+                self.handle_challenge_response(from, subject, payload);
+            }
+            (Some(StreamPurpose::Request), StreamMessage::Request(reply)) => {
+                cx.emit(GossipEvent::Request(
+                    stream,
+                    RequestEvent::Replied(Some(reply)),
+                ));
+            }
+            (None, StreamMessage::Request(request)) => self.accept_request(stream, request),
+            (Some(StreamPurpose::FallbackPing { sequence, .. }), _) => {
+                self.prober
+                    .handle_tcp_outcome(cx, sequence, TcpOutcome::Acked);
+            }
+            (None, StreamMessage::PushPull(state)) => {
+                let push_pulls = &mut self.push_pulls;
+                let unsent_bytes = self.streams.written_bytes();
+                push_pulls.handle_request(cx, members, (stream, from), state, unsent_bytes);
+            }
+            (None, StreamMessage::User(message)) => {
+                let message = message.into();
+                cx.emit(GossipEvent::Message { from, message });
+                self.streams.close(&mut self.cx, stream);
+            }
+            (None, StreamMessage::Ping { seq, node }) => {
+                if node.is_empty() || *node == *members.name {
+                    let payload = &*self.streams.challenge_payload;
+                    let ack = Message::Ack(Ack::new(seq, payload)).to_bytes();
+                    self.streams.write(cx, stream, &ack);
+                } else {
+                    warn!("memberlist: Got ping for unexpected node {node} from={from}");
+                }
+                self.streams.close(cx, stream);
+            }
+            // The stream table has already rejected every other combination of purpose and message.
+            _ => {}
+        }
+    }
+
+    /// Reports a passed nonce challenge to the delegate, and starts the push/pull that was waiting for it, if any.
+    /// `payload` comes from the peer's delegate.
+    fn handle_challenge_response(
+        &mut self,
+        from: SocketAddr,
+        subject: ChallengeSubject,
+        payload: Vec<u8>,
+    ) {
+        let (cx, payload) = (&mut self.cx, Some(payload));
+        match subject {
+            ChallengeSubject::Message(id) => {
+                let id = Some(id);
+                cx.emit(GossipEvent::ChallengeCompleted { id, payload });
+            }
+            ChallengeSubject::PushPull(kind) => {
+                cx.emit(GossipEvent::ChallengeCompleted { id: None, payload });
+                let stream = cx.next_stream_id();
+                if let PushPullKind::Join(attempt_id) = kind {
+                    self.joins.handle_challenge_passed(attempt_id, stream);
+                }
+                let purpose = StreamPurpose::PushPull(kind);
+                self.streams.open(cx, stream, from, purpose);
+            }
+        }
+    }
+
+    /// Reports a failed outbound stream to the component that opened it.
+    pub(super) fn handle_stream_failure(&mut self, failed: FailedStream) {
+        let FailedStream {
+            stream,
+            to,
+            purpose,
+            received_nothing,
+            reason,
+            tcp_outcome,
+            error,
+        } = failed;
+        let (cx, members) = (&mut self.cx, &self.members);
+        // A failed challenge counts as a failure of the push/pull that it precedes.
+        let purpose = match purpose {
+            StreamPurpose::NonceChallenge {
+                subject: ChallengeSubject::PushPull(kind),
+                ..
+            } => StreamPurpose::PushPull(kind),
+            purpose => purpose,
+        };
+        if let StreamPurpose::PushPull(PushPullKind::Periodic(name)) = &purpose {
+            cx.record_in_journal(members, name, Observation::PushPullFailed(tcp_outcome));
+        }
+        match purpose {
+            StreamPurpose::PushPull(kind) => {
+                if let PushPullKind::Periodic(name) = &kind
+                    && received_nothing
+                    && members.live_member(name).is_some()
+                {
+                    self.paths.record_push_pull(name, to, false);
+                }
+                if reason == Reason::Decrypt {
+                    self.handle_push_pull_failure(kind, &format!("{error}: {KEY_MISMATCH}"));
+                } else {
+                    self.handle_push_pull_failure(kind, &error);
+                }
+            }
+            StreamPurpose::FallbackPing { sequence, .. } => {
+                debug!("memberlist: Failed fallback TCP ping: {error}");
+                self.prober.handle_tcp_outcome(cx, sequence, tcp_outcome);
+            }
+            StreamPurpose::Request => {
+                debug!("memberlist: Request to {to} failed: {error}");
+                cx.emit(GossipEvent::Request(stream, RequestEvent::Replied(None)));
+            }
+            StreamPurpose::UserMessage(_) => {
+                self.streamed_messages.handle_failed(cx, stream, &error)
+            }
+            StreamPurpose::NonceChallenge { subject, .. } => {
+                if let ChallengeSubject::Message(id) = subject {
+                    let id = Some(id);
+                    cx.emit(GossipEvent::ChallengeCompleted { id, payload: None });
+                }
+            }
+        }
+    }
+
+    /// Queues a peer's state for merging. `dialed_addr` is the peer's address if this node started the push/pull.
+    fn enqueue_merge(
+        &mut self,
+        state: RemoteState,
+        kind: PushPullKind,
+        dialed_addr: Option<SocketAddr>,
+    ) {
+        let buffered_bytes = self.buffered_bytes() + state.buffered_bytes();
+        let merges = &mut self.push_pulls.merges;
+        if merges.is_full() || buffered_bytes > self.cx.memory.stream_bytes() {
+            return self.handle_push_pull_failure(kind, "too many state merges are in progress");
+        }
+        merges.enqueue(&self.cx, &self.members, state, kind, dialed_addr);
+    }
+
+    /// Reports a failed push/pull to the component that started it, or logs the error.
+    pub(super) fn handle_push_pull_failure(&mut self, kind: PushPullKind, error: &str) {
+        let (cx, members) = (&mut self.cx, &self.members);
+        match kind {
+            PushPullKind::Join(attempt_id) => self
+                .joins
+                .handle_dial_failed(cx, members, attempt_id, &error),
+            PushPullKind::FirstContact { .. } => self.push_pulls.finish_first_contact(),
+            PushPullKind::Periodic(name) => {
+                error!("memberlist: Push/Pull with {name} failed: {error}");
+                self.push_pulls.handle_failed_pull();
+            }
+            PushPullKind::Incoming(from) => {
+                error!("memberlist: Failed push/pull merge: {error} from={from}");
+            }
+        }
+    }
+
+    /// Handles a completed join. A reconnect attempt is reported to the delegate only if it made a new contact.
+    pub(super) fn finish_join(&mut self, result: JoinResult) {
+        let JoinResult {
+            join_id,
+            rejoin_reason,
+            entries,
+            joined_count,
+            failures,
+        } = result;
+        let (cx, members) = (&mut self.cx, &self.members);
+        let mut is_new_contact = rejoin_reason == Some(RejoinReason::Member) && joined_count > 0;
+        for entry in &entries {
+            is_new_contact |= self.reconnector.handle_joined(cx, members, entry);
+        }
+        if joined_count > 0 {
+            self.greeter.handle_joined(cx, members);
+        }
+        if rejoin_reason.is_none() || is_new_contact {
+            cx.emit(GossipEvent::Joined {
+                join: join_id,
+                joined_count,
+                failures,
+            });
+        }
+    }
+
+    /// Responds to a [`GossipEvent::LocalStateRequested`] by sending this node's state: the membership table,
+    /// followed by the delegate's `user_state`.
+    ///
+    /// Other waiting requests get the same encoding, which matters when hundreds of nodes join one seed. The states
+    /// that came with these requests are then queued for merging.
+    pub fn send_state(&mut self, now: Instant, stream: StreamId, user_state: &[u8]) {
+        self.send_state_to_matching(now, stream, user_state, |_| true);
+    }
+
+    /// Like [`send_state`](Self::send_state), but another waiting request gets the same encoding only if `can_share`
+    /// accepts the delegate state in that request.
+    pub fn send_state_to_matching(
+        &mut self,
+        now: Instant,
+        stream: StreamId,
+        user_state: &[u8],
+        can_share: impl Fn(&[u8]) -> bool,
+    ) {
+        self.cx.now = now;
+        let request = self.push_pulls.request(stream);
+        let is_serfling = request.is_some_and(|request| request.extensions().is_present());
+        let is_join_request = self.push_pulls.is_join(stream);
+        let Some(is_join) = is_join_request.or_else(|| self.streams.is_join(stream)) else {
+            return;
+        };
+        let state = encode_state(&self.members, is_join, user_state);
+        self.push_pulls.record_encoded_size(state.len());
+        let shared_bytes_max = SHARED_STATE_BYTES_MAX.min(self.cx.memory.unsent_stream_bytes());
+        let can_share = |other_state: &RemoteState| {
+            other_state.is_join() == is_join
+                && other_state.extensions().is_present() == is_serfling
+                && can_share(other_state.user_state())
+        };
+        let other_streams = std::iter::from_fn(|| self.push_pulls.pop_waiting_if(can_share));
+        let other_streams = other_streams.take(shared_bytes_max / state.len());
+        let streams: Vec<StreamId> = std::iter::once(stream).chain(other_streams).collect();
+        self.streams.write_to_all(&mut self.cx, &streams, state);
+        for stream in streams {
+            if let Some((from, state)) = self.push_pulls.complete_request(stream) {
+                self.streams.close(&mut self.cx, stream);
+                self.enqueue_merge(state, PushPullKind::Incoming(from), None);
+            }
+        }
+        self.execute_actions();
+    }
+
+    /// The peer that will receive the state for a [`GossipEvent::LocalStateRequested`].
+    pub fn push_pull_peer(&self, stream: StreamId) -> PushPullPeer<'_> {
+        match (
+            self.push_pulls.request(stream),
+            self.streams.peer_name(stream),
+        ) {
+            (Some(request), _) if request.extensions().is_present() => {
+                PushPullPeer::SerflingInitiator(request.user_state())
+            }
+            (None, Some(name)) if self.is_serfling(name) => PushPullPeer::SerflingMember,
+            (None, None) => PushPullPeer::Unknown,
+            _ => PushPullPeer::SerfAgent,
+        }
+    }
+
+    /// Pauses or resumes the merging of push/pulls. The delegate pauses merging while it is busy with earlier
+    /// states.
+    pub const fn pause_merges(&mut self, paused: bool) {
+        self.push_pulls.merges.set_paused(paused);
+    }
+}

@@ -1,0 +1,149 @@
+//! Consul-style blocking queries: a client passes the index it last saw, and the request returns when the index changes.
+//!
+//! A blocking request is parked before its response starts. It is reevaluated whenever the members change and when its timer
+//! fires, and then either completes or keeps waiting.
+//!
+//! Invariants:
+//! - A list's index differs from that of every earlier state, including states from earlier runs.
+//! - A disconnected client has no pending wait.
+
+use std::collections::{BTreeSet, HashMap};
+use std::time::{Duration, Instant};
+
+use super::queries::parse_duration;
+use super::request::Fields;
+use super::response::{Response, bad_request};
+use super::router::ListKind;
+use crate::sessions::{Connections, PauseReason, SessionId};
+
+/// Default wait time for a blocking query.
+const DEFAULT_WAIT: Duration = Duration::from_secs(5 * 60);
+/// Interval at which the index of the coordinate list advances, in seconds. Coordinates change with every probe, so their index
+/// is based on time.
+const COORDINATE_INDEX_INTERVAL_SECS: f64 = 5.0;
+/// Number of low bits of an index that count changes. The 32-bit run ID fills the bits above them, so the index
+/// stays below 2^53 and is exactly representable in JavaScript.
+const CHANGE_COUNT_BITS: u32 = 20;
+
+/// The parameters of a blocking query.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) struct BlockingQueryParams {
+    /// The index that the client last saw.
+    last_index: u64,
+    /// When the request times out and returns regardless of the index.
+    deadline: Instant,
+}
+
+impl BlockingQueryParams {
+    /// Parses the blocking query parameters. Returns `None` if the request should not block.
+    pub(super) fn parse(now: Instant, parameters: &Fields) -> Result<Option<Self>, Response> {
+        let wait = parameters.get("wait").filter(|wait| !wait.is_empty());
+        let wait = wait.map_or(Ok(DEFAULT_WAIT), |wait| parse_duration("wait", wait))?;
+        let Some(last_index) = parameters.get("index").filter(|index| !index.is_empty()) else {
+            return Ok(None);
+        };
+        let last_index: u64 = last_index.parse().map_err(|_| {
+            bad_request("index must be the X-Consul-Index value of an earlier response")
+        })?;
+        let deadline = now + wait;
+        Ok((last_index > 0).then_some(Self {
+            last_index,
+            deadline,
+        }))
+    }
+}
+
+/// Computes a list's `X-Consul-Index` from the ID of this agent run, the member list version and the seconds since
+/// startup. The index is never zero, because clients send zero to mean "do not block".
+pub(super) fn list_index(
+    run_id: u32,
+    list_kind: ListKind,
+    members_version: u64,
+    uptime_secs: f64,
+) -> u64 {
+    let elapsed_intervals = match list_kind {
+        ListKind::Coordinates => (uptime_secs / COORDINATE_INDEX_INTERVAL_SECS) as u64,
+        ListKind::Members | ListKind::ScrapeTargets => 0,
+    };
+    let change_count = members_version
+        .saturating_add(elapsed_intervals)
+        .saturating_add(1);
+    (u64::from(run_id) << CHANGE_COUNT_BITS).saturating_add(change_count)
+}
+
+/// The clients with parked blocking queries.
+#[derive(Debug, Default)]
+pub(super) struct BlockingQueries {
+    /// When to reevaluate each client's request.
+    wakeups: BTreeSet<(Instant, SessionId)>,
+    wakeup_by_client: HashMap<SessionId, Instant>,
+    /// The member list version that all parked clients have seen.
+    members_version: u64,
+}
+
+impl BlockingQueries {
+    /// Parks a client if the list's index is unchanged and the request has not timed out. Returns whether the client was parked.
+    pub(super) fn park_if_unchanged(
+        &mut self,
+        now: Instant,
+        connections: &mut Connections,
+        id: SessionId,
+        (params, list_kind): (BlockingQueryParams, ListKind),
+        (members_version, index): (u64, u64),
+    ) -> bool {
+        if params.last_index != index || params.deadline <= now {
+            return false;
+        }
+        let wake_at = match list_kind {
+            ListKind::Coordinates => params
+                .deadline
+                .min(now + Duration::from_secs_f64(COORDINATE_INDEX_INTERVAL_SECS)),
+            ListKind::Members | ListKind::ScrapeTargets => params.deadline,
+        };
+        if self.wakeups.is_empty() {
+            self.members_version = members_version;
+        }
+        self.wakeups.insert((wake_at, id));
+        self.wakeup_by_client.insert(id, wake_at);
+        connections.pause(id, PauseReason::BlockingQuery, b"");
+        true
+    }
+
+    /// Removes a client's parked request, if it has one.
+    pub(super) fn remove(&mut self, id: SessionId) {
+        if let Some(wake_at) = self.wakeup_by_client.remove(&id) {
+            self.wakeups.remove(&(wake_at, id));
+        }
+    }
+
+    /// Whether the members have changed since the parked requests were last evaluated.
+    pub(super) fn has_updates(&self, members_version: u64) -> bool {
+        self.members_version != members_version && !self.wakeups.is_empty()
+    }
+
+    /// Returns when the next parked request is due for reevaluation.
+    pub(super) fn poll_timeout(&self) -> Option<Instant> {
+        self.wakeups.first().map(|(wake_at, _)| *wake_at)
+    }
+
+    /// Schedules the clients whose requests need to be reevaluated.
+    pub(super) fn wake(
+        &mut self,
+        now: Instant,
+        connections: &mut Connections,
+        members_version: u64,
+    ) {
+        let has_changed = self.has_updates(members_version);
+        self.members_version = members_version;
+        let due_clients = self
+            .wakeups
+            .iter()
+            .take_while(|(wake_at, _)| has_changed || *wake_at <= now);
+        let due_clients: Vec<SessionId> = due_clients.map(|(_, id)| *id).collect();
+        for id in due_clients {
+            self.remove(id);
+            connections.resume(id);
+            connections.mark_ready(id);
+        }
+    }
+}

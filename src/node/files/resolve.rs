@@ -1,0 +1,292 @@
+//! Race-free path resolution that guards against symlink and hard link attacks.
+//!
+//! Other users may replace links and files along a path while the agent is running. This module therefore resolves symlinks
+//! itself, one component at a time, and performs every operation relative to an open directory handle, which cannot be swapped.
+//! Another user's link or file is accepted only if that user could have written to the file without the agent's help:
+//!
+//! | Path contains | Accepted if |
+//! |---|---|
+//! | a symlink owned by root or the agent's user | always |
+//! | a symlink owned by another user | that user also owns the target, and the link's directory is not world-writable |
+//! | a file owned by another user | its directory is not world-writable |
+//! | a file with several hard links | only root, the agent's user or the file's owner can write to its directory |
+
+use std::ffi::{OsStr, OsString};
+use std::fs::File;
+use std::io::{self, ErrorKind};
+use std::os::fd::{AsFd, OwnedFd};
+use std::os::unix::ffi::OsStringExt;
+use std::os::unix::fs::MetadataExt;
+use std::path::{Component, Path, PathBuf};
+
+use rustix::fs::{AtFlags, CWD, Mode, OFlags, openat, readlinkat, renameat, unlinkat};
+use rustix::io::Errno;
+
+use super::regular_file;
+
+/// Maximum number of symlinks to follow, matching the kernel's limit.
+const SYMLINKS_MAX: usize = 40;
+/// Flags for opening a file only to inspect its metadata. On Linux, this requires no read permission.
+#[cfg(target_os = "linux")]
+const METADATA_ONLY_FLAGS: OFlags = OFlags::PATH.union(OFlags::CLOEXEC);
+#[cfg(not(target_os = "linux"))]
+const METADATA_ONLY_FLAGS: OFlags = OFlags::NONBLOCK
+    .union(OFlags::NOCTTY)
+    .union(OFlags::CLOEXEC);
+/// Mode bits that grant write access to the group or to others.
+const GROUP_OR_WORLD_WRITABLE: u32 = 0o022;
+const WORLD_WRITABLE: u32 = 0o002;
+
+/// A resolved location: an open directory and a file name within it. The file may not exist yet.
+#[derive(Debug)]
+pub(super) struct ResolvedPath {
+    dir: File,
+    name: OsString,
+    /// The owner of the symlinks that were followed, if that is neither root nor the agent's user.
+    untrusted_link_owner: Option<u32>,
+}
+
+/// The identity of the file that a path refers to. All paths and links to the same file compare equal, even if the file does not
+/// exist yet.
+#[derive(Debug, PartialEq, Eq)]
+#[cfg(feature = "cli")]
+pub(crate) enum FileIdentity {
+    /// The file's device and inode numbers.
+    Existing(u64, u64),
+    /// The directory's device and inode numbers, and the name of the missing file.
+    Missing(u64, u64, OsString),
+}
+
+#[cfg(feature = "cli")]
+impl FileIdentity {
+    /// Identifies the file at `path` without opening it.
+    ///
+    /// # Errors
+    /// Fails if the directory does not exist or a system call fails.
+    pub(crate) fn of_path(path: &Path) -> io::Result<Self> {
+        match path.metadata() {
+            Ok(metadata) => Ok(Self::Existing(metadata.dev(), metadata.ino())),
+            Err(error) if error.kind() == ErrorKind::NotFound => {
+                let resolved = ResolvedPath::resolve(path)?;
+                let dir_metadata = resolved.dir.metadata()?;
+                Ok(Self::Missing(
+                    dir_metadata.dev(),
+                    dir_metadata.ino(),
+                    resolved.name,
+                ))
+            }
+            Err(error) => Err(error),
+        }
+    }
+
+    /// Identifies the file behind an open stream, or returns `None` if it is not a regular file.
+    pub(crate) fn of_stream(stream: impl AsFd) -> Option<Self> {
+        let stream = stream.as_fd().try_clone_to_owned().ok()?;
+        let metadata = File::from(stream).metadata().ok()?;
+        metadata
+            .is_file()
+            .then(|| Self::Existing(metadata.dev(), metadata.ino()))
+    }
+}
+
+/// Whether `uid` is root or the agent's own user, and so already has all of the agent's privileges.
+fn is_trusted_user(uid: u32) -> bool {
+    uid == 0 || uid == rustix::process::geteuid().as_raw()
+}
+
+fn permission_denied(message: &str) -> io::Error {
+    io::Error::new(ErrorKind::PermissionDenied, message)
+}
+
+impl ResolvedPath {
+    /// Resolves `path`, following symlinks.
+    ///
+    /// # Errors
+    /// Fails if the directory does not exist, the path contains an untrusted symlink, or a system call fails.
+    pub(super) fn resolve(path: &Path) -> io::Result<Self> {
+        let mut dir = open_directory(CWD, Path::new("."))?;
+        let mut untrusted_link_owner = None;
+        let mut symlink_count = 0;
+        // The remaining components form a stack, so that a symlink's target can be pushed in front of the rest.
+        let mut components = reversed_components(path);
+        while let Some(component) = components.pop() {
+            if let Some((target, owner)) = read_link(&dir, &component)? {
+                symlink_count += 1;
+                if symlink_count > SYMLINKS_MAX {
+                    return Err(io::Error::other("too many levels of symbolic links"));
+                }
+                if !is_trusted_user(owner) {
+                    let is_world_writable = dir.metadata()?.mode() & WORLD_WRITABLE != 0;
+                    if is_world_writable
+                        || untrusted_link_owner
+                            .replace(owner)
+                            .is_some_and(|previous| previous != owner)
+                    {
+                        return Err(permission_denied(
+                            "the path contains a symbolic link owned by another user",
+                        ));
+                    }
+                }
+                components.extend(reversed_components(&target));
+            } else if components.is_empty() && component != ".." {
+                return Ok(Self {
+                    dir,
+                    name: component,
+                    untrusted_link_owner,
+                });
+            } else {
+                dir = open_directory(&dir, Path::new(&component))?;
+            }
+        }
+        let message = "it is a directory, not a regular file";
+        Err(io::Error::new(ErrorKind::InvalidInput, message))
+    }
+
+    /// Opens the existing regular file for reading, or returns `None` if there is none.
+    pub(super) fn open_existing(&self) -> io::Result<Option<File>> {
+        match self.open(OFlags::RDONLY, Mode::empty()) {
+            Err(error) if error.kind() == ErrorKind::NotFound => Ok(None),
+            file => file.map(Some),
+        }
+    }
+
+    /// Opens the regular file, creating it if `flags` request that.
+    ///
+    /// # Errors
+    /// Fails if the file is not a regular file, does not pass the ownership checks, or cannot be opened.
+    pub(super) fn open(&self, flags: OFlags, mode: Mode) -> io::Result<File> {
+        match self.open_at(METADATA_ONLY_FLAGS, Mode::empty()) {
+            // Check the file through a metadata-only handle first, because opening a device may have side effects.
+            Ok(file) => self.check_file(&file)?,
+            Err(Errno::NOENT) => self.check_owner(self.dir.metadata()?.uid())?,
+            Err(error) => return Err(error.into()),
+        }
+        let flags = flags | OFlags::NONBLOCK | OFlags::NOCTTY | OFlags::CLOEXEC;
+        let file = self.open_at(flags, mode)?;
+        // Check again, because the file may have been swapped in the meantime.
+        self.check_file(&file)?;
+        Ok(file)
+    }
+
+    fn open_at(&self, flags: OFlags, mode: Mode) -> rustix::io::Result<File> {
+        openat(&self.dir, &self.name, flags | OFlags::NOFOLLOW, mode).map(File::from)
+    }
+
+    /// Checks that an opened file is a regular file and is safe for the agent to write to.
+    fn check_file(&self, file: &File) -> io::Result<()> {
+        let metadata = file.metadata()?;
+        regular_file::require_regular_file(metadata.file_type())?;
+        self.check_owner(metadata.uid())?;
+        let dir_metadata = self.dir.metadata()?;
+        if dir_metadata.mode() & WORLD_WRITABLE != 0 && !is_trusted_user(metadata.uid()) {
+            return Err(permission_denied(
+                "the file is owned by another user and its directory is world-writable",
+            ));
+        }
+        let has_trusted_dir_owner =
+            is_trusted_user(dir_metadata.uid()) || dir_metadata.uid() == metadata.uid();
+        if metadata.nlink() > 1
+            && !(has_trusted_dir_owner && dir_metadata.mode() & GROUP_OR_WORLD_WRITABLE == 0)
+        {
+            return Err(permission_denied(
+                "the file has multiple hard links and its directory is writable by other users",
+            ));
+        }
+        Ok(())
+    }
+
+    /// If the path led through an untrusted user's symlink, checks that the same user is the `owner` of the target.
+    fn check_owner(&self, owner: u32) -> io::Result<()> {
+        match self.untrusted_link_owner {
+            Some(untrusted_link_owner) if untrusted_link_owner != owner => Err(permission_denied(
+                "the path contains a symbolic link owned by another user",
+            )),
+            _ => Ok(()),
+        }
+    }
+
+    /// Whether only root and the agent's user can write to the directory, and therefore replace the file.
+    pub(super) fn has_private_dir(&self) -> io::Result<bool> {
+        let dir_metadata = self.dir.metadata()?;
+        Ok(is_trusted_user(dir_metadata.uid())
+            && dir_metadata.mode() & GROUP_OR_WORLD_WRITABLE == 0)
+    }
+
+    /// Creates a sibling file whose name is this file's name followed by `suffix`.
+    pub(super) fn create_sibling(&self, suffix: &str, mode: Mode) -> io::Result<(OsString, File)> {
+        let mut name = self.name.clone();
+        name.push(suffix);
+        // `EXCL` neither opens an existing file nor follows a symlink.
+        let flags = OFlags::RDWR | OFlags::CREATE | OFlags::EXCL | OFlags::CLOEXEC;
+        let file = openat(&self.dir, &name, flags, mode)?;
+        Ok((name, file.into()))
+    }
+
+    /// Renames the sibling file `from` over this file.
+    pub(super) fn rename_from(&self, from: &OsStr) -> io::Result<()> {
+        Ok(renameat(&self.dir, from, &self.dir, &self.name)?)
+    }
+
+    /// Removes a sibling file.
+    pub(super) fn remove_sibling(&self, name: &OsStr) -> io::Result<()> {
+        Ok(unlinkat(&self.dir, name, AtFlags::empty())?)
+    }
+
+    /// Syncs the directory, so that a rename survives a crash.
+    pub(super) fn sync_dir(&self) -> io::Result<()> {
+        let flags = OFlags::RDONLY | OFlags::DIRECTORY | OFlags::CLOEXEC;
+        match openat(&self.dir, ".", flags, Mode::empty()) {
+            // A directory can be writable without being readable.
+            Err(Errno::ACCESS) => Ok(()),
+            dir => File::from(dir?).sync_all(),
+        }
+    }
+}
+
+/// Returns the components of a path in reverse order. For an absolute path, they include the root.
+fn reversed_components(path: &Path) -> Vec<OsString> {
+    let components = path.components().rev();
+    let components = components.filter(|component| *component != Component::CurDir);
+    components
+        .map(|component| component.as_os_str().to_owned())
+        .collect()
+}
+
+fn open_directory(parent: impl AsFd, path: &Path) -> io::Result<File> {
+    let flags = METADATA_ONLY_FLAGS | OFlags::DIRECTORY | OFlags::NOFOLLOW;
+    Ok(File::from(openat(parent, path, flags, Mode::empty())?))
+}
+
+/// Returns a symlink's target and owner, or `None` if `name` is not a symlink.
+fn read_link(dir: &File, name: &OsStr) -> io::Result<Option<(PathBuf, u32)>> {
+    #[cfg(target_os = "linux")]
+    let link: OwnedFd = match openat(
+        dir,
+        name,
+        METADATA_ONLY_FLAGS | OFlags::NOFOLLOW,
+        Mode::empty(),
+    ) {
+        // The file may not exist yet.
+        Err(Errno::NOENT) => return Ok(None),
+        link => link?,
+    };
+    #[cfg(target_os = "linux")]
+    let (link, name) = (File::from(link), OsStr::new(""));
+    #[cfg(target_os = "linux")]
+    let owner = link.metadata()?.uid();
+    // Other systems cannot open a symlink itself, so its owner and target are not read atomically.
+    #[cfg(not(target_os = "linux"))]
+    let (link, owner) = match rustix::fs::statat(dir, name, AtFlags::SYMLINK_NOFOLLOW) {
+        Err(Errno::NOENT) => return Ok(None),
+        metadata => (dir, metadata?.st_uid),
+    };
+    match readlinkat(link, name, Vec::new()) {
+        Ok(target) => {
+            let target = OsString::from_vec(target.into_bytes());
+            Ok(Some((target.into(), owner)))
+        }
+        // On Linux, `readlinkat` with an empty path returns `ENOENT` if the file is not a symlink.
+        Err(Errno::INVAL | Errno::NOENT) => Ok(None),
+        Err(error) => Err(error.into()),
+    }
+}

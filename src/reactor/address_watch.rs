@@ -1,0 +1,43 @@
+//! Detects changes to the host's IP addresses by subscribing to Linux's routing netlink notifications.
+
+use std::io;
+use std::os::fd::{AsRawFd, OwnedFd};
+
+use mio::unix::SourceFd;
+use mio::{Interest, Registry, Token};
+use rustix::io::Errno;
+use rustix::net::{
+    AddressFamily, RecvFlags, SocketFlags, SocketType, bind, netlink::SocketAddrNetlink, recv,
+    socket_with,
+};
+
+/// Netlink multicast groups for IPv4 and IPv6 address changes (`RTMGRP_IPV4_IFADDR`, `RTMGRP_IPV6_IFADDR`).
+const ADDRESS_GROUPS: u32 = 0x10 | 0x100;
+
+/// A netlink socket that becomes readable when an address is added or removed. The messages are not parsed: the owner queries
+/// the addresses again instead.
+#[derive(Debug)]
+pub(crate) struct AddressWatch(OwnedFd);
+
+impl AddressWatch {
+    pub(crate) fn open(registry: &Registry, token: Token) -> io::Result<Self> {
+        let flags = SocketFlags::NONBLOCK | SocketFlags::CLOEXEC;
+        let socket = socket_with(AddressFamily::NETLINK, SocketType::RAW, flags, None)?;
+        bind(&socket, &SocketAddrNetlink::new(0, ADDRESS_GROUPS))?;
+        registry.register(
+            &mut SourceFd(&socket.as_raw_fd()),
+            token,
+            Interest::READABLE,
+        )?;
+        Ok(Self(socket))
+    }
+
+    /// Discards all pending messages. The loop is short because the socket's receive buffer is small.
+    pub(crate) fn drain(&self, scratch: &mut [u8]) {
+        while matches!(
+            recv(&self.0, &mut *scratch, RecvFlags::empty()),
+            // `NOBUFS` means that some messages overflowed the receive buffer.
+            Ok(_) | Err(Errno::NOBUFS | Errno::INTR)
+        ) {}
+    }
+}

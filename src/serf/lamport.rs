@@ -1,0 +1,298 @@
+//! Lamport clocks, and deduplication of events and queries.
+//!
+//! As in Serf (`serf/lamport.go`), a clock holds the time of this node's next message, and each received message
+//! advances the clock past the message's time. Unlike in Serf, times far above [`LTIME_MAX`] are rejected as
+//! implausible, because the clock would wrap around. If a forged message has pushed a cluster to that limit, its
+//! clocks still accept times up to [`LTIME_LEAD_MAX`] ahead, so the cluster keeps working.
+//!
+//! A [`DedupIndex`] owns the clock of one kind of message, and indexes the messages of the last [`DEDUP_WINDOW`]
+//! Lamport times by hash. It implements **Serf's rule** (`handleUserEvent` and `handleQuery` in `serf/serf.go`): a
+//! message is new if it is not in the index, not older than that window, and not below the *floor*, a minimum
+//! Lamport time that a snapshot or a join has set. The rule applies to queries and to *anonymous* events, which lack
+//! the ID that serfling nodes attach.
+//!
+//! Invariant: a message is accepted at most once, as long as Lamport times stay plausible.
+
+use std::collections::btree_map::{BTreeMap, Entry};
+use std::fmt;
+use std::hash::{BuildHasher, Hash, RandomState};
+
+use log::warn;
+
+/// Lamport times up to this value are always plausible. At a million messages per second, reaching it takes 292,000
+/// years.
+pub const LTIME_MAX: u64 = u64::MAX / 2;
+/// How far a plausible time may exceed both [`LTIME_MAX`] and the local clock.
+pub const LTIME_LEAD_MAX: u64 = 1 << 32;
+
+/// A Lamport clock, which holds the time of the next local message.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct LamportClock(u64);
+
+impl Default for LamportClock {
+    /// Starts at 1, because time 0 means "never".
+    fn default() -> Self {
+        Self(1)
+    }
+}
+
+impl LamportClock {
+    /// The time of this node's next message.
+    pub const fn time(&self) -> u64 {
+        self.0
+    }
+
+    /// The latest time that the clock has issued or witnessed, or 0 if there is none.
+    pub const fn last(&self) -> u64 {
+        self.0.saturating_sub(1)
+    }
+
+    /// Returns the time for a local message, and advances the clock.
+    pub const fn tick(&mut self) -> u64 {
+        let time = self.0;
+        self.0 = self.0.saturating_add(1);
+        time
+    }
+
+    /// Whether `ltime` is low enough to be genuine. Witnessing a higher time could make the clock overflow.
+    pub fn is_plausible(&self, ltime: u64) -> bool {
+        ltime <= self.0.max(LTIME_MAX).saturating_add(LTIME_LEAD_MAX) && ltime < u64::MAX
+    }
+
+    /// Advances the clock past the time of a received message, unless that time is implausible.
+    pub fn witness(&mut self, ltime: u64) {
+        if ltime >= self.0 && self.is_plausible(ltime) {
+            self.0 = ltime + 1;
+        }
+    }
+}
+
+/// Number of Lamport times whose user events a push/pull carries. Serf agents reject older ones.
+pub const PUSH_PULL_WINDOW: usize = 512;
+/// Number of Lamport times that the index covers. This is more than Serf's 512, because the last event of a large
+/// burst may arrive before the first.
+pub const DEDUP_WINDOW: u64 = 4096;
+/// Maximum number of messages in the index.
+const INDEX_ENTRIES_MAX: usize = 32 * 1024;
+
+/// The Lamport clock and the deduplication index for one kind of message.
+#[derive(Debug, Default)]
+pub struct DedupIndex {
+    /// The Lamport clock, which every recorded message advances.
+    pub clock: LamportClock,
+    /// The lowest accepted Lamport time, as set by a snapshot or a join.
+    floor: u64,
+    /// Messages below this time may have been evicted from the index.
+    evicted_below: u64,
+    /// The index, keyed by Lamport time and content hash. The value is `true` if only a copy without an ID has
+    /// arrived.
+    messages: BTreeMap<(u64, u64), bool>,
+    hasher: RandomState,
+}
+
+impl DedupIndex {
+    /// The highest Lamport time in the index, or 0 if the index is empty.
+    pub fn last(&self) -> u64 {
+        let last = self.messages.last_key_value();
+        last.map_or(0, |((ltime, _), _)| *ltime)
+    }
+
+    /// The highest value passed to [`raise_floor`](Self::raise_floor).
+    pub const fn floor(&self) -> u64 {
+        self.floor
+    }
+
+    /// Rejects messages older than `ltime` from now on.
+    pub fn raise_floor(&mut self, ltime: u64) {
+        if self.clock.is_plausible(ltime) {
+            self.floor = self.floor.max(ltime);
+        }
+    }
+
+    /// The lowest Lamport time at which a message can still be accepted.
+    pub fn oldest_accepted_ltime(&self) -> u64 {
+        let window_start = self.clock.time().saturating_sub(DEDUP_WINDOW);
+        window_start.max(self.floor).max(self.evicted_below)
+    }
+
+    /// Records a message without an ID, and returns whether it is new. `content` distinguishes messages with the
+    /// same Lamport time, and `description` identifies the message in the log.
+    pub fn receive(
+        &mut self,
+        description: fmt::Arguments<'_>,
+        ltime: u64,
+        content: impl Hash,
+    ) -> bool {
+        if !self.clock.is_plausible(ltime) {
+            return false;
+        }
+        self.clock.witness(ltime);
+        if ltime < self.oldest_accepted_ltime() {
+            // Messages below the floor are expected after a restart or a join, and are not worth a warning.
+            if ltime >= self.floor.max(self.evicted_below) {
+                let time = self.clock.time();
+                warn!("serf: received old {description} from time {ltime} (current: {time})");
+            }
+            return false;
+        }
+        let key = (ltime, self.hasher.hash_one(content));
+        let Entry::Vacant(entry) = self.messages.entry(key) else {
+            return false;
+        };
+        entry.insert(true);
+        self.evict_old_messages();
+        true
+    }
+
+    /// Records a message whose ID shows that it is new. Returns `false` if the same message was already accepted
+    /// without its ID, and so must not be delivered again. Each anonymous copy cancels only one message, because two
+    /// senders can produce the same Lamport time and content.
+    pub fn record_identified(&mut self, ltime: u64, content: impl Hash) -> bool {
+        self.clock.witness(ltime);
+        let key = (ltime, self.hasher.hash_one(content));
+        let had_anonymous_copy = self.messages.insert(key, false) == Some(true);
+        self.evict_old_messages();
+        !had_anonymous_copy
+    }
+
+    /// Evicts the messages that are older than the window, and the oldest messages while the index is over capacity.
+    fn evict_old_messages(&mut self) {
+        let window_start = self.clock.time().saturating_sub(DEDUP_WINDOW);
+        while let Some((&(ltime, _), _)) = self.messages.first_key_value()
+            && (ltime < window_start || self.messages.len() > INDEX_ENTRIES_MAX)
+        {
+            self.messages.pop_first();
+            self.evicted_below = self.evicted_below.max(ltime + 1);
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::collections::HashSet;
+
+    use proptest::prelude::*;
+
+    use super::*;
+
+    fn new_index() -> DedupIndex {
+        DedupIndex::default()
+    }
+
+    fn receive(index: &mut DedupIndex, ltime: u64, content: &str) -> bool {
+        index.receive(format_args!("message"), ltime, content)
+    }
+
+    #[test]
+    fn clock_advances_past_witnessed_time() {
+        let mut clock = LamportClock::default();
+        clock.witness(41);
+        assert_eq!(clock.time(), 42);
+        clock.witness(41);
+        clock.witness(7);
+        assert_eq!(clock.time(), 42);
+        clock.witness(42);
+        assert_eq!(clock.time(), 43);
+    }
+
+    #[test]
+    fn implausible_times_are_ignored() {
+        let mut clock = LamportClock::default();
+        clock.witness(u64::MAX);
+        clock.witness(LTIME_MAX + LTIME_LEAD_MAX + 1);
+        assert_eq!(clock.time(), 1);
+    }
+
+    #[test]
+    fn clock_keeps_advancing_beyond_ltime_max() {
+        let mut clock = LamportClock::default();
+        clock.witness(LTIME_MAX + LTIME_LEAD_MAX);
+        let time = LTIME_MAX + LTIME_LEAD_MAX + 1;
+        assert_eq!(clock.tick(), time);
+        assert!(clock.is_plausible(time) && clock.is_plausible(time + 1));
+        assert!(!clock.is_plausible(u64::MAX));
+        clock.witness(time + 1);
+        assert_eq!(clock.time(), time + 2);
+    }
+
+    #[test]
+    fn message_is_accepted_only_once() {
+        let mut index = new_index();
+        assert!(receive(&mut index, 1, "deploy"));
+        assert!(!receive(&mut index, 1, "deploy"));
+        assert!(receive(&mut index, 1, "backup"));
+        assert!(receive(&mut index, 2, "deploy"));
+        assert_eq!(index.clock.time(), 3);
+    }
+
+    #[test]
+    fn dedup_window_spans_4096_lamport_times() {
+        let mut index = new_index();
+        index.clock.witness(5000);
+        // The clock is at 5001, so the window starts at 5001 - 4096 = 905.
+        assert_eq!(
+            [904, 905, 905].map(|ltime| receive(&mut index, ltime, "x")),
+            [false, true, false]
+        );
+    }
+
+    #[test]
+    fn anonymous_and_identified_copies_are_deduplicated_in_either_order() {
+        let mut index = new_index();
+        assert!(index.record_identified(1, "x"));
+        assert!(!receive(&mut index, 1, "x"));
+        assert!(receive(&mut index, 2, "x"));
+        assert!(!index.record_identified(2, "x"));
+        // A second sender produces an identical event.
+        assert!(index.record_identified(2, "x"));
+    }
+
+    #[test]
+    fn message_below_floor_is_rejected_but_witnessed() {
+        let mut index = new_index();
+        index.raise_floor(10);
+        index.raise_floor(5);
+        assert!(!receive(&mut index, 9, "x"));
+        assert_eq!(index.clock.time(), 10);
+        assert!(receive(&mut index, 10, "x"));
+    }
+
+    #[test]
+    fn implausible_time_affects_neither_clock_nor_floor() {
+        let mut index = new_index();
+        assert!(!receive(&mut index, u64::MAX, "x"));
+        index.raise_floor(u64::MAX);
+        assert!(receive(&mut index, 1, "x"));
+        assert_eq!(index.clock.time(), 2);
+    }
+
+    #[test]
+    fn message_evicted_from_full_index_is_not_accepted_again() {
+        let mut index = new_index();
+        assert!(receive(&mut index, 1, "first"));
+        for number in 0..INDEX_ENTRIES_MAX {
+            assert!(receive(&mut index, 2, &number.to_string()));
+        }
+        assert_eq!(index.messages.len(), INDEX_ENTRIES_MAX);
+        assert!(!receive(&mut index, 1, "first"));
+    }
+
+    proptest! {
+        #[test]
+        fn messages_are_deduplicated_in_bounded_memory(
+            messages in proptest::collection::vec((0u64..150, 0u8..3), 1..400),
+        ) {
+            let mut index = new_index();
+            let mut accepted = HashSet::new();
+            for (step, content) in messages {
+                // Spread the times over more than `DEDUP_WINDOW`, so that messages get evicted.
+                let ltime = 50 * step;
+                if index.receive(format_args!("event"), ltime, content) {
+                    prop_assert!(accepted.insert((ltime, content)));
+                    prop_assert!(index.messages.keys().all(|(indexed, _)| *indexed >= index.oldest_accepted_ltime()));
+                }
+                prop_assert!(index.clock.time() > ltime);
+            }
+        }
+    }
+}

@@ -1,0 +1,503 @@
+//! Wire format of Serf's part of a push/pull, the anti-entropy exchange in which two nodes swap their state over
+//! TCP.
+//!
+//! [`PushPullMessage`] encodes the local state. A peer's state is untrusted and may be megabytes long, so
+//! [`StateReader`] decodes it incrementally, without stalling the event loop.
+//!
+//! On the wire, user events are grouped into *slots*: one map per Lamport time, which holds that time and its
+//! events.
+
+use std::borrow::Cow;
+use std::collections::HashSet;
+use std::hash::BuildHasher;
+
+use rmp::decode::read_int;
+use serde::Deserialize;
+
+use super::{DecodeError, UserEventMessage, message_body};
+use crate::gossip::codec::extension::Extensions;
+use crate::util::lossless;
+use crate::util::msgpack;
+use crate::util::msgpack::RawWriter;
+use crate::util::msgpack::frame::{Scanner, parse_item_header, split_text};
+
+/// Maximum number of events read from a state, which equals the number of events that a node remembers.
+const EVENTS_MAX: usize = 32 * 1024;
+/// Maximum number of names across all lists of a state. A cluster of 100,000 nodes lists 200,000 if half of the nodes have left.
+const NAMES_MAX: usize = 256 * 1024;
+/// Maximum size of a name, an event or an unknown value, in bytes. This is twice what any node sends, so that one oversized item
+/// does not invalidate the other items.
+const VALUE_BYTES_MAX: usize = 128 * 1024;
+
+/// MessagePack's nil.
+const NIL: u8 = 0xc0;
+
+/// The three Lamport clocks of a node. Each holds the time of the node's next message of that kind.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub struct LamportTimes {
+    /// The clock of join and leave intents.
+    pub member: u64,
+    /// The user event clock.
+    pub event: u64,
+    /// The query clock.
+    pub query: u64,
+}
+
+/// Serf's part of the state that a node sends in a push/pull.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct PushPullMessage<'a> {
+    /// The Lamport clock of join and leave intents.
+    pub ltime: u64,
+    /// Each member's name, with the Lamport time of its last join or leave intent.
+    pub status_ltimes: Vec<(Cow<'a, str>, u64)>,
+    /// Names of members that have left.
+    pub left_members: Vec<Cow<'a, str>>,
+    /// Lamport clock of user events.
+    pub event_ltime: u64,
+    /// Recent user events. Events with the same Lamport time are adjacent.
+    pub events: Vec<UserEventMessage<'a>>,
+    /// Lamport clock of queries.
+    pub query_ltime: u64,
+    /// Extension records. They are the first entry of the map, so that a receiver finds them in constant time.
+    pub extensions: Extensions<'a>,
+}
+
+impl PushPullMessage<'_> {
+    /// The type byte.
+    pub const TYPE: u8 = 2;
+
+    /// Returns the extension records of an encoded message, which starts with its type byte, without decoding the
+    /// remainder. The records are found only if they are the first entry of the map.
+    pub fn peek_extensions(bytes: &[u8]) -> Extensions<'_> {
+        let first_entry = || {
+            let mut offset = 1;
+            next_container_len(bytes, &mut offset).ok()?;
+            (next_str(bytes, &mut offset).ok()? == b"X")
+                .then(|| next_str(bytes, &mut offset).ok())?
+        };
+        first_entry().map(Extensions::new).unwrap_or_default()
+    }
+
+    /// Appends the encoded message, including its type byte.
+    pub fn encode(&self, out: &mut Vec<u8>) {
+        out.push(Self::TYPE);
+        let mut writer = RawWriter(out);
+        writer.map(6 + self.extensions.map_entry_count());
+        self.extensions.write(&mut writer);
+        writer.static_str("EventLTime").uint(self.event_ltime);
+        let slots = self.events.chunk_by(|a, b| a.ltime == b.ltime);
+        let slots: Vec<_> = slots.collect();
+        writer.static_str("Events").array(slots.len());
+        for events in slots {
+            writer.map(2).static_str("Events").array(events.len());
+            for event in events {
+                writer.map(2 + event.extensions.map_entry_count());
+                writer.static_str("Name").text(&event.name);
+                writer.static_str("Payload").bytes_or_nil(event.payload);
+                event.extensions.write(&mut writer);
+            }
+            let ltime = events.first().map_or(0, |event| event.ltime);
+            writer.static_str("LTime").uint(ltime);
+        }
+        writer.static_str("LTime").uint(self.ltime);
+        writer
+            .static_str("LeftMembers")
+            .array(self.left_members.len());
+        for name in &self.left_members {
+            writer.text(name);
+        }
+        writer.static_str("QueryLTime").uint(self.query_ltime);
+        writer
+            .static_str("StatusLTimes")
+            .map(self.status_ltimes.len());
+        for (name, ltime) in &self.status_ltimes {
+            writer.text(name).uint(*ltime);
+        }
+    }
+}
+
+/// An item of a peer's state.
+#[derive(Debug, PartialEq, Eq)]
+pub enum StateItem<'a> {
+    /// The status of a member.
+    Status {
+        /// The member's name.
+        node: Cow<'a, str>,
+        /// Lamport time of the status.
+        ltime: u64,
+        /// Whether the member has left.
+        has_left: bool,
+    },
+    /// The peer's Lamport clocks, which precede the events.
+    LamportTimes(LamportTimes),
+    /// A user event. Events are returned in Lamport order.
+    Event(UserEventMessage<'a>),
+}
+
+/// The kinds of MessagePack maps and arrays that the reader can be inside of.
+#[derive(Debug, Clone, Copy)]
+enum Container {
+    /// The top-level map.
+    Fields,
+    LeftMembers,
+    Statuses,
+    /// The array of slots.
+    Slots,
+    /// A map with one Lamport time and the events of that time.
+    Slot,
+    /// The array of events within a slot.
+    Events,
+}
+
+/// A pull parser for a peer's state, which does a small, bounded amount of work per call.
+///
+/// The list of left members must precede the statuses. Every agent satisfies this, because fields are sorted.
+#[derive(Debug)]
+pub struct StateReader {
+    bytes: Vec<u8>,
+    offset: usize,
+    /// The stack of open arrays and maps, each with the number of entries left to read.
+    open_containers: Vec<(Container, usize)>,
+    times: LamportTimes,
+    /// Total number of names declared by the lists opened so far.
+    name_count: usize,
+    /// Hashes of the names of members that have left.
+    left_hashes: HashSet<u64>,
+    /// The Lamport time and byte offset of each event. Events are decoded only after the whole state has been
+    /// scanned, when this list is sorted in descending order and popped from the end.
+    event_offsets: Vec<(u64, usize)>,
+    /// The Lamport time of the current slot, and the index of its first event.
+    current_slot: (u64, usize),
+}
+
+impl StateReader {
+    /// Starts reading a message, including its type byte.
+    ///
+    /// # Errors
+    ///
+    /// Returns [`DecodeError`] if the type byte does not match or the map header is missing.
+    pub fn new(bytes: Vec<u8>) -> Result<Self, DecodeError> {
+        message_body(&bytes, PushPullMessage::TYPE)?;
+        let mut offset = 1;
+        let field_count = next_container_len(&bytes, &mut offset)? / 2;
+        Ok(Self {
+            bytes,
+            offset,
+            open_containers: vec![(Container::Fields, field_count)],
+            times: LamportTimes::default(),
+            name_count: 0,
+            left_hashes: HashSet::new(),
+            event_offsets: Vec::new(),
+            current_slot: (0, 0),
+        })
+    }
+
+    /// Whether all items of the state have been returned.
+    pub const fn is_done(&self) -> bool {
+        self.open_containers.is_empty() && self.event_offsets.is_empty()
+    }
+
+    /// Whether the peer lists only itself. This is known from the list header, before the name is read.
+    pub const fn lists_single_node(&self) -> bool {
+        self.name_count == 1
+    }
+
+    /// The extension records of the state.
+    pub fn extensions(&self) -> Extensions<'_> {
+        PushPullMessage::peek_extensions(&self.bytes)
+    }
+
+    /// Number of bytes that were read.
+    pub const fn position(&self) -> usize {
+        self.offset
+    }
+
+    /// Decodes the next small part of the state, and returns an item if that part completes one.
+    ///
+    /// # Errors
+    ///
+    /// Returns [`DecodeError`] if the state is malformed or exceeds a limit. The reader cannot continue after an
+    /// error.
+    pub fn step(&mut self) -> Result<Option<StateItem<'_>>, DecodeError> {
+        let Self {
+            bytes,
+            offset,
+            open_containers,
+            times,
+            name_count,
+            left_hashes: has_left,
+            event_offsets,
+            current_slot,
+        } = self;
+        // With no container left open, the scan is complete. Return the events one by one.
+        let Some((container, remaining)) = open_containers.last_mut() else {
+            let Some((ltime, mut offset)) = event_offsets.pop() else {
+                return Ok(None);
+            };
+            let event = next_value(bytes, &mut offset)?;
+            return Ok(Some(StateItem::Event(UserEventMessage { ltime, ..event })));
+        };
+        let container = *container;
+        // At the end of a container, close it. A slot's time follows its events on the wire, so it is assigned to
+        // them only now.
+        let Some(decremented) = remaining.checked_sub(1) else {
+            open_containers.pop();
+            if let Container::Slot = container {
+                for (ltime, _) in event_offsets.iter_mut().skip(current_slot.1) {
+                    *ltime = current_slot.0;
+                }
+            }
+            if open_containers.is_empty() {
+                *has_left = HashSet::new();
+                // Reverse before the stable sort, so that popping from the end returns events with equal times in
+                // their original order.
+                event_offsets.reverse();
+                event_offsets.sort_by_key(|(ltime, _)| std::cmp::Reverse(*ltime));
+                return Ok(Some(StateItem::LamportTimes(*times)));
+            }
+            return Ok(None);
+        };
+        *remaining = decremented;
+        match container {
+            Container::LeftMembers => {
+                let name = next_str(bytes, offset)?;
+                has_left.insert(has_left.hasher().hash_one(name));
+            }
+            Container::Statuses => {
+                let name = next_str(bytes, offset)?;
+                let ltime = next_uint(bytes, offset)?;
+                let has_left =
+                    !has_left.is_empty() && has_left.contains(&has_left.hasher().hash_one(name));
+                let node = lossless::from_bytes(name);
+                return Ok(Some(StateItem::Status {
+                    node,
+                    ltime,
+                    has_left,
+                }));
+            }
+            Container::Slots => {
+                *current_slot = (0, event_offsets.len());
+                open_containers.push((Container::Slot, next_container_len(bytes, offset)? / 2));
+            }
+            Container::Events => {
+                // Only note the event's offset for now. An event is a small map, and 15 entries is the limit of a
+                // fixmap. Nil and empty maps take only one byte of input, so they are not stored, or a small state
+                // could exhaust memory.
+                let start = *offset;
+                let entry_count = next_container_len(bytes, &mut start.clone())? / 2;
+                if entry_count > 15 {
+                    return Err(DecodeError::MalformedState);
+                }
+                skip_value(bytes, offset)?;
+                if entry_count > 0 && event_offsets.len() < EVENTS_MAX {
+                    event_offsets.push((0, start));
+                }
+            }
+            Container::Fields | Container::Slot => {
+                let field_name = next_str(bytes, offset)?;
+                match (container, field_name) {
+                    (Container::Fields, b"EventLTime") => times.event = next_uint(bytes, offset)?,
+                    (Container::Fields, b"LTime") => times.member = next_uint(bytes, offset)?,
+                    (Container::Fields, b"QueryLTime") => times.query = next_uint(bytes, offset)?,
+                    (Container::Fields, b"Events") => {
+                        open_containers.push((Container::Slots, next_container_len(bytes, offset)?))
+                    }
+                    (Container::Fields, b"LeftMembers") => {
+                        let entry_count = next_container_len(bytes, offset)?;
+                        *name_count = name_count.saturating_add(entry_count);
+                        open_containers.push((Container::LeftMembers, entry_count));
+                    }
+                    (Container::Fields, b"StatusLTimes") => {
+                        let entry_count = next_container_len(bytes, offset)? / 2;
+                        *name_count = name_count.saturating_add(entry_count);
+                        open_containers.push((Container::Statuses, entry_count));
+                    }
+                    (_, b"LTime") => current_slot.0 = next_uint(bytes, offset)?,
+                    (Container::Slot, b"Events") => open_containers
+                        .push((Container::Events, next_container_len(bytes, offset)?)),
+                    _ => skip_value(bytes, offset)?,
+                }
+                if *name_count > NAMES_MAX {
+                    return Err(DecodeError::MalformedState);
+                }
+            }
+        }
+        Ok(None)
+    }
+}
+
+/// Consumes the header of an array, a map or nil. Returns the number of values that follow, which is twice the
+/// number of entries for a map.
+fn next_container_len(bytes: &[u8], offset: &mut usize) -> Result<usize, DecodeError> {
+    let header = parse_item_header(bytes.get(*offset..).unwrap_or_default())
+        .ok_or(DecodeError::MalformedState)?;
+    *offset += header.len;
+    Ok(header.child_count)
+}
+
+/// Consumes an unsigned integer, reading nil as 0.
+fn next_uint(bytes: &[u8], offset: &mut usize) -> Result<u64, DecodeError> {
+    let value = bytes.get(*offset..).unwrap_or_default();
+    let (uint, rest) = match value.split_first() {
+        Some((&NIL, rest)) => (0, rest),
+        _ => {
+            let mut rest = value;
+            let uint = read_int(&mut rest).map_err(|_| DecodeError::MalformedState)?;
+            (uint, rest)
+        }
+    };
+    *offset = bytes.len() - rest.len();
+    Ok(uint)
+}
+
+/// Consumes a string.
+fn next_str<'a>(bytes: &'a [u8], offset: &mut usize) -> Result<&'a [u8], DecodeError> {
+    let input = bytes.get(*offset..).unwrap_or_default();
+    let (string, rest) = split_text(input).ok_or(DecodeError::MalformedState)?;
+    *offset = bytes.len() - rest.len();
+    Ok(string)
+}
+
+/// Consumes and decodes a value.
+fn next_value<'a, T: Deserialize<'a>>(
+    bytes: &'a [u8],
+    offset: &mut usize,
+) -> Result<T, DecodeError> {
+    let start = *offset;
+    skip_value(bytes, offset)?;
+    Ok(msgpack::decode(
+        bytes.get(start..*offset).unwrap_or_default(),
+    )?)
+}
+
+/// Skips a value without decoding it.
+fn skip_value(bytes: &[u8], offset: &mut usize) -> Result<(), DecodeError> {
+    let rest = bytes.get(*offset..).unwrap_or_default();
+    let Ok(Some(length)) = Scanner::new(VALUE_BYTES_MAX).scan(rest) else {
+        return Err(DecodeError::MalformedState);
+    };
+    *offset += length;
+    Ok(())
+}
+
+#[cfg(test)]
+mod tests {
+    use proptest::prelude::*;
+
+    use super::*;
+
+    /// Reads a whole state, and formats each item as a string.
+    fn read_items(bytes: &[u8]) -> Result<Vec<String>, DecodeError> {
+        let mut reader = StateReader::new(bytes.to_vec())?;
+        let mut items = Vec::new();
+        while !reader.is_done() {
+            items.extend(reader.step()?.map(|item| match item {
+                StateItem::Status {
+                    node,
+                    ltime,
+                    has_left,
+                } => format!("{node} {ltime} {has_left}"),
+                StateItem::LamportTimes(LamportTimes {
+                    member,
+                    event,
+                    query,
+                }) => format!("{member} {event} {query}"),
+                StateItem::Event(event) => format!("{} {}", event.ltime, event.name),
+            }));
+        }
+        Ok(items)
+    }
+
+    fn event(ltime: u64, name: &str) -> UserEventMessage<'_> {
+        UserEventMessage {
+            ltime,
+            name: name.into(),
+            ..UserEventMessage::default()
+        }
+    }
+
+    fn encoded_state() -> Vec<u8> {
+        let mut state = Vec::new();
+        PushPullMessage {
+            ltime: 9,
+            event_ltime: 8,
+            query_ltime: 7,
+            status_ltimes: vec![("a".into(), 3), ("b".into(), 4)],
+            left_members: vec!["b".into()],
+            events: vec![event(7, "x"), event(5, "y"), event(5, "z")],
+            extensions: Extensions::new(b"\xfa\x00"),
+        }
+        .encode(&mut state);
+        state
+    }
+
+    #[test]
+    fn reader_yields_statuses_clocks_and_sorted_events() {
+        let expected = ["a 3 false", "b 4 true", "9 8 7", "5 y", "5 z", "7 x"];
+        assert_eq!(read_items(&encoded_state()).unwrap(), expected);
+    }
+
+    #[test]
+    fn empty_slots_and_unknown_fields_are_skipped() {
+        // Four slots, of which only the third has a real event, followed by the unknown field "new".
+        let mut bytes = b"\x02\x83\xa6Events\x94\xc0\x80".to_vec();
+        bytes.extend(b"\x82\xa6Events\x93\xc0\x80\x81\xa4Name\xa1x\xa5LTime\x07");
+        bytes.extend(b"\x82\xa6Events\xc0\xa5LTime\x08\xa3new\x91\x91\x05\xabLeftMembers\xc0");
+        assert_eq!(read_items(&bytes).unwrap(), ["0 0 0", "7 x"]);
+    }
+
+    #[test]
+    fn empty_events_do_not_allocate() {
+        // One slot with 2^21 events, each of which is an empty map (0x80).
+        let mut bytes = b"\x02\x81\xa6Events\x91\x81\xa6Events\xdd\x00\x20\x00\x00".to_vec();
+        bytes.extend(std::iter::repeat_n(0x80, 1 << 21));
+        let mut reader = StateReader::new(bytes).unwrap();
+        let mut steps = 0;
+        while !reader.is_done() {
+            reader.step().unwrap();
+            steps += 1;
+        }
+        assert!(steps > 1 << 21 && reader.event_offsets.capacity() == 0);
+    }
+
+    #[test]
+    fn too_many_names_are_rejected_before_allocating() {
+        for list in [&b"\xabLeftMembers\xdd"[..], b"\xacStatusLTimes\xdf"] {
+            let count = NAMES_MAX as u32 + 1;
+            let mut bytes = [b"\x02\x81", list, &count.to_be_bytes()].concat();
+            bytes.resize(bytes.len() + 2 * count as usize, 0xa0);
+            let mut reader = StateReader::new(bytes).unwrap();
+            assert!(reader.step().is_err());
+            assert_eq!(reader.left_hashes.capacity(), 0);
+        }
+    }
+
+    #[test]
+    fn truncated_or_nested_states_are_errors() {
+        let complete = encoded_state();
+        for length in 1..complete.len() {
+            assert!(read_items(&complete[..length]).is_err(), "{length}");
+        }
+        // An array in place of a member name, an array in place of an event name, and an event with 16 fields.
+        for nested in [
+            &b"\x02\x81\xabLeftMembers\x91\x91\x05"[..],
+            b"\x02\x81\xa6Events\x91\x81\xa6Events\x91\x81\xa4Name\x91\x91\x05",
+            b"\x02\x81\xa6Events\x91\x81\xa6Events\x91\xde\x00\x10\xa4Name\x05",
+        ] {
+            assert!(read_items(nested).is_err(), "{nested:x?}");
+        }
+    }
+
+    proptest! {
+        #[test]
+        fn state_reader_never_panics_on_arbitrary_input(bytes in proptest::collection::vec(any::<u8>(), 0..300), in_events: bool) {
+            let mut state = if in_events {
+                b"\x02\x82\xa6Events\x91\x82\xa6Events\x92".to_vec()
+            } else {
+                b"\x02\x83\xabLeftMembers\x92".to_vec()
+            };
+            state.extend(bytes);
+            let _ = read_items(&state);
+        }
+    }
+}

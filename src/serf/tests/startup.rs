@@ -1,0 +1,203 @@
+//! Tests that a node that has just started delivers neither the cluster's past events nor replayed messages.
+//!
+//! A *floor* is the lowest Lamport time that a node accepts. Until a peer's state has set the floors, received
+//! messages are held in a *quarantine*.
+
+use super::*;
+
+fn event_encoder(ltime: u64) -> impl FnOnce(&mut Vec<u8>) {
+    move |out| {
+        UserEventMessage {
+            ltime,
+            name: "deploy".into(),
+            ..UserEventMessage::default()
+        }
+        .encode(out);
+    }
+}
+
+/// Receives a query at `ltime`, and returns the number of query events emitted.
+fn receive_query_and_count(fixture: &mut Fixture, ltime: u64) -> usize {
+    let query = QueryMessage {
+        ltime,
+        ..query_message("load", b"", 0)
+    };
+    fixture.receive_query(&query);
+    let is_query = |output: &Output| matches!(output, Output::Event(Event::Query(_)));
+    fixture.drain_outputs().into_iter().filter(is_query).count()
+}
+
+#[test]
+fn only_local_messages_are_delivered_before_first_state() {
+    let mut fixture = Fixture::isolated(|_| {});
+    fixture.receive(event_encoder(4));
+    assert_eq!(receive_query_and_count(&mut fixture, 4), 0);
+    let now = fixture.now;
+    fixture.serf.user_event(now, "own", b"", false).unwrap();
+    assert_eq!(fixture.drain_user_events(), [(1, "own".to_owned())]);
+    fixture.serf.query(now, query_request("own")).unwrap();
+    assert_eq!(fixture.drain_outputs().len(), 1);
+    let state = PushPullMessage {
+        event_ltime: 5,
+        query_ltime: 5,
+        ..PushPullMessage::default()
+    };
+    fixture.receive_state(false, &state);
+    for (ltime, is_delivered) in [(4, false), (5, true)] {
+        fixture.receive(event_encoder(ltime));
+        assert_eq!(
+            fixture.drain_user_events().len(),
+            usize::from(is_delivered),
+            "{ltime}"
+        );
+        assert_eq!(
+            receive_query_and_count(&mut fixture, ltime),
+            usize::from(is_delivered),
+            "{ltime}"
+        );
+    }
+}
+
+/// Builds a peer's state that lists the members `names`, with its event and query clocks at `ltime`.
+fn state_with_members<'a>(names: &[&'a str], ltime: u64) -> PushPullMessage<'a> {
+    PushPullMessage {
+        event_ltime: ltime,
+        query_ltime: ltime,
+        status_ltimes: names.iter().map(|name| ((*name).into(), 1)).collect(),
+        ..PushPullMessage::default()
+    }
+}
+
+fn receive_event_and_check_delivery(fixture: &mut Fixture, ltime: u64) -> bool {
+    fixture.receive(event_encoder(ltime));
+    !fixture.drain_user_events().is_empty()
+}
+
+fn start_join(fixture: &mut Fixture) {
+    let (addresses, replay) = (vec!["10.0.0.9".to_owned()], false);
+    fixture.start(Operation::Join { addresses, replay });
+}
+
+#[test]
+fn unverified_floors_delay_delivery_until_quarantine_ends() {
+    let mut fixture = Fixture::isolated(|config| {
+        config.gossip.envelope.keyring = Some(Keyring::new(test_key(1)));
+    });
+    // In an encrypted cluster, an unsolicited state may be a replay, so it does not lift the quarantine.
+    fixture.receive_state(true, &state_with_members(&["n2"], 5));
+    fixture.receive(event_encoder(4));
+    fixture.receive(event_encoder(5));
+    assert_eq!(receive_query_and_count(&mut fixture, 5), 0);
+    fixture.advance(quarantine::QUARANTINE_DURATION_MAX);
+    let delivered = fixture.drain_outputs();
+    assert!(matches!(
+        &delivered[..],
+        [Output::Event(Event::User(user_event)), Output::Event(Event::Query(_))] if user_event.ltime == 5
+    ));
+    assert_eq!(receive_query_and_count(&mut fixture, 6), 1);
+}
+
+#[test]
+fn recent_quarantined_query_is_delivered_after_first_state() {
+    let mut member = Fixture::new();
+    // At the member, query 4 is ten seconds old and query 5 is recent. The restarted node receives both before the
+    // member's state.
+    receive_query_and_count(&mut member, 4);
+    member.advance(Duration::from_secs(10));
+    receive_query_and_count(&mut member, 5);
+    let mut restarted = Fixture::isolated(|config| config.name = "n3".into());
+    assert_eq!(
+        receive_query_and_count(&mut restarted, 4) + receive_query_and_count(&mut restarted, 5),
+        0
+    );
+    restarted.receive_encoded_state(false, &member.encode_local_state());
+    let delivered = restarted.drain_outputs();
+    assert!(matches!(&delivered[..], [Output::Event(Event::Query(query))] if query.id.ltime == 5));
+}
+
+#[test]
+fn joining_oneself_sets_no_floor() {
+    let mut fixture = Fixture::isolated(|_| {});
+    fixture.receive_encoded_state(true, &fixture.encode_local_state());
+    fixture.receive_state(false, &state_with_members(&["n2"], 5));
+    assert_eq!(
+        [4, 5].map(|ltime| receive_event_and_check_delivery(&mut fixture, ltime)),
+        [false, true]
+    );
+}
+
+#[test]
+fn join_skips_old_events_unless_cluster_lists_local_node() {
+    for (names, is_delivered) in [(["n2", "me"], true), (["n2", "n3"], false)] {
+        let mut fixture = Fixture::new();
+        start_join(&mut fixture);
+        fixture.receive_state(true, &state_with_members(&names, 9));
+        assert_eq!(
+            receive_event_and_check_delivery(&mut fixture, 8),
+            is_delivered,
+            "{names:?}"
+        );
+    }
+}
+
+#[test]
+fn join_after_snapshot_restart_delivers_missed_events() {
+    let contents = b"alive: me 10.0.0.1:7946\nalive: n2 10.0.0.2:7946\nevent-clock: 4\n";
+    let snapshot = Snapshot::new(Instant::now(), contents, AfterLeave::StayAway);
+    let mut fixture = Fixture::isolated(|config| config.snapshot = Some(snapshot));
+    start_join(&mut fixture);
+    fixture.receive_state(true, &state_with_members(&["n2", "n3"], 9));
+    assert_eq!(
+        [4, 5].map(|ltime| receive_event_and_check_delivery(&mut fixture, ltime)),
+        [false, true]
+    );
+}
+
+#[test]
+fn event_floor_from_join_is_saved_in_snapshot() {
+    let snapshot = Snapshot::new(Instant::now(), b"", AfterLeave::StayAway);
+    let mut fixture = Fixture::isolated(|config| config.snapshot = Some(snapshot));
+    fixture.receive_state(true, &state_with_members(&["n2"], 9));
+    let snapshot = fixture.serf.files.snapshot.as_ref().unwrap();
+    // The floor is 9, and the snapshot stores the last time that must not be delivered.
+    assert_eq!(snapshot.recovered().clocks.event, 8);
+}
+
+#[test]
+fn replay_delivers_old_events_but_not_old_queries() {
+    for is_requested_by_client in [false, true] {
+        let mut fixture = Fixture::isolated(|config| config.replay = !is_requested_by_client);
+        if is_requested_by_client {
+            let (addresses, replay) = (vec!["10.0.0.9".to_owned()], true);
+            fixture.start(Operation::Join { addresses, replay });
+        }
+        let state = PushPullMessage {
+            event_ltime: 5,
+            query_ltime: 5,
+            ..PushPullMessage::default()
+        };
+        fixture.receive_state(false, &state);
+        fixture.receive(event_encoder(4));
+        assert_eq!(fixture.drain_user_events().len(), 1);
+        assert_eq!(receive_query_and_count(&mut fixture, 4), 0);
+    }
+}
+
+#[test]
+fn replayed_key_operation_changes_no_key() {
+    let configure_keys = |config: &mut SerfConfig| {
+        let mut keyring = Keyring::new(test_key(1));
+        keyring.install(test_key(2)).unwrap();
+        config.gossip.envelope.keyring = Some(keyring);
+    };
+    // A node without floors cannot rule out a replay and keeps both keys. A node past its startup removes the key.
+    for (mut fixture, expected_key_count) in [
+        (Fixture::isolated(configure_keys), 2),
+        (Fixture::with_config(configure_keys), 1),
+    ] {
+        let response = run_key_query(&mut fixture, "remove-key", test_key(2).as_bytes(), 1);
+        assert_eq!(response.is_some(), expected_key_count == 1);
+        let keyring = fixture.serf.gossip().keyring().unwrap();
+        assert_eq!(keyring.keys().len(), expected_key_count);
+    }
+}

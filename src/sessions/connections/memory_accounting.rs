@@ -1,0 +1,100 @@
+//! Memory accounting for data shared between clients, such as a response part that is sent to many of them.
+//!
+//! A shared slice counts against the memory budget once, and only while at least one client holds a [`UsageGuard`]
+//! for it. A slice that is merely cached is not counted.
+
+use std::ops::Deref;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicUsize, Ordering};
+
+/// An immutable, shareable slice with memory accounting.
+#[derive(Debug)]
+pub(crate) struct AccountedSlice<T> {
+    items: Box<[T]>,
+    /// Size of the items plus any associated overhead, in bytes.
+    accounted_bytes: usize,
+    guard_count: AtomicUsize,
+    /// Total size of all in-use slices that share this counter, in bytes.
+    total_bytes: Arc<AtomicUsize>,
+}
+
+/// One part of a large response, encoded once and shared by all clients that receive the response.
+pub(crate) type SharedResponsePart = Arc<AccountedSlice<u8>>;
+
+impl<T> AccountedSlice<T> {
+    pub(super) fn new(
+        items: Vec<T>,
+        overhead_bytes: usize,
+        total_bytes: &Arc<AtomicUsize>,
+    ) -> Arc<Self> {
+        let items = items.into_boxed_slice();
+        Arc::new(Self {
+            accounted_bytes: size_of_val(&*items) + overhead_bytes,
+            items,
+            guard_count: AtomicUsize::new(0),
+            total_bytes: Arc::clone(total_bytes),
+        })
+    }
+}
+
+impl<T> Deref for AccountedSlice<T> {
+    type Target = [T];
+
+    fn deref(&self) -> &[T] {
+        &self.items
+    }
+}
+
+/// An RAII guard that marks a slice as in use by a client. The first guard adds the slice's size to the shared
+/// total, and dropping the last guard subtracts it.
+#[derive(Debug)]
+pub(crate) struct UsageGuard<T>(Arc<AccountedSlice<T>>);
+
+impl<T> UsageGuard<T> {
+    pub(crate) fn new(slice: &Arc<AccountedSlice<T>>) -> Self {
+        if slice.guard_count.fetch_add(1, Ordering::Relaxed) == 0 {
+            slice
+                .total_bytes
+                .fetch_add(slice.accounted_bytes, Ordering::Relaxed);
+        }
+        Self(Arc::clone(slice))
+    }
+}
+
+impl<T> Deref for UsageGuard<T> {
+    type Target = [T];
+
+    fn deref(&self) -> &[T] {
+        &self.0.items
+    }
+}
+
+impl<T> Drop for UsageGuard<T> {
+    fn drop(&mut self) {
+        if self.0.guard_count.fetch_sub(1, Ordering::Relaxed) == 1 {
+            self.0
+                .total_bytes
+                .fetch_sub(self.0.accounted_bytes, Ordering::Relaxed);
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn shared_memory_is_charged_once_while_in_use() {
+        let total_bytes = Arc::default();
+        let slice = AccountedSlice::new(vec![0u16; 100], 5, &total_bytes);
+        let charged_bytes = || total_bytes.load(Ordering::Relaxed);
+        assert_eq!(charged_bytes(), 0);
+        let (first, second) = (UsageGuard::new(&slice), UsageGuard::new(&slice));
+        // 100 items of 2 bytes each, plus 5 bytes of overhead.
+        assert_eq!((charged_bytes(), first.len()), (205, 100));
+        drop((first, slice));
+        assert_eq!(charged_bytes(), 205);
+        drop(second);
+        assert_eq!(charged_bytes(), 0);
+    }
+}

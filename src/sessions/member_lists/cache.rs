@@ -1,0 +1,363 @@
+//! The member list cache: filters members, encodes parts on demand and reuses them for identical requests.
+//!
+//! A response is identified by a cache key derived from the request. The empty key stands for the unfiltered RPC
+//! `members` response. Any membership change invalidates all cached responses, but clients that are already reading
+//! one finish it from their snapshot.
+
+use std::collections::HashMap;
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use slab::Slab;
+
+use super::{ListPart, ListProgress, PART_TARGET_BYTES};
+use crate::cluster::Cluster;
+use crate::model::Member;
+use crate::sessions::connections::{AccountedSlice, Connections, SharedResponsePart, UsageGuard};
+use crate::sessions::filter::{FilterError, MemberFilter};
+use crate::util::expression::PROGRAM_BYTES_MAX;
+use crate::util::time_slice::TimeSlice;
+
+/// How long an unused response stays cached.
+const CACHE_TTL: Duration = Duration::from_secs(10);
+/// Maximum number of cached responses. At the limit, responses without active readers are evicted.
+const CACHE_ENTRIES_MAX: usize = 256;
+
+/// An in-progress filter pass over a member snapshot.
+pub(super) struct FilterPass {
+    cache_key: Box<[u8]>,
+    /// The cluster's member list version when the snapshot was taken.
+    version: u64,
+    filter: MemberFilter,
+    snapshot: UsageGuard<Member>,
+    /// Number of members examined so far.
+    examined_count: usize,
+    selected: Vec<Member>,
+    /// Reserves memory for the selected members and the compiled filter.
+    _reservation: UsageGuard<Member>,
+}
+
+impl FilterPass {
+    /// Filters members until the client's time slice expires. Returns whether the pass is complete.
+    pub(super) fn advance(
+        &mut self,
+        cluster: &dyn Cluster,
+        slice: &TimeSlice,
+    ) -> Result<bool, FilterError> {
+        let mut slice = slice.check_every(4);
+        for member in self.snapshot.iter().skip(self.examined_count) {
+            self.examined_count += 1;
+            if self.filter.matches(cluster, member)? {
+                self.selected.push(member.clone());
+            }
+            if slice.is_expired() {
+                return Ok(false);
+            }
+        }
+        Ok(true)
+    }
+}
+
+/// A client's read position in a cached response.
+pub(super) struct ListCursor {
+    slot: usize,
+    /// Index of the first member of the next part.
+    next_index: usize,
+    /// The response's members. Holding the guard counts them against the memory budget while the client is reading.
+    members: UsageGuard<Member>,
+}
+
+/// A response shared by all clients that requested it.
+struct CachedList {
+    members: Arc<AccountedSlice<Member>>,
+    /// Cached parts as `(first member index, part, next member index)`, sorted by first index.
+    parts: Vec<(usize, SharedResponsePart, usize)>,
+    /// Memory owned exclusively by this response, in bytes.
+    owned_bytes: usize,
+    reader_count: usize,
+    last_used: Instant,
+    /// Whether the response reflects the current members and can be served to new clients.
+    is_current: bool,
+}
+
+/// The cache of member list responses.
+#[derive(Default)]
+pub(crate) struct ListCache {
+    /// The member list version that `snapshot` and the current responses reflect.
+    version: u64,
+    snapshot: Option<Arc<AccountedSlice<Member>>>,
+    entries: Slab<CachedList>,
+    /// The slot in `entries` of each current response, by cache key.
+    slots_by_key: HashMap<Box<[u8]>, usize>,
+    /// Fast path for the most common request: the response to `members`, if it fits in one part.
+    unfiltered_response: Option<SharedResponsePart>,
+    /// Memory used by the current responses, in bytes.
+    total_bytes: usize,
+}
+
+impl ListCache {
+    #[cfg(test)]
+    pub(super) fn entry_count(&self) -> usize {
+        self.entries.len()
+    }
+
+    #[cfg(test)]
+    pub(super) const fn cached_bytes(&self) -> usize {
+        self.total_bytes
+    }
+
+    /// Returns the cached response for `cache_key`, if it is current and fits in one part.
+    pub(crate) fn get_single_part<C: Cluster>(
+        &mut self,
+        cluster: &C,
+        cache_key: &[u8],
+    ) -> Option<&SharedResponsePart> {
+        self.invalidate_if_stale(cluster);
+        if cache_key.is_empty() && self.unfiltered_response.is_some() {
+            return self.unfiltered_response.as_ref();
+        }
+        let entry = self.entries.get(*self.slots_by_key.get(cache_key)?)?;
+        let (first_index, part, next_index) = entry.parts.first()?;
+        let is_single_part = *first_index == 0 && *next_index == entry.members.len();
+        if is_single_part && cache_key.is_empty() {
+            self.unfiltered_response = Some(Arc::clone(part));
+        }
+        is_single_part.then_some(part)
+    }
+
+    /// Returns the additional memory needed to start a response, in bytes.
+    pub(super) fn required_bytes<C: Cluster>(
+        &mut self,
+        cluster: &C,
+        cache_key: &[u8],
+        is_filtered: bool,
+    ) -> usize {
+        self.invalidate_if_stale(cluster);
+        if self.slots_by_key.contains_key(cache_key) {
+            return 0;
+        }
+        let list_bytes = cluster.member_count() * size_of::<Member>();
+        let snapshot_bytes = if self.snapshot.is_none() {
+            list_bytes
+        } else {
+            0
+        };
+        snapshot_bytes
+            + if is_filtered {
+                list_bytes + PROGRAM_BYTES_MAX
+            } else {
+                0
+            }
+    }
+
+    /// Starts a new response, or opens a cursor into a cached response.
+    pub(super) fn open(
+        &mut self,
+        cluster: &dyn Cluster,
+        connections: &Connections,
+        cache_key: &[u8],
+        filter: Option<MemberFilter>,
+    ) -> ListProgress {
+        self.invalidate_if_stale(cluster);
+        if let Some(cursor) = self.open_cached(cache_key) {
+            return ListProgress::Sending(cursor);
+        }
+        let snapshot = self
+            .snapshot
+            .get_or_insert_with(|| connections.share_list(cluster.members(), 0));
+        let snapshot = Arc::clone(snapshot);
+        let Some(filter) = filter else {
+            let cursor = self.insert(connections, snapshot, 0);
+            self.publish(cache_key.into(), cursor.slot);
+            return ListProgress::Sending(cursor);
+        };
+        let overhead_bytes = size_of_val(&**snapshot) + PROGRAM_BYTES_MAX;
+        ListProgress::Filtering(Box::new(FilterPass {
+            cache_key: cache_key.into(),
+            version: self.version,
+            filter,
+            snapshot: UsageGuard::new(&snapshot),
+            examined_count: 0,
+            selected: Vec::new(),
+            _reservation: UsageGuard::new(&connections.share_list(Vec::new(), overhead_bytes)),
+        }))
+    }
+
+    /// Creates a response from a completed filter pass and returns a cursor into it.
+    pub(super) fn insert_filtered(
+        &mut self,
+        cluster: &dyn Cluster,
+        connections: &Connections,
+        filter_pass: FilterPass,
+    ) -> ListCursor {
+        let FilterPass {
+            cache_key,
+            version,
+            selected,
+            ..
+        } = filter_pass;
+        let members = connections.share_list(selected, 0);
+        let owned_bytes = size_of_val(&**members);
+        let cursor = self.insert(connections, members, owned_bytes);
+        // If the members changed during the filter pass, the result is valid for this client only.
+        if version == self.version && version == cluster.members_version() {
+            self.publish(cache_key, cursor.slot);
+        } else {
+            self.evict(cursor.slot);
+        }
+        cursor
+    }
+
+    /// Returns a client's next part, calling `encode_part` on a cache miss. Returns `None` if there is not enough
+    /// memory.
+    pub(super) fn next_part(
+        &mut self,
+        connections: &Connections,
+        cursor: &mut ListCursor,
+        encode_part: impl FnOnce(&[Member], usize, &mut Vec<u8>) -> usize,
+    ) -> Option<ListPart> {
+        let entry = self.entries.get_mut(cursor.slot)?;
+        let start = cursor.next_index;
+        let position = entry
+            .parts
+            .binary_search_by_key(&start, |(first_index, ..)| *first_index);
+        let cached = position.ok().and_then(|position| entry.parts.get(position));
+        let (bytes, next_index) = if let Some((_, part, next_index)) = cached {
+            (Arc::clone(part), *next_index)
+        } else {
+            if !connections.has_memory_for_part(PART_TARGET_BYTES) {
+                return None;
+            }
+            let mut bytes = Vec::new();
+            let next_index = encode_part(&entry.members, start, &mut bytes);
+            let part = connections.share_part(bytes);
+            // Cache the new part, unless the response is stale or the cache is full.
+            if let Err(position) = position
+                && entry.is_current
+                && self.total_bytes + part.len() <= connections.memory_bytes_max()
+            {
+                entry
+                    .parts
+                    .insert(position, (start, Arc::clone(&part), next_index));
+                entry.owned_bytes += part.len();
+                self.total_bytes += part.len();
+            }
+            (part, next_index)
+        };
+        cursor.next_index = next_index;
+        Some(ListPart {
+            bytes,
+            is_first: start == 0,
+            is_last: next_index >= cursor.members.len(),
+        })
+    }
+
+    /// Creates a response for `members` and returns a cursor into it. `owned_bytes` is the memory that only this
+    /// response uses, which excludes the shared snapshot.
+    fn insert(
+        &mut self,
+        connections: &Connections,
+        members: Arc<AccountedSlice<Member>>,
+        owned_bytes: usize,
+    ) -> ListCursor {
+        if self.slots_by_key.len() >= CACHE_ENTRIES_MAX
+            || self.total_bytes + owned_bytes > connections.memory_bytes_max()
+        {
+            self.evict_unused(connections.now);
+        }
+        self.total_bytes += owned_bytes;
+        let members_guard = UsageGuard::new(&members);
+        let slot = self.entries.insert(CachedList {
+            members,
+            parts: Vec::new(),
+            owned_bytes,
+            reader_count: 1,
+            last_used: connections.now,
+            is_current: true,
+        });
+        ListCursor {
+            slot,
+            next_index: 0,
+            members: members_guard,
+        }
+    }
+
+    /// Makes a response available to identical requests.
+    fn publish(&mut self, cache_key: Box<[u8]>, slot: usize) {
+        // Two clients may have made the same request concurrently.
+        if let Some(replaced_slot) = self.slots_by_key.insert(cache_key, slot) {
+            self.evict(replaced_slot);
+        }
+    }
+
+    /// Opens a cursor into the cached response for `cache_key`, if there is one.
+    fn open_cached(&mut self, cache_key: &[u8]) -> Option<ListCursor> {
+        let slot = *self.slots_by_key.get(cache_key)?;
+        let entry = self.entries.get_mut(slot)?;
+        entry.reader_count += 1;
+        Some(ListCursor {
+            slot,
+            next_index: 0,
+            members: UsageGuard::new(&entry.members),
+        })
+    }
+
+    /// Closes a client's cursor. An evicted response is freed when its last cursor is closed.
+    pub(super) fn close(&mut self, now: Instant, cursor: &ListCursor) {
+        let slot = cursor.slot;
+        if let Some(entry) = self.entries.get_mut(slot) {
+            entry.reader_count -= 1;
+            entry.last_used = now;
+            if entry.reader_count == 0 && !entry.is_current {
+                self.entries.remove(slot);
+            }
+        }
+    }
+
+    /// Invalidates the cache if the member list has changed.
+    fn invalidate_if_stale<C: Cluster + ?Sized>(&mut self, cluster: &C) {
+        let version = cluster.members_version();
+        if self.version != version {
+            self.version = version;
+            (self.snapshot, self.unfiltered_response) = (None, None);
+            for slot in std::mem::take(&mut self.slots_by_key).into_values() {
+                self.evict(slot);
+            }
+        }
+    }
+
+    /// Evicts a response from the cache. Active readers can still finish it.
+    fn evict(&mut self, slot: usize) {
+        if let Some(entry) = self.entries.get_mut(slot) {
+            entry.is_current = false;
+            entry.parts = Vec::new();
+            self.total_bytes -= std::mem::take(&mut entry.owned_bytes);
+            if entry.reader_count == 0 {
+                self.entries.remove(slot);
+            }
+        }
+    }
+
+    /// Evicts responses that have not been used recently.
+    pub(crate) fn handle_timeout(&mut self, now: Instant) {
+        if let Some(cutoff) = now.checked_sub(CACHE_TTL) {
+            self.evict_unused(cutoff);
+        }
+    }
+
+    /// Evicts responses that have no readers and have not been used after `cutoff`.
+    fn evict_unused(&mut self, cutoff: Instant) {
+        let entries = &self.entries;
+        let is_unused = |slot| {
+            let entry: Option<&CachedList> = entries.get(slot);
+            entry.is_none_or(|entry| entry.reader_count == 0 && entry.last_used <= cutoff)
+        };
+        let unused_entries = self.slots_by_key.extract_if(|_, slot| is_unused(*slot));
+        for (_, slot) in unused_entries.collect::<Vec<_>>() {
+            self.evict(slot);
+        }
+        if self.entries.is_empty() {
+            (self.snapshot, self.unfiltered_response) = (None, None);
+        }
+    }
+}

@@ -1,0 +1,183 @@
+use std::collections::BTreeSet;
+use std::net::Ipv4Addr;
+use std::sync::Arc;
+
+use super::*;
+use crate::cluster::testing::Fleet;
+use crate::rpc::members::encode_list_part;
+use crate::sessions::{Peer, Service};
+use crate::wire::rpc::{MembersFilteredRequest, MembersResponse, Text, push_value};
+
+/// Returns a cluster of `n1` and `peer_count` other nodes.
+pub(crate) fn cluster(peer_count: usize) -> Fleet {
+    let mut cluster = Fleet::new("n1");
+    for index in 0..peer_count {
+        cluster.put(member(index));
+    }
+    cluster
+}
+
+pub(crate) fn member(index: usize) -> Member {
+    Member::alive(format!("node-{index:06}"), Ipv4Addr::LOCALHOST.into(), 7946)
+}
+
+fn request_by_name(pattern: &str) -> MembersFilteredRequest<'_> {
+    MembersFilteredRequest {
+        name: Text::new(pattern),
+        ..Default::default()
+    }
+}
+
+struct Fixture(Sessions);
+
+impl Fixture {
+    fn new() -> Self {
+        Self(Sessions::new(Instant::now(), Default::default(), Arc::default()).unwrap())
+    }
+
+    /// Connects a new client and starts its list.
+    fn begin_list(
+        &mut self,
+        cluster: &Fleet,
+        cache_key: &[u8],
+        filter: Option<MemberFilter>,
+    ) -> SessionId {
+        let Self(sessions) = self;
+        let (now, peer) = (sessions.now(), Peer::Unix(0));
+        let session = sessions.connections.accept(now, peer, Service::Rpc);
+        sessions.begin_list(cluster, RequestId { session, seq: 0 }, cache_key, filter);
+        session
+    }
+
+    /// Returns the number of event loop iterations that a request took, and the parts of its response.
+    fn fetch_list(
+        &mut self,
+        cluster: &Fleet,
+        request: &MembersFilteredRequest<'_>,
+    ) -> (usize, Result<Vec<SharedResponsePart>, FilterError>) {
+        let mut cache_key = Vec::new();
+        push_value(&mut cache_key, request);
+        let id = self.begin_list(cluster, &cache_key, MemberFilter::compile(request).ok());
+        let Self(sessions) = self;
+        let (mut iterations, mut parts) = (0, Ok(Vec::new()));
+        while sessions.member_lists.requester(id).is_some() {
+            iterations += 1;
+            while let Some(part) = sessions.next_list_part(cluster, id, encode_list_part) {
+                match part {
+                    Ok(part) => parts.as_mut().unwrap().push(part.bytes),
+                    Err(error) => parts = Err(error),
+                }
+            }
+        }
+        (iterations, parts)
+    }
+}
+
+#[test]
+fn cached_list_is_reused_until_a_member_changes() {
+    for peer_count in [1000, 5000] {
+        let (mut fixture, mut cluster) = (Fixture::new(), cluster(peer_count));
+        let request = request_by_name(r"node-\d*7|node-00.*");
+        let (uncached_iterations, first_parts) = fixture.fetch_list(&cluster, &request);
+        let first_parts = first_parts.unwrap();
+        let (cached_iterations, cached_parts) = fixture.fetch_list(&cluster, &request);
+        for (first_parts, cached_parts) in first_parts.iter().zip(cached_parts.unwrap()) {
+            assert!(Arc::ptr_eq(first_parts, &cached_parts));
+        }
+        assert!(
+            5 * cached_iterations < uncached_iterations,
+            "{cached_iterations}, {uncached_iterations}"
+        );
+
+        // This member's name ends in 7, so it matches the filter.
+        cluster.put(member(1_000_007));
+        let (_, changed_parts) = fixture.fetch_list(&cluster, &request);
+        assert_eq!(
+            member_names(&changed_parts.unwrap()).len(),
+            member_names(&first_parts).len() + 1
+        );
+    }
+}
+
+/// Returns the member names in a response.
+fn member_names(parts: &[SharedResponsePart]) -> BTreeSet<String> {
+    let bytes: Vec<u8> = parts.iter().flat_map(|part| part.to_vec()).collect();
+    let MembersResponse { members } = crate::util::msgpack::decode(&bytes).unwrap();
+    let names = members.iter().map(|member| member.name.to_string());
+    let unique_names: BTreeSet<_> = names.collect();
+    assert_eq!(unique_names.len(), members.len(), "duplicate members");
+    unique_names
+}
+
+#[test]
+fn list_cache_is_bounded_for_distinct_filters() {
+    let (mut fixture, cluster) = (Fixture::new(), cluster(3));
+    for index in 0..1200 {
+        let pattern = format!(r"\w{{{}}}-{index}", index % 100);
+        fixture
+            .fetch_list(&cluster, &request_by_name(&pattern))
+            .1
+            .unwrap();
+    }
+    // 256 is the cache's `CACHE_ENTRIES_MAX`.
+    assert!(fixture.0.member_lists.cache.entry_count() <= 256);
+}
+
+#[test]
+fn unused_cached_lists_expire_after_ttl() {
+    let (mut fixture, cluster) = (Fixture::new(), cluster(3000));
+    for pattern in ["node.*", "n1|node-.*", ""] {
+        fixture
+            .fetch_list(&cluster, &request_by_name(pattern))
+            .1
+            .unwrap();
+    }
+    let Fixture(sessions) = fixture;
+    let mut cache = sessions.member_lists.cache;
+    assert!(cache.entry_count() == 3 && cache.cached_bytes() > 100_000);
+    cache.handle_timeout(sessions.connections.now + std::time::Duration::from_secs(10));
+    assert_eq!((cache.entry_count(), cache.cached_bytes()), (0, 0));
+}
+
+#[test]
+fn expensive_filter_on_large_cluster_is_rejected() {
+    let (mut fixture, cluster) = (Fixture::new(), cluster(2000));
+    let expensive_pattern = "((a|b|[a-z0-9-]){0,20}){1,20}!";
+    let error = fixture
+        .fetch_list(&cluster, &request_by_name(expensive_pattern))
+        .1;
+    let error = error.expect_err("should exceed the budget").to_string();
+    assert!(error.starts_with("Failed to filter members: "), "{error}");
+    // Typical patterns are far below the limit.
+    for pattern in [r"\w+-\d+", ".{1,128}", "node-0.*|.*7", r"(?i)NODE-[\d]{6}"] {
+        let response = fixture.fetch_list(&cluster, &request_by_name(pattern)).1;
+        assert!(member_names(&response.unwrap()).len() > 200, "{pattern}");
+    }
+}
+
+#[test]
+fn list_ignores_member_changes_during_response() {
+    let (mut fixture, mut cluster) = (Fixture::new(), cluster(3000));
+    let initial_names = member_names(
+        &fixture
+            .fetch_list(&cluster, &request_by_name(""))
+            .1
+            .unwrap(),
+    );
+    let id = fixture.begin_list(&cluster, b"", None);
+    let mut parts = Vec::new();
+    for index in 0.. {
+        let part = fixture.0.next_list_part(&cluster, id, encode_list_part);
+        let part = part.expect("time slice should not have expired").unwrap();
+        parts.push(part.bytes);
+        if part.is_last {
+            break;
+        }
+        cluster.put(member(10_000 + index));
+        cluster.put(member(index).with_status(crate::model::MemberStatus::Failed));
+        // Meanwhile, another client requests the current members.
+        assert!(fixture.fetch_list(&cluster, &request_by_name("")).1.is_ok());
+    }
+    assert!(parts.len() > 3);
+    assert_eq!(member_names(&parts), initial_names);
+}

@@ -1,0 +1,75 @@
+//! A watchdog for queries and operations that the cluster fails to complete.
+//!
+//! A cluster backend is expected to complete both by itself. Clients have no timeout, however, so a faulty custom
+//! backend would block a client and all of its subsequent requests forever. If the cluster reports a result after
+//! the watchdog has fired, the result goes to the application, like any other output that no client is waiting for.
+
+use std::time::{Duration, Instant};
+
+use log::warn;
+
+use super::Sessions;
+use crate::cluster::{Cluster, Output};
+use crate::model::{ClusterError, OperationOutcome};
+
+/// How long the watchdog waits beyond the cluster's own time limit. Also the minimum interval between checks,
+/// because each check scans all pending work.
+const GRACE_PERIOD: Duration = Duration::from_secs(1);
+
+impl Sessions {
+    /// Returns the deadline for work that starts now and has the given time limit, and schedules a check for that
+    /// deadline. Work without a time limit has no deadline.
+    pub(super) fn arm_watchdog(&mut self, time_limit: Option<Duration>) -> Option<Instant> {
+        let deadline = self
+            .now()
+            .checked_add(time_limit?)?
+            .checked_add(GRACE_PERIOD)?;
+        let next_check = self
+            .next_watchdog_check
+            .map_or(deadline, |scheduled_check| scheduled_check.min(deadline));
+        self.next_watchdog_check = Some(next_check);
+        Some(deadline)
+    }
+
+    /// Times out overdue queries and operations. Returns the outputs that the cluster should have produced.
+    pub(crate) fn expire_overdue<C: Cluster>(&mut self, cluster: &mut C) -> Vec<Output> {
+        let now = self.now();
+        if self
+            .next_watchdog_check
+            .take_if(|deadline| *deadline <= now)
+            .is_none()
+        {
+            return Vec::new();
+        }
+        let queries = self.queries.deadlines();
+        let (queries, remaining_queries): (Vec<_>, Vec<_>) =
+            queries.partition(|(_, deadline)| *deadline <= now);
+        let operations = self.operations.iter();
+        let operations = operations.filter_map(|(id, pending)| Some((*id, pending.deadline?)));
+        let (operations, remaining_operations): (Vec<_>, Vec<_>) =
+            operations.partition(|(_, deadline)| *deadline <= now);
+        let query_deadlines = remaining_queries.into_iter().map(|(_, deadline)| deadline);
+        let next_check = query_deadlines
+            .chain(
+                remaining_operations
+                    .into_iter()
+                    .map(|(_, deadline)| deadline),
+            )
+            .min();
+        self.next_watchdog_check = next_check.map(|next_check| next_check.max(now + GRACE_PERIOD));
+        let time_limit = cluster.operation_timeout().unwrap_or_default();
+        let queries = queries.into_iter().map(|(query, _)| {
+            warn!("agent: The backend did not complete a query by its deadline");
+            Output::QueryDone { query }
+        });
+        let operations = operations.into_iter().map(|(operation_id, _)| {
+            cluster.cancel(now, operation_id);
+            let outcome = OperationOutcome::Done(Err(ClusterError::OperationTimedOut(time_limit)));
+            Output::Completed {
+                operation_id,
+                outcome,
+            }
+        });
+        queries.chain(operations).collect()
+    }
+}

@@ -1,0 +1,126 @@
+//! Cooperative time slicing for the event loop.
+//!
+//! A single event loop serves all clients and peers. **Loops over untrusted input process one item, then check whether their
+//! time slice ([`TimeSlice`]) has expired. Remaining work is deferred to the next event loop iteration.**
+//!
+//! Time slices are measured with a clock rather than estimated from costs. They only decide when to yield. Whether input is
+//! rejected depends on byte and count limits, which are the same on every host.
+
+use std::time::{Duration, Instant};
+
+/// Time slice per event loop iteration for each class of externally triggered work, such as packets, streams, all clients
+/// together, and expensive requests.
+pub const ITERATION_SLICE: Duration = Duration::from_millis(1);
+/// Time slice for a single client. Even if 100 clients send at full speed, a request from another client waits only
+/// a few milliseconds.
+pub const CLIENT_SLICE: Duration = Duration::from_micros(50);
+/// Simulated time that elapses per expiry check.
+const SIMULATED_ITEM_DURATION: Duration = Duration::from_micros(2);
+
+/// The time source for [time slices](TimeSlice). The event loop's owner injects it once, because the protocol cores never read the
+/// system clock directly.
+#[derive(Debug, Clone, Copy, Default)]
+pub enum Clock {
+    /// Advances by 2 µs per expiry check, which keeps simulations deterministic.
+    #[default]
+    Simulated,
+    /// A real clock, normally `Instant::now`.
+    Real(fn() -> Instant),
+}
+
+impl Clock {
+    /// Creates a time slice of the given length, which starts at the first expiry check.
+    pub const fn slice(self, duration: Duration) -> TimeSlice {
+        TimeSlice {
+            clock: self,
+            duration,
+            check_every: 1,
+            item_count: 0,
+            started_at: None,
+        }
+    }
+}
+
+/// A budget of time for which a task may run before it must yield to the event loop.
+#[derive(Debug, Clone, Copy)]
+pub struct TimeSlice {
+    clock: Clock,
+    duration: Duration,
+    check_every: u32,
+    /// Number of items processed so far, which equals the number of expiry checks.
+    item_count: u32,
+    /// When the real clock was first read. Always `None` with a simulated clock.
+    started_at: Option<Instant>,
+}
+
+impl TimeSlice {
+    /// Reads the clock only once per `item_count` items. Use this for items that take less than 2 µs.
+    #[must_use]
+    pub const fn check_every(self, item_count: u32) -> Self {
+        Self {
+            check_every: item_count,
+            ..self
+        }
+    }
+
+    /// Starts the time slice now instead of at the first expiry check, unless it has already started. Use this when a single
+    /// item may be expensive.
+    #[must_use]
+    pub fn started(self) -> Self {
+        let started_at = match self.clock {
+            Clock::Simulated => None,
+            Clock::Real(now) => Some(self.started_at.unwrap_or_else(now)),
+        };
+        Self { started_at, ..self }
+    }
+
+    /// Counts one processed item and returns whether the time slice has expired. Call this after each item rather
+    /// than before it, so that every event loop iteration makes progress.
+    pub fn is_expired(&mut self) -> bool {
+        self.item_count += 1;
+        if !self.item_count.is_multiple_of(self.check_every) {
+            return false;
+        }
+        match self.clock {
+            Clock::Simulated => SIMULATED_ITEM_DURATION * self.item_count >= self.duration,
+            Clock::Real(now) => {
+                let now = now();
+                now.saturating_duration_since(*self.started_at.get_or_insert(now)) >= self.duration
+            }
+        }
+    }
+}
+
+/// A clock that sleeps on every read, so that any work overruns its time slice.
+#[cfg(test)]
+pub(crate) fn slow_clock() -> Instant {
+    std::thread::sleep(2 * ITERATION_SLICE);
+    Instant::now()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn time_slice_starts_lazily_and_expires() {
+        // The slice starts at the first check, so the second item runs regardless of how long the first took.
+        let mut slice = Clock::Real(slow_clock).slice(Duration::from_millis(1));
+        assert_eq!([slice.is_expired(), slice.is_expired()], [false, true]);
+        let mut slice = Clock::Real(slow_clock)
+            .slice(Duration::from_millis(1))
+            .started();
+        assert!(slice.is_expired());
+        let mut slice = Clock::Real(slow_clock).slice(Duration::ZERO).check_every(4);
+        assert_eq!(
+            [(); 5].map(|()| slice.is_expired()),
+            [false, false, false, true, false]
+        );
+    }
+
+    #[test]
+    fn simulated_time_slice_counts_items() {
+        let mut slice = Clock::Simulated.slice(Duration::from_micros(10)).started();
+        assert_eq!((1..).find(|_| slice.is_expired()), Some(5));
+    }
+}

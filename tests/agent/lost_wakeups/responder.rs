@@ -1,0 +1,95 @@
+//! A fake node that responds to mDNS questions on the loopback interface. Unlike a real agent, it lets the test
+//! choose when the response is sent.
+
+use std::net::{Ipv4Addr, SocketAddr, UdpSocket};
+
+use simple_dns::rdata::{A, RData, SRV};
+use simple_dns::{CLASS, Name, Packet, PacketFlag, ResourceRecord};
+use socket2::{Domain, Socket, Type};
+
+use crate::common::TEST_TIMEOUT;
+
+const MDNS_GROUP: Ipv4Addr = Ipv4Addr::new(224, 0, 0, 251);
+const MDNS_PORT: u16 = 5353;
+const TTL_SECONDS: u32 = 120;
+
+/// Listens for the mDNS discovery questions of one cluster.
+pub(super) struct MdnsResponder {
+    socket: UdpSocket,
+    service_name: String,
+}
+
+impl MdnsResponder {
+    /// Joins the mDNS group on loopback, sharing the port with the agent under test.
+    pub(super) fn new(cluster: &str) -> Self {
+        let socket =
+            Socket::new(Domain::IPV4, Type::DGRAM, None).expect("failed to create a socket");
+        socket.set_reuse_address(true).expect("an option");
+        socket.set_reuse_port(true).expect("an option");
+        socket
+            .bind(&SocketAddr::from((MDNS_GROUP, MDNS_PORT)).into())
+            .expect("failed to bind the mDNS port");
+        socket
+            .join_multicast_v4(&MDNS_GROUP, &Ipv4Addr::LOCALHOST)
+            .expect("failed to join the mDNS group");
+        socket
+            .set_read_timeout(Some(TEST_TIMEOUT))
+            .expect("failed to set the read timeout");
+        Self {
+            socket: socket.into(),
+            service_name: format!("_serf_{cluster}._tcp.local"),
+        }
+    }
+
+    /// Waits for a discovery question. Returns the address to respond to.
+    pub(super) fn wait_for_question(&self) -> SocketAddr {
+        let service_name = Name::new_unchecked(&self.service_name);
+        let mut buffer = [0; 9000];
+        loop {
+            let (len, from) = self
+                .socket
+                .recv_from(&mut buffer)
+                .expect("no mDNS question arrived");
+            let Ok(packet) = Packet::parse(&buffer[..len]) else {
+                continue;
+            };
+            let is_for_service = packet
+                .questions
+                .iter()
+                .any(|question| question.qname == service_name);
+            if is_for_service && !packet.has_flags(PacketFlag::RESPONSE) {
+                return from;
+            }
+        }
+    }
+
+    /// Sends SRV and A records that advertise a node at `port` of the loopback address.
+    pub(super) fn respond(&self, to: SocketAddr, port: u16) {
+        let instance = format!("other.{}", self.service_name);
+        let instance = Name::new_unchecked(&instance);
+        let host = Name::new_unchecked("other.local");
+        let mut packet = Packet::new_reply(0);
+        packet.set_flags(PacketFlag::RESPONSE);
+        let srv_record = SRV {
+            priority: 0,
+            weight: 0,
+            port,
+            target: host.clone(),
+        };
+        let a_record = A::from(Ipv4Addr::LOCALHOST);
+        packet.answers = [
+            (instance, RData::SRV(srv_record)),
+            (host, RData::A(a_record)),
+        ]
+        .map(|(name, data)| ResourceRecord::new(name, CLASS::IN, TTL_SECONDS, data))
+        .into();
+        self.socket
+            .send_to(
+                &packet
+                    .build_bytes_vec()
+                    .expect("failed to encode the response"),
+                to,
+            )
+            .expect("failed to send the response");
+    }
+}

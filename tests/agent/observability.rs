@@ -1,0 +1,270 @@
+//! Tests of the interfaces through which operators observe an agent: JSON logs, Prometheus and statsd metrics, and
+//! `sd_notify` messages to the service manager.
+
+use std::collections::BTreeSet;
+use std::io::{Read, Write};
+use std::net::{TcpStream, UdpSocket};
+use std::os::unix::net::UnixDatagram;
+use std::process::{Command, Stdio};
+
+use crate::common::agent::{Agent, AgentKind, LaunchOptions, free_port};
+use crate::common::{prerequisites, wait_for};
+
+#[test]
+fn log_json_writes_one_object_per_line() {
+    let agent = Agent::start(AgentKind::Serfling, &["-log-json", "-log-level=debug"]);
+    let mut client = agent.connect();
+    client.user_event("odd \"name\"", b"", false).unwrap();
+    wait_for("the event is logged", || agent.log().contains("odd"));
+    let mut line_count = 0;
+    for line in agent.log().lines() {
+        let object: serde_json::Value = serde_json::from_str(line).unwrap();
+        for field in ["time", "level", "message"] {
+            assert!(object[field].is_string(), "{line}");
+        }
+        line_count += 1;
+    }
+    assert!(line_count > 10);
+    let log = agent.log();
+    for message in ["Serf agent running!", "Node name: 'n1'"] {
+        assert!(log.contains(&format!("\"message\":\"{message}\"")), "{log}");
+    }
+}
+
+/// Sends a raw HTTP request to `port` and reads the response until the agent closes the connection.
+fn http_request(port: u16, request: &str) -> String {
+    let mut stream = TcpStream::connect(("127.0.0.1", port)).unwrap();
+    stream
+        .set_read_timeout(Some(crate::common::TEST_TIMEOUT))
+        .unwrap();
+    stream.write_all(request.as_bytes()).unwrap();
+    let mut response = String::new();
+    let _ = stream.read_to_string(&mut response);
+    response
+}
+
+/// Checks that each metric has help text, and runs promtool to check the format, names, types and units.
+fn assert_prometheus_conventions(exposition: &str) {
+    for line in exposition.lines() {
+        if let Some(name) = line
+            .strip_prefix("# TYPE ")
+            .and_then(|rest| rest.split(' ').next())
+        {
+            assert!(
+                exposition.contains(&format!("# HELP {name} ")),
+                "{name} has no description"
+            );
+        }
+    }
+    let mut promtool = Command::new(prerequisites::find_binary("promtool"))
+        .args(["check", "metrics"])
+        .stdin(Stdio::piped())
+        .stderr(Stdio::piped())
+        .spawn()
+        .unwrap();
+    let mut input = promtool.stdin.take().unwrap();
+    input.write_all(exposition.as_bytes()).unwrap();
+    drop(input);
+    let output = promtool.wait_with_output().unwrap();
+    assert!(
+        output.status.success(),
+        "{}",
+        String::from_utf8_lossy(&output.stderr)
+    );
+}
+
+#[test]
+#[ignore = "needs promtool"]
+fn alert_rules_fire_on_lost_events() {
+    let tests = concat!(
+        env!("CARGO_MANIFEST_DIR"),
+        "/dist/prometheus/serfling.rules.test.yml"
+    );
+    let output = prerequisites::command(&["promtool", "test", "rules", tests])
+        .output()
+        .unwrap();
+    assert!(output.status.success(), "{output:?}");
+}
+
+#[test]
+#[ignore = "needs promtool"]
+fn metrics_follow_prometheus_conventions() {
+    let port = free_port();
+    let metrics_flag = format!("-metrics-addr=127.0.0.1:{port}");
+    let agent = Agent::start(
+        AgentKind::Serfling,
+        &[&metrics_flag, "-event-handler=user=exit 1"],
+    );
+    let mut client = agent.connect();
+    client.user_event("x", b"", false).unwrap();
+    // Idle connections must not block other clients.
+    let idle_connections: Vec<_> = (0..40)
+        .map(|_| TcpStream::connect(("127.0.0.1", port)).unwrap())
+        .collect();
+    let mut response = String::new();
+    wait_for("the handler has failed", || {
+        response = http_request(
+            port,
+            "GET /metrics HTTP/1.1\r\nHost: 127.0.0.1\r\nConnection: close\r\n\r\n",
+        );
+        response.contains("serfling_handlers_failed_total 1")
+    });
+    drop(idle_connections);
+    let (head, body) = response.split_once("\r\n\r\n").unwrap();
+    assert!(head.starts_with("HTTP/1.1 200 OK"));
+    let value = |sample: &str| -> f64 {
+        let value = |line: &str| line.strip_prefix(sample)?.strip_prefix(' ')?.parse().ok();
+        let value = body.lines().find_map(value);
+        value.unwrap_or_else(|| panic!("{sample}: {body}"))
+    };
+    assert_eq!(value(r#"serfling_members{status="alive"}"#), 1.0);
+    assert_eq!(value(r#"serfling_members{status="failed"}"#), 0.0);
+    assert_eq!(value("serfling_serf_event_lamport_time"), 2.0);
+    assert_eq!(value("serfling_serf_encrypted"), 0.0);
+    // The count includes HTTP connections that have not sent a request yet.
+    assert!(value("serfling_rpc_clients") >= 1.0);
+    assert!(value("serfling_rpc_requests_total") >= 1.0);
+    assert!(value("process_resident_memory_bytes") > 1e6);
+    assert!(value("process_cpu_seconds_total") > 0.0);
+    assert!(value("process_start_time_seconds") > 1.7e9);
+    assert!(value("process_max_fds") >= 64.0);
+    assert_eq!(value("serfling_process_log_lines_lost_total"), 0.0);
+    let version = env!("CARGO_PKG_VERSION");
+    let build_info = format!("serfling_build_info{{version=\"{version}\"}}");
+    assert_eq!(value(&build_info), 1.0);
+    for name in ["outage", "snapshot_missing", "suspects", "tombstones"] {
+        assert_eq!(value(&format!("serfling_gossip_{name}")), 0.0);
+    }
+    // These counters can have any value. `value` panics if a sample is missing.
+    for name in ["packets_in", "probe_acks", "queue_drops"] {
+        value(&format!("serfling_gossip_{name}_total"));
+    }
+    for name in [
+        "dropped_events",
+        "dropped_lines",
+        "dropped_responses",
+        "events",
+    ] {
+        value(&format!("serfling_rpc_{name}_total"));
+    }
+    assert_eq!(value(r#"serfling_member_up{member="n1"}"#), 1.0);
+    for name in ["handlers_duration", "loop_turn", "gossip_probe_round_trip"] {
+        let type_line = format!("# TYPE serfling_{name}_seconds histogram\n");
+        assert!(body.contains(&type_line), "{name}");
+    }
+    assert_prometheus_conventions(body);
+    assert!(http_request(port, "GET / HTTP/1.0\r\n\r\n").starts_with("HTTP/1.1 404"));
+    assert!(http_request(port, &"x".repeat(20_000)).starts_with("HTTP/1.1 431"));
+}
+
+#[test]
+fn service_manager_is_notified_of_ready_and_stopping() {
+    let dir = tempfile::tempdir().unwrap();
+    let socket_path = dir.path().join("notify");
+    let notify_socket = UnixDatagram::bind(&socket_path).unwrap();
+    notify_socket
+        .set_read_timeout(Some(crate::common::TEST_TIMEOUT))
+        .unwrap();
+    let environment = LaunchOptions {
+        shell_prelude: &format!("export NOTIFY_SOCKET={}", socket_path.display()),
+        ..LaunchOptions::default()
+    };
+    let (agent_dir, ports) = (tempfile::tempdir().unwrap(), (free_port(), free_port()));
+    let mut agent =
+        Agent::start_with_options(agent_dir, AgentKind::Serfling, &[], environment, ports);
+    let mut buffer = [0; 100];
+    let mut receive = || {
+        let len = notify_socket.recv(&mut buffer).unwrap();
+        String::from_utf8_lossy(&buffer[..len]).into_owned()
+    };
+    assert_eq!(receive(), "READY=1");
+    agent.signal(rustix::process::Signal::INT);
+    assert_eq!(receive(), "STOPPING=1");
+    assert_eq!(agent.wait_for_exit().code(), Some(0));
+}
+
+#[test]
+#[ignore = "needs serf"]
+fn statsd_metric_names_match_serf() {
+    let mut names_by_kind = Vec::new();
+    for kind in AgentKind::BOTH {
+        let collector = UdpSocket::bind("127.0.0.1:0").unwrap();
+        collector
+            .set_read_timeout(Some(crate::common::TEST_TIMEOUT))
+            .unwrap();
+        let addr = collector.local_addr().unwrap();
+        let config = format!(r#"{{"statsd_addr": "{addr}"}}"#);
+        let agent = Agent::start_with_config(kind, &[], Some(&config));
+        let mut client = agent.connect();
+        client.user_event("deploy", b"", false).unwrap();
+        let expected_names = [
+            "serf-agent.serf.member.join",
+            "serf-agent.serf.events",
+            "serf-agent.serf.events.deploy",
+            "serf-agent.agent.ipc.accept",
+            "serf-agent.agent.ipc.command",
+        ];
+        let mut received_names = BTreeSet::new();
+        let mut buffer = [0; 4096];
+        while !expected_names
+            .iter()
+            .all(|name| received_names.contains(*name))
+        {
+            let len = collector.recv(&mut buffer).unwrap();
+            let text = String::from_utf8_lossy(&buffer[..len]).into_owned();
+            for line in text.lines().filter(|line| line.ends_with("|c")) {
+                let (name, value) = line.split_once(':').unwrap();
+                assert!(value.trim_end_matches("|c").parse::<f64>().unwrap() > 0.0);
+                received_names.insert(name.to_owned());
+            }
+        }
+        names_by_kind.push(received_names);
+    }
+    println!(
+        "the reference's: {:?}, ours: {:?}",
+        names_by_kind[0], names_by_kind[1]
+    );
+}
+
+#[test]
+fn joining_only_the_local_node_is_reported() {
+    const SELF_JOIN_NOTICE: &str = "The join reached only this node itself";
+    for flag in ["-join", "-retry-join"] {
+        let (rpc_port, gossip_port) = (free_port(), free_port());
+        let address = format!("127.0.0.1:{gossip_port}");
+        let agent = Agent::start_on_ports(
+            AgentKind::Serfling,
+            &[&format!("{flag}={address}")],
+            (rpc_port, gossip_port),
+        );
+        wait_for("the self-join notice", || {
+            agent.log().contains(SELF_JOIN_NOTICE)
+        });
+        assert!(
+            agent
+                .log()
+                .contains("Join completed. Synced with 1 initial agents")
+        );
+        let run_join =
+            || crate::common::cli::run(AgentKind::Serfling, rpc_port, &["join", &address]);
+        let output = run_join();
+        let warning = String::from_utf8_lossy(&output.stderr);
+        assert!(
+            output.status.success() && warning.contains("reached only itself"),
+            "{output:?}"
+        );
+
+        let peer = Agent::start(
+            AgentKind::Serfling,
+            &["-node=n2", &format!("{flag}={address}")],
+        );
+        wait_for("the join", || peer.log().contains("Join completed"));
+        // Use an event as a barrier: once it is logged, any notice about the join would have been logged too.
+        peer.connect().user_event("marker", b"", false).unwrap();
+        wait_for("the marker event is logged", || {
+            peer.log().contains("marker")
+        });
+        assert!(!peer.log().contains(SELF_JOIN_NOTICE), "{}", peer.log());
+        wait_for("the join no longer warns", || run_join().stderr.is_empty());
+    }
+}

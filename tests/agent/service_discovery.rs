@@ -1,0 +1,174 @@
+//! Tests service discovery over DNS and HTTP with real clients: `dig`, `host`, dnspython, HAProxy and Prometheus.
+
+use std::net::TcpListener;
+use std::process::{Command, Stdio};
+
+use crate::common::agent::{Agent, AgentKind, free_port};
+use crate::common::namespace::{Namespace, NamespacedAgent};
+use crate::common::{ChildGuard, prerequisites, wait_for};
+
+/// Runs a tool from Debian's bind9-dnsutils and returns its output.
+fn run_dns_tool(tool: &str, arguments: &str) -> String {
+    let mut command = Command::new(prerequisites::find_binary(tool));
+    let output = command.args(arguments.split(' ')).output().unwrap();
+    String::from_utf8_lossy(&output.stdout).into_owned()
+}
+
+/// Runs `dig +short` against the given port and returns the records, sorted.
+fn dig(port: u16, arguments: &str) -> Vec<String> {
+    let output = run_dns_tool("dig", &format!("-p {port} +short {arguments}"));
+    let mut lines: Vec<String> = output.lines().map(str::to_owned).collect();
+    lines.sort();
+    lines
+}
+
+#[test]
+#[ignore = "needs serf"]
+fn dns_resolves_members_until_they_fail() {
+    let port = free_port();
+    let dns_flag = format!("-dns-addr=127.0.0.1:{port}");
+    let shared_flags = ["-tag=role=web", "-tag=port=80", "-profile=local"];
+    let agent = Agent::start(
+        AgentKind::Serfling,
+        &[&shared_flags[..], &[&*dns_flag]].concat(),
+    );
+    let mut peer = Agent::join_with(AgentKind::GoSerf, &agent, "web2", &shared_flags);
+    wait_for("the peer joins", || {
+        agent.log().contains("EventMemberJoin: web2")
+    });
+    let expected_records = ["1 1 80 n1.node.serf.", "1 1 80 web2.node.serf."];
+    for transport in ["+notcp", "+tcp", "+noedns"] {
+        let resolved = dig(
+            port,
+            &format!("@127.0.0.1 {transport} web.role.tag.serf SRV"),
+        );
+        assert_eq!(resolved, expected_records, "{transport}");
+    }
+    assert_eq!(dig(port, "@127.0.0.1 WEB2.node.serf"), ["127.0.0.1"]);
+    let python_script = format!(
+        "import dns.resolver as d; r = d.Resolver(configure=False); r.nameservers, r.port = ['127.0.0.1'], {port}; \
+         print(*sorted(str(a.target) for a in r.resolve('web.role.tag.serf', 'SRV')))"
+    );
+    let resolved = Command::new(prerequisites::find_binary("python-clients"))
+        .args(["-c", &python_script])
+        .output()
+        .unwrap();
+    assert_eq!(
+        String::from_utf8_lossy(&resolved.stdout),
+        "n1.node.serf. web2.node.serf.\n"
+    );
+    let host_output = run_dns_tool("host", &format!("-p {port} web2.node.serf 127.0.0.1"));
+    assert!(
+        host_output.contains("web2.node.serf has address 127.0.0.1"),
+        "{host_output}"
+    );
+
+    // The record must be gone at the first lookup after the agent detects the failure.
+    peer.child.kill().unwrap();
+    wait_for("the peer is declared failed", || {
+        agent.log().contains("EventMemberFailed: web2")
+    });
+    let response = run_dns_tool("dig", &format!("-p {port} @127.0.0.1 web2.node.serf"));
+    assert!(response.contains("status: NXDOMAIN"), "{response}");
+    assert_eq!(
+        dig(port, "@127.0.0.1 web.role.tag.serf SRV"),
+        expected_records[..1]
+    );
+}
+
+#[test]
+#[ignore = "needs dig"]
+fn dns_wildcard_bind_is_dual_stack_and_warns() {
+    let port = free_port();
+    let dns_flag = format!("-dns-addr=0.0.0.0:{port}");
+    let agent = Agent::start(AgentKind::Serfling, &[&*dns_flag, "-dns-domain=home.arpa"]);
+    assert!(
+        agent.log().contains("anyone who can connect can read"),
+        "{}",
+        agent.log()
+    );
+    let has_ipv6 = TcpListener::bind("[::1]:0").is_ok();
+    for server in ["127.0.0.1", "::1"].iter().take(1 + usize::from(has_ipv6)) {
+        for transport in ["+notcp", "+tcp"] {
+            let resolved = dig(port, &format!("@{server} {transport} n1.node.home.arpa"));
+            assert_eq!(resolved, ["127.0.0.1"], "{server} {transport}");
+        }
+    }
+}
+
+/// A Python script that prints the page at a URL.
+const HTTP_GET_SCRIPT: &str =
+    "import sys, urllib.request as u; print(u.urlopen(sys.argv[1], timeout=5).read().decode())";
+
+/// Runs HAProxy and Prometheus with the configurations from `docs/dns.md` and `docs/http.md`.
+#[test]
+#[ignore = "needs namespaces"]
+fn haproxy_and_prometheus_find_members() {
+    let namespace = Namespace::new();
+    namespace.add_interface("lan");
+    let dir = tempfile::tempdir().unwrap();
+    let start_member = |number: u8, extra_flags: &str| {
+        namespace.ip(&format!("address add 10.7.0.{number}/24 dev lan"));
+        let flags = format!(
+            "-node=web{number} -bind=10.7.0.{number} -metrics-addr=10.7.0.{number} -tag=role=web -tag=port=9946 \
+             -profile=local {extra_flags}"
+        );
+        let flags: Vec<&str> = flags.split_whitespace().collect();
+        let mut agent = NamespacedAgent::start(&namespace, AgentKind::Serfling, &flags);
+        assert!(agent.wait_until_serving(), "{}", agent.log());
+        agent
+    };
+    let first_agent = start_member(1, "-dns-addr=127.0.0.1 -http-addr=127.0.0.1");
+    let _second_agent = start_member(
+        2,
+        "-retry-join=10.7.0.1 -retry-interval=1s -rpc-addr=127.0.0.1:7474",
+    );
+    first_agent.wait_for_log("EventMemberJoin: web2");
+
+    // Starts a service whose configuration is the first code block of `language` in a documentation page. The block
+    // is saved to a file named after the language.
+    let start_documented_service = |docs: &str, language: &str, command_line: &[&str]| {
+        let (_, config_block) = docs.split_once(&format!("```{language}\n")).unwrap();
+        std::fs::write(
+            dir.path().join(language),
+            config_block.split("```").next().unwrap(),
+        )
+        .unwrap();
+        let log = std::fs::File::create(dir.path().join("log")).unwrap();
+        let mut command = namespace.command(command_line);
+        command.current_dir(dir.path()).stdin(Stdio::null());
+        command.stdout(log.try_clone().unwrap()).stderr(log);
+        ChildGuard(command.spawn().unwrap())
+    };
+    let http_get = |url: &str| {
+        let output = namespace
+            .command(&["python3", "-c", HTTP_GET_SCRIPT, url])
+            .output()
+            .unwrap();
+        String::from_utf8_lossy(&output.stdout).into_owned()
+    };
+    let haproxy_command = ["haproxy", "-db", "-f", "haproxy"];
+    let _haproxy = start_documented_service(
+        include_str!("../../docs/dns.md"),
+        "haproxy",
+        &haproxy_command,
+    );
+    wait_for("HAProxy forwards a request", || {
+        http_get("http://127.0.0.1:8080/metrics").contains("serfling_members")
+    });
+    let prometheus_command = [
+        "prometheus",
+        "--config.file=yaml",
+        "--web.listen-address=127.0.0.1:9090",
+    ];
+    let _prometheus = start_documented_service(
+        include_str!("../../docs/http.md"),
+        "yaml",
+        &prometheus_command,
+    );
+    wait_for("Prometheus discovers both members", || {
+        let targets = http_get("http://127.0.0.1:9090/api/v1/targets");
+        let has_target = |number| targets.contains(&format!("http://10.7.0.{number}:9946/metrics"));
+        has_target(1) && has_target(2) && targets.contains(r#""instance":"web2""#)
+    });
+}

@@ -1,0 +1,121 @@
+//! A bystander is a well-behaved client that measures the agent's response latency during an attack.
+//!
+//! On a busy machine, most of the wall-clock latency can be time spent waiting for a CPU. The kernel reports that
+//! run queue time in `/proc/<pid>/schedstat`, and the bystander subtracts it to isolate the delay that the agent
+//! itself causes.
+
+use std::fs;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::thread::JoinHandle;
+use std::time::{Duration, Instant};
+
+use crate::case::latency_limit;
+use crate::common::agent::Agent;
+use crate::common::raw::map;
+
+/// Pause between two requests.
+const REQUEST_INTERVAL: Duration = Duration::from_millis(1);
+/// Minimum number of requests, even if the attack finishes sooner.
+const REQUESTS_MIN: u32 = 20;
+const RESPONSE_TIMEOUT: Duration = Duration::from_secs(20);
+
+/// The latencies that a bystander has observed.
+#[derive(Debug, Clone, Copy, Default)]
+pub(crate) struct ObservedLatency {
+    /// The worst response latency, excluding time during which the agent or the bystander was runnable but not scheduled.
+    pub(crate) worst_adjusted: Duration,
+    /// The worst wall-clock latency.
+    pub(crate) worst_wall_clock: Duration,
+    /// Whether every request got a response.
+    pub(crate) all_served: bool,
+}
+
+impl ObservedLatency {
+    /// Whether every request got a response within the latency limit.
+    pub(crate) fn is_within_limit(&self) -> bool {
+        self.all_served && self.worst_adjusted <= latency_limit()
+    }
+}
+
+/// A client with its own connection and thread that sends requests in a loop.
+pub(crate) struct Bystander {
+    stop_flag: Arc<AtomicBool>,
+    request_loop: JoinHandle<ObservedLatency>,
+}
+
+impl Bystander {
+    /// Starts a bystander that repeats a cheap RPC request, `get-coordinate`.
+    pub(crate) fn start_rpc(agent: &Agent) -> Self {
+        let mut client = agent.raw_client();
+        Self::request_loop(agent, move || {
+            client.send("get-coordinate", Some(map([("Node", "n1".into())])));
+            let header = client.try_read(RESPONSE_TIMEOUT);
+            header.is_some() && client.try_read(RESPONSE_TIMEOUT).is_some()
+        })
+    }
+
+    /// Starts a bystander that calls `send_request`, which makes one request and returns whether it got a response.
+    pub(crate) fn request_loop(
+        agent: &Agent,
+        send_request: impl FnMut() -> bool + Send + 'static,
+    ) -> Self {
+        let stop_flag = Arc::new(AtomicBool::new(false));
+        let agent_schedstat_path = format!("/proc/{}/schedstat", agent.child.id());
+        let request_loop = std::thread::spawn({
+            let stop_flag = Arc::clone(&stop_flag);
+            move || measure_latency(send_request, &agent_schedstat_path, &stop_flag)
+        });
+        Self {
+            stop_flag,
+            request_loop,
+        }
+    }
+
+    /// Stops the request loop and returns the latencies that it observed.
+    pub(crate) fn finish(self) -> ObservedLatency {
+        self.stop_flag.store(true, Ordering::Relaxed);
+        self.request_loop.join().unwrap()
+    }
+}
+
+fn measure_latency(
+    mut send_request: impl FnMut() -> bool,
+    agent_schedstat_path: &str,
+    stop_flag: &AtomicBool,
+) -> ObservedLatency {
+    let mut latency = ObservedLatency {
+        all_served: true,
+        ..ObservedLatency::default()
+    };
+    // The total time that the agent and this thread have spent runnable but waiting for a CPU.
+    let run_queue_time = || {
+        read_schedstat(agent_schedstat_path)[1] + read_schedstat("/proc/thread-self/schedstat")[1]
+    };
+    let mut request_count = 0;
+    while request_count < REQUESTS_MIN || !stop_flag.load(Ordering::Relaxed) {
+        request_count += 1;
+        let initial_run_queue_time = run_queue_time();
+        let sent_at = Instant::now();
+        let got_response = send_request();
+        let wall_clock = sent_at.elapsed();
+        let adjusted =
+            wall_clock.saturating_sub(run_queue_time().saturating_sub(initial_run_queue_time));
+        latency.worst_adjusted = latency.worst_adjusted.max(adjusted);
+        latency.worst_wall_clock = latency.worst_wall_clock.max(wall_clock);
+        if !got_response {
+            latency.all_served = false;
+            break;
+        }
+        std::thread::sleep(REQUEST_INTERVAL);
+    }
+    latency
+}
+
+/// Reads the CPU time and the run queue time, in that order, from the `schedstat` file of a process or thread. Both
+/// are zero if the file cannot be read.
+pub(crate) fn read_schedstat(path: &str) -> [Duration; 2] {
+    let text = fs::read_to_string(path).unwrap_or_default();
+    let mut nanos = text.split_whitespace().map_while(|text| text.parse().ok());
+    [(); 2].map(|()| Duration::from_nanos(nanos.next().unwrap_or_default()))
+}

@@ -1,0 +1,696 @@
+//! Attacks by a non-member on an unencrypted gossip port.
+//!
+//! Without encryption, anyone who can reach the port can send valid memberlist and Serf messages. The cases try to
+//! stall the agent or exhaust its memory with expensive query filters, decompression bombs, huge push/pull states,
+//! spoofed members and malformed packets.
+
+use std::io::Write;
+use std::net::{TcpStream, UdpSocket};
+use std::time::Duration;
+
+use rmpv::Value;
+
+use crate::case::AttackCase;
+use crate::cluster::{AttackCluster, hold_open, unique_id};
+use crate::common::raw::{encode, map};
+use crate::wire::{
+    ACK, ALIVE, DEAD, INDIRECT_PING, JOIN, LEAVE, NACK, PING, QUERY, Query, SUSPECT, alive,
+    compound, compressed, event, frame_for_stream, intent, list, message, node_state, ping,
+    push_pull, relay, response, retained_event, serf_message, serf_state, suspect_or_dead,
+    tag_filter,
+};
+
+/// A port without a listener.
+const CLOSED_PORT: u16 = 9;
+const MIB: usize = 1024 * 1024;
+
+pub(crate) const CASES: &[AttackCase] = &[
+    AttackCase {
+        name: "a query with 33 filters that are dear",
+        retained_mib_max: 0,
+        attack: send_expensive_queries,
+    },
+    AttackCase {
+        // The pattern is too large to compile, so the agent must reject it cheaply.
+        name: "a packet with 692 queries that all have a filter to refuse",
+        retained_mib_max: 0,
+        attack: |cluster| cluster.send_packets([packet_of_queries("(.{99}){99}")]),
+    },
+    AttackCase {
+        name: "a packet with 692 queries that all have a filter to compile",
+        retained_mib_max: 0,
+        attack: |cluster| cluster.send_packets([packet_of_queries(r"\w{300}|")]),
+    },
+    AttackCase {
+        name: "2000 queries, each with a new filter",
+        retained_mib_max: 0,
+        attack: |cluster| {
+            let query = |i: u32| {
+                let filter = tag_filter(&format!("\\w{{200}}{i}-{}", unique_id()));
+                filtered_query(cluster, i, vec![filter; 4])
+            };
+            cluster.send_packets((0..2000).map(query));
+        },
+    },
+    AttackCase {
+        name: "16,384 queries that last for centuries",
+        // Received queries are kept for an hour, so that clients can still respond.
+        retained_mib_max: 8,
+        attack: |cluster| {
+            let query = |i| {
+                let mut query = unfiltered_query(cluster, i);
+                query.timeout_nanos = i64::MAX;
+                query.encode()
+            };
+            cluster.send_packets((0..16_384).map(query));
+        },
+    },
+    AttackCase {
+        // Dead messages about the victim with incarnation numbers near `u32::MAX`, which leave little or no room for
+        // a refutation.
+        name: "deaths in the last incarnations",
+        retained_mib_max: 0,
+        attack: |cluster| {
+            let dead_message = |offset| suspect_or_dead(DEAD, "n1", "x", u32::MAX - offset);
+            cluster.send_packets((0..200).map(|i| dead_message(i % 3)));
+        },
+    },
+    AttackCase {
+        name: "5000 suspicions and deaths of all",
+        retained_mib_max: 0,
+        attack: |cluster| {
+            let failure_claim = |i: u32| {
+                let kind = if i.is_multiple_of(2) { SUSPECT } else { DEAD };
+                let node = ["n1", "p1", "p2"][(i % 3) as usize];
+                suspect_or_dead(kind, node, "x", i / 50)
+            };
+            cluster.send_packets((0..5000).map(failure_claim));
+        },
+    },
+    AttackCase {
+        name: "8 states of 7 MB of events",
+        // Recent events are retained for joining nodes.
+        retained_mib_max: 2,
+        attack: |cluster| {
+            for _ in 0..8 {
+                let events = (0..512).map(|ltime| {
+                    let payload = vec![b'x'; 14_000];
+                    (
+                        10_000 + ltime,
+                        list([retained_event(&format!("e{ltime}"), &payload)]),
+                    )
+                });
+                let state = serf_state(Vec::new(), list::<Value>([]), events.collect());
+                cluster.send_stream(&push_pull(&[], &state));
+            }
+        },
+    },
+    AttackCase {
+        name: "a state of 100,000 nodes",
+        retained_mib_max: 0,
+        attack: |cluster| {
+            let nodes = (0..100_000).map(|i| node_state(&format!("many{i}"), CLOSED_PORT, 1, 3));
+            cluster.send_stream(&push_pull(&nodes.collect::<Vec<_>>(), b""));
+        },
+    },
+    AttackCase {
+        // A push/pull whose Serf state refers only to unknown members.
+        name: "a state of 200,000 names that nobody has",
+        retained_mib_max: 0,
+        attack: |cluster| {
+            let status_ltimes = (0..200_000).map(|i| (format!("name{i}").into(), 5.into()));
+            let left_members = list((0..200_000).map(|i| format!("left{i}")));
+            let state = serf_state(status_ltimes.collect(), left_members, Vec::new());
+            cluster.send_stream(&push_pull(&[], &state));
+        },
+    },
+    AttackCase {
+        name: "20 streams of 25 KB that unpack to nodes of 64 KB",
+        retained_mib_max: 0,
+        attack: |cluster| {
+            let huge_node = map([("", Value::Array(vec![Value::Nil; 64_000]))]);
+            let mut nodes = vec![huge_node; 128];
+            // The state must list this agent, or it would be discarded.
+            nodes.push(node_state("n1", CLOSED_PORT, 0, 0));
+            let nodes = compressed(&push_pull(&nodes, b""));
+            for _ in 0..20 {
+                cluster.send_stream(&nodes);
+            }
+        },
+    },
+    AttackCase {
+        name: "a state of 4.5 million names",
+        retained_mib_max: 0,
+        attack: |cluster| {
+            // Hand-encode a Serf state whose only field is an array or a map that declares 4.5 million entries,
+            // followed by that many three-byte strings.
+            for list in [&b"\xabLeftMembers\xdd"[..], b"\xacStatusLTimes\xdf"] {
+                let count = 4_500_000_u32;
+                let mut state = [b"\x02\x81", list, &count.to_be_bytes()].concat();
+                let name =
+                    |index: u32| [0xa3, index as u8, (index >> 8) as u8, (index >> 16) as u8];
+                state.extend((0..count).flat_map(name));
+                cluster.send_stream(&push_pull(&[], &state));
+            }
+        },
+    },
+    AttackCase {
+        name: "20,000 nodes with a hundred tags each",
+        // Members are kept until they have failed and been reaped.
+        retained_mib_max: 24,
+        attack: |cluster| {
+            let tags = (0..100).map(|index| (format!("{index:02}").into(), "".into()));
+            let tags = [&[255][..], &encode(&Value::Map(tags.collect()))].concat();
+            let tagged_alive = |index: u32| {
+                let fields = [
+                    ("Addr", Value::Binary(vec![127, 0, 0, 1])),
+                    ("Incarnation", 1.into()),
+                    ("Meta", Value::Binary(tags.clone())),
+                    ("Node", format!("tagged{index}").into()),
+                    ("Port", CLOSED_PORT.into()),
+                    ("Vsn", Value::Binary(vec![1, 5, 2, 2, 5, 4])),
+                ];
+                message(ALIVE, fields)
+            };
+            cluster.send_packets((0..20_000).map(tagged_alive));
+            // The spoofed members are suspected and declared failed like any other member.
+            std::thread::sleep(Duration::from_secs(1));
+        },
+    },
+    AttackCase {
+        name: "20 queries of a megabyte, with 340,000 filters",
+        retained_mib_max: 0,
+        attack: |cluster| {
+            let query = filtered_query(cluster, unique_id() as u32, vec![vec![0]; 340_000]);
+            for _ in 0..20 {
+                cluster.send_stream(&frame_for_stream(&query));
+            }
+        },
+    },
+    AttackCase {
+        name: "200 queries for 12,000 nodes, or with expressions of 16 KB",
+        retained_mib_max: 0,
+        attack: |cluster| {
+            let node_filter = [
+                &[0][..],
+                &encode(&list((0..12_000).map(|index| format!("{index:x}")))),
+            ]
+            .concat();
+            let query = |index: u32| {
+                let filter = if index.is_multiple_of(2) {
+                    node_filter.clone()
+                } else {
+                    tag_filter(&"x".repeat(16_000))
+                };
+                filtered_query(cluster, index, vec![filter])
+            };
+            cluster.send_packets((0..200).map(query));
+        },
+    },
+    AttackCase {
+        name: "packets whose messages have 20,000 fields that nobody knows",
+        retained_mib_max: 0,
+        attack: |cluster| {
+            let fields: Vec<(Value, Value)> =
+                (0..20_000).map(|_| ("".into(), Value::Nil)).collect();
+            let fields = encode(&Value::Map(fields));
+            let type_prefixes: [&[u8]; 5] = [&[PING], &[ALIVE], &[ACK], &[SUSPECT], &[8, 3]];
+            let message = |index: usize| compressed(&[type_prefixes[index % 5], &fields].concat());
+            cluster.send_packets((0..1000).map(message));
+        },
+    },
+    AttackCase {
+        name: "a state of a million nested nothings",
+        retained_mib_max: 0,
+        attack: |cluster| {
+            // A Serf state whose `Events` field is an array of a million nils.
+            let mut bytes = vec![2, 0x86, 0xa6];
+            bytes.extend(b"Events\xdd\x00\x0f\x42\x40");
+            bytes.extend([0xc0].repeat(1_000_000));
+            cluster.send_stream(&push_pull(&[], &bytes));
+        },
+    },
+    AttackCase {
+        // Provokes a conflict over the victim's name, then votes against the victim with spoofed conflict responses
+        // (type 6).
+        name: "a name that two claim, with answers in invented names",
+        retained_mib_max: 0,
+        attack: |cluster| {
+            for i in 0..50 {
+                cluster.send_packets([alive("n1", CLOSED_PORT, 5 + i, "false")]);
+                let vote = |voter: u32| {
+                    let fields = [
+                        ("Name", "n1".into()),
+                        ("Addr", Value::Binary(vec![127, 0, 0, 1])),
+                        ("Port", CLOSED_PORT.into()),
+                    ];
+                    let body = message(6, fields);
+                    response(&format!("voter{voter}"), i, u64::from(i), 0, &body)
+                };
+                cluster.send_packets((0..200).map(vote));
+            }
+        },
+    },
+    AttackCase {
+        name: "20,000 packets that say nothing right",
+        retained_mib_max: 0,
+        attack: send_malformed_packets,
+    },
+    AttackCase {
+        name: "20,000 invented members",
+        // Members are kept until they have failed and been reaped.
+        retained_mib_max: 16,
+        attack: |cluster| {
+            let spoofed_alive = |i| alive(&format!("invented{i}"), CLOSED_PORT, 1, "web");
+            cluster.send_packets((0..20_000).map(spoofed_alive));
+            // The spoofed members are suspected and declared failed like any other member.
+            std::thread::sleep(Duration::from_secs(1));
+        },
+    },
+    AttackCase {
+        name: "a node that comes and goes 5000 times",
+        retained_mib_max: 0,
+        attack: |cluster| {
+            let state_change = |i: u32| {
+                if i.is_multiple_of(2) {
+                    alive("flapping", CLOSED_PORT, i, &format!("tag{i}"))
+                } else {
+                    suspect_or_dead(DEAD, "flapping", "flapping", i)
+                }
+            };
+            cluster.send_packets((0..5000).map(state_change));
+        },
+    },
+    AttackCase {
+        name: "2000 packets that unpack to a thousand times as much",
+        retained_mib_max: 0,
+        attack: |cluster| {
+            let bomb = compressed(&vec![0; 8 * MIB]);
+            cluster.send_packets(vec![bomb[..bomb.len().min(60_000)].to_vec(); 200]);
+            let small_bomb = compressed(&vec![0; 60_000]);
+            cluster.send_packets(vec![small_bomb; 1800]);
+        },
+    },
+    AttackCase {
+        name: "4 streams that unpack to 31 MiB",
+        retained_mib_max: 0,
+        attack: |cluster| {
+            let bomb = compressed(&push_pull(&[], &vec![0; 31 * MIB]));
+            for _ in 0..4 {
+                cluster.send_stream(&bomb);
+            }
+        },
+    },
+    AttackCase {
+        name: "100 streams that unpack to 31 MiB at once",
+        retained_mib_max: 0,
+        attack: |cluster| {
+            let bomb = cluster.seal_stream(&compressed(&push_pull(&[], &vec![0; 31 * MIB])));
+            hold_open(100, Duration::from_secs(1), |_| open_stream(cluster, &bomb));
+        },
+    },
+    AttackCase {
+        // Deeply nested compound and compressed messages.
+        name: "packets within packets",
+        retained_mib_max: 0,
+        attack: |cluster| {
+            let mut nested = ping(1, "n1");
+            for depth in 0..12 {
+                nested = compound(&vec![nested; 3.min(40_000 / (depth * 100 + 1) + 1)]);
+                if nested.len() > 20_000 {
+                    nested = compressed(&nested);
+                }
+            }
+            cluster.send_packets(vec![nested[..nested.len().min(60_000)].to_vec(); 500]);
+        },
+    },
+    AttackCase {
+        name: "20,000 pings on behalf of others",
+        retained_mib_max: 0,
+        attack: |cluster| {
+            let indirect_ping = |i: u32| {
+                let fields = [
+                    ("Nack", true.into()),
+                    ("Node", format!("nobody{i}").into()),
+                    ("Port", CLOSED_PORT.into()),
+                    ("SeqNo", i.into()),
+                    ("Target", Value::Binary(vec![127, 0, 0, 1])),
+                ];
+                message(INDIRECT_PING, fields)
+            };
+            cluster.send_packets((0..20_000).map(indirect_ping));
+        },
+    },
+    AttackCase {
+        name: "20,000 acks and nacks that nobody asked for",
+        retained_mib_max: 0,
+        attack: |cluster| {
+            let reply = |i: u32| {
+                let fields = [
+                    ("Payload", Value::Binary(vec![1; 200])),
+                    ("SeqNo", i.into()),
+                ];
+                let kind = if i.is_multiple_of(2) { ACK } else { NACK };
+                message(kind, fields)
+            };
+            cluster.send_packets((0..20_000).map(reply));
+        },
+    },
+    AttackCase {
+        name: "10,000 events",
+        retained_mib_max: 0,
+        attack: |cluster| {
+            let first_ltime = 1000 * unique_id();
+            let event = |i: u64| event(&format!("flood{i}"), first_ltime + i, &[b'x'; 300]);
+            cluster.send_packets((0..10_000).map(event));
+        },
+    },
+    AttackCase {
+        // All events have the same Lamport time, so they land in one slot of the deduplication buffer.
+        name: "5000 events of one time",
+        retained_mib_max: 0,
+        attack: |cluster| {
+            let ltime = 1_000_000 + unique_id();
+            let event = |i: u64| event(&format!("same{i}-{ltime}"), ltime, b"");
+            cluster.send_packets((0..5000).map(event));
+        },
+    },
+    AttackCase {
+        name: "1000 events of 60 KB",
+        retained_mib_max: 0,
+        attack: |cluster| {
+            let first_ltime = 2_000_000 + 1000 * unique_id();
+            let event = |i: u64| event(&format!("huge{i}"), first_ltime + i, &[b'x'; 60_000]);
+            cluster.send_packets((0..1000).map(event));
+        },
+    },
+    AttackCase {
+        // Lamport times near `u64::MAX`, which would make every honest message look too old.
+        name: "events and queries of times that never come",
+        retained_mib_max: 0,
+        attack: |cluster| {
+            let far_future = |i: u64| event("far", u64::MAX - i, b"");
+            cluster.send_packets((0..500).map(far_future));
+            let far_future = |i: u32| {
+                let mut query = unfiltered_query(cluster, i);
+                query.ltime = u64::MAX - u64::from(i);
+                query.encode()
+            };
+            cluster.send_packets((0..500).map(far_future));
+        },
+    },
+];
+
+/// Attacks that flood the cluster's queues or disrupt its membership, so that it takes longer to recover than after
+/// `CASES`.
+pub(crate) const FLOOD_CASES: &[AttackCase] = &[
+    AttackCase {
+        name: "50,000 intents of nodes that nobody knows",
+        retained_mib_max: 0,
+        attack: |cluster| {
+            let make_intent = |i: u64| {
+                intent(
+                    if i.is_multiple_of(2) { JOIN } else { LEAVE },
+                    &format!("nobody{i}"),
+                    i,
+                )
+            };
+            cluster.send_packets((0..50_000).map(make_intent));
+        },
+    },
+    AttackCase {
+        // Forged leave intents for all three nodes.
+        name: "that all mean to leave",
+        retained_mib_max: 0,
+        attack: |cluster| {
+            let make_intent = |i: u64| intent(LEAVE, ["n1", "p1", "p2"][(i % 3) as usize], 100 + i);
+            cluster.send_packets((0..30).map(make_intent));
+        },
+    },
+    AttackCase {
+        name: "10,000 messages to be passed on",
+        retained_mib_max: 0,
+        attack: |cluster| {
+            let relayed_response = &response("x", 1, 1, 0, &[b'x'; 300])[1..];
+            cluster.send_packets(vec![relay(CLOSED_PORT, "nobody", relayed_response); 10_000]);
+        },
+    },
+    AttackCase {
+        // Relay messages nested 200 deep, each addressed to the victim itself.
+        name: "messages to be passed on to oneself",
+        retained_mib_max: 0,
+        attack: |cluster| {
+            let port = cluster.victim.gossip_port;
+            let mut nested = response("x", 1, 1, 0, b"")[1..].to_vec();
+            for _ in 0..200 {
+                nested = relay(port, "n1", &nested)[1..].to_vec();
+            }
+            let mut packet = vec![8];
+            packet.extend(nested);
+            cluster.send_packets(vec![packet; 300]);
+        },
+    },
+    AttackCase {
+        name: "20,000 answers to queries that nobody asked",
+        retained_mib_max: 0,
+        attack: |cluster| {
+            let reply = |i: u32| response(&format!("x{i}"), i, i.into(), i % 2, &[b'x'; 500]);
+            cluster.send_packets((0..20_000).map(reply));
+        },
+    },
+    AttackCase {
+        name: "names of 60 KB in everything",
+        retained_mib_max: 0,
+        attack: |cluster| {
+            let name = "x".repeat(60_000);
+            let messages = [
+                ping(1, &name),
+                alive(&name, CLOSED_PORT, 1, "web"),
+                suspect_or_dead(SUSPECT, &name, "x", 1),
+                suspect_or_dead(DEAD, "p1", &name, 1),
+                intent(JOIN, &name, 7),
+                response(&name, 1, 1, 0, b""),
+                event(&name, 500, b""),
+                relay(CLOSED_PORT, &name, &[5]),
+            ];
+            cluster.send_packets(messages.iter().cycle().take(1600).cloned());
+        },
+    },
+    AttackCase {
+        name: "44 joins in names of 7 MB",
+        retained_mib_max: 0,
+        attack: |cluster| {
+            for i in 0..44 {
+                let name = format!("{i}{}", "x".repeat(7 * MIB));
+                cluster.send_stream(&frame_for_stream(&intent(JOIN, &name, 9)));
+            }
+        },
+    },
+    AttackCase {
+        name: "44 states with names of 7 MB",
+        retained_mib_max: 0,
+        attack: |cluster| {
+            for i in 0..44 {
+                let name = format!("{i}{}", "x".repeat(7 * MIB));
+                let state =
+                    serf_state(vec![(name.into(), 9.into())], list::<Value>([]), Vec::new());
+                cluster.send_stream(&push_pull(&[], &state));
+            }
+        },
+    },
+    AttackCase {
+        name: "60 answers from a node with a name of 19 MB",
+        retained_mib_max: 0,
+        attack: |cluster| {
+            let reply = frame_for_stream(&response(&"x".repeat(19 * MIB), 1, 1, 0, b""));
+            for _ in 0..60 {
+                cluster.send_stream(&reply);
+            }
+        },
+    },
+    AttackCase {
+        name: "1200 streams that begin and go no further",
+        retained_mib_max: 0,
+        attack: |cluster| {
+            // Truncated headers of an encrypted message, a compressed message and a push/pull, each declaring a
+            // large size, and an empty stream.
+            let prefixes: [&[u8]; 4] = [
+                b"\x0a\x00\xff\xff\xff",
+                b"\x09\x82\xa4Algo\x00\xa3Buf\xdb\x00\xff\xff\xff",
+                b"\x06\x83\xa4Join\xc3\xa5Nodes\xce\x00\x0f\xff\xff\xacUserStateLen\x00",
+                b"",
+            ];
+            let open_stalled_stream = |i: usize| open_stream(cluster, prefixes[i % 4]);
+            hold_open(1200, Duration::ZERO, open_stalled_stream);
+        },
+    },
+    AttackCase {
+        name: "60 streams that hold 2 MB each",
+        retained_mib_max: 0,
+        attack: |cluster| {
+            // A user message that declares 16 MiB and stalls after 2 MiB.
+            let mut bytes = b"\x08\x81\xaaUserMsgLen\xce\x01\x00\x00\x00".to_vec();
+            bytes.extend(vec![0; 2 * MIB]);
+            hold_open(60, Duration::from_millis(300), |_| {
+                open_stream(cluster, &bytes)
+            });
+        },
+    },
+    AttackCase {
+        // Each push/pull makes the victim send its full state.
+        name: "300 comparisons of states",
+        retained_mib_max: 0,
+        attack: |cluster| {
+            let request = push_pull(&[node_state("n1", CLOSED_PORT, 0, 0)], b"");
+            for _ in 0..300 {
+                cluster.send_stream(&request);
+            }
+        },
+    },
+    AttackCase {
+        name: "states that say all are dead",
+        retained_mib_max: 0,
+        attack: |cluster| {
+            for i in 0..50 {
+                let dead_nodes = ["n1", "p1", "p2"].map(|node| node_state(node, CLOSED_PORT, i, 2));
+                cluster.send_stream(&push_pull(&dead_nodes, b""));
+            }
+        },
+    },
+    AttackCase {
+        name: "pings to all the names that there are not",
+        retained_mib_max: 0,
+        attack: |cluster| {
+            cluster.send_packets((0..20_000).map(|i| ping(i, &format!("nobody{i}"))));
+        },
+    },
+    AttackCase {
+        name: "fields that are missing, too long and of other kinds",
+        retained_mib_max: 0,
+        attack: |cluster| {
+            let malformed_message = |i: u32| {
+                let values = [
+                    Value::Nil,
+                    (-1).into(),
+                    1.5.into(),
+                    list([1, 2]),
+                    map([]),
+                    true.into(),
+                ];
+                let value = |index: u32| values[((i / 7 + index) % 6) as usize].clone();
+                let fields = [
+                    ("Node", value(0)),
+                    ("Incarnation", value(1)),
+                    ("Addr", value(2)),
+                    ("From", value(3)),
+                    ("Vsn", value(4)),
+                    ("SeqNo", value(5)),
+                ];
+                message(
+                    [PING, ALIVE, SUSPECT, DEAD, INDIRECT_PING, ACK, 8][(i % 7) as usize],
+                    fields,
+                )
+            };
+            cluster.send_packets((0..5000).map(malformed_message));
+        },
+    },
+    AttackCase {
+        name: "that a peer leaves at the time at which it joins",
+        retained_mib_max: 0,
+        attack: |cluster| {
+            let ltime = 1000 * unique_id();
+            cluster.send_packets([intent(LEAVE, "p1", ltime)]);
+            // Send the peer an earlier leave intent. It refutes that with a join intent at the next Lamport time,
+            // which only ties with the leave intent that the victim has received and so does not override it.
+            let socket = UdpSocket::bind("127.0.0.1:0").expect("a socket");
+            let peer_addr = ("127.0.0.1", cluster.peers[0].gossip_port);
+            let earlier_intent = cluster.seal(&intent(LEAVE, "p1", ltime - 1));
+            socket
+                .send_to(&earlier_intent, peer_addr)
+                .expect("failed to send the intent");
+        },
+    },
+];
+
+/// A query without a payload or filters, whose responses go to the attacker's socket.
+fn unfiltered_query<'a>(cluster: &AttackCluster, id: u32) -> Query<'a> {
+    Query {
+        name: "asked",
+        payload: b"",
+        filters: Vec::new(),
+        id,
+        ltime: 100 + u64::from(id) / 64,
+        reply_port: cluster.reply_port(),
+        timeout_nanos: 5_000_000_000,
+        relay_factor: 0,
+    }
+}
+
+fn filtered_query(cluster: &AttackCluster, id: u32, filters: Vec<Vec<u8>>) -> Vec<u8> {
+    let mut query = unfiltered_query(cluster, id);
+    query.filters = filters;
+    query.encode()
+}
+
+/// A compressed compound packet with as many short queries as fit, 692, each with `pattern` as its tag filter.
+pub(crate) fn packet_of_queries(pattern: &str) -> Vec<u8> {
+    let first_ltime = 1000 + unique_id();
+    let filter = message(1, [("Expr", pattern.into()), ("Tag", "".into())]);
+    let query = |index: u64| {
+        let fields = [
+            ("Addr", Value::Binary(vec![127, 0, 0, 1])),
+            ("Filters", Value::Array(vec![Value::Binary(filter.clone())])),
+            ("ID", index.into()),
+            ("LTime", first_ltime.into()),
+        ];
+        serf_message(QUERY, fields)
+    };
+    let queries: Vec<Vec<u8>> = (0..692).map(query).collect();
+    // A compound message holds at most 255 parts, so nest them.
+    let parts: Vec<Vec<u8>> = queries.chunks(250).map(compound).collect();
+    compressed(&compound(&parts))
+}
+
+/// Sends ten queries that each hold 33 distinct tag filters that are expensive to compile.
+pub(super) fn send_expensive_queries(cluster: &AttackCluster) {
+    for _ in 0..10 {
+        let filter = |i| tag_filter(&format!("\\w{{500}}{}", i + unique_id()));
+        cluster.send_packets([filtered_query(
+            cluster,
+            unique_id() as u32,
+            (0..33).map(filter).collect(),
+        )]);
+    }
+}
+
+/// Sends pseudo-random packets, each of which could cause a log line. Most start with a valid message type, so that
+/// they reach the checksum (12), compound (7), label (244), Serf (8) and decompression (9) decoders.
+pub(super) fn send_malformed_packets(cluster: &AttackCluster) {
+    let packet = |i: u32| {
+        let byte = |index: u32| (i.wrapping_mul(131).wrapping_add(index * index) >> 3) as u8;
+        let mut bytes: Vec<u8> = (0..i % 300).map(byte).collect();
+        match i % 8 {
+            0 => bytes.insert(0, (i / 8 % 14) as u8),
+            1 => bytes.splice(0..0, [12, 1, 2, 3, 4]).for_each(drop),
+            2 => bytes.splice(0..0, [7, 255]).for_each(drop),
+            3 => bytes.splice(0..0, [244, 200]).for_each(drop),
+            4 => bytes.splice(0..0, [8, (i / 8 % 11) as u8]).for_each(drop),
+            5 => bytes
+                .splice(0..0, *b"\x09\x82\xa4Algo\x00\xa3Buf\xdb\xff\xff\xff\xff")
+                .for_each(drop),
+            _ => {}
+        }
+        bytes
+    };
+    cluster.send_raw_packets((0..20_000).map(packet));
+}
+
+/// Opens a stream, sends these bytes and leaves it open.
+pub(super) fn open_stream(cluster: &AttackCluster, bytes: &[u8]) -> Option<TcpStream> {
+    let mut stream = TcpStream::connect(("127.0.0.1", cluster.victim.gossip_port)).ok()?;
+    stream
+        .set_write_timeout(Some(Duration::from_millis(100)))
+        .unwrap();
+    let _ = stream.write_all(bytes);
+    Some(stream)
+}

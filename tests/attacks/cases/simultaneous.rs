@@ -1,0 +1,143 @@
+//! Attacks in which a hundred clients each send one expensive request at the same time.
+//!
+//! A per-client limit is not enough here: the agent must also bound the total work that it does before it serves the
+//! bystander again.
+
+use std::io::{Read, Write};
+use std::net::TcpStream;
+use std::time::Duration;
+
+use rmpv::Value;
+
+use crate::case::AttackCase;
+use crate::cluster::{AttackCluster, unique_id};
+use crate::common::TEST_TIMEOUT;
+use crate::common::raw::{encode_request, map};
+use crate::wire::list;
+
+const CLIENT_COUNT: usize = 100;
+/// How long clients stay connected when they do not wait for a response, because it depends on slow name resolution.
+const IDLE_DURATION: Duration = Duration::from_millis(500);
+
+pub(crate) const CASES: &[AttackCase] = &[
+    AttackCase {
+        // The pattern is too large to compile, so the agent rejects it.
+        name: "100 clients at once, each with a refused expression",
+        retained_mib_max: 0,
+        attack: |cluster| {
+            let filter_body = |_| map([("Name", format!("(.{{99}}){{99}}{}", unique_id()).into())]);
+            send_rpc_from_all(cluster, "members-filtered", filter_body, true);
+        },
+    },
+    AttackCase {
+        name: "100 clients at once, each with the largest expression",
+        retained_mib_max: 0,
+        attack: |cluster| {
+            let filter_body = |_| map([("Name", format!("\\w{{900}}|n1|{}", unique_id()).into())]);
+            send_rpc_from_all(cluster, "members-filtered", filter_body, true);
+        },
+    },
+    AttackCase {
+        name: "100 clients at once, each with 5000 tags",
+        retained_mib_max: 0,
+        attack: |cluster| {
+            let tags = |index| {
+                let tags = (0..5000).map(|tag| (format!("k{index}-{tag}").into(), "".into()));
+                map([("Tags", Value::Map(tags.collect()))])
+            };
+            send_rpc_from_all(cluster, "tags", tags, true);
+        },
+    },
+    AttackCase {
+        name: "100 clients at once, each joins 3000 names",
+        retained_mib_max: 0,
+        attack: |cluster| {
+            let join_body = |index| {
+                let names = (0..3000).map(|name| format!("no{index}-{name}.invalid"));
+                map([("Existing", list(names)), ("Replay", false.into())])
+            };
+            send_rpc_from_all(cluster, "join", join_body, false);
+        },
+    },
+    AttackCase {
+        name: "100 HTTP clients at once, each queries with 30 expressions",
+        retained_mib_max: 0,
+        attack: |cluster| {
+            // Each filter is the percent-encoded pattern `\w{200}<id>|`.
+            let query_request = |_| {
+                let tags =
+                    (0..30).map(|tag| format!("&tag=t{tag}=%5Cw%7B200%7D{}%7C", unique_id()));
+                let tags: String = tags.collect();
+                format!(
+                    "PUT /v1/query/e?timeout=1s{tags} HTTP/1.1\r\nHost: ::1\r\nContent-Length: 0\r\n\r\n"
+                )
+            };
+            send_http_from_all(cluster, query_request);
+        },
+    },
+    AttackCase {
+        name: "100 HTTP clients at once, each with 64 parameters",
+        retained_mib_max: 0,
+        attack: |cluster| {
+            let make_request = |_| {
+                let tags =
+                    (0..63).map(|tag| format!("&tag=t{tag}=%5Cw%7B100%7D{}%7C", unique_id()));
+                let tags: String = tags.collect();
+                format!("GET /v1/sd/prometheus?port=80{tags} HTTP/1.1\r\nHost: ::1\r\n\r\n")
+            };
+            send_http_from_all(cluster, make_request);
+        },
+    },
+];
+
+/// Connects all clients, then sends `command` from each. `body` builds a client's request body from its index.
+fn send_rpc_from_all(
+    cluster: &AttackCluster,
+    command: &str,
+    make_body: impl Fn(usize) -> Value,
+    await_responses: bool,
+) {
+    let handshake = encode_request("handshake", 0, Some(&map([("Version", 1.into())])));
+    let connect = |_| {
+        let mut client = cluster.connect_rpc(&handshake)?;
+        // Read the handshake response now, so that it is not mistaken for the real response. Clients that await no
+        // response leave it unread: closing with unread bytes resets the connection, which immediately cancels the
+        // pending request.
+        (!await_responses || receives_response(&mut client)).then_some(client)
+    };
+    let requests =
+        (0..CLIENT_COUNT).map(|index| encode_request(command, 1, Some(&make_body(index))));
+    send_simultaneously(
+        (0..CLIENT_COUNT).filter_map(connect).collect(),
+        requests.collect(),
+        await_responses,
+    );
+}
+
+fn send_http_from_all(cluster: &AttackCluster, make_request: impl Fn(usize) -> String) {
+    let clients = (0..CLIENT_COUNT).filter_map(|_| cluster.connect_http(b""));
+    let requests = (0..CLIENT_COUNT).map(|index| make_request(index).into_bytes());
+    send_simultaneously(clients.collect(), requests.collect(), true);
+}
+
+/// Writes every client's request before it reads any response.
+fn send_simultaneously(mut clients: Vec<TcpStream>, requests: Vec<Vec<u8>>, await_responses: bool) {
+    assert_eq!(clients.len(), CLIENT_COUNT, "every client connects");
+    for (client, request) in clients.iter_mut().zip(requests) {
+        let _ = client.write_all(&request);
+    }
+    if await_responses {
+        let served = clients
+            .iter_mut()
+            .filter_map(|client| receives_response(client).then_some(()));
+        assert_eq!(served.count(), CLIENT_COUNT, "every client gets a response");
+    } else {
+        std::thread::sleep(IDLE_DURATION);
+    }
+}
+
+/// Whether any bytes of a response arrive.
+fn receives_response(client: &mut TcpStream) -> bool {
+    client.set_read_timeout(Some(TEST_TIMEOUT)).unwrap();
+    client.read(&mut [0; 4096]).is_ok_and(|len| len > 0)
+}

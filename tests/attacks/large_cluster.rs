@@ -1,0 +1,407 @@
+//! An agent with 16,000 members, and the loads under which `main.rs` measures its latency.
+//!
+//! The test process impersonates all members except the agent: they share one port, which acks every probe. During
+//! each load, a bystander client on each of the RPC, HTTP and DNS ports records its worst latency.
+
+use std::io::{Read, Write};
+use std::net::{TcpListener, TcpStream, UdpSocket};
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::thread::JoinHandle;
+use std::time::{Duration, Instant};
+
+use rmpv::Value;
+
+use crate::bystander::{Bystander, ObservedLatency};
+use crate::cases::plaintext::packet_of_queries;
+use crate::cluster::{self, connect_and_send, seal_stream, send_and_drain};
+use crate::common::agent::{Agent, AgentKind, free_port};
+use crate::common::raw::{encode_request, map};
+use crate::common::{TEST_TIMEOUT, wait_for};
+use crate::malicious_member::{self, Misbehavior};
+use crate::single_messages::AttackMessage;
+use crate::wire::{event, node_state, push_pull};
+
+/// Number of impersonated members, slightly below the agent's limit for members that it has not yet verified.
+const MEMBER_COUNT: usize = 16_000;
+/// How long a load lasts.
+const LOAD_DURATION: Duration = Duration::from_secs(2);
+
+/// A real agent, and the threads that impersonate all other members of its cluster.
+pub(crate) struct LargeCluster {
+    agent: Agent,
+    http_port: u16,
+    dns_port: u16,
+    stop_flag: Arc<AtomicBool>,
+    threads: Vec<JoinHandle<()>>,
+}
+
+impl LargeCluster {
+    /// Starts the agent and introduces all members to it in a single push/pull.
+    pub(crate) fn start() -> Self {
+        let (http_port, dns_port) = (free_port(), free_port());
+        let server_flags = [
+            format!("-http-addr=127.0.0.1:{http_port}"),
+            format!("-dns-addr=127.0.0.1:{dns_port}"),
+        ];
+        let agent = Agent::start(
+            AgentKind::Serfling,
+            &server_flags.each_ref().map(|flag| &**flag),
+        );
+        let member_port = free_port();
+        let listener = TcpListener::bind(("127.0.0.1", member_port)).unwrap();
+        let socket = UdpSocket::bind(("127.0.0.1", member_port)).unwrap();
+        let stop_flag = Arc::new(AtomicBool::new(false));
+        listener.set_nonblocking(true).unwrap();
+        let [udp_stop_flag, tcp_stop_flag] = [(); 2].map(|()| Arc::clone(&stop_flag));
+        let threads = vec![
+            std::thread::spawn(move || {
+                malicious_member::serve_udp(
+                    &socket,
+                    &cluster::envelope(false),
+                    Misbehavior::NONE,
+                    &udp_stop_flag,
+                );
+            }),
+            std::thread::spawn(move || {
+                malicious_member::serve_tcp(&listener, Misbehavior::NONE, &tcp_stop_flag)
+            }),
+        ];
+        let nodes = (0..MEMBER_COUNT)
+            .map(|index| node_state(&format!("member-{index:05}"), member_port, 1, 0));
+        let state = push_pull(&nodes.collect::<Vec<_>>(), b"");
+        send_and_drain(
+            agent.gossip_port,
+            &seal_stream(&cluster::envelope(false), &state),
+        );
+        let mut client = agent.raw_client();
+        wait_for("all spoofed members have joined", || {
+            let stats = client.call_ok("stats", None).expect("a body");
+            let serf_stats = crate::common::raw::field(&stats, "serf").unwrap();
+            crate::common::raw::str_field(serf_stats, "members").parse() == Ok(MEMBER_COUNT + 1)
+        });
+        Self {
+            agent,
+            http_port,
+            dns_port,
+            stop_flag,
+            threads,
+        }
+    }
+
+    /// Applies `load` and returns the latencies observed on the RPC, HTTP and DNS ports, in that order.
+    pub(crate) fn latency_under_load(&self, load: &Load) -> [ObservedLatency; 3] {
+        let http_stream = TcpStream::connect(("127.0.0.1", self.http_port)).unwrap();
+        http_stream.set_read_timeout(Some(TEST_TIMEOUT)).unwrap();
+        let dns_socket = UdpSocket::bind("127.0.0.1:0").unwrap();
+        dns_socket.connect(("127.0.0.1", self.dns_port)).unwrap();
+        dns_socket.set_read_timeout(Some(TEST_TIMEOUT)).unwrap();
+        // A DNS question for the A record of `self.serf`.
+        let question = b"\0\x07\x01\0\0\x01\0\0\0\0\0\0\x04self\x04serf\0\0\x01\0\x01";
+        let bystanders = [
+            Bystander::start_rpc(&self.agent),
+            Bystander::request_loop(&self.agent, move || {
+                let sent = (&http_stream)
+                    .write_all(b"OPTIONS /v1/agent/members HTTP/1.1\r\nHost: ::1\r\n\r\n");
+                sent.is_ok() && (&http_stream).read(&mut [0; 4096]).is_ok_and(|len| len > 0)
+            }),
+            Bystander::request_loop(&self.agent, move || {
+                dns_socket.send(question).is_ok() && dns_socket.recv(&mut [0; 4096]).is_ok()
+            }),
+        ];
+        (load.apply)(self);
+        bystanders.map(Bystander::finish)
+    }
+
+    /// Sends a single-message attack several times and returns the latency observed on the RPC port.
+    pub(crate) fn latency_under_attack(
+        &self,
+        build_message: fn() -> AttackMessage,
+    ) -> ObservedLatency {
+        const REPETITIONS: usize = 8;
+        let bystander = Bystander::start_rpc(&self.agent);
+        let (socket, envelope) = (
+            UdpSocket::bind("127.0.0.1:0").unwrap(),
+            cluster::envelope(false),
+        );
+        let mut connections = Vec::new();
+        for _ in 0..REPETITIONS {
+            match build_message() {
+                AttackMessage::Packet(message) => {
+                    let packet = cluster::seal(&envelope, &message);
+                    let sent = socket.send_to(&packet, ("127.0.0.1", self.agent.gossip_port));
+                    assert!(sent.is_ok(), "the packet fits in a datagram");
+                }
+                AttackMessage::Stream(message) => {
+                    let bytes = seal_stream(&envelope, &message);
+                    connections.extend(connect_and_send(self.agent.gossip_port, &bytes));
+                }
+                AttackMessage::Rpc(bytes) => {
+                    let bytes = [encode_handshake(), bytes].concat();
+                    connections.extend(connect_and_send(self.agent.rpc_port, &bytes));
+                }
+                AttackMessage::Http(bytes) => {
+                    connections.extend(connect_and_send(self.http_port, &bytes))
+                }
+            }
+            std::thread::sleep(LOAD_DURATION / 20);
+        }
+        drop(connections);
+        std::thread::sleep(LOAD_DURATION / 20);
+        bystander.finish()
+    }
+
+    /// Formats the agent's resident memory and its peak since the last call, and resets the peak.
+    pub(crate) fn memory_summary(&self) -> String {
+        let [rss_mib, peak_mib] =
+            ["VmRSS", "VmHWM"].map(|key| self.agent.proc_status_kib(key) / 1024);
+        // Writing 5 to `clear_refs` resets the peak.
+        let _ = std::fs::write(format!("/proc/{}/clear_refs", self.agent.child.id()), "5");
+        format!("{rss_mib} MiB, at most {peak_mib}")
+    }
+
+    /// Connects `count` clients that each send `bytes`.
+    fn connect_clients(&self, count: usize, port: u16, bytes: &[u8]) -> Vec<TcpStream> {
+        (0..count)
+            .filter_map(|_| connect_and_send(port, bytes))
+            .collect()
+    }
+
+    /// Runs `count` clients for `LOAD_DURATION`. Each sends `preamble` once, and then alternates between sending
+    /// `encoded_request` and reading.
+    fn run_request_loops(&self, count: usize, port: u16, preamble: &[u8], encoded_request: &[u8]) {
+        let clients = self.connect_clients(count, port, preamble);
+        let deadline = Instant::now() + LOAD_DURATION;
+        std::thread::scope(|scope| {
+            for client in &clients {
+                scope.spawn(move || {
+                    let mut client = client;
+                    client.set_read_timeout(Some(TEST_TIMEOUT)).unwrap();
+                    let mut buffer = vec![0; 1 << 20];
+                    while Instant::now() < deadline && client.write_all(encoded_request).is_ok() {
+                        if client.read(&mut buffer).is_err() {
+                            return;
+                        }
+                    }
+                });
+            }
+        });
+    }
+
+    /// Sends user events to the gossip port for `LOAD_DURATION`, in bursts of 20 per millisecond.
+    fn flood_events(&self) {
+        let socket = UdpSocket::bind("127.0.0.1:0").unwrap();
+        let envelope = cluster::envelope(false);
+        let deadline = Instant::now() + LOAD_DURATION;
+        while Instant::now() < deadline {
+            for _ in 0..20 {
+                let event = event("flood", cluster::unique_id(), &[b'x'; 100]);
+                let packet = cluster::seal(&envelope, &event);
+                let _ = socket.send_to(&packet, ("127.0.0.1", self.agent.gossip_port));
+            }
+            std::thread::sleep(Duration::from_millis(1));
+        }
+    }
+}
+
+impl Drop for LargeCluster {
+    fn drop(&mut self) {
+        self.stop_flag.store(true, Ordering::Relaxed);
+        for thread in self.threads.drain(..) {
+            let _ = thread.join();
+        }
+    }
+}
+
+/// A named workload that runs while the bystanders measure latency.
+pub(crate) struct Load {
+    pub(crate) name: &'static str,
+    apply: fn(&LargeCluster),
+}
+
+fn encode_handshake() -> Vec<u8> {
+    encode_request("handshake", 0, Some(&map([("Version", 1.into())])))
+}
+
+fn handshake_and_request(command: &str, body: Value) -> Vec<u8> {
+    let body = (!body.is_nil()).then_some(&body);
+    [encode_handshake(), encode_request(command, 1, body)].concat()
+}
+
+fn http_get(path: &str) -> Vec<u8> {
+    format!("GET {path} HTTP/1.1\r\nHost: ::1\r\n\r\n").into_bytes()
+}
+
+fn run_http_clients(cluster: &LargeCluster, path: &str) {
+    cluster.run_request_loops(40, cluster.http_port, b"", &http_get(path));
+}
+
+/// Holds connections for the duration of a load, then closes them all at once.
+fn hold_then_close(connections: Vec<TcpStream>) {
+    std::thread::sleep(LOAD_DURATION);
+    drop(connections);
+    std::thread::sleep(LOAD_DURATION / 4);
+}
+
+pub(crate) const LOADS: &[Load] = &[
+    Load {
+        name: "nothing",
+        apply: |_| std::thread::sleep(LOAD_DURATION),
+    },
+    Load {
+        name: "RPC: 200 clients that ask for members and never read",
+        apply: |cluster| {
+            let encoded_request = handshake_and_request("members", Value::Nil);
+            hold_then_close(cluster.connect_clients(200, cluster.agent.rpc_port, &encoded_request));
+        },
+    },
+    Load {
+        name: "RPC: 40 clients that ask for members",
+        apply: |cluster| {
+            let encoded_request = encode_request("members", 1, None);
+            cluster.run_request_loops(
+                40,
+                cluster.agent.rpc_port,
+                &encode_handshake(),
+                &encoded_request,
+            );
+        },
+    },
+    Load {
+        name: "RPC: 40 clients that filter members",
+        apply: |cluster| {
+            let filter = map([
+                ("Name", r"(\w+-\d+|x{3,9}y)".into()),
+                ("Status", "alive".into()),
+                ("Tags", map([("role", "w.*b".into())])),
+            ]);
+            let encoded_request = encode_request("members-filtered", 1, Some(&filter));
+            cluster.run_request_loops(
+                40,
+                cluster.agent.rpc_port,
+                &encode_handshake(),
+                &encoded_request,
+            );
+        },
+    },
+    Load {
+        name: "RPC: 400 filters of members, all new",
+        apply: |cluster| {
+            let filter = |_| {
+                let name = format!(r"member-\d*{}|n1", cluster::unique_id());
+                let body = map([("Name", name.into())]);
+                encode_request("members-filtered", 1, Some(&body))
+            };
+            let encoded_request: Vec<u8> = (0..400).flat_map(filter).collect();
+            send_and_drain(
+                cluster.agent.rpc_port,
+                &[encode_handshake(), encoded_request].concat(),
+            );
+        },
+    },
+    Load {
+        name: "RPC: 100 clients, each with a refused expression",
+        apply: |cluster| {
+            let encoded_request =
+                handshake_and_request("members-filtered", map([("Name", "(.{99}){99}".into())]));
+            hold_then_close(cluster.connect_clients(100, cluster.agent.rpc_port, &encoded_request));
+        },
+    },
+    Load {
+        name: "gossip: packets with 692 filters each, refused or large",
+        apply: |cluster| {
+            let socket = UdpSocket::bind("127.0.0.1:0").unwrap();
+            for pattern in ["(.{99}){99}", r"\w{300}|"] {
+                let packet = cluster::seal(&cluster::envelope(false), &packet_of_queries(pattern));
+                let _ = socket.send_to(&packet, ("127.0.0.1", cluster.agent.gossip_port));
+                std::thread::sleep(LOAD_DURATION);
+            }
+        },
+    },
+    Load {
+        name: "RPC: 40 clients that ask for stats",
+        apply: |cluster| {
+            let encoded_request = encode_request("stats", 1, None);
+            cluster.run_request_loops(
+                40,
+                cluster.agent.rpc_port,
+                &encode_handshake(),
+                &encoded_request,
+            );
+        },
+    },
+    Load {
+        name: "RPC: 5000 streams during a flood of events",
+        apply: |cluster| {
+            let encoded_request = handshake_and_request("stream", map([("Type", "*".into())]));
+            let streams = cluster.connect_clients(5000, cluster.agent.rpc_port, &encoded_request);
+            cluster.flood_events();
+            hold_then_close(streams);
+        },
+    },
+    Load {
+        name: "RPC: 5000 monitors that end at once",
+        apply: |cluster| {
+            let encoded_request =
+                handshake_and_request("monitor", map([("LogLevel", "info".into())]));
+            hold_then_close(cluster.connect_clients(
+                5000,
+                cluster.agent.rpc_port,
+                &encoded_request,
+            ));
+        },
+    },
+    Load {
+        name: "HTTP: 200 clients that ask for members and never read",
+        apply: |cluster| {
+            let encoded_request = http_get("/v1/agent/members");
+            hold_then_close(cluster.connect_clients(200, cluster.http_port, &encoded_request));
+        },
+    },
+    Load {
+        name: "HTTP: 40 clients that ask for members",
+        apply: |cluster| run_http_clients(cluster, "/v1/agent/members"),
+    },
+    Load {
+        name: "HTTP: 40 clients that ask for Prometheus' targets",
+        apply: |cluster| run_http_clients(cluster, "/v1/sd/prometheus?port=80&name=member.*"),
+    },
+    Load {
+        name: "HTTP: 40 clients that ask for coordinates",
+        apply: |cluster| run_http_clients(cluster, "/v1/coordinate/nodes"),
+    },
+    Load {
+        name: "HTTP: 40 clients that ask for metrics",
+        apply: |cluster| run_http_clients(cluster, "/metrics"),
+    },
+    Load {
+        name: "HTTP: 40 clients that ask for metrics as JSON",
+        apply: |cluster| run_http_clients(cluster, "/v1/agent/metrics"),
+    },
+    Load {
+        name: "HTTP: 40 clients that ask for the agent itself",
+        apply: |cluster| run_http_clients(cluster, "/v1/agent/self"),
+    },
+    Load {
+        name: "HTTP: 40 clients that ask for the history",
+        apply: |cluster| run_http_clients(cluster, "/v1/agent/history"),
+    },
+    Load {
+        name: "HTTP: 5000 streams during a flood of events",
+        apply: |cluster| {
+            let streams =
+                cluster.connect_clients(5000, cluster.http_port, &http_get("/v1/event/stream"));
+            cluster.flood_events();
+            hold_then_close(streams);
+        },
+    },
+    Load {
+        name: "DNS: 40 clients over TCP that ask for all members",
+        apply: |cluster| {
+            // A question for the SRV records of `all.serf`. Over TCP, it is prefixed with its length.
+            let question = b"\0\x07\x01\0\0\x01\0\0\0\0\0\0\x03all\x04serf\0\0\x21\0\x01";
+            let encoded_request = [&[0, question.len() as u8][..], question].concat();
+            cluster.run_request_loops(40, cluster.dns_port, b"", &encoded_request);
+        },
+    },
+];

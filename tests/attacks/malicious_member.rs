@@ -1,0 +1,201 @@
+//! A hand-written cluster member that acks probes correctly, so that it stays alive in the victim's view, but forges
+//! other messages as its `Misbehavior` specifies.
+
+use std::net::{TcpListener, TcpStream, UdpSocket};
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::thread::JoinHandle;
+use std::time::Duration;
+
+use rmpv::Value;
+use serfling::gossip::internals::{Envelope, PacketScratch};
+
+use crate::cluster::{self, AttackCluster, unique_id};
+use crate::common::ports::free_port;
+use crate::common::raw::{field, str_field, u64_field};
+use crate::wire::{self, ACK, DEAD, PING};
+
+/// Interval between checks of the stop flag.
+const STOP_POLL_INTERVAL: Duration = Duration::from_millis(20);
+
+/// A query that the malicious member has received.
+pub(crate) struct ReceivedQuery {
+    pub(crate) name: String,
+    pub(crate) id: u32,
+    pub(crate) ltime: u64,
+    /// The loopback port on which the querying node expects responses.
+    pub(crate) reply_port: u16,
+}
+
+/// Hooks that decide what a malicious member sends. Start from `NONE` and override the ones that the attack needs.
+#[derive(Clone, Copy)]
+pub(crate) struct Misbehavior {
+    /// Returns the payload of the member's probe acks.
+    pub(crate) ack_payload: fn() -> Vec<u8>,
+    /// Returns the packets with which the member responds to a query.
+    pub(crate) packet_responses: fn(&ReceivedQuery) -> Vec<Vec<u8>>,
+    /// Returns the query responses that the member sends over streams.
+    pub(crate) stream_responses: fn(&ReceivedQuery) -> Vec<Vec<u8>>,
+    /// Handles a stream that another node opens.
+    pub(crate) serve_stream: fn(TcpStream),
+}
+
+impl Misbehavior {
+    /// Acks probes and does nothing else.
+    pub(crate) const NONE: Self = Self {
+        ack_payload: Vec::new,
+        packet_responses: |_| Vec::new(),
+        stream_responses: |_| Vec::new(),
+        serve_stream: drop,
+    };
+}
+
+/// A running malicious member, with one thread for packets and one for streams. It leaves the cluster when dropped.
+pub(crate) struct MaliciousMember<'a> {
+    cluster: &'a AttackCluster,
+    pub(crate) name: String,
+    pub(crate) port: u16,
+    stop_flag: Arc<AtomicBool>,
+    threads: Vec<JoinHandle<()>>,
+}
+
+impl<'a> MaliciousMember<'a> {
+    /// Joins the cluster through the attacked agent.
+    pub(crate) fn join(cluster: &'a AttackCluster, behavior: Misbehavior) -> Self {
+        let name = format!("liar{}", unique_id());
+        let port = free_port();
+        let listener = TcpListener::bind(("127.0.0.1", port)).unwrap();
+        let socket = UdpSocket::bind(("127.0.0.1", port)).unwrap();
+        let stop_flag = Arc::new(AtomicBool::new(false));
+        let udp_thread = {
+            let (stop_flag, envelope) =
+                (Arc::clone(&stop_flag), cluster::envelope(cluster.encrypted));
+            std::thread::spawn(move || serve_udp(&socket, &envelope, behavior, &stop_flag))
+        };
+        listener.set_nonblocking(true).unwrap();
+        let tcp_thread = {
+            let stop_flag = Arc::clone(&stop_flag);
+            std::thread::spawn(move || serve_tcp(&listener, behavior, &stop_flag))
+        };
+        let attacker = Self {
+            cluster,
+            name,
+            port,
+            stop_flag,
+            threads: vec![udp_thread, tcp_thread],
+        };
+        cluster.send_packets([wire::alive(&attacker.name, port, 1, "liar")]);
+        crate::common::wait_for("the malicious member has joined", || {
+            let members = cluster
+                .victim
+                .raw_client()
+                .call_ok("members", None)
+                .unwrap();
+            let members = field(&members, "Members")
+                .and_then(Value::as_array)
+                .unwrap()
+                .clone();
+            let is_attacker = |member: &Value| str_field(member, "Name") == attacker.name;
+            members.iter().any(is_attacker)
+        });
+        attacker
+    }
+}
+
+impl Drop for MaliciousMember<'_> {
+    /// Leaves the cluster gracefully, with an incarnation number and Lamport time above any that the attack used.
+    fn drop(&mut self) {
+        let dead_message = wire::suspect_or_dead(DEAD, &self.name, &self.name, 1_000_000);
+        let leave_intent = wire::intent(wire::LEAVE, &self.name, 1_000_000);
+        self.cluster.send_packets([leave_intent, dead_message]);
+        self.stop_flag.store(true, Ordering::Relaxed);
+        for thread in self.threads.drain(..) {
+            let _ = thread.join();
+        }
+    }
+}
+
+/// Accepts gossip streams until the stop flag is set, and handles each on its own thread. `listener` must be
+/// nonblocking.
+pub(crate) fn serve_tcp(listener: &TcpListener, behavior: Misbehavior, stop_flag: &AtomicBool) {
+    while !stop_flag.load(Ordering::Relaxed) {
+        match listener.accept() {
+            Ok((stream, _)) => {
+                stream.set_nonblocking(false).unwrap();
+                std::thread::spawn(move || (behavior.serve_stream)(stream));
+            }
+            Err(_) => std::thread::sleep(STOP_POLL_INTERVAL),
+        }
+    }
+}
+
+/// Acks pings and responds to queries until the stop flag is set. Other messages are ignored.
+pub(crate) fn serve_udp(
+    socket: &UdpSocket,
+    envelope: &Envelope,
+    behavior: Misbehavior,
+    stop_flag: &AtomicBool,
+) {
+    socket.set_read_timeout(Some(STOP_POLL_INTERVAL)).unwrap();
+    let (mut buffer, mut scratch) = (vec![0; 65536], PacketScratch::default());
+    while !stop_flag.load(Ordering::Relaxed) {
+        let Ok((len, from)) = socket.recv_from(&mut buffer) else {
+            continue;
+        };
+        let Ok(messages) = envelope.open_packet(&buffer[..len], &mut scratch) else {
+            continue;
+        };
+        for message in messages {
+            match message {
+                [PING, body @ ..] => {
+                    let Ok(ping) = rmpv::decode::read_value(&mut &*body) else {
+                        continue;
+                    };
+                    let fields = [
+                        ("Payload", Value::Binary((behavior.ack_payload)())),
+                        ("SeqNo", u64_field(&ping, "SeqNo").into()),
+                    ];
+                    let ack = cluster::seal(envelope, &wire::message(ACK, fields));
+                    let _ = socket.send_to(&ack, from);
+                }
+                // A memberlist user message (8) that contains a Serf query (4).
+                [8, 4, body @ ..] => {
+                    let Ok(query) = rmpv::decode::read_value(&mut &*body) else {
+                        continue;
+                    };
+                    send_forged_responses(socket, envelope, behavior, &query);
+                }
+                _ => {}
+            }
+        }
+    }
+}
+
+/// Sends the forged responses to a query.
+fn send_forged_responses(
+    socket: &UdpSocket,
+    envelope: &Envelope,
+    behavior: Misbehavior,
+    query: &Value,
+) {
+    let received = ReceivedQuery {
+        name: str_field(query, "Name"),
+        id: u64_field(query, "ID") as u32,
+        ltime: u64_field(query, "LTime"),
+        reply_port: u64_field(query, "Port") as u16,
+    };
+    for (index, response) in (behavior.packet_responses)(&received).iter().enumerate() {
+        let _ = socket.send_to(
+            &cluster::seal(envelope, response),
+            ("127.0.0.1", received.reply_port),
+        );
+        // Pause, so that the receiver's socket buffer does not overflow.
+        if index % 32 == 31 {
+            std::thread::sleep(Duration::from_millis(2));
+        }
+    }
+    for response in (behavior.stream_responses)(&received) {
+        let bytes = cluster::seal_stream(envelope, &wire::frame_for_stream(&response));
+        cluster::send_and_drain(received.reply_port, &bytes);
+    }
+}

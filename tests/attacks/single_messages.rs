@@ -1,0 +1,203 @@
+//! Worst-case single messages for an agent with 16,000 members.
+//!
+//! Each attack is one packet, stream or request of at most 64 KiB, built to cause as much work as possible. No
+//! single message may stall the event loop.
+
+use rmpv::Value;
+
+use crate::cases::plaintext::packet_of_queries;
+use crate::cluster::unique_id;
+use crate::common::raw::{encode_request, map};
+use crate::wire::{
+    ALIVE, DEAD, QUERY, SUSPECT, alive, compound, compressed, event, intent, list, push_pull,
+    serf_message, suspect_or_dead,
+};
+
+/// The encoded bytes of an attack, tagged with the transport that carries them.
+pub(crate) enum AttackMessage {
+    /// A UDP packet to the gossip port.
+    Packet(Vec<u8>),
+    /// A stream to the gossip port.
+    Stream(Vec<u8>),
+    /// An RPC request, sent after the handshake.
+    Rpc(Vec<u8>),
+    /// A complete HTTP request.
+    Http(Vec<u8>),
+}
+
+/// Maximum decompressed size of a message, in bytes.
+const DECOMPRESSED_BYTES_MAX: usize = 64 * 1024 - 1;
+/// A port without a listener.
+const CLOSED_PORT: u16 = 9;
+
+/// Builds a compressed compound packet with as many messages as fit. `message` is called with consecutive indices
+/// from a block of 1024 that no other packet uses, so the agent cannot discard the messages as duplicates.
+fn full_packet(message: impl Fn(u64) -> Vec<u8>) -> AttackMessage {
+    let (first_index, mut packet_len) = (1024 * unique_id(), 16);
+    let messages = (first_index..first_index + 1000)
+        .map(message)
+        .take_while(|message| {
+            // Each part also takes a two-byte length in the compound header.
+            packet_len += message.len() + 2;
+            packet_len < DECOMPRESSED_BYTES_MAX
+        });
+    let messages: Vec<_> = messages.collect();
+    // A compound message holds at most 255 parts, so nest them.
+    let parts: Vec<_> = messages.chunks(250).map(compound).collect();
+    AttackMessage::Packet(compressed(&compound(&parts)))
+}
+
+/// The name of an existing member of `LargeCluster`. The index wraps around.
+fn member_name(index: u64) -> String {
+    format!("member-{:05}", index % 16_000)
+}
+
+fn rpc_request(command: &str, body: Value) -> AttackMessage {
+    AttackMessage::Rpc(encode_request(command, 1, Some(&body)))
+}
+
+fn numbered_names(count: u64, suffix: &str) -> Value {
+    list((0..count).map(|index| format!("{index}{suffix}")))
+}
+
+/// The name of an attack and the function that builds its message.
+type NamedAttack = (&'static str, fn() -> AttackMessage);
+
+/// All single-message attacks.
+pub(crate) const SINGLE_MESSAGE_ATTACKS: &[NamedAttack] = &[
+    ("a push/pull without nodes", || {
+        AttackMessage::Stream(push_pull(&[], b""))
+    }),
+    ("packet: filters to refuse", || {
+        AttackMessage::Packet(packet_of_queries("(.{99}){99}"))
+    }),
+    ("packet: filters to compile", || {
+        AttackMessage::Packet(packet_of_queries(r"\w{300}|"))
+    }),
+    ("packet: questions why a member is gone", || {
+        full_packet(|index| {
+            let fields = [
+                ("Addr", Value::Binary(vec![127, 0, 0, 1])),
+                ("ID", index.into()),
+                ("LTime", (1000 + index / 1024).into()),
+                ("Name", "_serf_ping".into()),
+                (
+                    "Payload",
+                    Value::Binary(
+                        [
+                            &[5, member_name(index).len() as u8],
+                            member_name(index).as_bytes(),
+                        ]
+                        .concat(),
+                    ),
+                ),
+            ];
+            serf_message(QUERY, fields)
+        })
+    }),
+    ("packet: new members", || {
+        full_packet(|index| alive(&format!("new{index}"), CLOSED_PORT, 1, "x"))
+    }),
+    ("packet: members with new tags", || {
+        full_packet(|index| {
+            alive(
+                &member_name(index),
+                CLOSED_PORT,
+                1 + unique_id() as u32,
+                "y",
+            )
+        })
+    }),
+    ("packet: suspicions", || {
+        full_packet(|index| suspect_or_dead(SUSPECT, &member_name(index), "x", 1))
+    }),
+    ("packet: deaths", || {
+        full_packet(|index| suspect_or_dead(DEAD, &member_name(index), "x", 1))
+    }),
+    ("packet: events", || {
+        full_packet(|index| event(&format!("e{index}"), 1000 + index / 1024, b""))
+    }),
+    // Intent type 0 is a leave.
+    ("packet: members that mean to leave", || {
+        full_packet(|index| intent(0, &member_name(index), 1000 + index))
+    }),
+    ("packet: nodes whose names are long", || {
+        full_packet(|index| {
+            alive(
+                &format!("{index}{}", "n".repeat(100)),
+                CLOSED_PORT,
+                ALIVE.into(),
+                "x",
+            )
+        })
+    }),
+    ("RPC: tags", || {
+        let tags = (0..5000).map(|index| (format!("t{index}").into(), "".into()));
+        rpc_request("tags", map([("Tags", Value::Map(tags.collect()))]))
+    }),
+    ("RPC: join of addresses", || {
+        let addresses = (0..3500).map(|index| format!("127.1.{}.{}:9", index / 250, index % 250));
+        rpc_request(
+            "join",
+            map([("Existing", list(addresses)), ("Replay", false.into())]),
+        )
+    }),
+    ("RPC: join of names", || {
+        rpc_request(
+            "join",
+            map([
+                ("Existing", numbered_names(4000, ".invalid")),
+                ("Replay", false.into()),
+            ]),
+        )
+    }),
+    ("RPC: a query for many nodes", || {
+        rpc_request(
+            "query",
+            map([
+                ("Name", "q".into()),
+                ("FilterNodes", numbered_names(8000, "x")),
+            ]),
+        )
+    }),
+    ("RPC: a query with many expressions", || {
+        let tags = (0..2000).map(|index| (format!("t{index}").into(), r"\w{9}|".into()));
+        rpc_request(
+            "query",
+            map([
+                ("Name", "q".into()),
+                ("FilterTags", Value::Map(tags.collect())),
+            ]),
+        )
+    }),
+    ("RPC: a stream with many filters", || {
+        let filters: Vec<_> = (0..4096).map(|index| format!("user:{index}")).collect();
+        rpc_request("stream", map([("Type", filters.join(",").into())]))
+    }),
+    ("RPC: one filter with many expressions", || {
+        let tags = (0..250).map(|index| (format!("t{index}").into(), r"\w{9}|".into()));
+        rpc_request(
+            "members-filtered",
+            map([("Tags", Value::Map(tags.collect()))]),
+        )
+    }),
+    ("RPC: a filter that takes long on names", || {
+        let name = format!("((m|e|b|[a-z0-9-]){{0,20}}){{1,20}}!{}", unique_id());
+        rpc_request("members-filtered", map([("Name", name.into())]))
+    }),
+    ("RPC: the largest expression", || {
+        let name = format!(r"\w{{900}}|(a.*b){{99}}{}", unique_id());
+        rpc_request("members-filtered", map([("Name", name.into())]))
+    }),
+    ("RPC: the log", || {
+        rpc_request("monitor", map([("LogLevel", "trace".into())]))
+    }),
+    ("HTTP: tags", || {
+        let tags: Vec<_> = (0..4500)
+            .map(|index| format!("\"t{index}\":\"x\""))
+            .collect();
+        let body = format!("{{{}}}", tags.join(","));
+        let head = "PUT /v1/agent/tags HTTP/1.1\r\nHost: ::1\r\nContent-Length:";
+        AttackMessage::Http(format!("{head} {}\r\n\r\n{body}", body.len()).into())
+    }),
+];

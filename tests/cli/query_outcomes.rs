@@ -1,0 +1,317 @@
+//! Tests of `query -outcomes`, which reports for every targeted node whether its handler succeeded, failed, timed
+//! out or never ran.
+//!
+//! Also tests that the CLI rejects a misplaced or empty filter, which would send a query to more nodes than
+//! intended.
+
+use std::net::{Ipv4Addr, UdpSocket};
+use std::sync::{Arc, Weak};
+use std::time::Duration;
+
+use rustix::process::Signal;
+use serde_json::{Value, json};
+use serfling::client::StreamEvent;
+use serfling::gossip::internals::{
+    Ack, Claim, Envelope, EnvelopeConfig, Message, PacketScratch, Versions,
+};
+use serfling::model::MemberStatus;
+
+use crate::common::agent::{Agent, AgentKind};
+use crate::common::cli::{run, stdout_and_code};
+use crate::common::terminal::Terminal;
+use crate::common::{TEST_TIMEOUT, wait_for};
+
+/// Runs `serfling query -outcomes` against an agent. Returns standard output and the exit code.
+fn run_query_with_outcomes(agent: &Agent, arguments: &[&str]) -> (String, Option<i32>) {
+    let arguments = [&["query", "-outcomes"], arguments].concat();
+    stdout_and_code(&run(AgentKind::Serfling, agent.rpc_port, &arguments))
+}
+
+fn sorted_lines(text: &str) -> Vec<&str> {
+    let mut lines: Vec<_> = text.lines().filter(|line| !line.is_empty()).collect();
+    lines.sort_unstable();
+    lines
+}
+
+fn deploy_handler(script: &str) -> String {
+    format!("-event-handler=query:deploy={script}")
+}
+
+/// A member that acks probes and ignores everything else. Unlike a suspended agent, it is never declared failed.
+struct ProbeOnlyMember {
+    /// The only lasting strong reference to the socket. Dropping it stops the thread that acks probes.
+    _socket: Arc<UdpSocket>,
+}
+
+impl ProbeOnlyMember {
+    fn join(agent: &Agent, name: &str) -> Self {
+        let socket = Arc::new(UdpSocket::bind((Ipv4Addr::LOCALHOST, 0)).unwrap());
+        socket
+            .set_read_timeout(Some(Duration::from_secs(1)))
+            .unwrap();
+        let weak_socket = Arc::downgrade(&socket);
+        std::thread::spawn(move || Self::ack_probes(&weak_socket));
+        let alive = Message::Claim(Claim {
+            incarnation: 1,
+            node: name.into(),
+            addr: Some(Ipv4Addr::LOCALHOST.into()),
+            port: socket.local_addr().unwrap().port(),
+            // Serf's magic byte for tags, followed by an empty map.
+            meta: b"\xff\x80",
+            versions: Some(Versions::CURRENT),
+            ..Claim::default()
+        });
+        let mut client = agent.connect();
+        wait_for("the member is listed", || {
+            let gossip_addr = (Ipv4Addr::LOCALHOST, agent.gossip_port);
+            socket.send_to(&alive.to_bytes(), gossip_addr).unwrap();
+            client
+                .members()
+                .unwrap()
+                .iter()
+                .any(|member| *member.name == *name)
+        });
+        Self { _socket: socket }
+    }
+
+    fn ack_probes(socket: &Weak<UdpSocket>) {
+        let envelope = Envelope::new(EnvelopeConfig::default());
+        let (mut buffer, mut scratch) = (vec![0; 65536], PacketScratch::default());
+        while let Some(socket) = socket.upgrade() {
+            let Ok((len, from)) = socket.recv_from(&mut buffer) else {
+                continue;
+            };
+            for message in envelope.open_packet(&buffer[..len], &mut scratch).unwrap() {
+                if let Ok(Message::Ping(ping)) = Message::decode(message) {
+                    let ack = Message::Ack(Ack::new(ping.seq, b""));
+                    socket.send_to(&ack.to_bytes(), from).unwrap();
+                }
+            }
+        }
+    }
+}
+
+#[test]
+#[ignore = "slow"]
+fn six_nodes_show_one_outcome_each() {
+    let sender = Agent::start(
+        AgentKind::Serfling,
+        &[&deploy_handler("echo deployed $(cat)")],
+    );
+    let join_peer =
+        |name, arguments: &[&str]| Agent::join_with(AgentKind::Serfling, &sender, name, arguments);
+    let down_peer = join_peer("n6", &[]);
+    down_peer.signal(Signal::KILL);
+    let mut client = sender.connect();
+    wait_for("n6 is declared failed", || {
+        let members = client.members().unwrap();
+        members
+            .iter()
+            .any(|member| member.status == MemberStatus::Failed)
+    });
+    let _failing_peer = join_peer("n2", &[&deploy_handler("echo No space left >&2; exit 2")]);
+    let _without_handler = join_peer("n3", &[]);
+    // This handler outlasts every query, but exits with its agent so that the test leaves no process behind.
+    let _slow_peer = join_peer(
+        "n4",
+        &[&deploy_handler("while kill -0 $PPID; do sleep 1; done")],
+    );
+    let _unreachable_peer = ProbeOnlyMember::join(&sender, "n5");
+
+    let arguments = ["-timeout=8s", "deploy", "v2"];
+    let json_arguments = [&["-format=json"][..], &arguments].concat();
+    let (stdout, status) = run_query_with_outcomes(&sender, &arguments);
+    let expected_lines = [
+        "Total: 6 nodes, 1 ok, 1 failed, 1 no-handler, 1 timed-out, 1 unreachable, 1 down",
+        "n1  ok           deployed v2",
+        "n2  failed       exit status 2: No space left",
+        "n3  no-handler",
+        "n4  timed-out    acknowledged, but no result before the timeout",
+        "n5  unreachable  no reply before the timeout",
+        "n6  down         the member failed",
+    ];
+    assert_eq!(
+        (sorted_lines(&stdout), status),
+        (expected_lines.to_vec(), Some(2))
+    );
+
+    let (stdout, status) = run_query_with_outcomes(&sender, &json_arguments);
+    let row = |node, status, code: Option<u8>, reason, output| json!({"Node": node, "Status": status, "ExitCode": code, "Reason": reason, "Output": output, "Truncated": false});
+    let timed_out_reason = "acknowledged, but no result before the timeout";
+    let expected_rows = json!([
+        row("n1", "ok", Some(0), "", "deployed v2\n"),
+        row("n2", "failed", Some(2), "exit status 2", "No space left\n"),
+        row("n3", "no-handler", None, "", ""),
+        row("n4", "timed-out", None, timed_out_reason, ""),
+        row("n5", "unreachable", None, "no reply before the timeout", ""),
+        row("n6", "down", None, "the member failed", ""),
+    ]);
+    let json: Value = serde_json::from_str(&stdout).unwrap();
+    assert_eq!((&json["Outcomes"], status), (&expected_rows, Some(2)));
+    assert_eq!(json["Responses"], json!({"n1": "deployed v2\n"}));
+
+    // On a terminal, rows and progress appear while the query is still running.
+    let long_query = ["query", "-outcomes", "-timeout=1h", "deploy", "v2"];
+    let mut terminal = Terminal::spawn(&long_query, sender.rpc_port);
+    terminal.wait_for_text(&[
+        expected_lines[1],
+        expected_lines[2],
+        expected_lines[6],
+        "4 of 6 nodes finished",
+    ]);
+}
+
+#[test]
+fn success_exits_early_with_zero_regardless_of_output_size() {
+    let sender = Agent::start(AgentKind::Serfling, &[&deploy_handler("true")]);
+    let _verbose_peer = Agent::join_with(
+        AgentKind::Serfling,
+        &sender,
+        "n2",
+        &[&deploy_handler("seq 5000")],
+    );
+    let (stdout, exit_code) = run_query_with_outcomes(&sender, &["-timeout=1h", "deploy"]);
+    assert_eq!(exit_code, Some(0), "{stdout}");
+    for expected in [
+        "n1  ok\n",
+        "n2  ok           ...",
+        " 5000\n",
+        "\nTotal: 2 nodes, 2 ok\n",
+    ] {
+        assert!(stdout.contains(expected), "{expected}: {stdout}");
+    }
+    assert_eq!(
+        run_query_with_outcomes(&sender, &["-tag=role=wbe", "deploy"]),
+        (String::new(), Some(1))
+    );
+}
+
+#[test]
+fn subscribed_client_counts_as_a_handler() {
+    let agent = Agent::start(AgentKind::Serfling, &[]);
+    let mut client = agent.connect();
+    let stream = client.stream("query:deploy").unwrap();
+    std::thread::scope(|scope| {
+        let query_thread =
+            scope.spawn(|| run_query_with_outcomes(&agent, &["-timeout=1m", "deploy"]));
+        let Some(StreamEvent::Query { id, .. }) = client.next(&stream, Some(TEST_TIMEOUT)).unwrap()
+        else {
+            panic!("no query");
+        };
+        client.respond(id, b"done").unwrap();
+        let expected = "n1  ok           done\n\nTotal: 1 node, 1 ok\n";
+        assert_eq!(query_thread.join().unwrap(), (expected.to_owned(), Some(0)));
+    });
+}
+
+#[test]
+#[ignore = "needs serf"]
+fn serf_agents_run_the_handler_once_and_show_ok_or_unknown() {
+    let dir = tempfile::tempdir().unwrap();
+    let run_log = dir.path().join("runs");
+    let logging_handler = |script| {
+        deploy_handler(&format!(
+            "echo $SERF_SELF_NAME >> {}; {script}",
+            run_log.display()
+        ))
+    };
+    let sender = Agent::start(AgentKind::Serfling, &[]);
+    let succeeding_peer = Agent::join_with(
+        AgentKind::GoSerf,
+        &sender,
+        "n2",
+        &[&logging_handler("echo deployed")],
+    );
+    let failing_peer = Agent::join_with(
+        AgentKind::GoSerf,
+        &sender,
+        "n3",
+        &[&logging_handler("exit 2")],
+    );
+
+    // `-outcomes` needs a serfling agent as the sender.
+    let rejected_output = run(
+        AgentKind::Serfling,
+        succeeding_peer.rpc_port,
+        &["query", "-outcomes", "deploy"],
+    );
+    assert_eq!(rejected_output.status.code(), Some(1));
+    assert!(String::from_utf8_lossy(&rejected_output.stderr).contains("requires a serfling agent"));
+
+    // While n2 is suspended, retransmissions of the query pile up in its socket. It must still run the handler only
+    // once.
+    succeeding_peer.signal(Signal::STOP);
+    let (stdout, exit_code) = std::thread::scope(|scope| {
+        let arguments = ["-timeout=10s", "-node=n2", "-node=n3", "deploy"];
+        let sender = &sender;
+        let query_thread = scope.spawn(move || run_query_with_outcomes(sender, &arguments));
+        wait_for("n3 runs the handler", || run_log.exists());
+        std::thread::sleep(Duration::from_millis(500));
+        succeeding_peer.signal(Signal::CONT);
+        query_thread.join().unwrap()
+    });
+    let expected = [
+        "Total: 2 nodes, 1 ok, 1 unknown",
+        "n2  ok           deployed",
+        "n3  unknown      acknowledged by a Serf agent, which reports only successes with output",
+    ];
+    assert_eq!(
+        (sorted_lines(&stdout), exit_code),
+        (expected.to_vec(), Some(2))
+    );
+    assert_eq!(std::fs::read_to_string(run_log).unwrap(), "n3\nn2\n");
+    for log in [succeeding_peer.log(), failing_peer.log()] {
+        assert!(!log.contains("Error decoding"), "{log}");
+    }
+}
+
+#[test]
+fn filter_that_would_widen_a_query_is_rejected() {
+    let agent = Agent::start(AgentKind::Serfling, &["-tag=role=web"]);
+    let mut client = agent.connect();
+    let stream = client.stream("user,query").unwrap();
+    let run_command = |command_line: &str| {
+        run(
+            AgentKind::Serfling,
+            agent.rpc_port,
+            &Vec::from_iter(command_line.split(' ')),
+        )
+    };
+    for (command_line, expected_error) in [
+        ("query deploy -tag=role=db", "follows the name"),
+        ("query deploy --node=n2", "follows the name"),
+        ("query deploy -tags=role=db", "follows the name"),
+        ("query deploy v2 -tag role=db", "follows the name"),
+        ("query deploy -outcomes", "follows the name"),
+        ("event deploy -tag=role=db", "follows the name"),
+        ("query -outcomes -tag=role= deploy", "is empty"),
+        (
+            "query -outcomes -tag=role=db -tag=role=web deploy",
+            "only the last",
+        ),
+    ] {
+        let output = run_command(command_line);
+        assert_eq!(output.status.code(), Some(1), "{command_line}");
+        assert!(
+            String::from_utf8_lossy(&output.stderr).contains(expected_error),
+            "{output:?}"
+        );
+    }
+    // After `--`, the flag is deliberately sent as the payload. These must be the first records on the stream, which
+    // shows that the rejected commands sent nothing.
+    for command_line in [
+        "query -timeout=100ms -- literal -tag=role=db",
+        "query -timeout=100ms literal -- -tag=role=db",
+    ] {
+        let output = run_command(command_line);
+        assert!(
+            output.status.success() && output.stderr.is_empty(),
+            "{output:?}"
+        );
+        let event = client.next(&stream, Some(TEST_TIMEOUT)).unwrap();
+        let Some(StreamEvent::Query { name, payload, .. }) = event else {
+            panic!("{event:?}");
+        };
+        assert_eq!((&*name, &*payload), ("literal", &b"-tag=role=db"[..]));
+    }
+}

@@ -1,0 +1,583 @@
+//! Tests the guidance that the CLI and the agent give after a usage error: error messages, suggestions, help text,
+//! and hints about wrong or occupied ports.
+//!
+//! `acceptance.rs` compares which command lines Serf and serfling accept.
+
+use std::io::{Read, Write};
+use std::os::unix::fs::symlink;
+use std::process::{Command, Output, Stdio};
+
+use crate::common::agent::{Agent, AgentKind, free_port};
+use crate::common::cli::{run, stdout_and_code};
+use crate::common::wait_for;
+use rustix::process::Signal;
+
+/// Runs a command that must fail without writing to standard output. Returns the lines of its standard error.
+fn error_lines(port: u16, arguments: &[&str]) -> Vec<String> {
+    let output = run(AgentKind::Serfling, port, arguments);
+    assert!(
+        !output.status.success() && output.stdout.is_empty(),
+        "{output:?}"
+    );
+    let stderr = String::from_utf8_lossy(&output.stderr).into_owned();
+    stderr.lines().map(str::to_owned).collect()
+}
+
+#[test]
+fn invalid_argument_is_reported_before_connecting() {
+    // Nothing listens on port 1, so a command that tried to connect would report a different error.
+    for (command_line, expected) in [
+        (
+            &["members", "-nam=x"][..],
+            "flag provided but not defined: -nam; did you mean -name?",
+        ),
+        (
+            &["members", "-rpc=x"],
+            "flag provided but not defined: -rpc; did you mean -rpc-addr or -rpc-auth?",
+        ),
+        (
+            &["members", "--xyz"],
+            "flag provided but not defined: -xyz; see `serfling members -h`",
+        ),
+        (
+            &["members", "-name"],
+            "flag needs an argument: use -name=REGEXP",
+        ),
+        (
+            &["members", "-format=xml"],
+            "Encoding error: Invalid output format \"xml\": use -format=text or -format=json",
+        ),
+        (
+            &["members", "-tag", "x"],
+            "Error: Invalid tag: 'x': expected KEY=VALUE",
+        ),
+        (
+            &["info", "-format="],
+            "Encoding error: Invalid output format \"\": use -format=text or -format=json",
+        ),
+        (
+            &["query", "-format=xml", "a"],
+            "Invalid format: xml: use -format=text or -format=json",
+        ),
+        (
+            &["query", "-timeout=5", "a"],
+            "invalid value for flag -timeout: invalid duration \"5\"; use a number with a unit, such as 500ms, 30s or 1h30m",
+        ),
+        (
+            &["query", "-relay-factor=256", "a"],
+            "Relay factor must be between 0 and 255; it is 256",
+        ),
+        (
+            &["tags", "-set", "x"],
+            "Error: Invalid tag: 'x': expected KEY=VALUE",
+        ),
+        (
+            &["tags"],
+            "At least one of -set=KEY=VALUE and -delete=KEY must be given.",
+        ),
+        (
+            &["keys", "-list=perhaps"],
+            "invalid boolean value \"perhaps\" for -list: use -list=true or -list=false",
+        ),
+        (&["event"], "An event name must be specified."),
+        (&["join"], "At least one address to join must be specified."),
+        (
+            &["rtt", "a", "b", "c"],
+            "One or two node names must be specified",
+        ),
+        (
+            &["agent", "-nod=x"],
+            "flag provided but not defined: -nod; did you mean -node?",
+        ),
+        (
+            &["membrs"],
+            "Unknown command: membrs; did you mean members?",
+        ),
+        (
+            &["help", "mon"],
+            "Unknown command: mon; did you mean monitor?",
+        ),
+        (
+            &["nothing-like-it"],
+            "Unknown command: nothing-like-it; run `serfling help` for a list of commands",
+        ),
+        (
+            &["members", "-rpc-addr="],
+            "Error connecting to Serf agent: invalid -rpc-addr or SERF_RPC_ADDR: the address is empty",
+        ),
+        (
+            &["members", "-rpc-addr=http://a:7373"],
+            "Error connecting to Serf agent: invalid -rpc-addr or SERF_RPC_ADDR: \"http://a:7373\" is a URL, not an address; \
+             use host:port without a scheme or path",
+        ),
+        (
+            &["agent", "-bind-addr=x"],
+            "flag provided but not defined: -bind-addr; did you mean -bind?",
+        ),
+    ] {
+        let errors = error_lines(1, command_line);
+        assert_eq!(
+            errors.last().map(String::as_str),
+            Some(expected),
+            "{command_line:?}: {errors:?}"
+        );
+        assert!(
+            errors.len() <= 2,
+            "{command_line:?}: must not print the full help: {errors:?}"
+        );
+    }
+}
+
+/// In Go's flag syntax, `-coalesce false deploy` sends an event named `false`, which is almost never intended.
+#[test]
+fn separate_value_after_boolean_flag_is_rejected() {
+    let agent = Agent::start(AgentKind::Serfling, &["-log-level=debug"]);
+    for command_line in [
+        &["event", "-coalesce", "false", "deploy"][..],
+        &["event", "--coalesce", "False", "deploy"],
+        &["event", "-coalesce", "true"],
+        &["force-leave", "-prune", "false"],
+        &["query", "-no-ack", "true", "uptime"],
+        &["members", "-detailed", "false"],
+        &["keys", "-list", "false"],
+    ] {
+        let errors = error_lines(agent.rpc_port, command_line);
+        let flag = command_line[1].trim_start_matches('-');
+        let suggestion = format!("use -{flag}={}", command_line[2].to_lowercase());
+        assert!(
+            errors.last().unwrap().contains(&suggestion),
+            "{command_line:?}: {errors:?}"
+        );
+    }
+    let output = run(
+        AgentKind::Serfling,
+        agent.rpc_port,
+        &["event", "-coalesce", "--", "false"],
+    );
+    let expected_stdout = "Event 'false' dispatched! Coalescing enabled: true\n";
+    assert_eq!(
+        stdout_and_code(&output),
+        (expected_stdout.to_owned(), Some(0))
+    );
+    // The rejected command lines must have sent nothing, so the log shows only the event just above.
+    let send_log_line = "Requesting user event send";
+    wait_for("the event is logged", || {
+        agent.log().contains(send_log_line)
+    });
+    assert_eq!(agent.log().matches(send_log_line).count(), 1);
+    assert_eq!(agent.log().matches("Requesting query").count(), 0);
+}
+
+#[test]
+fn help_lists_all_flags_and_an_example() {
+    let help_text = |arguments: &[&str]| {
+        let (text, exit_code) = stdout_and_code(&run(AgentKind::Serfling, 1, arguments));
+        assert_eq!(exit_code, Some(0), "{arguments:?}");
+        text
+    };
+    let overview = help_text(&["help"]);
+    for alias in [&["-h"][..], &["--help"], &["-help"]] {
+        assert_eq!(help_text(alias), overview);
+    }
+    for command in serfling::cli::commands() {
+        let name = command.name;
+        assert!(overview.contains(&format!("\n    {name} ")), "{name}");
+        let help = help_text(&["help", name]);
+        assert!(
+            help.starts_with(&format!("Usage: serfling {name}")),
+            "{help}"
+        );
+        assert!(
+            help.contains(&format!("Examples:\n\n  serfling {name}")),
+            "{help}"
+        );
+        for flag in command.all_flags() {
+            assert!(
+                help.contains(&format!("\n  {}", flag.syntax())),
+                "{name} -{}",
+                flag.name
+            );
+            assert!(
+                !help.contains(&format!("--{}", flag.name)),
+                "{name} -{}",
+                flag.name
+            );
+        }
+        for alias in [
+            &[name, "-h"][..],
+            &[name, "-help"],
+            &[name, "--help"],
+            &[name, "x", "-h"],
+            &["-h", name],
+        ] {
+            assert_eq!(help_text(alias), help, "{alias:?}");
+        }
+    }
+    assert!(help_text(&["help", "event"]).contains("\n  -coalesce=false "));
+}
+
+/// A command's standard output followed by its standard error.
+fn combined_output(output: &Output) -> String {
+    [&output.stdout[..], &output.stderr]
+        .iter()
+        .map(|bytes| String::from_utf8_lossy(bytes))
+        .collect()
+}
+
+#[test]
+fn agent_warns_about_ignored_arguments() {
+    let warning = "`agent` takes no arguments; ignored \"\" \"-node=other\" \"/dev/null\"; flags must come before arguments";
+    let dir = tempfile::tempdir().unwrap();
+    let path = |name: &str| dir.path().join(name);
+    let create_file = |name: &str| std::fs::File::create(path(name)).unwrap();
+    let mut agent = Command::new(AgentKind::Serfling.binary())
+        .args([
+            "agent",
+            "-node=n1",
+            "-bind=127.0.0.1:0",
+            "-rpc-addr=127.0.0.1:0",
+        ])
+        .args(["", "-node=other", "/dev/null"])
+        .stdin(Stdio::null())
+        .stdout(create_file("log"))
+        .stderr(create_file("errors"))
+        .spawn()
+        .unwrap();
+    wait_for("the warning is logged", || {
+        let log = std::fs::read_to_string(path("log")).unwrap();
+        log.contains(&format!(" [WARN] agent: {warning}\n"))
+    });
+    assert_eq!(std::fs::read_to_string(path("errors")).unwrap(), "");
+    let pid = rustix::process::Pid::from_raw(i32::try_from(agent.id()).unwrap()).unwrap();
+    rustix::process::kill_process(pid, Signal::TERM).unwrap();
+    agent.wait().unwrap();
+}
+
+#[test]
+fn flag_after_argument_causes_a_warning() {
+    let agent = Agent::start(AgentKind::Serfling, &[]);
+    let output = run(
+        AgentKind::Serfling,
+        agent.rpc_port,
+        &["event", "deploy", "-coalesce=false"],
+    );
+    assert_eq!(output.status.code(), Some(0));
+    let warning = "Warning: \"-coalesce=false\" is treated as an argument, because flags must come before arguments\n";
+    assert_eq!(String::from_utf8_lossy(&output.stderr), warning);
+}
+
+#[test]
+#[ignore = "needs serf"]
+fn likely_usage_errors_are_rejected_or_warned_about() {
+    let agent = Agent::start(AgentKind::Serfling, &[]);
+    for (command_line, expected) in [
+        (
+            &["leave", "n6"][..],
+            "`leave` does not accept the argument \"n6\": it stops the agent that you are connected to. To remove a failed member, use `serfling force-leave \
+             NODE`",
+        ),
+        (
+            &["tags", "-set=a=b", "c=d"],
+            "`tags` does not accept the argument \"c=d\": use -set=KEY=VALUE for each tag",
+        ),
+        (
+            &["keys", "-install=AAAAAAAAAAAAAAAAAAAAAA==", "AAAA"],
+            "`keys` does not accept the argument \"AAAA\": pass each key with a flag, as in -install=KEY",
+        ),
+        (
+            &["members", "web", "-wait=3"],
+            "`members` does not accept the argument \"-wait=3\": flags must come before arguments",
+        ),
+    ] {
+        let stderr = error_lines(agent.rpc_port, command_line);
+        assert_eq!(
+            stderr.last().map(String::as_str),
+            Some(expected),
+            "{command_line:?}"
+        );
+    }
+    // These commands succeed in Serf, so standard output and the exit code must match. serfling only adds a warning
+    // on standard error.
+    for (command_line, expected_stdout, expected_warning) in [
+        (&["force-leave", "nope"][..], "", "no member named \"nope\""),
+        (
+            &["force-leave", "-prune", "nope"],
+            "",
+            "no member named \"nope\"",
+        ),
+        (
+            &["members", "-status=down"],
+            "\n",
+            "no member has the status \"down\"; valid statuses are alive, leaving, left, failed",
+        ),
+        (&["members", "-name=x", ""], "\n", "ignored \"\""),
+    ] {
+        let [serf_output, serfling_output] =
+            AgentKind::BOTH.map(|kind| run(kind, agent.rpc_port, command_line));
+        assert_eq!(
+            stdout_and_code(&serfling_output),
+            stdout_and_code(&serf_output),
+            "{command_line:?}"
+        );
+        assert_eq!(
+            stdout_and_code(&serfling_output),
+            (expected_stdout.to_owned(), Some(0)),
+            "{command_line:?}"
+        );
+        let stderr = String::from_utf8_lossy(&serfling_output.stderr).into_owned();
+        assert!(
+            stderr.starts_with("Warning: ") && stderr.contains(expected_warning),
+            "{stderr}"
+        );
+    }
+    // These commands must fail, because the requested action did not happen.
+    let peer = Agent::join(AgentKind::Serfling, &agent, "n2");
+    for (command_line, expected_error) in [
+        (
+            &["query", "-timeout=200ms", "-node=nobody", "x"][..],
+            "Error: no member is named nobody",
+        ),
+        (
+            &["status"],
+            "Unknown command: status; did you mean members or info?",
+        ),
+    ] {
+        let output = run(AgentKind::Serfling, agent.rpc_port, command_line);
+        let stderr = String::from_utf8_lossy(&output.stderr);
+        assert!(
+            !output.status.success() && stderr.starts_with(expected_error),
+            "{command_line:?}: {stderr}"
+        );
+    }
+    assert_eq!(peer.connect().members().unwrap().len(), 2);
+    assert!(
+        run(
+            AgentKind::Serfling,
+            agent.rpc_port,
+            &["members", "-status=x|y"]
+        )
+        .stderr
+        .is_empty()
+    );
+}
+
+#[test]
+#[ignore = "needs serf"]
+fn binary_invoked_as_serf_uses_that_name() {
+    let dir = tempfile::tempdir().unwrap();
+    let link = dir.path().join("serf");
+    symlink(AgentKind::Serfling.binary(), &link).unwrap();
+    let run_as_serf = |arguments: &[&str]| {
+        let output = Command::new(&link)
+            .args(arguments)
+            .env("SERF_RPC_ADDR", "127.0.0.1:1")
+            .stdin(Stdio::null())
+            .output()
+            .unwrap();
+        (combined_output(&output), output.status.code())
+    };
+    let protocol_line = "Agent Protocol: 5 (Understands back to: 2)";
+    let expected_version = format!(
+        "Serf v0.8.2\n{protocol_line}\nserfling {}\n",
+        env!("CARGO_PKG_VERSION")
+    );
+    for arguments in [&["version"][..], &["-v"], &["--version"]] {
+        assert_eq!(run_as_serf(arguments), (expected_version.clone(), Some(0)));
+    }
+    // When invoked as `serf`, the output above starts with the text that scripts look for. Under either name, the
+    // protocol line matches Serf's.
+    let (serf_output, _) = stdout_and_code(&run(AgentKind::GoSerf, 1, &["version"]));
+    assert_eq!(
+        serf_output.lines().skip(1).collect::<Vec<_>>(),
+        [protocol_line]
+    );
+    let (serfling_version, _) = stdout_and_code(&run(AgentKind::Serfling, 1, &["version"]));
+    assert_eq!(
+        serfling_version,
+        format!("serfling {}\n{protocol_line}\n", env!("CARGO_PKG_VERSION"))
+    );
+
+    let (help, _) = run_as_serf(&["help"]);
+    assert!(
+        help.starts_with("Usage: serf [--version] [--help] <command>"),
+        "{help}"
+    );
+    let (help, _) = run_as_serf(&["event", "-h"]);
+    assert!(help.contains("\n  serf event deploy v1.2.3\n"), "{help}");
+    assert!(!help.contains("serfling"), "{help}");
+    let (flag_error, exit_code) = run_as_serf(&["members", "-xyz"]);
+    assert_eq!(
+        flag_error.lines().last().unwrap(),
+        "flag provided but not defined: -xyz; see `serf members -h`"
+    );
+    assert_eq!(exit_code, Some(1));
+    let (connect_error, _) = run_as_serf(&["members"]);
+    assert!(connect_error.contains("`serf agent`"), "{connect_error}");
+}
+
+#[test]
+fn gossip_port_conflict_reports_udp_or_tcp() {
+    let port = free_port();
+    let address = format!("127.0.0.1:{port}");
+    let start_agent = || {
+        let bind_flag = format!("-bind={address}");
+        let output = run(
+            AgentKind::Serfling,
+            1,
+            &["agent", "-node=n2", &bind_flag, "-rpc-addr=127.0.0.1:0"],
+        );
+        combined_output(&output)
+    };
+    let udp_socket = std::net::UdpSocket::bind(&address).unwrap();
+    let error_text = start_agent();
+    assert!(
+        error_text.contains("is using that UDP port"),
+        "{error_text}"
+    );
+    drop(udp_socket);
+    let _tcp_listener = std::net::TcpListener::bind(&address).unwrap();
+    let error_text = start_agent();
+    assert!(
+        error_text.contains("is using that TCP port"),
+        "{error_text}"
+    );
+}
+
+#[test]
+fn http_request_to_wrong_port_gets_a_hint() {
+    let agent = Agent::start(AgentKind::Serfling, &[]);
+    for port in [agent.rpc_port, agent.gossip_port] {
+        let mut stream = std::net::TcpStream::connect(("127.0.0.1", port)).unwrap();
+        stream
+            .write_all(b"GET /ui/ HTTP/1.1\r\nHost: here\r\n\r\n")
+            .unwrap();
+        let mut response = Vec::new();
+        let _ = stream.read_to_end(&mut response);
+        let response = String::from_utf8_lossy(&response).into_owned();
+        let (head, body) = response.split_once("\r\n\r\n").unwrap();
+        let content_length = head.split("Content-Length: ").nth(1).unwrap();
+        let body = &body[..content_length.parse().unwrap()];
+        assert!(
+            head.starts_with("HTTP/1.1 400 ") && body.ends_with("port 7374.\n"),
+            "{response}"
+        );
+    }
+}
+
+#[test]
+fn other_protocols_on_the_rpc_port_are_identified() {
+    let agent = Agent::start(AgentKind::Serfling, &[]);
+    for (request, protocol_description, expected_prefix) in [
+        (
+            &b"PATCH / HTTP/1.1\r\n\r\n"[..],
+            "an HTTP request",
+            "HTTP/1.1 400 ",
+        ),
+        (
+            br#"{"Command":"handshake"}"#,
+            "JSON",
+            r#"{"Error":"This port speaks MessagePack"#,
+        ),
+        (b"\x16\x03\x01\x02\x00\x01", "a TLS handshake", ""),
+        (b"members\n", "plain text", ""),
+    ] {
+        let mut stream = std::net::TcpStream::connect(("127.0.0.1", agent.rpc_port)).unwrap();
+        stream.write_all(request).unwrap();
+        let mut response = String::new();
+        let _ = stream.read_to_string(&mut response);
+        assert!(
+            response.starts_with(expected_prefix),
+            "{protocol_description}: {response}"
+        );
+        assert_eq!(
+            response.is_empty(),
+            expected_prefix.is_empty(),
+            "{response}"
+        );
+        let log_line = format!("received {protocol_description} on the RPC port");
+        wait_for(&log_line, || agent.log().contains(&log_line));
+    }
+    let peer = Agent::start(AgentKind::Serfling, &["-node=n2"]);
+    let address = format!("127.0.0.1:{}", agent.rpc_port);
+    run(AgentKind::Serfling, peer.rpc_port, &["join", &address]);
+    let log_line = "received gossip on the RPC port";
+    wait_for(log_line, || agent.log().contains(log_line));
+}
+
+#[test]
+fn banner_shows_version_after_serf_lines() {
+    let agent = Agent::start(AgentKind::Serfling, &[]);
+    let banner_end = format!(
+        "Enabled: true\n{:>31}: serfling {}\n",
+        "Version",
+        env!("CARGO_PKG_VERSION")
+    );
+    wait_for("the banner is printed", || {
+        agent.log().contains(&banner_end)
+    });
+}
+
+#[test]
+#[ignore = "needs serf"]
+fn rpc_client_on_wrong_port_gets_a_hint() {
+    let ports = [free_port(), free_port(), free_port()];
+    let [http_port, dns_port, metrics_port] = ports;
+    let address_flags = [
+        format!("-http-addr=127.0.0.1:{http_port}"),
+        format!("-dns-addr=127.0.0.1:{dns_port}"),
+        format!("-metrics-addr=127.0.0.1:{metrics_port}"),
+    ];
+    let agent = Agent::start(
+        AgentKind::Serfling,
+        &address_flags.each_ref().map(String::as_str),
+    );
+    let rpc_address = format!("127.0.0.1:{}", agent.rpc_port);
+    for (port, port_name, rpc_hint) in [
+        (http_port, "HTTP", &*rpc_address),
+        (dns_port, "DNS", &*rpc_address),
+        (metrics_port, "metrics", &*rpc_address),
+        (
+            agent.gossip_port,
+            "gossip",
+            "rpc_addr, by default port 7373",
+        ),
+    ] {
+        for kind in AgentKind::BOTH {
+            let output = run(kind, port, &["members"]);
+            let printed = [output.stdout, output.stderr].concat();
+            let printed = String::from_utf8_lossy(&printed);
+            let expected = format!(
+                "Error connecting to Serf agent: this is the {port_name} port; RPC is at {rpc_hint}\n"
+            );
+            assert_eq!(printed, expected, "{kind:?}");
+        }
+    }
+}
+
+#[test]
+fn rpc_port_conflict_is_explained() {
+    let agent = Agent::start(AgentKind::Serfling, &[]);
+    let rpc_flag = format!("-rpc-addr=127.0.0.1:{}", agent.rpc_port);
+    let bind_flag = format!("-bind=127.0.0.1:{}", free_port());
+    let output = run(
+        AgentKind::Serfling,
+        1,
+        &["agent", "-node=n2", &bind_flag, &rpc_flag],
+    );
+    assert_eq!(output.status.code(), Some(1));
+    assert!(output.stderr.is_empty(), "{output:?}");
+    let stdout = String::from_utf8_lossy(&output.stdout).into_owned();
+    let lines: Vec<&str> = stdout.lines().collect();
+    let [_, error, hint] = lines[..] else {
+        panic!("{stdout}")
+    };
+    assert!(
+        error.starts_with("==> ") && error.contains(&agent.rpc_port.to_string()),
+        "{stdout}"
+    );
+    assert!(
+        hint.starts_with("Hint: an agent may already be running (try `serfling info`)"),
+        "{stdout}"
+    );
+    assert!(hint.contains("-rpc-addr"), "{stdout}");
+}

@@ -1,0 +1,182 @@
+//! Partially broken network paths: a firewall that allows only TCP, and a tunnel that drops IP fragments.
+
+use std::process::Output;
+
+use crate::common::agent::AgentKind;
+use crate::common::namespace::{Namespace, NamespacedAgent};
+use crate::common::wait_for;
+
+use AgentKind::{GoSerf, Serfling};
+
+const ENCRYPT_FLAG: &str = "-encrypt=AQEBAQEBAQEBAQEBAQEBAQ==";
+
+/// Agents in one network namespace, each with its own address. Hosts are numbered from 1.
+struct TestNetwork {
+    namespace: Namespace,
+    agents: Vec<NamespacedAgent>,
+    /// The address prefix to which the host number is appended.
+    addr_prefix: &'static str,
+}
+
+impl TestNetwork {
+    fn new(addr_prefix: &'static str) -> Self {
+        let namespace = Namespace::new();
+        Self {
+            namespace,
+            agents: Vec::new(),
+            addr_prefix,
+        }
+    }
+
+    /// Starts an agent on the next host and waits until it is serving. Every agent after the first joins host 1.
+    fn start_agent(&mut self, kind: AgentKind, flags: &[&str]) {
+        let host_number = self.agents.len() + 1;
+        let (addr_prefix, name_flag) = (self.addr_prefix, format!("-node=n{host_number}"));
+        let seed_ip = format!("{addr_prefix}1");
+        let host_ip = format!("{addr_prefix}{host_number}");
+        if host_ip.contains(':') {
+            let add_address = format!("address add {host_ip}/128 dev lo nodad");
+            self.namespace.ip(&add_address);
+        }
+        let bracket_ipv6 = |host_ip: &str| match host_ip.contains(':') {
+            true => format!("[{host_ip}]"),
+            false => host_ip.to_owned(),
+        };
+        let bind_flag = format!("-bind={}:7946", bracket_ipv6(&host_ip));
+        let join_flag = format!("-join={}:7946", bracket_ipv6(&seed_ip));
+        let rpc_flag = format!("-rpc-addr=127.0.0.{host_number}:7373");
+        let mut args = vec![
+            &*name_flag,
+            &bind_flag,
+            &rpc_flag,
+            "-profile=lan",
+            "-log-level=debug",
+        ];
+        if host_number > 1 {
+            args.push(&join_flag);
+        }
+        args.extend(flags);
+        let mut agent = NamespacedAgent::start(&self.namespace, kind, &args);
+        assert!(agent.wait_until_serving(), "{}", agent.log());
+        self.agents.push(agent);
+    }
+
+    /// Runs a serfling command against this host's agent.
+    fn run_cli(&self, host_number: usize, argv: &[&str]) -> Output {
+        let rpc_flag = format!("-rpc-addr=127.0.0.{host_number}:7373");
+        let (command, command_args) = argv.split_first().unwrap();
+        let mut args = vec![Serfling.binary(), command, &rpc_flag];
+        args.extend(command_args);
+        self.namespace.command(&args).output().unwrap()
+    }
+
+    fn wait_for_convergence(&self) {
+        let agent_count = self.agents.len();
+        wait_for("every agent lists all members", || {
+            (1..=agent_count).all(|host_number| {
+                let stdout = self
+                    .run_cli(host_number, &["members", "-status=alive"])
+                    .stdout;
+                String::from_utf8_lossy(&stdout).lines().count() == agent_count
+            })
+        });
+    }
+
+    /// Adds an nftables rule that counts and drops matching packets. Priority -450 runs the rule before the kernel
+    /// reassembles fragments.
+    fn drop_packets(&self, rule: &str) {
+        let create_chain = "add table inet cut; add chain inet cut in { type filter hook prerouting priority -450; }";
+        let rule = format!("{create_chain}; add rule inet cut in {rule} counter drop");
+        self.namespace.run(&["nft", &rule]);
+    }
+}
+
+fn stdout_text(output: &Output) -> String {
+    String::from_utf8_lossy(&output.stdout).into_owned()
+}
+
+#[test]
+#[ignore = "needs namespaces, serf"]
+fn tcp_only_node_sends_and_receives_events_and_queries() {
+    for encrypt_flag in [None, Some(ENCRYPT_FLAG)] {
+        let mut net = TestNetwork::new("127.0.0.");
+        for kind in [Serfling, Serfling, GoSerf, Serfling] {
+            net.start_agent(kind, encrypt_flag.as_slice());
+        }
+        net.wait_for_convergence();
+        for direction in ["saddr", "daddr"] {
+            net.drop_packets(&format!("ip {direction} 127.0.0.4 meta l4proto udp"));
+        }
+        // Each node detects the broken path with its next probe of that peer.
+        let mut report = String::new();
+        wait_for("the broken paths are reported", || {
+            let output = net.run_cli(1, &["reachability"]);
+            report = stdout_text(&output);
+            let expected_lines = ["n1: no UDP to or from n4", "n2: no UDP to or from n4"];
+            let has_peer_reports = expected_lines.iter().all(|line| report.contains(line));
+            let expected_paths = ["n1", "n2", "n3"].map(|name| format!("UDP to or from {name}"));
+            let reports_all_paths =
+                has_peer_reports && expected_paths.iter().all(|path| report.contains(path));
+            let reached_all = report.contains("Successfully contacted all");
+            !output.status.success() && reports_all_paths && reached_all
+        });
+        // Serf sends its ack to n4 over UDP only, so the query asks other nodes to relay it.
+        let (net, query_args) = (&net, &["query", "-timeout=8s", "-relay-factor=3", "deploy"]);
+        std::thread::scope(|scope| {
+            let spawn_query = |host_number| {
+                scope.spawn(move || stdout_text(&net.run_cli(host_number, query_args)))
+            };
+            for responses in [1, 4].map(spawn_query).map(|handle| handle.join().unwrap()) {
+                assert_eq!(responses.matches("Ack from 'n").count(), 4, "{responses}");
+            }
+        });
+        for host_number in [1, 3, 4] {
+            // A push/pull would also deliver the event, but would not produce this log line.
+            let name = format!("event-of-n{host_number}");
+            net.run_cli(host_number, &["event", &name]);
+            for agent in &net.agents {
+                agent.wait_for_log(&format!("messageUserEventType: {name}"));
+            }
+        }
+    }
+}
+
+#[test]
+#[ignore = "needs namespaces"]
+fn packets_are_not_fragmented_in_tunnel() {
+    let config = r#"{"query_response_size_limit": 9000, "user_event_size_limit": 9000,
+        "enable_compression": false}"#;
+    let dir = tempfile::tempdir().unwrap();
+    let config_file = dir.path().join("config.json");
+    std::fs::write(&config_file, config).unwrap();
+    let config = format!("-config-file={}", config_file.display());
+    let mut net = TestNetwork::new("fd00::");
+    // Use WireGuard's default MTU, and drop all IPv6 fragments.
+    net.namespace.ip("link set lo mtu 1420");
+    net.drop_packets("exthdr frag exists");
+    let handler_flag = "-event-handler=query:long=head -c 5000 /dev/zero | tr '\\0' x";
+    for _ in 0..4 {
+        net.start_agent(Serfling, &[&config, handler_flag, ENCRYPT_FLAG]);
+    }
+    net.wait_for_convergence();
+    // Pipelined events are batched, which fills packets to their maximum size.
+    let flood_args = [
+        "bench",
+        "-duration=60s",
+        "-requests=500",
+        "-depth=64",
+        "event",
+    ];
+    let flood_output = net.run_cli(1, &flood_args);
+    assert!(flood_output.status.success(), "{flood_output:?}");
+    let large_payload = "x".repeat(5000);
+    let responses = stdout_text(&net.run_cli(2, &["query", "-timeout=10s", "long"]));
+    assert_eq!(responses.matches(&large_payload).count(), 4, "{responses}");
+    net.run_cli(3, &["event", "long", &large_payload]);
+    for agent in &net.agents {
+        agent.wait_for_log("messageUserEventType: long");
+    }
+    // The drop rule must never have matched, which means that no packet was fragmented.
+    let rules = net.namespace.run(&["nft", "list ruleset"]);
+    assert!(rules.contains("counter packets 0 "), "{rules}");
+}

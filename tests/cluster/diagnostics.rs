@@ -1,0 +1,314 @@
+//! What operators see and can do when nodes fail, go missing, rejoin or do not respond: log messages, `stats`
+//! counters, and the `why`, `force-leave` and `keys` commands, in mixed clusters.
+
+use std::time::{Duration, Instant};
+
+use rustix::process::Signal;
+use serfling::model::MemberStatus;
+
+use crate::cluster::{
+    Node, WAN_PROFILE, wait_for_convergence, wait_for_join_intents, wait_for_status, wait_until,
+};
+use crate::common::agent::AgentKind;
+use crate::common::cli::{run, stdout_and_code};
+
+use AgentKind::{GoSerf, Serfling};
+
+/// The node fails, is pruned, and restarts from its snapshot, so it sends no join intent. The LAN profile is required because
+/// the local profile retransmits too little to reach every node.
+#[test]
+#[ignore = "needs serf"]
+fn pruned_node_rejoins_promptly_from_snapshot() {
+    const LAN_PROFILE: &str = "-profile=lan";
+    for kind in [GoSerf, Serfling] {
+        let dir = tempfile::tempdir().unwrap();
+        let snapshot_flag = format!("-snapshot={}", dir.path().join("snapshot").display());
+        let a = Node::start(Serfling, "a", &[LAN_PROFILE]);
+        let b = Node::start_and_join(Serfling, "b", &a, &[LAN_PROFILE]);
+        let c = Node::start_and_join(GoSerf, "c", &a, &[LAN_PROFILE]);
+        let rejoining_node = Node::start_and_join(kind, "back", &a, &[LAN_PROFILE, &snapshot_flag]);
+        let ports = rejoining_node.ports();
+        let mut nodes = vec![a, b, c, rejoining_node];
+        wait_for_convergence(&mut nodes, 4);
+        wait_until("the snapshot lists all peers", &mut nodes, |nodes| {
+            // Serf writes its snapshot only when the member clock advances, so advance it by force-leaving a
+            // nonexistent node.
+            nodes[3].client.force_leave("nobody", false).unwrap();
+            let snapshot = std::fs::read_to_string(dir.path().join("snapshot")).unwrap();
+            let is_recorded = |name: &&str| snapshot.contains(&format!("alive: {name} "));
+            ["a", "b", "c"].iter().all(is_recorded)
+        });
+        let rejoining_node = nodes.pop().unwrap();
+        rejoining_node.agent.signal(Signal::KILL);
+        drop(rejoining_node);
+        wait_for_status(&mut nodes, "back", Some(MemberStatus::Failed));
+        nodes[0].client.force_leave("back", true).unwrap();
+        wait_for_status(&mut nodes, "back", None);
+        assert_eq!(nodes[0].fetch_stat("gossip", "tombstones"), 1);
+        let rejoining_node =
+            Node::start_on_ports(kind, "back", ports, &[LAN_PROFILE, &snapshot_flag]);
+        let start = Instant::now();
+        // Check only the serfling nodes. Serf may list the node as leaving if it received the prune more than once.
+        let serfling_nodes = &mut nodes[..2];
+        wait_for_status(serfling_nodes, "back", Some(MemberStatus::Alive));
+        let elapsed = start.elapsed();
+        println!("{kind:?} is a member after {elapsed:?}");
+        assert!(elapsed < Duration::from_secs(10), "{elapsed:?}");
+        drop(rejoining_node);
+    }
+}
+
+#[test]
+#[ignore = "needs serf"]
+fn missing_snapshot_members_are_reported() {
+    let dir = tempfile::tempdir().unwrap();
+    let snapshot_path = dir.path().join("snapshot");
+    let a = Node::start(GoSerf, "a", &[]);
+    let text = format!(
+        "alive: a {}\nalive: gone 127.0.0.1:1\nalive: lost 127.0.0.1:2\n",
+        a.gossip_addr()
+    );
+    std::fs::write(&snapshot_path, text).unwrap();
+    let b = Node::start(
+        Serfling,
+        "b",
+        &[&format!("-snapshot={}", snapshot_path.display())],
+    );
+    let mut nodes = [a, b];
+    wait_for_convergence(&mut nodes, 2);
+    assert_eq!(nodes[1].fetch_stat("gossip", "snapshot_missing"), 2);
+    wait_until("the log lists the missing nodes", &mut nodes, |nodes| {
+        let log = nodes[1].agent.log();
+        log.contains(
+            "2 of 3 previously known nodes have not rejoined: gone, lost; trying to reconnect",
+        )
+    });
+    let run_cli = |args: &[&str]| stdout_and_code(&run(Serfling, nodes[1].agent.rpc_port, args));
+    let (text, exit_code) = run_cli(&["why"]);
+    let expected_lines = ["gone has not rejoined", "lost has not rejoined"];
+    assert!(
+        expected_lines.iter().all(|line| text.contains(line)),
+        "{text}"
+    );
+    assert_eq!(exit_code, Some(2));
+    let prune_result = run_cli(&["force-leave", "-prune", "gone"]);
+    assert_eq!(prune_result, (String::new(), Some(0)));
+    assert_eq!(nodes[1].fetch_stat("gossip", "snapshot_missing"), 1);
+    // The pruned node is also removed from the snapshot, so it is not contacted after a restart.
+    wait_until("the snapshot drops the pruned node", &mut nodes, |_| {
+        let text = std::fs::read_to_string(&snapshot_path).unwrap();
+        text.contains("not-alive: gone\n")
+    });
+}
+
+/// Serf's `force-leave` returns as soon as the intent is broadcast, and succeeds regardless of the member's eventual
+/// status.
+#[test]
+fn force_leave_succeeds_without_waiting_for_the_failure_detector() {
+    // In the WAN profile, a crashed member is still considered alive for more than 30 seconds.
+    let flags = ["-profile=wan"];
+    let a = Node::start(Serfling, "a", &flags);
+    let b = Node::start_and_join(Serfling, "b", &a, &flags);
+    let crashed = Node::start_and_join(Serfling, "crashed", &a, &flags);
+    let mut nodes = vec![a, b, crashed];
+    wait_for_convergence(&mut nodes, 3);
+    wait_for_join_intents(&mut nodes);
+    drop(nodes.pop());
+    for name in ["b", "crashed"] {
+        let output = run(Serfling, nodes[0].agent.rpc_port, &["force-leave", name]);
+        let warning = String::from_utf8_lossy(&output.stderr);
+        assert!(output.status.success(), "{warning}");
+        assert!(warning.contains("was listed as alive"), "{warning}");
+    }
+    wait_for_status(&mut nodes, "crashed", Some(MemberStatus::Leaving));
+}
+
+/// Operators may prune a node first and shut it down afterwards.
+#[test]
+#[ignore = "needs serf"]
+fn member_pruned_while_running_is_never_reported_failed() {
+    for kind in [GoSerf, Serfling] {
+        let a = Node::start(Serfling, "a", &[]);
+        let b = Node::start_and_join(GoSerf, "b", &a, &[]);
+        let pruned_node = Node::start_and_join(kind, "removed", &a, &[]);
+        let witness = Node::start_and_join(Serfling, "witness", &a, &[]);
+        let mut nodes = vec![a, b, pruned_node, witness];
+        wait_for_convergence(&mut nodes, 4);
+        wait_for_join_intents(&mut nodes);
+        let output = run(
+            Serfling,
+            nodes[0].agent.rpc_port,
+            &["force-leave", "-prune", "removed"],
+        );
+        assert_eq!(stdout_and_code(&output), (String::new(), Some(0)));
+        let witness = nodes.pop().unwrap();
+        drop(nodes.pop());
+        wait_for_status(&mut nodes, "removed", None);
+        // Kill the witness after the pruned node. Once the witness's failure has been detected, the pruned node's
+        // failure would have been too.
+        drop(witness);
+        wait_for_status(&mut nodes[..1], "witness", Some(MemberStatus::Failed));
+        wait_for_status(&mut nodes, "removed", None);
+        let log = nodes[0].agent.log();
+        assert!(!log.contains("EventMemberFailed: removed"), "{log}");
+    }
+}
+
+/// The node is pruned before its crash has been detected, so its alive message after the restart looks like a
+/// refutation of the prune. It must be readmitted whichever side initiates the join.
+#[test]
+#[ignore = "needs serf"]
+fn pruned_serf_agent_rejoins_after_immediate_restart() {
+    for initiates_join in [true, false] {
+        let a = Node::start(Serfling, "a", &[WAN_PROFILE]);
+        let b = Node::start_and_join(Serfling, "b", &a, &[WAN_PROFILE]);
+        let rejoining_node = Node::start_and_join(GoSerf, "back", &a, &[WAN_PROFILE]);
+        let ports = rejoining_node.ports();
+        let mut nodes = vec![a, b, rejoining_node];
+        wait_for_convergence(&mut nodes, 3);
+        let rejoining_node = nodes.pop().unwrap();
+        rejoining_node.agent.signal(Signal::KILL);
+        drop(rejoining_node);
+        wait_until("the node is pruned everywhere", &mut nodes, |nodes| {
+            // Repeat the prune, because the node's join intent may not have reached every member at the first
+            // attempt.
+            nodes[1].client.force_leave("back", true).unwrap();
+            nodes
+                .iter_mut()
+                .all(|node| node.status_of("back").is_none())
+        });
+        let mut rejoining_node = Node::start_on_ports(GoSerf, "back", ports, &[WAN_PROFILE]);
+        let (joiner, target) = if initiates_join {
+            (&mut rejoining_node, &nodes[0])
+        } else {
+            (&mut nodes[0], &rejoining_node)
+        };
+        let address = target.gossip_addr();
+        assert_eq!(joiner.join(&[address]), (1, None));
+        wait_for_status(&mut nodes, "back", Some(MemberStatus::Alive));
+    }
+}
+
+#[test]
+#[ignore = "needs serf"]
+fn mass_failure_is_reported_as_outage() {
+    let a = Node::start(Serfling, "a", &[]);
+    let kinds = [Serfling, GoSerf, GoSerf, Serfling, GoSerf];
+    let peers = ["b", "c", "d", "e", "f"];
+    let peers = kinds.iter().zip(peers);
+    let peers: Vec<Node> = peers
+        .map(|(kind, name)| Node::start_and_join(*kind, name, &a, &[]))
+        .collect();
+    let mut nodes = vec![a];
+    nodes.extend(peers);
+    wait_for_convergence(&mut nodes, 6);
+    drop(nodes.split_off(3));
+    wait_until("half has failed", &mut nodes, |nodes| {
+        nodes[0].fetch_stat("serf", "failed") == 3
+    });
+    assert_eq!(nodes[0].fetch_stat("gossip", "outage"), 1);
+    let expected_log =
+        "serf: 3 of 6 members have failed: if they are still running, check this node's network";
+    assert!(
+        nodes[0].agent.log().contains(expected_log),
+        "{}",
+        nodes[0].agent.log()
+    );
+    let output = run(
+        Serfling,
+        nodes[0].agent.rpc_port,
+        &["keys", "-remove=AAAAAAAAAAAAAAAAAAAAAA=="],
+    );
+    let stderr = String::from_utf8_lossy(&output.stderr).into_owned();
+    let warning =
+        "Warning: 3 failed members will miss this change: d, e, f. Repeat it when they recover";
+    assert!(stderr.starts_with(warning), "{stderr}");
+}
+
+/// Serf agents ignore the diagnostic query without logging an error, and the serfling agents alone have enough
+/// evidence.
+#[test]
+#[ignore = "needs serf"]
+fn why_diagnoses_failed_serf_agent() {
+    let a = Node::start(Serfling, "a", &[]);
+    let b = Node::start_and_join(Serfling, "b", &a, &[]);
+    let c = Node::start_and_join(GoSerf, "c", &a, &[]);
+    let d = Node::start_and_join(GoSerf, "d", &a, &[]);
+    let mut nodes = vec![a, b, c, d];
+    wait_for_convergence(&mut nodes, 4);
+    let run_why = |nodes: &[Node], name| {
+        stdout_and_code(&run(Serfling, nodes[0].agent.rpc_port, &["why", name]))
+    };
+    // Retry, because responses can be lost, in which case the output lists more names.
+    let expected_suffix = "\nNo report from c, d. Serf agents do not record failure causes, and responses can be lost.\n";
+    wait_until("both serfling agents report", &mut nodes, |nodes| {
+        let (stdout, exit_code) = run_why(nodes, "d");
+        println!("{stdout}");
+        assert_eq!(exit_code, Some(0));
+        // On a busy machine, the output may also mention past problems with the node.
+        stdout.starts_with("d is alive. ") && stdout.ends_with(expected_suffix)
+    });
+    drop(nodes.pop());
+    wait_for_status(&mut nodes, "d", Some(MemberStatus::Failed));
+    wait_until("the cause is known", &mut nodes, |nodes| {
+        let (stdout, exit_code) = run_why(nodes, "d");
+        println!("{stdout}");
+        assert_eq!(exit_code, Some(2));
+        stdout.contains("host was up but refused connections")
+            && stdout.contains(" probed the node: no direct response")
+    });
+    let log = nodes[2].agent.log();
+    assert!(!log.contains("Unhandled internal query"), "{log}");
+    let (stdout, exit_code) = run_why(&nodes, "dd");
+    assert_eq!(exit_code, Some(1), "{stdout}");
+}
+
+#[test]
+#[ignore = "needs serf"]
+fn key_operation_lists_unresponsive_nodes() {
+    let args = ["-encrypt=AQEBAQEBAQEBAQEBAQEBAQ==", WAN_PROFILE];
+    let a = Node::start(Serfling, "a", &args);
+    let b = Node::start_and_join(GoSerf, "b", &a, &args);
+    let c = Node::start_and_join(Serfling, "c", &a, &args);
+    let mut nodes = vec![a, b, c];
+    wait_for_convergence(&mut nodes, 3);
+    nodes[1].agent.signal(Signal::STOP);
+    let install_args = ["keys", "-install=AgICAgICAgICAgICAgICAg=="];
+    let output = run(Serfling, nodes[0].agent.rpc_port, &install_args);
+    nodes[1].agent.signal(Signal::CONT);
+    let stderr = String::from_utf8_lossy(&output.stderr).into_owned();
+    assert_eq!(output.status.code(), Some(1), "{stderr}");
+    let tokens: Vec<&str> = stderr.split_whitespace().collect();
+    assert!(
+        tokens.starts_with(&["failed:", "b", "no", "response", "before"]),
+        "{stderr}"
+    );
+    assert!(
+        stderr.contains("Error installing key: 2/3 nodes reported success"),
+        "{stderr}"
+    );
+    wait_until("the log lists the unresponsive node", &mut nodes, |nodes| {
+        let log = nodes[0].agent.log();
+        log.contains("serf: No response to a key query from b;")
+    });
+}
+
+#[test]
+#[ignore = "needs serf"]
+fn rejected_gossip_is_counted_by_source_and_reason() {
+    let encrypt_flag = "-encrypt=AQEBAQEBAQEBAQEBAQEBAQ==";
+    let member = Node::start(Serfling, "inside", &[encrypt_flag]);
+    let mut outsider = Node::start(GoSerf, "outside", &["-encrypt=AgICAgICAgICAgICAgICAg=="]);
+    let (joined_count, _) = outsider.join(&[member.gossip_addr()]);
+    assert_eq!(joined_count, 0);
+    let socket = std::net::UdpSocket::bind("127.0.0.1:0").unwrap();
+    let mut nodes = [member];
+    wait_until("both are counted", &mut nodes, |nodes| {
+        socket.send_to(b"plain", nodes[0].gossip_addr()).unwrap();
+        let stats = nodes[0].client.stats().unwrap();
+        let rejections = &stats["refused"];
+        rejections.contains_key("127.0.0.1 packet decrypt")
+            && rejections.contains_key("127.0.0.1 stream decrypt")
+    });
+    assert_eq!(nodes[0].fetch_stat("gossip", "stream_decrypt_errors"), 1);
+}

@@ -1,0 +1,242 @@
+//! Names, tags, events and queries that are not valid UTF-8 behave the same in Serf and serfling.
+
+use std::process::Command;
+use std::time::{Duration, Instant};
+
+use serfling::client::{QueryReply, StreamEvent};
+use serfling::model::QueryRequest;
+use serfling::util::lossless;
+
+use crate::cluster::{Node, wait_for_convergence, wait_until};
+use crate::common::agent::{Agent, AgentKind, LaunchOptions, free_port};
+use crate::common::wait_for;
+
+use AgentKind::{GoSerf, Serfling};
+
+const DELIVERY_TIMEOUT: Duration = Duration::from_secs(30);
+/// A Latin-1 name, followed by a truncated UTF-8 sequence.
+const NON_UTF8_NAME: &[u8] = b"caf\xe9 \xe2\x82";
+/// The same name with octal escapes, for a shell's `printf`.
+const NON_UTF8_NAME_ESCAPED: &str = r"caf\351 \342\202";
+/// Valid UTF-8 made of the private-use code points with which serfling escapes invalid bytes internally. It must not
+/// be mistaken for an escape.
+const ESCAPE_LOOKALIKE: &[u8] = "\u{10fe80}\u{10feff}".as_bytes();
+
+/// Converts arbitrary bytes to the escaped string form that the client library uses.
+fn lossless_string(bytes: &[u8]) -> String {
+    lossless::from_bytes(bytes).into_owned()
+}
+
+/// Starts a node whose name, tag name and tag value are not valid UTF-8. A shell prelude appends these arguments,
+/// because a `&str` cannot hold them.
+fn start_non_utf8_node(kind: AgentKind, seed: &Node, args: &[&str]) -> Node {
+    let shell_prelude = format!(
+        r#"set -- "$@" "-node=$(printf '{NON_UTF8_NAME_ESCAPED}')" "-tag=$(printf 'k\376=v\377')""#
+    );
+    let join_flag = format!("-retry-join={}", seed.gossip_addr());
+    let mut all_args = vec![
+        "-profile=local",
+        "-log-level=debug",
+        &join_flag,
+        "-retry-interval=1s",
+    ];
+    all_args.extend(args);
+    let options = LaunchOptions {
+        shell_prelude: &shell_prelude,
+        ..LaunchOptions::default()
+    };
+    let (dir, ports) = (tempfile::tempdir().unwrap(), (free_port(), free_port()));
+    let agent = Agent::start_with_options(dir, kind, &all_args, options, ports);
+    Node::from_agent(&lossless_string(NON_UTF8_NAME), agent)
+}
+
+/// The implementations of the three nodes in each test run. The second node has the non-UTF-8 name.
+const KIND_ORDERS: [[AgentKind; 3]; 2] = [[GoSerf, Serfling, GoSerf], [Serfling, GoSerf, Serfling]];
+
+#[test]
+#[ignore = "needs serf"]
+fn non_utf8_name_and_tags_propagate() {
+    for [first_kind, second_kind, third_kind] in KIND_ORDERS {
+        let a = Node::start(first_kind, "a", &[]);
+        let b = start_non_utf8_node(second_kind, &a, &[]);
+        let c = Node::start_and_join(third_kind, "c", &a, &[]);
+        let mut nodes = [a, b, c];
+        wait_for_convergence(&mut nodes, 3);
+        for node in &mut nodes {
+            let members = node.members();
+            let tags = &members[&lossless_string(NON_UTF8_NAME)].tags;
+            assert_eq!(
+                tags.get(&lossless_string(b"k\xfe")),
+                Some(&*lossless_string(b"v\xff"))
+            );
+        }
+        // Tags that are set over RPC also keep their bytes, on both implementations.
+        let (tag_name, tag_value) = (
+            lossless_string(b"\xc0\x80"),
+            lossless_string(ESCAPE_LOOKALIKE),
+        );
+        nodes[0]
+            .client
+            .update_tags(&[(&tag_name, &tag_value)], &[])
+            .unwrap();
+        wait_until("the tag has propagated", &mut nodes, |nodes| {
+            nodes
+                .iter_mut()
+                .all(|node| node.members()["a"].tags.get(&tag_name) == Some(&*tag_value))
+        });
+        wait_for_convergence(&mut nodes, 3);
+        // Both CLIs print the same JSON, with each invalid byte replaced by U+FFFD.
+        for node in &nodes {
+            let list_members = |kind: AgentKind| {
+                let rpc_flag = format!("-rpc-addr=127.0.0.1:{}", node.agent.rpc_port);
+                let mut command = Command::new(kind.binary());
+                let output = command
+                    .args(["members", "-format=json", &rpc_flag])
+                    .output();
+                let text = String::from_utf8(output.unwrap().stdout).unwrap();
+                assert!(
+                    text.contains(r#""name": "caf\ufffd \ufffd\ufffd""#),
+                    "{text}"
+                );
+                let json: serde_json::Value = serde_json::from_str(&text).unwrap();
+                let mut members = json["members"].as_array().unwrap().clone();
+                members.sort_unstable_by_key(|member| member["name"].to_string());
+                members
+            };
+            assert_eq!(list_members(Serfling), list_members(GoSerf));
+        }
+    }
+}
+
+#[test]
+#[ignore = "needs serf"]
+fn non_utf8_event_names_are_delivered_and_replayed() {
+    for [first_kind, second_kind, third_kind] in KIND_ORDERS {
+        let a = Node::start(first_kind, "a", &[]);
+        let b = start_non_utf8_node(second_kind, &a, &[]);
+        let mut nodes = [a, b];
+        wait_for_convergence(&mut nodes, 2);
+        let names = [
+            lossless_string(b"\xff\xfe"),
+            lossless_string(ESCAPE_LOOKALIKE),
+            lossless_string("größe".as_bytes()),
+        ];
+        for name in &names {
+            nodes[0].client.user_event(name, b"\0\xff", false).unwrap();
+        }
+        wait_until("the events have arrived", &mut nodes, |nodes| {
+            nodes[1].fetch_stat("serf", "event_time") > 3
+        });
+        let mut late_joiner = Node::start(third_kind, "late", &[]);
+        let stream = late_joiner.subscribe("user");
+        let addresses = [nodes[0].gossip_addr()];
+        // In the local profile, a join attempt times out after one second, so it may need a retry.
+        wait_for("the join succeeds", || {
+            let joined = late_joiner.client.join(&addresses, true);
+            joined.is_ok_and(|joined| joined.count == 1)
+        });
+        let mut received = Vec::new();
+        let deadline = Instant::now() + DELIVERY_TIMEOUT;
+        while received.len() < names.len() {
+            assert!(Instant::now() < deadline, "only {received:?}");
+            let record = late_joiner
+                .client
+                .next(&stream, Some(Duration::from_secs(1)));
+            if let Some(StreamEvent::User(event)) = record.unwrap() {
+                assert_eq!(event.payload, b"\0\xff");
+                received.push(event.name);
+            }
+        }
+        received.sort_unstable();
+        let mut expected = names.to_vec();
+        expected.sort_unstable();
+        assert_eq!(received, expected);
+        // The clocks have been synchronized, so the rest of the state has arrived too.
+        assert!(late_joiner.fetch_stat("serf", "event_time") > 3);
+    }
+}
+
+#[test]
+#[ignore = "needs serf"]
+fn non_utf8_query_and_responder_names_round_trip() {
+    for [first_kind, second_kind, _] in KIND_ORDERS {
+        // Use the LAN profile, because the local profile transmits a broadcast only twice and may miss a node.
+        let lan_profile = ["-profile=lan"];
+        let a = Node::start(first_kind, "a", &lan_profile);
+        let b = start_non_utf8_node(second_kind, &a, &lan_profile);
+        let mut nodes = [a, b];
+        wait_for_convergence(&mut nodes, 2);
+        let query_name = lossless_string(b"what\xff");
+        let stream = nodes[1].subscribe("query");
+        // The name and tag filters match only the node with the non-UTF-8 name.
+        let mut request = QueryRequest::default();
+        request.name = query_name.clone();
+        request.payload = Some(b"\xfe".to_vec());
+        request.filter_nodes = vec![lossless_string(NON_UTF8_NAME)];
+        request.filter_tags = vec![(lossless_string(b"k\xfe"), "^v.$".to_owned())];
+        request.request_ack = true;
+        request.timeout = Some(DELIVERY_TIMEOUT);
+        let query_subscription = nodes[0].client.query(&request).unwrap();
+        let deadline = Instant::now() + DELIVERY_TIMEOUT;
+        let (mut is_acked, mut response) = (false, None);
+        while response.is_none() || !is_acked {
+            assert!(Instant::now() < deadline, "acked: {is_acked}, {response:?}");
+            let poll_interval = Some(Duration::from_millis(100));
+            if let Some(StreamEvent::Query {
+                id, name, payload, ..
+            }) = nodes[1].client.next(&stream, poll_interval).unwrap()
+            {
+                assert_eq!((&name, &*payload), (&query_name, &b"\xfe"[..]));
+                nodes[1].client.respond(id, b"\0\xfd").unwrap();
+            }
+            match nodes[0]
+                .client
+                .next(&query_subscription, poll_interval)
+                .unwrap()
+            {
+                Some(QueryReply::Ack { from }) => {
+                    assert_eq!(from, lossless_string(NON_UTF8_NAME));
+                    is_acked = true;
+                }
+                Some(QueryReply::Response { from, payload }) => response = Some((from, payload)),
+                _ => {}
+            }
+        }
+        assert_eq!(
+            response,
+            Some((lossless_string(NON_UTF8_NAME), b"\0\xfd".to_vec()))
+        );
+    }
+}
+
+#[test]
+#[ignore = "needs serf"]
+fn snapshot_and_handlers_get_raw_bytes() {
+    let dir = tempfile::tempdir().unwrap();
+    let (snapshot_path, handler_output) = (dir.path().join("snapshot"), dir.path().join("seen"));
+    for kind in AgentKind::BOTH {
+        let a = Node::start(kind, "a", &[]);
+        let snapshot_flag = format!("-snapshot={}", snapshot_path.display());
+        let script = format!(
+            r#"printf '%s|%s|' "$SERF_SELF_NAME" "$SERF_USER_EVENT" > {0}.new && mv {0}.new {0}"#,
+            handler_output.display()
+        );
+        let handler_flag = format!("-event-handler=user={script}");
+        let mut b = start_non_utf8_node(kind, &a, &[&snapshot_flag, &handler_flag]);
+        let event_name = lossless_string(b"\xff=\xfe");
+        b.client.user_event(&event_name, b"", false).unwrap();
+        wait_for("the handler has run", || handler_output.exists());
+        let expected = [NON_UTF8_NAME, b"|\xff=\xfe|"].concat();
+        assert_eq!(std::fs::read(&handler_output).unwrap(), expected);
+        std::fs::remove_file(&handler_output).unwrap();
+        // Both implementations write the raw name to the snapshot.
+        let expected_line = [b"alive: ", NON_UTF8_NAME, b" 127.0.0.1:"].concat();
+        wait_for("the file has the name", || {
+            let bytes = std::fs::read(&snapshot_path).unwrap_or_default();
+            bytes
+                .windows(expected_line.len())
+                .any(|window| window == expected_line)
+        });
+        std::fs::remove_file(&snapshot_path).unwrap();
+    }
+}

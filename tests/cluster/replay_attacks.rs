@@ -1,0 +1,233 @@
+//! Replay attacks: captured traffic has no effect when it is resent by an attacker without the encryption key, even from a
+//! former member's address.
+
+use std::io::{Read, Write};
+use std::net::{SocketAddr, TcpListener, TcpStream, UdpSocket};
+use std::time::Duration;
+
+use rustix::process::Signal;
+use serfling::client::StreamEvent;
+use serfling::gossip::internals::{
+    Claim, Envelope, EnvelopeConfig, Extensions, Key, Keyring, Message, StreamEnd, Versions,
+    encode_push_pull,
+};
+use serfling::model::KeyOperation;
+use serfling::reactor::system_random;
+use serfling::serf::internals::{NodeKeyRequest, PushPullMessage, QueryMessage, UserEventMessage};
+
+use crate::cluster::{Node, sleep_until_events_are_stale, wait_for_convergence, wait_until};
+use crate::common::agent::{AgentKind, free_port};
+
+use AgentKind::{GoSerf, Serfling};
+
+/// Time limit for delivery. It is shorter than the push/pull interval, so gossip alone must deliver the event.
+const GOSSIP_TIMEOUT: Duration = Duration::from_secs(25);
+const PRIMARY_KEY: [u8; 16] = [1; 16];
+const SECONDARY_KEY: [u8; 16] = [2; 16];
+
+/// Returns an envelope with the cluster's key. The tests use it to produce the ciphertext that an attacker would
+/// have captured.
+fn cluster_envelope() -> Envelope {
+    let mut config = EnvelopeConfig::default();
+    config.keyring = Some(Keyring::new(Key::new(&PRIMARY_KEY).unwrap()));
+    Envelope::new(config)
+}
+
+fn seal_stream(sender: StreamEnd, message: &[u8]) -> Vec<u8> {
+    cluster_envelope().seal_stream(sender, message, &mut system_random())
+}
+
+/// Replays a captured user message in a packet.
+fn replay_packet(message: &[u8], target: &Node) {
+    let socket = UdpSocket::bind("127.0.0.1:0").unwrap();
+    let message = Message::User(message).to_bytes();
+    let send = |packet: Vec<u8>| assert!(socket.send_to(&packet, target.gossip_addr()).is_ok());
+    let result = cluster_envelope().seal_packets(&[message], 0, &mut system_random(), send);
+    result.unwrap();
+}
+
+/// Encodes a join push/pull with zero Lamport clocks, as a member would have sent it before any event.
+fn encode_stale_push_pull(members: &[(&str, SocketAddr)]) -> Vec<u8> {
+    let (mut state, mut push_pull) = (Vec::new(), Vec::new());
+    PushPullMessage::default().encode(&mut state);
+    let claims = members.iter().map(|(name, addr)| Claim {
+        node: (*name).into(),
+        addr: Some(addr.ip()),
+        port: addr.port(),
+        incarnation: 1,
+        versions: Some(Versions::CURRENT),
+        ..Claim::default()
+    });
+    encode_push_pull(true, claims, &state, &mut push_pull);
+    push_pull
+}
+
+#[test]
+#[ignore = "needs serf"]
+fn replayed_response_of_former_member_does_not_revive_old_events() {
+    let encrypt_flag = format!("-encrypt={}", Key::new(&PRIMARY_KEY).unwrap().to_base64());
+    for kind in [Serfling, GoSerf] {
+        let mut member = Node::start(kind, "member", &[&encrypt_flag]);
+        for index in 0..5 {
+            let payload = [index];
+            member.client.user_event("before", &payload, false).unwrap();
+        }
+        sleep_until_events_are_stale();
+        let mut newcomer = Node::start(Serfling, "new", &[&encrypt_flag]);
+        let event_stream = newcomer.subscribe("user");
+
+        let former_member = TcpListener::bind("127.0.0.1:0").unwrap();
+        let members = [
+            ("former", former_member.local_addr().unwrap()),
+            ("member", member.gossip_addr().parse().unwrap()),
+        ];
+        let response = seal_stream(StreamEnd::Acceptor, &encode_stale_push_pull(&members));
+        // The attacker listens at the former member's address and replays its push/pull response to every
+        // connection.
+        std::thread::spawn(move || {
+            for stream in former_member.incoming() {
+                let mut stream = stream.unwrap();
+                let _ = stream.read(&mut [0; 4096]);
+                let _ = stream.write_all(&response);
+            }
+        });
+        let request = seal_stream(StreamEnd::Initiator, &encode_stale_push_pull(&members));
+        let mut stream = TcpStream::connect(newcomer.gossip_addr()).unwrap();
+        stream.write_all(&request).unwrap();
+        stream.read_to_end(&mut Vec::new()).unwrap();
+
+        let mut event = Vec::new();
+        UserEventMessage {
+            ltime: 3,
+            name: "before".into(),
+            ..UserEventMessage::default()
+        }
+        .encode(&mut event);
+        // Keep replaying the old event and sending new ones. The newcomer starts delivering once it has found the
+        // real member.
+        let first_delivered = loop {
+            replay_packet(&event, &newcomer);
+            member.client.user_event("after", &[], false).unwrap();
+            let record = newcomer
+                .client
+                .next(&event_stream, Some(Duration::from_millis(500)));
+            if let Some(StreamEvent::User(event)) = record.unwrap() {
+                break event.name;
+            }
+        };
+        assert_eq!(first_delivered, "after", "{kind:?}");
+    }
+}
+
+#[test]
+fn replayed_key_operation_is_ignored_after_full_restart() {
+    let dir = tempfile::tempdir().unwrap();
+    let keys = [PRIMARY_KEY, SECONDARY_KEY].map(|key| Key::new(&key).unwrap().to_base64());
+    let keyring_flag = |name: &str| {
+        let path = dir.path().join(name);
+        std::fs::write(&path, format!("{keys:?}")).unwrap();
+        format!("-keyring-file={}", path.display())
+    };
+    let a = Node::start(Serfling, "a", &[&keyring_flag("a")]);
+    let b = Node::start_and_join(Serfling, "b", &a, &[&keyring_flag("b")]);
+    let mut nodes = [a, b];
+    wait_for_convergence(&mut nodes, 2);
+
+    let (mut payload, mut query) = (Vec::new(), Vec::new());
+    NodeKeyRequest {
+        key: &SECONDARY_KEY,
+    }
+    .encode(&mut payload);
+    let requester_addr: SocketAddr = nodes[1].gossip_addr().parse().unwrap();
+    QueryMessage {
+        addr: requester_addr.ip(),
+        filters: Vec::new(),
+        flags: 0,
+        id: 77,
+        ltime: 50,
+        name: "_serf_remove-key".into(),
+        payload: &payload,
+        port: requester_addr.port(),
+        relay_factor: 0,
+        source_node: "b".into(),
+        timeout: 60_000_000_000,
+        extensions: Extensions::EMPTY,
+    }
+    .encode(&mut query);
+    replay_packet(&query, &nodes[0]);
+    wait_until("both nodes ignore the query", &mut nodes, |nodes| {
+        let expected_log = "Ignoring a remove-key query that b";
+        nodes
+            .iter()
+            .all(|node| node.agent.log().contains(expected_log))
+    });
+    let list_keys = |node: &mut Node| {
+        node.client
+            .keys(&KeyOperation::List)
+            .unwrap()
+            .0
+            .keys
+            .unwrap()
+    };
+    assert!(
+        list_keys(&mut nodes[0])
+            .iter()
+            .all(|(_, node_count)| *node_count == 2)
+    );
+    // A fresh request from a member is executed.
+    let remove_key = KeyOperation::Remove(keys[1].clone());
+    let (_, error) = nodes[1].client.keys(&remove_key).unwrap();
+    assert_eq!((error, list_keys(&mut nodes[0]).len()), (None, 1));
+}
+
+#[test]
+fn replayed_events_are_ignored_after_full_restart_with_snapshots() {
+    let dir = tempfile::tempdir().unwrap();
+    let encrypt_flag = format!("-encrypt={}", Key::new(&PRIMARY_KEY).unwrap().to_base64());
+    let ports = [(free_port(), free_port()), (free_port(), free_port())];
+    let start_node = |index: usize| {
+        let name = format!("n{index}");
+        let snapshot = format!("-snapshot={}", dir.path().join(&name).display());
+        Node::start_on_ports(Serfling, &name, ports[index], &[&encrypt_flag, &snapshot])
+    };
+    let mut nodes = [start_node(0), start_node(1)];
+    let peer_addr = nodes[1].gossip_addr();
+    assert_eq!(nodes[0].join(&[peer_addr]).0, 1);
+    wait_for_convergence(&mut nodes, 2);
+    for index in 0..5 {
+        let client = &mut nodes[0].client;
+        client.user_event("before", &[index], false).unwrap();
+    }
+    wait_until("both snapshots have the event clock", &mut nodes, |_| {
+        let snapshots = ["n0", "n1"].map(|name| std::fs::read_to_string(dir.path().join(name)));
+        let mut snapshots = snapshots.into_iter().map(Result::unwrap);
+        snapshots.all(|snapshot| snapshot.contains("\nevent-clock: 5\n"))
+    });
+    for node in &mut nodes {
+        node.agent.signal(Signal::KILL);
+        node.agent.wait_for_exit();
+    }
+
+    let mut nodes = [start_node(0), start_node(1)];
+    let event_stream = nodes[0].subscribe("user");
+    wait_for_convergence(&mut nodes, 2);
+    for ltime in 1..=5 {
+        let mut event = Vec::new();
+        UserEventMessage {
+            ltime,
+            name: "before".into(),
+            ..UserEventMessage::default()
+        }
+        .encode(&mut event);
+        replay_packet(&event, &nodes[0]);
+    }
+    nodes[1].client.user_event("after", &[], false).unwrap();
+    match nodes[0]
+        .client
+        .next(&event_stream, Some(GOSSIP_TIMEOUT))
+        .unwrap()
+    {
+        Some(StreamEvent::User(event)) => assert_eq!(event.name, "after"),
+        peer_addr => panic!("{peer_addr:?}"),
+    }
+}

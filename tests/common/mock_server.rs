@@ -1,0 +1,72 @@
+//! A mock RPC server whose responses are scripted by the test, for testing clients without a real agent.
+
+use std::io::Write;
+use std::net::{TcpListener, TcpStream};
+
+use rmpv::Value;
+
+use super::raw::{encode, field, map, str_field, u64_field};
+
+/// Commands whose requests have no body.
+const BODYLESS_COMMANDS: [&str; 4] = ["members", "stats", "leave", "list-keys"];
+
+/// A callback that sends the response to a request, given the request's command and `Seq`.
+pub type Responder = dyn Fn(&str, u64, &mut TcpStream) + Send + Sync;
+
+/// Starts a mock server that runs until the test exits, and returns its port. Each client is served on its own
+/// thread. Handshakes always succeed; all other requests go to `respond`.
+pub fn spawn_server(respond: impl Fn(&str, u64, &mut TcpStream) + Send + Sync + 'static) -> u16 {
+    let listener = TcpListener::bind("127.0.0.1:0").expect("failed to bind the listener");
+    let port = listener.local_addr().expect("an address").port();
+    let respond: std::sync::Arc<Responder> = std::sync::Arc::new(respond);
+    std::thread::spawn(move || {
+        for stream in listener.incoming().flatten() {
+            let respond = std::sync::Arc::clone(&respond);
+            std::thread::spawn(move || serve_connection(stream, &*respond));
+        }
+    });
+    port
+}
+
+fn serve_connection(mut stream: TcpStream, respond: &Responder) {
+    while let Ok(header) = rmpv::decode::read_value(&mut stream) {
+        let (command, seq) = (str_field(&header, "Command"), u64_field(&header, "Seq"));
+        if !BODYLESS_COMMANDS.contains(&&*command) {
+            let body =
+                rmpv::decode::read_value(&mut stream).expect("failed to read the request body");
+            assert!(field(&body, "Command").is_none(), "{command} has a body");
+        }
+        if command == "handshake" {
+            send_response(&mut stream, seq, "", None);
+        } else {
+            respond(&command, seq, &mut stream);
+        }
+    }
+}
+
+/// Sends a response or a stream record. Write errors are ignored, because the client may already have disconnected.
+pub fn send_response(stream: &mut TcpStream, seq: u64, error: &str, body: Option<&Value>) {
+    let mut bytes = encode(&map([("Error", error.into()), ("Seq", seq.into())]));
+    bytes.extend(body.map(encode).unwrap_or_default());
+    let _ = stream.write_all(&bytes);
+}
+
+/// Encodes an alive member with the given name and tags, as in a `members` response.
+pub fn encode_member(name: &str, tags: &[(&str, &str)]) -> Value {
+    let tags = tags
+        .iter()
+        .map(|(key, value)| ((*key).into(), (*value).into()));
+    map([
+        ("Addr", Value::Binary(vec![127, 0, 0, 1])),
+        ("DelegateCur", 5.into()),
+        ("DelegateMax", 5.into()),
+        ("DelegateMin", 2.into()),
+        ("Name", name.into()),
+        ("Port", 7946.into()),
+        ("ProtocolCur", 2.into()),
+        ("ProtocolMax", 5.into()),
+        ("ProtocolMin", 1.into()),
+        ("Status", "alive".into()),
+        ("Tags", Value::Map(tags.collect())),
+    ])
+}

@@ -1,0 +1,200 @@
+//! Recovery from outages: after a partition, a restart or the loss of a seed, the cluster converges again without an
+//! operator.
+
+use std::time::Duration;
+
+use crate::common::agent::AgentKind::{self, Serfling};
+use crate::testbed::{Network, Node, TEST_TIMEOUT, wait_for_cluster, wait_until};
+
+test_with_and_without_serf!(
+    restarted_seed_is_rejoined,
+    restarted_ipv6_seed_is_rejoined,
+    replacement_seed_is_joined,
+    cluster_started_partitioned_converges,
+    partition_heals,
+    partition_longer_than_all_timeouts_heals,
+    nodes_rejoin_after_package_upgrade,
+    left_node_does_not_rejoin
+);
+
+/// Time limit for convergence once connectivity is restored, with the LAN profile.
+pub(crate) const CONVERGENCE_TIMEOUT: Duration = Duration::from_secs(15);
+
+/// The seed has no join addresses, so its peers must reconnect to it.
+fn restarted_seed_is_rejoined(kind: AgentKind) {
+    let net = Network::new();
+    let [seed_host, host_a, host_b] = net.hosts();
+    let join_flags = "-retry-join=10.0.0.1 -retry-interval=1s";
+    let seed = seed_host.start(kind, "seed", "");
+    let a = host_a.start(Serfling, "a", join_flags);
+    let b = host_b.start(kind, "b", join_flags);
+    wait_for_cluster(TEST_TIMEOUT, &[&seed, &a, &b]);
+    seed.leave();
+    wait_for_cluster(TEST_TIMEOUT, &[&a, &b]);
+    let seed = seed_host.start(kind, "seed", "");
+    wait_for_cluster(CONVERGENCE_TIMEOUT, &[&seed, &a, &b]);
+}
+
+fn restarted_ipv6_seed_is_rejoined(kind: AgentKind) {
+    let net = Network::new();
+    let hosts: [_; 3] = net.hosts();
+    for (host_number, host) in (1..).zip(&hosts) {
+        host.namespace.ip("address flush dev eth0");
+        let add_address = format!("address add fd00::{host_number}/64 dev eth0 nodad");
+        host.namespace.ip(&add_address);
+    }
+    let join_flags = "-retry-join=[fd00::1]:7946 -retry-interval=1s";
+    let seed = hosts[0].start(Serfling, "seed", "-bind=[fd00::1]:7946");
+    let a = hosts[1].start(Serfling, "a", &format!("-bind=[fd00::2]:7946 {join_flags}"));
+    let b = hosts[2].start(kind, "b", &format!("-bind=[fd00::3]:7946 {join_flags}"));
+    wait_for_cluster(TEST_TIMEOUT, &[&seed, &a, &b]);
+    seed.leave();
+    wait_for_cluster(TEST_TIMEOUT, &[&a, &b]);
+    let seed = hosts[0].start(kind, "seed", "-bind=[fd00::1]:7946");
+    wait_for_cluster(CONVERGENCE_TIMEOUT, &[&seed, &a, &b]);
+}
+
+/// The seed is a host name, which is pointed at a new machine after the old one fails.
+fn replacement_seed_is_joined(kind: AgentKind) {
+    let net = Network::new();
+    let [seed_host, host_a, host_b, new_seed_host] = net.hosts();
+    net.set_dns_record("seed.example", "10.0.0.1");
+    let join_flags = "-retry-join=seed.example -retry-interval=1s";
+    let seed = seed_host.start(Serfling, "seed", "");
+    let a = host_a.start(Serfling, "a", join_flags);
+    let b = host_b.start(kind, "b", join_flags);
+    wait_for_cluster(TEST_TIMEOUT, &[&seed, &a, &b]);
+    drop(seed);
+    wait_for_cluster(TEST_TIMEOUT, &[&a, &b]);
+    net.set_dns_record("seed.example", "10.0.0.4");
+    let seed = new_seed_host.start(kind, "seed", "");
+    wait_until(
+        "a finds the seed",
+        CONVERGENCE_TIMEOUT,
+        &[&seed, &a, &b],
+        || a.alive_members().contains("seed"),
+    );
+    // Serf accepts a new address only for a member that it has reaped, and learns the address by push/pull.
+    wait_for_cluster(3 * TEST_TIMEOUT, &[&seed, &a, &b]);
+}
+
+/// Each half reaches one of the two seeds at startup, so its join succeeds although the halves have never met.
+fn cluster_started_partitioned_converges(kind: AgentKind) {
+    let net = Network::new();
+    let [host_a, host_b, host_c, host_d] = net.hosts();
+    net.partition(&[&host_c, &host_d]);
+    let join_flags = "-retry-join=10.0.0.1 -retry-join=10.0.0.3 -retry-interval=1s";
+    let a = host_a.start(Serfling, "a", join_flags);
+    let b = host_b.start(kind, "b", join_flags);
+    let c = host_c.start(Serfling, "c", join_flags);
+    let d = host_d.start(kind, "d", join_flags);
+    wait_for_cluster(TEST_TIMEOUT, &[&a, &b]);
+    wait_for_cluster(TEST_TIMEOUT, &[&c, &d]);
+    // Wait for all initial joins to complete, so that only reconnect attempts can heal the partition.
+    for node in [&a, &b, &c, &d] {
+        node.wait_for_log("agent: Join completed");
+    }
+    net.heal();
+    wait_for_cluster(CONVERGENCE_TIMEOUT, &[&a, &b, &c, &d]);
+}
+
+/// The halves declare each other failed. A long `reconnect_interval` must not delay the first reconnect attempts.
+fn partition_heals(kind: AgentKind) {
+    let net = Network::new();
+    let [host_a, host_b, host_c, host_d] = net.hosts();
+    let slow_reconnect_flag = net.config_flag(r#"{"reconnect_interval": "1h"}"#);
+    let flags = format!("-retry-join=10.0.0.1 {slow_reconnect_flag}");
+    let a = host_a.start(Serfling, "a", &flags);
+    let b = host_b.start(kind, "b", &flags);
+    let c = host_c.start(Serfling, "c", &flags);
+    let d = host_d.start(kind, "d", &flags);
+    wait_for_cluster(TEST_TIMEOUT, &[&a, &b, &c, &d]);
+    net.partition(&[&host_c, &host_d]);
+    wait_for_cluster(TEST_TIMEOUT, &[&a, &b]);
+    wait_for_cluster(TEST_TIMEOUT, &[&c, &d]);
+    net.heal();
+    wait_for_cluster(CONVERGENCE_TIMEOUT, &[&a, &b, &c, &d]);
+}
+
+/// The halves have reaped each other by the time the network heals.
+fn partition_longer_than_all_timeouts_heals(kind: AgentKind) {
+    let net = Network::new();
+    let [host_a, host_b, host_c, host_d] = net.hosts();
+    let short_timeouts_flag =
+        net.config_flag(r#"{"reconnect_timeout": "1s", "tombstone_timeout": "1s"}"#);
+    let flags = format!("-retry-join=10.0.0.1 {short_timeouts_flag}");
+    let a = host_a.start(Serfling, "a", &flags);
+    let b = host_b.start(kind, "b", &flags);
+    let c = host_c.start(Serfling, "c", &flags);
+    let d = host_d.start(kind, "d", &flags);
+    wait_for_cluster(TEST_TIMEOUT, &[&a, &b, &c, &d]);
+    net.partition(&[&host_c, &host_d]);
+    for (node, reaped_name) in [(&a, "c"), (&a, "d"), (&c, "a"), (&c, "b")] {
+        node.wait_for_log(&format!("EventMemberReap: {reaped_name}"));
+    }
+    // Wait out the period during which gossip is still sent to failed members.
+    std::thread::sleep(Duration::from_secs(30));
+    net.heal();
+    // Use the longer timeout, because seed retries have backed off by now.
+    wait_for_cluster(TEST_TIMEOUT, &[&a, &b, &c, &d]);
+}
+
+/// After the restart, every address belongs to a different member of the same cluster.
+#[test]
+#[ignore = "needs namespaces"]
+fn restart_with_rotated_addresses_converges() {
+    let net = Network::new();
+    let hosts: [_; 3] = net.hosts();
+    let start = |host_offset: usize, flags: &str| -> Vec<Node<'_>> {
+        let nodes = ["a", "b", "c"];
+        let start = |(index, name): (usize, &str)| {
+            let flags = format!("-snapshot={} {flags}", net.snapshot_path(name));
+            hosts[(index + host_offset) % 3].start(Serfling, name, &flags)
+        };
+        nodes.into_iter().enumerate().map(start).collect()
+    };
+    let nodes = start(0, "-retry-join=10.0.0.1 -retry-interval=1s");
+    wait_for_cluster(TEST_TIMEOUT, &nodes.iter().collect::<Vec<_>>());
+    net.kill_after_snapshot(&nodes);
+    let nodes = start(1, "");
+    wait_for_cluster(CONVERGENCE_TIMEOUT, &nodes.iter().collect::<Vec<_>>());
+}
+
+/// The nodes run the packaged configuration, which has no seeds, and were joined manually. A package upgrade stops
+/// each node with SIGINT and restarts it.
+fn nodes_rejoin_after_package_upgrade(kind: AgentKind) {
+    let net = Network::new();
+    let [host_a, host_b, host_c] = net.hosts();
+    let packaged_config_flag = |name: &str| {
+        let text = include_str!("../../dist/agent.json");
+        net.config_flag(&text.replace("/var/lib/serfling/snapshot", &net.snapshot_path(name)))
+    };
+    let a = host_a.start(Serfling, "a", &packaged_config_flag("a"));
+    let b = host_b.start(Serfling, "b", &packaged_config_flag("b"));
+    let c = host_c.start(kind, "c", "");
+    a.run_cli("join 10.0.0.2 10.0.0.3");
+    wait_for_cluster(TEST_TIMEOUT, &[&a, &b, &c]);
+    a.leave();
+    b.leave();
+    let a = host_a.start(Serfling, "a", &packaged_config_flag("a"));
+    let b = host_b.start(Serfling, "b", &packaged_config_flag("b"));
+    wait_for_cluster(CONVERGENCE_TIMEOUT, &[&a, &b, &c]);
+}
+
+/// Without `rejoin_after_leave`, a node that left does not rejoin from its snapshot, and logs why.
+fn left_node_does_not_rejoin(kind: AgentKind) {
+    let net = Network::new();
+    let [host_a, host_b, host_c] = net.hosts();
+    let snapshot_flag = format!("-snapshot={}", net.snapshot_path("a"));
+    let b = host_b.start(kind, "b", "");
+    let c = host_c.start(Serfling, "c", "-join=10.0.0.2");
+    // Node `a` must not be a seed, or its peers would reconnect to it.
+    let a = host_a.start(Serfling, "a", &format!("-join=10.0.0.2 {snapshot_flag}"));
+    wait_for_cluster(TEST_TIMEOUT, &[&a, &b, &c]);
+    a.leave();
+    wait_for_cluster(TEST_TIMEOUT, &[&b, &c]);
+    let a = host_a.start(Serfling, "a", &snapshot_flag);
+    a.wait_for_log("will not rejoin the 2 nodes in the snapshot");
+    let info = a.run_cli("info");
+    assert!(info.contains("snapshot_missing = 2"), "{info}");
+}

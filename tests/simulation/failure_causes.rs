@@ -1,0 +1,42 @@
+//! Checks that every node can report why a member failed, both a minute and hours after the failure.
+
+use std::time::Duration;
+
+use serfling::cluster::Cluster;
+
+use super::simulator::Simulation;
+
+const NODE_COUNT: usize = 4;
+const MINUTE: Duration = Duration::from_secs(60);
+
+const FAILED_NODE: usize = 3;
+
+#[test]
+#[cfg_attr(not(optimized), ignore = "slow")]
+fn failure_cause_is_reported_by_all_members_for_hours() {
+    type InjectFault = fn(&mut Simulation);
+    let cases: [(InjectFault, &str); 2] = [
+        (|sim| sim.kill(FAILED_NODE), "refused connections"),
+        (
+            |sim| sim.network.set_partitions(FAILED_NODE, 2),
+            "both UDP and TCP",
+        ),
+    ];
+    for (inject_fault, expected) in cases {
+        let mut sim = Simulation::new(7);
+        sim.start_from_disks(NODE_COUNT);
+        inject_fault(&mut sim);
+        // Check 1 minute, 5 minutes and 3 hours after the fault.
+        for minutes in [1, 4, 175] {
+            sim.run(minutes * MINUTE);
+            for node in (0..NODE_COUNT).filter(|node| *node != FAILED_NODE) {
+                let status = sim.serf(node).status_since(&format!("n{FAILED_NODE}"));
+                let cause = status.and_then(|status| status.why).unwrap_or_default();
+                assert!(
+                    cause.contains(expected),
+                    "n{node} after {minutes} more minutes: {cause:?}"
+                );
+            }
+        }
+    }
+}

@@ -1,0 +1,214 @@
+//! Membership and event delivery in hub-and-spoke networks, such as a VPN with no routes between its sites. Every
+//! spoke can reach the hub, but no other spoke.
+
+use serfling::cluster::{Cluster, Output};
+use serfling::gossip::internals::{Claim, Message};
+use serfling::model::{MemberStatus, Operation, QueryRequest, StatValue};
+use serfling::node::NodeEvent;
+use serfling::rpc;
+
+use super::simulator::{AgentDriver, Simulation};
+use super::{SECOND, delivery_counts, failure_count, is_evicted, reported_any_failure};
+
+/// Starts a cluster in which node 0 is the hub and all other nodes are spokes.
+fn hub_and_spoke_cluster(seed: u64, node_count: usize) -> Simulation {
+    let mut sim = Simulation::new(seed);
+    for spoke in 1..node_count {
+        for other_spoke in (1..node_count).filter(|other_spoke| *other_spoke != spoke) {
+            sim.network.block_link(spoke, other_spoke);
+        }
+    }
+    sim.spawn(0);
+    for node in 1..node_count {
+        sim.spawn(node);
+        sim.join(node, 0);
+        sim.run(SECOND);
+    }
+    sim
+}
+
+#[test]
+#[cfg_attr(not(optimized), ignore = "slow")]
+fn unreachable_spokes_are_not_reported_failed() {
+    for seed in 71..74 {
+        let node_count = 8;
+        let mut sim = hub_and_spoke_cluster(seed, node_count);
+        sim.run(300 * SECOND);
+        assert!(sim.is_converged(), "{:?}", sim.find_disagreement());
+        for node in 0..node_count {
+            assert!(
+                !reported_any_failure(&mut sim, node, 0),
+                "n{node} reported a false failure"
+            );
+        }
+    }
+}
+
+/// A member that has failed repeatedly is readmitted only after it acks a ping. Between spokes, that ping must go
+/// through the hub.
+#[test]
+#[cfg_attr(not(optimized), ignore = "slow")]
+fn flapping_spoke_is_readmitted() {
+    for seed in 81..84 {
+        let mut sim = hub_and_spoke_cluster(seed, 4);
+        sim.run(60 * SECOND);
+        let inject_dead_claim = |sim: &mut Simulation, incarnation| {
+            let dead_claim = Message::Claim(Claim::dead("n3", incarnation, "n2"));
+            sim.inject_packet(0, Simulation::initial_addr(2), dead_claim.to_bytes());
+            // The dead claim and its refutation each wait for a gossip round.
+            sim.run(SECOND / 2);
+        };
+        (1..=4).for_each(|incarnation| inject_dead_claim(&mut sim, incarnation));
+        assert!(failure_count(&mut sim, 1, 3) >= 2);
+        sim.run_until(60 * SECOND, Simulation::is_converged);
+    }
+}
+
+/// The hub relays the spokes' messages and responses.
+#[test]
+#[cfg_attr(not(optimized), ignore = "slow")]
+fn events_and_queries_reach_all_spokes() {
+    for (seed, node_count) in [(75, 5), (76, 6), (77, 7), (78, 8), (79, 51)] {
+        let mut sim = hub_and_spoke_cluster(seed, node_count);
+        // Wait until direct probes between every pair of spokes have failed a few times.
+        sim.run(SECOND * (20 + 10 * node_count as u32));
+        for index in 0..10 {
+            let sender = 1 + index % (node_count - 1);
+            let event_name = format!("deploy-{index}");
+            let query_result = sim.with_serf(sender, |serf, now| {
+                serf.user_event(now, &event_name, b"", false).unwrap();
+                let mut query = QueryRequest::default();
+                query.name = event_name.clone();
+                query.request_ack = true;
+                serf.query(now, query)
+            });
+            query_result.unwrap();
+            sim.run(2 * SECOND);
+            assert_eq!(
+                delivery_counts(&mut sim, &event_name),
+                vec![1; node_count],
+                "{node_count}: {event_name}"
+            );
+            let events = &sim.get(sender).unwrap().events;
+            let is_ack = |events: &&_| matches!(events, NodeEvent::Output(Output::QueryAck { .. }));
+            let ack_count = events.iter().filter(is_ack).count();
+            // Acks accumulate: every node acks each query that this sender has sent so far.
+            assert_eq!(
+                ack_count,
+                (index / (node_count - 1) + 1) * node_count,
+                "{node_count}: {event_name}"
+            );
+        }
+    }
+}
+
+/// Spokes never exchange a packet, so they learn from the hub that none of them is a Serf agent.
+#[test]
+#[cfg_attr(not(optimized), ignore = "slow")]
+fn spoke_is_not_held_to_the_rate_for_serf_agents() {
+    let mut sim = hub_and_spoke_cluster(80, 6);
+    sim.run(60 * SECOND);
+    for _ in 0..2000 {
+        let accepted = sim.with_serf(1, |serf, now| serf.user_event(now, "load", &[0; 64], false));
+        accepted.unwrap();
+        sim.run(SECOND / 1000);
+    }
+    sim.run(5 * SECOND);
+    assert_eq!(delivery_counts(&mut sim, "load"), [2000; 6]);
+}
+
+/// How many times a node has refuted a suspicion about itself.
+fn refutation_count(sim: &Simulation, node: usize) -> u64 {
+    let mut refuted_count = None;
+    sim.serf(node).visit_counters(&mut |name, value| {
+        if let ("refuted", StatValue::Count(count)) = (name, value) {
+            refuted_count = Some(count);
+        }
+    });
+    refuted_count.unwrap()
+}
+
+/// One spoke fails before the spokes have learned that they cannot reach each other. The healthy spokes must not be
+/// suspected as a result.
+#[test]
+#[cfg_attr(not(optimized), ignore = "slow")]
+fn early_failure_does_not_make_other_spokes_suspect() {
+    let node_count = 10;
+    for seed in 91..96 {
+        let mut sim = hub_and_spoke_cluster(seed, node_count);
+        sim.kill(node_count - 1);
+        sim.run(60 * SECOND);
+        let refutations: Vec<_> = sim
+            .running_nodes()
+            .map(|node| refutation_count(&sim, node))
+            .collect();
+        assert_eq!(refutations, vec![0; node_count - 1], "seed {seed}");
+    }
+}
+
+#[test]
+#[cfg_attr(not(optimized), ignore = "slow")]
+fn spoke_address_change_is_accepted() {
+    for seed in 101..106 {
+        let mut sim = hub_and_spoke_cluster(seed, 6);
+        sim.run(60 * SECOND);
+        sim.kill(4);
+        sim.change_address(4);
+        sim.spawn(4);
+        sim.join(4, 0);
+        let elapsed = sim.run_until(10 * SECOND, Simulation::is_converged);
+        println!("all knew {elapsed:?} after its start where it is");
+        sim.run(30 * SECOND);
+        assert!(!is_evicted(&sim, 4));
+    }
+}
+
+#[test]
+#[cfg_attr(not(optimized), ignore = "slow")]
+fn pruned_spoke_can_rejoin() {
+    for seed in 111..116 {
+        let mut sim = hub_and_spoke_cluster(seed, 6);
+        sim.run(60 * SECOND);
+        sim.kill(4);
+        sim.run_until(60 * SECOND, |sim| {
+            sim.all_report_status(4, MemberStatus::Failed)
+        });
+        let (node, prune) = ("n4".to_owned(), true);
+        sim.with_serf(1, |serf, now| {
+            serf.start(now, Operation::ForceLeave { node, prune })
+        });
+        sim.run(10 * SECOND);
+        sim.spawn(4);
+        sim.join(4, 0);
+        sim.run_until(10 * SECOND, Simulation::is_converged);
+    }
+}
+
+#[test]
+#[cfg_attr(not(optimized), ignore = "slow")]
+fn name_conflict_evicts_the_later_spoke() {
+    for seed in 121..126 {
+        let node_count = 6;
+        let mut sim = hub_and_spoke_cluster(seed, node_count);
+        sim.run(60 * SECOND);
+        for other_spoke in 1..node_count {
+            sim.network.block_link(node_count, other_spoke);
+            sim.network.block_link(other_spoke, node_count);
+        }
+        let mut config = sim.config(node_count);
+        config.name = "n4".into();
+        sim.spawn_with(
+            node_count,
+            config,
+            rpc::Config::default(),
+            AgentDriver::default_config(),
+        );
+        sim.join(node_count, 0);
+        let elapsed = sim.run_until(20 * SECOND, |sim| is_evicted(sim, node_count));
+        println!("it went {elapsed:?} after its start");
+        sim.kill(node_count);
+        sim.run(60 * SECOND);
+        assert!(!is_evicted(&sim, 4));
+        assert!(sim.is_converged(), "{:?}", sim.find_disagreement());
+    }
+}

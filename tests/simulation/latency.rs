@@ -1,0 +1,178 @@
+//! Measures how long a user event takes to reach the last node, and how many packets that costs, while other events
+//! are in flight.
+//!
+//! A model of Serf serves as the baseline: each node gossips on its own fixed interval and holds updates until its
+//! next tick (hashicorp/memberlist, `state.go`, `gossip`).
+
+use std::collections::HashMap;
+use std::time::{Duration, Instant};
+
+use rand::rngs::StdRng;
+use rand::seq::SliceRandom;
+use rand::{RngExt, SeedableRng};
+use serfling::cluster::Cluster as _;
+use serfling::gossip::internals::Timing;
+use serfling::model::Event;
+use serfling::node::NodeEvent;
+
+use crate::simulator::{JournalEntry, Simulation};
+
+/// The results of one measurement.
+#[derive(Debug, Clone, PartialEq)]
+pub(crate) struct LatencyReport {
+    /// For each event that reached all nodes, the latency to the last node in milliseconds, in ascending order.
+    pub(crate) latencies_ms: Vec<f64>,
+    /// Number of events that some node missed.
+    pub(crate) incomplete_count: usize,
+    /// Cluster-wide packets per second, minus the idle baseline.
+    pub(crate) packets_per_sec: f64,
+}
+
+impl LatencyReport {
+    /// Returns a nearest-rank quantile of the latency to the last node, in milliseconds, or NaN if no event reached
+    /// all nodes.
+    pub(crate) fn quantile(&self, fraction: f64) -> f64 {
+        let rank = (self.latencies_ms.len() as f64 * fraction).ceil() as usize;
+        self.latencies_ms
+            .get(rank.max(1) - 1)
+            .copied()
+            .unwrap_or(f64::NAN)
+    }
+
+    /// Builds a report from the latency of each event (outer index) at each node that received it.
+    fn new(mut latencies: Vec<Vec<f64>>, node_count: usize, packets_per_sec: f64) -> Self {
+        let event_count = latencies.len();
+        latencies.retain(|latencies| latencies.len() == node_count);
+        let slowest = |latencies: &Vec<f64>| latencies.iter().copied().fold(0.0, f64::max);
+        let mut latencies_ms: Vec<f64> = latencies.iter().map(slowest).collect();
+        latencies_ms.sort_by(f64::total_cmp);
+        Self {
+            incomplete_count: event_count - latencies_ms.len(),
+            latencies_ms,
+            packets_per_sec,
+        }
+    }
+}
+
+/// Returns send times in seconds from the start, at `rate` events per second with ±50% jitter.
+fn sample_send_times(rng: &mut StdRng, rate: f64, event_count: usize) -> Vec<f64> {
+    let mut at = 0.0;
+    let mut next_send_time = || {
+        at += rng.random_range(0.5..1.5) / rate;
+        at
+    };
+    (0..event_count).map(|_| next_send_time()).collect()
+}
+
+/// Sends events from one node of an idle cluster at `rate` per second, and measures their latency and packet cost.
+pub(crate) fn measure_latency(
+    sim: &mut Simulation,
+    sender: usize,
+    rate: f64,
+    event_count: usize,
+) -> LatencyReport {
+    const BASELINE_PERIOD: Duration = Duration::from_secs(20);
+    let node_count = sim.running_count();
+    let packets_before = sim.packets_sent;
+    sim.run(BASELINE_PERIOD);
+    let idle_packets_per_sec =
+        (sim.packets_sent - packets_before) as f64 / BASELINE_PERIOD.as_secs_f64();
+    sim.journal = Some(Vec::new());
+    let mut rng = StdRng::seed_from_u64(7);
+    let (start, packets_before) = (sim.now, sim.packets_sent);
+    let mut sent_at: HashMap<String, (usize, Instant)> = HashMap::new();
+    for (index, at) in sample_send_times(&mut rng, rate, event_count)
+        .into_iter()
+        .enumerate()
+    {
+        let at = start + Duration::from_secs_f64(at);
+        sim.run(at - sim.now);
+        let name = format!("busy-{rate}-{index}");
+        sim.with_serf(sender, |serf, now| {
+            serf.user_event(now, &name, b"1.2.3", false)
+                .expect("the event is within the size limit");
+        });
+        sent_at.insert(name, (index, at));
+    }
+    let elapsed_secs = (sim.now - start).as_secs_f64();
+    // Keep running, so that packets sent after the last event are counted too.
+    let drain_time = Duration::from_secs(5);
+    sim.run(drain_time);
+    let extra_packets = (sim.packets_sent - packets_before) as f64
+        - idle_packets_per_sec * (elapsed_secs + drain_time.as_secs_f64());
+    let mut latencies = vec![Vec::new(); event_count];
+    for JournalEntry { at, event, .. } in sim.journal.take().unwrap_or_default() {
+        if let NodeEvent::Event(Event::User(event)) = event
+            && let Some((index, sent_at)) = sent_at.get(&event.name)
+        {
+            latencies[*index].push((at - *sent_at).as_secs_f64() * 1e3);
+        }
+    }
+    LatencyReport::new(latencies, node_count, extra_packets / elapsed_secs)
+}
+
+/// Computes the same measurement for a model of Serf's fixed-interval gossip, with node 0 as the sender.
+pub(crate) fn model_go_serf_latency(
+    node_count: usize,
+    rate: f64,
+    event_count: usize,
+) -> LatencyReport {
+    let timing = Timing::LAN;
+    let interval_secs = timing.gossip_interval.as_secs_f64();
+    let (retransmit_limit, fanout) = (timing.retransmit_limit(node_count), timing.gossip_nodes);
+    let mut rng = StdRng::seed_from_u64(7);
+    let sent_at = sample_send_times(&mut rng, rate, event_count);
+    let elapsed_secs = sent_at.last().copied().unwrap_or_default();
+    // Indexed by node and then by event: when the node received the event, and how often it has transmitted it.
+    let mut received_at = vec![vec![None; event_count]; node_count];
+    let mut transmit_counts = vec![vec![0; event_count]; node_count];
+    // Each node's gossip timer fires at a random offset within the interval.
+    let mut phases: Vec<(f64, usize)> = (0..node_count)
+        .map(|node| (rng.random_range(0.0..interval_secs), node))
+        .collect();
+    phases.sort_by(|a, b| a.0.total_cmp(&b.0));
+    let mut packet_count = 0;
+    for round in 0.. {
+        let round_start = f64::from(round) * interval_secs;
+        if round_start > elapsed_secs + 5.0 {
+            break;
+        }
+        for (phase, node) in &phases {
+            let now = round_start + phase;
+            for (index, at) in sent_at.iter().enumerate() {
+                if *at <= now {
+                    received_at[0][index].get_or_insert(*at);
+                }
+            }
+            let mut peers: Vec<usize> = (0..node_count).filter(|peer| peer != node).collect();
+            peers.shuffle(&mut rng);
+            for peer in peers.into_iter().take(fanout) {
+                let is_received =
+                    |index: &usize| received_at[*node][*index].is_some_and(|at| at <= now);
+                let pending: Vec<usize> = (0..event_count)
+                    .filter(is_received)
+                    .filter(|index| transmit_counts[*node][*index] < retransmit_limit)
+                    .collect();
+                packet_count += usize::from(!pending.is_empty());
+                // A packet takes 0.2 to 3 ms, as in the simulated network.
+                let arrival = now + rng.random_range(0.0002..0.003);
+                for index in pending {
+                    transmit_counts[*node][index] += 1;
+                    let earliest: &mut Option<f64> = &mut received_at[peer][index];
+                    *earliest = Some(earliest.map_or(arrival, |earliest| earliest.min(arrival)));
+                }
+            }
+        }
+    }
+    let latencies = (0..event_count).map(|index| {
+        let latencies = received_at
+            .iter()
+            .filter_map(|received_at| received_at[index]);
+        latencies.map(|at| (at - sent_at[index]) * 1e3).collect()
+    });
+    LatencyReport::new(
+        latencies.collect(),
+        node_count,
+        packet_count as f64 / elapsed_secs,
+    )
+}

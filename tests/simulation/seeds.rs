@@ -1,0 +1,487 @@
+//! Seeds and rejoining: the nodes of a cluster always find each other, and separate clusters never merge.
+//!
+//! A *seed* is an address or host name that a node is configured to join. In the simulator, `host-N` resolves to
+//! node N. A *passive* seed has no seeds of its own and relies on its peers to reconnect.
+
+use std::collections::BTreeSet;
+use std::time::Duration;
+
+use serfling::cluster::Cluster;
+use serfling::gossip::internals::{Claim, Key, Keyring, Label, Message, Ping, Versions};
+use serfling::model::{MemberStatus, Operation, Tags};
+use serfling::rpc;
+use serfling::serf::SerfConfig;
+
+use super::simulator::{AgentDriver, Simulation};
+use super::{SECOND, is_evicted};
+
+const CONVERGENCE_TIMEOUT: Duration = Duration::from_secs(15);
+
+/// Starts a node with the given seeds.
+fn start_with_seeds(
+    sim: &mut Simulation,
+    node: usize,
+    seeds: &[&str],
+    configure: impl FnOnce(&mut SerfConfig),
+) {
+    let mut config = sim.config(node);
+    config.gossip.seeds = seeds.iter().map(|seed| (*seed).to_owned()).collect();
+    configure(&mut config);
+    sim.spawn_with(
+        node,
+        config,
+        rpc::Config::default(),
+        AgentDriver::default_config(),
+    );
+}
+
+fn addr_string(node: usize) -> String {
+    Simulation::initial_addr(node).to_string()
+}
+
+#[test]
+#[cfg_attr(not(optimized), ignore = "slow")]
+fn passive_seed_is_rejoined_after_restart() {
+    for (rng_seed, is_graceful, changes_address) in [
+        (1, false, false),
+        (5, false, false),
+        (6, false, true),
+        (7, true, true),
+        (2, true, false),
+        (3, false, true),
+        (4, true, true),
+    ] {
+        let mut sim = Simulation::new(rng_seed);
+        sim.spawn(0);
+        for node in 1..6 {
+            start_with_seeds(&mut sim, node, &["host-0"], |_| {});
+        }
+        // Nodes that start simultaneously may miss gossip about each other, so allow time for a push/pull.
+        sim.run_until(90 * SECOND, Simulation::is_converged);
+        if is_graceful {
+            sim.with_serf(0, |serf, now| serf.start(now, Operation::Leave));
+            sim.run(5 * SECOND);
+        }
+        sim.kill(0);
+        sim.run(SECOND);
+        if changes_address {
+            sim.change_address(0);
+        }
+        sim.spawn(0);
+        let elapsed = sim.run_until(CONVERGENCE_TIMEOUT, Simulation::is_converged);
+        println!("the seed was a member {elapsed:?} after its start");
+    }
+}
+
+#[test]
+#[cfg_attr(not(optimized), ignore = "slow")]
+fn cluster_started_partitioned_converges_after_healing() {
+    let seeds = [addr_string(0), addr_string(2)];
+    let seeds: Vec<&str> = seeds.iter().map(String::as_str).collect();
+    for rng_seed in 1..5 {
+        let mut sim = Simulation::new(rng_seed);
+        (0..2).for_each(|node| sim.network.set_partitions(node, 2));
+        for node in 0..4 {
+            start_with_seeds(&mut sim, node, &seeds, |_| {});
+        }
+        sim.run(40 * SECOND);
+        assert_eq!((sim.status(0, 2), sim.status(2, 0)), (None, None));
+        sim.network.heal();
+        let elapsed = sim.run_until(CONVERGENCE_TIMEOUT, Simulation::is_converged);
+        println!("the halves were one cluster {elapsed:?} after the network was whole");
+    }
+}
+
+#[test]
+#[cfg_attr(not(optimized), ignore = "slow")]
+fn partition_longer_than_every_timeout_heals() {
+    let mut sim = Simulation::new(5);
+    for node in 0..12 {
+        start_with_seeds(
+            &mut sim,
+            node,
+            &[&addr_string(0), &addr_string(11)],
+            |config| {
+                (config.reconnect_timeout, config.tombstone_timeout) = (60 * SECOND, 60 * SECOND);
+            },
+        );
+    }
+    sim.run_until(CONVERGENCE_TIMEOUT, Simulation::is_converged);
+    (0..6).for_each(|node| sim.network.set_partitions(node, 2));
+    sim.run(300 * SECOND);
+    assert_eq!((sim.status(0, 11), sim.status(11, 0)), (None, None));
+    sim.network.heal();
+    // By now the reconnect backoff has reached its ceiling, an average of 30 s between attempts.
+    sim.run_until(60 * SECOND, Simulation::is_converged);
+}
+
+/// Asymmetric partitions must not make a node mistake part of its cluster for a different cluster.
+#[test]
+#[cfg_attr(not(optimized), ignore = "slow")]
+fn cluster_recovers_from_asymmetric_partition() {
+    for rng_seed in 1..4 {
+        let mut sim = Simulation::new(rng_seed);
+        for node in 0..8 {
+            start_with_seeds(&mut sim, node, &[&addr_string(0), &addr_string(1)], |_| {});
+        }
+        sim.run_until(CONVERGENCE_TIMEOUT, Simulation::is_converged);
+        for peer in 1..8 {
+            // Drop the seed's outbound traffic and the last node's inbound traffic.
+            sim.network.block_link(0, peer);
+            sim.network.block_link(peer, 7);
+        }
+        sim.run(180 * SECOND);
+        sim.network.heal();
+        let elapsed = sim.run_until(CONVERGENCE_TIMEOUT, Simulation::is_converged);
+        println!("all were one cluster {elapsed:?} after the network was whole");
+    }
+}
+
+/// The seed is either a name that resolves to several nodes or the address of a load balancer in front of them.
+#[test]
+#[cfg_attr(not(optimized), ignore = "slow")]
+fn seed_may_resolve_to_several_nodes() {
+    let balancer_addr = addr_string(99);
+    for (seed, is_load_balanced) in [("host-0-1-2-3", false), (&*balancer_addr, true)] {
+        let mut sim = Simulation::new(8);
+        sim.load_balancer =
+            Some((Simulation::initial_addr(99), (0..4).collect())).filter(|_| is_load_balanced);
+        // Start as two partitioned pairs.
+        (0..2).for_each(|node| sim.network.set_partitions(node, 2));
+        for node in 0..4 {
+            // Once a seed address has led to a member, it is retried only if a label or an encryption key prevents
+            // joining the wrong cluster.
+            let label = Label::new(if is_load_balanced { "production" } else { "" }).unwrap();
+            start_with_seeds(&mut sim, node, &[seed], |config| {
+                config.gossip.envelope.label = label;
+            });
+        }
+        sim.run(60 * SECOND);
+        assert_eq!((sim.status(0, 2), sim.status(2, 0)), (None, None));
+        sim.network.heal();
+        // Attempts are up to 30 s apart by now, and the balancer may lead a node to itself or to its own half.
+        let elapsed = sim.run_until(300 * SECOND, Simulation::is_converged);
+        println!("{seed}: the nodes were one cluster {elapsed:?} after the network was whole");
+        let streams_before = sim.accepted_stream_count;
+        sim.run(300 * SECOND);
+        let stream_count = sim.accepted_stream_count - streams_before;
+        assert!(
+            stream_count < 200,
+            "{seed}: {stream_count} streams in five minutes"
+        );
+    }
+}
+
+/// An idle cluster sends almost nothing beyond memberlist's rate of probes and push/pulls.
+#[test]
+#[cfg_attr(not(optimized), ignore = "slow")]
+fn idle_cluster_sends_only_probes_and_push_pulls() {
+    for (node_count, push_pull_interval_secs) in [(5, 30), (50, 60)] {
+        let mut sim = Simulation::new(9);
+        for node in 0..node_count {
+            start_with_seeds(
+                &mut sim,
+                node,
+                &[&addr_string(0), "host-1", "host-2"],
+                |_| {},
+            );
+        }
+        sim.run(120 * SECOND);
+        assert!(sim.is_converged());
+        let (packets, streams) = (sim.packets_sent, sim.accepted_stream_count);
+        sim.run(300 * SECOND);
+        let (packets, streams) = (
+            sim.packets_sent - packets,
+            sim.accepted_stream_count - streams,
+        );
+        println!(
+            "{node_count} nodes sent {packets} packets and opened {streams} streams in five minutes"
+        );
+        // One ping and one ack per node and second, with a margin of 1%.
+        assert!(packets <= 2 * 300 * node_count as u64 * 101 / 100);
+        assert!(streams <= (300 / push_pull_interval_secs + 1) * node_count as u64);
+    }
+}
+
+#[test]
+#[cfg_attr(not(optimized), ignore = "slow")]
+fn hundred_nodes_started_together_converge() {
+    for stagger_ms in [0, 30] {
+        let mut sim = Simulation::new(6);
+        for node in 0..100 {
+            start_with_seeds(&mut sim, node, &[&addr_string(0), &addr_string(1)], |_| {});
+            sim.run(Duration::from_millis(stagger_ms));
+        }
+        let elapsed = sim.run_until(10 * SECOND, Simulation::is_converged);
+        sim.run(20 * SECOND);
+        let packets_sent_by = |node| sim.serf(node).gossip().counters().packets_out;
+        let packets_per_node = (0..100).map(packets_sent_by).sum::<u64>() / 100;
+        println!(
+            "100 nodes, {stagger_ms} ms apart, were one cluster after {elapsed:?}; {packets_per_node} packets each"
+        );
+        // Per node: up to 45 probes and acks, 100 initial pings to new members and their acks, and gossip about 99
+        // members.
+        assert!(packets_per_node <= 300, "{packets_per_node} packets");
+    }
+}
+
+/// Starts two separate clusters with snapshots: nodes `0..4` and nodes `4..8`.
+fn two_clusters(rng_seed: u64) -> Simulation {
+    two_clusters_with_key(rng_seed, None)
+}
+
+/// Like `two_clusters`, with an optional encryption key that both clusters share.
+fn two_clusters_with_key(rng_seed: u64, key: Option<Key>) -> Simulation {
+    let mut sim = Simulation::new(rng_seed);
+    let keyring = key.map(|key| Keyring::new(key).to_json());
+    for node in 0..8 {
+        sim.disks.entry(node).or_default().keyring = keyring.clone();
+        sim.spawn_from_disk(node);
+    }
+    for first_node in [0, 4] {
+        (first_node + 1..first_node + 4).for_each(|node| _ = sim.join(node, first_node));
+    }
+    sim.run(60 * SECOND);
+    sim
+}
+
+/// Asserts that no node lists members of both clusters.
+fn assert_clusters_separate(sim: &Simulation) {
+    for node in sim.running_nodes().collect::<Vec<_>>() {
+        let listed = (0..8).filter(|peer| sim.status(node, *peer).is_some());
+        let clusters: BTreeSet<usize> = listed.map(|peer| peer / 4).collect();
+        assert_eq!(clusters.len(), 1, "n{node} is in both");
+    }
+}
+
+/// A member's address is reassigned before its failure is detected, while broadcasts are still being sent to that address.
+#[test]
+#[cfg_attr(not(optimized), ignore = "slow")]
+fn gossip_to_reused_address_does_not_merge_clusters() {
+    for rng_seed in 1..9 {
+        let mut sim = two_clusters(rng_seed);
+        for (departed, foreign_node) in [(3, 7), (2, 6)] {
+            sim.kill(departed);
+            sim.kill(foreign_node);
+            sim.assign_address(foreign_node, Simulation::initial_addr(departed));
+            sim.spawn_from_disk(foreign_node);
+            // The member restarts at a new address, and a tag change causes more gossip.
+            sim.change_address(departed);
+            sim.spawn_from_disk(departed);
+            sim.with_serf(0, |serf, now| {
+                let mut tags = Tags::new();
+                tags.insert("gone", &departed.to_string());
+                serf.start(now, Operation::SetTags(tags))
+            });
+            sim.run(60 * SECOND);
+            assert_clusters_separate(&sim);
+        }
+        assert_eq!(sim.status(0, 2), Some(MemberStatus::Alive));
+        assert_eq!(sim.status(4, 6), Some(MemberStatus::Alive));
+    }
+}
+
+/// Node 6 receives a stray alive message about a member of the other cluster and pings the address to verify it. The
+/// ack comes from node 7, which has taken over that address, and must not count as confirmation.
+#[test]
+fn two_reused_addresses_do_not_merge_clusters() {
+    let mut sim = two_clusters(1);
+    for (departed, foreign_node) in [(2, 6), (3, 7)] {
+        sim.kill(departed);
+        sim.kill(foreign_node);
+        sim.assign_address(foreign_node, Simulation::initial_addr(departed));
+        sim.spawn_from_disk(foreign_node);
+    }
+    sim.run(SECOND);
+    let alive_claim = Claim {
+        incarnation: 9,
+        node: "n3".into(),
+        addr: Some(Simulation::initial_addr(3).ip()),
+        port: Simulation::initial_addr(3).port(),
+        versions: Some(Versions::CURRENT),
+        ..Claim::default()
+    };
+    sim.inject_packet(
+        6,
+        Simulation::initial_addr(0),
+        Message::Claim(alive_claim).to_bytes(),
+    );
+    sim.run(10 * SECOND);
+    assert_clusters_separate(&sim);
+}
+
+/// Node 4 receives an indirect ping request that was meant for the previous owner of its address. Relaying the ping
+/// must not draw the target, a lone node, into node 4's cluster.
+#[test]
+fn misdirected_indirect_ping_does_not_recruit_lone_node() {
+    let mut sim = two_clusters(1);
+    (0..4).for_each(|node| sim.kill(node));
+    sim.spawn(0);
+    let ping = Ping {
+        seq: 1,
+        node: "n0".into(),
+        target: Some(Simulation::initial_addr(0).ip()),
+        port: Simulation::initial_addr(0).port(),
+        ..Ping::default()
+    };
+    sim.inject_packet(
+        4,
+        Simulation::initial_addr(1),
+        Message::IndirectPing(ping).to_bytes(),
+    );
+    sim.run(10 * SECOND);
+    assert_clusters_separate(&sim);
+}
+
+#[test]
+fn node_without_snapshot_rejoins_members_that_ping_it() {
+    for (rng_seed, delay_ms) in [(1, 1), (2, 200), (3, 400)] {
+        let mut sim = Simulation::new(rng_seed);
+        sim.start_from_disks(3);
+        let delay = Duration::from_millis(delay_ms);
+        sim.network.delay_range = (delay, delay);
+        // Offset the restart from the members' next push/pull, which would also find the node.
+        sim.run(10 * SECOND);
+        sim.kill(0);
+        sim.spawn(0);
+        let elapsed = sim.run_until(7 * SECOND, Simulation::is_converged);
+        println!("with a delay of {delay:?}, it was a member after {elapsed:?}");
+    }
+}
+
+/// A rejoining node is suspended at an arbitrary point. By the time it reads the responses, every address has been reassigned.
+#[test]
+#[cfg_attr(not(optimized), ignore = "slow")]
+fn stale_responses_after_suspension_do_not_merge_clusters() {
+    let mut merged_cases = Vec::new();
+    for is_encrypted in [false, true] {
+        for pause_after_ms in 0..16 {
+            let key = is_encrypted.then(|| Key::new(&[7; 16]).unwrap());
+            let mut sim = two_clusters_with_key(pause_after_ms, key);
+            sim.kill(0);
+            sim.run(20 * SECOND);
+            sim.spawn_from_disk(0);
+            sim.run(Duration::from_millis(pause_after_ms));
+            sim.pause(0);
+            sim.run(SECOND);
+            for (departed, foreign_node) in [(1, 5), (2, 6), (3, 7)] {
+                sim.kill(departed);
+                sim.kill(foreign_node);
+                sim.assign_address(foreign_node, Simulation::initial_addr(departed));
+                sim.spawn_from_disk(foreign_node);
+            }
+            sim.run(4 * SECOND);
+            sim.resume(0);
+            sim.run(30 * SECOND);
+            let lists_member = |node, peer| sim.status(node, peer).is_some();
+            if (4..8).any(|peer| lists_member(0, peer) || lists_member(peer, 0)) {
+                merged_cases.push((is_encrypted, pause_after_ms));
+            }
+        }
+    }
+    assert_eq!(merged_cases, []);
+}
+
+#[test]
+#[cfg_attr(not(optimized), ignore = "slow")]
+fn node_suspended_during_rejoin_finds_its_cluster() {
+    for pause_after_ms in 0..16 {
+        let mut sim = Simulation::new(pause_after_ms);
+        sim.start_from_disks(4);
+        sim.kill(0);
+        sim.run(20 * SECOND);
+        sim.spawn_from_disk(0);
+        sim.run(Duration::from_millis(pause_after_ms));
+        sim.pause(0);
+        sim.run(5 * SECOND);
+        sim.resume(0);
+        sim.run_until(3 * SECOND, Simulation::is_converged);
+    }
+}
+
+#[test]
+#[cfg_attr(not(optimized), ignore = "slow")]
+fn clusters_that_swap_addresses_stay_separate() {
+    for rng_seed in 1..4 {
+        let mut sim = two_clusters(rng_seed);
+        // A node of the second cluster takes over the address of a failed node of the first.
+        sim.kill(3);
+        sim.run(20 * SECOND);
+        sim.kill(7);
+        sim.assign_address(7, Simulation::initial_addr(3));
+        sim.spawn_from_disk(7);
+        sim.run(120 * SECOND);
+        assert_clusters_separate(&sim);
+        assert_eq!(sim.status(4, 7), Some(MemberStatus::Alive));
+        // Restart all nodes, with two more addresses swapped.
+        (0..8)
+            .filter(|node| *node != 3)
+            .for_each(|node| sim.kill(node));
+        sim.assign_address(2, Simulation::initial_addr(6));
+        sim.assign_address(6, Simulation::initial_addr(2));
+        (0..8)
+            .filter(|node| *node != 3)
+            .for_each(|node| sim.spawn_from_disk(node));
+        sim.run(120 * SECOND);
+        assert_clusters_separate(&sim);
+        for (node, peer) in [(0, 1), (0, 2), (4, 5), (4, 6), (4, 7)] {
+            assert_eq!(
+                sim.status(node, peer),
+                Some(MemberStatus::Alive),
+                "{node}, {peer}"
+            );
+        }
+    }
+}
+
+#[test]
+fn cluster_with_permuted_addresses_converges() {
+    let mut sim = Simulation::new(7);
+    sim.start_from_disks(8);
+    (0..8).for_each(|node| sim.kill(node));
+    (0..8).for_each(|node| sim.assign_address(node, Simulation::initial_addr((node + 3) % 8)));
+    (0..8).for_each(|node| sim.spawn_from_disk(node));
+    let elapsed = sim.run_until(2 * CONVERGENCE_TIMEOUT, Simulation::is_converged);
+    println!("8 nodes that had changed places were one cluster after {elapsed:?}");
+}
+
+/// Runs for `duration`, killing every node that loses a name conflict. Returns the nodes that are still running.
+fn run_and_stop_evicted(sim: &mut Simulation, duration: Duration) -> Vec<usize> {
+    let end = sim.now + duration;
+    while sim.now < end {
+        sim.run(SECOND / 10);
+        for node in sim.running_nodes().collect::<Vec<_>>() {
+            if is_evicted(sim, node) {
+                sim.kill(node);
+            }
+        }
+    }
+    sim.running_nodes().collect()
+}
+
+#[test]
+fn name_conflict_keeps_the_first_node() {
+    let seeds = [addr_string(0), addr_string(1), addr_string(2)];
+    let seeds: Vec<&str> = seeds.iter().map(String::as_str).collect();
+    for (rng_seed, stagger_secs) in [(1, 0), (2, 0), (3, 5), (4, 60)] {
+        for start_order in [[0, 1, 2], [2, 1, 0]] {
+            let mut sim = Simulation::new(rng_seed);
+            for node in start_order {
+                start_with_seeds(&mut sim, node, &seeds, |config| {
+                    config.name = "n9".to_owned();
+                });
+                run_and_stop_evicted(&mut sim, stagger_secs * SECOND);
+            }
+            let survivors = run_and_stop_evicted(&mut sim, 60 * SECOND);
+            assert_eq!(
+                survivors.len(),
+                1,
+                "{survivors:?} stay of {start_order:?}, {stagger_secs} s apart"
+            );
+            assert!(
+                stagger_secs == 0 || survivors == start_order[..1],
+                "{survivors:?} had the name"
+            );
+        }
+    }
+}

@@ -1,0 +1,104 @@
+//! Forged and replayed messages from non-members. False claims about a live member are refuted, and event delivery is
+//! unaffected.
+
+use serfling::gossip::internals::{Claim, Message, Ping, Versions};
+use serfling::serf::internals::{LeaveMessage, UserEventMessage};
+
+use super::simulator::Simulation;
+use super::{SECOND, converged_cluster, delivery_counts};
+
+/// The node index from which the attacker's address is derived. No process runs at this index.
+const ATTACKER_NODE: usize = 900;
+
+/// Sends `message` to a node from the attacker's address.
+fn inject_message(sim: &mut Simulation, node: usize, message: &Message<'_>) {
+    sim.inject_packet(
+        node,
+        Simulation::initial_addr(ATTACKER_NODE),
+        message.to_bytes(),
+    );
+}
+
+/// The member learns of each false claim about itself and refutes it with a higher incarnation or a new join intent.
+/// Pruning is not covered: it is a command rather than a claim, and Serf operators apply it to running members.
+#[test]
+#[cfg_attr(not(optimized), ignore = "slow")]
+fn live_member_refutes_forged_claims() {
+    let mut leave_intent = Vec::new();
+    LeaveMessage {
+        ltime: 100,
+        node: "n1".into(),
+        prune: false,
+    }
+    .encode(&mut leave_intent);
+    // The metadata is Serf's tag marker (`0xff`) followed by the MessagePack map `{"role": "web"}`.
+    let forged_tags_claim = Claim {
+        incarnation: 2,
+        node: "n1".into(),
+        addr: Some(Simulation::initial_addr(1).ip()),
+        port: Simulation::initial_addr(1).port(),
+        meta: b"\xff\x81\xa4role\xa3web",
+        versions: Some(Versions::CURRENT),
+        ..Claim::default()
+    };
+    for (case, message) in [
+        ("failed", Message::Claim(Claim::dead("n1", 1, "n0"))),
+        ("left", Message::Claim(Claim::dead("n1", 1, "n1"))),
+        ("leaves", Message::User(&leave_intent)),
+        ("has other tags", Message::Claim(forged_tags_claim)),
+    ] {
+        for (seed, node_count) in [(31, 3), (32, 20)] {
+            let mut sim = converged_cluster(seed, node_count);
+            // Wait out the initial period of more frequent push/pulls.
+            sim.run(40 * SECOND);
+            inject_message(&mut sim, 0, &message);
+            // Wait until the forged claim has taken effect.
+            while sim.is_converged() {
+                assert!(sim.step(sim.now + SECOND).is_some(), "{case}");
+            }
+            let elapsed = sim.run_until(5 * SECOND, Simulation::is_converged);
+            println!("\"n1 {case}\": all of {node_count} nodes knew {elapsed:?} later the truth");
+            sim.run(20 * SECOND);
+            assert!(sim.is_converged(), "{case}");
+        }
+    }
+}
+
+/// Node 0 receives pings that are addressed to another node, from an unexpected source. This happens when a member
+/// behind NAT sends from an address that no member advertises, or when an attacker replays captured pings. Later
+/// events must still be delivered.
+#[test]
+#[cfg_attr(not(optimized), ignore = "slow")]
+fn misdirected_pings_do_not_suppress_events() {
+    const EVENT_COUNT: u64 = 20;
+    for (source_name, source_node) in [("n2", 2), ("n7", 2), ("n7", 7), ("", ATTACKER_NODE)] {
+        let mut sim = converged_cluster(33, 5);
+        let ping = Ping {
+            seq: 1,
+            node: "n4".into(),
+            source_addr: Some(Simulation::initial_addr(source_node).ip()),
+            source_port: Simulation::initial_addr(source_node).port(),
+            source_node: source_name.into(),
+            ..Ping::default()
+        };
+        for ltime in 1..=EVENT_COUNT {
+            inject_message(&mut sim, 0, &Message::Ping(ping.clone()));
+            sim.run(SECOND);
+            let mut event = Vec::new();
+            UserEventMessage {
+                ltime,
+                name: "deploy".into(),
+                ..UserEventMessage::default()
+            }
+            .encode(&mut event);
+            inject_message(&mut sim, 0, &Message::User(&event));
+        }
+        sim.run(5 * SECOND);
+        let expected = [EVENT_COUNT as usize; 5];
+        assert_eq!(
+            delivery_counts(&mut sim, "deploy"),
+            expected,
+            "{source_name} {source_node}"
+        );
+    }
+}
