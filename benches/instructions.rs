@@ -87,7 +87,7 @@ fn main() -> ExitCode {
         return ExitCode::SUCCESS;
     }
     if !cfg!(target_arch = "x86_64") {
-        println!("the baseline is of x86-64: nothing is compared here");
+        println!("skipped: the baseline applies only to x86-64");
         return ExitCode::SUCCESS;
     }
     let counts: BTreeMap<&str, u64> = WORKLOADS
@@ -120,8 +120,8 @@ fn compare_with_baseline(counts: &BTreeMap<&str, u64>) -> ExitCode {
         all_within_tolerance &= change <= TOLERANCE;
         // A decrease is not a failure, because the compiler may optimize unchanged code differently.
         let verdict = match change {
-            increase if increase > TOLERANCE => "  too many",
-            decrease if decrease < -TOLERANCE => "  fewer",
+            increase if increase > TOLERANCE => "  regressed",
+            decrease if decrease < -TOLERANCE => "  improved",
             _ => "",
         };
         println!("{name:<26} {count:>12} {:>+7.1} %{verdict}", change * 100.0);
@@ -150,6 +150,7 @@ fn measure_frame_scanner() {
     });
 }
 
+/// Measures a client that sends `request` in `ROUND_COUNT` batches of `PIPELINE_DEPTH`.
 fn measure_pipelined(member_count: usize, request: &[u8]) {
     measure_rounds(
         member_count,
@@ -233,9 +234,11 @@ fn measure_members_filtered_cold() {
         };
         node::encode_request(message::Command::MembersFiltered, Some(&body))
     };
-    let round =
+    let encode_round =
         |round| (0..PIPELINE_DEPTH).flat_map(move |i| encode_request(round * PIPELINE_DEPTH + i));
-    let rounds: Vec<Vec<u8>> = (0..ROUND_COUNT).map(|i| round(i).collect()).collect();
+    let rounds: Vec<Vec<u8>> = (0..ROUND_COUNT)
+        .map(|i| encode_round(i).collect())
+        .collect();
     measure_rounds(100, &rounds);
 }
 
@@ -251,9 +254,9 @@ fn serf_node() -> (Node<Serf>, Instant) {
 
 /// Measures a client publishing pipelined user events, each of which is delivered to the given number of
 /// subscribers.
-fn measure_events<C: Cluster>((mut node, now): (Node<C>, Instant), subscribers: usize) {
+fn measure_events<C: Cluster>((mut node, now): (Node<C>, Instant), subscriber_count: usize) {
     let publisher = node::connect_client(&mut node, now);
-    let subscribers: Vec<_> = (0..subscribers)
+    let subscribers: Vec<_> = (0..subscriber_count)
         .map(|_| node::connect_subscriber(&mut node, now, "user:deploy"))
         .collect();
     let batch = node::encode_event_request("deploy").repeat(PIPELINE_DEPTH);

@@ -35,8 +35,8 @@ static ALLOCATOR: PeakAlloc = PeakAlloc;
 /// The cluster sizes to measure. Some lie just above or below a power of two, where hash tables have the most and
 /// the least spare capacity.
 const MEMBER_COUNTS: [u32; 6] = [1_000, 10_000, 16_400, 20_000, 32_700, 100_000];
-const NODE_JOINS_CLUSTER: &str = "joins";
-const JOIN_DIRECTIONS: [&str; 2] = [NODE_JOINS_CLUSTER, "is joined"];
+const NODE_JOINS_CLUSTER: &str = "node joins cluster";
+const JOIN_DIRECTIONS: [&str; 2] = [NODE_JOINS_CLUSTER, "cluster joins node"];
 /// Total length of each member's name and its tags `dc=east` and `role=web`, which the results exclude.
 const NAME_AND_TAGS_BYTES: usize = "node-00000".len() + "dceastroleweb".len();
 
@@ -51,8 +51,8 @@ fn main() {
         );
         return;
     }
-    println!("Bytes for each known member, beyond its name and tags:\n");
-    println!("| the node | members | allocated | at the most, while they come | resident |");
+    println!("Bytes per member, excluding its name and tags:\n");
+    println!("| direction | members | allocated | peak during merge | resident |");
     println!("|---|---|---|---|---|");
     for direction in JOIN_DIRECTIONS {
         for member_count in MEMBER_COUNTS {
@@ -162,9 +162,6 @@ fn join_cluster(serf: &mut Serf, member_count: u32) {
 /// Returns this process's resident set size, assuming 4 KiB pages.
 fn resident_bytes() -> usize {
     let statm = std::fs::read_to_string("/proc/self/statm").unwrap_or_default();
-    let resident_pages = statm
-        .split(' ')
-        .nth(1)
-        .and_then(|resident_pages| resident_pages.parse().ok());
+    let resident_pages = statm.split(' ').nth(1).and_then(|field| field.parse().ok());
     resident_pages.unwrap_or(0) * 4096
 }

@@ -22,13 +22,13 @@ fn main() -> Result<(), Box<dyn Error>> {
 pub(crate) fn run(
     name: &str,
     address: &str,
-    member: Option<String>,
+    seed: Option<String>,
     out: &mut dyn Write,
 ) -> Result<(), Box<dyn Error>> {
     let mut config = SerfConfig::new(name, address.parse()?);
     config.tags = [("role", "example")].into();
     // A seed is the address of an existing member. The node retries joining it until it responds.
-    config.gossip.seeds.extend(member);
+    config.gossip.seeds.extend(seed);
     let mut server = Server::serf(config, Default::default())?;
     server.enable_events();
     server.watch_signals(&TERMINATION_SIGNALS)?;

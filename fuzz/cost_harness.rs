@@ -8,8 +8,8 @@
     clippy::duplicate_mod,
     reason = "each fuzz target is a separate binary"
 )]
-#[path = "first_state.rs"]
-mod first_state;
+#[path = "initial_push_pull.rs"]
+mod initial_push_pull;
 
 use std::hint::black_box;
 use std::net::SocketAddr;
@@ -74,9 +74,9 @@ pub(crate) fn run(data: &[u8]) {
 #[inline(never)]
 fn report_as_coverage(micros: u128) {
     macro_rules! branch_per_bit {
-        ($($place:literal)*) => {
-            $(if micros >= 1 << $place {
-                black_box($place);
+        ($($bit:literal)*) => {
+            $(if micros >= 1 << $bit {
+                black_box($bit);
             })*
         };
     }
@@ -119,7 +119,7 @@ impl Fixture {
         node.set_clock(Clock::Real(Instant::now));
         let client = node.accept(now, Peer::Unix(0), Service::Rpc);
         node.handle_client_bytes(now, client, HANDSHAKE_REQUEST);
-        first_state::complete_push_pull(|event| node.handle_network(now, event));
+        initial_push_pull::complete_push_pull(|event| node.handle_network(now, event));
         node.handle_timeout(now);
         Self {
             now,
@@ -131,9 +131,15 @@ impl Fixture {
         }
     }
 
-    /// Executes one step. The low three bits of the opcode select a plain packet (0), a compound packet (1), a
-    /// nested compound packet (2), the same with the default envelope's compression (3), stream data (4), RPC client
-    /// data (5 and 6) or a clock advance (7). The remaining bits set the width of a nested compound packet.
+    /// Executes one step, which the low three bits of the opcode select:
+    ///
+    /// - 0: a plain packet.
+    /// - 1: a compound packet.
+    /// - 2: a nested compound packet. The upper bits of the opcode set the number of inner compound messages.
+    /// - 3: the same nested compound packet, compressed.
+    /// - 4: data on a new stream.
+    /// - 5 and 6: data from the RPC client.
+    /// - 7: a clock advance.
     fn step(&mut self, opcode: u8, bytes: &[u8], repeat_count: usize) {
         let repeated = bytes.repeat(repeat_count);
         let repeated = &repeated[..repeated.len().min(CHUNK_BYTES_MAX)];
@@ -209,7 +215,7 @@ impl Fixture {
             let is_due = self
                 .node
                 .poll_timeout()
-                .is_some_and(|is_due| is_due <= self.now);
+                .is_some_and(|deadline| deadline <= self.now);
             if is_due {
                 self.timed_call(Node::handle_timeout);
             }

@@ -58,8 +58,8 @@ fn encode_rpc<T: Serialize>(value: &T) -> Vec<u8> {
 /// Decodes the input as each of the given RPC types, and checks that re-encoding is stable.
 macro_rules! check_rpc_round_trips {
     ($data:expr, $($type:ty),* $(,)?) => {
-        $(if let Ok(read) = rmp_serde::from_slice::<$type>($data) {
-            let encoded = encode_rpc(&read);
+        $(if let Ok(decoded) = rmp_serde::from_slice::<$type>($data) {
+            let encoded = encode_rpc(&decoded);
             let round_tripped = rmp_serde::from_slice::<$type>(&encoded).expect("encoded output must decode");
             assert_eq!(encode_rpc(&round_tripped), encoded);
         })*
@@ -145,7 +145,7 @@ fn check_gossip_round_trip(bytes: &[u8]) {
 /// A stream must decode to the same message however it is fragmented, with bounded memory. The first two bytes select the
 /// envelope, the sending side and the fragment size.
 pub(crate) fn stream(data: &[u8]) {
-    let [flags, fragmented, bytes @ ..] = data else {
+    let [flags, fragment_selector, bytes @ ..] = data else {
         return;
     };
     let envelope = build_envelope(*flags);
@@ -155,7 +155,12 @@ pub(crate) fn stream(data: &[u8]) {
         StreamEnd::Acceptor
     };
     let unfragmented = read_stream(&envelope, sender, bytes, usize::MAX);
-    let fragmented = read_stream(&envelope, sender, bytes, usize::from(*fragmented) + 1);
+    let fragmented = read_stream(
+        &envelope,
+        sender,
+        bytes,
+        usize::from(*fragment_selector) + 1,
+    );
     assert_eq!(unfragmented, fragmented);
     if let Some(message) = unfragmented {
         let mut rng = StdRng::seed_from_u64((*flags).into());
@@ -234,11 +239,11 @@ fn encode_stream_message(message: StreamMessage) -> Option<Vec<u8>> {
 /// Decodes the input as each of these Serf messages, and checks that the result survives a round trip.
 macro_rules! check_serf_round_trips {
     ($data:expr, $($type:ty),* $(,)?) => {
-        $(if let Ok(read) = <$type>::decode($data) {
+        $(if let Ok(decoded) = <$type>::decode($data) {
             let mut encoded = Vec::new();
-            read.encode(&mut encoded);
+            decoded.encode(&mut encoded);
             let round_tripped = <$type>::decode(&encoded).expect("encoded output must decode");
-            assert_eq!(round_tripped, read);
+            assert_eq!(round_tripped, decoded);
         })*
     };
 }
@@ -256,8 +261,8 @@ pub(crate) fn serf_message(data: &[u8]) {
         NodeKeyRequest<'_>,
         NodeKeyResponse,
     );
-    if let Ok(mut state) = StateReader::new(data.to_vec()) {
-        while !state.is_done() && state.step().is_ok() {}
+    if let Ok(mut reader) = StateReader::new(data.to_vec()) {
+        while !reader.is_done() && reader.step().is_ok() {}
     }
     let _ = ConflictResponse::decode(data);
     if let Ok(tags) = Tags::from_meta(data) {

@@ -32,12 +32,9 @@ pub(crate) fn expression(data: &[u8]) {
             }
             if let (Some(anchored_match), Some(explicitly_anchored)) =
                 (anchored_match, &explicitly_anchored)
-                && let Some(explicitly_anchored) = try_match(explicitly_anchored, sample)
+                && let Some(explicit_match) = try_match(explicitly_anchored, sample)
             {
-                assert_eq!(
-                    anchored_match, explicitly_anchored,
-                    "{pattern} for {sample:?}"
-                );
+                assert_eq!(anchored_match, explicit_match, "{pattern} for {sample:?}");
             }
         }
     }

@@ -6,8 +6,8 @@
     clippy::duplicate_mod,
     reason = "each fuzz target is a separate binary"
 )]
-#[path = "first_state.rs"]
-mod first_state;
+#[path = "initial_push_pull.rs"]
+mod initial_push_pull;
 
 use std::collections::HashMap;
 use std::net::SocketAddr;
@@ -18,7 +18,7 @@ use rand::rngs::StdRng;
 use serfling::cluster::{Cluster, Output};
 use serfling::gossip::internals::{Extensions, Keyring, Message, encode_request};
 use serfling::model::{Event, NetworkCommand, NetworkEvent, StreamId};
-use serfling::serf::internals::{AfterLeave, Snapshot, UserEventMessage};
+use serfling::serf::internals::{AfterLeave, Snapshot, SnapshotCommand, UserEventMessage};
 use serfling::serf::{Serf, SerfConfig};
 
 /// Maximum number of bytes that a node may send in response to one input step, including full push/pull states.
@@ -69,7 +69,7 @@ fn advance_time(serf: &mut Serf, now: &mut Instant, duration: Duration) {
 pub(crate) fn gossip(data: &[u8]) {
     let mut now = Instant::now();
     let mut serf = new_serf(now);
-    first_state::complete_push_pull(|event| serf.handle_network(now, event));
+    initial_push_pull::complete_push_pull(|event| serf.handle_network(now, event));
     serf.handle_timeout(now);
     let from: SocketAddr = ([127, 0, 0, 1], 7946).into();
     let mut rest = data;
@@ -165,7 +165,7 @@ pub(crate) fn sync(data: &[u8]) {
     config.event_history_bytes_max = 1000;
     let mut serf =
         Serf::new(now, config, StdRng::seed_from_u64(4)).expect("the configuration is valid");
-    first_state::complete_push_pull(|event| serf.handle_network(now, event));
+    initial_push_pull::complete_push_pull(|event| serf.handle_network(now, event));
     let (mut items, mut nonce, mut last_delivered) = (Vec::new(), 0, HashMap::new());
     for (index, step) in data.as_chunks::<8>().0.iter().enumerate() {
         let origin = u64::from(step[1] % 4);
@@ -248,11 +248,9 @@ pub(crate) fn snapshot(data: &[u8]) {
     let mut file_contents = data.to_vec();
     while let Some(command) = snapshot.poll_command() {
         match command {
-            serfling::serf::internals::SnapshotCommand::Append(lines) => {
-                file_contents.extend(lines)
-            }
-            serfling::serf::internals::SnapshotCommand::Replace(lines) => file_contents = lines,
-            serfling::serf::internals::SnapshotCommand::Sync => {}
+            SnapshotCommand::Append(lines) => file_contents.extend(lines),
+            SnapshotCommand::Replace(lines) => file_contents = lines,
+            SnapshotCommand::Sync => {}
         }
     }
     let replayed = Snapshot::new(now, &file_contents, AfterLeave::Rejoin);

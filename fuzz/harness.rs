@@ -16,6 +16,8 @@ use serfling::util::msgpack::frame::Scanner;
 
 const HANDSHAKE_REQUEST: &[u8] = b"\x82\xa7Command\xa9handshake\xa3Seq\x00\x81\xa7Version\x01";
 const MEMBERS_REQUEST: &[u8] = b"\x82\xa7Command\xa7members\xa3Seq\x01";
+/// Length of a successful response without a body, such as the response to a handshake.
+const RESPONSE_HEADER_BYTES: usize = 13;
 const REQUEST_BYTES_MAX: usize = 64 * 1024;
 const OUTBOX_BYTES_MAX: usize = 256 * 1024;
 
@@ -45,7 +47,7 @@ pub(crate) fn session(data: &[u8]) {
     run_session(data, Service::Rpc, |_| {});
 }
 
-/// Has a client of `service` send `data` in fragments, with pauses between them. The client's pending output must
+/// Sends `data` from a client of `service` in fragments, with pauses between them. The client's pending output must
 /// stay bounded, a second client must still be served, and all state must be freed when both disconnect. `configure`
 /// is applied to the node first.
 ///
@@ -91,15 +93,14 @@ pub(crate) fn run_session(data: &[u8], service: Service, configure: impl FnOnce(
     node.handle_eof(now, fuzzed_client);
     process_pending(&mut node, now);
 
-    // The response to a handshake is a bare header of 13 bytes.
     node.handle_client_bytes(now, bystander_client, HANDSHAKE_REQUEST);
     assert_eq!(
         drain_output(&mut node, bystander_client),
-        13,
+        RESPONSE_HEADER_BYTES,
         "other clients must still be served"
     );
     node.handle_client_bytes(now, bystander_client, MEMBERS_REQUEST);
-    assert!(drain_output(&mut node, bystander_client) >= 13);
+    assert!(drain_output(&mut node, bystander_client) >= RESPONSE_HEADER_BYTES);
     node.handle_disconnect(now, fuzzed_client);
     node.handle_disconnect(now, bystander_client);
     // Let the cluster's queries and joins time out.

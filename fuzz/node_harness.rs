@@ -10,8 +10,8 @@
     clippy::duplicate_mod,
     reason = "each fuzz target is a separate binary"
 )]
-#[path = "first_state.rs"]
-mod first_state;
+#[path = "initial_push_pull.rs"]
+mod initial_push_pull;
 
 use std::collections::HashSet;
 use std::net::{IpAddr, SocketAddr};
@@ -132,8 +132,13 @@ pub(crate) fn node(data: &[u8]) {
 }
 
 impl Fixture {
-    /// Creates the node. From the lowest bit upward, `flags` enables a keyring file, a tags file, early query
-    /// completion, a snapshot and encryption. The next bit skips the initial push/pull.
+    /// Creates the node. The bits of `flags` select its configuration:
+    ///
+    /// - Bit 0 adds a keyring file, and bit 1 a tags file.
+    /// - Bit 2 enables early query completion.
+    /// - Bit 3 adds a snapshot.
+    /// - Bit 4 enables encryption.
+    /// - Bit 5 skips the initial push/pull.
     fn new(flags: u8) -> Self {
         let now = Instant::now();
         let mut config = SerfConfig::new(NODE_NAMES[0], node_addr(0));
@@ -152,7 +157,7 @@ impl Fixture {
         let mut serf = Serf::new(now, config, StdRng::seed_from_u64(flags.into()))
             .expect("the configuration is valid");
         if flags & 32 == 0 {
-            first_state::complete_push_pull(|event| serf.handle_network(now, event));
+            initial_push_pull::complete_push_pull(|event| serf.handle_network(now, event));
         }
         Self {
             now,
@@ -257,7 +262,7 @@ impl Fixture {
         self.receive_packet(&message.to_bytes());
     }
 
-    /// Receives a join or leave intent, Serf's announcement that a node joins or leaves on purpose.
+    /// Receives a join or leave intent, the Serf message that marks a join or leave as deliberate.
     fn receive_intent(&mut self, input: &mut FuzzInput<'_>) {
         let (node, ltime) = (input.choose(&NODE_NAMES), input.number());
         let mut message = Vec::new();
@@ -552,10 +557,10 @@ impl Fixture {
     fn check_output(&mut self, output: Output) {
         match output {
             Output::Event(Event::User(event)) => {
-                let event = (event.ltime, event.name, event.payload);
+                let event_key = (event.ltime, event.name, event.payload);
                 assert!(
-                    self.delivered_events.insert(event.clone()),
-                    "event delivered twice: {event:?}"
+                    self.delivered_events.insert(event_key.clone()),
+                    "event delivered twice: {event_key:?}"
                 );
             }
             Output::Event(Event::Query(query)) => {

@@ -261,8 +261,8 @@ pub trait Cluster {
     /// Other operations continue and are reported as usual.
     fn cancel(&mut self, now: Instant, operation_id: OperationId) {}
 
-    /// Notifies the cluster that the server is stopping. The cluster should emit any events that it has buffered,
-    /// and leave newly arriving events for its next run.
+    /// Notifies the cluster that the server is stopping. The cluster should emit any events that it has buffered.
+    /// It should not mark events that arrive later as delivered, so that it can still receive them after a restart.
     fn shutdown(&mut self, now: Instant) {}
 
     /// Returns how long a client waits for an operation, or for a query without a timeout. After that, the server reports a

@@ -29,7 +29,8 @@
 //! | Discover peers by multicast DNS | `mdns` | `mdns` |
 //! | Use a sans-I/O protocol core directly | `gossip`, `serf` | `serf` |
 //!
-//! The default features build the complete agent, so set `default-features = false`. See `docs/embedding.md` for a guide.
+//! The default features build the complete agent, so set `default-features = false`. See `docs/embedding.md` for a
+//! guide.
 //!
 //! # Architecture
 //!
@@ -60,8 +61,8 @@
 //!   the sockets in `reactor`, using one mio `Poll` on one thread. The test simulator drives the same node over a simulated
 //!   network.
 //!
-//! To embed a node, start with `node::Server`. To understand the code, start with `node::Node`. To talk to an agent, use
-//! `client::Client`.
+//! To embed a node, start with `node::Server`. To understand the code, start with `node::Node`. To talk to an agent,
+//! use `client::Client`.
 
 #[cfg(feature = "cli")]
 pub mod cli;

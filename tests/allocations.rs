@@ -105,18 +105,18 @@ fn allocations_per_packet(make_packet: impl Fn(u32) -> Vec<u8>) -> usize {
 }
 
 /// A cluster of two nodes on a lossless in-memory network.
-struct Pair {
+struct NodePair {
     nodes: [Serf; 2],
     now: Instant,
     /// The two ends of each stream, indexed like `nodes`.
-    subscriber_count: Vec<[StreamId; 2]>,
+    streams: Vec<[StreamId; 2]>,
     /// The number of allocations that each node has made.
-    allocations_per_round: [usize; 2],
+    allocation_counts: [usize; 2],
     /// The number of user events that each node has delivered.
     deliveries: [usize; 2],
 }
 
-impl Pair {
+impl NodePair {
     fn new() -> Self {
         let now = Instant::now();
         let nodes = [0, 1].map(|index| {
@@ -129,18 +129,18 @@ impl Pair {
         Self {
             nodes,
             now,
-            subscriber_count: Vec::new(),
-            allocations_per_round: [0; 2],
+            streams: Vec::new(),
+            allocation_counts: [0; 2],
             deliveries: [0; 2],
         }
     }
 
     /// Calls a node, and charges the allocations to it.
-    fn call<R>(&mut self, index: usize, call: impl FnOnce(&mut Serf, Instant) -> R) -> R {
+    fn call<R>(&mut self, index: usize, action: impl FnOnce(&mut Serf, Instant) -> R) -> R {
         let region = Region::new(ALLOCATOR);
-        let result = call(&mut self.nodes[index], self.now);
+        let result = action(&mut self.nodes[index], self.now);
         let delta = region.change();
-        self.allocations_per_round[index] += delta.allocations + delta.reallocations;
+        self.allocation_counts[index] += delta.allocations + delta.reallocations;
         result
     }
 
@@ -164,10 +164,7 @@ impl Pair {
     fn execute(&mut self, local: usize, command: NetworkCommand) {
         let (peer, from) = (1 - local, gossip::node_addr(local as u32));
         let peer_end = |stream| {
-            let ends = self
-                .subscriber_count
-                .iter()
-                .find(|ends| ends[local] == stream);
+            let ends = self.streams.iter().find(|ends| ends[local] == stream);
             ends.expect("a known stream")[peer]
         };
         match command {
@@ -177,8 +174,8 @@ impl Pair {
             }
             NetworkCommand::Connect { stream, .. } => {
                 let mut ends = [stream; 2];
-                ends[peer] = StreamId::inbound(self.subscriber_count.len() as u64);
-                self.subscriber_count.push(ends);
+                ends[peer] = StreamId::inbound(self.streams.len() as u64);
+                self.streams.push(ends);
                 self.notify(local, NetworkEvent::Connected { stream });
                 let stream = ends[peer];
                 self.notify(peer, NetworkEvent::Accepted { stream, from });
@@ -206,10 +203,10 @@ impl Pair {
 /// that time, such as probes and gossip rounds.
 fn allocations_per_cluster_event() -> [usize; 2] {
     const EVENT_COUNT: usize = 5_000;
-    let mut pair = Pair::new();
+    let mut pair = NodePair::new();
     // Two seconds suffice for the join and the first probes.
     (0..2_000).for_each(|_| pair.step());
-    pair.allocations_per_round = [0; 2];
+    pair.allocation_counts = [0; 2];
     for _ in 0..EVENT_COUNT {
         pair.call(0, |node, now| {
             node.user_event(now, "deploy", &[0; 64], false)
@@ -218,7 +215,7 @@ fn allocations_per_cluster_event() -> [usize; 2] {
         pair.step();
     }
     assert_eq!(pair.deliveries, [EVENT_COUNT; 2]);
-    pair.allocations_per_round
+    pair.allocation_counts
         .map(|count| count.div_ceil(EVENT_COUNT))
 }
 
@@ -306,7 +303,7 @@ fn main() {
     let members_request = node::encode_request::<()>(Command::Members, None);
     let stats_request = node::encode_request::<()>(Command::Stats, None);
     let [sending, receiving] = allocations_per_cluster_event();
-    for (label, allocations_per_round, allocations_max) in [
+    for (label, allocation_count, allocations_max) in [
         ("members", allocations_per_request(&members_request), 0),
         ("stats", allocations_per_request(&stats_request), 0),
         (
@@ -335,19 +332,17 @@ fn main() {
             2,
         ),
     ] {
-        println!("{label}: {allocations_per_round}");
+        println!("{label}: {allocation_count}");
         assert!(
-            allocations_per_round <= allocations_max,
-            "{label}: {allocations_per_round} allocations"
+            allocation_count <= allocations_max,
+            "{label}: {allocation_count} allocations"
         );
     }
     let held_bytes_max = 24 * 1024 * 1024;
     // Memory must stay bounded both with many events per client and with many clients.
     for (stalled_count, event_count) in [(200, 30_000), (10_000, 300)] {
         let held_bytes = bytes_held_for_stalled_clients(stalled_count, event_count);
-        println!(
-            "{stalled_count} clients that read nothing of {event_count} events: {held_bytes} bytes"
-        );
+        println!("{stalled_count} stalled clients, {event_count} events: {held_bytes} bytes");
         assert!(
             held_bytes < held_bytes_max,
             "{stalled_count} clients: {held_bytes} bytes"

@@ -35,13 +35,13 @@ pub(crate) fn count_instructions(args: &[&str]) -> (Vec<u64>, String) {
     let dumps = (1..).map(|dump_number| {
         std::fs::read_to_string(dump_path.with_extension(dump_number.to_string()))
     });
-    let total = |dump: String| {
+    let parse_total = |dump: String| {
         let mut lines = dump.lines();
         let total = lines.find_map(|line| line.strip_prefix("totals: "));
         let total = total.expect("the dump has a totals line").trim().parse();
         total.expect("the total is a number")
     };
-    let counts: Vec<u64> = dumps.map_while(Result::ok).map(total).collect();
+    let counts: Vec<u64> = dumps.map_while(Result::ok).map(parse_total).collect();
     assert!(!counts.is_empty(), "callgrind recorded no measurements");
     (counts, String::from_utf8_lossy(&output.stdout).into_owned())
 }

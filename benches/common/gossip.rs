@@ -157,7 +157,8 @@ pub(crate) fn encode_push_pull_message(member_count: u32) -> Vec<u8> {
     message
 }
 
-/// Discards a node's output, runs its tasks, and closes any stream that it opens. A new node opens one to ask a member about the cluster.
+/// Executes a node's network commands: discards writes, runs compute tasks, and closes every outbound stream. A new
+/// node opens such a stream to fetch the cluster's state from a member.
 pub(crate) fn drain_network(serf: &mut Serf, now: Instant) {
     while let Some(command) = serf.poll_network() {
         match command {

@@ -1,6 +1,7 @@
 //! Doubling cases for DNS and mDNS messages, scaled by the number of labels, questions, records or members.
 //!
-//! Each case is a name, a base size and a workload that is run at that size `n` and at twice that size.
+//! Each case consists of a name, a base size and a workload. The workload runs with `n` set to the base size and
+//! to twice that size, and its cost must grow at most linearly.
 
 use std::time::{Duration, Instant};
 
@@ -14,6 +15,8 @@ use crate::Case;
 use crate::counting::measured;
 use crate::node::fleet::Fleet;
 
+/// The DNS type code of A records.
+const TYPE_A: u8 = 1;
 /// The DNS type code of PTR records.
 const TYPE_PTR: u8 = 12;
 /// The DNS type code of SRV records.
@@ -29,7 +32,7 @@ pub(crate) const CASES: &[Case] = &[
         );
     }),
     // Overlong names are invalid and must cost no more than their first 255 bytes.
-    ("dns-labels-endless", 16_000, |n| {
+    ("dns-overlong-name", 16_000, |n| {
         measure_lookup(
             1,
             &encode_message(0, &[encode_question(&b"\x01a".repeat(n), TYPE_PTR)], &[]),
@@ -42,17 +45,21 @@ pub(crate) const CASES: &[Case] = &[
             &encode_message(0, &[encode_question(name, TYPE_SRV)], &[]),
         );
     }),
-    ("dns-members-more-than-fit", 8000, |n| {
+    ("dns-members-truncated", 8000, |n| {
         let name = b"\x03web\x04role\x03tag\x04serf";
         measure_lookup(
             n,
             &encode_message(0, &[encode_question(name, TYPE_SRV)], &[]),
         );
     }),
-    ("dns-members-one", 8000, |n| {
+    ("dns-single-member", 8000, |n| {
         measure_lookup(
             n,
-            &encode_message(0, &[encode_question(b"\x02n7\x04node\x04serf", 1)], &[]),
+            &encode_message(
+                0,
+                &[encode_question(b"\x02n7\x04node\x04serf", TYPE_A)],
+                &[],
+            ),
         );
     }),
     ("mdns-labels", 60, |n| {

@@ -1,6 +1,7 @@
 //! Doubling cases for files and other user-supplied text, scaled by the number of elements.
 //!
-//! Each case is a name, a base size and a workload that is run at that size `n` and at twice that size.
+//! Each case consists of a name, a base size and a workload. The workload runs with `n` set to the base size and
+//! to twice that size, and its cost must grow at most linearly.
 
 use std::fmt::Write as _;
 use std::hint::black_box;
@@ -17,7 +18,7 @@ use crate::Case;
 use crate::counting::measured;
 
 pub(crate) const CASES: &[Case] = &[
-    ("snapshot-of-nodes", 5000, |n| {
+    ("snapshot-members", 5000, |n| {
         measure_snapshot_replay(n, |lines, i| {
             writeln!(
                 lines,
@@ -27,11 +28,11 @@ pub(crate) const CASES: &[Case] = &[
             )
         });
     }),
-    ("snapshot-of-clocks", 5000, |n| {
+    ("snapshot-clocks", 5000, |n| {
         measure_snapshot_replay(n, |lines, i| writeln!(lines, "clock: {i}"));
     }),
     // One node repeatedly joins and fails.
-    ("snapshot-of-comings-and-goings", 5000, |n| {
+    ("snapshot-flapping-member", 5000, |n| {
         measure_snapshot_replay(n, |lines, i| match i % 2 {
             0 => writeln!(lines, "alive: n 10.0.0.1:7946"),
             _ => writeln!(lines, "not-alive: n"),
@@ -72,11 +73,11 @@ pub(crate) const CASES: &[Case] = &[
         ));
     }),
     // A configuration file that consists of unknown options.
-    ("configuration-nobody-knows", 1000, |n| {
-        let keys: Vec<String> = (0..n).map(|i| format!("\"x{i}\": 1")).collect();
-        measure_config_parse(&format!("{{{}}}", keys.join(",")));
+    ("configuration-unknown-options", 1000, |n| {
+        let options: Vec<String> = (0..n).map(|i| format!("\"x{i}\": 1")).collect();
+        measure_config_parse(&format!("{{{}}}", options.join(",")));
     }),
-    ("configuration-space", 50_000, |n| {
+    ("configuration-whitespace", 50_000, |n| {
         measure_config_parse(&format!("{{{}}}", "\n".repeat(n)))
     }),
     ("handler-filters", 2000, |n| {

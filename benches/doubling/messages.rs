@@ -1,6 +1,7 @@
 //! Doubling cases for gossip packets, scaled by the number or size of their messages.
 //!
-//! Each case is a name, a base size and a workload that is run at that size `n` and at twice that size.
+//! Each case consists of a name, a base size and a workload. The workload runs with `n` set to the base size and
+//! to twice that size, and its cost must grow at most linearly.
 
 use std::time::Duration;
 
@@ -13,8 +14,8 @@ use serfling::gossip::internals::{
 use serfling::model::{KeyOperation, Operation};
 use serfling::serf::Serf;
 use serfling::serf::internals::{
-    JoinMessage, LeaveMessage, NodeKeyResponse, QueryMessage, QueryResponseMessage, RelayMessage,
-    UserEventMessage, encode_node_filter, encode_tag_filter,
+    FLAG_ACK, JoinMessage, LeaveMessage, NodeKeyResponse, QueryMessage, QueryResponseMessage,
+    RelayMessage, UserEventMessage, encode_node_filter, encode_tag_filter,
 };
 
 use crate::{Case, gossip, measure_serf};
@@ -25,11 +26,11 @@ pub(crate) const CASES: &[Case] = &[
     ("pings", 400, |n| {
         let (seq, node) = (1, "me");
         measure_messages(n, |_| {
-            let source = Ping::default();
+            let ping_template = Ping::default();
             Message::Ping(Ping {
                 seq,
                 node: node.into(),
-                ..source
+                ..ping_template
             })
             .to_bytes()
             .to_vec()
@@ -60,14 +61,14 @@ pub(crate) const CASES: &[Case] = &[
     ("nacks", 1000, |n| {
         measure_messages(n, |i| Message::Nack(i as u32).to_bytes().to_vec());
     }),
-    ("alives-of-new-nodes", 1000, |n| {
+    ("alive-new-members", 1000, |n| {
         measure_messages(n, |i| encode_alive(&format!("node-{i:05}"), i, 1));
     }),
     // Alive messages with a higher incarnation, which update known members.
-    ("alives-with-news", 1000, |n| {
+    ("alive-updates", 1000, |n| {
         measure_messages_per_member(n, |i| encode_alive(&format!("node-{i:05}"), i, 2));
     }),
-    ("alives-with-nothing-new", 1000, |n| {
+    ("alive-duplicates", 1000, |n| {
         measure_messages_per_member(n, |i| encode_alive(&format!("node-{i:05}"), i, 1));
     }),
     ("suspects", 500, |n| {
@@ -87,7 +88,7 @@ pub(crate) const CASES: &[Case] = &[
         });
     }),
     // Runs the timers until every suspected member has been declared dead.
-    ("suspicions-that-end", 300, |n| {
+    ("suspicion-timeouts", 300, |n| {
         let mut serf = serf_with_members(n);
         let suspects = (0..n).map(|i| {
             let (node, from, incarnation) = (&*format!("node-{i:05}"), "node-00000", 1);
@@ -111,7 +112,7 @@ pub(crate) const CASES: &[Case] = &[
         };
         measure_serf(&mut serf, &mut run_timers);
     }),
-    ("joins-of-nodes", 500, |n| {
+    ("join-intents", 500, |n| {
         measure_messages_per_member(n, |i| {
             let node = &*format!("node-{i:05}");
             encode_serf_message(|out| {
@@ -125,7 +126,7 @@ pub(crate) const CASES: &[Case] = &[
         });
     }),
     // Join intents for nodes that are not members.
-    ("joins-of-strangers", 500, |n| {
+    ("join-intents-non-members", 500, |n| {
         measure_messages(n, |i| {
             let node = &*format!("node-{i:05}");
             encode_serf_message(|out| {
@@ -183,28 +184,28 @@ pub(crate) const CASES: &[Case] = &[
             })
         });
     }),
-    ("queries-heard", 500, |n| {
+    ("queries-received", 500, |n| {
         measure_messages(n, |i| encode_query(i, &[]))
     }),
     ("queries-with-filters", 500, |n| {
         let filter = encode_tag_filter("role", "^web-[0-9]+$");
         measure_messages(n, |i| encode_query(i, &[&filter]));
     }),
-    ("query-of-filters", 200, |n| {
+    ("query-filter-count", 200, |n| {
         let filter = encode_node_filter(&["me".to_owned()]);
         measure_messages(1, |i| encode_query(i, &vec![&filter[..]; n]));
     }),
-    ("query-of-nodes", 1000, |n| {
+    ("query-node-filter-length", 1000, |n| {
         let names: Vec<String> = (0..n).map(|i| format!("n{i}")).collect();
         let filter = encode_node_filter(&names);
         measure_messages(1, |i| encode_query(i, &[&filter]));
     }),
-    ("query-of-an-expression", 2000, |n| {
+    ("query-tag-filter-length", 2000, |n| {
         let filter = encode_tag_filter("role", &"x".repeat(n));
         measure_messages(1, |i| encode_query(i, &[&filter]));
     }),
     // Responses to a query that this node never sent.
-    ("answers-nobody-asked-for", 1000, |n| {
+    ("unsolicited-responses", 1000, |n| {
         measure_messages(n, |i| {
             let from = &*format!("n{i}");
             encode_serf_message(|out| {
@@ -245,14 +246,16 @@ pub(crate) const CASES: &[Case] = &[
         });
     }),
     // 99 is not a valid message type.
-    ("no-messages", 2000, |n| measure_messages(n, |_| vec![99])),
+    ("invalid-message-types", 2000, |n| {
+        measure_messages(n, |_| vec![99])
+    }),
     // Alive messages (type 4) that consist only of unknown fields.
-    ("fields-that-nobody-knows", 5000, |n| {
+    ("alive-unknown-fields", 5000, |n| {
         measure_messages(5, |_| {
             [&[4][..], &gossip::encode_unknown_fields(n)].concat()
         });
     }),
-    ("tags-of-new-nodes", 50, |n| {
+    ("alive-tag-count", 50, |n| {
         // Serf's magic byte for tags, followed by a map 16 of `n` tags with two-letter names and empty values.
         let mut meta = vec![0xff, 0xde];
         meta.extend((n as u16).to_be_bytes());
@@ -268,7 +271,7 @@ pub(crate) const CASES: &[Case] = &[
         });
     }),
     // A response to `list-keys` that contains `n` encryption keys.
-    ("keys-of-a-node", 600, |n| {
+    ("list-keys-response", 600, |n| {
         let mut serf = serf_with_members(1);
         let list = Operation::Key(KeyOperation::List);
         serf.start(gossip::frozen_now(), list);
@@ -308,23 +311,23 @@ pub(crate) const CASES: &[Case] = &[
         measure_decompression(n, |_| 0)
     }),
     // Packets that none of the keyring's `n` keys can decrypt, so that every key is tried.
-    ("keys-that-do-not-fit", 50, |n| {
+    ("undecryptable-packets", 50, |n| {
         let build_keyring = |first: u32, count: u32| {
             let key = |number: u32| Key::new(&[number.to_be_bytes(); 4].concat()).unwrap();
-            let mut build_keyring = Keyring::new(key(first));
+            let mut keyring = Keyring::new(key(first));
             for number in first..first + count {
-                let _ = build_keyring.install(key(number));
+                let _ = keyring.install(key(number));
             }
-            build_keyring
+            keyring
         };
-        let envelope = |keyring| {
+        let envelope_config = |keyring| {
             let mut config = EnvelopeConfig::default();
             config.keyring = Some(keyring);
             config.compress = false;
             config
         };
-        let mut serf = gossip::new_serf(envelope(build_keyring(1, n as u32)));
-        let foreign_envelope = Envelope::new(envelope(build_keyring(1 << 20, 1)));
+        let mut serf = gossip::new_serf(envelope_config(build_keyring(1, n as u32)));
+        let foreign_envelope = Envelope::new(envelope_config(build_keyring(1 << 20, 1)));
         let packets = seal_packets(&foreign_envelope, &[vec![8; 1000]]);
         measure_serf(&mut serf, &mut |serf| {
             for _ in 0..20 {
@@ -363,7 +366,7 @@ fn encode_query(index: usize, filters: &[&[u8]]) -> Vec<u8> {
         QueryMessage {
             addr: gossip::node_addr(9).ip(),
             filters: filters.to_vec(),
-            flags: 1,
+            flags: FLAG_ACK,
             id: index as u32,
             ltime: 1 + index as u64 / 20,
             name: "load".into(),
@@ -394,7 +397,7 @@ fn batch_into_packets(messages: impl Iterator<Item = Vec<u8>>) -> Vec<Vec<u8>> {
     let messages: Vec<_> = messages.collect();
     let batches = messages.chunks(MESSAGES_PER_PACKET);
     batches
-        .flat_map(|messages| seal_packets(&envelope, messages))
+        .flat_map(|batch| seal_packets(&envelope, batch))
         .collect()
 }
 

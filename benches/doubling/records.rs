@@ -1,7 +1,8 @@
 //! Doubling cases for the records that are sent to subscribers (events, queries and log lines), scaled by the number
 //! of records or clients.
 //!
-//! Each case is a name, a base size and a workload that is run at that size `n` and at twice that size.
+//! Each case consists of a name, a base size and a workload. The workload runs with `n` set to the base size and
+//! to twice that size, and its cost must grow at most linearly.
 
 use std::time::Instant;
 
@@ -38,7 +39,7 @@ fn connect_http_client(node: &mut Node<Serf>, now: Instant, path: &str) -> Sessi
 }
 
 pub(crate) const CASES: &[Case] = &[
-    ("event-records-of-many-clients", 100, |n| {
+    ("event-records-fan-out", 100, |n| {
         let (mut node, now) = serf_node(1);
         for _ in 0..n {
             node::connect_subscriber(&mut node, now, "user:deploy");
@@ -51,7 +52,7 @@ pub(crate) const CASES: &[Case] = &[
         });
     }),
     // None of the `n` subscribers matches the published event.
-    ("event-records-of-other-filters", 500, |n| {
+    ("event-records-unmatched", 500, |n| {
         let (mut node, now) = serf_node(1);
         for i in 0..n {
             node::connect_subscriber(&mut node, now, &format!("user:other-{i}"));
@@ -63,13 +64,13 @@ pub(crate) const CASES: &[Case] = &[
         });
     }),
     // A single client has `n` streams that all match the event.
-    ("event-records-of-one-client", 500, |n| {
+    ("event-records-single-client", 500, |n| {
         let (mut node, now) = serf_node(1);
         let id = node::connect_client(&mut node, now);
         let body = map_value(&[("Type", "user".into())]);
         for seq in 0..n {
-            let stream = encode_request_with_seq("stream", seq, Some(body.clone()));
-            receive_from_client(&mut node, now, id, &stream);
+            let request = encode_request_with_seq("stream", seq, Some(body.clone()));
+            receive_from_client(&mut node, now, id, &request);
         }
         measured(&mut || {
             for _ in 0..20 {
@@ -77,7 +78,7 @@ pub(crate) const CASES: &[Case] = &[
             }
         });
     }),
-    ("event-records-waiting", 1000, |n| {
+    ("event-records-backlog", 1000, |n| {
         // The records queue up and are then drained in small chunks.
         let (mut node, now) = serf_node(1);
         let id = node::connect_subscriber(&mut node, now, "user");
@@ -112,8 +113,8 @@ pub(crate) const CASES: &[Case] = &[
     ("log-records", 1000, |n| {
         let (mut node, now, log) = serf_node_with_log(1);
         let id = node::connect_client(&mut node, now);
-        let monitor = encode_request("monitor", map_value(&[("LogLevel", "trace".into())]));
-        receive_from_client(&mut node, now, id, &monitor);
+        let monitor_request = encode_request("monitor", map_value(&[("LogLevel", "trace".into())]));
+        receive_from_client(&mut node, now, id, &monitor_request);
         measured(&mut || {
             for _ in 0..n {
                 log.push(
@@ -127,25 +128,25 @@ pub(crate) const CASES: &[Case] = &[
         });
     }),
     // This case and the next measure `n` subscribers disconnecting.
-    ("monitors-that-end", 500, |n| {
+    ("monitor-disconnects", 500, |n| {
         let (mut node, now) = serf_node(1);
-        let monitor = encode_request("monitor", map_value(&[("LogLevel", "err".into())]));
+        let monitor_request = encode_request("monitor", map_value(&[("LogLevel", "err".into())]));
         let open_monitor = |node: &mut Node<Serf>| {
             let id = node::connect_client(node, now);
-            receive_from_client(node, now, id, &monitor);
+            receive_from_client(node, now, id, &monitor_request);
             id
         };
         let ids: Vec<_> = (0..n).map(|_| open_monitor(&mut node)).collect();
         measured(&mut || ids.iter().for_each(|id| node.handle_disconnect(now, *id)));
     }),
-    ("http-streams-that-end", 500, |n| {
+    ("http-stream-disconnects", 500, |n| {
         let (mut node, now) = http_node(1);
         let ids: Vec<_> = (0..n)
             .map(|_| connect_http_client(&mut node, now, "/v1/event/stream"))
             .collect();
         measured(&mut || ids.iter().for_each(|id| node.handle_disconnect(now, *id)));
     }),
-    ("http-streams-of-other-events", 500, |n| {
+    ("http-streams-unmatched", 500, |n| {
         let (mut node, now) = http_node(1);
         for i in 0..n {
             let path = format!("/v1/event/stream?event=user:other-{i}");
@@ -158,7 +159,7 @@ pub(crate) const CASES: &[Case] = &[
             }
         });
     }),
-    ("http-members-of-many", 1000, |n| {
+    ("http-members-large-cluster", 1000, |n| {
         let (mut node, now) = http_node(n);
         measured(&mut || {
             let id = connect_http_client(&mut node, now, "/v1/agent/members");
@@ -169,7 +170,7 @@ pub(crate) const CASES: &[Case] = &[
         let (mut node, now) = serf_node(1);
         node::connect_subscriber(&mut node, now, "query");
         let id = node::connect_client(&mut node, now);
-        let query = encode_request("query", map_value(&[("Name", "q".into())])).repeat(n);
-        measured(&mut || receive_from_client(&mut node, now, id, &query));
+        let query_requests = encode_request("query", map_value(&[("Name", "q".into())])).repeat(n);
+        measured(&mut || receive_from_client(&mut node, now, id, &query_requests));
     }),
 ];

@@ -1,7 +1,8 @@
 //! Doubling cases for RPC requests, scaled by the size of each field that can be large, or by the number of requests
 //! or clients.
 //!
-//! Each case is a name, a base size and a workload that is run at that size `n` and at twice that size.
+//! Each case consists of a name, a base size and a workload. The workload runs with `n` set to the base size and
+//! to twice that size, and its cost must grow at most linearly.
 
 use std::sync::Arc;
 use std::time::Instant;
@@ -19,7 +20,7 @@ use crate::counting::measured;
 use crate::{Case, gossip, node};
 
 pub(crate) const CASES: &[Case] = &[
-    ("handshake-of-fields", 2000, |n| {
+    ("handshake-unknown-fields", 2000, |n| {
         let fields = (0..n).map(|i| (Value::from(format!("x{i}")), 1.into()));
         measure_requests(
             1,
@@ -105,14 +106,14 @@ pub(crate) const CASES: &[Case] = &[
             &[encode_request("join", map_value(&[("Existing", existing)]))],
         );
     }),
-    ("join-not-addresses", 2000, |n| {
+    ("join-invalid-addresses", 2000, |n| {
         let existing = Value::Array(vec![":x:y".into(); n]);
         measure_requests(
             1,
             &[encode_request("join", map_value(&[("Existing", existing)]))],
         );
     }),
-    ("members-of-many", 1000, |n| {
+    ("members-large-cluster", 1000, |n| {
         measure_requests(n, &[encode_bodyless_request("members")])
     }),
     ("members-changing", 200, |n| {
@@ -129,7 +130,7 @@ pub(crate) const CASES: &[Case] = &[
             }
         });
     }),
-    ("members-filtered-of-many", 1000, |n| {
+    ("members-filtered-large-cluster", 1000, |n| {
         measure_members_filtered(n, map_value(&[("Name", r"node-\d+".into())]));
     }),
     ("members-filtered-tags", 500, |n| {
@@ -145,7 +146,7 @@ pub(crate) const CASES: &[Case] = &[
         measure_members_filtered(1, map_value(&[("Status", string_value(n))]));
     }),
     // Every request has a different pattern, so none can be served from the cache.
-    ("members-filtered-new-each", 50, |n| {
+    ("members-filtered-uncached", 50, |n| {
         let requests: Vec<_> = (0..n)
             .map(|i| {
                 encode_request(
@@ -179,7 +180,7 @@ pub(crate) const CASES: &[Case] = &[
         let body = map_value(&[("Type", filters.join(",").into())]);
         measure_requests(1, &[encode_request("stream", body)]);
     }),
-    ("stream-filters-wrong", 4000, |n| {
+    ("stream-invalid-filters", 4000, |n| {
         let body = map_value(&[("Type", "x,".repeat(n).into())]);
         measure_requests(1, &[encode_request("stream", body)]);
     }),
@@ -208,7 +209,7 @@ pub(crate) const CASES: &[Case] = &[
         });
     }),
     // A client with `n` streams disconnects.
-    ("streams-and-goodbye", 500, |n| {
+    ("streams-disconnect", 500, |n| {
         let (mut node, now) = serf_node(1);
         let id = node::connect_client(&mut node, now);
         for i in 0..n {
@@ -276,7 +277,7 @@ pub(crate) const CASES: &[Case] = &[
     ("unknown-command", 8000, |n| {
         measure_requests(1, &[encode_request("nope", string_array(n))]);
     }),
-    ("fields-nobody-knows", 16_000, |n| {
+    ("event-unknown-fields", 16_000, |n| {
         let fields = (0..n).map(|i| (Value::from(format!("x{i}")), string_array(1)));
         measure_requests(1, &[encode_request("event", Value::Map(fields.collect()))]);
     }),
@@ -284,7 +285,7 @@ pub(crate) const CASES: &[Case] = &[
         let value = Value::Array(vec![Value::Array(vec![Value::Array(vec![])]); n]);
         measure_requests(1, &[encode_request("event", map_value(&[("x", value)]))]);
     }),
-    ("request-in-pieces", 20_000, |n| {
+    ("fragmented-payload", 20_000, |n| {
         let (mut node, now) = serf_node(1);
         let id = node::connect_client(&mut node, now);
         let request = encode_request(
@@ -297,7 +298,7 @@ pub(crate) const CASES: &[Case] = &[
             }
         });
     }),
-    ("list-in-pieces", 5000, |n| {
+    ("fragmented-array", 5000, |n| {
         let (mut node, now) = serf_node(1);
         let id = node::connect_client(&mut node, now);
         let request = encode_request("event", map_value(&[("x", string_array(n))]));
@@ -307,7 +308,7 @@ pub(crate) const CASES: &[Case] = &[
             }
         });
     }),
-    ("sent-ahead", 2000, |n| {
+    ("pipelined-requests", 2000, |n| {
         // Pipelined requests, fragmented so that the boundaries fall inside requests.
         let (mut node, now) = serf_node(1);
         let id = node::connect_client(&mut node, now);
@@ -331,22 +332,22 @@ pub(crate) const CASES: &[Case] = &[
         });
     }),
     // `n` clients send small requests while 100 other clients leave large responses unread.
-    ("clients-while-too-much-waits", 500, |n| {
+    ("clients-under-backpressure", 500, |n| {
         let (mut node, now) = serf_node(1000);
         for _ in 0..100 {
             let id = node::connect_client(&mut node, now);
             node.handle_client_bytes(now, id, &encode_bodyless_request("members"));
         }
-        // Acknowledge the pending output without sending it, as if these clients never read.
+        // Discard the flush notifications without draining any output, as if these clients never read.
         while node.connections_mut().poll_flush().is_some() {}
         node.handle_deferred_requests(now);
         let ids: Vec<_> = (0..n)
             .map(|_| node::connect_client(&mut node, now))
             .collect();
-        let coordinate = encode_request("get-coordinate", map_value(&[("Node", "n1".into())]));
+        let request = encode_request("get-coordinate", map_value(&[("Node", "n1".into())]));
         measured(&mut || {
             for id in &ids {
-                receive_from_client(&mut node, now, *id, &coordinate);
+                receive_from_client(&mut node, now, *id, &request);
             }
         });
     }),
@@ -453,7 +454,7 @@ pub(crate) fn run_until_idle(node: &mut Node<Serf>, now: Instant) {
             }
         }
         while node.poll_event().is_some() {}
-        let is_due = node.poll_timeout().is_some_and(|is_due| is_due <= now);
+        let is_due = node.poll_timeout().is_some_and(|deadline| deadline <= now);
         if is_due {
             node.handle_timeout(now);
         }
@@ -471,8 +472,8 @@ pub(crate) fn receive_from_client(
     id: SessionId,
     bytes: &[u8],
 ) {
-    for bytes in bytes.chunks(64 * 1024) {
-        node.handle_client_bytes(now, id, bytes);
+    for chunk in bytes.chunks(64 * 1024) {
+        node.handle_client_bytes(now, id, chunk);
         run_until_idle(node, now);
     }
 }

@@ -1,8 +1,10 @@
 //! Doubling cases for messages on gossip's TCP streams, scaled by their size.
 //!
-//! Each case is a name, a base size and a workload that is run at that size `n` and at twice that size. The `state-`
-//! cases receive a push/pull, the full state exchange between two nodes. It consists of memberlist's node list and a
-//! user state, which holds Serf's events and member statuses.
+//! Each case consists of a name, a base size and a workload. The workload runs with `n` set to the base size and to
+//! twice that size, and its cost must grow at most linearly.
+//!
+//! A push/pull is the full state exchange between two nodes. It consists of memberlist's node list and a user state,
+//! which holds Serf's events and member statuses.
 
 use rand::SeedableRng;
 use rand::rngs::StdRng;
@@ -13,35 +15,35 @@ use serfling::gossip::internals::{
 use serfling::model::{NetworkEvent, StreamId};
 use serfling::serf::Serf;
 use serfling::serf::internals::{
-    PushPullMessage, QueryMessage, UserEventMessage, encode_node_filter,
+    FLAG_ACK, PushPullMessage, QueryMessage, UserEventMessage, encode_node_filter,
 };
 
 use crate::gossip::EnvelopeKind;
 use crate::{Case, gossip, measure_serf};
 
 pub(crate) const CASES: &[Case] = &[
-    ("state-of-nodes", 1000, |n| {
+    ("push-pull-members", 1000, |n| {
         measure_merge(EnvelopeKind::Plain, n)
     }),
-    ("state-of-nodes-compressed", 1000, |n| {
+    ("push-pull-members-compressed", 1000, |n| {
         measure_merge(EnvelopeKind::Compressed, n)
     }),
-    ("state-of-nodes-encrypted", 1000, |n| {
+    ("push-pull-members-encrypted", 1000, |n| {
         measure_merge(EnvelopeKind::Encrypted, n)
     }),
     // The push/pull arrives in fragments of 7 bytes.
-    ("state-in-pieces", 500, |n| {
+    ("push-pull-fragmented", 500, |n| {
         let bytes = gossip::sealed_push_pull(EnvelopeKind::Plain.envelope(), n as u32);
         let mut serf = gossip::new_serf(EnvelopeKind::Plain.envelope());
         measure_serf(&mut serf, &mut |serf| receive_fragmented(serf, &bytes, 7));
     }),
-    ("state-in-pieces-compressed", 500, |n| {
+    ("push-pull-fragmented-compressed", 500, |n| {
         let bytes = gossip::sealed_push_pull(EnvelopeKind::Compressed.envelope(), n as u32);
         let mut serf = gossip::new_serf(EnvelopeKind::Compressed.envelope());
         measure_serf(&mut serf, &mut |serf| receive_fragmented(serf, &bytes, 7));
     }),
     // A node with `n` members sends its own state in response to small push/pulls.
-    ("state-that-is-sent", 1000, |n| {
+    ("push-pull-response", 1000, |n| {
         let plain_envelope = EnvelopeKind::Plain.envelope();
         let mut serf = gossip::new_serf(plain_envelope.clone());
         gossip::merge_push_pull(
@@ -51,12 +53,12 @@ pub(crate) const CASES: &[Case] = &[
         );
         let small_push_pull = gossip::sealed_push_pull(plain_envelope, 1);
         measure_serf(&mut serf, &mut |serf| {
-            for number in 1..5 {
-                gossip::merge_push_pull(serf, number, &small_push_pull);
+            for stream_id in 1..5 {
+                gossip::merge_push_pull(serf, stream_id, &small_push_pull);
             }
         });
     }),
-    ("state-of-events", 100, |n| {
+    ("push-pull-events", 100, |n| {
         let payload = vec![7; 100];
         let event = |number| UserEventMessage {
             ltime: number / 10,
@@ -72,7 +74,7 @@ pub(crate) const CASES: &[Case] = &[
             ..PushPullMessage::default()
         });
     }),
-    ("state-of-statuses", 1000, |n| {
+    ("push-pull-statuses", 1000, |n| {
         let names: Vec<String> = (0..n).map(|i| format!("node-{i:05}")).collect();
         let status_ltimes = names.iter().map(|name| ((&**name).into(), 5)).collect();
         measure_serf_state(&PushPullMessage {
@@ -80,7 +82,7 @@ pub(crate) const CASES: &[Case] = &[
             ..PushPullMessage::default()
         });
     }),
-    ("state-of-the-left", 1000, |n| {
+    ("push-pull-left-members", 1000, |n| {
         let names: Vec<String> = (0..n).map(|i| format!("node-{i:05}")).collect();
         let status_ltimes = names.iter().map(|name| ((&**name).into(), 5)).collect();
         let left_members = names.iter().map(|name| (&**name).into()).collect();
@@ -90,27 +92,27 @@ pub(crate) const CASES: &[Case] = &[
             ..PushPullMessage::default()
         });
     }),
-    ("state-of-nothing-known", 5000, |n| {
+    ("push-pull-unknown-serf-field", 5000, |n| {
         // A Serf push/pull (type 2) whose only field is unknown and holds an array of `n` nils.
         let mut user_state = vec![2, 0x81, 0xa1, b'x', 0xdc];
         user_state.extend_from_slice(&(n as u16).to_be_bytes());
         user_state.extend(std::iter::repeat_n(0xc0, n));
         measure_user_state(&user_state);
     }),
-    ("state-of-nodes-with-fields", 5000, |n| {
+    ("push-pull-unknown-node-fields", 5000, |n| {
         // A memberlist push/pull (type 6) of 100 (0x64) nodes, each with `n` unknown fields.
         let mut message = vec![6, 0x83];
         message.extend(b"\xa4Join\xc2\xa5Nodes\x64\xacUserStateLen\x00");
         message.extend(gossip::encode_unknown_fields(n).repeat(100));
         measure_stream(&message);
     }),
-    ("query-in-a-stream", 10_000, |n| {
+    ("stream-query-filters", 10_000, |n| {
         let filter = encode_node_filter(&[]);
         let mut query = Vec::new();
         QueryMessage {
             addr: gossip::node_addr(9).ip(),
             filters: vec![&filter; n],
-            flags: 1,
+            flags: FLAG_ACK,
             id: 1,
             ltime: 1,
             name: "load".into(),
@@ -126,7 +128,7 @@ pub(crate) const CASES: &[Case] = &[
         encode_user(&query, &mut message);
         measure_stream(&message);
     }),
-    ("message-in-a-stream", 20_000, |n| {
+    ("stream-event-payload", 20_000, |n| {
         let payload = vec![7; n];
         let (ltime, name, coalesce) = (1, "e", true);
         let mut event = Vec::new();
@@ -147,8 +149,8 @@ pub(crate) const CASES: &[Case] = &[
         let now = gossip::frozen_now();
         let from = gossip::node_addr(9);
         measure_serf(&mut serf, &mut |serf| {
-            for number in 0..n as u64 {
-                let stream = StreamId::inbound(number);
+            for stream_id in 0..n as u64 {
+                let stream = StreamId::inbound(stream_id);
                 serf.handle_network(now, NetworkEvent::Accepted { stream, from });
                 // Send only the type byte of a push/pull, so that the stream stays open.
                 let bytes = &[6];

@@ -4,70 +4,89 @@ use std::time::Duration;
 
 use serfling::bench::{Chart, Plan, Report, RequestTemplate, Series, Workload};
 
-use crate::page::{self, number};
-use crate::server::{SERF, SERFLING, Server, pin};
-use crate::{baseline, run};
+use crate::page::{self, format_number};
+use crate::server::{SERF, SERFLING, ServerProcess, pin_to_cpus};
+use crate::{baseline, run_plan};
 
-/// The servers alternate for this many rounds and the median counts, so that disturbances affect all of them alike.
-const ROUNDS: usize = 3;
-const DURATION: Duration = Duration::from_millis(600);
-const CLIENTS: usize = 16;
-const DEPTH: usize = 16;
+/// Number of measurements per server, of which the median is reported. The servers alternate within each round, so
+/// that background noise affects them equally.
+const ROUND_COUNT: usize = 3;
+const RUN_DURATION: Duration = Duration::from_millis(600);
+const CLIENT_COUNT: usize = 16;
+const PIPELINE_DEPTH: usize = 16;
 /// The size of a response header whose `Seq` has five bytes.
-const HEADER_BYTES: u64 = 17;
+const RESPONSE_HEADER_BYTES: u64 = 17;
+/// The request rates at which the chart plots latency, per second.
 const CHART_RATES: [u64; 6] = [1_000, 10_000, 30_000, 100_000, 300_000, 1_000_000];
 
-fn plan(server: &Server, workload: Workload) -> Plan {
+fn default_plan(server: &ServerProcess, workload: Workload) -> Plan {
     Plan {
-        clients: CLIENTS,
-        depth: DEPTH,
-        duration: DURATION,
+        clients: CLIENT_COUNT,
+        depth: PIPELINE_DEPTH,
+        duration: RUN_DURATION,
         timeout: Duration::from_secs(2),
         coordinate_node: "n1".to_owned(),
         ..Plan::new(server.options(), workload)
     }
 }
 
-/// A bare server whose responses are as long as those of `agent`, and the length of their bodies.
-fn bare_like(agent: &Server, workload: Workload) -> (Server, usize) {
+/// Starts a bare mio server whose responses are as long as `agent`'s responses to `workload`. Returns the server and
+/// the length of a response body.
+fn start_matching_bare_server(agent: &ServerProcess, workload: Workload) -> (ServerProcess, usize) {
     let plan = Plan {
         request_limit: Some(10),
-        ..plan(agent, workload)
+        ..default_plan(agent, workload)
     };
-    let report = run(&plan);
-    let body_bytes = (report.totals.received_bytes / report.total.answered - HEADER_BYTES) as usize;
-    let server = Server::bare(&RequestTemplate::for_workload(&plan, workload), body_bytes);
+    let report = run_plan(&plan);
+    let body_bytes =
+        (report.totals.received_bytes / report.total.answered - RESPONSE_HEADER_BYTES) as usize;
+    let server = ServerProcess::bare(&RequestTemplate::for_workload(&plan, workload), body_bytes);
     (server.pinned(), body_bytes)
 }
 
 /// Runs the measurements alternately, and returns the median of each.
-fn medians(measurements: &[&dyn Fn() -> f64]) -> Vec<f64> {
+fn measure_medians(measurements: &[&dyn Fn() -> f64]) -> Vec<f64> {
     let mut results = vec![Vec::new(); measurements.len()];
-    for _ in 0..ROUNDS {
-        for (measure, results) in measurements.iter().zip(&mut results) {
-            results.push(measure());
+    for _ in 0..ROUND_COUNT {
+        for (measure, samples) in measurements.iter().zip(&mut results) {
+            samples.push(measure());
         }
     }
-    let median = |mut results: Vec<f64>| {
-        results.sort_by(f64::total_cmp);
-        results[ROUNDS / 2]
+    let median = |mut samples: Vec<f64>| {
+        samples.sort_by(f64::total_cmp);
+        samples[ROUND_COUNT / 2]
     };
     results.into_iter().map(median).collect()
 }
 
-/// A table row from the values of serfling, Serf and, if measured, the bare server and Redis.
-fn row(name: &str, values: &[f64]) -> Vec<String> {
-    let cell = |column: usize| values.get(column).copied().map_or(String::new(), number);
+/// Formats a table row. `values` holds the results of serfling and Serf, optionally followed by those of the bare
+/// server and Redis. The last cell is the ratio of serfling to Serf.
+fn format_row(name: &str, values: &[f64]) -> Vec<String> {
+    let cell = |column: usize| {
+        values
+            .get(column)
+            .copied()
+            .map_or(String::new(), format_number)
+    };
     let mut row = vec![name.to_owned()];
     row.extend((0..4).map(cell));
-    row.push(number(values[0] / values[1]));
+    row.push(format_number(values[0] / values[1]));
     row
 }
 
-pub(crate) fn requests() {
-    let start = |program| Server::spawn_agent(program, "n1", &[]).ready().pinned();
-    let (ours, serf, redis) = (start(SERFLING), start(SERF), Server::redis().pinned());
-    pin(std::process::id(), "1");
+/// Measures each RPC workload on every server, and writes the table and the chart.
+pub(crate) fn measure_requests() {
+    let start_agent = |binary| {
+        ServerProcess::spawn_agent(binary, "n1", &[])
+            .wait_until_ready()
+            .pinned()
+    };
+    let (serfling, serf, redis) = (
+        start_agent(SERFLING),
+        start_agent(SERF),
+        ServerProcess::redis().pinned(),
+    );
+    pin_to_cpus(std::process::id(), "1");
     let mut rows = Vec::new();
     for workload in [
         Workload::Members,
@@ -75,33 +94,62 @@ pub(crate) fn requests() {
         Workload::Stats,
         Workload::GetCoordinate,
     ] {
-        let (bare, body_bytes) = bare_like(&ours, workload);
-        let rate = |server| run(&plan(server, workload)).total.answered_per_second;
-        let get = || baseline::redis_gets(&redis, body_bytes, CLIENTS, DEPTH, DURATION);
-        let rates = medians(&[&|| rate(&ours), &|| rate(&serf), &|| rate(&bare), &get]);
-        rows.push(row(&format!("`{workload}`, requests/s"), &rates));
+        let (bare, body_bytes) = start_matching_bare_server(&serfling, workload);
+        let rate = |server| {
+            run_plan(&default_plan(server, workload))
+                .total
+                .answered_per_second
+        };
+        let redis_rate = || {
+            baseline::measure_redis_get_rate(
+                &redis,
+                body_bytes,
+                CLIENT_COUNT,
+                PIPELINE_DEPTH,
+                RUN_DURATION,
+            )
+        };
+        let rates = measure_medians(&[
+            &|| rate(&serfling),
+            &|| rate(&serf),
+            &|| rate(&bare),
+            &redis_rate,
+        ]);
+        rows.push(format_row(&format!("`{workload}`, requests/s"), &rates));
     }
 
-    let (bare, _) = bare_like(&ours, Workload::Members);
+    let (bare, _) = start_matching_bare_server(&serfling, Workload::Members);
     let latency = |server| {
         let sequential = Plan {
             clients: 1,
             depth: 1,
-            ..plan(server, Workload::Members)
+            ..default_plan(server, Workload::Members)
         };
-        run(&sequential).total.response.p50
+        run_plan(&sequential).total.response.p50
     };
-    let latencies = medians(&[&|| latency(&ours), &|| latency(&serf), &|| latency(&bare)]);
-    rows.push(row("`members`, one at a time, p50 in µs", &latencies));
-    write_chart([("serfling", &ours), ("Serf", &serf), ("bare mio", &bare)]);
+    let latencies = measure_medians(&[&|| latency(&serfling), &|| latency(&serf), &|| {
+        latency(&bare)
+    }]);
+    rows.push(format_row(
+        "`members`, one at a time, p50 in µs",
+        &latencies,
+    ));
+    write_chart([
+        ("serfling", &serfling),
+        ("Serf", &serf),
+        ("bare mio", &bare),
+    ]);
 
-    let deliveries = |server| {
-        let report = run(&plan(server, Workload::FanOut));
+    let delivery_rate = |server| {
+        let report = run_plan(&default_plan(server, Workload::FanOut));
         report.total.delivered_per_second
     };
-    let rates = medians(&[&|| deliveries(&ours), &|| deliveries(&serf)]);
-    rows.push(row("local events to 100 subscribers, deliveries/s", &rates));
-    let heading = [
+    let rates = measure_medians(&[&|| delivery_rate(&serfling), &|| delivery_rate(&serf)]);
+    rows.push(format_row(
+        "local events to 100 subscribers, deliveries/s",
+        &rates,
+    ));
+    let headings = [
         "Load",
         "serfling",
         "Serf",
@@ -109,22 +157,23 @@ pub(crate) fn requests() {
         "Redis `GET`",
         "serfling / Serf",
     ];
-    page::replace_table("agent", &heading, &rows);
+    page::replace_table("agent", &headings, &rows);
 }
 
-fn write_chart(servers: [(&str, &Server); 3]) {
+/// Plots the p99 latency of `members` requests against throughput, for the rates that each server reaches.
+fn write_chart(servers: [(&str, &ServerProcess); 3]) {
     let series = servers.map(|(name, server)| {
-        let runs = CHART_RATES.into_iter().map(|rate| {
-            run(&Plan {
+        let reports = CHART_RATES.into_iter().map(|rate| {
+            run_plan(&Plan {
                 rate: Some(rate),
                 depth: 256,
-                ..plan(server, Workload::Members)
+                ..default_plan(server, Workload::Members)
             })
         });
-        let figures = runs
+        let totals = reports
             .take_while(Report::has_reached_rate)
-            .map(|run| run.total);
-        let points = figures.map(|figures| (figures.answered_per_second, figures.response.p99));
+            .map(|report| report.total);
+        let points = totals.map(|total| (total.answered_per_second, total.response.p99));
         Series {
             name: name.to_owned(),
             points: points.collect(),

@@ -1,6 +1,9 @@
-//! A bare mio server that responds to each request with a constant body: the upper bound for any RPC server.
+//! A minimal mio server that responds to each request with a constant body. Its throughput is the upper bound for any
+//! RPC server.
 //!
-//! It parses nothing. It is told the length of the requests and the offset of their `Seq`, which it echoes.
+//! The server does not parse MessagePack. All requests have the same length and hold their sequence number (`Seq`) at
+//! the same offset. The command line supplies both values, so the server only copies the sequence number into each
+//! response.
 
 use std::collections::HashMap;
 use std::io::{ErrorKind, Read, Write};
@@ -9,67 +12,74 @@ use mio::net::{TcpListener, TcpStream};
 use mio::{Events, Interest, Poll, Token};
 use serfling::bench::RequestTemplate;
 
-/// A response header up to its `Seq`.
-const HEADER: &[u8] = b"\x82\xa5Error\xa0\xa3Seq";
-/// Length of a body's head (bin 32).
-const BODY_HEAD_BYTES: usize = 5;
-const READ_BYTES: usize = 64 * 1024;
+/// The encoding of a successful response header, up to the value of its `Seq` field.
+const RESPONSE_HEADER_PREFIX: &[u8] = b"\x82\xa5Error\xa0\xa3Seq";
+const BIN32_MARKER: u8 = 0xc6;
+const UINT32_MARKER: u8 = 0xce;
+/// Length of the marker and the length field of a bin 32 item, which is how the body is encoded.
+const BIN32_HEADER_BYTES: usize = 5;
+const LISTENER_TOKEN: Token = Token(0);
+const READ_BUFFER_BYTES: usize = 64 * 1024;
 
 struct Client {
     stream: TcpStream,
-    greeted: bool,
+    is_handshake_done: bool,
     inbox: Vec<u8>,
     outbox: Vec<u8>,
-    sent: usize,
+    /// Number of bytes at the start of `outbox` that have already been written.
+    sent_len: usize,
 }
 
 /// The layout of requests, and the constant response body.
-struct Requests {
-    /// The length of a request, and the offset of its `Seq`.
-    request: (usize, usize),
+struct MessageLayout {
+    request_len: usize,
+    /// Offset of the four bytes of the sequence number within a request.
+    seq_offset: usize,
     body: Vec<u8>,
 }
 
-/// The arguments after `--serve-bare PORT` for a server with these requests and bodies of this length.
-pub(crate) fn arguments(request: &RequestTemplate, body_bytes: usize) -> Vec<String> {
+/// Returns the arguments that follow `--serve-bare PORT`, for a server that expects `request` and responds with a
+/// body of `body_bytes` bytes.
+pub(crate) fn server_args(request: &RequestTemplate, body_bytes: usize) -> Vec<String> {
     [request.bytes.len(), request.seq_offset, body_bytes]
         .map(|number| number.to_string())
         .to_vec()
 }
 
-/// Serves until it is killed. The arguments are `PORT REQUEST-BYTES SEQ-AT BODY-BYTES`.
-pub(crate) fn serve(arguments: &[String]) {
-    let numbers: Vec<usize> = arguments.iter().map(|text| text.parse().unwrap()).collect();
-    let [port, request_bytes, seq_at, body_bytes] = numbers[..] else {
-        panic!("usage: --serve-bare PORT REQUEST-BYTES SEQ-AT BODY-BYTES");
+/// Runs the server until the process is killed. The arguments are `PORT REQUEST-BYTES SEQ-OFFSET BODY-BYTES`.
+pub(crate) fn serve(args: &[String]) {
+    let numbers: Vec<usize> = args.iter().map(|text| text.parse().unwrap()).collect();
+    let [port, request_bytes, seq_offset, body_bytes] = numbers[..] else {
+        panic!("usage: --serve-bare PORT REQUEST-BYTES SEQ-OFFSET BODY-BYTES");
     };
     let mut body = vec![0; body_bytes];
-    if let Some(head) = body.first_chunk_mut::<BODY_HEAD_BYTES>() {
-        let length = (body_bytes - BODY_HEAD_BYTES) as u32;
-        head[0] = 0xc6;
-        head[1..].copy_from_slice(&length.to_be_bytes());
+    if let Some(header) = body.first_chunk_mut::<BIN32_HEADER_BYTES>() {
+        let length = (body_bytes - BIN32_HEADER_BYTES) as u32;
+        header[0] = BIN32_MARKER;
+        header[1..].copy_from_slice(&length.to_be_bytes());
     }
-    let requests = Requests {
-        request: (request_bytes, seq_at),
+    let layout = MessageLayout {
+        request_len: request_bytes,
+        seq_offset,
         body,
     };
     let mut poll = Poll::new().unwrap();
     let mut events = Events::with_capacity(256);
     let mut listener = TcpListener::bind(([127, 0, 0, 1], port as u16).into()).unwrap();
     poll.registry()
-        .register(&mut listener, Token(0), Interest::READABLE)
+        .register(&mut listener, LISTENER_TOKEN, Interest::READABLE)
         .unwrap();
     let mut clients: HashMap<Token, Client> = HashMap::new();
-    let mut next = 1;
-    let mut buffer = vec![0; READ_BYTES];
+    let mut next_token = 1;
+    let mut buffer = vec![0; READ_BUFFER_BYTES];
     loop {
         poll.poll(&mut events, None).unwrap();
         for event in &events {
-            if event.token() != Token(0) {
-                let gone = clients
+            if event.token() != LISTENER_TOKEN {
+                let is_closed = clients
                     .get_mut(&event.token())
-                    .is_some_and(|client| !client.transfer(&requests, &mut buffer));
-                if gone {
+                    .is_some_and(|client| !client.handle_ready(&layout, &mut buffer));
+                if is_closed {
                     clients.remove(&event.token());
                 }
                 continue;
@@ -78,17 +88,17 @@ pub(crate) fn serve(arguments: &[String]) {
                 stream.set_nodelay(true).unwrap();
                 let interest = Interest::READABLE | Interest::WRITABLE;
                 poll.registry()
-                    .register(&mut stream, Token(next), interest)
+                    .register(&mut stream, Token(next_token), interest)
                     .unwrap();
                 let client = Client {
                     stream,
-                    greeted: false,
+                    is_handshake_done: false,
                     inbox: Vec::new(),
                     outbox: Vec::new(),
-                    sent: 0,
+                    sent_len: 0,
                 };
-                clients.insert(Token(next), client);
-                next += 1;
+                clients.insert(Token(next_token), client);
+                next_token += 1;
             }
         }
     }
@@ -96,15 +106,15 @@ pub(crate) fn serve(arguments: &[String]) {
 
 impl Client {
     /// Reads and writes as much as possible. Returns `false` if the connection is closed.
-    fn transfer(&mut self, requests: &Requests, buffer: &mut [u8]) -> bool {
+    fn handle_ready(&mut self, layout: &MessageLayout, buffer: &mut [u8]) -> bool {
         loop {
             match self.stream.read(buffer) {
                 Ok(0) => return false,
-                Ok(count) => {
-                    self.inbox.extend_from_slice(&buffer[..count]);
-                    self.respond(requests);
+                Ok(len) => {
+                    self.inbox.extend_from_slice(&buffer[..len]);
+                    self.respond(layout);
                     // A read that does not fill the buffer has emptied the socket.
-                    if count < buffer.len() {
+                    if len < buffer.len() {
                         break;
                     }
                 }
@@ -112,36 +122,39 @@ impl Client {
                 Err(_) => return false,
             }
         }
-        while self.sent < self.outbox.len() {
-            match self.stream.write(&self.outbox[self.sent..]) {
-                Ok(count) => self.sent += count,
+        while self.sent_len < self.outbox.len() {
+            match self.stream.write(&self.outbox[self.sent_len..]) {
+                Ok(len) => self.sent_len += len,
                 Err(error) if error.kind() == ErrorKind::WouldBlock => return true,
                 Err(_) => return false,
             }
         }
         self.outbox.clear();
-        self.sent = 0;
+        self.sent_len = 0;
         true
     }
 
-    fn respond(&mut self, requests: &Requests) {
-        if !self.greeted {
-            // The handshake has `Seq` 0, and arrives alone.
-            self.greeted = true;
+    /// Queues a response for each complete request in the inbox.
+    fn respond(&mut self, layout: &MessageLayout) {
+        if !self.is_handshake_done {
+            // The first request is the handshake. Its sequence number is 0, and the client sends nothing else until
+            // it has the response.
+            self.is_handshake_done = true;
             self.inbox.clear();
-            self.outbox.extend_from_slice(HEADER);
+            self.outbox.extend_from_slice(RESPONSE_HEADER_PREFIX);
             self.outbox.push(0);
             return;
         }
-        let mut used = 0;
-        let (length, seq_at) = requests.request;
-        while let Some(request) = self.inbox.get(used..used + length) {
-            self.outbox.extend_from_slice(HEADER);
-            self.outbox.push(0xce);
-            self.outbox.extend_from_slice(&request[seq_at..seq_at + 4]);
-            self.outbox.extend_from_slice(&requests.body);
-            used += length;
+        let mut consumed_len = 0;
+        let (request_len, seq_offset) = (layout.request_len, layout.seq_offset);
+        while let Some(request) = self.inbox.get(consumed_len..consumed_len + request_len) {
+            self.outbox.extend_from_slice(RESPONSE_HEADER_PREFIX);
+            self.outbox.push(UINT32_MARKER);
+            self.outbox
+                .extend_from_slice(&request[seq_offset..seq_offset + 4]);
+            self.outbox.extend_from_slice(&layout.body);
+            consumed_len += request_len;
         }
-        self.inbox.drain(..used);
+        self.inbox.drain(..consumed_len);
     }
 }

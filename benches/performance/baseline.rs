@@ -1,7 +1,8 @@
 //! A load generator for the systems that do not speak Serf's RPC: embedded nodes, bare sockets, Redis and NATS.
 //!
-//! It follows the same schedule as `serfling bench`, and likewise measures latency from the time at which a message was due.
-//! All messages have a fixed size, so receivers parse nothing.
+//! Like `serfling bench`, the generator is open-loop: it publishes on a fixed schedule and measures latency from each
+//! message's scheduled send time, which avoids coordinated omission. All messages have a fixed size, so subscribers
+//! need no parser.
 
 use std::io::{Read, Write};
 use std::net::{SocketAddr, TcpListener, TcpStream, UdpSocket};
@@ -10,48 +11,53 @@ use std::time::{Duration, Instant};
 
 use serfling::bench::LatencyHistogram;
 
-use crate::cluster::{PAYLOAD_BYTES, STEP_DURATION, Step};
-use crate::server::Server;
+use crate::cluster::{PAYLOAD_BYTES, STEP_DURATION, StepResult};
+use crate::server::ServerProcess;
 
 /// A subscriber gives up after this time without a message.
 pub(crate) const READ_TIMEOUT: Duration = Duration::from_millis(500);
-/// As in `serfling bench`, the publisher's timer may be this late without affecting the latency.
+/// How late the publisher may wake from a sleep without the delay counting as latency, as in `serfling bench`.
 const TIMER_SLACK: Duration = Duration::from_millis(1);
-/// The payloads that fit into a packet of 1,400 bytes.
+/// Maximum number of overdue messages that are published in one call.
+const BATCH_LEN_MAX: usize = 256;
+/// Number of payloads that fit into a UDP packet of 1,400 bytes.
 const PAYLOADS_PER_PACKET: usize = 1400 / PAYLOAD_BYTES;
 
-/// A way to get messages from one publisher to several subscribers.
+/// A system under test that delivers messages from one publisher to several subscribers.
 pub(crate) trait Transport: Sync {
-    fn subscribers(&self) -> usize;
+    fn subscriber_count(&self) -> usize;
     /// Sends these payloads to all subscribers.
     fn publish(&self, payloads: &[[u8; PAYLOAD_BYTES]]);
+    /// Blocks until data arrives for the subscriber with this index, and returns the number of bytes read. Fails
+    /// after `READ_TIMEOUT`.
     fn receive(&self, subscriber: usize, buffer: &mut [u8]) -> std::io::Result<usize>;
     /// The number of bytes before and after each received payload.
-    fn framing(&self) -> (usize, usize) {
+    fn frame_overhead(&self) -> (usize, usize) {
         (0, 0)
     }
-    /// Called on the publisher's thread after the last message, until all subscribers have finished.
+    /// Waits briefly. The publisher's thread calls this repeatedly after the last message, until all subscribers have
+    /// finished, so a transport can use it to keep the publishing node running.
     fn idle(&self) {
         std::thread::sleep(TIMER_SLACK);
     }
 }
 
 /// One UDP socket per subscriber and no process in between: the lower bound for latency.
-pub(crate) struct Udp {
+pub(crate) struct UdpTransport {
     publisher: UdpSocket,
     subscribers: Vec<UdpSocket>,
     addresses: Vec<SocketAddr>,
 }
 
-impl Udp {
-    pub(crate) fn new(subscribers: usize) -> Self {
+impl UdpTransport {
+    pub(crate) fn new(subscriber_count: usize) -> Self {
         let bind = |_| {
             let socket = UdpSocket::bind("127.0.0.1:0").unwrap();
             socket.set_read_timeout(Some(READ_TIMEOUT)).unwrap();
             rustix::net::sockopt::set_socket_recv_buffer_size(&socket, 4 << 20).unwrap();
             socket
         };
-        let subscribers: Vec<_> = (0..subscribers).map(bind).collect();
+        let subscribers: Vec<_> = (0..subscriber_count).map(bind).collect();
         let addresses = subscribers.iter().map(UdpSocket::local_addr);
         Self {
             publisher: bind(0),
@@ -67,8 +73,8 @@ impl Udp {
     }
 }
 
-impl Transport for Udp {
-    fn subscribers(&self) -> usize {
+impl Transport for UdpTransport {
+    fn subscriber_count(&self) -> usize {
         self.subscribers.len()
     }
 
@@ -83,16 +89,16 @@ impl Transport for Udp {
     }
 }
 
-/// The three hops of an event between RPC clients (TCP, UDP, TCP), with one thread in place of each agent. The threads only copy
-/// bytes, so this is the lower bound for agents.
-pub(crate) struct Relay {
+/// A relay with the three hops that an event takes between RPC clients (TCP, UDP, TCP), with one thread in place of
+/// each agent. The threads only copy bytes, so their latency is the lower bound for agents.
+pub(crate) struct RelayTransport {
     publisher: TcpStream,
     subscribers: Vec<TcpStream>,
 }
 
-impl Relay {
-    pub(crate) fn new(subscribers: usize) -> Self {
-        let udp = Arc::new(Udp::new(subscribers));
+impl RelayTransport {
+    pub(crate) fn new(subscriber_count: usize) -> Self {
+        let udp = Arc::new(UdpTransport::new(subscriber_count));
         let relay_to_subscriber = |index| {
             let (subscriber, mut output) = tcp_pair();
             let udp = Arc::clone(&udp);
@@ -110,15 +116,15 @@ impl Relay {
             subscriber.set_read_timeout(Some(READ_TIMEOUT)).unwrap();
             subscriber
         };
-        let subscribers = (0..subscribers).map(relay_to_subscriber).collect();
+        let subscribers = (0..subscriber_count).map(relay_to_subscriber).collect();
         let (publisher, mut input) = tcp_pair();
         std::thread::spawn(move || {
-            let (mut buffer, mut filled) = (vec![0; 64 * 1024], 0);
-            while let Ok(read @ 1..) = input.read(&mut buffer[filled..]) {
-                filled += read;
-                udp.publish(buffer[..filled].as_chunks().0);
-                buffer.copy_within(filled - filled % PAYLOAD_BYTES..filled, 0);
-                filled %= PAYLOAD_BYTES;
+            let (mut buffer, mut buffered_len) = (vec![0; 64 * 1024], 0);
+            while let Ok(read_len @ 1..) = input.read(&mut buffer[buffered_len..]) {
+                buffered_len += read_len;
+                udp.publish(buffer[..buffered_len].as_chunks().0);
+                buffer.copy_within(buffered_len - buffered_len % PAYLOAD_BYTES..buffered_len, 0);
+                buffered_len %= PAYLOAD_BYTES;
             }
             udp.send_to_all(&[]);
         });
@@ -129,8 +135,8 @@ impl Relay {
     }
 }
 
-impl Transport for Relay {
-    fn subscribers(&self) -> usize {
+impl Transport for RelayTransport {
+    fn subscriber_count(&self) -> usize {
         self.subscribers.len()
     }
 
@@ -155,38 +161,42 @@ fn tcp_pair() -> (TcpStream, TcpStream) {
 }
 
 /// Publish/subscribe through a broker. In both protocols a payload is followed by CRLF.
-pub(crate) struct Broker {
+pub(crate) struct BrokerTransport {
     publisher: TcpStream,
     subscribers: Vec<TcpStream>,
-    /// The text before a published payload, and before a delivered one.
+    /// The protocol header that precedes each published payload.
     publish_prefix: String,
+    /// The protocol header that precedes each delivered payload.
     delivery_prefix: String,
-    _server: Server,
+    _server: ServerProcess,
 }
 
-impl Broker {
-    pub(crate) fn redis(subscribers: usize) -> Self {
-        let server = Server::redis();
+impl BrokerTransport {
+    pub(crate) fn redis(subscriber_count: usize) -> Self {
+        let server = ServerProcess::redis();
         let subscribe = |_| connect(&server, b"SUBSCRIBE bench\r\n", b":1\r\n");
-        let rest = format!("$5\r\nbench\r\n${PAYLOAD_BYTES}\r\n");
+        let channel_and_len = format!("$5\r\nbench\r\n${PAYLOAD_BYTES}\r\n");
         Self {
             publisher: connect(&server, b"PING\r\nCLIENT REPLY OFF\r\n", b"+PONG\r\n"),
-            subscribers: (0..subscribers).map(subscribe).collect(),
-            publish_prefix: format!("*3\r\n$7\r\nPUBLISH\r\n{rest}"),
-            delivery_prefix: format!("*3\r\n$7\r\nmessage\r\n{rest}"),
+            subscribers: (0..subscriber_count).map(subscribe).collect(),
+            publish_prefix: format!("*3\r\n$7\r\nPUBLISH\r\n{channel_and_len}"),
+            delivery_prefix: format!("*3\r\n$7\r\nmessage\r\n{channel_and_len}"),
             _server: server,
         }
     }
 
-    pub(crate) fn nats(subscribers: usize) -> Self {
-        let server = Server::nats();
-        let open = |commands: &str| {
+    pub(crate) fn nats(subscriber_count: usize) -> Self {
+        let server = ServerProcess::nats();
+        let connect_with = |commands: &str| {
             let request = format!("CONNECT {{\"verbose\":false}}\r\n{commands}PING\r\n");
             connect(&server, request.as_bytes(), b"PONG\r\n")
         };
-        let publisher = open("");
-        let mut subscribers: Vec<_> = (0..subscribers).map(|_| open("SUB bench 1\r\n")).collect();
-        // The server pings each new client once within seconds to measure the round trip, which would break the fixed framing.
+        let publisher = connect_with("");
+        let mut subscribers: Vec<_> = (0..subscriber_count)
+            .map(|_| connect_with("SUB bench 1\r\n"))
+            .collect();
+        // Shortly after a client connects, the server pings it once to measure the round-trip time. Consume that ping
+        // now, because it would break the fixed-size framing during the measurement.
         for subscriber in &mut subscribers {
             read_until(subscriber, b"PING\r\n");
             subscriber.write_all(b"PONG\r\n").unwrap();
@@ -201,8 +211,8 @@ impl Broker {
     }
 }
 
-impl Transport for Broker {
-    fn subscribers(&self) -> usize {
+impl Transport for BrokerTransport {
+    fn subscriber_count(&self) -> usize {
         self.subscribers.len()
     }
 
@@ -220,13 +230,13 @@ impl Transport for Broker {
         (&self.subscribers[subscriber]).read(buffer)
     }
 
-    fn framing(&self) -> (usize, usize) {
+    fn frame_overhead(&self) -> (usize, usize) {
         (self.delivery_prefix.len(), 2)
     }
 }
 
 /// Connects, sends a request, and waits for the end of its response.
-fn connect(server: &Server, request: &[u8], response_end: &[u8]) -> TcpStream {
+fn connect(server: &ServerProcess, request: &[u8], response_end: &[u8]) -> TcpStream {
     let mut stream = TcpStream::connect(server.address).unwrap();
     stream.set_nodelay(true).unwrap();
     stream.write_all(request).unwrap();
@@ -234,10 +244,11 @@ fn connect(server: &Server, request: &[u8], response_end: &[u8]) -> TcpStream {
     stream
 }
 
-fn read_until(stream: &mut TcpStream, end: &[u8]) {
+/// Discards input up to and including `terminator`. Reads single bytes, so that no later data is consumed.
+fn read_until(stream: &mut TcpStream, terminator: &[u8]) {
     stream.set_read_timeout(Some(20 * READ_TIMEOUT)).unwrap();
     let (mut received, mut byte) = (Vec::new(), [0]);
-    while !received.ends_with(end) {
+    while !received.ends_with(terminator) {
         stream.read_exact(&mut byte).unwrap();
         received.push(byte[0]);
     }
@@ -245,17 +256,17 @@ fn read_until(stream: &mut TcpStream, end: &[u8]) {
 }
 
 /// Publishes at a constant rate, with one thread per subscriber.
-pub(crate) fn measure(transport: &impl Transport, rate: u64) -> Step {
-    let count = (rate as f64 * STEP_DURATION.as_secs_f64()) as u64;
+pub(crate) fn measure(transport: &impl Transport, rate: u64) -> StepResult {
+    let message_count = (rate as f64 * STEP_DURATION.as_secs_f64()) as u64;
     // The subscribers' threads must be waiting when the first message is due.
     let start = Instant::now() + Duration::from_millis(50);
     let mut latencies = LatencyHistogram::default();
     let seconds = std::thread::scope(|scope| {
-        let subscribers = 0..transport.subscribers();
+        let subscribers = 0..transport.subscriber_count();
         let threads: Vec<_> = subscribers
-            .map(|index| scope.spawn(move || subscribe(transport, index, start, count)))
+            .map(|index| scope.spawn(move || subscribe(transport, index, start, message_count)))
             .collect();
-        publish(transport, start, rate, count);
+        publish(transport, start, rate, message_count);
         let seconds = start.elapsed().max(STEP_DURATION).as_secs_f64();
         while threads.iter().any(|thread| !thread.is_finished()) {
             transport.idle();
@@ -265,75 +276,87 @@ pub(crate) fn measure(transport: &impl Transport, rate: u64) -> Step {
         }
         seconds
     });
-    Step {
+    StepResult {
         rate,
-        achieved: count as f64 / seconds,
+        achieved_rate: message_count as f64 / seconds,
         latencies: latencies.summary(),
-        lost: (count * transport.subscribers() as u64).saturating_sub(latencies.count()),
+        lost_count: (message_count * transport.subscriber_count() as u64)
+            .saturating_sub(latencies.count()),
     }
 }
 
-fn publish(transport: &impl Transport, start: Instant, rate: u64, count: u64) {
-    let due = |number: u64| start + Duration::from_nanos(number * 1_000_000_000 / rate);
-    let (mut next, mut woke_at, mut batch) = (0, start, Vec::new());
-    while next < count {
-        if let Some(wait) = due(next).checked_duration_since(Instant::now()) {
+/// Publishes `message_count` messages at `rate` per second, batching those that are overdue. Each payload starts
+/// with its scheduled send time, in nanoseconds since `start`.
+fn publish(transport: &impl Transport, start: Instant, rate: u64, message_count: u64) {
+    let scheduled_at = |number: u64| start + Duration::from_nanos(number * 1_000_000_000 / rate);
+    let (mut sent_count, mut woke_at, mut batch) = (0, start, Vec::new());
+    while sent_count < message_count {
+        if let Some(wait) = scheduled_at(sent_count).checked_duration_since(Instant::now()) {
             std::thread::sleep(wait);
-            woke_at = Instant::now().min(due(next) + TIMER_SLACK);
+            woke_at = Instant::now().min(scheduled_at(sent_count) + TIMER_SLACK);
         }
         let now = Instant::now();
         batch.clear();
-        while next < count && due(next) <= now && batch.len() < 256 {
-            let stamp = (due(next).max(woke_at) - start).as_nanos() as u64;
+        while sent_count < message_count
+            && scheduled_at(sent_count) <= now
+            && batch.len() < BATCH_LEN_MAX
+        {
+            let sent_at_nanos = (scheduled_at(sent_count).max(woke_at) - start).as_nanos() as u64;
             let mut payload = [b'x'; PAYLOAD_BYTES];
-            payload[..8].copy_from_slice(&stamp.to_be_bytes());
+            payload[..8].copy_from_slice(&sent_at_nanos.to_be_bytes());
             batch.push(payload);
-            next += 1;
+            sent_count += 1;
         }
         transport.publish(&batch);
     }
 }
 
+/// Receives until `message_count` messages have arrived or a read times out, and returns their latencies.
 fn subscribe(
     transport: &impl Transport,
-    index: usize,
+    subscriber: usize,
     start: Instant,
-    count: u64,
+    message_count: u64,
 ) -> LatencyHistogram {
-    let (prefix, suffix) = transport.framing();
-    let frame_bytes = prefix + PAYLOAD_BYTES + suffix;
-    let (mut buffer, mut filled) = (vec![0; 256 * 1024], 0);
+    let (prefix_len, suffix_len) = transport.frame_overhead();
+    let frame_bytes = prefix_len + PAYLOAD_BYTES + suffix_len;
+    let (mut buffer, mut buffered_len) = (vec![0; 256 * 1024], 0);
     let mut latencies = LatencyHistogram::default();
-    while latencies.count() < count
-        && let Ok(read @ 1..) = transport.receive(index, &mut buffer[filled..])
+    while latencies.count() < message_count
+        && let Ok(read_len @ 1..) = transport.receive(subscriber, &mut buffer[buffered_len..])
     {
-        let now = start.elapsed().as_nanos() as u64;
-        filled += read;
-        for frame in buffer[..filled].chunks_exact(frame_bytes) {
-            let stamp = u64::from_be_bytes(*frame[prefix..].first_chunk().unwrap());
-            latencies.record(now.checked_sub(stamp).expect("intact framing"), 1);
+        let now_nanos = start.elapsed().as_nanos() as u64;
+        buffered_len += read_len;
+        for frame in buffer[..buffered_len].chunks_exact(frame_bytes) {
+            let sent_at_nanos = u64::from_be_bytes(*frame[prefix_len..].first_chunk().unwrap());
+            latencies.record(
+                now_nanos
+                    .checked_sub(sent_at_nanos)
+                    .expect("intact framing"),
+                1,
+            );
         }
-        buffer.copy_within(filled - filled % frame_bytes..filled, 0);
-        filled %= frame_bytes;
+        buffer.copy_within(buffered_len - buffered_len % frame_bytes..buffered_len, 0);
+        buffered_len %= frame_bytes;
     }
     latencies
 }
 
-/// Requests per second for pipelined `GET`s of a value of this size.
-pub(crate) fn redis_gets(
-    server: &Server,
+/// Measures the rate of pipelined `GET` requests for a value of `value_bytes` bytes, in requests per second.
+pub(crate) fn measure_redis_get_rate(
+    server: &ServerProcess,
     value_bytes: usize,
-    clients: usize,
-    depth: usize,
+    client_count: usize,
+    pipeline_depth: usize,
     duration: Duration,
 ) -> f64 {
     let value = "x".repeat(value_bytes);
-    let set = format!("SET bench {value}\r\n");
-    let open = |_| connect(server, set.as_bytes(), b"+OK\r\n");
-    let mut clients: Vec<_> = (0..clients).map(open).collect();
-    let requests = b"*2\r\n$3\r\nGET\r\n$5\r\nbench\r\n".repeat(depth);
-    let mut responses = vec![0; format!("${value_bytes}\r\n{value}\r\n").len() * depth];
-    let (start, mut count) = (Instant::now(), 0);
+    let set_request = format!("SET bench {value}\r\n");
+    let connect_client = |_| connect(server, set_request.as_bytes(), b"+OK\r\n");
+    let mut clients: Vec<_> = (0..client_count).map(connect_client).collect();
+    let requests = b"*2\r\n$3\r\nGET\r\n$5\r\nbench\r\n".repeat(pipeline_depth);
+    let mut responses = vec![0; format!("${value_bytes}\r\n{value}\r\n").len() * pipeline_depth];
+    let (start, mut response_count) = (Instant::now(), 0);
     for client in &mut clients {
         client.write_all(&requests).unwrap();
     }
@@ -341,8 +364,8 @@ pub(crate) fn redis_gets(
         for client in &mut clients {
             client.read_exact(&mut responses).unwrap();
             client.write_all(&requests).unwrap();
-            count += depth;
+            response_count += pipeline_depth;
         }
     }
-    count as f64 / start.elapsed().as_secs_f64()
+    response_count as f64 / start.elapsed().as_secs_f64()
 }

@@ -1,75 +1,88 @@
-//! Events from one node to all others. All processes share the machine's CPUs.
+//! Cluster benchmarks: the latency and throughput of user events from one node to all other nodes, and the time that
+//! a large cluster takes to converge.
+//!
+//! The event rate is raised in steps until a system no longer sustains it. All processes share the machine's CPUs.
 
 use std::time::{Duration, Instant};
 
 use serfling::bench::{Chart, LatencySummary, Plan, Series, Workload};
 use serfling::model::MemberStatus;
 
-use crate::baseline::{self, Broker, Relay, Transport, Udp};
-use crate::embedded::Embedded;
-use crate::page::{self, number};
-use crate::run;
-use crate::server::{SERF, SERFLING, Server};
+use crate::baseline::{self, BrokerTransport, RelayTransport, Transport, UdpTransport};
+use crate::embedded::EmbeddedCluster;
+use crate::page::{self, format_number};
+use crate::run_plan;
+use crate::server::{SERF, SERFLING, ServerProcess};
 
 pub(crate) const PAYLOAD_BYTES: usize = 64;
+/// How long events are sent at each rate.
 pub(crate) const STEP_DURATION: Duration = Duration::from_millis(1500);
-const SIZES: [usize; 3] = [2, 5, 20];
-/// Events per second. The first two are always measured, and the others until one is not sustained.
-const RATES: [u64; 9] = [
+const CLUSTER_SIZES: [usize; 3] = [2, 5, 20];
+/// The rates to try, in events per second. The first two are always measured, because the table reports their
+/// latencies. Higher rates are tried only while every earlier rate was sustained.
+const EVENT_RATES: [u64; 9] = [
     100, 1_000, 2_000, 5_000, 10_000, 20_000, 50_000, 100_000, 200_000,
 ];
-const P99_BOUND_MICROS: f64 = 200_000.0;
-/// The configuration of the agents whose rate limit is raised.
-const RAISED: &str = r#"{"broadcast_rate": 67108864}"#;
+/// Highest 99th percentile latency at which a rate still counts as sustained.
+const P99_MICROS_MAX: f64 = 200_000.0;
+/// An agent configuration that raises the broadcast rate limit to 64 MiB per second.
+const RAISED_RATE_LIMIT_CONFIG: &str = r#"{"broadcast_rate": 67108864}"#;
 pub(crate) const CONVERGENCE_TIMEOUT: Duration = Duration::from_secs(120);
 
 /// The result of sending events at one rate.
-pub(crate) struct Step {
+pub(crate) struct StepResult {
+    /// Requested events per second, or 0 if the rate was unlimited.
     pub(crate) rate: u64,
     /// Accepted events per second.
-    pub(crate) achieved: f64,
+    pub(crate) achieved_rate: f64,
     pub(crate) latencies: LatencySummary,
-    pub(crate) lost: u64,
+    /// Number of deliveries that never arrived, summed over all subscribers.
+    pub(crate) lost_count: u64,
 }
 
-impl Step {
+impl StepResult {
+    /// Whether the system reached 95% of the requested rate without losses and within the latency limit.
     fn is_sustained(&self) -> bool {
-        let is_on_schedule = self.achieved >= 0.95 * self.rate as f64;
-        is_on_schedule && self.lost == 0 && self.latencies.p99 <= P99_BOUND_MICROS
+        let is_on_schedule = self.achieved_rate >= 0.95 * self.rate as f64;
+        is_on_schedule && self.lost_count == 0 && self.latencies.p99 <= P99_MICROS_MAX
     }
 
-    fn latency_cell(&self) -> String {
-        let [p50, p99] = [self.latencies.p50, self.latencies.p99].map(|it| number(it / 1e3));
-        match self.lost {
+    /// Formats the median and 99th percentile latency as a table cell, in milliseconds.
+    fn format_latencies(&self) -> String {
+        let [p50, p99] =
+            [self.latencies.p50, self.latencies.p99].map(|micros| format_number(micros / 1e3));
+        match self.lost_count {
             0 => format!("{p50} / {p99}"),
             lost => format!("{p50} / {p99} ({lost} lost)"),
         }
     }
 }
 
-/// Agents that know each other. The first sends, and the others listen.
-struct Cluster(Vec<Server>);
+/// A converged cluster of agent processes. Events are published on the first agent, and received on all the others.
+struct AgentCluster(Vec<ServerProcess>);
 
-impl Cluster {
+impl AgentCluster {
     /// Starts all agents at the same time, and waits until each lists all others as alive.
-    fn start(program: &str, size: usize, flags: &[&str]) -> Self {
-        let seed = Server::spawn_agent(program, "n0", flags).ready();
-        let join = format!("-retry-join=127.0.0.1:{}", seed.gossip_port);
-        let flags = [flags, &[&join]].concat();
-        let spawn = |index| Server::spawn_agent(program, &format!("n{index}"), &flags);
-        let others: Vec<_> = (1..size).map(spawn).collect();
-        let agents = std::iter::once(seed).chain(others).map(Server::ready);
+    fn start(binary: &str, size: usize, flags: &[&str]) -> Self {
+        let seed = ServerProcess::spawn_agent(binary, "n0", flags).wait_until_ready();
+        let join_flag = format!("-retry-join=127.0.0.1:{}", seed.gossip_port);
+        let flags = [flags, &[&join_flag]].concat();
+        let spawn = |index| ServerProcess::spawn_agent(binary, &format!("n{index}"), &flags);
+        let joiners: Vec<_> = (1..size).map(spawn).collect();
+        let agents = std::iter::once(seed)
+            .chain(joiners)
+            .map(ServerProcess::wait_until_ready);
         let agents: Vec<_> = agents.collect();
         let deadline = Instant::now() + CONVERGENCE_TIMEOUT;
         for agent in &agents {
             let mut client = agent.connect();
-            let mut alive = || {
+            let mut count_alive = || {
                 let members = client.members().unwrap().into_iter();
                 members
-                    .filter(|it| it.status == MemberStatus::Alive)
+                    .filter(|member| member.status == MemberStatus::Alive)
                     .count()
             };
-            while alive() < size {
+            while count_alive() < size {
                 assert!(Instant::now() < deadline, "the cluster did not converge");
                 std::thread::sleep(Duration::from_millis(50));
             }
@@ -77,10 +90,10 @@ impl Cluster {
         Self(agents)
     }
 
-    /// Sends events at this rate, or as fast as the agent accepts them.
-    fn send(&self, rate: Option<u64>) -> Step {
-        let report = run(&Plan {
-            listeners: self.0[1..].iter().map(Server::options).collect(),
+    /// Sends `rate` events per second or, if `rate` is `None`, as many as the agent accepts.
+    fn send_events(&self, rate: Option<u64>) -> StepResult {
+        let report = run_plan(&Plan {
+            listeners: self.0[1..].iter().map(ServerProcess::options).collect(),
             clients: 1,
             depth: 256,
             subscribers: 1,
@@ -91,23 +104,24 @@ impl Cluster {
             ..Plan::new(self.0[0].options(), Workload::Event)
         });
         // Slow deliveries extend the run, but do not lower the rate at which events were accepted.
-        let achieved = match rate {
+        let achieved_rate = match rate {
             Some(rate) if report.has_reached_rate() => rate as f64,
             _ => report.total.answered_per_second,
         };
-        Step {
+        StepResult {
             rate: rate.unwrap_or_default(),
-            achieved,
+            achieved_rate,
             latencies: report.total.response,
-            lost: report.totals.lost,
+            lost_count: report.totals.lost,
         }
     }
 }
 
-fn ramp_up(measure: impl Fn(u64) -> Step) -> Vec<Step> {
-    let mut steps: Vec<Step> = Vec::new();
-    for rate in RATES {
-        if steps.len() >= 2 && !steps.iter().all(Step::is_sustained) {
+/// Measures increasing rates, and stops once a rate is not sustained.
+fn ramp_up(measure: impl Fn(u64) -> StepResult) -> Vec<StepResult> {
+    let mut steps: Vec<StepResult> = Vec::new();
+    for rate in EVENT_RATES {
+        if steps.len() >= 2 && !steps.iter().all(StepResult::is_sustained) {
             break;
         }
         steps.push(measure(rate));
@@ -115,61 +129,83 @@ fn ramp_up(measure: impl Fn(u64) -> Step) -> Vec<Step> {
     steps
 }
 
-fn ramp_up_baseline(transport: &impl Transport) -> Vec<Step> {
+fn ramp_up_baseline(transport: &impl Transport) -> Vec<StepResult> {
     ramp_up(|rate| baseline::measure(transport, rate))
 }
 
-pub(crate) fn events() {
+/// Measures event delivery for every system and cluster size, and writes the tables and charts.
+pub(crate) fn measure_events() {
     let config = tempfile::NamedTempFile::new().unwrap();
-    std::fs::write(&config, RAISED).unwrap();
-    let raised = format!("-config-file={}", config.path().display());
-    let mut overload = Vec::new();
-    for size in SIZES {
-        let mut systems = vec![("serfling, embedded", ramp_up_baseline(&Embedded::new(size)))];
+    std::fs::write(&config, RAISED_RATE_LIMIT_CONFIG).unwrap();
+    let raised_limit_flag = format!("-config-file={}", config.path().display());
+    let mut overload_rows = Vec::new();
+    for size in CLUSTER_SIZES {
+        let mut systems = vec![(
+            "serfling, embedded",
+            ramp_up_baseline(&EmbeddedCluster::new(size)),
+        )];
         for (name, flags) in [
             ("serfling", &[][..]),
-            ("serfling, limit raised", &[&*raised]),
+            ("serfling, limit raised", &[&*raised_limit_flag]),
         ] {
-            let cluster = Cluster::start(SERFLING, size, flags);
-            systems.push((name, ramp_up(|rate| cluster.send(Some(rate)))));
-            let step = cluster.send(None);
-            let load = format!("{name}, {size} nodes");
-            overload.push(vec![load, number(step.achieved), step.latency_cell()]);
+            let cluster = AgentCluster::start(SERFLING, size, flags);
+            systems.push((name, ramp_up(|rate| cluster.send_events(Some(rate)))));
+            let step = cluster.send_events(None);
+            let label = format!("{name}, {size} nodes");
+            overload_rows.push(vec![
+                label,
+                format_number(step.achieved_rate),
+                step.format_latencies(),
+            ]);
         }
-        let serf = Cluster::start(SERF, size, &[]);
-        systems.push(("Serf", ramp_up(|rate| serf.send(Some(rate)))));
+        let serf = AgentCluster::start(SERF, size, &[]);
+        systems.push(("Serf", ramp_up(|rate| serf.send_events(Some(rate)))));
         drop(serf);
-        systems.push(("bare UDP", ramp_up_baseline(&Udp::new(size - 1))));
-        systems.push(("bare relay", ramp_up_baseline(&Relay::new(size - 1))));
-        systems.push(("Redis", ramp_up_baseline(&Broker::redis(size - 1))));
-        systems.push(("NATS", ramp_up_baseline(&Broker::nats(size - 1))));
+        systems.push(("bare UDP", ramp_up_baseline(&UdpTransport::new(size - 1))));
+        systems.push((
+            "bare relay",
+            ramp_up_baseline(&RelayTransport::new(size - 1)),
+        ));
+        systems.push(("Redis", ramp_up_baseline(&BrokerTransport::redis(size - 1))));
+        systems.push(("NATS", ramp_up_baseline(&BrokerTransport::nats(size - 1))));
         write_results(size, &systems);
     }
-    let heading = ["Cluster", "Accepted events/s", "p50 / p99 in ms"];
-    page::replace_table("overload", &heading, &overload);
+    let headings = ["Cluster", "Accepted events/s", "p50 / p99 in ms"];
+    page::replace_table("overload", &headings, &overload_rows);
 }
 
-fn write_results(size: usize, systems: &[(&str, Vec<Step>)]) {
+/// Writes the table and the chart that compare all systems at one cluster size.
+fn write_results(size: usize, systems: &[(&str, Vec<StepResult>)]) {
     let rows = systems.iter().map(|(name, steps)| {
         let sustained = steps.iter().take_while(|step| step.is_sustained()).last();
-        let ceiling = match sustained.map(|step| step.rate) {
-            None => format!("below {}", RATES[0]),
-            Some(rate) if RATES.ends_with(&[rate]) => format!("{} or more", number(rate as f64)),
-            Some(rate) => number(rate as f64),
+        let highest_rate = match sustained.map(|step| step.rate) {
+            None => format!("below {}", EVENT_RATES[0]),
+            Some(rate) if EVENT_RATES.ends_with(&[rate]) => {
+                format!("{} or more", format_number(rate as f64))
+            }
+            Some(rate) => format_number(rate as f64),
         };
-        let [slow, fast] = [&steps[0], &steps[1]].map(Step::latency_cell);
-        vec![(*name).to_owned(), slow, fast, ceiling]
+        let [low_rate_cell, high_rate_cell] =
+            [&steps[0], &steps[1]].map(StepResult::format_latencies);
+        vec![
+            (*name).to_owned(),
+            low_rate_cell,
+            high_rate_cell,
+            highest_rate,
+        ]
     });
-    let heading = [
+    let headings = [
         &format!("{size} nodes"),
         "100/s: p50 / p99 in ms",
         "1,000/s: p50 / p99 in ms",
         "Highest sustained events/s",
     ];
     let name = format!("cluster-{size}");
-    page::replace_table(&name, &heading, &rows.collect::<Vec<_>>());
+    page::replace_table(&name, &headings, &rows.collect::<Vec<_>>());
     let series = systems.iter().map(|(name, steps)| {
-        let points = steps.iter().map(|step| (step.achieved, step.latencies.p99));
+        let points = steps
+            .iter()
+            .map(|step| (step.achieved_rate, step.latencies.p99));
         Series {
             name: (*name).to_owned(),
             points: points.collect(),
@@ -184,22 +220,23 @@ fn write_results(size: usize, systems: &[(&str, Vec<Step>)]) {
     page::write_chart(&format!("performance-{name}.svg"), &chart);
 }
 
-/// Many agents that start at the same time, as after a power failure.
-pub(crate) fn startup() {
+/// Measures how long a cluster takes to converge when all agents start at the same time, as after a power failure,
+/// and the event latency directly afterward.
+pub(crate) fn measure_startup() {
     let rows = [100, 300].map(|size| {
         let start = Instant::now();
-        let cluster = Cluster::start(SERFLING, size, &[]);
-        let seconds = number(start.elapsed().as_secs_f64());
+        let cluster = AgentCluster::start(SERFLING, size, &[]);
+        let seconds = format_number(start.elapsed().as_secs_f64());
         vec![
             size.to_string(),
             seconds,
-            cluster.send(Some(2)).latency_cell(),
+            cluster.send_events(Some(2)).format_latencies(),
         ]
     });
-    let heading = [
+    let headings = [
         "Agents",
         "Seconds until all know all",
         "Events right afterwards: p50 / p99 in ms",
     ];
-    page::replace_table("startup", &heading, &rows);
+    page::replace_table("startup", &headings, &rows);
 }

@@ -15,20 +15,20 @@ use serfling::serf::{Serf, SerfConfig};
 use crate::baseline::{READ_TIMEOUT, Transport};
 use crate::cluster::{CONVERGENCE_TIMEOUT, PAYLOAD_BYTES};
 
-/// The wait per event loop iteration while a thread has other conditions to check.
+/// Timeout of an event loop iteration when the calling thread must also check another condition, such as convergence.
 const POLL_INTERVAL: Duration = Duration::from_millis(1);
 
 /// The nodes, publisher first. Only one thread uses each node at a time, so the locks are uncontended.
-pub(crate) struct Embedded(Vec<Mutex<Server<Serf>>>);
+pub(crate) struct EmbeddedCluster(Vec<Mutex<Server<Serf>>>);
 
-impl Embedded {
+impl EmbeddedCluster {
     /// Starts a cluster with default settings, and waits until each node knows all others.
     pub(crate) fn new(size: usize) -> Self {
         let mut nodes: Vec<Server<Serf>> = Vec::new();
         for index in 0..size {
             let mut config = SerfConfig::new(format!("n{index}"), ([127, 0, 0, 1], 0).into());
-            let seed = nodes.first().map(|seed| seed.node().cluster());
-            let seed = seed.map(|seed| seed.gossip().advertise_addr().to_string());
+            let first_cluster = nodes.first().map(|node| node.node().cluster());
+            let seed = first_cluster.map(|serf| serf.gossip().advertise_addr().to_string());
             config.gossip.seeds.extend(seed);
             let mut node = Server::serf(config, Default::default()).unwrap();
             if index > 0 {
@@ -37,8 +37,8 @@ impl Embedded {
             nodes.push(node);
         }
         let deadline = Instant::now() + CONVERGENCE_TIMEOUT;
-        let is_complete = |node: &Server<Serf>| node.node().cluster().member_count() == size;
-        while !nodes.iter().all(is_complete) {
+        let knows_all_members = |node: &Server<Serf>| node.node().cluster().member_count() == size;
+        while !nodes.iter().all(knows_all_members) {
             assert!(Instant::now() < deadline, "the cluster did not converge");
             for node in &mut nodes {
                 node.turn(Some(POLL_INTERVAL)).unwrap();
@@ -47,18 +47,18 @@ impl Embedded {
         Self(nodes.into_iter().map(Mutex::new).collect())
     }
 
-    fn node(&self, index: usize) -> MutexGuard<'_, Server<Serf>> {
+    fn lock_node(&self, index: usize) -> MutexGuard<'_, Server<Serf>> {
         self.0[index].lock().unwrap()
     }
 }
 
-impl Transport for Embedded {
-    fn subscribers(&self) -> usize {
+impl Transport for EmbeddedCluster {
+    fn subscriber_count(&self) -> usize {
         self.0.len() - 1
     }
 
     fn publish(&self, payloads: &[[u8; PAYLOAD_BYTES]]) {
-        let mut node = self.node(0);
+        let mut node = self.lock_node(0);
         for payload in payloads {
             while !node.node().cluster().has_event_capacity() {
                 node.turn(None).unwrap();
@@ -70,21 +70,21 @@ impl Transport for Embedded {
     }
 
     fn receive(&self, subscriber: usize, buffer: &mut [u8]) -> io::Result<usize> {
-        let mut node = self.node(subscriber + 1);
+        let mut node = self.lock_node(subscriber + 1);
         let (slots, _) = buffer.as_chunks_mut::<PAYLOAD_BYTES>();
         let deadline = Instant::now() + READ_TIMEOUT;
-        let mut filled = 0;
+        let mut event_count = 0;
         loop {
-            while filled < slots.len()
+            while event_count < slots.len()
                 && let Some(event) = node.poll_event()
             {
                 if let NodeEvent::Event(Event::User(event)) = event {
-                    slots[filled].copy_from_slice(&event.payload);
-                    filled += 1;
+                    slots[event_count].copy_from_slice(&event.payload);
+                    event_count += 1;
                 }
             }
-            if filled > 0 {
-                return Ok(filled * PAYLOAD_BYTES);
+            if event_count > 0 {
+                return Ok(event_count * PAYLOAD_BYTES);
             }
             let remaining = deadline.checked_duration_since(Instant::now());
             node.turn(Some(remaining.ok_or(io::ErrorKind::TimedOut)?))
@@ -93,6 +93,6 @@ impl Transport for Embedded {
     }
 
     fn idle(&self) {
-        self.node(0).turn(Some(POLL_INTERVAL)).unwrap();
+        self.lock_node(0).turn(Some(POLL_INTERVAL)).unwrap();
     }
 }

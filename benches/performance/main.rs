@@ -5,7 +5,7 @@
 //! ```
 //!
 //! It needs Linux, `serf`, `redis-server`, `nats-server` and an otherwise idle machine. All systems are measured in the same
-//! run, so compare ratios within a table rather than figures from different machines.
+//! run, so compare ratios within a table rather than absolute numbers from different machines.
 
 #![allow(
     clippy::expect_used,
@@ -29,33 +29,38 @@ mod server;
 use serfling::bench::{Plan, Report};
 
 fn main() {
-    // `cargo bench` adds `--bench`.
-    let arguments = std::env::args().skip(1);
-    let arguments: Vec<String> = arguments.filter(|it| it != "--bench").collect();
-    if let Some((role, arguments)) = arguments.split_first()
-        && role == "--serve-bare"
+    // Ignore the `--bench` flag that `cargo bench` passes.
+    let args = std::env::args().skip(1);
+    let args: Vec<String> = args.filter(|arg| arg != "--bench").collect();
+    // With `--serve-bare`, this is the child process that acts as the bare mio server.
+    if let Some((first_arg, args)) = args.split_first()
+        && first_arg == "--serve-bare"
     {
-        return bare::serve(arguments);
+        return bare::serve(args);
     }
-    let parts: [(&str, fn()); 3] = [
-        ("cluster", cluster::events),
-        ("startup", cluster::startup),
-        ("agent", agent::requests),
+    let benchmarks: [(&str, fn()); 3] = [
+        ("cluster", cluster::measure_events),
+        ("startup", cluster::measure_startup),
+        ("agent", agent::measure_requests),
     ];
-    for argument in &arguments {
-        let is_known = parts.iter().any(|(name, _)| name == argument);
-        assert!(is_known, "choose among agent, cluster and startup");
+    for arg in &args {
+        let is_known = benchmarks.iter().any(|(name, _)| name == arg);
+        assert!(
+            is_known,
+            "unknown benchmark {arg:?}; expected agent, cluster or startup"
+        );
     }
     server::check_installed();
-    page::replace("conditions", &machine::describe_environment());
-    for (name, measure) in parts {
-        if arguments.is_empty() || arguments.iter().any(|wanted| wanted == name) {
+    page::replace_block("conditions", &machine::describe_environment());
+    for (name, measure) in benchmarks {
+        if args.is_empty() || args.iter().any(|arg| arg == name) {
             measure();
         }
     }
 }
 
-fn run(plan: &Plan) -> Report {
+/// Runs the load generator of `serfling bench`, and panics if it fails.
+fn run_plan(plan: &Plan) -> Report {
     let report = serfling::bench::run(plan, &mut |_| true);
     report.unwrap_or_else(|error| panic!("{}: {error}", plan.format_mix()))
 }

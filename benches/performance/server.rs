@@ -16,19 +16,20 @@ const REDIS: &str = "redis-server";
 const NATS: &str = "nats-server";
 const START_TIMEOUT: Duration = Duration::from_secs(60);
 
-/// Fails before anything is measured if a server is missing.
+/// Panics if Serf, Redis or NATS is not installed, so that the benchmark fails before it measures anything.
 pub(crate) fn check_installed() {
-    for program in [SERF, REDIS, NATS] {
-        let found = command(program).arg("--version").status();
+    for binary in [SERF, REDIS, NATS] {
+        let status = silent_command(binary).arg("--version").status();
         assert!(
-            found.is_ok(),
-            "{program} is missing. On Debian: apt-get install serf redis-server nats-server"
+            status.is_ok(),
+            "{binary} is missing. On Debian: apt-get install serf redis-server nats-server"
         );
     }
 }
 
-fn command(program: &str) -> Command {
-    let mut command = Command::new(program);
+/// Creates a command whose standard streams are all redirected to the null device.
+fn silent_command(binary: &str) -> Command {
+    let mut command = Command::new(binary);
     // Debian installs nats-server outside of a user's PATH.
     let path = std::env::var("PATH").unwrap_or_default();
     command.env("PATH", format!("{path}:/usr/sbin"));
@@ -37,34 +38,35 @@ fn command(program: &str) -> Command {
     command
 }
 
-/// Restricts all threads of a process to a list of CPUs. A machine with one CPU is left as it is.
-pub(crate) fn pin(process: u32, cpus: &str) {
-    let arguments = ["--all-tasks", "--cpu-list", "--pid", cpus];
-    let mut taskset = command("taskset");
-    let status = taskset.args(arguments).arg(process.to_string()).status();
-    status.expect("taskset, from util-linux");
+/// Restricts all threads of a process to `cpus`, a list in the format of `taskset`. The exit status is ignored, so
+/// that the benchmark also runs on a machine with a single CPU.
+pub(crate) fn pin_to_cpus(pid: u32, cpus: &str) {
+    let args = ["--all-tasks", "--cpu-list", "--pid", cpus];
+    let mut taskset = silent_command("taskset");
+    let status = taskset.args(args).arg(pid.to_string()).status();
+    status.expect("failed to run taskset; install util-linux");
 }
 
 /// A running server, which is killed when dropped.
-pub(crate) struct Server {
+pub(crate) struct ServerProcess {
     child: Child,
     pub(crate) address: SocketAddr,
-    /// 0 unless it is an agent.
+    /// The agent's gossip port, or 0 for other servers.
     pub(crate) gossip_port: u16,
 }
 
-impl Drop for Server {
+impl Drop for ServerProcess {
     fn drop(&mut self) {
         let _ = self.child.kill();
         let _ = self.child.wait();
     }
 }
 
-impl Server {
-    /// Starts an agent without waiting for it.
-    pub(crate) fn spawn_agent(program: &str, name: &str, flags: &[&str]) -> Self {
+impl ServerProcess {
+    /// Starts an agent without waiting for it to accept connections.
+    pub(crate) fn spawn_agent(binary: &str, name: &str, flags: &[&str]) -> Self {
         let (port, gossip_port) = (free_port(), free_port());
-        let mut command = command(program);
+        let mut command = silent_command(binary);
         command.args(["agent", "-log-level=warn"]).args(flags);
         command.arg(format!("-node={name}"));
         command.arg(format!("-rpc-addr=127.0.0.1:{port}"));
@@ -74,25 +76,25 @@ impl Server {
         agent
     }
 
-    /// A bare server for this request, whose response bodies have this length.
+    /// Starts this binary as a bare mio server that expects `request` and responds with `body_bytes` bytes of body.
     pub(crate) fn bare(request: &RequestTemplate, body_bytes: usize) -> Self {
         let port = free_port();
-        let mut command = command(std::env::current_exe().unwrap().to_str().unwrap());
+        let mut command = silent_command(std::env::current_exe().unwrap().to_str().unwrap());
         command.args(["--serve-bare", &port.to_string()]);
-        Self::spawn(command.args(bare::arguments(request, body_bytes)), port).ready()
+        Self::spawn(command.args(bare::server_args(request, body_bytes)), port).wait_until_ready()
     }
 
-    /// Redis without persistence.
+    /// Starts Redis with persistence disabled.
     pub(crate) fn redis() -> Self {
         let port = free_port();
-        let arguments = ["--bind", "127.0.0.1", "--save", "", "--port"];
-        Self::spawn(command(REDIS).args(arguments).arg(port.to_string()), port).ready()
+        let args = ["--bind", "127.0.0.1", "--save", "", "--port"];
+        Self::spawn(silent_command(REDIS).args(args).arg(port.to_string()), port).wait_until_ready()
     }
 
     pub(crate) fn nats() -> Self {
         let port = free_port();
-        let arguments = ["-a", "127.0.0.1", "-p", &port.to_string()];
-        Self::spawn(command(NATS).args(arguments), port).ready()
+        let args = ["-a", "127.0.0.1", "-p", &port.to_string()];
+        Self::spawn(silent_command(NATS).args(args), port).wait_until_ready()
     }
 
     fn spawn(command: &mut Command, port: u16) -> Self {
@@ -104,7 +106,7 @@ impl Server {
     }
 
     /// Waits until the server accepts connections.
-    pub(crate) fn ready(self) -> Self {
+    pub(crate) fn wait_until_ready(self) -> Self {
         let deadline = Instant::now() + START_TIMEOUT;
         while TcpStream::connect(self.address).is_err() {
             assert!(Instant::now() < deadline, "a server did not start");
@@ -115,7 +117,7 @@ impl Server {
 
     /// Restricts the server to the first CPU.
     pub(crate) fn pinned(self) -> Self {
-        pin(self.child.id(), "0");
+        pin_to_cpus(self.child.id(), "0");
         self
     }
 

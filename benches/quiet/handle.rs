@@ -38,7 +38,7 @@ pub(crate) fn measure_publish_latency() {
     server_thread.join().unwrap();
     latencies_micros.sort_by(f64::total_cmp);
     println!(
-        "\nPublished by another thread, to a subscriber of a server that slept: median {:.0} µs, 99 of 100 within {:.0} µs.",
+        "\nLatency from another thread to a subscriber of an idle server: median {:.0} µs, p99 {:.0} µs.",
         latencies_micros[EVENT_COUNT / 2],
         latencies_micros[EVENT_COUNT * 99 / 100]
     );

@@ -49,16 +49,16 @@ fn main() {
         .collect();
     println!("{}", machine::describe_environment());
     println!(
-        "Times in ms. Nodes were left alone for {} to {} ms before each measurement.\n",
+        "Times in ms. Nodes were idle for {} to {} ms before each measurement.\n",
         IDLE_MILLIS.start, IDLE_MILLIS.end
     );
     print_header(&[
-        "what, and from when to when",
-        "times",
+        "measurement",
+        "samples",
         "serfling, median",
-        "longest",
-        "reference, median",
-        "longest",
+        "max",
+        "Serf, median",
+        "max",
         "difference of medians",
     ]);
     for benchmark in BENCHMARKS {
@@ -107,8 +107,8 @@ fn run_benchmark(benchmark: &Benchmark) {
                 "{}",
                 benchmark.name
             );
-            for (samples, metric) in all_samples[*implementation_index].iter_mut().zip(timings) {
-                samples.push(metric.as_secs_f64() * 1e3);
+            for (samples, timing) in all_samples[*implementation_index].iter_mut().zip(timings) {
+                samples.push(timing.as_secs_f64() * 1e3);
             }
         }
         for (_, scenario) in &mut scenarios {
@@ -116,7 +116,7 @@ fn run_benchmark(benchmark: &Benchmark) {
         }
     }
     let [serfling_samples, go_serf_samples] = all_samples;
-    for ((metric, serfling_samples), go_serf_samples) in benchmark
+    for ((label, serfling_samples), go_serf_samples) in benchmark
         .metric_labels
         .iter()
         .zip(serfling_samples)
@@ -124,7 +124,7 @@ fn run_benchmark(benchmark: &Benchmark) {
     {
         let difference = median(&serfling_samples) - median(&go_serf_samples);
         print_row(&[
-            (*metric).to_owned(),
+            (*label).to_owned(),
             serfling_samples.len().to_string(),
             format_number(median(&serfling_samples)),
             format_number(max(&serfling_samples)),

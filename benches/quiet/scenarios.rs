@@ -47,7 +47,7 @@ pub(crate) struct Benchmark {
 pub(crate) const BENCHMARKS: &[Benchmark] = &[
     Benchmark {
         name: "query-one",
-        metric_labels: &["query to its handler's answer, one node"],
+        metric_labels: &["query to handler response, one node"],
         round_count: 15,
         instance_count: 1,
         create_scenario: |kind| Box::new(dissemination::QueryFanOut::new(kind, 1)),
@@ -55,9 +55,9 @@ pub(crate) const BENCHMARKS: &[Benchmark] = &[
     Benchmark {
         name: "query-three",
         metric_labels: &[
-            "query to the first handler's answer, three nodes",
-            "to the second",
-            "to the last",
+            "query to first handler response, three nodes",
+            "query to second response",
+            "query to last response",
         ],
         round_count: 15,
         instance_count: 2,
@@ -65,7 +65,7 @@ pub(crate) const BENCHMARKS: &[Benchmark] = &[
     },
     Benchmark {
         name: "event-handler",
-        metric_labels: &["event to its handler's end"],
+        metric_labels: &["event to handler completion"],
         round_count: 15,
         instance_count: 1,
         create_scenario: |kind| Box::new(single_node::EventHandler::new(kind)),
@@ -79,14 +79,14 @@ pub(crate) const BENCHMARKS: &[Benchmark] = &[
     },
     Benchmark {
         name: "tags",
-        metric_labels: &["`tags` with a tags file, request to answer"],
+        metric_labels: &["`tags` with a tags file, request to response"],
         round_count: 15,
         instance_count: 1,
         create_scenario: |kind| Box::new(single_node::TagsFile::new(kind)),
     },
     Benchmark {
         name: "install-key",
-        metric_labels: &["`install-key` with a keyring file, request to answer"],
+        metric_labels: &["`install-key` with a keyring file, request to response"],
         round_count: 15,
         instance_count: 1,
         create_scenario: |kind| Box::new(single_node::InstallKey::new(kind)),
@@ -122,28 +122,34 @@ pub(crate) const BENCHMARKS: &[Benchmark] = &[
     },
     Benchmark {
         name: "join",
-        metric_labels: &["`join`, request to answer", "to the other node's stream"],
+        metric_labels: &[
+            "`join`, request to response",
+            "`join`, request to the other node's stream",
+        ],
         round_count: 9,
         instance_count: 1,
         create_scenario: |kind| Box::new(joins::Join::new(kind)),
     },
     Benchmark {
         name: "leave",
-        metric_labels: &["`leave`, request to answer", "to the process's exit"],
+        metric_labels: &[
+            "`leave`, request to response",
+            "`leave`, request to process exit",
+        ],
         round_count: 9,
         instance_count: 2,
         create_scenario: |kind| Box::new(shutdown::Leave::new(kind)),
     },
     Benchmark {
         name: "sigint",
-        metric_labels: &["SIGINT to the process's exit"],
+        metric_labels: &["SIGINT to process exit"],
         round_count: 9,
         instance_count: 2,
         create_scenario: |kind| Box::new(shutdown::SignalShutdown::new(kind, Signal::INT)),
     },
     Benchmark {
         name: "sigterm",
-        metric_labels: &["SIGTERM to the process's exit"],
+        metric_labels: &["SIGTERM to process exit"],
         round_count: 9,
         instance_count: 1,
         create_scenario: |kind| Box::new(shutdown::SignalShutdown::new(kind, Signal::TERM)),

@@ -1,4 +1,4 @@
-//! Fuzzes with `decode_harness::config`: `fuzz/run` runs it.
+//! Fuzzes the configuration file parser. Run with `fuzz/run SECONDS config`.
 
 #![no_main]
 

@@ -1,4 +1,4 @@
-//! Fuzzes with `cost_harness::run`: `fuzz/run` runs it.
+//! Fuzzes for inputs that stall the event loop. Run with `fuzz/run SECONDS cost`.
 
 #![no_main]
 

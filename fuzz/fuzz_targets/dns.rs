@@ -1,4 +1,4 @@
-//! Fuzzes with `dns_harness::dns`: `cargo fuzz run dns fuzz/corpus/dns fuzz/seeds/dns`.
+//! Fuzzes the DNS server. Run with `fuzz/run SECONDS dns`.
 
 #![no_main]
 

@@ -1,4 +1,4 @@
-//! Fuzzes with `expression_harness::expression`: `fuzz/run` runs it.
+//! Fuzzes the compilation and matching of regular expressions. Run with `fuzz/run SECONDS expression`.
 
 #![no_main]
 

@@ -1,4 +1,4 @@
-//! Fuzzes with `harness::frame`: `cargo fuzz run frame fuzz/corpus/frame fuzz/seeds/frame`.
+//! Fuzzes incremental MessagePack framing. Run with `fuzz/run SECONDS frame`.
 
 #![no_main]
 

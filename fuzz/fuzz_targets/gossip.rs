@@ -1,4 +1,4 @@
-//! Fuzzes with `gossip_harness::gossip`: `cargo fuzz run gossip fuzz/corpus/gossip fuzz/seeds/gossip`.
+//! Fuzzes a node's gossip layer with arbitrary bytes. Run with `fuzz/run SECONDS gossip`.
 
 #![no_main]
 

@@ -1,4 +1,4 @@
-//! Fuzzes with `http_harness::http`: `cargo fuzz run http fuzz/corpus/http fuzz/seeds/http`.
+//! Fuzzes the HTTP server. Run with `fuzz/run SECONDS http`.
 
 #![no_main]
 

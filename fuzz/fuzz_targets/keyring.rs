@@ -1,4 +1,4 @@
-//! Fuzzes with `gossip_harness::keyring`: `cargo fuzz run keyring fuzz/corpus/keyring fuzz/seeds/keyring`.
+//! Fuzzes the keyring file parser. Run with `fuzz/run SECONDS keyring`.
 
 #![no_main]
 

@@ -1,4 +1,4 @@
-//! Fuzzes with `mdns_harness::mdns`: `cargo fuzz run mdns fuzz/corpus/mdns fuzz/seeds/mdns`.
+//! Fuzzes the multicast DNS querier and responder. Run with `fuzz/run SECONDS mdns`.
 
 #![no_main]
 

@@ -1,4 +1,4 @@
-//! Fuzzes with `node_harness::node`: `fuzz/run` runs it.
+//! Fuzzes a node with sequences of valid messages and API calls. Run with `fuzz/run SECONDS node`.
 
 #![no_main]
 

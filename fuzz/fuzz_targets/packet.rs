@@ -1,4 +1,4 @@
-//! Fuzzes with `decode_harness::packet`: `fuzz/run` runs it.
+//! Fuzzes the gossip packet codec. Run with `fuzz/run SECONDS packet`.
 
 #![no_main]
 

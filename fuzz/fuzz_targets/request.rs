@@ -1,4 +1,4 @@
-//! Fuzzes with `decode_harness::request`: `fuzz/run` runs it.
+//! Fuzzes the RPC codecs. Run with `fuzz/run SECONDS request`.
 
 #![no_main]
 

@@ -1,4 +1,4 @@
-//! Fuzzes with `decode_harness::serf_message`: `fuzz/run` runs it.
+//! Fuzzes the codecs of Serf's gossip messages. Run with `fuzz/run SECONDS serf_message`.
 
 #![no_main]
 

@@ -1,4 +1,4 @@
-//! Fuzzes with `harness::session`: `cargo fuzz run session fuzz/corpus/session fuzz/seeds/session`.
+//! Fuzzes an RPC client session. Run with `fuzz/run SECONDS session`.
 
 #![no_main]
 

@@ -1,4 +1,4 @@
-//! Fuzzes with `gossip_harness::snapshot`: `cargo fuzz run snapshot fuzz/corpus/snapshot fuzz/seeds/snapshot`.
+//! Fuzzes snapshot recovery. Run with `fuzz/run SECONDS snapshot`.
 
 #![no_main]
 

@@ -1,4 +1,4 @@
-//! Fuzzes with `decode_harness::stream`: `fuzz/run` runs it.
+//! Fuzzes the gossip stream codec. Run with `fuzz/run SECONDS stream`.
 
 #![no_main]
 

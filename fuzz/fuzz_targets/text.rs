@@ -1,4 +1,4 @@
-//! Fuzzes with `decode_harness::text`: `fuzz/run` runs it.
+//! Fuzzes the parsers for durations, addresses, filters and encryption keys. Run with `fuzz/run SECONDS text`.
 
 #![no_main]
 

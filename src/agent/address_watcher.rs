@@ -62,7 +62,7 @@ pub(super) struct AddressWatcher {
 }
 
 impl AddressWatcher {
-    /// Starts watching the host's addresses if anything depends on them. `bind` is the gossip bind address.
+    /// Starts watching the host's addresses if anything depends on them. `bind_addr` is the gossip bind address.
     pub(super) fn new(config: &Config, bind_addr: SocketAddr, server: &mut Server<Serf>) -> Self {
         let advertise = config.advertise.as_ref();
         let is_bound_to_interface = config.interface.is_some() && config.bind.is_wildcard();
@@ -70,10 +70,10 @@ impl AddressWatcher {
             Some(advertise) => advertise.is_wildcard(),
             None => is_bound_to_interface || config.bind.is_wildcard(),
         };
-        let name = advertise.filter(|advertise| advertise.is_hostname());
+        let hostname = advertise.filter(|advertise| advertise.is_hostname());
         if !is_bound_to_interface
             && !is_auto_advertised
-            && name.is_none()
+            && hostname.is_none()
             && config.discover.is_none()
         {
             return Self::default();
@@ -84,8 +84,8 @@ impl AddressWatcher {
             .ok()
             .filter(|_| is_bound_to_interface || is_auto_advertised);
         let history = host_addresses.map(|host_addresses| match &config.interface {
-            Some(name) if is_bound_to_interface => {
-                let scope = AddressScope::Interface(name.clone());
+            Some(interface) if is_bound_to_interface => {
+                let scope = AddressScope::Interface(interface.clone());
                 AdvertiseHistory::new(scope, bind_addr.ip(), &host_addresses)
             }
             _ => {
@@ -97,8 +97,8 @@ impl AddressWatcher {
             history,
             is_bound_to_interface,
             is_auto_advertised,
-            advertised_hostname: name.map(|name| AdvertisedHostname {
-                host: name.host.clone(),
+            advertised_hostname: hostname.map(|hostname| AdvertisedHostname {
+                host: hostname.host.clone(),
                 resolver: Resolver::new_resolver(server.waker()),
                 next_resolve_at: now + RESOLVE_INTERVAL,
             }),
@@ -171,8 +171,8 @@ impl AddressWatcher {
         }
     }
 
-    /// Chooses an address from the host's current ones. If it differs from the previous choice, rebinds gossip and
-    /// advertises it, as far as the configuration calls for either.
+    /// Chooses an address from the host's current ones. If it differs from the previous choice, rebinds the gossip
+    /// sockets (with `-iface`) and advertises the new address (unless one is configured).
     fn reselect_address(&mut self, now: Instant, server: &mut Server<Serf>) -> io::Result<()> {
         let Some(history) = &self.history else {
             return Ok(());
@@ -202,12 +202,13 @@ impl AddressWatcher {
 }
 
 impl AdvertisedHostname {
-    /// Resolves the host name when due. Returns a new address if a lookup has completed and its result does not include the
-    /// advertised address.
+    /// Resolves the host name when due. Returns a new address if a lookup has completed and its result does not
+    /// include the advertised address.
     fn poll_new_address(&mut self, now: Instant, server: &Server<Serf>) -> Option<IpAddr> {
         if self.next_resolve_at <= now {
             self.next_resolve_at = now + RESOLVE_INTERVAL;
             if !self.resolver.is_busy() {
+                // Only one lookup runs at a time, so its ID is arbitrary.
                 self.resolver.resolve(0, self.host.clone());
             }
         }

@@ -81,8 +81,8 @@ pub(super) fn interface_addresses(name: &str) -> Result<Vec<Interface>, StartErr
     Ok(matching)
 }
 
-/// Chooses the address to advertise at startup. If the network is not up yet, the node advertises the loopback address until
-/// another address appears.
+/// Chooses the address to advertise at startup. If the network is not up yet, the node advertises the loopback
+/// address until another address appears.
 pub(super) fn choose_advertise_ip() -> Result<IpAddr, StartError> {
     let host_addresses = HostAddresses::query().map_err(StartError::ListAddresses)?;
     if host_addresses.is_offline() {
@@ -214,14 +214,14 @@ impl AdvertiseHistory {
         let mut history_matches =
             entries.filter_map(|(index, entry)| Some((index, find_match(entry)?)));
         let fallback = || {
-            let fallback = candidates.iter().min_by_key(|address| {
+            let best = candidates.iter().min_by_key(|address| {
                 let is_other_interface = self.current.interface != interface_base_name(address);
                 (
                     is_other_interface,
                     preference_key(address, default_interface),
                 )
             });
-            fallback.map(|address| (self.previous.len() + 1, address))
+            best.map(|address| (self.previous.len() + 1, address))
         };
         // Returning to an earlier address discards that entry and all later ones. A new address keeps the whole
         // history.
@@ -323,11 +323,11 @@ const fn prefix_len(address: &Interface) -> u8 {
     }
 }
 
-/// Whether an address belongs to a bridge for local containers or virtual machines, judging by the interface names that Docker,
-/// Podman, Kubernetes, LXC, libvirt, VirtualBox and VMware use.
+/// Whether an address belongs to a bridge for local containers or virtual machines, judging by the interface names
+/// that Docker, Podman, Kubernetes, LXC, libvirt, VirtualBox and VMware use.
 fn is_container_bridge(address: &Interface, default_interface: Option<&str>) -> bool {
     let name = interface_base_name(address);
-    // A network that was created by `docker network create`.
+    // `docker network create` names its bridge `br-` plus the first 12 hex digits of the network ID.
     let is_docker_network = name.strip_prefix("br-").is_some_and(|network_id| {
         network_id.len() == 12 && network_id.bytes().all(|byte| byte.is_ascii_hexdigit())
     });
@@ -491,7 +491,8 @@ mod tests {
     #[test]
     fn advertised_address_tracks_host_changes() {
         const WIRED_AND_WIFI: &str = "eth0 10.1.2.3/24, wlan0 192.168.5.5/24";
-        // Each scenario lists, per step, the host's addresses, its default interface, and the expected advertised address.
+        // Each scenario lists, per step, the host's addresses, its default interface, and the expected advertised
+        // address.
         for (scenario, steps) in [
             (
                 "a VPN takes the default route",

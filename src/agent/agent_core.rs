@@ -30,11 +30,16 @@ use crate::reactor::MulticastPort;
 use crate::serf::Serf;
 use crate::util::log_ring::{Level, level_name};
 
-/// How long a graceful leave may take after a signal (Serf's `gracefulTimeout`), and how long queued handlers may run at shutdown.
+/// How long a graceful leave may take after a signal (Serf's `gracefulTimeout`), and how long queued handlers may run
+/// at shutdown.
 const GRACEFUL_SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(3);
-/// How long user event handlers keep starting at shutdown if the snapshot can save the rest of the queue. The remainder of
-/// [`GRACEFUL_SHUTDOWN_TIMEOUT`] lets the last handlers finish, because a service manager kills them when the agent exits.
-const SAVE_DELAY: Duration = Duration::from_secs(1);
+/// Time from the start of a shutdown until the user events that are still queued are saved in the snapshot. The
+/// remainder of [`GRACEFUL_SHUTDOWN_TIMEOUT`] lets the last handlers finish, because a service manager kills them
+/// when the agent exits.
+const SAVE_UNHANDLED_DELAY: Duration = Duration::from_secs(1);
+/// One reload in progress and one queued. The queued reload reads the latest files, so it covers any further SIGHUPs.
+const PENDING_RELOADS_MAX: u8 = 2;
+
 /// The options that take effect on a reload. Changing any other option requires a restart.
 const RELOADABLE_OPTIONS: [&str; 4] = ["log_level", "event_handlers", "tags", "role"];
 /// Environment variables that are private to the agent, and that handlers do not inherit.
@@ -74,7 +79,7 @@ pub struct AgentCore {
     handlers: Handlers,
     config: Config,
     log: Option<&'static Logger>,
-    /// Number of unfinished reloads: at most one in progress and one queued.
+    /// Number of unfinished reloads, including the one in progress.
     pending_reload_count: u8,
     /// The periodic metrics reporter, or `None` if no collector is configured.
     pub(super) metrics_reporter: Option<MetricsReporter>,
@@ -88,8 +93,8 @@ pub struct AgentCore {
     is_stopping: bool,
     /// The deadline for draining the handler queue at shutdown. Cleared when it expires.
     drain_deadline: Option<Instant>,
-    /// During shutdown: when the queued user events are saved, until that time has passed.
-    save_at: Option<Instant>,
+    /// When to save the queued user events in the snapshot. Set when shutdown begins, and cleared when it expires.
+    save_unhandled_at: Option<Instant>,
     /// How the agent will exit.
     pub(super) exit_reason: ExitReason,
     commands: VecDeque<AgentCommand>,
@@ -185,12 +190,12 @@ impl AgentCore {
             if self.pending_reload_count == 0 {
                 self.commands.push_back(AgentCommand::ReloadConfig);
             }
-            self.pending_reload_count = 2.min(self.pending_reload_count + 1);
+            self.pending_reload_count = PENDING_RELOADS_MAX.min(self.pending_reload_count + 1);
             return;
         }
         if self.is_stopping {
             // A signal during shutdown skips the handlers' grace period.
-            (self.drain_deadline, self.save_at) = (None, None);
+            (self.drain_deadline, self.save_unhandled_at) = (None, None);
         } else if is_graceful && self.leave_deadline.is_none() {
             self.print_status("==> Gracefully shutting down agent...");
             info!("agent: requesting graceful leave from Serf");
@@ -205,14 +210,18 @@ impl AgentCore {
     pub(super) fn start_draining(&mut self, now: Instant) {
         if !std::mem::replace(&mut self.is_stopping, true) {
             self.drain_deadline = Some(now + GRACEFUL_SHUTDOWN_TIMEOUT);
-            self.save_at = Some(now + SAVE_DELAY);
+            self.save_unhandled_at = Some(now + SAVE_UNHANDLED_DELAY);
             self.handlers.start_draining();
         }
     }
 
-    /// Moves the queued user events into the snapshot once their time to start is up. Call it after every event loop iteration.
+    /// During shutdown, moves the user events that are still queued after `SAVE_UNHANDLED_DELAY` into the snapshot,
+    /// so that their handlers run after a restart. Call this after every event loop iteration.
     pub(super) fn save_unhandled(&mut self, now: Instant, node: &mut Node<Serf>) {
-        if !self.is_stopping || self.save_at.is_some() || !node.cluster().can_save_unhandled() {
+        if !self.is_stopping
+            || self.save_unhandled_at.is_some()
+            || !node.cluster().can_save_unhandled()
+        {
             return;
         }
         let events = self.handlers.take_unhandled();
@@ -392,7 +401,7 @@ impl AgentCore {
                 }
                 self.handlers.handle_event(now, event);
             }
-            NodeEvent::Child(job, event) => self.handlers.handle_child(now, job, event),
+            NodeEvent::Child(job_id, event) => self.handlers.handle_child(now, job_id, event),
             NodeEvent::Output(Output::Evicted { reason }) => {
                 error!(
                     "agent: {reason}: restart this agent with a different name (-node=NAME), or stop the other agent"
@@ -441,7 +450,7 @@ impl AgentCore {
             self.stop_abruptly();
         }
         self.drain_deadline.take_if(|deadline| *deadline <= now);
-        self.save_at.take_if(|at| *at <= now);
+        self.save_unhandled_at.take_if(|at| *at <= now);
         self.startup_joins.handle_timeout(now, serf);
         self.handlers.handle_timeout(now);
         #[cfg(feature = "mdns")]
@@ -456,7 +465,7 @@ impl AgentCore {
         [
             self.leave_deadline,
             self.drain_deadline,
-            self.save_at,
+            self.save_unhandled_at,
             self.metrics_reporter
                 .as_ref()
                 .map(|reporter| reporter.next_report_at),
@@ -488,8 +497,8 @@ impl AgentCore {
                         ..child_spec(&event, node.cluster().local())
                     }));
                 }
-                HandlerCommand::Signal(job, signal) => {
-                    return Some(AgentCommand::SignalChild(job, signal));
+                HandlerCommand::Signal(job_id, signal) => {
+                    return Some(AgentCommand::SignalChild(job_id, signal));
                 }
                 HandlerCommand::Respond {
                     query,

@@ -1,10 +1,12 @@
 //! `agent -check`: a dry run of startup that collects all errors instead of stopping at the first.
 //!
-//! The check binds all ports at the same time, as the agent does, and then releases them. It opens the files that the agent
-//! writes, or creates and removes a temporary file next to them. It is stricter than startup in two ways, because Serf
-//! tolerates both: it rejects [options that can never work](Report::tolerated_errors) and event handlers that cannot be run.
+//! The check binds all ports at the same time, as the agent does, and then releases them. It opens the files that the
+//! agent writes, or creates and removes a temporary file next to them. It is stricter than startup in two ways,
+//! because Serf tolerates both: it rejects [options that can never work](Report::tolerated_errors) and event handlers
+//! that cannot be run.
 //!
-//! Many errors depend on the current state of the host and may be gone by the next start; see [`StartError::may_change`].
+//! Many errors depend on the current state of the host and may be gone by the next start; see
+//! [`StartError::may_be_transient`].
 
 use std::io;
 use std::net::{Ipv4Addr, SocketAddr};
@@ -96,10 +98,10 @@ impl ConfigReport {
         let local_addr = local_addr.or_else(|| (!should_bind).then_some(placeholder_addr));
         if let Some(local_addr) = local_addr {
             let tags = tags.unwrap_or_default();
-            let serf_settings =
+            let node_config =
                 serf_config::build_serf_config(config, keyring.flatten(), tags, local_addr);
-            if let Some(serf_settings) = self.record_error(serf_settings) {
-                let result = Serf::new(Instant::now(), serf_settings, system_random());
+            if let Some(node_config) = self.record_error(node_config) {
+                let result = Serf::new(Instant::now(), node_config, system_random());
                 self.record_error(result);
             }
         }
@@ -211,12 +213,12 @@ impl ConfigReport {
             self.errors
                 .push(StartError::JoinUnreachable { failures, source });
         }
-        if let Some(attempts) = config.retry_max_attempts
-            && let Some((reason, _)) = describe_if_all_unreachable(&config.retry_join, config)
+        if let Some(retries_max) = config.retry_max_attempts
+            && let Some((failures, _)) = describe_if_all_unreachable(&config.retry_join, config)
         {
-            let attempts = attempts.saturating_add(1);
+            let attempts = retries_max.saturating_add(1);
             self.warnings.push(format!(
-                "retry_join: no address is reachable ({reason}); the agent would exit after {attempts} attempts (retry_max_attempts)"
+                "retry_join: no address is reachable ({failures}); the agent would exit after {attempts} attempts (retry_max_attempts)"
             ));
         }
     }
@@ -234,7 +236,7 @@ impl ConfigReport {
             let in_use_kinds = [io::ErrorKind::AddrInUse, io::ErrorKind::AlreadyExists];
             error
                 .io_kind()
-                .is_some_and(|cause| in_use_kinds.contains(&cause))
+                .is_some_and(|kind| in_use_kinds.contains(&kind))
         };
         let options = Options {
             connect_timeout: CONNECT_TIMEOUT,

@@ -49,8 +49,8 @@ use crate::util::log_ring::{Level, parse_level};
 
 /// Environment variable for the RPC auth token. It is not passed on to event handlers.
 pub const RPC_AUTH_ENV: &str = "SERFLING_RPC_AUTH";
-/// Environment variable from which the CLI reads the auth token. The agent uses it as a fallback, because a user who sets it
-/// expects authentication. It is passed on to event handlers, so that they can run CLI commands.
+/// Environment variable from which the CLI reads the auth token. The agent uses it as a fallback, because a user who
+/// sets it expects authentication. It is passed on to event handlers, so that they can run CLI commands.
 pub const CLIENT_AUTH_ENV: &str = "SERF_RPC_AUTH";
 /// The longest node name that [`Config::validate_node_names`] allows, in bytes.
 const NODE_NAME_BYTES_MAX: usize = 128;
@@ -59,6 +59,9 @@ const NODE_NAME_BYTES_MAX: usize = 128;
 const CLAMPED_DURATION_MIN: Duration = Duration::from_secs(1);
 /// The shortest positive duration. It is substituted for negative durations, which Serf accepts.
 const DURATION_MIN: Duration = Duration::from_nanos(1);
+
+/// The standard statsd port, which statsite uses too.
+const DEFAULT_STATSD_PORT: u16 = 8125;
 
 /// The protocol used to send metrics to a collector.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -84,8 +87,8 @@ impl CollectorProtocol {
 pub struct ConfigReport {
     /// Errors that prevent startup, in the order of files and options.
     pub errors: Vec<StartError>,
-    /// Options that can never work, but that do not prevent Serf from starting. The agent logs them as warnings and starts
-    /// too; `-check` reports them as errors.
+    /// Options that can never work, but that do not prevent Serf from starting. The agent logs them as warnings and
+    /// starts too; `-check` reports them as errors.
     pub tolerated_errors: Vec<StartError>,
     /// Settings that are unusual but work.
     pub warnings: Vec<String>,
@@ -120,8 +123,8 @@ impl ConfigReport {
 }
 
 impl Config {
-    /// Loads the configuration like [`load_with_report`](Self::load_with_report), but fails on the first error. Also returns any
-    /// warnings.
+    /// Loads the configuration like [`load_with_report`](Self::load_with_report), but fails on the first error. Also
+    /// returns any warnings.
     ///
     /// # Errors
     ///
@@ -165,7 +168,7 @@ impl Config {
         merged.set_scalar("node_name", host_name());
         merged.merge(explicit_settings);
         clamp_values(&mut merged, &mut report);
-        let mut config = Self::of(merged, &defaults, &mut report);
+        let mut config = Self::from_settings(merged, &defaults, &mut report);
         config.derive_fields(&mut report);
         config.validate(&mut report);
         config.check_timing(&mut report);
@@ -175,10 +178,10 @@ impl Config {
 
     /// Returns the protocol timing: the profile's values, overridden by the individual timing options.
     pub fn timing(&self) -> Timing {
-        let profile = self.profile.timing();
+        let profile_timing = self.profile.timing();
         // Serf accepts any value for this option, so it is clamped instead of rejected.
         let reconnect_interval = if self.reconnect_interval.is_zero() {
-            profile.reconnect_interval
+            profile_timing.reconnect_interval
         } else {
             self.reconnect_interval
                 .clamp(TIMING_DURATION_MIN, TIMING_DURATION_MAX)
@@ -193,7 +196,7 @@ impl Config {
             retransmit_mult: self.retransmit_mult,
             push_pull_interval: self.push_pull_interval,
             reconnect_interval,
-            ..profile
+            ..profile_timing
         }
     }
 
@@ -218,6 +221,7 @@ impl Config {
             self.gossip_interval = profile_timing.gossip_interval;
             self.push_pull_interval = profile_timing.push_pull_interval;
         } else if timing.gossip_interval > timing.suspicion_min(1) {
+            // The suspicion timeout grows with the cluster size, so a cluster of one node has the shortest.
             let (interval, timeout) = (timing.gossip_interval, timing.suspicion_min(1));
             report.reject(
                 "gossip_interval",
@@ -259,8 +263,7 @@ impl Config {
             (CollectorProtocol::Statsite, &self.statsite_addr),
         ] {
             let address = address.as_ref();
-            // 8125 is the standard statsd port.
-            let address = address.map(|text| HostPort::parse(text, 8125));
+            let address = address.map(|text| HostPort::parse(text, DEFAULT_STATSD_PORT));
             match address.transpose() {
                 Ok(address) => self
                     .collectors

@@ -54,8 +54,8 @@ const SIGPWR: i32 = rustix::process::Signal::POWER.as_raw();
 #[cfg(target_os = "linux")]
 const REAL_TIME_SIGNALS: std::ops::RangeInclusive<i32> = 35..=64;
 
-/// Minimum file descriptor limit. With fewer descriptors, the agent could not open its sockets and files and still serve
-/// clients.
+/// Minimum file descriptor limit. With fewer descriptors, the agent could not open its sockets and files and still
+/// serve clients.
 pub(super) const FD_LIMIT_MIN: u64 = 32;
 
 /// Runs the agent until it exits.
@@ -81,19 +81,25 @@ pub fn run(
     for warning in flag_warnings.iter().chain(&warnings) {
         warn!("agent: {warning}");
     }
-    let (port, serf, is_encrypted) = serf_config::prepare_node(&mut config)?;
+    let (gossip_port, node_config, is_encrypted) = serf_config::prepare_node(&mut config)?;
     let key_hasher = RandomState::new();
     config.discard_encrypt_key(&key_hasher);
-    let bind_addr = port.local_addr();
+    let bind_addr = gossip_port.local_addr();
     #[cfg(feature = "mdns")]
-    let advertise_addr = serf.advertise;
+    let advertise_addr = node_config.advertise;
     let after_leave = if config.rejoin_after_leave {
         AfterLeave::Rejoin
     } else {
         AfterLeave::StayAway
     };
     let (rpc_settings, log_ring) = (rpc_config(&config), Arc::clone(&log.ring));
-    let server = Server::serf_with_port(port, serf, after_leave, rpc_settings, log_ring);
+    let server = Server::serf_with_port(
+        gossip_port,
+        node_config,
+        after_leave,
+        rpc_settings,
+        log_ring,
+    );
     let mut server = server?;
     server.node_mut().owner_stats_mut().process = Some(metrics::process_stats_source(log, &config));
     let mut agent_core = AgentCore::new(Instant::now(), config.clone(), server.node_mut());
@@ -210,12 +216,16 @@ pub(super) fn rpc_config(config: &Config) -> rpc::Config {
 pub(super) fn listen_addresses(
     config: &Config,
 ) -> impl Iterator<Item = (Service, &'static str, RpcAddr)> {
-    let tcp = |address: &Option<HostPort>| address.clone().map(RpcAddr::Tcp);
+    let to_tcp_addr = |address: &Option<HostPort>| address.clone().map(RpcAddr::Tcp);
     let listeners = [
         (Service::Rpc, "rpc-addr", config.rpc_addr.clone()),
         (Service::Http, "http-addr", config.http_addr.clone()),
-        (Service::Metrics, "metrics-addr", tcp(&config.metrics_addr)),
-        (Service::Dns, "dns-addr", tcp(&config.dns_addr)),
+        (
+            Service::Metrics,
+            "metrics-addr",
+            to_tcp_addr(&config.metrics_addr),
+        ),
+        (Service::Dns, "dns-addr", to_tcp_addr(&config.dns_addr)),
     ];
     listeners
         .into_iter()
@@ -319,9 +329,9 @@ impl Daemon {
             if server.is_stopped() {
                 break;
             }
-            let deadline = self.agent_core.poll_timeout().into_iter();
-            let deadline = deadline.chain(self.address_watcher.poll_timeout());
-            let deadline = deadline.chain(log.poll_timeout()).min();
+            let deadlines = self.agent_core.poll_timeout().into_iter();
+            let deadlines = deadlines.chain(self.address_watcher.poll_timeout());
+            let deadline = deadlines.chain(log.poll_timeout()).min();
             match server
                 .turn(deadline.map(|deadline| deadline.saturating_duration_since(Instant::now())))
             {
@@ -381,8 +391,9 @@ impl Daemon {
                 Some(AgentCommand::ReloadConfig) => {
                     let (flags, config_paths) = self.config_sources.clone();
                     let key_hasher = self.key_hasher.clone();
-                    self.config_loader.start(move |thread| {
-                        thread?;
+                    self.config_loader.start(move |spawn_result| {
+                        // Fail the reload if the helper thread could not be spawned.
+                        spawn_result?;
                         let (mut config, warnings) =
                             Config::load(flags, &config_paths, PipePolicy::Reject)?;
                         for warning in warnings {
@@ -403,8 +414,8 @@ impl Daemon {
     }
 }
 
-/// Makes the process survive signals that it does not use. The signals are caught rather than ignored, because child processes
-/// would inherit an ignored disposition.
+/// Makes the process survive signals that it does not use. The signals are caught rather than ignored, because child
+/// processes would inherit an ignored disposition.
 pub(super) fn catch_unused_signals() -> io::Result<()> {
     let unused_flag = Arc::new(AtomicBool::new(false));
     for signal in DISCARDED_SIGNALS {

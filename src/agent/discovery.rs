@@ -34,9 +34,9 @@ const JOINS_PER_ROUND_MAX: usize = 16;
 /// Why no interface can be used for multicast DNS.
 #[derive(Debug, thiserror::Error)]
 pub enum MulticastError {
-    #[error("cannot use multicast DNS on interface {select_interface}: {source}")]
+    #[error("cannot use multicast DNS on interface {interface}: {source}")]
     Open {
-        select_interface: String,
+        interface: String,
         source: io::Error,
     },
     #[error("{0}; choose a network interface with -mdns-iface or -iface")]
@@ -55,6 +55,7 @@ pub(super) struct Discovery {
     pub(super) mdns: Mdns,
     /// The interface and address in use, or `None` while no usable interface exists.
     binding: Option<InterfaceBinding>,
+    /// Whether joins replay past user events (`-replay`).
     replay: bool,
     /// The joins in progress, with their addresses.
     pending_joins: HashMap<OperationId, Vec<SocketAddr>>,
@@ -74,15 +75,15 @@ impl Discovery {
             return Ok(None);
         }
         let mdns = new_mdns(config, advertise_addr)?;
-        let select_interface = select_interface(config, bind_ip, advertise_addr)?;
-        let port = open_multicast_port(&select_interface)?;
+        let interface = select_interface(config, bind_ip, advertise_addr)?;
+        let port = open_multicast_port(&interface)?;
         info!(
             "agent: Starting mDNS listener on interface {}",
-            select_interface.name
+            interface.name
         );
         let discovery = Self {
             mdns,
-            binding: Some((select_interface, advertise_addr)),
+            binding: Some((interface, advertise_addr)),
             replay: config.replay_on_join,
             pending_joins: HashMap::new(),
         };
@@ -116,6 +117,7 @@ impl Discovery {
         }
     }
 
+    /// Selects an interface and opens its multicast sockets. Resets the mDNS state if the binding has changed.
     fn rebind(
         &mut self,
         config: &Config,
@@ -202,13 +204,10 @@ fn new_mdns(config: &Config, advertise_addr: SocketAddr) -> Result<Mdns, StartEr
     .map_err(StartError::Mdns)
 }
 
-fn open_multicast_port(select_interface: &MulticastInterface) -> Result<MulticastPort, StartError> {
-    MulticastPort::open(select_interface).map_err(|source| {
-        let select_interface = select_interface.name.clone();
-        StartError::Multicast(MulticastError::Open {
-            select_interface,
-            source,
-        })
+fn open_multicast_port(interface: &MulticastInterface) -> Result<MulticastPort, StartError> {
+    MulticastPort::open(interface).map_err(|source| {
+        let interface = interface.name.clone();
+        StartError::Multicast(MulticastError::Open { interface, source })
     })
 }
 
@@ -229,8 +228,8 @@ fn infer_interface_name(
         .map_err(|error| StartError::Multicast(MulticastError::ListInterfaces(error)))?;
     interfaces
         .into_iter()
-        .find(|select_interface| select_interface.ip() == addr)
-        .map(|select_interface| select_interface.name)
+        .find(|interface| interface.ip() == addr)
+        .map(|interface| interface.name)
         .ok_or(StartError::Multicast(MulticastError::NoInterface(addr)))
 }
 
@@ -252,31 +251,27 @@ fn select_interface(
         .cloned()
         .map_or_else(|| infer_interface_name(bind_ip, advertise_addr), Ok)?;
     let addresses = interface_addresses(&name)?;
-    let index = addresses
+    let index = addresses.iter().find_map(|interface| interface.index);
+    let mut ipv4_addrs = addresses
         .iter()
-        .find_map(|select_interface| select_interface.index);
-    let mut ipv4_addrs =
-        addresses
-            .iter()
-            .filter_map(|select_interface| match select_interface.ip() {
-                IpAddr::V4(addr) => Some(addr),
-                IpAddr::V6(_) => None,
-            });
+        .filter_map(|interface| match interface.ip() {
+            IpAddr::V4(addr) => Some(addr),
+            IpAddr::V6(_) => None,
+        });
     // IPv6 multicast does not work on the loopback interface.
-    let is_usable_ipv6 = |select_interface: &if_addrs::Interface| {
-        select_interface.ip().is_ipv6() && !select_interface.is_loopback()
-    };
-    let select_interface = MulticastInterface {
+    let is_usable_ipv6 =
+        |interface: &if_addrs::Interface| interface.ip().is_ipv6() && !interface.is_loopback();
+    let interface = MulticastInterface {
         name,
         index: index.unwrap_or_default(),
         ipv4_addr: ipv4_addrs.next().filter(|_| !config.mdns_disable_ipv4),
         use_ipv6: addresses.iter().any(is_usable_ipv6) && !config.mdns_disable_ipv6,
     };
-    if select_interface.ipv4_addr.is_none() && !select_interface.use_ipv6 {
+    if interface.ipv4_addr.is_none() && !interface.use_ipv6 {
         return Err(StartError::Interface {
-            name: select_interface.name,
+            name: interface.name,
             error: InterfaceError::IpVersionDisabled,
         });
     }
-    Ok(select_interface)
+    Ok(interface)
 }

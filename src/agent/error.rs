@@ -17,8 +17,9 @@ use crate::util::address::HostPort;
 
 /// An error that prevents the agent from starting, or makes it exit.
 ///
-/// An I/O error in a variant's source chain means that the failure [depends on the host](Self::may_change). An I/O error in a
-/// field named `error` is only displayed.
+/// An error whose source chain contains an I/O error counts as [possibly transient](Self::may_be_transient). Variants
+/// that must not count as transient store their cause in a field named `error`, which `thiserror` does not treat as a
+/// source.
 #[derive(Debug, thiserror::Error)]
 pub enum StartError {
     #[error("cannot read {}: {error}{advice}", .path.display())]
@@ -139,7 +140,7 @@ impl StartError {
         chain.find_map(|error| error.downcast_ref().map(io::Error::kind))
     }
 
-    /// Returns the address flag if the error is that its address is in use.
+    /// If a listen address is already in use, returns the flag that sets that address, such as `rpc-addr`.
     pub fn taken_flag(&self) -> Option<&'static str> {
         match self {
             Self::Listen { flag, .. } if self.io_kind() == Some(io::ErrorKind::AddrInUse) => {
@@ -149,7 +150,8 @@ impl StartError {
         }
     }
 
-    /// Whether the error depends on the current state of the host rather than on the configuration, and so may be transient.
+    /// Whether the error depends on the current state of the host rather than on the configuration, and so may be
+    /// transient.
     pub fn may_change(&self) -> bool {
         match self {
             Self::Interface { .. } | Self::NoPrivateAddress { .. } | Self::DescriptorLimit(_) => {

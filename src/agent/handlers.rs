@@ -1,19 +1,19 @@
-//! Schedules event handlers, the shell commands that run for events and queries. This core is sans-I/O: it starts no processes
-//! and reads no clock.
+//! Schedules event handlers, the shell commands that run for events and queries. This core is sans-I/O: it starts no
+//! processes and reads no clock.
 //!
-//! As in Serf, commands run one at a time: event by event, and for each event in the order of the configuration. A command
-//! counts as finished when it has exited and its output is closed; background jobs that keep the output open are waited for only
-//! briefly. Unlike in Serf, a slow command does not cause indefinite head-of-line blocking:
+//! As in Serf, commands run one at a time: event by event, and for each event in the order of the configuration. A
+//! command counts as finished when it has exited and its output is closed; background jobs that keep the output open
+//! are waited for only briefly. Unlike in Serf, a slow command does not cause indefinite head-of-line blocking:
 //!
 //! - After `max_delay`, other handlers run concurrently with the slow command.
 //! - A query handler starts shortly before the query's deadline, even if another command is still running.
 //!
-//! Invariants: a command never runs concurrently with itself for user and member events, and receives those events in order. The
-//! same holds for all handlers of queries with one name. Streams receive an event before the handlers do, and never wait for
-//! handlers.
+//! Invariants: a command never runs concurrently with itself for user and member events, and receives those events in
+//! order. The same holds for all handlers of queries with one name. Streams receive an event before the handlers do,
+//! and never wait for handlers.
 //!
-//! [`Handlers::poll_command`] returns the processes to start and signal, and the owner passes in their output and exit status.
-//! The output of a successful query handler is the query's response.
+//! [`HandlerScheduler::poll_command`] returns the processes to start and signal, and the owner passes in their output and
+//! exit status. The output of a successful query handler is the query's response.
 //!
 //! Source: hashicorp/serf, `cmd/serf/command/agent/event_handler.go` and `invoke.go`.
 
@@ -42,15 +42,17 @@ use crate::util::log_batch::LogBatch;
 
 /// A command that runs longer than this is logged as slow (Serf's `warnSlow`).
 const SLOW_THRESHOLD: Duration = Duration::from_secs(1);
-/// How long the next command waits for a command's output to close after its exit. Most background jobs finish by then, so handlers
-/// see no difference from Serf.
+/// How long the next command waits for a command's output to close after its exit. Most background jobs finish by
+/// then, so handlers see no difference from Serf.
 const BACKGROUND_WAIT: Duration = Duration::from_millis(1500);
-/// A query stops waiting for other commands this long before its deadline, or halfway there if that is later.
+/// How long before its deadline a query stops waiting for other commands. The margin is capped at half of the
+/// remaining time.
 const QUERY_START_MARGIN: Duration = Duration::from_secs(2);
-/// The response to a query is sent this long before the deadline, or when a quarter of the time is left.
+/// How long before a query's deadline the response is sent if background jobs still keep the output open. The margin
+/// is capped at a quarter of the remaining time.
 const RESPONSE_MARGIN: Duration = Duration::from_millis(500);
 /// This many bytes of a failed command's output are logged with the failure.
-const LOGGED_BYTES_MAX: usize = 512;
+const LOGGED_OUTPUT_BYTES_MAX: usize = 512;
 /// Time between SIGTERM and SIGKILL.
 const KILL_GRACE_PERIOD: Duration = Duration::from_secs(5);
 /// Maximum number of queued events and queries. Beyond this limit, the oldest are dropped.
@@ -68,7 +70,7 @@ pub enum HandlerCommand {
         /// The event that it handles.
         event: Arc<Event>,
     },
-    /// Send a signal to a command and all processes that it started.
+    /// Send a signal to a command and all processes that it started. Holds the job ID and the signal number.
     Signal(u64, i32),
     /// Respond to a query with the output of its handler.
     Respond {
@@ -90,7 +92,7 @@ pub struct Handlers {
     max_delay: Duration,
     /// Maximum run time of a command; `None` for no limit.
     timeout: Option<Duration>,
-    /// In the order of the configuration.
+    /// The configured handlers, in configuration order.
     scripts: Vec<EventScript>,
     /// User and member events.
     events: Queue,
@@ -98,7 +100,8 @@ pub struct Handlers {
     /// Limits the bytes in both queues.
     memory: MemoryBudget,
     next_sequence: u64,
-    /// The sequence number of the latest event whose handlers have started. Commands for earlier events have been overtaken.
+    /// The sequence number of the latest event whose handlers have started. A command for an earlier event is part of
+    /// a slow handler's backlog, and does not block other handlers.
     latest_started_sequence: u64,
     /// The ID of the job that the next command waits for, and the deadline of that wait.
     blocking_job: Option<(u64, Instant)>,
@@ -107,7 +110,7 @@ pub struct Handlers {
     jobs: BTreeMap<u64, Job>,
     outcomes: PendingOutcomes,
     next_job_id: u64,
-    /// Shutdown waits for the jobs from this ID on.
+    /// The lowest job ID that shutdown waits for. `None` until shutdown begins.
     first_draining_job: Option<u64>,
     counters: HandlerStats,
     /// Number of events that the full queue has dropped since the last log line.
@@ -118,8 +121,8 @@ pub struct Handlers {
 }
 
 impl Handlers {
-    /// Creates the configured handlers. Other handlers wait at most `max_delay` for a running command, which is killed after
-    /// `timeout`.
+    /// Creates the configured handlers. Other handlers wait at most `max_delay` for a running command, which is
+    /// killed after `timeout`.
     pub fn new(scripts: &[EventScript], max_delay: Duration, timeout: Option<Duration>) -> Self {
         Self {
             max_delay,
@@ -153,15 +156,15 @@ impl Handlers {
         self.first_draining_job = Some(self.next_job_id);
     }
 
-    /// Whether no event is queued, and the commands that were started during shutdown have exited. Earlier commands may outlive
-    /// the agent, as in Serf.
+    /// Whether no event is queued, and the commands that were started during shutdown have exited. Earlier commands
+    /// may outlive the agent, as in Serf.
     pub(super) fn is_drained(&self) -> bool {
         let mut jobs = self.jobs.range(self.first_draining_job.unwrap_or(0)..);
         self.stats().queued == 0 && !jobs.any(|(_, job)| job.running().is_some())
     }
 
-    /// Removes the queued user events, so that the next run of the agent can [restore](Self::restore) them. Shutdown then waits for
-    /// all running commands, because the restored events must not overtake them.
+    /// Removes the queued user events, so that the next run of the agent can [restore](Self::restore) them. Shutdown
+    /// then waits for all running commands, because the restored events must not overtake them.
     pub(super) fn take_unhandled(&mut self) -> Vec<UnhandledEvent> {
         let events = self.events.take_user_events();
         if !events.is_empty() {
@@ -201,8 +204,8 @@ impl Handlers {
         self.enqueue(now, event, Vec::new());
     }
 
-    /// Queues an event for the matching commands, except those whose IDs are in `started`.
-    fn enqueue(&mut self, now: Instant, event: Event, started: Vec<u32>) {
+    /// Queues an event for the matching commands, except those that started before a restart (`started_ids`).
+    fn enqueue(&mut self, now: Instant, event: Event, started_ids: Vec<u32>) {
         if !self.matches(&event) {
             return;
         }
@@ -215,11 +218,13 @@ impl Handlers {
             self.outcomes.register(query.id, matching.len());
         }
         self.queue_for(&event)
-            .push(sequence, event, commands, started);
+            .push(sequence, event, commands, started_ids);
         while self.queued() > QUEUE_MAX || self.queued_bytes() > self.memory.handler_queue_bytes() {
             let queues = [&mut self.events, &mut self.queries].into_iter();
-            let oldest = queues.min_by_key(|queue| queue.oldest_sequence().unwrap_or(u64::MAX));
-            if let Some(Event::Query(query)) = oldest.and_then(Queue::drop_oldest).as_deref() {
+            let oldest_queue =
+                queues.min_by_key(|queue| queue.oldest_sequence().unwrap_or(u64::MAX));
+            if let Some(Event::Query(query)) = oldest_queue.and_then(Queue::drop_oldest).as_deref()
+            {
                 let outcome = self.outcomes.discard(query.id);
                 self.commands
                     .push_back(HandlerCommand::Outcome(query.id, outcome));
@@ -248,12 +253,12 @@ impl Handlers {
     /// Starts all commands that need not wait any longer.
     fn start_ready(&mut self, now: Instant) {
         while self.queued() > 0 {
-            self.expire_wait(now);
+            self.expire_blocking_job(now);
             let jobs = &self.jobs;
-            let is_busy = |command: &str, event: &Event| is_busy(jobs, command, event);
-            let query = self.queries.peek(&self.scripts, is_busy);
+            let is_command_busy = |command: &str, event: &Event| is_busy(jobs, command, event);
+            let query_candidate = self.queries.peek(&self.scripts, is_command_busy);
             if self.blocking_job.is_some() {
-                let Some(query) = query else { break };
+                let Some(query) = query_candidate else { break };
                 let start_at = query_start_time(now, &query.event);
                 let start_at = self.query_start_at.map_or(start_at, |at| at.min(start_at));
                 if now < start_at {
@@ -263,13 +268,13 @@ impl Handlers {
                 self.start(now, query);
                 continue;
             }
-            let event = self.events.peek(&self.scripts, is_busy);
-            let candidates = event.into_iter().chain(query);
+            let event_candidate = self.events.peek(&self.scripts, is_command_busy);
+            let candidates = event_candidate.into_iter().chain(query_candidate);
             let Some(next) = candidates.min_by_key(|candidate| candidate.sequence) else {
                 break;
             };
-            // A handler that has been overtaken works through its backlog without blocking, or it would delay the other handlers
-            // again with every run.
+            // Only a command for the newest event blocks other handlers. Otherwise, a slow handler that is working
+            // through its backlog would delay them again with every run.
             if next.sequence >= self.latest_started_sequence {
                 self.latest_started_sequence = next.sequence;
                 self.blocking_job = Some((self.next_job_id, now + self.max_delay));
@@ -280,7 +285,7 @@ impl Handlers {
     }
 
     /// Stops waiting for the blocking job once its deadline has passed.
-    fn expire_wait(&mut self, now: Instant) {
+    fn expire_blocking_job(&mut self, now: Instant) {
         if let Some((job_id, _)) = self.blocking_job.take_if(|(_, deadline)| *deadline <= now)
             && let Some(job) = self.jobs.get(&job_id)
             && let Some(run) = job.running()
@@ -293,6 +298,7 @@ impl Handlers {
         }
     }
 
+    /// Removes a command from its queue, creates its job and asks the owner to launch the process.
     fn start(&mut self, now: Instant, candidate: Candidate) {
         self.queue_for(&candidate.event).mark_started(&candidate);
         let Candidate { command, event, .. } = candidate;
@@ -326,23 +332,25 @@ impl Handlers {
         self.jobs.insert(job_id, Job { command, run });
     }
 
-    /// How long to wait for the background jobs that a command has left. The time halves with each earlier run of the same command whose
-    /// background jobs are still alive, so a handler that starts a daemon for every event soon stops delaying the queue.
+    /// How long to wait for the background jobs that a command has left. The time halves with each earlier run of the
+    /// same command whose background jobs are still alive, so a handler that starts a daemon for every event soon
+    /// stops delaying the queue.
     fn background_wait(&self, job_id: u64, command: &str) -> Duration {
         let other_jobs = self.jobs.iter().filter(|(other, _)| **other != job_id);
         let lingering =
             other_jobs.filter(|(_, job)| *job.command == *command && job.running().is_none());
+        // Cap the shift so that the `u32` divisor cannot overflow.
         BACKGROUND_WAIT / (1 << lingering.count().min(31))
     }
 
     /// Handles an event from a command's process.
-    pub fn handle_child(&mut self, now: Instant, job: u64, event: ChildEvent) {
-        let run = self.jobs.get_mut(&job).and_then(|job| job.run.as_mut());
+    pub fn handle_child(&mut self, now: Instant, job_id: u64, event: ChildEvent) {
+        let run = self.jobs.get_mut(&job_id).and_then(|job| job.run.as_mut());
         match (event, run) {
             (ChildEvent::Stdout(bytes), Some(run)) => run.output.extend(&bytes),
             (ChildEvent::Stderr(bytes), Some(run)) => run.stderr.extend(&bytes),
-            (ChildEvent::Exited(result), _) => self.handle_exit(now, job, result),
-            (ChildEvent::Closed, _) => self.handle_output_closed(now, job),
+            (ChildEvent::Exited(result), _) => self.handle_exit(now, job_id, result),
+            (ChildEvent::Closed, _) => self.handle_output_closed(now, job_id),
             _ => {}
         }
     }
@@ -387,7 +395,9 @@ impl Handlers {
             let wait = self.background_wait(job_id, &command);
             self.blocking_job = Some((job_id, deadline.min(now + wait)));
         }
-        // The event queue is not scanned while a job is blocking, so no event was skipped because of that job.
+        // The command is no longer busy, so rescan the entries that were skipped because of it. This is unnecessary
+        // for the blocking job of a user or member event, because the event queue is not scanned while a job is
+        // blocking.
         if blocking_job.is_none() || matches!(*event, Event::Query(_)) {
             self.queue_for(&event).reset_scan();
         }
@@ -447,12 +457,12 @@ impl Handlers {
                 payload,
             });
         }
-        // After the response, because the sender stops listening once it has all outcomes.
+        // Emit the outcome after the response, because the sender stops listening once it has all outcomes.
         self.commands.extend(outcome);
     }
 
-    /// Adds the result of an exited handler to the outcome of its query, at most once. Returns the command that reports the
-    /// outcome if this was the last handler.
+    /// Adds the result of an exited handler to the outcome of its query, at most once. Returns the command that
+    /// reports the outcome if this was the last handler.
     fn record_outcome(&mut self, job_id: u64) -> Option<HandlerCommand> {
         let run = self.jobs.get_mut(&job_id)?.run.as_mut()?;
         let (Event::Query(query), Some(result)) = (&*run.event, &run.result) else {
@@ -461,8 +471,8 @@ impl Handlers {
         if std::mem::replace(&mut run.is_recorded, true) {
             return None;
         }
-        let has_stderr = result.is_err() && !run.stderr.bytes.is_empty();
-        let tail = if has_stderr {
+        let should_report_stderr = result.is_err() && !run.stderr.bytes.is_empty();
+        let tail = if should_report_stderr {
             &mut run.stderr
         } else {
             &mut run.output
@@ -473,7 +483,8 @@ impl Handlers {
         Some(HandlerCommand::Outcome(query.id, combined))
     }
 
-    /// Whether an earlier handler of the same event has succeeded with output, and will respond once that output is complete.
+    /// Whether an earlier handler of the same event has succeeded with output, and will respond once that output is
+    /// complete.
     fn has_earlier_responder(&self, job_id: u64, event: &Arc<Event>) -> bool {
         let earlier = self.jobs.range(..job_id);
         earlier.filter_map(|(_, job)| job.run.as_ref()).any(|run| {
@@ -572,10 +583,10 @@ fn log_drops(count: u64) {
 /// Formats the tail of a command's output as the suffix of a log line.
 fn format_output_excerpt(output: &[u8]) -> String {
     let output = output.trim_ascii_end();
-    let last = output.len().saturating_sub(LOGGED_BYTES_MAX);
-    match output.get(last..) {
+    let tail_start = output.len().saturating_sub(LOGGED_OUTPUT_BYTES_MAX);
+    match output.get(tail_start..) {
         None | Some([]) => String::new(),
-        Some(last) => format!(": {}", String::from_utf8_lossy(last)),
+        Some(tail) => format!(": {}", String::from_utf8_lossy(tail)),
     }
 }
 

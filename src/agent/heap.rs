@@ -22,8 +22,8 @@ const TRIM_BYTES_MIN: usize = 1024 * 1024;
 pub(super) struct HeapTrimmer {
     /// The earliest time of the next check.
     next_check_at: Instant,
-    /// The lowest overhead since the last trim, in bytes. This baseline consists of code and of free memory that cannot be
-    /// returned.
+    /// The lowest overhead since the last trim, in bytes. This baseline consists of code and of free memory that
+    /// cannot be returned.
     baseline_overhead_bytes: usize,
 }
 
@@ -65,8 +65,8 @@ fn unallocated_resident_bytes() -> Option<usize> {
     resident_bytes().map(|resident| overhead_bytes(resident as u64, allocated_bytes()))
 }
 
-/// Subtracts the allocated bytes from the resident bytes. glibc counts allocations modulo 4 GiB, so the result is modulo 4 GiB
-/// too.
+/// Subtracts the allocated bytes from the resident bytes. glibc counts allocations modulo 4 GiB, so the result is
+/// modulo 4 GiB too.
 const fn overhead_bytes(resident: u64, allocated: u32) -> usize {
     (resident.saturating_sub(allocated as u64) % (1 << u32::BITS)) as usize
 }

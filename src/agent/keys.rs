@@ -121,8 +121,8 @@ fn read_keyring(path: &Path) -> Result<Keyring, StartError> {
                     .to_owned()
             }
             io::ErrorKind::PermissionDenied => {
-                let command = chown_hint(path).unwrap_or_default();
-                format!("; the agent's user needs read and write permission{command}")
+                let hint = chown_hint(path).unwrap_or_default();
+                format!("; the agent's user needs read and write permission{hint}")
             }
             _ => String::new(),
         };

@@ -38,6 +38,9 @@ const STARTUP_LINES_MAX: usize = 1024;
 const DRAIN_TIMEOUT: Duration = Duration::from_secs(1);
 /// Maximum line length in bytes. Longer lines are truncated.
 const LINE_BYTES_MAX: usize = 8 * 1024;
+/// Initial capacity of a line, which is enough for most lines to avoid reallocation.
+const TYPICAL_LINE_BYTES: usize = 160;
+
 /// The suffix of a truncated line.
 const TRUNCATION_SUFFIX: &str = " [cut]";
 
@@ -341,7 +344,7 @@ fn format_drop_notice(is_json: bool, dropped_count: u64) -> String {
 fn format_line(now: &ZonedDateTime, level: Level, message: &fmt::Arguments<'_>) -> String {
     let (year, month, day) = (now.year(), now.month(), now.day());
     let (hour, minute, second) = (now.hour(), now.minute(), now.second());
-    let mut log_line = String::with_capacity(160);
+    let mut log_line = String::with_capacity(TYPICAL_LINE_BYTES);
     // Format the time by hand, because `strftime` would dominate the cost. This is a hot path: every received
     // message is logged, even if only for monitors.
     let _ = write!(
@@ -376,8 +379,8 @@ fn format_for_stdout(
         return format!("    {line}\n");
     }
     let mut object = json_record(now, level, strip_time_and_level(line));
-    if let (Some(client), Some(object)) = (client_id, object.as_object_mut()) {
-        object.insert(CLIENT_KEY.to_owned(), client.into());
+    if let (Some(client_id), Some(fields)) = (client_id, object.as_object_mut()) {
+        fields.insert(CLIENT_KEY.to_owned(), client_id.into());
     }
     format!("{object}\n")
 }
@@ -386,8 +389,8 @@ fn format_for_stdout(
 fn status_to_json(now: &ZonedDateTime, level: Level, text: &str) -> String {
     let messages = text.lines().map(str::trim);
     let messages = messages.map(|line| line.strip_prefix("==> ").unwrap_or(line));
-    let objects = messages.filter(|line| !line.is_empty());
-    objects
+    let messages = messages.filter(|line| !line.is_empty());
+    messages
         .map(|line| format!("{}\n", json_record(now, level, line)))
         .collect()
 }

@@ -47,6 +47,9 @@ const COLLECTOR_TIMEOUT: Duration = Duration::from_secs(5);
 /// Minimum interval between warnings about an unreachable collector.
 const UNREACHABLE_WARNING_INTERVAL: Duration = Duration::from_secs(60 * 60);
 
+/// The largest wall clock adjustment that leaves the reported process start time unchanged, in seconds.
+const CLOCK_ADJUSTMENT_TOLERANCE_SECS: u64 = 10;
+
 /// Returns the cumulative value of each counter.
 fn counter_totals(rpc: &RpcStats, serf: &Serf) -> [(&'static str, u64); 16] {
     let (gossip, event_counts) = (serf.gossip().counters(), serf.event_counts());
@@ -146,12 +149,12 @@ impl ProcessStartTime {
         }
     }
 
-    /// Returns the start time according to the current wall clock. Clock adjustments of up to ten seconds are
-    /// ignored, which keeps the value stable.
+    /// Returns the start time according to the current wall clock. Small clock adjustments are ignored, which keeps
+    /// the value stable.
     fn unix_seconds(&self, now_secs: i64, uptime: Duration) -> u64 {
         let age_secs = uptime.saturating_sub(self.uptime_at_start).as_secs();
         let start_secs = now_secs.saturating_sub_unsigned(age_secs);
-        if start_secs.abs_diff(self.last_reported_secs.get()) > 10 {
+        if start_secs.abs_diff(self.last_reported_secs.get()) > CLOCK_ADJUSTMENT_TOLERANCE_SECS {
             self.last_reported_secs.set(start_secs);
         }
         self.last_reported_secs.get().try_into().unwrap_or_default()
@@ -319,13 +322,13 @@ fn run_collector(
     address: &HostPort,
     reports: &Receiver<Arc<[String]>>,
 ) {
-    let (mut socket, mut last_warning_at) = (None, None::<Instant>);
+    let (mut connection, mut last_warning_at) = (None, None::<Instant>);
     while let Ok(lines) = reports.recv() {
-        let connected = socket
+        let connected = connection
             .take()
             .map_or_else(|| connect_to_collector(protocol, address), Ok);
-        match connected.and_then(|socket| send_lines(socket, &lines)) {
-            Ok(connection) => socket = Some(connection),
+        match connected.and_then(|connection| send_lines(connection, &lines)) {
+            Ok(reusable) => connection = Some(reusable),
             Err(error) => {
                 if last_warning_at.is_none_or(|at| at.elapsed() >= UNREACHABLE_WARNING_INTERVAL) {
                     last_warning_at = Some(Instant::now());
@@ -378,15 +381,15 @@ fn send_lines(
         CollectorConnection::Statsd(socket) => socket.send(text.as_bytes()).map(drop),
         CollectorConnection::Statsite(stream) => stream.write_all(text.as_bytes()),
     };
-    let mut datagram = String::new();
+    let mut batch = String::new();
     for line in lines {
-        if datagram.len() + line.len() > DATAGRAM_BYTES_MAX {
-            write(&datagram)?;
-            datagram.clear();
+        if batch.len() + line.len() > DATAGRAM_BYTES_MAX {
+            write(&batch)?;
+            batch.clear();
         }
-        datagram.push_str(line);
+        batch.push_str(line);
     }
-    write(&datagram)?;
+    write(&batch)?;
     Ok(connection)
 }
 
@@ -462,8 +465,8 @@ mod tests {
         let address = HostPort::parse(&address, 0).unwrap();
         let lines = (0..200).map(|number| format!("serf.events.{number}:1.000000|c\n"));
         let lines: Vec<_> = lines.collect();
-        let socket = connect_to_collector(CollectorProtocol::Statsd, &address).unwrap();
-        send_lines(socket, &lines).unwrap();
+        let connection = connect_to_collector(CollectorProtocol::Statsd, &address).unwrap();
+        send_lines(connection, &lines).unwrap();
         let (mut text, mut buffer) = (String::new(), [0; 2000]);
         while text.len() < lines.concat().len() {
             let length = listener.recv(&mut buffer).unwrap();

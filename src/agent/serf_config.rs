@@ -24,6 +24,9 @@ use crate::serf::SerfConfig;
 use crate::serf::coalesce::Coalescer;
 use crate::util::address::HostPort;
 
+/// Approximate memory per unverified node, which converts `unverified_nodes_max` into a memory limit.
+const BYTES_PER_UNVERIFIED_NODE: usize = 1024;
+
 /// Loads the keyring and tags and binds the gossip port. Returns the port, the node's configuration, and whether
 /// gossip is encrypted.
 pub(super) fn prepare_node(
@@ -119,8 +122,7 @@ pub(super) fn build_serf_config(
     serf_config.received_queries_max = config.received_queries_max;
     serf_config.event_history_bytes_max = config.event_history_bytes;
     serf_config.gossip.unverified.count = config.unverified_nodes_max;
-    // Limit the memory for unverified nodes to match the count, at about 1 KiB per node.
-    serf_config.gossip.unverified.bytes = 1024 * config.unverified_nodes_max;
+    serf_config.gossip.unverified.bytes = BYTES_PER_UNVERIFIED_NODE * config.unverified_nodes_max;
     serf_config.query_response_bytes_max = config.query_response_size_limit;
     serf_config.reconnect_timeout = config.reconnect_timeout;
     serf_config.tombstone_timeout = config.tombstone_timeout;
@@ -148,7 +150,8 @@ pub(super) fn advertised_address(
     Ok(SocketAddr::new(advertise_ip_for(advertise.ip())?, port))
 }
 
-/// The IP address to advertise for a bind address. For a wildcard, chooses an address that other nodes can probably reach.
+/// The IP address to advertise for a bind address. For a wildcard, chooses an address that other nodes can probably
+/// reach.
 fn advertise_ip_for(bind_ip: IpAddr) -> Result<IpAddr, StartError> {
     if bind_ip.to_canonical().is_unspecified() {
         choose_advertise_ip()

@@ -30,9 +30,10 @@ const SELF_JOIN_WARNING: &str =
 pub(super) struct StartupJoins {
     replay: bool,
     /// The `-join` operation while it is in progress. If it fails, the agent exits.
-    initial_operation: Option<OperationId>,
+    start_join_id: Option<OperationId>,
     retry_addresses: Vec<String>,
-    retry_operation: Option<OperationId>,
+    /// The `-retry-join` operation while an attempt is in progress.
+    retry_join_id: Option<OperationId>,
     /// When the next `-retry-join` attempt is due. Call [`handle_timeout`](Self::handle_timeout) at that time.
     pub(super) next_retry_at: Option<Instant>,
     failed_attempts: usize,
@@ -53,7 +54,7 @@ impl StartupJoins {
         };
         if !config.start_join.is_empty() {
             let operation = joins.new_join_operation(&config.start_join);
-            joins.initial_operation = Some(cluster.start_internal(now, operation));
+            joins.start_join_id = Some(cluster.start_internal(now, operation));
         }
         joins.handle_timeout(now, cluster);
         joins
@@ -62,7 +63,7 @@ impl StartupJoins {
     /// Prints the end of the startup banner and the buffered log. If `-join` is still in progress, both are
     /// postponed until it completes.
     pub(super) fn finish_banner(&self, log: &Logger) {
-        match self.initial_operation {
+        match self.start_join_id {
             Some(_) => {
                 log.flush_warnings();
                 log.print_status(&format!("==> Joining cluster...(replay: {})", self.replay));
@@ -90,7 +91,7 @@ impl StartupJoins {
             self.next_retry_at = None;
             info!("agent: Joining cluster...(replay: {})", self.replay);
             let operation = self.new_join_operation(&self.retry_addresses);
-            self.retry_operation = Some(cluster.start_internal(now, operation));
+            self.retry_join_id = Some(cluster.start_internal(now, operation));
         }
     }
 
@@ -109,7 +110,7 @@ impl StartupJoins {
             return false;
         };
         let is_this_operation = |id: &mut OperationId| *id == operation_id;
-        if self.initial_operation.take_if(is_this_operation).is_some() {
+        if self.start_join_id.take_if(is_this_operation).is_some() {
             log_join_result(*count, failures.as_ref());
             match (log, failures) {
                 (Some(log), Some(failures)) => log.print_final_error(&format!("==> {failures}")),
@@ -124,7 +125,7 @@ impl StartupJoins {
             }
             return failures.is_some();
         }
-        if self.retry_operation.take_if(is_this_operation).is_none() {
+        if self.retry_join_id.take_if(is_this_operation).is_none() {
             return false;
         }
         log_join_result(*count, failures.as_ref());

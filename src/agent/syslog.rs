@@ -49,7 +49,7 @@ impl Facility {
         FACILITY_NAMES
             .iter()
             .position(|facility| facility.eq_ignore_ascii_case(name))
-            .and_then(|number| u8::try_from(number).ok())
+            .and_then(|code| u8::try_from(code).ok())
             .map(Self)
             .ok_or_else(|| UnknownFacility(name.to_owned()))
     }
@@ -107,6 +107,7 @@ impl Syslog {
     fn send_datagram(&mut self, now: &ZonedDateTime, level: Level, message: &str) -> bool {
         // Map the levels to Serf's severities (`levelPriority`), from 3 for errors to 7 for traces.
         let severity = level as u8 + 2;
+        // RFC 3164, section 4.1.1.
         let priority = self.facility.0 * 8 + severity;
         let pid = std::process::id();
         let timestamp = now.strftime("%b %e %H:%M:%S");

@@ -85,6 +85,7 @@ impl Series {
 
 /// Formats `value` in the largest unit in which it is at least 1. Each unit is 1,000 times the previous one.
 fn format_with_unit(value: f64, units: [&str; 3]) -> String {
+    // The bounds are just below a power of 1,000, because computed tick values can be slightly too small.
     match value {
         ..999.5 => format!("{}{}", value as f32, units[0]),
         ..999_500.0 => format!("{:.0}{}", value / 1e3, units[1]),

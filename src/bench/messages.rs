@@ -65,7 +65,9 @@ impl RequestTemplate {
                 let body = MembersFilteredRequest {
                     name: Text::new(name),
                     status: Text::new(status),
-                    tags: sort::collect(tags.map(|(k, v)| (Text::new(k), Text::new(v)))),
+                    tags: sort::collect(
+                        tags.map(|(tag, pattern)| (Text::new(tag), Text::new(pattern))),
+                    ),
                 };
                 Self::new(Command::MembersFiltered, Some(&body))
             }

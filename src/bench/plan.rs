@@ -253,11 +253,12 @@ impl Plan {
             plan.depth = 1;
         }
         let subscriber_count = plan.total_subscriber_count();
-        let connection_count = [plan.clients, subscriber_count, plan.monitors, plan.idle];
-        let connection_count = connection_count.into_iter().fold(0, usize::saturating_add);
+        let counts_by_role = [plan.clients, subscriber_count, plan.monitors, plan.idle];
+        let connection_count = counts_by_role.into_iter().fold(0, usize::saturating_add);
         let is_exclusive =
             plan.has_workload(Workload::Connect) || plan.has_workload(Workload::Idle);
         let uses_listeners = has_subscribers || plan.has_workload(Workload::Query);
+        // Each entry pairs a violation with its error. The first violation is reported.
         let checks = [
             (
                 is_exclusive && plan.mix.len() > 1,

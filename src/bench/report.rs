@@ -177,12 +177,12 @@ impl Recorder {
     /// Adds the measurements of another worker, except for its current interval.
     pub(super) fn merge(&mut self, other: Self) {
         self.all_samples.merge(&other.all_samples);
-        for (merged, other) in self
+        for (merged, samples) in self
             .workload_samples
             .iter_mut()
             .zip(&other.workload_samples)
         {
-            merged.merge(other);
+            merged.merge(samples);
         }
         if let (Some(merged), Some(other)) = (&mut self.service_latencies, &other.service_latencies)
         {
@@ -214,13 +214,14 @@ impl Recorder {
                 / 1e9;
             let achieved = self.all_samples.completed_count as f64 / seconds;
             let totals = &self.totals;
-            let scheduled = totals
+            let scheduled_count = totals
                 .sent
                 .max(self.all_samples.completed_count + totals.unanswered);
             // Poisson arrivals and short runs can offer less than the nominal rate, so compare with the rate that
             // was actually scheduled.
-            let offered = (requested as f64).min(scheduled as f64 * 1e9 / load_end.max(1) as f64);
-            if achieved < ACHIEVED_RATE_RATIO_MIN * offered {
+            let offered_rate =
+                (requested as f64).min(scheduled_count as f64 * 1e9 / load_end.max(1) as f64);
+            if achieved < ACHIEVED_RATE_RATIO_MIN * offered_rate {
                 warnings.push(RunWarning::RateNotReached {
                     requested,
                     achieved,
@@ -432,11 +433,14 @@ mod tests {
 
     #[test]
     fn slow_agent_and_busy_generator_are_reported() {
-        let missed = RunWarning::RateNotReached {
+        let rate_warning = RunWarning::RateNotReached {
             requested: 1000,
             achieved: 500.0,
         };
-        let saturated = RunWarning::GeneratorSaturated(0.97);
-        assert_eq!(warnings(0, 2 * SECOND, 0.97), [missed, saturated]);
+        let saturation_warning = RunWarning::GeneratorSaturated(0.97);
+        assert_eq!(
+            warnings(0, 2 * SECOND, 0.97),
+            [rate_warning, saturation_warning]
+        );
     }
 }

@@ -198,15 +198,16 @@ impl<'a> Coordinator<'a, '_> {
         let (context, start) = (self.context, Instant::now());
         let (sender, updates) = mpsc::channel();
         std::thread::scope(|scope| {
-            let spawn = |worker| {
+            let spawn_worker = |worker| {
                 let sender = sender.clone();
                 scope.spawn(move || {
+                    // A worker returns early only if a connection fails, which ends the run for all workers.
                     let result = Worker::run(worker, start, &sender);
                     context.stopped.store(true, Ordering::Relaxed);
                     result
                 })
             };
-            let threads: Vec<_> = workers.iter_mut().map(spawn).collect();
+            let threads: Vec<_> = workers.iter_mut().map(spawn_worker).collect();
             drop(sender);
             self.supervise(start, &updates);
             let results = threads.into_iter().map(|thread| {
@@ -310,18 +311,18 @@ fn count_lost_events(plan: &Plan, workers: &[Worker<'_>]) -> u64 {
     let connections = workers.iter().flat_map(|worker| &worker.connections);
     let roles = connections.map(|connection| &connection.role);
     let no_events = SentEvents::default();
-    let mut sent = vec![&no_events; plan.clients];
+    let mut sent_by_client = vec![&no_events; plan.clients];
     for role in roles.clone() {
         if let ConnectionRole::Client(client) = role {
-            sent[client.index] = &client.sent_events;
+            sent_by_client[client.index] = &client.sent_events;
         }
     }
-    let lost = roles.map(|role| match role {
+    let lost_counts = roles.map(|role| match role {
         ConnectionRole::Subscriber(trackers) => {
-            let pairs = trackers.iter().zip(&sent);
+            let pairs = trackers.iter().zip(&sent_by_client);
             pairs.map(|(tracker, sent)| tracker.lost_count(sent)).sum()
         }
         _ => 0,
     });
-    lost.sum()
+    lost_counts.sum()
 }

@@ -13,6 +13,7 @@ use super::plan::Plan;
 /// backlog.
 const BACKLOG_BATCHES_MAX: u64 = 1024;
 
+/// Generates the due times of one worker's requests.
 #[derive(Debug)]
 pub(super) struct Schedule {
     /// Mean time between requests; `None` in a closed loop.
@@ -20,6 +21,7 @@ pub(super) struct Schedule {
     /// The random source for Poisson arrivals, or `None` for evenly spaced ones. The seed is fixed, so that runs are
     /// comparable.
     poisson_rng: Option<StdRng>,
+    /// When the next request of an open loop is due. A float, so that rounding errors do not distort the rate.
     next_due_at: f64,
     /// The number of requests left in this worker's part of the plan's request limit.
     remaining_requests: u64,

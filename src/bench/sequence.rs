@@ -59,11 +59,11 @@ impl SequenceTracker {
         let gaps = self.gaps.range(..limit);
         let missing_in_gaps: u64 = gaps.map(|(start, end)| limit.min(*end) - start).sum();
         let rejected = sent.rejected_seqs.iter().map(|seq| u64::from(*seq));
-        let rejected_missing =
+        let missing_rejected_seqs =
             rejected.filter(|seq| *seq >= self.next_seq || self.gap_containing(*seq).is_some());
         // Acknowledged events are missing either in a gap or after the highest one received. Rejected events were
         // never broadcast, so they do not count as lost.
-        missing_in_gaps + limit.saturating_sub(self.next_seq) - rejected_missing.count() as u64
+        missing_in_gaps + limit.saturating_sub(self.next_seq) - missing_rejected_seqs.count() as u64
     }
 }
 

@@ -45,6 +45,8 @@ const INITIAL_ERRORS_MAX: u64 = 100;
 /// queries.
 const RESPOND_SEQ: u32 = 0;
 const READ_BUFFER_BYTES: usize = 256 * 1024;
+/// The maximum number of readiness events that one poll returns.
+const POLL_EVENTS_MAX: usize = 1024;
 
 /// State shared by the coordinator and all workers of a run.
 #[derive(Debug)]
@@ -73,11 +75,13 @@ pub(super) struct WorkerStatus {
 /// A message from a worker to the coordinator.
 #[derive(Debug)]
 pub(super) enum WorkerUpdate {
+    /// The status of the worker with this index.
     Progress(usize, WorkerStatus),
     /// The samples of the interval with this index.
     Interval(usize, Samples),
 }
 
+/// A load generator thread's connections, request schedule and measurements.
 pub(super) struct Worker<'a> {
     context: &'a RunContext,
     index: usize,
@@ -86,7 +90,7 @@ pub(super) struct Worker<'a> {
     /// The worker's connections, indexed by mio token.
     pub(super) connections: Vec<Connection>,
     codecs: Vec<WorkloadCodec>,
-    /// Index of the workload whose events are stamped and tracked to subscribers.
+    /// Index of the workload whose events are stamped, so that subscribers can measure their delivery.
     stamped_workload_index: Option<usize>,
     workload_weights: WeightedIndex<u32>,
     rng: StdRng,
@@ -99,6 +103,7 @@ pub(super) struct Worker<'a> {
     /// When the worker last woke from a sleep with a request waiting to be sent. Latency is not measured from
     /// earlier than this, which excludes the timer slack.
     woke_at: u64,
+    /// The total time spent sleeping, from which the worker's utilization is computed.
     idle_nanos: u64,
     /// The total time by which sleeps exceeded their deadline plus the timer slack.
     overslept_nanos: u64,
@@ -155,6 +160,7 @@ impl<'a> Worker<'a> {
         })
     }
 
+    /// The current time, in nanoseconds since the start of the run.
     fn now(&self) -> u64 {
         as_nanos_saturating(self.started_at.elapsed())
     }
@@ -173,7 +179,7 @@ impl<'a> Worker<'a> {
     }
 
     fn event_loop(&mut self, updates: &Sender<WorkerUpdate>) -> Result<()> {
-        let mut events = Events::with_capacity(1024);
+        let mut events = Events::with_capacity(POLL_EVENTS_MAX);
         let mut scratch = vec![0; READ_BUFFER_BYTES];
         // Process any messages that were already buffered while the connections were being set up.
         for token in 0..self.connections.len() {
@@ -383,7 +389,7 @@ impl<'a> Worker<'a> {
             && let Some(header) = parse_header(remaining)?
         {
             let body = remaining.get(header.encoded_len..).unwrap_or_default();
-            let length = match self.connections[token].role {
+            let body_len = match self.connections[token].role {
                 ConnectionRole::Client(_) => self.handle_response(now, token, header, body)?,
                 ConnectionRole::Subscriber(_) => self.handle_event(now, token, body)?,
                 // This is the result of a `respond` request, which has no body. An error can be ignored, because the
@@ -391,14 +397,14 @@ impl<'a> Worker<'a> {
                 ConnectionRole::Responder if header.seq == u64::from(RESPOND_SEQ) => Some(0),
                 ConnectionRole::Responder => self.handle_query(token, body)?,
                 ConnectionRole::Monitor => {
-                    let length = object_length(body)?;
-                    self.recorder.totals.log_lines += u64::from(length.is_some());
-                    length
+                    let body_len = object_length(body)?;
+                    self.recorder.totals.log_lines += u64::from(body_len.is_some());
+                    body_len
                 }
                 ConnectionRole::Idle => object_length(body)?,
             };
-            let Some(length) = length else { break };
-            remaining = body.get(length..).unwrap_or_default();
+            let Some(body_len) = body_len else { break };
+            remaining = body.get(body_len..).unwrap_or_default();
         }
         Ok(bytes.len() - remaining.len())
     }
@@ -468,6 +474,8 @@ impl<'a> Worker<'a> {
         Ok(Some(length))
     }
 
+    /// Counts a rejected request and frees its slot. Fails the run if the agent has rejected `INITIAL_ERRORS_MAX`
+    /// requests without accepting any.
     fn handle_error(&mut self, token: usize, error: String) -> Result<()> {
         let recorder = &mut self.recorder;
         recorder.totals.errors += 1;

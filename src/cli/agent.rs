@@ -14,6 +14,7 @@ use crate::agent::config::{ConfigReport, Settings, ValueKind, all_options};
 use crate::agent::daemon;
 use crate::agent::log::print_fatal_error;
 
+/// Runs the agent until it exits or, with `-check`, only validates its configuration.
 pub(super) fn run(arguments: &Arguments) -> Result {
     let mut flag_errors = Vec::new();
     let (config_paths, flag_overrides) = config_sources(arguments, &mut flag_errors);
@@ -97,8 +98,7 @@ fn rpc_addr_in_use_hint(error: &StartError) -> Option<&'static str> {
 fn settings_from_flags(arguments: &Arguments, flag_errors: &mut Vec<CliError>) -> Settings {
     let mut settings = Settings::default();
     for option in all_options().filter(|option| !option.flag.is_empty()) {
-        // A boolean flag inverts its option's default, so the flag for an option that defaults to true sets it to
-        // false.
+        // A boolean flag inverts its option's default: if the option defaults to true, the flag disables it.
         let (flag, value_if_present) = (option.flag, option.default != "true");
         let values = match option.kind {
             ValueKind::Boolean if arguments.is_enabled(flag) => {
@@ -123,9 +123,10 @@ fn settings_from_flags(arguments: &Arguments, flag_errors: &mut Vec<CliError>) -
                 arguments.non_empty_value(flag).map(str::to_owned),
             )),
             ValueKind::List => Ok(arguments.values(&[flag])),
+            // `Settings::set` takes a map as a flat list of alternating keys and values.
             ValueKind::Map => arguments.key_value_pairs(flag).map(|pairs| {
                 let pairs = pairs.into_iter();
-                pairs.flat_map(|(option, value)| [option, value]).collect()
+                pairs.flat_map(|(key, value)| [key, value]).collect()
             }),
         };
         match values {

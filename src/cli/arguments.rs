@@ -43,9 +43,11 @@ pub(super) fn invalid_flag_value<E: Into<Box<dyn Error>>>(flag: &str) -> impl Fn
 #[derive(Debug)]
 pub(super) struct Arguments {
     spec: &'static CommandSpec,
+    /// The flags that the command accepts.
     flag_specs: Vec<FlagSpec>,
     /// Flag names and values, in command-line order.
     flag_values: Vec<(&'static str, String)>,
+    /// The arguments that follow the flags.
     pub(super) positionals: Vec<OsString>,
     /// Whether the flags were terminated by `--`, which means that positional arguments starting with a dash are
     /// intentional.
@@ -119,7 +121,7 @@ impl Arguments {
             Some((name, value)) => (name, Some(value.to_owned())),
             None => (undashed, None),
         };
-        let Some(spec) = self.flag(name) else {
+        let Some(spec) = self.flag_spec(name) else {
             let names: Vec<String> = self
                 .flag_specs
                 .iter()
@@ -203,9 +205,8 @@ impl Arguments {
     fn set_positionals(&mut self, positionals: &[OsString]) -> Result {
         self.positionals = positionals.to_vec();
         let quote_all = |positionals: &[OsString]| {
-            let positionals: Vec<String> =
-                positionals.iter().map(|arg| format!("{arg:?}")).collect();
-            positionals.join(" ")
+            let quoted: Vec<String> = positionals.iter().map(|arg| format!("{arg:?}")).collect();
+            quoted.join(" ")
         };
         // The first positional argument is the one that ended flag parsing, so only later ones can be misplaced
         // flags.
@@ -214,7 +215,7 @@ impl Arguments {
             .skip(1)
             .filter(|arg| self.is_known_flag(arg));
         let misplaced_flags: Vec<OsString> = misplaced_flags.cloned().collect();
-        let rejected = match self.spec.positionals {
+        let rejection = match self.spec.positionals {
             Positionals::Rejected(advice) => {
                 let mut positionals = positionals.iter();
                 positionals
@@ -227,7 +228,7 @@ impl Arguments {
             _ => None,
         };
         let command_name = self.spec.name;
-        if let Some((arg, advice)) = rejected {
+        if let Some((arg, advice)) = rejection {
             return usage_error(UsageError::UnexpectedArgument {
                 command: command_name,
                 argument: arg.clone(),
@@ -236,8 +237,8 @@ impl Arguments {
         }
         if let Positionals::Named(_) = self.spec.positionals {
             let message = "is treated as an argument, because flags must come before arguments";
-            let is_literal = self.has_separator || positionals.iter().any(|arg| arg == "--");
-            let warning = (!misplaced_flags.is_empty() && !is_literal)
+            let is_intentional = self.has_separator || positionals.iter().any(|arg| arg == "--");
+            let warning = (!misplaced_flags.is_empty() && !is_intentional)
                 .then(|| format!("{} {message}", quote_all(&misplaced_flags)));
             self.warnings.extend(warning);
         } else if !positionals.is_empty() {
@@ -250,24 +251,25 @@ impl Arguments {
             } else {
                 ""
             };
-            let positionals = quote_all(positionals);
+            let ignored = quote_all(positionals);
             self.warnings.push(format!(
-                "`{command_name}` takes no arguments; ignored {positionals}{advice}"
+                "`{command_name}` takes no arguments; ignored {ignored}{advice}"
             ));
         }
         Ok(())
     }
 
+    /// Whether `arg` names one of the command's flags, with one or two dashes and with or without a value.
     fn is_known_flag(&self, arg: &OsStr) -> bool {
         let flag = strip_flag_dash(arg)
             .and_then(OsStr::to_str)
             .unwrap_or_default();
         let flag = flag.strip_prefix('-').unwrap_or(flag);
         let name = flag.split('=').next().unwrap_or_default();
-        self.flag(name).is_some()
+        self.flag_spec(name).is_some()
     }
 
-    fn flag(&self, name: &str) -> Option<FlagSpec> {
+    fn flag_spec(&self, name: &str) -> Option<FlagSpec> {
         self.flag_specs
             .iter()
             .find(|flag| flag.name == name)
@@ -281,14 +283,14 @@ impl Arguments {
         match self.value(name) {
             Some(value) => parse_bool(value).unwrap_or_default(),
             None => self
-                .flag(name)
+                .flag_spec(name)
                 .is_some_and(|flag| flag.placeholder == "false"),
         }
     }
 
     /// Returns the last value of a flag, which may be empty, or `None` if the flag is absent.
     pub(super) fn value(&self, name: &str) -> Option<&str> {
-        debug_assert!(self.flag(name).is_some(), "{name} is defined");
+        debug_assert!(self.flag_spec(name).is_some(), "{name} is defined");
         let mut values = self.flag_values.iter().filter(|(flag, _)| *flag == name);
         values.next_back().map(|(_, value)| value.as_str())
     }
@@ -379,6 +381,7 @@ Flags
 -coalesce=false |\x20
 -max=N |\x20";
 
+    /// Defines a command with `TEST_FLAGS`. `usage` is its name and positionals, in the syntax of `commands.txt`.
     fn spec(usage: &str) -> &'static CommandSpec {
         let text = Box::leak(format!("{usage} | {TEST_FLAGS}").into_boxed_str());
         Box::leak(Box::new(CommandSpec::parse(text).unwrap()))
@@ -519,7 +522,7 @@ Flags
             let arguments = parse_line(spec, line).unwrap();
             assert_eq!(arguments.warnings, [warning], "{line}");
         }
-        for (spec, line, error) in [
+        for (spec, line, expected_message) in [
             (
                 spec("x !write y"),
                 "-replay x",
@@ -531,8 +534,8 @@ Flags
                 "`x` does not accept the argument \"-node=a\": flags must come before arguments",
             ),
         ] {
-            let rejected = parse_line(spec, line).map(|_| ()).unwrap_err();
-            assert_eq!(rejected.to_string(), error);
+            let error = parse_line(spec, line).map(|_| ()).unwrap_err();
+            assert_eq!(error.to_string(), expected_message);
         }
         assert!(parse_line(spec("x !write y"), "-replay ''").is_ok());
         let arguments = parse_line(spec("agent"), "-replay false -node=a").unwrap();
@@ -562,10 +565,10 @@ Flags
             &b"caf\xe9"[..]
         );
         assert!(parse(&SPEC_WITH_POSITIONALS, &["-node".into(), non_utf8_arg()]).is_ok());
-        let flag = |flag: &[u8]| vec![OsStr::from_bytes(flag).to_owned()];
-        assert!(parse(&SPEC_WITH_POSITIONALS, &flag(b"-node=\xe9")).is_ok());
-        assert!(parse(&SPEC_WITH_POSITIONALS, &flag(b"-file=\xe9")).is_err());
-        assert!(parse(&SPEC_WITH_POSITIONALS, &flag(b"-\xe9")).is_err());
+        let single_arg = |bytes: &[u8]| vec![OsStr::from_bytes(bytes).to_owned()];
+        assert!(parse(&SPEC_WITH_POSITIONALS, &single_arg(b"-node=\xe9")).is_ok());
+        assert!(parse(&SPEC_WITH_POSITIONALS, &single_arg(b"-file=\xe9")).is_err());
+        assert!(parse(&SPEC_WITH_POSITIONALS, &single_arg(b"-\xe9")).is_err());
     }
 
     #[test]

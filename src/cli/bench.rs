@@ -32,6 +32,8 @@ const THRESHOLD_EXIT_CODE: u8 = 99;
 /// The default `-depth` (requests in flight per client) with `-sweep` or `-listen`. It is high so that waiting for
 /// responses does not limit the request rate.
 const PIPELINED_DEPTH: usize = 256;
+/// The default `-repeat` with `-compare`.
+const DEFAULT_COMPARISON_ROUNDS: usize = 3;
 
 /// The output format. Unlike other commands, `bench` also supports CSV.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -48,6 +50,7 @@ struct BenchSession {
     interrupted: Arc<AtomicBool>,
 }
 
+/// Runs the load test, then deletes any tag that it set on the agents.
 pub(super) fn run(arguments: &Arguments) -> Result {
     let format = match arguments.value("format") {
         Some("csv") => ReportFormat::Csv,
@@ -85,6 +88,7 @@ pub(super) fn run(arguments: &Arguments) -> Result {
     result
 }
 
+/// Rejects flags that cannot be combined, and `-plot` without `-sweep`.
 fn check_flag_conflicts(arguments: &Arguments) -> Result {
     let is_set = |name| arguments.value(name).is_some();
     if is_set("plot") && !is_set("sweep") {
@@ -111,8 +115,11 @@ fn check_flag_conflicts(arguments: &Arguments) -> Result {
 ///
 /// Comparisons default to three rounds, and single plans to one.
 fn run_rounds(session: &BenchSession, arguments: &Arguments, plans: &[Plan]) -> Result {
-    let round_count =
-        unsigned_flag(arguments, "repeat")?.unwrap_or(if plans.len() > 1 { 3 } else { 1 });
+    let round_count = unsigned_flag(arguments, "repeat")?.unwrap_or(if plans.len() > 1 {
+        DEFAULT_COMPARISON_ROUNDS
+    } else {
+        1
+    });
     let histogram_file = OutputFile::open(arguments, "histogram")?;
     session.warm_up(arguments, plans)?;
     let mut runs: Vec<Report> = Vec::new();
@@ -140,8 +147,8 @@ fn run_rounds(session: &BenchSession, arguments: &Arguments, plans: &[Plan]) -> 
         }
     }
     // Thresholds apply only to the runs of the first plan. The agents in `-compare` are just baselines.
-    let violations = runs.iter().step_by(plans.len());
-    let violations: Vec<_> = violations
+    let main_agent_runs = runs.iter().step_by(plans.len());
+    let violations: Vec<_> = main_agent_runs
         .flat_map(|run| session.threshold_violations(run))
         .collect();
     for violation in &violations {
@@ -249,6 +256,7 @@ impl<'a> OutputFile<'a> {
         Ok(Some(Self { path, file }))
     }
 
+    /// Replaces the file's content.
     fn write(mut self, content: &str) -> Result {
         // Ignore the error: truncation fails for a pipe or a device, where it is not needed.
         let _ = self.file.set_len(0);
@@ -294,6 +302,7 @@ fn build_plan(arguments: &Arguments, agent: &Options) -> Result<Plan> {
     plan.senders = agents_from_flag(arguments, "send", agent)?;
     plan.listeners = agents_from_flag(arguments, "listen", agent)?;
     if !plan.listeners.is_empty() {
+        // Measure event delivery: send only events, with one client for the main agent and one for each sender.
         plan.mix = vec![(Workload::Event, 1)];
         (plan.clients, plan.subscribers) = (plan.senders.len() + 1, 1);
         plan.depth = PIPELINED_DEPTH;
@@ -337,11 +346,11 @@ fn build_plan(arguments: &Arguments, agent: &Options) -> Result<Plan> {
     plan.rate = unsigned_flag(arguments, "rate")?.or(plan.rate);
     plan.poisson = arguments.is_enabled("poisson");
     plan.interval = arguments.duration("interval")?;
-    let flag_or = |name, default: &str| arguments.value(name).unwrap_or(default).to_owned();
+    let value_or = |name, default: &str| arguments.value(name).unwrap_or(default).to_owned();
     let tags = arguments.key_value_pairs("tag")?;
-    plan.member_filter = (flag_or("name", ""), flag_or("status", "alive"), tags);
+    plan.member_filter = (value_or("name", ""), value_or("status", "alive"), tags);
     plan.join_address = arguments.non_empty_value("join").map(str::to_owned);
-    plan.coordinate_node = flag_or("node", "");
+    plan.coordinate_node = value_or("node", "");
     if plan.coordinate_node.is_empty() && plan.has_workload(Workload::GetCoordinate) {
         plan.coordinate_node = fetch_local_name(&mut Client::connect(agent)?)?;
     }

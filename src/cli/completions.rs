@@ -41,6 +41,7 @@ const COMPLETION_SCRIPTS: [(&str, &str, &str); 3] = [
     ),
 ];
 
+/// How long a completion waits for the agent. The shell is blocked in the meantime.
 const FETCH_MEMBERS_TIMEOUT: Duration = Duration::from_millis(500);
 
 /// Installs the scripts (`-install`), prints the script for a shell, or prints the candidates for a partial command
@@ -67,20 +68,22 @@ pub(super) fn run(arguments: &Arguments) -> Result {
         _ => (line.to_vec(), 0),
     };
     let Some(candidates) = find_candidates(&line) else {
+        // A failure without output tells the shell script to complete a file name instead.
         return Err(CliError::Said);
     };
     let current_word = line.last().map_or("", |word| word);
     let candidates = candidates
         .iter()
         .filter(|(word, _)| word.starts_with(current_word));
-    let lines = candidates.map(|(word, description)| match &**shell {
+    // Each shell expects its own format, and bash cannot display descriptions.
+    let output_lines = candidates.map(|(word, description)| match &**shell {
         "bash" => word.get(prefix_len..).unwrap_or_default().to_owned(),
         "zsh" => format!("{}:{description}", word.replace(':', "\\:")),
         _ => format!("{word}\t{description}"),
     });
-    let lines: Vec<String> = lines.collect();
-    if !lines.is_empty() {
-        print(&lines.join("\n"));
+    let output_lines: Vec<String> = output_lines.collect();
+    if !output_lines.is_empty() {
+        print(&output_lines.join("\n"));
     }
     Ok(())
 }
@@ -189,18 +192,19 @@ fn find_candidates(line: &[String]) -> Option<Vec<Candidate>> {
             Some(value_candidates.collect())
         }
         (None, _) if is_flag => {
+            // Flags are defined with one dash. Keep the second dash if the user has typed two.
             let extra_dash = if current_word.starts_with("--") {
                 "-"
             } else {
                 ""
             };
             let flags = spec.all_flags().map(|flag| {
-                let flag_prefix = if flag.is_boolean() {
+                let flag_text = if flag.is_boolean() {
                     flag.syntax()
                 } else {
                     format!("-{}=", flag.name)
                 };
-                (format!("{extra_dash}{flag_prefix}"), short_help(&flag))
+                (format!("{extra_dash}{flag_text}"), short_help(&flag))
             });
             Some(flags.collect())
         }
@@ -227,12 +231,12 @@ fn flag_value_candidates(
     let Some(flag) = spec.all_flags().find(|flag| flag.name == name) else {
         return Some(Vec::new());
     };
-    let flag_values = match flag.name {
+    let placeholder = match flag.name {
         _ if flag.is_boolean() => "true|false",
         "status" => "alive|leaving|left|failed",
         _ => flag.placeholder.trim_end_matches("..."),
     };
-    placeholder_candidates(flag_values, spec, arguments)
+    placeholder_candidates(placeholder, spec, arguments)
 }
 
 /// Returns the candidates for a help placeholder such as `NODE` or `LEVEL`, or `None` for a path.

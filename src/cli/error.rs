@@ -20,9 +20,10 @@ pub(super) enum CliError {
     /// The command's usage line is printed before the message.
     #[error(transparent)]
     Usage(#[from] UsageError),
+    /// The arguments were valid, but the command could not complete.
     #[error(transparent)]
     Failed(#[from] CommandError),
-    /// An RPC call failed. The command's default context is printed before the message.
+    /// An RPC call failed. The command's error prefix is printed before the message.
     #[error(transparent)]
     Client(#[from] ClientError),
     /// The failure has already been printed.
@@ -63,6 +64,7 @@ pub(super) enum UsageError {
         argument: OsString,
         advice: &'static str,
     },
+    /// Holds the start of the sentence: "An event" or "A query".
     #[error("{0} name must be specified.")]
     MissingName(&'static str),
     #[error(
@@ -147,7 +149,7 @@ pub(super) enum CommandError {
     RelayFactor(i64),
     #[error("Error: {0}")]
     QueryFilter(#[from] FilterProblem),
-    #[error("Error: no member is named {}", list(.0))]
+    #[error("Error: no member is named {}", format_names(.0))]
     UnknownNodes(Vec<String>),
     #[error("Error: the agent sent more than {limit} bytes of answers: ask fewer nodes")]
     RepliesTooLarge { limit: usize },
@@ -157,7 +159,7 @@ pub(super) enum CommandError {
     OutcomesUnsupported,
     #[error("Error: the query was sent, but the agent did not report its targets")]
     MissingTargets,
-    #[error("Error: the query was sent, but the agent reported no outcome for {}", list(.0))]
+    #[error("Error: the query was sent, but the agent reported no outcome for {}", format_names(.0))]
     MissingOutcomes(Vec<String>),
 
     #[error("Only one of -install, -use, -remove, or -list allowed")]
@@ -177,12 +179,14 @@ pub(super) enum CommandError {
     RotationIncomplete {
         count: u64,
         nodes: u64,
+        /// "have" if the key is not installed everywhere, or "use" if it is not the primary key everywhere.
         verb: &'static str,
     },
     #[error("{}\nRotation stopped. All members can still communicate. To resume, run the remaining steps: `{} keys -install={key}`, then -use={key}, then -remove=KEY for each old key.{}", .cause.render(), binary_name(), rollback_advice(.key, *.is_in_use))]
     RotationStopped {
         cause: Box<Self>,
         key: String,
+        /// Whether some members may already use `key` as their primary key.
         is_in_use: bool,
     },
 
@@ -228,10 +232,10 @@ impl CommandError {
                 responded,
                 addresses,
             } => {
-                let count = format!("{responded} of {addresses} responded");
+                let summary = format!("{responded} of {addresses} responded");
                 return Some(match hints::agent_error_hint(message) {
-                    Some(hint) => format!("{count}; {hint}"),
-                    None => count,
+                    Some(hint) => format!("{summary}; {hint}"),
+                    None => summary,
                 });
             }
             Self::KeyOperation {
@@ -266,11 +270,12 @@ impl CommandError {
     }
 }
 
-fn list(names: &[String]) -> String {
+fn format_names(names: &[String]) -> String {
     summarize_names(names.iter().map(String::as_str))
 }
 
-/// Once some members use the new key, removing it from the rest would partition the cluster, so no rollback is offered.
+/// Returns the advice for undoing an incomplete key rotation. There is none once some members use the new key as
+/// their primary key, because removing it from the other members would partition the cluster.
 fn rollback_advice(key: &str, is_in_use: bool) -> String {
     if is_in_use {
         String::new()

@@ -163,7 +163,7 @@ fn build_query_request(arguments: &Arguments) -> Result<QueryRequest> {
     })
 }
 
-/// Returns a message about the first tag filter that matches more nodes than the user probably intends: an empty
+/// Finds the first tag filter that matches more nodes than the user probably intends. That is either an empty
 /// regular expression, or a second filter for the same tag, which replaces the first.
 fn find_overbroad_filter(filters: &[(String, String)]) -> Option<FilterProblem> {
     let mut seen_tags = BTreeSet::new();
@@ -184,11 +184,11 @@ pub(super) fn monitor(arguments: &Arguments) -> Result {
     let events = client
         .stream("*")
         .map_err(rpc_error("Error starting stream"))?;
-    let log = client
+    let log_lines = client
         .monitor(arguments.non_empty_value("log-level").unwrap_or("INFO"))
         .map_err(rpc_error("Error starting monitor"))?;
     let interrupted = register_interrupt_flag()?;
-    match print_streams(&mut client, &events, &log, &interrupted) {
+    match print_streams(&mut client, &events, &log_lines, &interrupted) {
         Err(ClientError::Closed) => {
             print(
                 "\nRemote side ended the monitor! This usually means that the\nremote side has exited or crashed.",
@@ -222,7 +222,7 @@ fn print_streams(
 
 /// Formats an event's fields in Go syntax, as Serf prints them.
 fn format_event(event: &StreamEvent) -> String {
-    let payload = |payload: &[u8]| match payload {
+    let format_payload = |payload: &[u8]| match payload {
         [] => "<nil>".to_owned(),
         _ => format!("[]byte{{{}}}", format_go_bytes(payload)),
     };
@@ -237,19 +237,19 @@ fn format_event(event: &StreamEvent) -> String {
             event.coalesce,
             format_go_number(event.ltime),
             quote_like_go(&event.name),
-            payload(&event.payload)
+            format_payload(&event.payload)
         ),
         StreamEvent::Query {
             id,
             ltime,
             name,
-            payload: bytes,
+            payload,
         } => format!(
             "\n\tEvent: \"query\"\n\tID: {}\n\tLTime: {}\n\tName: {}\n\tPayload: {}",
             format_go_number(*id),
             format_go_number(*ltime),
             quote_like_go(name),
-            payload(bytes)
+            format_payload(payload)
         ),
         StreamEvent::Lost { sender, count } => {
             format!(
@@ -274,6 +274,7 @@ fn format_go_number(number: impl Into<u64>) -> String {
     }
 }
 
+/// Formats the elements of a Go byte slice literal, such as `0x68, 0x69`.
 fn format_go_bytes(bytes: &[u8]) -> String {
     let bytes = bytes.iter().map(|byte| format!("{byte:#x}"));
     bytes.collect::<Vec<_>>().join(", ")
@@ -287,17 +288,17 @@ fn format_go_member(member: &Member) -> String {
     };
     let tags = member.tags.iter();
     let tags = tags.map(|(key, value)| format!("{}:{}", quote_like_go(key), quote_like_go(value)));
-    let versions = |name: &str, versions: &VersionRange| {
+    let format_versions = |prefix: &str, versions: &VersionRange| {
         let [cur, max, min] = [versions.cur, versions.max, versions.min].map(format_go_number);
-        format!("\"{name}Cur\":{cur}, \"{name}Max\":{max}, \"{name}Min\":{min}")
+        format!("\"{prefix}Cur\":{cur}, \"{prefix}Max\":{max}, \"{prefix}Min\":{min}")
     };
     format!(
         "map[interface {{}}]interface {{}}{{\"Addr\":[]uint8{{{addr}}}, {}, \"Name\":{}, \"Port\":{}, {}, \
          \"Status\":{}, \"Tags\":map[interface {{}}]interface {{}}{{{}}}}}",
-        versions("Delegate", &member.delegate),
+        format_versions("Delegate", &member.delegate),
         quote_like_go(&member.name),
         format_go_number(member.port),
-        versions("Protocol", &member.protocol),
+        format_versions("Protocol", &member.protocol),
         quote_like_go(member.status.as_str()),
         tags.collect::<Vec<_>>().join(", ")
     )

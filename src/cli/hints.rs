@@ -1,6 +1,6 @@
 //! Hints that tell the user what to do after an error. A hint is printed on its own line, below the error.
 //!
-//! Hints are selected by the type of the error. For the error strings that agents send, that is their [`AgentErrorKind`].
+//! Agents report errors as plain strings, so those are first classified into an [`AgentErrorKind`] to select a hint.
 
 use std::io;
 

@@ -46,13 +46,13 @@ pub(super) fn rtt(arguments: &Arguments) -> Result {
     let target = target.map_or_else(|| fetch_local_name(&mut client), Ok)?;
     let source_coordinate = fetch_coordinate(&mut client, source)?;
     let target_coordinate = fetch_coordinate(&mut client, &target)?;
-    let Some(distance) = source_coordinate.distance_to(&target_coordinate) else {
+    let Some(estimated_rtt) = source_coordinate.distance_to(&target_coordinate) else {
         return fail(CommandError::CoordinateDimensions(source.clone(), target));
     };
     let (source, target, rtt_ms) = (
         escape_line(source),
         escape_line(&target),
-        distance.as_secs_f64() * 1000.0,
+        estimated_rtt.as_secs_f64() * 1000.0,
     );
     print(&format!(
         "Estimated {source} <-> {target} rtt: {rtt_ms:.3} ms"
@@ -81,6 +81,7 @@ pub(super) enum ResolveFailure {
 
 #[cfg(feature = "dns")]
 impl ResolveFailure {
+    /// What the user can do next.
     pub(super) const fn hint(&self) -> &'static str {
         match self {
             Self::Disabled => "start the agent with -dns-addr",
@@ -122,19 +123,19 @@ pub(super) fn resolve(arguments: &Arguments) -> Result {
     // unique.
     let is_ambiguous =
         matching_members.len() > 1 && matches!(query_name.target, NameTarget::Node(_));
-    let host = if is_ambiguous {
+    let format_host = if is_ambiguous {
         name::hex_member_dns_name
     } else {
         name::member_dns_name
     };
     for member in &matching_members {
-        let (host, addr, status) = (host(&member.name), member.addr, member.status);
-        let port = query_name
+        let (host, addr, status) = (format_host(&member.name), member.addr, member.status);
+        let port_label = query_name
             .port(member)
             .map(|(port, _)| format!("port {port}, "));
-        let port = port.unwrap_or_default();
+        let port_label = port_label.unwrap_or_default();
         print(&escape_line(&format!(
-            "{host}{domain}: {addr}, {port}{status}"
+            "{host}{domain}: {addr}, {port_label}{status}"
         )));
     }
     if is_ambiguous {
@@ -151,6 +152,7 @@ pub(super) fn resolve(arguments: &Arguments) -> Result {
 /// builds; Debian's package reports `0.8.2-dev`.
 const EMULATED_SERF_VERSION: &str = "0.8.2";
 
+/// `version`: prints the binary's version and the protocol versions that it supports.
 pub(super) fn version(_: &Arguments) -> Result {
     print_version();
     Ok(())

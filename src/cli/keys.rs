@@ -33,11 +33,11 @@ fn operation_messages(operation: &KeyOperation) -> [String; 3] {
 
 /// `keys`: lists, installs, activates, removes or rotates encryption keys on all members.
 pub(super) fn run(arguments: &Arguments) -> Result {
-    let key = |flag| arguments.non_empty_value(flag).map(str::to_owned);
+    let key_from_flag = |flag| arguments.non_empty_value(flag).map(str::to_owned);
     let operations = [
-        key("install").map(KeyOperation::Install),
-        key("use").map(KeyOperation::Use),
-        key("remove").map(KeyOperation::Remove),
+        key_from_flag("install").map(KeyOperation::Install),
+        key_from_flag("use").map(KeyOperation::Use),
+        key_from_flag("remove").map(KeyOperation::Remove),
         arguments.is_enabled("list").then_some(KeyOperation::List),
     ];
     let operations: Vec<KeyOperation> = operations.into_iter().flatten().collect();
@@ -53,37 +53,40 @@ pub(super) fn run(arguments: &Arguments) -> Result {
     };
     let mut client = connect(arguments)?;
     let members = client.members()?;
-    let members_with_status = |statuses: &[MemberStatus]| {
+    let count_and_list_members = |statuses: &[MemberStatus]| {
         let members = members
             .iter()
             .filter(|member| statuses.contains(&member.status));
         let names: Vec<&str> = members.map(|member| &*member.name).collect();
         (names.len(), summarize_names(names.into_iter()))
     };
-    let (count, names) = members_with_status(&[MemberStatus::Failed]);
+    let (failed_count, failed_names) = count_and_list_members(&[MemberStatus::Failed]);
     let Some(operation) = operation else {
-        if count > 0 {
-            return fail(CommandError::RotationWithFailedMembers { names });
+        if failed_count > 0 {
+            return fail(CommandError::RotationWithFailedMembers {
+                names: failed_names,
+            });
         }
         rotate_keys(&mut client)?;
-        // An agent that runs as a service also leaves the cluster when its host reboots, so members that have left
-        // may return.
-        let (count, departed) = members_with_status(&[MemberStatus::Leaving, MemberStatus::Left]);
-        if count > 0 {
+        // Members that have left may return, because an agent that runs as a service also leaves when its host
+        // reboots. Such members have missed the rotation.
+        let (left_count, left_names) =
+            count_and_list_members(&[MemberStatus::Leaving, MemberStatus::Left]);
+        if left_count > 0 {
             print_error(&format!(
-                "Warning: these members have left and need the new key as their encrypt_key to rejoin: {departed}"
+                "Warning: these members have left and need the new key as their encrypt_key to rejoin: {left_names}"
             ));
         }
         return Ok(());
     };
-    if count > 0 && *operation != KeyOperation::List {
+    if failed_count > 0 && *operation != KeyOperation::List {
         print_error(&format!(
-            "Warning: {count} failed members will miss this change: {names}. Repeat it when they recover; they cannot rejoin without the primary key"
+            "Warning: {failed_count} failed members will miss this change: {failed_names}. Repeat it when they recover; they cannot rejoin without the primary key"
         ));
     }
     let report = execute_operation(&mut client, operation)?;
     if let Some(keys) = &report.keys {
-        let rows = keys.iter().map(|(key, count)| {
+        let rows = keys.iter().map(|(key, installed_count)| {
             let primary_note = match primary_key_count(&report, key) {
                 0 => String::new(),
                 primary_count if primary_count == report.responses => "in use".to_owned(),
@@ -91,7 +94,7 @@ pub(super) fn run(arguments: &Arguments) -> Result {
             };
             vec![
                 key.clone(),
-                format!("[{count}/{}]", report.nodes),
+                format!("[{installed_count}/{}]", report.nodes),
                 primary_note,
             ]
         });
@@ -168,7 +171,7 @@ fn rotate_keys(client: &mut Client) -> Result {
     let new_key = generate_key();
     print(&format!("==> The new key is {new_key}"));
     let old_keys = report.keys.take().into_iter().flatten();
-    let removals = old_keys.map(|(old_keys, _)| KeyOperation::Remove(old_keys));
+    let removals = old_keys.map(|(old_key, _)| KeyOperation::Remove(old_key));
     let activation_steps = [
         KeyOperation::Install(new_key.clone()),
         KeyOperation::Use(new_key.clone()),
@@ -213,14 +216,13 @@ fn verify_key_coverage(client: &mut Client, key: &str, expect_primary: bool) -> 
         (primary_key_count(&report, key), "use")
     } else {
         let mut keys = report.keys.iter().flatten();
-        let installed = keys.find(|(installed, _)| installed == key);
-        (installed.map_or(0, |(_, count)| *count), "have")
+        let entry = keys.find(|(installed_key, _)| installed_key == key);
+        (entry.map_or(0, |(_, count)| *count), "have")
     };
     if count < report.nodes {
-        let node_count = report.nodes;
         return fail(CommandError::RotationIncomplete {
             count,
-            nodes: node_count,
+            nodes: report.nodes,
             verb,
         });
     }
@@ -233,6 +235,7 @@ fn generate_key() -> String {
     base64::engine::general_purpose::STANDARD.encode(key)
 }
 
+/// `keygen`: prints a new encryption key.
 pub(super) fn run_keygen(_: &Arguments) -> Result {
     print(&generate_key());
     Ok(())

@@ -8,11 +8,11 @@ use crate::agent::config::OPTION_GROUPS;
 
 /// Returns the file name and content of each page.
 pub(super) fn render_all() -> Vec<(String, String)> {
-    let main_page = DEFINITIONS.first().map(|main_page| {
+    let main_page = DEFINITIONS.first().map(|main_spec| {
         let commands = COMMANDS.iter();
         let commands =
             commands.map(|command| (format!("serfling-{}(1)", command.name), command.summary));
-        let page = render_page("serfling", main_page) + &render_section("Commands", commands);
+        let page = render_page("serfling", main_spec) + &render_section("Commands", commands);
         ("serfling.1".to_owned(), page)
     });
     let command_pages = COMMANDS.iter().map(|command| {
@@ -22,9 +22,9 @@ pub(super) fn render_all() -> Vec<(String, String)> {
         // page.
         let main_spec = DEFINITIONS.first().into_iter();
         let main_spec = main_spec.filter(|_| !command.is_agent());
-        for (title, items) in main_spec.flat_map(CommandSpec::titled_lists) {
-            if ["Exit status", "Environment"].contains(&title) {
-                page.push_str(&render_section(title, items.into_iter()));
+        for (section_title, items) in main_spec.flat_map(CommandSpec::titled_lists) {
+            if ["Exit status", "Environment"].contains(&section_title) {
+                page.push_str(&render_section(section_title, items.into_iter()));
             }
         }
         page.push_str(".SH SEE ALSO\n.BR serfling (1)\n");
@@ -33,6 +33,7 @@ pub(super) fn render_all() -> Vec<(String, String)> {
     main_page.into_iter().chain(command_pages).collect()
 }
 
+/// Renders the sections that come from a command's definition: synopsis, description, flags and titled lists.
 fn render_page(title: &str, command: &CommandSpec) -> String {
     let (name, uppercase_title) = (escape_roff(title), escape_roff(title).to_uppercase());
     let (summary, usage) = (escape_roff(command.summary), escape_roff(&command.usage()));
@@ -74,15 +75,16 @@ fn render_page(title: &str, command: &CommandSpec) -> String {
             ""
         };
         let items = items.into_iter();
-        let items = items.map(|(term, page)| (format!("{prefix}{term}"), page));
+        let items = items.map(|(term, description)| (format!("{prefix}{term}"), description));
         page.push_str(&render_section(title, items));
     }
     page
 }
 
-fn render_section<T: AsRef<str>, E: AsRef<str>>(
+/// Renders a section that lists pairs of term and description.
+fn render_section<T: AsRef<str>, D: AsRef<str>>(
     title: &str,
-    items: impl Iterator<Item = (T, E)>,
+    items: impl Iterator<Item = (T, D)>,
 ) -> String {
     let mut section = format!(".SH {}\n", escape_roff(title).to_uppercase());
     for (term, description) in items {
@@ -106,6 +108,7 @@ fn escape_roff(text: &str) -> String {
         .replace('`', "\\(ga")
         .replace('"', "\\(dq");
     let lines = text.lines().map(|line| {
+        // The zero-width `\&` keeps roff from reading the line as a command.
         if line.starts_with(['.', '\'']) {
             format!("\\&{line}")
         } else {

@@ -28,10 +28,14 @@ use crate::client::{Client, Stats};
 use crate::model::{Member, MemberStatus, Tags};
 use crate::util::sort;
 
+/// How long `-wait` polls unless `-timeout` is set.
+const DEFAULT_WAIT_TIMEOUT: Duration = Duration::from_secs(10);
 /// Moves the cursor to the top left corner and clears the screen.
 const CLEAR_SCREEN: &str = "\x1b[H\x1b[2J";
+/// The statuses that `-status` can match.
 pub(super) const MEMBER_STATUSES: [&str; 4] = ["alive", "leaving", "left", "failed"];
 
+/// The stream filter for all events that change the member list.
 const MEMBER_EVENT_FILTER: &str =
     "member-join,member-leave,member-failed,member-update,member-reap";
 
@@ -94,6 +98,7 @@ struct JsonMember<'a> {
     failure: Option<&'a FailureInfo>,
 }
 
+/// Prints the members that match the filters.
 pub(super) fn run(arguments: &Arguments) -> Result {
     let mut tags = arguments.key_value_pairs("tag")?;
     if let Some(role) = arguments.non_empty_value("role") {
@@ -119,7 +124,7 @@ pub(super) fn run(arguments: &Arguments) -> Result {
         return watch(arguments, &options);
     }
     let mut client = connect(arguments)?;
-    let members = options.members(&mut client)?;
+    let members = options.fetch_members(&mut client)?;
     let mut failures = HashMap::new();
     let has_failed_members = members
         .iter()
@@ -145,8 +150,11 @@ fn warn_if_unknown_status(status: &str) {
 
 /// The filters and output format of the member list.
 struct ListOptions<'a> {
+    /// Pairs of a tag name and a regular expression for its value.
     tags: Vec<(String, String)>,
+    /// A regular expression for the status, or empty to match any status.
     status: &'a str,
+    /// A regular expression for the name, or empty to match any name.
     name: &'a str,
     format: Format,
     is_detailed: bool,
@@ -154,12 +162,14 @@ struct ListOptions<'a> {
 }
 
 impl ListOptions<'_> {
-    fn members(&self, client: &mut Client) -> Result<Vec<Member>> {
+    /// Fetches the members that match the filters.
+    fn fetch_members(&self, client: &mut Client) -> Result<Vec<Member>> {
         let tags = self.tags.iter().map(|(key, regex)| (&**key, &**regex));
         let tags: Vec<_> = tags.collect();
         Ok(client.members_filtered(&tags, self.status, self.name)?)
     }
 
+    /// Formats `members` as a table or as JSON. `failures` holds the failure details by member name.
     fn render(
         &self,
         members: &[Member],
@@ -190,24 +200,24 @@ impl ListOptions<'_> {
                 failure,
             }
         });
-        let members = BTreeMap::from([("members", members.collect::<Vec<_>>())]);
+        let document = BTreeMap::from([("members", members.collect::<Vec<_>>())]);
         if self.is_watching {
-            to_json_line(&members)
+            to_json_line(&document)
         } else {
-            to_json(&members)
+            to_json(&document)
         }
     }
 }
 
 /// Polls until at least `min_count` members match the filters, and returns them. Fails after `-timeout`, which
-/// defaults to 10 seconds.
+/// defaults to `DEFAULT_WAIT_TIMEOUT`.
 fn wait_for_members(
     arguments: &Arguments,
     options: &ListOptions<'_>,
     min_count: usize,
 ) -> Result<Vec<Member>> {
     let timeout = arguments.duration("timeout")?;
-    let timeout = timeout.unwrap_or(Duration::from_secs(10));
+    let timeout = timeout.unwrap_or(DEFAULT_WAIT_TIMEOUT);
     let started_at = Instant::now();
     let progress = Progress::new();
     let mut connection = None;
@@ -221,7 +231,7 @@ fn wait_for_members(
         }
         let mut member_count = 0;
         if let Some(client) = &mut connection {
-            let members = options.members(client)?;
+            let members = options.fetch_members(client)?;
             if members.len() >= min_count {
                 return Ok(members);
             }
@@ -271,7 +281,7 @@ fn watch(arguments: &Arguments, options: &ListOptions<'_>) -> Result {
     let subscription = event_client.stream(MEMBER_EVENT_FILTER)?;
     let mut last_output = None;
     loop {
-        let mut members = options.members(&mut client)?;
+        let mut members = options.fetch_members(&mut client)?;
         sort::by(&mut members, |a, b| a.name.cmp(&b.name));
         let output = options.render(&members, &HashMap::new())?;
         if last_output.as_ref() != Some(&output) {

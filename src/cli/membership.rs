@@ -10,6 +10,7 @@ use crate::client::Client;
 use crate::model::MemberStatus;
 use crate::util::printable::quote_like_go;
 
+/// `join`: makes the agent join a cluster through the given addresses.
 pub(super) fn join(arguments: &Arguments) -> Result {
     let addresses = arguments.positional_strings();
     if addresses.is_empty() {
@@ -43,17 +44,19 @@ pub(super) fn join(arguments: &Arguments) -> Result {
     Ok(())
 }
 
+/// `leave`: makes the agent leave the cluster gracefully and exit.
 pub(super) fn leave(arguments: &Arguments) -> Result {
-    let count = connect(arguments)?.leave()?.unconfirmed_events;
+    let unconfirmed_count = connect(arguments)?.leave()?.unconfirmed_events;
     print("Graceful leave complete");
-    if count > 0 {
+    if unconfirmed_count > 0 {
         print_error(&format!(
-            "Warning: no other member has confirmed the last {count} user events from this agent; if they matter, send them again through another node"
+            "Warning: no other member has confirmed the last {unconfirmed_count} user events from this agent; if they matter, send them again through another node"
         ));
     }
     Ok(())
 }
 
+/// `force-leave`: marks a failed member as left or, with `-prune`, removes it from the member list.
 pub(super) fn force_leave(arguments: &Arguments) -> Result {
     let nodes = arguments.positional_strings();
     let [node] = &nodes[..] else {
@@ -61,6 +64,7 @@ pub(super) fn force_leave(arguments: &Arguments) -> Result {
     };
     let (mut client, quoted_name) = (connect(arguments)?, quote_like_go(node));
     let previous_status = fetch_member_status(&mut client, node)?;
+    // A node that has not rejoined since the agent restarted is not listed as a member, but is a valid target.
     let is_unrejoined =
         previous_status.is_none() && fetch_unrejoined_nodes(&mut client)?.contains(node.as_str());
     let prune = arguments.is_enabled("prune");
@@ -88,6 +92,7 @@ fn fetch_member_status(client: &mut Client, node: &str) -> Result<Option<MemberS
     Ok(matching_member.map(|member| member.status))
 }
 
+/// `tags`: sets and deletes tags on the agent's node.
 pub(super) fn update_tags(arguments: &Arguments) -> Result {
     let (tags_to_set, tags_to_delete) = (
         arguments.key_value_pairs("set")?,

@@ -1,4 +1,4 @@
-//! Message helpers shared by all commands: the binary name, error prefixes, hints and suggestions.
+//! Message helpers shared by all commands: the binary name, hints and suggestions.
 //!
 //! Existing scripts can run serfling through a link named `serf`. Messages that suggest a command therefore contain
 //! the placeholder `{program}`, which expands to the name that the binary was invoked as.

@@ -52,17 +52,19 @@ use crate::util::printable;
 /// Serf's exit code for an unknown command.
 const UNKNOWN_COMMAND_EXIT_CODE: u8 = 127;
 
+/// Fails with an error that is printed below the command's usage line.
 fn usage_error<T>(error: impl Into<UsageError>) -> Result<T> {
     Err(CliError::Usage(error.into()))
 }
 
-/// Returns a command failure.
+/// Fails with an error that is printed without the usage line.
 fn fail<T>(failure: impl Into<CommandError>) -> Result<T> {
     Err(CliError::Failed(failure.into()))
 }
 
 type Result<T = (), E = CliError> = std::result::Result<T, E>;
 
+/// The function that runs a command with its parsed arguments.
 type CommandFn = fn(&Arguments) -> Result;
 
 /// Returns the function that runs a command and the prefix for the command's RPC errors.
@@ -181,7 +183,7 @@ fn run() -> ExitCode {
     };
     let wants_help = ["-h", "-help", "--help", "help"]
         .iter()
-        .any(|candidate| first_arg == candidate);
+        .any(|help_arg| first_arg == help_arg);
     let Some(name) = (if wants_help {
         command_args.first()
     } else {
@@ -207,7 +209,7 @@ fn run() -> ExitCode {
                     &name,
                     &COMMANDS
                         .iter()
-                        .map(|candidate| candidate.name)
+                        .map(|command| command.name)
                         .collect::<Vec<_>>(),
                 ),
             };
@@ -226,11 +228,11 @@ fn run() -> ExitCode {
 }
 
 /// Parses the command's arguments, runs the command, and prints any error.
-fn run_command(command: &'static CommandSpec, arguments: &[OsString]) -> ExitCode {
+fn run_command(command: &'static CommandSpec, raw_args: &[OsString]) -> ExitCode {
     let Some((entry_point, error_prefix)) = command_entry_point(command.name) else {
         return ExitCode::from(UNKNOWN_COMMAND_EXIT_CODE);
     };
-    let result = match arguments::parse(command, arguments) {
+    let result = match arguments::parse(command, raw_args) {
         Ok(ParseOutcome::Help) => {
             print(&spec::render_help(command));
             return ExitCode::SUCCESS;

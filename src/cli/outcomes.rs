@@ -108,6 +108,7 @@ pub(super) fn format_details(outcome: &QueryOutcome) -> String {
     format!("{reason}{separator}{ellipsis}{output}")
 }
 
+/// Formats one node's row: its name padded to `name_width`, its status, and the details.
 fn format_row(node: &str, outcome: &QueryOutcome, name_width: usize) -> String {
     let (node, status) = (printable::escape_line(node), outcome.status);
     // Align continuation lines with the details column. The 4 accounts for the two 2-space gaps between columns.
@@ -116,8 +117,8 @@ fn format_row(node: &str, outcome: &QueryOutcome, name_width: usize) -> String {
         .lines()
         .collect::<Vec<_>>()
         .join(&indent);
-    let outcome_row = format!("{node:name_width$}  {status:STATUS_WIDTH$}  {indented_details}");
-    outcome_row.trim_end().to_owned()
+    let row = format!("{node:name_width$}  {status:STATUS_WIDTH$}  {indented_details}");
+    row.trim_end().to_owned()
 }
 
 /// Formats a line such as `Total: 3 nodes, 2 ok, 1 failed`.

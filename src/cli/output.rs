@@ -64,9 +64,9 @@ pub(super) fn is_stdout_open() -> bool {
     // non-blocking.
     let mut poll_fds = [PollFd::new(&stdout, PollFlags::empty())];
     let poll_result = poll(&mut poll_fds, Some(&Timespec::default()));
-    let [poll_fds] = poll_fds;
+    let [stdout_poll] = poll_fds;
     poll_result.is_err()
-        || !poll_fds
+        || !stdout_poll
             .revents()
             .intersects(PollFlags::ERR | PollFlags::HUP)
 }
@@ -174,6 +174,7 @@ pub(super) fn format_columns(rows: &[Vec<String>]) -> String {
     rows.iter().map(format_row).collect::<Vec<_>>().join("\n")
 }
 
+/// How often the status line is redrawn while waiting for a response.
 const PROGRESS_INTERVAL: Duration = Duration::from_millis(500);
 /// Moves the cursor to the start of the line and clears it.
 const CLEAR_LINE: &str = "\r\x1b[K";

@@ -24,19 +24,20 @@ Check that:
 * no node is behind NAT
 * firewalls allow both TCP and UDP on the gossip port";
 
+/// Pings all members and prints which of them did not ack.
 pub(super) fn run(arguments: &Arguments) -> Result {
     let is_verbose = arguments.is_enabled("verbose");
     let mut client = connect(arguments)?;
     let members = client
         .members()
         .map_err(rpc_error("Error getting members"))?;
-    let live_names = members
+    let live_members = members
         .iter()
         .filter(|member| member.status == MemberStatus::Alive);
-    let live_names: BTreeSet<&str> = live_names.map(|member| &*member.name).collect();
-    let (total, live_count) = (members.len(), live_names.len());
+    let live_names: BTreeSet<&str> = live_members.map(|member| &*member.name).collect();
+    let (member_count, live_count) = (members.len(), live_names.len());
     print(&format!(
-        "Total members: {total}, live members: {live_count}"
+        "Total members: {member_count}, live members: {live_count}"
     ));
     print("Starting reachability test...");
     let request = QueryRequest {
@@ -70,12 +71,12 @@ pub(super) fn run(arguments: &Arguments) -> Result {
     })?;
     drop(progress);
     if is_verbose {
-        let (total, last_ack_secs) = (
+        let (query_secs, last_ack_secs) = (
             started_at.elapsed().as_secs_f64(),
             (last_ack_at - started_at).as_secs_f64(),
         );
         print(&format!(
-            "Query time: {total:.2} sec, time to last response: {last_ack_secs:.2} sec"
+            "Query time: {query_secs:.2} sec, time to last response: {last_ack_secs:.2} sec"
         ));
     }
     let ack_count: usize = replies.acks.values().sum();
@@ -104,7 +105,7 @@ pub(super) fn run(arguments: &Arguments) -> Result {
     } else {
         print("Successfully contacted all live nodes");
     }
-    // A node responds to the ping, in addition to its ack, only to report such a partly blocked path.
+    // Nodes normally only ack the ping. A node also sends a response if it has a path on which UDP or TCP is blocked.
     if !replies.responses.is_empty() {
         print(
             "Some nodes can communicate over only UDP or only TCP. Check firewalls and routers on these paths:",

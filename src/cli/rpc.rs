@@ -20,12 +20,15 @@ use crate::util::lossless;
 use crate::util::secret::Secret;
 use crate::util::sort;
 
+/// The address that is used if neither `-rpc-addr` nor `SERF_RPC_ADDR` is set.
+const DEFAULT_RPC_ADDR: &str = "127.0.0.1:7373";
+
 /// Returns the agent's RPC address and auth token, from flags or else from the environment.
 pub(super) fn client_options(arguments: &Arguments) -> Result<Options> {
     let env_var = |name: &str| std::env::var(name).ok().filter(|value| !value.is_empty());
     let flag_value = |name: &str| arguments.value(name).map(str::to_owned);
     let address = flag_value("rpc-addr").or_else(|| env_var("SERF_RPC_ADDR"));
-    let address = address.as_deref().unwrap_or("127.0.0.1:7373");
+    let address = address.as_deref().unwrap_or(DEFAULT_RPC_ADDR);
     let auth_token = flag_value("rpc-auth").or_else(|| env_var("SERF_RPC_AUTH"));
     let auth_token = Secret::from(auth_token.unwrap_or_default());
     match address.parse() {
@@ -44,8 +47,8 @@ pub(super) fn connect(arguments: &Arguments) -> Result<Client> {
 pub(super) fn fetch_unrejoined_nodes(client: &mut Client) -> Result<BTreeSet<String>> {
     let mut stats = client.stats().map_err(rpc_error("Error querying agent"))?;
     let unrejoined_nodes = stats.remove("missing").into_iter().flatten();
-    // The `missing` section also lists suspected members, as `from=NODE` with the node that suspects them. Only
-    // entries with an empty `from` have not rejoined.
+    // The `missing` section has two kinds of entries. A suspected member has the value `from=NODE`, which names the
+    // node that suspects it. A node that has not rejoined has the value `from=`.
     let unrejoined_nodes = unrejoined_nodes.filter(|(_, details)| details == "from=");
     Ok(unrejoined_nodes.map(|(name, _)| name).collect())
 }
@@ -143,7 +146,7 @@ impl QueryReplies {
 
     /// Records a reply. Fails once the replies exceed `REPLY_BYTES_MAX` in total.
     fn record(&mut self, reply: &QueryReply) -> Result {
-        let size_bytes = match reply {
+        let content_bytes = match reply {
             QueryReply::Done => return Ok(()),
             QueryReply::Targets { nodes } => {
                 self.targets.clone_from(nodes);
@@ -162,7 +165,7 @@ impl QueryReplies {
                 from.len() + payload.len()
             }
         };
-        self.size_bytes += size_bytes + REPLY_OVERHEAD_BYTES;
+        self.size_bytes += content_bytes + REPLY_OVERHEAD_BYTES;
         if self.size_bytes <= REPLY_BYTES_MAX {
             return Ok(());
         }
@@ -253,7 +256,7 @@ mod tests {
     #[test]
     fn unrecognized_agent_error_has_no_hint() {
         // The second error concerns a file on the agent's host, so a connection hint would mislead.
-        for agent_error in ["so", "/etc/tags: No such file or directory"] {
+        for agent_error in ["unrecognized", "/etc/tags: No such file or directory"] {
             let error = ClientError::Agent(agent_error.to_owned());
             let message = rpc_error("Error")(error).render();
             assert_eq!(message, format!("Error: {agent_error}"));

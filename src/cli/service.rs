@@ -37,8 +37,12 @@ TimeoutStartSec=60s
 /// `config_sources` maps a command line to the configuration that it selects. It is used to confirm that the user is
 /// checking the same configuration that the service runs with.
 ///
-/// Returns `None` if the caller must run the check itself: the user is not root, there is no such service, this
-/// process is the temporary unit, or the service uses a different configuration. The last case prints a note.
+/// Returns `None` if the caller must run the check itself, which happens in these cases:
+///
+/// - The user is not root.
+/// - There is no such service.
+/// - This process already runs in the temporary unit.
+/// - The service uses a different configuration. A note is printed in this case.
 pub(super) fn check_as_service<S: PartialEq>(
     arguments: &Arguments,
     config_sources: impl Fn(&Arguments) -> S,
@@ -50,11 +54,11 @@ pub(super) fn check_as_service<S: PartialEq>(
     {
         return None;
     }
-    let unit = Command::new("systemctl")
+    let systemctl_output = Command::new("systemctl")
         .args(["cat", "serfling.service"])
         .output()
         .ok()?;
-    let unit = String::from_utf8(unit.stdout).ok()?;
+    let unit = String::from_utf8(systemctl_output.stdout).ok()?;
     // Drop-ins come after the unit and override it, so the last non-empty `ExecStart` is the effective one.
     let exec_start = unit.lines().rev().find_map(|line| {
         let exec_start = line.strip_prefix("ExecStart=")?;
@@ -75,9 +79,10 @@ pub(super) fn check_as_service<S: PartialEq>(
         return None;
     }
     let transient_unit = TransientUnit::new();
-    let exec_start = format!("ExecStart=\nExecStart={binary} agent -check{service_args}\n");
+    let exec_start_override =
+        format!("ExecStart=\nExecStart={binary} agent -check{service_args}\n");
     Some(transient_unit.run(&format!(
-        "{}{UNIT_OVERRIDES}{exec_start}",
+        "{}{UNIT_OVERRIDES}{exec_start_override}",
         merge_service_sections(&unit)
     )))
 }
@@ -100,7 +105,7 @@ fn merge_service_sections(unit: &str) -> String {
 /// A temporary copy of the service's unit, removed on drop.
 struct TransientUnit {
     name: String,
-    unit_file: PathBuf,
+    unit_path: PathBuf,
     /// The files that capture standard output and standard error.
     output_paths: [PathBuf; 2],
 }
@@ -109,7 +114,7 @@ impl TransientUnit {
     fn new() -> Self {
         let name = format!("serfling-check-{}", std::process::id());
         Self {
-            unit_file: Path::new(RUNTIME_UNIT_DIR).join(format!("{name}.service")),
+            unit_path: Path::new(RUNTIME_UNIT_DIR).join(format!("{name}.service")),
             output_paths: ["out", "errors"]
                 .map(|extension| format!("/run/{name}.{extension}").into()),
             name,
@@ -118,20 +123,20 @@ impl TransientUnit {
 
     /// Writes the unit file with `settings`, runs the unit to completion, and prints its output.
     fn run(&self, settings: &str) -> Result {
-        let [stdout, stderr] = &self.output_paths;
-        let unit_file = format!(
+        let [stdout_path, stderr_path] = &self.output_paths;
+        let unit_text = format!(
             "{settings}StandardOutput=file:{}\nStandardError=file:{}\nEnvironment={RECURSION_GUARD_ENV}=1\n",
-            stdout.display(),
-            stderr.display()
+            stdout_path.display(),
+            stderr_path.display()
         );
-        let systemctl_output = fs::write(&self.unit_file, unit_file).and_then(|()| {
+        let systemctl_output = fs::write(&self.unit_path, unit_text).and_then(|()| {
             Command::new("systemctl")
                 .args(["start", &self.name])
                 .output()
         });
         let systemctl_output = systemctl_output.map_err(CommandError::ServiceCheck)?;
         let [stdout, stderr] =
-            [stdout, stderr].map(|path| fs::read_to_string(path).unwrap_or_default());
+            [stdout_path, stderr_path].map(|path| fs::read_to_string(path).unwrap_or_default());
         let (stdout, stderr) = (stdout.trim_end(), stderr.trim_end());
         print("Checked with the user and permissions of the serfling service:");
         if !stdout.is_empty() {
@@ -154,7 +159,7 @@ impl TransientUnit {
 
 impl Drop for TransientUnit {
     fn drop(&mut self) {
-        for path in self.output_paths.iter().chain([&self.unit_file]) {
+        for path in self.output_paths.iter().chain([&self.unit_path]) {
             let _ = fs::remove_file(path);
         }
         let _ = Command::new("systemctl").arg("daemon-reload").output();

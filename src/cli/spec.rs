@@ -31,6 +31,7 @@ const COMMON_AGENT_FLAGS: [&str; 10] = [
     "log-level",
     "check",
 ];
+/// The title of the list that holds a command's examples in `commands.txt`.
 pub(super) const EXAMPLES_TITLE: &str = "Examples";
 /// Commands that do not connect to an agent.
 const OFFLINE_COMMANDS: [&str; 5] = ["agent", "completions", "keygen", "serfling", "version"];
@@ -123,12 +124,14 @@ impl CommandSpec {
         })
     }
 
-    /// Whether the command is the long-running agent. The agent has a flag for most configuration options, and it starts
-    /// with any arguments that Serf accepts, warning about suspicious ones. Other commands reject such arguments.
+    /// Whether this is the `agent` command, which is special in two ways. Most of its flags are derived from the
+    /// configuration options. It also only warns about suspicious arguments that other commands reject, so that
+    /// existing unit files keep working.
     pub fn is_agent(&self) -> bool {
         self.name == "agent"
     }
 
+    /// Splits the body at blank lines. Each block is a paragraph or a titled list.
     fn blocks(&self) -> impl Iterator<Item = &'static str> {
         self.body
             .split("\n\n")
@@ -148,8 +151,8 @@ impl CommandSpec {
 
     /// Returns the flags, grouped and ordered as in help.
     pub fn flag_groups(&self) -> Vec<FlagGroup> {
-        let options = if self.is_agent() { OPTION_GROUPS } else { &[] };
-        let option_groups = options.iter().map(|group| {
+        let option_groups = if self.is_agent() { OPTION_GROUPS } else { &[] };
+        let option_groups = option_groups.iter().map(|group| {
             let options = group
                 .options
                 .iter()
@@ -345,15 +348,16 @@ fn render_paragraph(text: &str, indent: usize) -> String {
     format!("{:indent$}{}", "", lines.join(&margin))
 }
 
+/// Renders a flag's syntax, with its wrapped description starting at `DESCRIPTION_COLUMN`.
 fn render_flag(flag: &FlagSpec) -> String {
     let syntax = format!("  {}", flag.syntax());
     let margin = format!("\n{:DESCRIPTION_COLUMN$}", "");
-    let lines = wrap_text(&flag.description(), HELP_WIDTH - DESCRIPTION_COLUMN).join(&margin);
+    let description = wrap_text(&flag.description(), HELP_WIDTH - DESCRIPTION_COLUMN).join(&margin);
     // Start the description on the next line if fewer than two spaces would separate it from the flag.
     if syntax.chars().count() + 2 > DESCRIPTION_COLUMN {
-        format!("{syntax}{margin}{lines}")
+        format!("{syntax}{margin}{description}")
     } else {
-        format!("{syntax:<DESCRIPTION_COLUMN$}{lines}")
+        format!("{syntax:<DESCRIPTION_COLUMN$}{description}")
     }
 }
 

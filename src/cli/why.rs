@@ -30,9 +30,14 @@ use crate::gossip::diagnostics::rejections::Reason;
 use crate::model::{Member, MemberStatus, QueryRequest};
 use crate::why::{self, Failures, PING_QUERY, Report};
 
+/// The exit code if a diagnosed member is down. Exit code 1 means that the command itself failed.
+const MEMBER_DOWN_EXIT_CODE: u8 = 2;
+/// Number of members that relay each response, because the direct path may be the broken one.
+const RELAY_FACTOR: u8 = 2;
 /// How long to wait for responses once all members have acknowledged the query.
 const RESPONSE_GRACE_PERIOD: Duration = Duration::from_millis(100);
 
+/// Diagnoses the named member, or the whole cluster if no name is given.
 pub(super) fn run(arguments: &Arguments) -> Result {
     let names = arguments.positional_strings();
     let format = Format::from_arguments(arguments)?;
@@ -47,7 +52,7 @@ pub(super) fn run(arguments: &Arguments) -> Result {
         _ => return usage_error(UsageError::WhyArguments),
     };
     if is_down {
-        return Err(CliError::Code(2));
+        return Err(CliError::Code(MEMBER_DOWN_EXIT_CODE));
     }
     Ok(())
 }
@@ -92,76 +97,85 @@ fn diagnose_cluster(
     is_agent_local: bool,
     format: Format,
 ) -> Result<bool> {
-    let mut down = fetch_unrejoined_nodes(client)?;
+    let mut down_names = fetch_unrejoined_nodes(client)?;
     let failed = members
         .iter()
         .filter(|member| member.status == MemberStatus::Failed);
-    down.extend(failed.map(|member| member.name.to_string()));
+    down_names.extend(failed.map(|member| member.name.to_string()));
     let responses = query_members(client, "", members)?;
     let now = ZonedDateTime::now();
-    let mut diagnoses = diagnose_summaries(&responses, members, &down);
+    let mut diagnoses = diagnose_summaries(&responses, members, &down_names);
     add_port_checks(&mut diagnoses, members, is_agent_local);
     match format {
-        Format::Text => print(&format_summary(&diagnoses, &down, &now)),
+        Format::Text => print(&format_summary(&diagnoses, &down_names, &now)),
         Format::Json => {
-            let output: Vec<_> = diagnoses.iter().map(|d| d.to_json(&now)).collect();
+            let output: Vec<_> = diagnoses
+                .iter()
+                .map(|diagnosis| diagnosis.to_json(&now))
+                .collect();
             print(&to_json(&output)?);
         }
     }
-    Ok(!down.is_empty())
+    Ok(!down_names.is_empty())
 }
 
-/// Diagnoses the members in `down`, and the live members that have a problem of their own. Live members come first, because a
+/// Diagnoses the members in `down_names`, and the live members that have a problem of their own. Live members come first, because a
 /// problem of the local node can make all others appear to be down.
 fn diagnose_summaries(
     responses: &[MemberResponse],
     members: &[Member],
-    down: &BTreeSet<String>,
+    down_names: &BTreeSet<String>,
 ) -> Vec<Diagnosis> {
-    let mut by_subject: BTreeMap<String, Vec<Report>> = BTreeMap::new();
-    let mut blank_reports = Vec::new();
+    let mut reports_by_subject: BTreeMap<String, Vec<Report>> = BTreeMap::new();
+    // One report per responder without any records, which stands in for the subjects that its summary omits.
+    let mut no_problem_reports = Vec::new();
     for response in responses {
         for (subject, report) in Report::decode_summary(&response.from, &response.payload) {
             let report = report.aged(response.age);
             if subject == response.from {
-                blank_reports.push(Report {
+                no_problem_reports.push(Report {
                     failures: Failures::default(),
                     records: Vec::new(),
                     ..report.clone()
                 });
             }
-            by_subject.entry(subject).or_default().push(report);
+            reports_by_subject.entry(subject).or_default().push(report);
         }
     }
-    let alive = live_names(members);
-    let (mut unhealthy, mut failed) = (Vec::new(), Vec::new());
-    for (subject, mut reports) in by_subject {
-        let is_down = down.contains(&subject);
+    let alive_names = live_names(members);
+    let (mut diagnoses, mut down_diagnoses) = (Vec::new(), Vec::new());
+    for (subject, mut reports) in reports_by_subject {
+        let is_down = down_names.contains(&subject);
         if !is_down {
-            // A summary omits the members without problems. That is evidence too: it shows who can reach the subject.
-            let reporters: HashSet<String> = reports.iter().map(|r| r.reporter.clone()).collect();
-            let omitted = blank_reports
+            // A summary omits members without problems, so a responder that omits the subject can reach it.
+            let reporters: HashSet<String> = reports
                 .iter()
-                .filter(|blank| !reporters.contains(&blank.reporter));
-            reports.extend(omitted.cloned());
+                .map(|report| report.reporter.clone())
+                .collect();
+            let implied_reports = no_problem_reports
+                .iter()
+                .filter(|report| !reporters.contains(&report.reporter));
+            reports.extend(implied_reports.cloned());
         }
         remove_non_members(&mut reports, members);
-        if reports.is_empty() || !is_down && !alive.contains(&*subject) {
+        if reports.is_empty() || !is_down && !alive_names.contains(&*subject) {
             continue;
         }
         let diagnosis = Diagnosis::new(&subject, reports, members);
         if is_down {
-            failed.push(diagnosis);
+            down_diagnoses.push(diagnosis);
         } else if diagnosis.implicates_subject() {
-            unhealthy.push(diagnosis);
+            diagnoses.push(diagnosis);
         }
     }
-    unhealthy.append(&mut failed);
-    unhealthy
+    diagnoses.append(&mut down_diagnoses);
+    diagnoses
 }
 
-/// Checks the gossip ports of the members that are down. Unless this command runs on the agent's host, it may have no route to
-/// the gossip network, so a missing response then means nothing.
+/// Checks the gossip ports of the members that are down, and adds the results to their diagnoses.
+///
+/// An unreachable port counts as evidence only if this command runs on the agent's host. Other hosts may have no route
+/// to the gossip network at all.
 fn add_port_checks(diagnoses: &mut [Diagnosis], members: &[Member], is_agent_local: bool) {
     let targets: Vec<_> = diagnoses
         .iter_mut()
@@ -177,7 +191,8 @@ fn add_port_checks(diagnoses: &mut [Diagnosis], members: &[Member], is_agent_loc
     }
 }
 
-/// Drops reports from non-members and names that are not members, because any node can make them up.
+/// Drops reports from non-members, and removes the names of non-members from the remaining records. Reports are
+/// untrusted input, so such names may be spoofed.
 fn remove_non_members(reports: &mut Vec<Report>, members: &[Member]) {
     let names: HashSet<&str> = members.iter().map(|member| &*member.name).collect();
     reports.retain(|report| names.contains(&*report.reporter));
@@ -186,10 +201,10 @@ fn remove_non_members(reports: &mut Vec<Report>, members: &[Member]) {
             Observation::DegradedProbe(probe) => {
                 probe.relays.retain(|relay| names.contains(&**relay));
             }
-            Observation::Suspected(accuser, _) | Observation::Failed(Some(accuser))
-                if !accuser.is_empty() && !names.contains(&**accuser) =>
+            Observation::Suspected(reported_by, _) | Observation::Failed(Some(reported_by))
+                if !reported_by.is_empty() && !names.contains(&**reported_by) =>
             {
-                *accuser = "a former member".into();
+                *reported_by = "a former member".into();
             }
             _ => {}
         }
@@ -218,13 +233,12 @@ fn query_members(
     subject: &str,
     members: &[Member],
 ) -> Result<Vec<MemberResponse>> {
-    let alive = live_names(members);
+    let alive_names = live_names(members);
     let request = QueryRequest {
         name: PING_QUERY.to_owned(),
         payload: Some(why::encode_request(subject)),
         request_ack: true,
-        // Relay the responses, because the direct path may be the broken one.
-        relay_factor: 2,
+        relay_factor: RELAY_FACTOR,
         ..QueryRequest::default()
     };
     let progress = Progress::new();
@@ -234,18 +248,20 @@ fn query_members(
         if let Some(QueryReply::Response { from, .. }) = reply {
             arrival_times.insert(from.clone(), Instant::now());
         }
-        let (ack_count, member_count) = (replies.acks.len(), alive.len());
+        let (ack_count, member_count) = (replies.acks.len(), alive_names.len());
         progress.show(&format!(
             "{ack_count} of {member_count} members have responded"
         ));
-        let all_acked = alive.iter().all(|name| replies.acks.contains_key(*name));
+        let all_acked = alive_names
+            .iter()
+            .all(|name| replies.acks.contains_key(*name));
         // The local agent responds first. If it is isolated, no other response will arrive.
         if all_acked || reply.is_some_and(is_from_isolated_member) {
             grace_period_start.get_or_insert_with(Instant::now);
         }
         let is_complete = grace_period_start.is_some_and(|start: Instant| {
             start.elapsed() >= RESPONSE_GRACE_PERIOD
-                || alive
+                || alive_names
                     .iter()
                     .all(|name| replies.responses.contains_key(*name))
         });
@@ -271,6 +287,7 @@ fn query_members(
     Ok(responses.collect())
 }
 
+/// Whether `reply` is a response in which the sender reports that it cannot reach any other member.
 fn is_from_isolated_member(reply: &QueryReply) -> bool {
     let QueryReply::Response { from, payload } = reply else {
         return false;
@@ -282,7 +299,7 @@ fn is_from_isolated_member(reply: &QueryReply) -> bool {
         .any(|report| report.agent.isolation.is_some())
 }
 
-/// Reports that no member knows `name`. If the agent is rejecting gossip, the hint lists the rejected sources.
+/// Always fails, with the error that no member knows `name`. If the agent is rejecting gossip, the hint lists the rejected sources.
 fn unknown_member_error(client: &mut Client, name: &str, members: &[Member]) -> Result {
     let stats = client.stats()?;
     let rejections = stats.get("refused").into_iter().flatten();

@@ -30,7 +30,7 @@ const IDLE_READ_BUFFER_BYTES_MAX: usize = 1024 * 1024;
 const READ_CHUNK_BYTES: usize = 64 * 1024;
 /// Minimum read timeout, because the operating system treats zero as no timeout.
 const READ_TIMEOUT_MIN: Duration = Duration::from_millis(1);
-/// How long a call may keep reading after its deadline to drain data that has already arrived.
+/// How long a call may keep reading after its deadline, to drain data that has already arrived.
 const READ_GRACE_PERIOD: Duration = Duration::from_secs(1);
 
 /// Whether the response with this error never has a body, regardless of the command.
@@ -45,19 +45,22 @@ pub(crate) fn is_error_without_body(error: &str) -> bool {
 /// Returns the start of the first line if `bytes` looks like a banner or error from a text protocol such as HTTP or
 /// SSH. Quoting it in the error shows users that they connected to the wrong port.
 fn text_protocol_banner(bytes: &[u8]) -> Option<&str> {
+    const BANNER_BYTES_MIN: usize = 4;
     const BANNER_BYTES_MAX: usize = 60;
     let line = bytes.split(|byte| matches!(byte, b'\r' | b'\n')).next()?;
     let line = line.get(..line.len().min(BANNER_BYTES_MAX))?;
-    let is_text = line.len() > 3 && line.iter().all(|byte| matches!(byte, b' '..=b'~'));
+    let is_text =
+        line.len() >= BANNER_BYTES_MIN && line.iter().all(|byte| matches!(byte, b' '..=b'~'));
     str::from_utf8(line).ok().filter(|_| is_text)
 }
 
-/// A response or a record.
+/// A message from the agent: either the response to a request, or a record that a subscription delivers afterwards.
 #[derive(Debug)]
 pub(super) struct Message {
     /// The error message from the header, or `None` on success.
     pub(super) error: Option<String>,
-    /// The encoded body, or empty if there is none. The response to a leave has its fields in the header, which is stored here.
+    /// The encoded body, or empty if there is none. The response to a leave carries its fields in the header, so for
+    /// that response this holds the encoded header.
     pub(super) body: Vec<u8>,
 }
 
@@ -114,19 +117,20 @@ impl Client {
         self.send_encoded(command, &encoded)
     }
 
-    /// Sends a request that was encoded with the next sequence number.
+    /// Sends a request that was encoded with the next sequence number. This is separate from the generic `send` so
+    /// that it is compiled only once.
     #[inline(never)]
     fn send_encoded(&mut self, command: Command, request: &[u8]) -> Result<u64> {
         let seq = self.next_seq;
         self.next_seq += 1;
         self.socket.set_write_timeout(Some(self.timeout))?;
         self.socket.write_all(request)?;
-        let open = InFlightRequest {
+        let in_flight = InFlightRequest {
             pending_command: Some(command),
             is_awaited: true,
             messages: VecDeque::new(),
         };
-        self.requests.insert(seq, open);
+        self.requests.insert(seq, in_flight);
         Ok(seq)
     }
 
@@ -201,6 +205,7 @@ impl Client {
                 let error = Some(header.error.into_owned()).filter(|error| !error.is_empty());
                 let seq = header.seq;
                 let request = self.requests.get(&seq);
+                // The response to a leave has no body. Its fields are in the header, so keep the header for decoding.
                 if request.is_some_and(|request| request.pending_command == Some(Command::Leave)) {
                     body = frame;
                 }

@@ -221,6 +221,7 @@ impl Client {
     }
 }
 
+/// Decodes a header or body, and reports malformed input as a protocol error.
 pub(crate) fn decode<'a, T: Deserialize<'a>>(bytes: &'a [u8]) -> Result<T> {
     msgpack::decode(bytes).map_err(|error| ClientError::Protocol(error.to_string()))
 }

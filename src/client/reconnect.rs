@@ -35,6 +35,7 @@ pub enum StreamUpdate {
 pub struct ReconnectingStream {
     options: Options,
     filter: String,
+    /// The client and its event subscription, or `None` while disconnected.
     connection: Option<(Client, Subscription<StreamEvent>)>,
     /// The event that revealed a gap. It is held back so that the `Missed` update is returned first.
     deferred_event: Option<StreamEvent>,
@@ -97,7 +98,7 @@ impl ReconnectingStream {
             match client.next(subscription, remaining) {
                 Ok(Some(event)) => return Ok(Some(self.update_for_event(event))),
                 Ok(None) if remaining == Some(Duration::ZERO) => return Ok(None),
-                // The wait was interrupted by a signal or timed out.
+                // The wait timed out or was interrupted by a signal. The next iteration checks the deadline.
                 Ok(None) => {}
                 Err(error) => {
                     self.connection = None;
@@ -124,7 +125,8 @@ impl ReconnectingStream {
         }
     }
 
-    /// Makes one attempt to connect and subscribe, and returns whether the attempt succeeded.
+    /// Makes one attempt to connect and subscribe, and returns whether the attempt succeeded. Fails only if the agent
+    /// rejects the auth token or the filter before any connection has succeeded, because retrying would not help.
     fn try_connect(&mut self) -> Result<bool> {
         let result = Client::connect(&self.options).and_then(|mut client| {
             let subscription = client.stream(&self.filter)?;

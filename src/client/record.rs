@@ -46,6 +46,7 @@ pub enum StreamEvent {
 }
 
 impl StreamEvent {
+    /// Decodes a record of an event stream. Members without a valid address are omitted from member events.
     pub(super) fn decode(message: &Message) -> Result<Self> {
         /// The field that all stream records have in common. It is decoded first to determine the type of the
         /// record.
@@ -143,6 +144,7 @@ impl QueryReply {
         }
     }
 
+    /// Decodes a record of a query. An unrecognized outcome status becomes `OutcomeStatus::Unknown`.
     pub(super) fn decode(message: &Message) -> Result<Self> {
         let record: QueryRecord<'_> = decode(&message.body)?;
         let from = record.from.into_owned();
@@ -156,15 +158,15 @@ impl QueryReply {
                 nodes: record.targets.into_iter().map(Text::into_owned).collect(),
             }),
             "outcome" => {
-                let info = record.outcome.unwrap_or_default();
+                let wire_outcome = record.outcome.unwrap_or_default();
                 let mut statuses = OutcomeStatus::ALL.iter().copied();
-                let status = statuses.find(|status| status.as_str() == &*info.status);
+                let status = statuses.find(|status| status.as_str() == &*wire_outcome.status);
                 let outcome = QueryOutcome {
                     status: status.unwrap_or(OutcomeStatus::Unknown),
-                    exit_code: info.exit_code,
-                    reason: info.reason.into_owned(),
+                    exit_code: wire_outcome.exit_code,
+                    reason: wire_outcome.reason.into_owned(),
                     output: record.payload.0.to_vec(),
-                    truncated: info.truncated,
+                    truncated: wire_outcome.truncated,
                 };
                 Ok(Self::Outcome { from, outcome })
             }

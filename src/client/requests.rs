@@ -253,7 +253,7 @@ impl Client {
             let unconfirmed_events = header.unconfirmed_events;
             Ok(Left { unconfirmed_events })
         })?;
-        self.finish_within(&pending, self.timeout.saturating_add(LEAVE_TIME_MAX))
+        self.wait_for_response_within(&pending, self.timeout.saturating_add(LEAVE_TIME_MAX))
     }
 
     /// Subscribes to events. `filter` is a comma-separated list of event filters, or empty for all events.
@@ -305,12 +305,12 @@ impl Client {
             request_ack: query.request_ack,
             timeout: i64::try_from(timeout_nanos).unwrap_or(i64::MAX),
         };
-        let mut replies = self.subscribe(Command::Query, &request, QueryReply::decode)?;
-        replies.is_last = |reply| *reply == QueryReply::Done;
+        let mut subscription = self.subscribe(Command::Query, &request, QueryReply::decode)?;
+        subscription.is_last = |reply| *reply == QueryReply::Done;
         // At a query's deadline, Serf can send spurious replies without a sender, because it reads from channels that were
         // closed just before its own timer fired.
-        replies.should_skip = |reply| reply.from() == Some("");
-        Ok(replies)
+        subscription.should_skip = |reply| reply.from() == Some("");
+        Ok(subscription)
     }
 
     /// Stops a stream or monitor. Its buffered records are discarded, as are any still in flight.
@@ -318,9 +318,13 @@ impl Client {
     /// # Errors
     /// Returns a [`ClientError`] if the request fails.
     pub fn stop<T>(&mut self, subscription: Subscription<T>) -> Result<()> {
-        let stop = subscription.seq;
-        self.discard_request(stop);
-        self.call(Command::Stop, Some(&StopRequest { stop }), decode_empty)
+        let seq = subscription.seq;
+        self.discard_request(seq);
+        self.call(
+            Command::Stop,
+            Some(&StopRequest { stop: seq }),
+            decode_empty,
+        )
     }
 
     /// Responds to a query, using the ID from its [`StreamEvent::Query`].
@@ -375,15 +379,20 @@ impl Client {
 
     /// Waits for a response, up to the request timeout.
     fn wait_for_response<T>(&mut self, pending: &Pending<T>) -> Result<T> {
-        self.finish_within(pending, self.timeout)
+        self.wait_for_response_within(pending, self.timeout)
     }
 
-    fn finish_within<T>(&mut self, pending: &Pending<T>, timeout: Duration) -> Result<T> {
-        if let Some(answer) = self.next(pending, Some(timeout))? {
-            return Ok(answer);
+    /// Waits up to `timeout` for a response. After a timeout, the response is discarded when it arrives.
+    fn wait_for_response_within<T>(
+        &mut self,
+        pending: &Pending<T>,
+        timeout: Duration,
+    ) -> Result<T> {
+        if let Some(response) = self.next(pending, Some(timeout))? {
+            return Ok(response);
         }
-        // Keep tracking the request. The command determines whether a late response has a body, which must be known
-        // in order to skip that response.
+        // Keep tracking the request. To skip a late response, the client must know whether it has a body, and that
+        // depends on the request's command.
         if let Some(request) = self.requests.get_mut(&pending.seq) {
             request.is_awaited = false;
         }
@@ -518,13 +527,16 @@ mod tests {
         Options::new(address.parse().unwrap())
     }
 
+    /// Encodes a successful response: the header `{"Error": "", "Seq": seq}`, followed by the encoded `body`.
     fn encode_response(seq: u8, body: &[u8]) -> Vec<u8> {
         let header = [b"\x82\xa5Error\xa0\xa3Seq".as_slice(), &[seq]].concat();
         [&header, body].concat()
     }
 
+    /// `{"Coord": {"Adjustment": 0, "Error": 0, "Height": 0, "Vec": nil}, "Ok": true}` in MessagePack.
     const COORDINATE_BODY: &[u8] =
         b"\x82\xa5Coord\x84\xaaAdjustment\x00\xa5Error\x00\xa6Height\x00\xa3Vec\xc0\xa2Ok\xc3";
+    /// `{"agent": {"name": "n1"}}` in MessagePack.
     const STATS_BODY: &[u8] = b"\x81\xa5agent\x81\xa4name\xa2n1";
 
     #[test]
@@ -542,17 +554,25 @@ mod tests {
             both_responses,
         ]);
         let mut client = Client::connect(&options).unwrap();
-        let stats = client.begin_stats().unwrap();
-        assert!(client.next(&stats, Some(Duration::ZERO)).unwrap().is_none());
-        let early_result = client.next(&stats, Some(Duration::from_millis(1)));
+        let pending_stats = client.begin_stats().unwrap();
+        assert!(
+            client
+                .next(&pending_stats, Some(Duration::ZERO))
+                .unwrap()
+                .is_none()
+        );
+        let early_result = client.next(&pending_stats, Some(Duration::from_millis(1)));
         assert!(
             early_result.unwrap().is_none(),
             "the response is still pending"
         );
-        let coordinate = client.begin_coordinate("n1").unwrap();
-        let coordinate = client.next(&coordinate, None).unwrap().unwrap();
+        let pending_coordinate = client.begin_coordinate("n1").unwrap();
+        let coordinate = client.next(&pending_coordinate, None).unwrap().unwrap();
         assert!(coordinate.is_some());
-        let stats = client.next(&stats, Some(Duration::ZERO)).unwrap().unwrap();
+        let stats = client
+            .next(&pending_stats, Some(Duration::ZERO))
+            .unwrap()
+            .unwrap();
         assert_eq!(stats["agent"]["name"], "n1");
     }
 
@@ -577,8 +597,11 @@ mod tests {
     /// request, or a 32 MiB string one byte at a time.
     #[test]
     fn call_times_out_despite_unrelated_data() {
-        let endless_string = [encode_response(1, b"\xdb\x02\x00\x00\x00"), vec![b'x']];
-        for [prefix, filler] in [[Vec::new(), encode_response(9, STATS_BODY)], endless_string] {
+        let oversized_string = [encode_response(1, b"\xdb\x02\x00\x00\x00"), vec![b'x']];
+        for [prefix, filler] in [
+            [Vec::new(), encode_response(9, STATS_BODY)],
+            oversized_string,
+        ] {
             let listener = TcpListener::bind("127.0.0.1:0").unwrap();
             let address = listener.local_addr().unwrap().to_string();
             let agent = std::thread::spawn(move || {
@@ -632,13 +655,13 @@ mod tests {
     #[test]
     fn query_replies_without_sender_are_skipped() {
         let encode_record = |record_type: &str, from: &str| {
-            let encode_record = rmpv::Value::Map(vec![
+            let record = rmpv::Value::Map(vec![
                 ("Type".into(), record_type.into()),
                 ("From".into(), from.into()),
                 ("Payload".into(), rmpv::Value::Nil),
             ]);
             let mut bytes = Vec::new();
-            rmpv::encode::write_value(&mut bytes, &encode_record).unwrap();
+            rmpv::encode::write_value(&mut bytes, &record).unwrap();
             encode_response(1, &bytes)
         };
         let records = [("ack", ""), ("ack", "n1"), ("response", ""), ("done", "")];

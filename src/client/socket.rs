@@ -22,12 +22,14 @@ pub(crate) enum Socket {
 }
 
 impl Socket {
+    /// Connects to the address in `options`. The connect timeout applies only to TCP.
     pub(super) fn connect(options: &Options) -> io::Result<Self> {
         #[cfg(unix)]
         if let RpcAddr::Unix(path) = &options.address {
             return UnixStream::connect(path).map(Self::Unix);
         }
         let stream = connect(options.address.require_tcp()?, options.connect_timeout)?;
+        // Requests are small, so Nagle's algorithm would only add latency.
         stream.set_nodelay(true)?;
         Ok(Self::Tcp(stream))
     }

@@ -8,9 +8,10 @@ use crate::model::{
     QueryRequest,
 };
 
+/// Both the default and the maximum timeout of a query.
 const QUERY_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// The member list and the open queries.
+/// A backend without a network, whose members are added directly by the test.
 pub(crate) struct Fleet {
     members: MemberTable,
     /// Queries that await a response, with their deadlines.
@@ -62,10 +63,11 @@ impl Cluster for Fleet {
         Ok(())
     }
 
-    /// All live members receive the query, and the application responds to it.
+    /// Acks the query for every matching member. If the local node matches, emits the query as an event and keeps
+    /// it open until the test responds or the deadline passes.
     fn query(&mut self, now: Instant, request: QueryRequest) -> Result<QueryId, ClusterError> {
-        let (query, asked) = self.members.begin_query(&request)?;
-        let is_for_local = asked.contains(self.members.local());
+        let (query, targets) = self.members.begin_query(&request)?;
+        let is_for_local = targets.contains(self.members.local());
         // The `reachability` command only needs acks for its ping.
         if !is_for_local || request.name == "_serf_ping" {
             self.members.end_query(query);
@@ -83,16 +85,16 @@ impl Cluster for Fleet {
     }
 
     fn respond(&mut self, _: Instant, query: QueryId, payload: &[u8]) -> Result<(), ClusterError> {
-        let asked = self.queries.iter().position(|(id, _)| *id == query);
+        let query_index = self.queries.iter().position(|(id, _)| *id == query);
         self.queries
-            .remove(asked.ok_or(ClusterError::UnknownQuery)?);
+            .remove(query_index.ok_or(ClusterError::UnknownQuery)?);
         let from = self.members.local().name.to_string();
         self.members.respond(query, &from, payload.to_vec());
         self.members.end_query(query);
         Ok(())
     }
 
-    /// This backend does not support joins, tags or keys. A leave stops the application.
+    /// This backend does not support joins, tags or keys. A leave succeeds immediately.
     fn start(&mut self, _: Instant, operation: Operation) -> OperationId {
         let operation_id = self.members.begin_operation();
         let outcome = match operation {
@@ -104,10 +106,10 @@ impl Cluster for Fleet {
     }
 
     fn handle_timeout(&mut self, now: Instant) {
-        let over = self
+        let expired_queries = self
             .queries
             .extract_if(.., |(_, deadline)| *deadline <= now);
-        over.for_each(|(query, _)| self.members.end_query(query));
+        expired_queries.for_each(|(query, _)| self.members.end_query(query));
     }
 
     fn poll_timeout(&self) -> Option<Instant> {

@@ -47,16 +47,18 @@ impl NameIndex {
         if self.names_by_hash.is_empty() {
             self.rebuild(cluster);
         }
-        let entry = self.names_by_hash.get(&self.hash(name)).map(|name| {
+        // `None` means that no member has this hash, and `Some(None)` that several members share the hash.
+        let indexed_member = self.names_by_hash.get(&self.hash(name)).map(|name| {
             let name = name.as_ref()?;
             cluster.member(name)
         });
-        // If no live member has this name, its subdomains decide whether the name exists, which requires a full scan.
+        // A name without a live member still exists in DNS if it is the parent of a live member's name, as `b` is of
+        // `a.b`. Only a full scan can establish that.
         let is_conclusive = |member: &Member| {
             member.name.eq_ignore_ascii_case(name)
                 && (member.status == MemberStatus::Alive || !self.has_dotted_names)
         };
-        match entry {
+        match indexed_member {
             Some(Some(member)) if is_conclusive(&member) => Candidates::AtMostOne(Some(member)),
             None if !self.has_dotted_names => Candidates::AtMostOne(None),
             _ => Candidates::All,

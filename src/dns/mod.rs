@@ -50,7 +50,13 @@ pub const AMPLIFICATION_MAX: usize = 8;
 /// Maximum length of the domain, in bytes. The rest of a name's 255 bytes is left for the member's name.
 const DOMAIN_BYTES_MAX: usize = 100;
 /// The SOA refresh, retry and expire times. They only matter to secondary servers, and this zone has none.
-const SOA_TIMER_SECS: Ttl = Ttl::HOUR;
+const SOA_TIMER: Ttl = Ttl::HOUR;
+/// The priority of every SRV record. No member is preferred over another (RFC 2782).
+const SRV_PRIORITY: u16 = 1;
+
+/// The weight of every SRV record. Equal weights make clients spread their load evenly.
+const SRV_WEIGHT: u16 = 1;
+
 /// Offset of the question's name in a message.
 const QUESTION_OFFSET: usize = size_of::<HeaderSection>();
 
@@ -96,8 +102,8 @@ impl DnsServer {
         })
     }
 
-    /// Handles the next length-prefixed message from a TCP client. Returns the number of bytes consumed, or `None` if the
-    /// message is incomplete or invalid.
+    /// Handles the next length-prefixed message from a TCP client. Returns the number of bytes consumed, or `None`
+    /// if the message is incomplete or invalid. An invalid message also closes the connection.
     pub(crate) fn process_input<C: Cluster + ?Sized>(
         &mut self,
         sessions: &mut Sessions,
@@ -139,7 +145,7 @@ impl DnsServer {
         bytes_max: usize,
         cluster: &C,
     ) -> Vec<u8> {
-        let (mut response, available) = request.begin_response(bytes_max);
+        let (mut response, available_bytes) = request.begin_response(bytes_max);
         let name = request.lowercase_name();
         let query_name =
             QueryName::parse(&name, &self.domain, &cluster.local().name).ok_or(Rcode::REFUSED);
@@ -147,7 +153,7 @@ impl DnsServer {
             .check_supported()
             .and(query_name)
             .and_then(|query_name| {
-                let lookup = self.lookup(request, &query_name, available, cluster)?;
+                let lookup = self.lookup(request, &query_name, available_bytes, cluster)?;
                 Ok((query_name, lookup))
             });
         let (query_name, lookup) = match lookup {
@@ -163,14 +169,15 @@ impl DnsServer {
         if !lookup.name_exists {
             header.set_rcode(Rcode::NXDOMAIN);
         }
-        // The offset and address of each SRV target.
-        let mut targets = Vec::new();
+        // For each SRV record, the offset of its target name in the response and the target's address. These become
+        // the additional records.
+        let mut srv_targets = Vec::new();
         for (rdata, addr) in &lookup.records {
             if let Some(record) = CompressedRecord::new(QUESTION_OFFSET, self.ttl, rdata)
                 && response.push(record).is_ok()
                 && let Data::Srv(srv) = rdata
             {
-                targets.push((
+                srv_targets.push((
                     response.as_slice().len() - srv.target().len(),
                     Data::Address(*addr),
                 ));
@@ -187,6 +194,8 @@ impl DnsServer {
                 ))
             })
             .flatten();
+        // The SOA record belongs in the answer section if the client asked for it, and in the authority section
+        // otherwise.
         let is_requested =
             |zone: &Name| request.wants_type(Rtype::SOA) && zone == request.question.qname();
         if let Some(soa) = soa.take_if(|(zone, ..)| is_requested(zone)) {
@@ -198,7 +207,7 @@ impl DnsServer {
         }
         // Additional records save the client further queries, but the response is complete without them.
         let mut response = response.additional();
-        for (offset, address) in &targets {
+        for (offset, address) in &srv_targets {
             let record = CompressedRecord::new(*offset, self.ttl, address);
             if record.is_none_or(|record| response.push(record).is_err()) {
                 break;
@@ -239,14 +248,16 @@ impl DnsServer {
         // Deduplicate addresses, because several nodes can run on one host.
         let mut seen_addresses = HashSet::new();
         let mut visit_member = |member: &Member| {
-            // Once the response is full, further members matter only if they could make a node name ambiguous or
-            // have the first service-specific port.
+            // Once the response is full, skip the remaining members. The scan must continue in two cases: a node
+            // lookup has to detect an ambiguous name, and a service lookup has to find any service-specific port.
             if lookup.is_truncated
                 && node_pattern.is_none()
                 && (lookup.has_service_ports || !query_name.has_service())
             {
                 return;
             }
+            // `Some(true)` is an exact match. `Some(false)` means that the member is only under a subdomain of the
+            // name, so the name exists but gets no records from this member.
             let name_match = query_name.matches(member);
             match_count += usize::from(name_match == Some(true));
             if name_match.is_none() || member.status != MemberStatus::Alive {
@@ -322,13 +333,7 @@ impl DnsServer {
         let mailbox = qualified_name("hostmaster.", &self.domain)?;
         let serial = Serial(cluster.members_version() as u32);
         Some(Soa::new(
-            server,
-            mailbox,
-            serial,
-            SOA_TIMER_SECS,
-            SOA_TIMER_SECS,
-            SOA_TIMER_SECS,
-            self.ttl,
+            server, mailbox, serial, SOA_TIMER, SOA_TIMER, SOA_TIMER, self.ttl,
         ))
     }
 }
@@ -369,7 +374,7 @@ fn member_records(
             .and_then(name_from_text)
         && let Some(target) = alias.or_else(host_name)
     {
-        records.push(Data::Srv(Srv::new(1, 1, port, target)));
+        records.push(Data::Srv(Srv::new(SRV_PRIORITY, SRV_WEIGHT, port, target)));
     }
     if query_name.service.is_none() {
         let address = Data::Address(member.addr.to_canonical());
@@ -379,7 +384,12 @@ fn member_records(
         // Omit TXT records for tag lookups: a mix of several members' tags is meaningless, and some clients interpret TXT
         // records as settings.
         if request.wants_type(Rtype::TXT) && !matches!(query_name.target, NameTarget::Tag(..)) {
-            records.extend(member.tags.iter().map(|(key, value)| rdata(key, value)));
+            records.extend(
+                member
+                    .tags
+                    .iter()
+                    .map(|(key, value)| tag_txt_record(key, value)),
+            );
         }
     }
     records
@@ -391,6 +401,6 @@ fn qualified_name(prefix: &str, domain: &str) -> Option<Name> {
 }
 
 /// Encodes a tag as a `KEY=VALUE` TXT record (RFC 1464).
-fn rdata(key: &str, value: &str) -> Data {
+fn tag_txt_record(key: &str, value: &str) -> Data {
     Data::text(&[&*lossless::to_bytes(key), b"=", &*lossless::to_bytes(value)].concat())
 }

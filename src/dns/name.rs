@@ -57,13 +57,13 @@ impl QueryName {
     /// Parses a lowercase query name. Returns `None` if the name is outside this server's zones. `local_name` is the
     /// member that `self` resolves to.
     pub(crate) fn parse(name: &str, domain: &str, local_name: &str) -> Option<Self> {
-        let service = ["_tcp.", "_udp."].iter().find_map(|transport| {
+        let service_split = ["_tcp.", "_udp."].iter().find_map(|transport| {
             let (service, remainder) = name.split_once(transport)?;
             let is_service =
                 service.is_empty() || service.starts_with('_') && service.ends_with('.');
             is_service.then(|| (service.trim_matches(['_', '.']).to_owned(), remainder))
         });
-        let (service, name) = service.map_or((None, name), |(service, remainder)| {
+        let (service, name) = service_split.map_or((None, name), |(service, remainder)| {
             (Some(service), remainder)
         });
         let target = match parse_reverse_name(name) {
@@ -90,11 +90,12 @@ impl QueryName {
             NameTarget::Tag(key, value) => {
                 let tags = member.tags.iter();
                 let values = tags.filter(|(candidate, _)| key.matches(candidate) == Some(true));
-                let matched = values.filter_map(|(_, candidate)| match value {
+                let tag_matches = values.filter_map(|(_, candidate)| match value {
                     Some(value) => value.matches(candidate),
                     None => Some(false),
                 });
-                matched.max()
+                // An exact match, `Some(true)`, outranks a subdomain match.
+                tag_matches.max()
             }
         }
     }
@@ -103,8 +104,8 @@ impl QueryName {
     pub(crate) fn service_alias(&self, member: &Member) -> Option<String> {
         let is_tag_lookup = matches!(self.target, NameTarget::Tag(..))
             && !self.name_without_service.contains(ALIAS_SEPARATOR);
-        let is_tag_lookup = is_tag_lookup && self.has_service();
-        is_tag_lookup.then(|| {
+        let needs_alias = is_tag_lookup && self.has_service();
+        needs_alias.then(|| {
             format!(
                 "{}{}",
                 member_dns_name(&member.name),
@@ -249,19 +250,19 @@ fn parse_reverse_name(name: &str) -> Option<NameTarget> {
         u8::from_str_radix(label, radix).ok().filter(|_| is_valid)
     });
     let mut components = components.collect::<Option<Vec<u8>>>()?;
-    let target = match components.len().cmp(&label_count) {
+    let make_target = match components.len().cmp(&label_count) {
         Ordering::Less => NameTarget::Network,
         Ordering::Equal => NameTarget::Address,
         Ordering::Greater => return None,
     };
     components.resize(label_count, 0);
     if let Ok(octets) = <[u8; 4]>::try_from(&*components) {
-        return Some(target(octets.into()));
+        return Some(make_target(octets.into()));
     }
     let bits = components
         .iter()
         .fold(0, |bits, digit| bits << 4 | u128::from(*digit));
-    Some(target(Ipv6Addr::from_bits(bits).into()))
+    Some(make_target(Ipv6Addr::from_bits(bits).into()))
 }
 
 /// Whether an address is not globally unique, so that only a local server can resolve it (RFC 6303).

@@ -98,8 +98,8 @@ impl Request {
         header.set_rd(self.header.rd());
         // The question is omitted if it does not fit, which only compression pointers in the query can cause.
         let _ = response.push(&self.question);
-        let available = bytes_max.saturating_sub(response.as_slice().len());
-        (response.answer(), available)
+        let available_bytes = bytes_max.saturating_sub(response.as_slice().len());
+        (response.answer(), available_bytes)
     }
 
     /// Completes a response. If the client uses EDNS, an OPT record advertises this server's UDP payload size.

@@ -31,7 +31,7 @@ fn sample_cluster() -> Fleet {
         member("Web2.example.com", "10.0.0.2", &web2_tags),
         member("six", "fd00::6", &[("role", "db"), ("dc", "eu.west")]),
         member("my node", "10.0.0.4", &[("note", &"x".repeat(300))]),
-        member("gone", "10.0.0.5", &[("role", "web")]).with_status(MemberStatus::Failed),
+        member("failed", "10.0.0.5", &[("role", "web")]).with_status(MemberStatus::Failed),
     ])
 }
 
@@ -112,7 +112,7 @@ fn format_rdata(rdata: &RData<'_>) -> String {
             });
             String::from_utf8(parts.collect::<Vec<_>>().concat()).unwrap()
         }
-        RData::SOA(_) => "the authority".to_owned(),
+        RData::SOA(_) => "SOA".to_owned(),
         other => format!("{other:?}"),
     }
 }
@@ -132,7 +132,7 @@ fn names_resolve_to_live_members() {
         ("eu.west.dc.tag.serf", TYPE::AAAA, "fd00::6"),
         ("all.serf", TYPE::A, "10.0.0.1 10.0.0.2 10.0.0.4 127.0.0.1"),
         ("self.serf", TYPE::A, "127.0.0.1"),
-        ("serf", TYPE::SOA, "the authority"),
+        ("serf", TYPE::SOA, "SOA"),
         (
             "2.0.0.10.in-addr.arpa",
             TYPE::PTR,
@@ -152,11 +152,11 @@ fn names_resolve_to_live_members() {
         ("role.tag.serf", TYPE::A, "NoError"),
         ("serf", TYPE::A, "NoError"),
         // No live member matches.
-        ("gone.node.serf", TYPE::A, "NameError"),
+        ("failed.node.serf", TYPE::A, "NameError"),
         ("web.node.serf", TYPE::A, "NameError"),
         ("cache.role.tag.serf", TYPE::A, "NameError"),
         ("nosuch.tag.serf", TYPE::A, "NameError"),
-        ("else.serf", TYPE::A, "NameError"),
+        ("other.serf", TYPE::A, "NameError"),
         // The name is outside our zones.
         ("example.com", TYPE::A, "Refused"),
         ("notserf", TYPE::A, "Refused"),
@@ -431,9 +431,9 @@ fn truncated_response_has_stable_record_set() {
         servers.sort();
         (servers, response_order, response.additional_records.len())
     };
-    for (edns_size, count) in [(8192, 60), (1232, 24)] {
+    for (edns_size, expected_count) in [(8192, 60), (1232, 24)] {
         let (first, second) = (query_srv(edns_size), query_srv(edns_size));
-        assert_eq!(first.0.len(), count);
+        assert_eq!(first.0.len(), expected_count);
         assert_eq!(first.0, second.0);
         assert_ne!(first.1, second.1, "records should be shuffled");
     }
@@ -502,6 +502,7 @@ fn overlong_query_name_is_ignored() {
     // 127 one-letter labels fill the maximum name length of 255 bytes.
     for label_count in [127, 128, 32_000] {
         let name = b"\x01a".repeat(label_count);
+        // The 12-byte header and the labels are followed by the root label, type A (1) and class IN (1).
         let message = [&header[..12], &name, &[0, 0, 1, 0, 1]].concat();
         let response = new_server().respond(&message, QuerySource::Tcp, &members);
         assert_eq!(response.is_some(), label_count <= 127, "{label_count}");
@@ -523,7 +524,7 @@ fn sparse_record_types_are_found_in_large_cluster() {
 #[test]
 fn unsupported_dns_requests_are_rejected() {
     let members = sample_cluster();
-    let response = |mutate: &dyn Fn(&mut Vec<u8>)| {
+    let rcode_for = |mutate: &dyn Fn(&mut Vec<u8>)| {
         let mut message = query_packet("all.serf", TYPE::A.into())
             .build_bytes_vec()
             .unwrap();
@@ -531,17 +532,23 @@ fn unsupported_dns_requests_are_rejected() {
         let response = new_server().respond(&message, QuerySource::Tcp, &members)?;
         Some(Packet::parse(&response).unwrap().rcode())
     };
-    assert_eq!(response(&|_| {}), Some(RCODE::NoError));
+    assert_eq!(rcode_for(&|_| {}), Some(RCODE::NoError));
     // Byte 2 of the header holds the response flag (0x80) and the opcode, where 5 means UPDATE.
-    assert_eq!(response(&|message| message[2] |= 0x80), None, "a response");
     assert_eq!(
-        response(&|message| message[2] |= 5 << 3),
+        rcode_for(&|message| message[2] |= 0x80),
+        None,
+        "a response gets no reply"
+    );
+    assert_eq!(
+        rcode_for(&|message| message[2] |= 5 << 3),
         Some(RCODE::NotImplemented)
     );
+    // The last byte is the question's class, where 3 means CHAOS.
     let set_chaos_class = |message: &mut Vec<u8>| *message.last_mut().unwrap() = 3;
-    assert_eq!(response(&set_chaos_class), Some(RCODE::Refused));
-    assert_eq!(response(&|message| message.truncate(20)), None);
-    // `simple_dns` cannot parse a question of unknown type, so check the raw response.
+    assert_eq!(rcode_for(&set_chaos_class), Some(RCODE::Refused));
+    assert_eq!(rcode_for(&|message| message.truncate(20)), None);
+    // `simple_dns` cannot parse a question of unknown type, so check the raw response: NOERROR, one question, no
+    // answers, and the question echoed. Bytes 22 and 23 of the query hold the type.
     let mut message = query_packet("all.serf", TYPE::A.into())
         .build_bytes_vec()
         .unwrap();
@@ -554,7 +561,7 @@ fn unsupported_dns_requests_are_rejected() {
         (&[0, 0, 1, 0, 0][..], &message[12..])
     );
     assert_eq!(
-        response(&|message| message[12] = 0xc0),
+        rcode_for(&|message| message[12] = 0xc0),
         None,
         "a compression pointer in the question is ignored"
     );

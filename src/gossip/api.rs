@@ -88,8 +88,8 @@ impl Gossip {
 
     /// Sends a user message to the node with this name and address.
     ///
-    /// The message goes in a packet if it fits, and over a stream if it is too large or the UDP path is unreliable. Streams are
-    /// opened only to members, because an untrusted peer can request a response to any address.
+    /// The message goes in a packet if it fits, and over a stream if it is too large or the UDP path is unreliable.
+    /// Streams are opened only to members, because an untrusted peer can request a response to any address.
     pub fn send_user_message(&mut self, now: Instant, to: SocketAddr, name: &str, message: &[u8]) {
         self.cx.now = now;
         let is_oversized = self.cx.is_oversized(message);
@@ -107,8 +107,8 @@ impl Gossip {
         self.execute_actions();
     }
 
-    /// Joins a cluster through the nodes at these addresses, and returns the join's ID. A [`GossipEvent::Joined`] with this ID
-    /// follows, unless [`Self::cancel_join`] is called first.
+    /// Joins a cluster through the nodes at these addresses, and returns the join's ID. A [`GossipEvent::Joined`]
+    /// with this ID follows, unless [`Self::cancel_join`] is called first.
     pub fn join(&mut self, now: Instant, origin: JoinOrigin, addresses: &[String]) -> u64 {
         self.cx.now = now;
         let (cx, members) = (&mut self.cx, &self.members);
@@ -148,7 +148,7 @@ impl Gossip {
         self.reconnector.remove(name);
     }
 
-    /// Stops reconnecting to a member that joined or returned at `addr`.
+    /// Records that a member has joined or returned at `addr`, which stops any attempts to reconnect to it.
     pub fn record_member_alive(&mut self, now: Instant, name: &NodeName, addr: SocketAddr) {
         self.cx.now = now;
         if *name != self.members.name {
@@ -241,8 +241,8 @@ impl Gossip {
         records.clone_into(&mut self.responder.ack_records);
     }
 
-    /// Sets the delegate's part of the digest. Nodes whose values keep differing start a push/pull, so the value must be equal on
-    /// two nodes that have merged each other's state.
+    /// Sets the delegate's part of the digest. Nodes whose values keep differing start a push/pull, so the value must
+    /// be equal on two nodes that have merged each other's state.
     pub const fn set_state_digest(&mut self, digest: u32) {
         self.responder.delegate_digest = digest;
     }
@@ -258,8 +258,8 @@ impl Gossip {
         picked.map(|node| Arc::clone(&node.info)).collect()
     }
 
-    /// Returns an unpredictable nonce that does not repeat after a virtual machine rollback. Only the receiver of a ping with
-    /// this nonce can ack it.
+    /// Returns an unpredictable nonce that does not repeat after a virtual machine rollback. Only the receiver of a
+    /// ping with this nonce can ack it.
     pub fn random_nonce(&mut self) -> u32 {
         self.cx.random_nonce()
     }
@@ -386,7 +386,7 @@ impl Gossip {
         &self.cx.rejections
     }
 
-    /// Whether a live member is a Serf agent or has not been identified yet.
+    /// Whether any live member is a Serf agent or has not been identified yet.
     pub const fn may_have_serf_agents(&self) -> bool {
         self.members.nodes.may_have_serf_agents()
     }
@@ -406,7 +406,7 @@ impl Gossip {
         self.streams.buffered_bytes() + self.push_pulls.buffered_bytes()
     }
 
-    /// Bytes written to streams that are still open.
+    /// Upper bound for the bytes that wait to be sent: everything written to streams that are still open.
     pub fn unsent_bytes(&self) -> usize {
         self.streams.written_bytes()
     }

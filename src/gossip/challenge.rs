@@ -7,13 +7,15 @@
 //!
 //! The table applies the same rules to every [`ChallengeGoal`]:
 //!
-//! - **Nonces** come from the operating system, through [`Context::register_challenge`](super::context::Context::register_challenge).
-//! - **Retries.** If a missing ack leads to a decision, the ping is [retried](PingSchedule::Retried). Otherwise the ping
-//!   is sent [once](PingSchedule::Once), and the component that sent it tries again on its own schedule.
+//! - **Nonces** come from the operating system, through
+//!   [`Context::register_challenge`](super::context::Context::register_challenge).
+//! - **Retries.** If a missing ack leads to a decision, the ping is [retried](PingSchedule::Retried). Otherwise the
+//!   ping is sent [once](PingSchedule::Once), and the component that sent it tries again on its own schedule.
 //! - **Capacity.** Each goal has [`CHALLENGES_PER_GOAL_MAX`] slots, so a flood of one kind of message cannot starve
 //!   the other goals.
 //! - **Stalls.** An ack that waited in the socket while this node was suspended does not prove who owns the address
-//!   now. After a stall, [all nonces are invalidated](ChallengeTable::drain_retried), and retried challenges start over.
+//!   now. After a stall, [all nonces are invalidated](ChallengeTable::drain_retried), and retried challenges start
+//!   over.
 //!
 //! Invariant: `deadlines` and `goal_counts` are indexes over `entries`, and change together with it.
 
@@ -30,7 +32,7 @@ pub(crate) const CHALLENGES_PER_GOAL_MAX: usize = 256;
 pub(crate) const PING_ATTEMPTS_MAX: u32 = 5;
 /// The attempt, counting from 1, whose ping is also relayed through other members, as in an indirect probe.
 const INDIRECT_ATTEMPT: u32 = 3;
-/// Number of attempts within one `probe_timeout`.
+/// Number of pings that a retried challenge sends per `probe_timeout`.
 const ATTEMPTS_PER_TIMEOUT: u32 = 3;
 
 /// What a challenge is meant to find out. The goal determines which component handles the result.
@@ -111,9 +113,11 @@ pub(crate) enum ChallengeEvent {
     Expired(Challenge),
 }
 
+/// An outstanding challenge and its schedule.
 #[derive(Debug)]
 struct ChallengeEntry {
     challenge: Challenge,
+    /// When the next ping is due, or when the challenge expires.
     deadline: Instant,
     /// Number of pings so far; `None` if the challenge is not retried.
     attempt_count: Option<u32>,
@@ -123,7 +127,9 @@ struct ChallengeEntry {
 #[derive(Debug, Default)]
 pub(crate) struct ChallengeTable {
     entries: BTreeMap<u32, ChallengeEntry>,
+    /// The deadline and nonce of each entry, earliest first.
     deadlines: BTreeSet<(Instant, u32)>,
+    /// Number of entries for each variant of `ChallengeGoal`.
     goal_counts: Vec<(Discriminant<ChallengeGoal>, usize)>,
 }
 
@@ -193,7 +199,8 @@ impl ChallengeTable {
         }
     }
 
-    /// Empties the table after a stall. Returns the retried challenges with their next deadlines, to be issued with new nonces.
+    /// Empties the table after a stall. Returns the retried challenges with their next deadlines, to be issued with
+    /// new nonces.
     pub(crate) fn drain_retried(&mut self) -> impl Iterator<Item = (Challenge, Instant)> + use<> {
         let entries = std::mem::take(self).entries.into_values();
         entries.filter_map(|entry| {
@@ -258,7 +265,7 @@ impl ChallengeTable {
         entry.deadline = now + probe_timeout / ATTEMPTS_PER_TIMEOUT;
         self.deadlines.pop_first();
         self.deadlines.insert((entry.deadline, nonce));
-        // A relayed ack does not show that this node can open a stream to the target.
+        // A push/pull needs a direct connection, and a relayed ack does not show that one is possible.
         let needs_stream = matches!(entry.challenge.goal, ChallengeGoal::PushPull);
         Some(ChallengeEvent::Ping {
             nonce,

@@ -19,8 +19,8 @@ use crate::model::{
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct UnverifiedLimits {
-    /// Maximum number of unverified nodes. This must exceed the cluster size, because most members are unverified right after a
-    /// join.
+    /// Maximum number of unverified nodes. This must exceed the cluster size, because most members are unverified
+    /// right after a join.
     pub count: usize,
     /// Maximum total size of the unverified nodes, in bytes (approximate).
     pub bytes: usize,
@@ -45,8 +45,8 @@ pub struct GossipConfig {
     pub envelope: EnvelopeConfig,
     /// Intervals, timeouts and multipliers.
     pub timing: Timing,
-    /// Addresses and host names through which this node finds its cluster. Each is retried with exponential backoff until it
-    /// leads to a member, and again while this node is alone.
+    /// Addresses and host names through which this node finds its cluster. Each is retried with exponential backoff
+    /// until it leads to a member, and again while this node is alone.
     pub seeds: Vec<String>,
     /// Limits on nodes that have never acked a ping from this node.
     pub unverified: UnverifiedLimits,
@@ -54,13 +54,13 @@ pub struct GossipConfig {
     /// field, such as `unverified`, are not derived automatically; [`MemoryBudget`] has a method that suggests a
     /// value for each.
     pub memory: MemoryBudget,
-    /// Allowlist of networks (memberlist's `CIDRsAllowed`); empty allows all. Nodes outside these networks cannot become
-    /// members, and their traffic is rejected.
+    /// Allowlist of networks (memberlist's `CIDRsAllowed`); empty allows all. Nodes outside these networks cannot
+    /// become members, and their traffic is rejected.
     pub allowed_cidrs: Vec<Cidr>,
     /// Decides which nodes may become members; `None` admits all nodes.
     pub merge_delegate: Option<Arc<dyn MergeDelegate>>,
-    /// An interner shared by all nodes in this process, so that each node description is stored once. `None` if the process runs
-    /// a single node.
+    /// An interner shared by all nodes in this process, so that each node description is stored once. `None` if the
+    /// process runs a single node.
     pub interner: Option<NodeInfoInterner>,
 }
 
@@ -83,14 +83,14 @@ impl GossipConfig {
 
 /// Decides which nodes may become members (Serf's `MergeDelegate`, memberlist's `AliveDelegate`).
 ///
-/// The delegate runs on the event loop and must not block. Use the same rules on all nodes of a cluster: each node decides only
-/// for itself, and other members may keep gossiping about a node that this node rejects.
+/// The delegate runs on the event loop and must not block. Use the same rules on all nodes of a cluster: each node
+/// decides only for itself, and other members may keep gossiping about a node that this node rejects.
 pub trait MergeDelegate: fmt::Debug + Send + Sync {
-    /// Decides whether `node` may be a member. Called for each remote node that joins, rejoins, or changes its tags, address or
-    /// protocol versions.
+    /// Decides whether `node` may be a member. Called for each remote node that joins, rejoins, or changes its tags,
+    /// address or protocol versions.
     ///
-    /// During a join in either direction, this method is also called for every live node in the peer's state. If any node is
-    /// rejected, the whole state is discarded, and an outbound join fails with the returned reason.
+    /// During a join in either direction, this method is also called for every live node in the peer's state. If any
+    /// node is rejected, the whole state is discarded, and an outbound join fails with the returned reason.
     ///
     /// # Errors
     /// Returns the reason to reject the node. The new node or the change is ignored until a later call accepts it.
@@ -110,8 +110,9 @@ pub(crate) enum AdmissionError {
 
 /// Admission control: a member must be in an allowed network and be accepted by the merge delegate.
 ///
-/// Claims about any other node are ignored, regardless of the sender. Packets and streams from other networks are rejected too,
-/// and no streams are opened to those networks; memberlist accepts such traffic, except for alive messages in packets.
+/// Claims about any other node are ignored, regardless of the sender. Packets and streams from other networks are
+/// rejected too, and no streams are opened to those networks; memberlist accepts such traffic, except for alive
+/// messages in packets.
 ///
 /// Source: hashicorp/memberlist, `config.go` (`IPAllowed`), `state.go` (`aliveNode`), `net.go` (`mergeRemoteState`);
 /// hashicorp/serf, `serf/merge_delegate.go`.

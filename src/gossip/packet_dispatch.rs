@@ -1,10 +1,11 @@
 //! Routes the messages of incoming UDP packets, and the results of [challenges](super::challenge), to the components.
 //!
-//! An address can pass from one cluster to another while the previous cluster still gossips to it. Without an encryption key or a
-//! label, such packets look valid, so three rules keep the clusters apart:
+//! An address can pass from one cluster to another while the previous cluster still gossips to it. Without an
+//! encryption key or a label, such packets look valid, so three rules keep the clusters apart:
 //!
 //! - A packet that starts with a ping for another node is dropped.
-//! - An alive message about an unknown node is accepted only from a member's host, or in a packet that pings this node by name.
+//! - An alive message about an unknown node is accepted only from a member's host, or in a packet that pings this
+//!   node by name.
 //! - An indirect ping is served only if its source or its target is known.
 
 use std::net::SocketAddr;
@@ -50,6 +51,7 @@ impl PacketSender {
 
 /// Decoding and dispatching packets.
 impl Gossip {
+    /// Opens a received packet and dispatches its messages, unless the sender or the envelope is rejected.
     pub(super) fn handle_packet(&mut self, from: SocketAddr, packet: &[u8]) {
         let cx = &mut self.cx;
         cx.counters.packets_in += 1;
@@ -120,6 +122,7 @@ impl Gossip {
         }
     }
 
+    /// Counts and logs an invalid packet or message.
     fn reject_packet(&mut self, from: SocketAddr, error: &PacketError) {
         let counters = &mut self.cx.counters;
         let (counter, reason) = match error {
@@ -164,6 +167,7 @@ impl Gossip {
         true
     }
 
+    /// Records what a ping reveals about its sender, and acks the ping.
     fn handle_ping(&mut self, sender: &mut PacketSender, ping: &Ping<'_>) {
         let (cx, members) = (&mut self.cx, &mut self.members);
         let challenge = cx.challenges.get(ping.seq);
@@ -203,6 +207,7 @@ impl Gossip {
 
 /// Dispatching the acks and timeouts of challenges.
 impl Gossip {
+    /// Routes an ack to the component that sent the ping. An ack with an unknown nonce is ignored.
     fn handle_ack(&mut self, from: SocketAddr, ack: &Ack<'_>) {
         let (cx, members) = (&mut self.cx, &mut self.members);
         let Some(challenge) = cx.challenges.take(ack.seq) else {

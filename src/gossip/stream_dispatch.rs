@@ -248,22 +248,25 @@ impl Gossip {
         let Some(is_join) = is_join_request.or_else(|| self.streams.is_join(stream)) else {
             return;
         };
-        let state = encode_state(&self.members, is_join, user_state);
-        self.push_pulls.record_encoded_size(state.len());
+        let encoded_state = encode_state(&self.members, is_join, user_state);
+        self.push_pulls.record_encoded_size(encoded_state.len());
         let shared_bytes_max = SHARED_STATE_BYTES_MAX.min(self.cx.memory.unsent_stream_bytes());
-        let can_share = |other_state: &RemoteState| {
+        let can_share_encoding = |other_state: &RemoteState| {
             other_state.is_join() == is_join
                 && other_state.extensions().is_present() == is_serfling
                 && can_share(other_state.user_state())
         };
-        let other_streams = std::iter::from_fn(|| self.push_pulls.pop_waiting_if(can_share));
-        let other_streams = other_streams.take(shared_bytes_max / state.len());
+        let other_streams =
+            std::iter::from_fn(|| self.push_pulls.pop_waiting_if(can_share_encoding));
+        // Each stream gets its own copy of the encoding, so limit their total size.
+        let other_streams = other_streams.take(shared_bytes_max / encoded_state.len());
         let streams: Vec<StreamId> = std::iter::once(stream).chain(other_streams).collect();
-        self.streams.write_to_all(&mut self.cx, &streams, state);
+        self.streams
+            .write_to_all(&mut self.cx, &streams, encoded_state);
         for stream in streams {
-            if let Some((from, state)) = self.push_pulls.complete_request(stream) {
+            if let Some((from, remote_state)) = self.push_pulls.complete_request(stream) {
                 self.streams.close(&mut self.cx, stream);
-                self.enqueue_merge(state, PushPullKind::Incoming(from), None);
+                self.enqueue_merge(remote_state, PushPullKind::Incoming(from), None);
             }
         }
         self.execute_actions();

@@ -16,6 +16,8 @@ pub(crate) const TIMING_DURATION_MIN: Duration = Duration::from_millis(1);
 pub(crate) const TIMING_DURATION_MAX: Duration = Duration::from_secs(365 * 24 * 60 * 60);
 /// Upper bound for multipliers, and for the fan-out of gossip rounds and indirect probes.
 const FACTOR_MAX: u32 = 1000;
+/// Cluster size above which the push/pull interval grows (memberlist's `pushPullScaleThreshold`).
+const PUSH_PULL_SCALE_THRESHOLD: usize = 32;
 /// Valid values of [`Timing::broadcast_rate`].
 const BROADCAST_RATE_RANGE: RangeInclusive<usize> = 1024..=1024 * 1024 * 1024;
 
@@ -64,10 +66,10 @@ pub struct Timing {
     pub push_pull_interval: Duration,
     /// How long a stream may make no progress. A stream that transfers at least 1 KiB per second does not time out.
     pub stream_timeout: Duration,
-    /// Exclusive upper bound of the health score.
+    /// Exclusive upper bound of Lifeguard's local health score, by which an unhealthy node lengthens its probes.
     pub awareness_max: u32,
-    /// Longest time between two attempts of the whole cluster to reach a failed member or a seed. The attempts back off
-    /// exponentially from `probe_interval` to this value.
+    /// Longest time between two attempts of the whole cluster to reach a failed member or a seed. The attempts back
+    /// off exponentially from `probe_interval` to this value.
     pub reconnect_interval: Duration,
     /// Maximum rate at which this node sends its own events, queries and updates, in bytes per
     /// second, summed over all receivers and including packet headers. At least 1,024.
@@ -140,7 +142,8 @@ impl Timing {
         ..Self::WAN
     };
 
-    /// Profile for detecting failures within a second on a local network. A node that stalls for about as long is declared failed too.
+    /// Profile for detecting failures within a second on a local network. A node that stalls for about as long is
+    /// declared failed too.
     pub const FAST: Self = Self {
         probe_interval: Duration::from_millis(100),
         probe_timeout: Duration::from_millis(40),
@@ -210,6 +213,8 @@ impl Timing {
     /// Number of confirmations that reduce the suspicion timeout to its minimum; 0 if the cluster is too small for
     /// them.
     pub const fn expected_confirmations(&self, cluster_size: usize) -> u32 {
+        // As in memberlist, expect two fewer confirmations than the multiplier. Neither this node nor the suspected
+        // node can confirm, so the cluster needs two more members than that.
         let expected = self.suspicion_mult.saturating_sub(2);
         if cluster_size < expected as usize + 2 {
             0
@@ -225,7 +230,9 @@ impl Timing {
 
     /// Time between push/pulls for a cluster size. Above 32 nodes, each doubling adds one interval.
     pub fn push_pull_interval(&self, cluster_size: usize) -> Duration {
-        let size_factor = cluster_size.div_ceil(32).next_power_of_two();
+        let size_factor = cluster_size
+            .div_ceil(PUSH_PULL_SCALE_THRESHOLD)
+            .next_power_of_two();
         self.push_pull_interval * (size_factor.ilog2() + 1)
     }
 }

@@ -35,7 +35,8 @@ pub(super) struct BlockingQueryParams {
 }
 
 impl BlockingQueryParams {
-    /// Parses the blocking query parameters. Returns `None` if the request should not block.
+    /// Parses the blocking query parameters. Returns `None` if the request should not block, and a `400 Bad Request`
+    /// response as the error if a parameter is invalid.
     pub(super) fn parse(now: Instant, parameters: &Fields) -> Result<Option<Self>, Response> {
         let wait = parameters.get("wait").filter(|wait| !wait.is_empty());
         let wait = wait.map_or(Ok(DEFAULT_WAIT), |wait| parse_duration("wait", wait))?;
@@ -116,7 +117,7 @@ impl BlockingQueries {
         }
     }
 
-    /// Whether the members have changed since the parked requests were last evaluated.
+    /// Whether any requests are parked, and the members have changed since those requests were last evaluated.
     pub(super) fn has_updates(&self, members_version: u64) -> bool {
         self.members_version != members_version && !self.wakeups.is_empty()
     }
@@ -133,12 +134,12 @@ impl BlockingQueries {
         connections: &mut Connections,
         members_version: u64,
     ) {
-        let has_changed = self.has_updates(members_version);
+        let members_changed = self.has_updates(members_version);
         self.members_version = members_version;
         let due_clients = self
             .wakeups
             .iter()
-            .take_while(|(wake_at, _)| has_changed || *wake_at <= now);
+            .take_while(|(wake_at, _)| members_changed || *wake_at <= now);
         let due_clients: Vec<SessionId> = due_clients.map(|(_, id)| *id).collect();
         for id in due_clients {
             self.remove(id);

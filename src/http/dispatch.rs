@@ -23,8 +23,10 @@ use crate::util::sort;
 const KEY_PREFIX_CHARS: usize = 4;
 
 impl HttpServer {
-    /// Executes a request. Returns the response if it is available immediately. Operations and queries respond on completion,
-    /// and lists and streams are sent incrementally.
+    /// Executes a request, and returns its response if that is available immediately.
+    ///
+    /// Returns `Ok(None)` if the response is sent separately: operations and queries respond on completion, and
+    /// lists and streams are sent incrementally. `Err` holds the error response for a rejected request.
     pub(super) fn execute<C: Cluster>(
         &mut self,
         sessions: &mut Sessions,
@@ -134,6 +136,8 @@ impl HttpServer {
         Ok(None)
     }
 
+    /// Sends a query to the cluster, and pauses the client until the query completes. `Err` holds the error
+    /// response.
     fn start_query<C: Cluster>(
         &mut self,
         sessions: &mut Sessions,
@@ -244,7 +248,7 @@ fn prometheus_response<C: Cluster>(sessions: &mut Sessions, cluster: &C) -> Resp
     Response::new("200 OK", media_type::PROMETHEUS, sessions.metrics(cluster))
 }
 
-/// Returns the metrics in the requested format.
+/// Returns the metrics in the requested format, or an error response if the format is unknown.
 fn metrics_response<C: Cluster>(
     sessions: &mut Sessions,
     cluster: &C,
@@ -292,6 +296,7 @@ fn agent_self_response<C: Cluster>(sessions: &Sessions, cluster: &C) -> Response
     }))
 }
 
+/// Sends a user event to the cluster, and returns a response that echoes the event. `Err` holds the error response.
 fn fire_event<C: Cluster>(
     sessions: &mut Sessions,
     cluster: &mut C,

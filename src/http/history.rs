@@ -66,8 +66,8 @@ impl EventLog {
         self.first_number + self.records.len() as u64
     }
 
-    /// Stores an event that occurred `at` seconds after startup.
-    pub(super) fn add(&mut self, at: f64, event: &Event) {
+    /// Stores an event that occurred `uptime_secs` after startup.
+    pub(super) fn add(&mut self, uptime_secs: f64, event: &Event) {
         #[derive(Serialize)]
         #[serde(rename_all = "PascalCase")]
         struct MemberEventView<'a> {
@@ -77,25 +77,30 @@ impl EventLog {
         }
         match event {
             Event::Member(MemberEvent { kind, members }) => {
-                let (topic, event) = (EventFilter::Member(*kind), kind.as_str());
-                for members in members.chunks(MEMBERS_PER_RECORD_MAX) {
-                    let members = members.iter().map(Into::into).collect();
+                let (topic, event_type) = (EventFilter::Member(*kind), kind.as_str());
+                for chunk in members.chunks(MEMBERS_PER_RECORD_MAX) {
+                    let members = chunk.iter().map(Into::into).collect();
                     self.push(
                         topic.clone(),
-                        event,
-                        &MemberEventView { event, at, members },
+                        event_type,
+                        &MemberEventView {
+                            event: event_type,
+                            at: uptime_secs,
+                            members,
+                        },
                     );
                 }
             }
             Event::User(event) => {
                 let (name, ltime) = (LossyStr(&event.name), event.ltime);
-                let object = json!({"Event": "user", "At": at, "Name": name, "LTime": ltime, "Coalesce": event.coalesce});
+                let object = json!({"Event": "user", "At": uptime_secs, "Name": name, "LTime": ltime, "Coalesce": event.coalesce});
                 let topic = EventFilter::User(Some(event.name.as_str().into()));
                 self.push(topic, "user", &with_payload(object, &event.payload));
             }
             Event::Query(event) => {
                 let (name, ltime) = (LossyStr(&event.name), event.id.ltime);
-                let object = json!({"Event": "query", "At": at, "Name": name, "LTime": ltime});
+                let object =
+                    json!({"Event": "query", "At": uptime_secs, "Name": name, "LTime": ltime});
                 let topic = EventFilter::Query(Some(event.name.as_str().into()));
                 self.push(topic, "query", &with_payload(object, &event.payload));
             }
@@ -109,11 +114,12 @@ impl EventLog {
         self.push(EventFilter::User(None), "events-lost", &object);
     }
 
-    fn push(&mut self, topic: EventFilter, kind: &str, event: &impl Serialize) {
+    /// Appends a record with the next event ID, then evicts the oldest records until the log fits its size limit.
+    fn push(&mut self, topic: EventFilter, event_type: &str, event: &impl Serialize) {
         let mut encoded = Vec::new();
         // Writing to a `Vec` cannot fail.
         let _ = writeln!(encoded, "id: {}-{}", self.run_id, self.next_number());
-        push_sse_event(&mut encoded, kind, event);
+        push_sse_event(&mut encoded, event_type, event);
         self.total_bytes += encoded.len();
         let encoded = encoded.into_boxed_slice();
         self.records.push_back(LoggedEvent { topic, encoded });
@@ -128,11 +134,11 @@ impl EventLog {
     /// Returns the sequence number at which to resume after the event whose ID (`RUN-NUMBER`) a client sent as
     /// `Last-Event-ID`. Returns 0 for an ID from another run, for which the number of missed events is unknown.
     pub(super) fn number_after(&self, event_id: &str) -> u64 {
-        let number = |(run_id, number): (&str, &str)| {
+        let parse_number = |(run_id, number): (&str, &str)| {
             let is_current_run = run_id.parse() == Ok(self.run_id);
             number.parse::<u64>().ok().filter(|_| is_current_run)
         };
-        let number = event_id.split_once('-').and_then(number);
+        let number = event_id.split_once('-').and_then(parse_number);
         number.map_or(0, |number| number.saturating_add(1).min(self.next_number()))
     }
 
@@ -181,9 +187,9 @@ impl EventLog {
 }
 
 /// Appends a server-sent event.
-pub(super) fn push_sse_event(out: &mut Vec<u8>, kind: &str, data: &impl Serialize) {
+pub(super) fn push_sse_event(out: &mut Vec<u8>, event_type: &str, data: &impl Serialize) {
     // Writing to a `Vec` cannot fail. Compact JSON contains no newlines, so it fits on one `data` line.
-    let _ = write!(out, "event: {kind}\ndata: ");
+    let _ = write!(out, "event: {event_type}\ndata: ");
     let _ = serde_json::to_writer(&mut *out, data);
     out.extend_from_slice(b"\n\n");
 }
@@ -243,7 +249,9 @@ impl StatsHistory {
 
     fn add(&mut self, sample: Sample) {
         if self.0.len() == SAMPLES_MAX {
-            // Evict the sample whose neighbors are closest together relative to its age, which loses the least detail.
+            // Removing a sample leaves a gap between its neighbors. Evict the sample that leaves the smallest gap
+            // relative to its age, so that recent history keeps the most detail. The first and last samples are
+            // kept.
             let detail_lost = |index: &usize| match self.0.get(index - 1..index + 2) {
                 Some([(previous_time, _), (sample_time, _), (next_time, _)]) => {
                     (next_time - previous_time) / (sample.0 - sample_time)

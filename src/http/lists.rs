@@ -33,8 +33,8 @@ impl ListKind {
 }
 
 /// Returns the cache key for a list. Some lists include elapsed times, so a cached list is shared only within the same second.
-pub(super) fn cache_key(target: &str, uptime: f64) -> Vec<u8> {
-    format!("{target} {}", uptime as u64).into_bytes()
+pub(super) fn cache_key(target: &str, uptime_secs: f64) -> Vec<u8> {
+    format!("{target} {}", uptime_secs as u64).into_bytes()
 }
 
 /// Returns the member filter for a request, or `None` to list all members.
@@ -103,7 +103,8 @@ impl MemberListResponse {
         }
     }
 
-    /// Encodes one part of the list.
+    /// Encodes the part of the list that begins at member index `start`. Returns the index at which the next part
+    /// begins.
     fn encode_part(
         &self,
         cluster: &dyn Cluster,
@@ -183,6 +184,7 @@ impl MemberListResponse {
             if is_chunk {
                 connections.append(id, |out| out.extend_from_slice(b"\r\n"));
             }
+            // An empty chunk terminates a chunked body.
             if self.is_chunked && *is_last {
                 connections.append(id, |out| out.extend_from_slice(b"0\r\n\r\n"));
             }

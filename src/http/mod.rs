@@ -147,8 +147,8 @@ impl HttpServer {
         })
     }
 
-    /// Sends the next batch of events if the client has an event stream. Returns `true` in that case, because a
-    /// streaming client can make no further requests.
+    /// Sends the next batch of events if the client has an event stream. Returns whether the client has a stream, in
+    /// which case it can make no further requests.
     pub(crate) fn feed_stream(&mut self, sessions: &mut Sessions, id: SessionId) -> bool {
         if let Some(http_session) = self.http_sessions.get_mut(&id)
             && let ActiveResponse::Stream(stream) = &mut http_session.active_response
@@ -348,7 +348,7 @@ impl HttpServer {
             keep_alive: head.keep_alive,
             omit_body: head.method == "HEAD",
         };
-        let route = resolve_route(&head.method, &head.target).and_then(|route| {
+        let routing_result = resolve_route(&head.method, &head.target).and_then(|route| {
             self.config.authorize(sessions, id, &head, &route)?;
             route.reject_unknown_parameters()?;
             let blocking = match route.endpoint {
@@ -357,10 +357,10 @@ impl HttpServer {
             };
             Ok((route, blocking))
         });
-        let route = route.inspect_err(|rejection| {
+        let routing_result = routing_result.inspect_err(|rejection| {
             debug!(http_session = id.as_u64(); "agent.http: Rejecting a request: {}", rejection.status);
         });
-        match route {
+        match routing_result {
             Ok((route, blocking)) => {
                 if head.expects_continue && head.has_body {
                     let continue_response = b"HTTP/1.1 100 Continue\r\n\r\n";
@@ -396,7 +396,8 @@ impl HttpServer {
         else {
             return;
         };
-        // This is an `OPTIONS` request.
+        // Only an `OPTIONS` request has `allowed_methods` set. Such a request lists the methods and executes
+        // nothing.
         if let Some(allowed_methods) = request.route.allowed_methods {
             let response = Response::empty("204 No Content").with_header("Allow", allowed_methods);
             return self.respond(sessions, id, &response);

@@ -33,10 +33,10 @@ pub(super) struct QueryReplies {
 }
 
 impl QueryReplies {
-    pub(super) fn new(is_streaming: bool, with_outcomes: bool) -> Self {
+    pub(super) fn new(is_streaming: bool, wants_outcomes: bool) -> Self {
         Self {
             is_streaming,
-            outcomes: with_outcomes.then(JsonArrayWriter::default),
+            outcomes: wants_outcomes.then(JsonArrayWriter::default),
             ..Self::default()
         }
     }
@@ -66,8 +66,8 @@ impl QueryReplies {
             }
             Output::QueryOutcome { node, outcome, .. } if self.outcomes.is_some() => {
                 let reply_bytes = node.len() + outcome.reason.len() + outcome.output.len();
-                let row = json!(outcome.to_json(LossyStr(node)));
-                ("outcome", self.outcomes.as_mut(), reply_bytes, row)
+                let outcome_json = json!(outcome.to_json(LossyStr(node)));
+                ("outcome", self.outcomes.as_mut(), reply_bytes, outcome_json)
             }
             _ => return,
         };
@@ -117,7 +117,8 @@ impl QueryReplies {
     }
 }
 
-/// Builds a cluster query from the path argument, body and parameters of an HTTP request.
+/// Builds a cluster query from the path argument, body and parameters of an HTTP request. `Err` holds the response
+/// for an invalid parameter.
 pub(super) fn parse_query(
     name: String,
     payload: Vec<u8>,
@@ -179,7 +180,7 @@ pub(super) fn parse_duration(parameter_name: &str, text: &str) -> Result<Duratio
     let number = number.parse::<u64>().ok();
     let total_millis = number
         .zip(unit_millis)
-        .and_then(|(amount, unit)| amount.checked_mul(unit));
+        .and_then(|(number, unit_millis)| number.checked_mul(unit_millis));
     total_millis
         .map(Duration::from_millis)
         .filter(|duration| !duration.is_zero() && *duration <= TIMEOUT_MAX)

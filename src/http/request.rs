@@ -93,7 +93,8 @@ pub(super) struct RequestParser {
 }
 
 impl RequestParser {
-    /// Whether the body being received is large or of unknown length.
+    /// Whether the body being received is large, or is chunked and therefore of unknown length. Meaningful only
+    /// after the head has been parsed.
     pub(super) const fn has_large_body(&self) -> bool {
         match self.state {
             ParserState::Data {
@@ -109,7 +110,8 @@ impl RequestParser {
         self.body.capacity()
     }
 
-    /// Parses unconsumed input, and returns the number of bytes consumed along with the result.
+    /// Parses unconsumed input, and returns the number of bytes consumed along with the result. `Err` holds the
+    /// response for a malformed or oversized request, after which the connection must be closed.
     ///
     /// If any bytes were consumed, call this again immediately with the remainder. Otherwise, call it again once more input has
     /// arrived.
@@ -159,6 +161,7 @@ impl RequestParser {
                     is_chunked: true,
                 },
             },
+            // The chunk's data has been read, so only its terminating CRLF may follow.
             _ if line.is_empty() => ParserState::ChunkSize,
             _ => return Err(bad_request("a chunk is longer than its declared size")),
         };
@@ -174,12 +177,13 @@ impl RequestParser {
         ParseResult::Body(std::mem::take(&mut self.body))
     }
 
+    /// Parses the request head once all of it has arrived. Until then, consumes only leading empty lines.
     fn advance_head(&mut self, input: &[u8]) -> Result<(usize, ParseResult), Response> {
         // Skip empty lines before a request (RFC 9112, 2.2).
-        let skipped_len = input
+        let leading_newlines = input
             .iter()
             .take_while(|byte| matches!(byte, b'\r' | b'\n'));
-        let skipped_len = skipped_len.count();
+        let skipped_len = leading_newlines.count();
         let input = input.get(skipped_len..).unwrap_or_default();
         // Fail early, because a client that speaks another protocol may never send a blank line.
         if input

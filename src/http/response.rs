@@ -150,8 +150,8 @@ pub(super) fn push_list_head(
     index: u64,
     content_length: Option<usize>,
 ) {
-    let index = format!("X-Consul-Index: {index}\r\n");
-    push_head(out, "200 OK", media_type::JSON, &index);
+    let index_header = format!("X-Consul-Index: {index}\r\n");
+    push_head(out, "200 OK", media_type::JSON, &index_header);
     // Writing to a `Vec` cannot fail.
     let _ = match content_length {
         Some(content_length) => write!(out, "Content-Length: {content_length}\r\n"),

@@ -190,12 +190,12 @@ pub(super) fn resolve_route(method: &str, target: &str) -> Result<Route, Respons
         .unwrap_or(path);
     let matched_route = ROUTES
         .into_iter()
-        .find_map(|(candidate, allowed_methods, endpoint)| {
-            let argument = if candidate.starts_with("/v1/") && candidate.ends_with('/') {
-                path.strip_prefix(candidate)
+        .find_map(|(route_path, allowed_methods, endpoint)| {
+            let argument = if route_path.starts_with("/v1/") && route_path.ends_with('/') {
+                path.strip_prefix(route_path)
                     .filter(|rest| !rest.is_empty())?
             } else {
-                (path == candidate).then_some("")?
+                (path == route_path).then_some("")?
             };
             Some((endpoint, allowed_methods, argument))
         });
@@ -203,10 +203,7 @@ pub(super) fn resolve_route(method: &str, target: &str) -> Result<Route, Respons
         let message = "not found; try /v1/agent/members, or /ui/ in a browser";
         return Err(Response::error("404 Not Found", message));
     };
-    if !allowed_methods
-        .split(", ")
-        .any(|candidate| candidate == method)
-    {
+    if !allowed_methods.split(", ").any(|allowed| allowed == method) {
         let message = format!("method {method} is not allowed; use {allowed_methods}");
         let rejection = Response::error("405 Method Not Allowed", &message);
         return Err(rejection.with_header("Allow", allowed_methods));
@@ -233,12 +230,12 @@ fn strip_origin(target: &str) -> &str {
 /// Parses a query string into percent-decoded name-value pairs.
 fn parse_parameters(query: &str) -> Result<Fields, Response> {
     let pairs = query.split('&').filter(|pair| !pair.is_empty());
-    let pair = |pair: &str| {
+    let decode_pair = |pair: &str| {
         let (name, value) = pair.split_once('=').unwrap_or((pair, ""));
         let decode = |text: &str| percent_decode_lossless(&text.replace('+', " "));
         (decode(name), decode(value))
     };
-    let pairs: Vec<_> = pairs.take(PARAMETERS_MAX + 1).map(pair).collect();
+    let pairs: Vec<_> = pairs.take(PARAMETERS_MAX + 1).map(decode_pair).collect();
     if pairs.len() > PARAMETERS_MAX {
         let message = format!("too many query parameters; the limit is {PARAMETERS_MAX}");
         return Err(bad_request(message));
@@ -267,7 +264,8 @@ fn percent_decode_lossless(text: &str) -> String {
 //   skipped for non-browser clients, which may use service names and aliases that the agent does not know.
 
 impl Config {
-    /// Rejects unauthorized requests. An authorized request also admits the client and resets its idle timeout.
+    /// Checks that a request is authorized, and otherwise returns the error response to send. An authorized request
+    /// also admits the client and resets its idle timeout.
     pub(super) fn authorize(
         &self,
         sessions: &mut Sessions,
@@ -341,8 +339,8 @@ impl Config {
         names.any(|name| host.eq_ignore_ascii_case(name))
     }
 
-    /// Rejects cross-site requests. If an auth token is required, `Origin` is not checked, because other sites do not know the
-    /// token.
+    /// Rejects cross-site requests. If an auth token is required, any `Origin` is accepted, because other sites do
+    /// not know the token.
     fn check_cross_site(
         &self,
         head: &RequestHead,
@@ -368,13 +366,13 @@ impl Config {
         };
         let host = head.headers.get("host").unwrap_or_default();
         let authority = origin.split_once("://").map(|(_, authority)| authority);
-        let is_same_origin = authority.is_some_and(|authority| {
-            let is_allowed_origin =
+        let is_trusted_origin = authority.is_some_and(|authority| {
+            let is_proxy_origin =
                 HostPort::parse(authority, 0).map(|parts| self.is_proxy_host(&parts.host));
             !host.is_empty() && authority.eq_ignore_ascii_case(host)
-                || is_allowed_origin.unwrap_or_default()
+                || is_proxy_origin.unwrap_or_default()
         });
-        if is_same_origin || requires_auth {
+        if is_trusted_origin || requires_auth {
             return Ok(());
         }
         Err(cross_origin_error(origin))

@@ -46,8 +46,8 @@ impl EventStream {
     }
 
     /// Wakes the stream because an event at or after `first_new_number` matches its filters. Returns whether the
-    /// stream was idle. An idle stream skips ahead, because it would have been woken earlier if any earlier event
-    /// had matched.
+    /// stream was idle. An idle stream skips ahead to `first_new_number`: none of the events in between can match,
+    /// or the stream would already have been woken.
     pub(super) fn wake(&mut self, first_new_number: u64) -> bool {
         if self.is_idle {
             self.next_event_number = self.next_event_number.max(first_new_number);

@@ -34,6 +34,10 @@ const CACHE_FLUSH_BIT: u16 = 0x8000;
 const TTL_SECONDS: u32 = 120;
 /// TTL in legacy unicast responses, in seconds. Legacy resolvers receive no updates (RFC 6762, section 6.7).
 const LEGACY_TTL_SECONDS: u32 = 10;
+/// Priority and weight of the SRV record, as in hashicorp/mdns.
+const SRV_PRIORITY: u16 = 10;
+const SRV_WEIGHT: u16 = 1;
+
 /// A bitmask of records, indexed by position in [`Service::records`].
 pub(super) type RecordMask = u8;
 
@@ -77,30 +81,30 @@ pub(super) struct RequestedRecords {
 /// Parses a packet, up to the limits on questions and records. Returns `None` if the packet is not valid multicast
 /// DNS.
 pub(super) fn parse(payload: &[u8]) -> Option<Packet> {
-    let (section, mut reader) = Reader::new(payload)?;
-    let (header, counts) = (section.header(), section.counts());
+    let (header_section, mut reader) = Reader::new(payload)?;
+    let (header, counts) = (header_section.header(), header_section.counts());
     if header.opcode() != Opcode::QUERY || header.rcode() != Rcode::NOERROR {
         return None;
     }
-    let [questions, answer_count, other_counts @ ..] = [
+    let [question_count, answer_count, other_counts @ ..] = [
         counts.qdcount(),
         counts.ancount(),
         counts.nscount(),
         counts.arcount(),
     ]
     .map(usize::from);
-    let parses_all_questions = questions <= QUESTIONS_MAX;
-    let questions = (0..questions.min(QUESTIONS_MAX)).map(|_| reader.read_question());
+    let parses_all_questions = question_count <= QUESTIONS_MAX;
+    let questions = (0..question_count.min(QUESTIONS_MAX)).map(|_| reader.read_question());
     let questions = questions.collect::<Option<Vec<_>>>()?;
     let is_response = header.qr();
     // Records follow the questions, so they cannot be reached if some questions were left unparsed. In a query, only
     // the answer section matters, because it lists the known answers.
-    let records = match is_response {
+    let record_count = match is_response {
         _ if !parses_all_questions => 0,
         true => answer_count + other_counts.iter().sum::<usize>(),
         false => answer_count,
     };
-    let records = (0..records.min(RECORDS_MAX)).map(|_| reader.read_record());
+    let records = (0..record_count.min(RECORDS_MAX)).map(|_| reader.read_record());
     let records = records.collect::<Option<Vec<_>>>()?;
     Some(if is_response {
         Packet::Response(records)
@@ -147,7 +151,12 @@ impl Service {
             (name.clone(), Data::Ptr(instance.clone())),
             (
                 instance.clone(),
-                Data::Srv(Srv::new(10, 1, addr.port(), instance.clone())),
+                Data::Srv(Srv::new(
+                    SRV_PRIORITY,
+                    SRV_WEIGHT,
+                    addr.port(),
+                    instance.clone(),
+                )),
             ),
             (instance.clone(), Data::Address(addr.ip())),
         ];
@@ -180,7 +189,7 @@ impl Service {
         mask
     }
 
-    /// The local records that a query requests, by delivery method.
+    /// Returns the local records that a query requests, except those that the querier has already cached.
     pub(super) fn requested_records(&self, query: &Query) -> RequestedRecords {
         let mut requested = RequestedRecords::default();
         for question in &query.questions {
@@ -193,11 +202,11 @@ impl Service {
         }
         // Known-answer suppression: skip records that the sender has cached with at least half of their TTL left (RFC 6762,
         // section 7.1).
-        let cached = query.known_answers.iter();
-        for cached in cached.filter(|cached| cached.ttl().as_secs() >= TTL_SECONDS / 2) {
-            let matches = self.records.iter();
+        let known_answers = query.known_answers.iter();
+        for cached in known_answers.filter(|cached| cached.ttl().as_secs() >= TTL_SECONDS / 2) {
+            let local_records = self.records.iter();
             let mut matches =
-                matches.map(|(name, data)| name == cached.owner() && data == cached.data());
+                local_records.map(|(name, data)| name == cached.owner() && data == cached.data());
             if let Some(index) = matches.position(|is_match| is_match) {
                 requested.unicast &= !(1 << index);
                 requested.multicast &= !(1 << index);
@@ -209,7 +218,11 @@ impl Service {
     /// Builds a multicast DNS response. The records in `requested_mask` go in the answer section. The instance's
     /// subsequent records go in the additional section, which saves the querier another round trip. If
     /// `legacy_query` is given, builds a legacy unicast response, which must echo the query's ID and question.
-    pub(super) fn writer(&self, records: RecordMask, legacy_query: Option<&Query>) -> Vec<u8> {
+    pub(super) fn build_response(
+        &self,
+        requested_mask: RecordMask,
+        legacy_query: Option<&Query>,
+    ) -> Vec<u8> {
         // The packet has capacity for all of these entries, so adding them cannot fail.
         let mut response = start_message(PACKET_BYTES_MAX);
         let header = response.header_mut();
@@ -218,12 +231,12 @@ impl Service {
         header.set_aa(true);
         let questions = legacy_query.iter().flat_map(|query| &query.questions);
         let matching_questions =
-            questions.filter(|question| self.records_matching(question) & records != 0);
+            questions.filter(|question| self.records_matching(question) & requested_mask != 0);
         for question in matching_questions.take(ECHOED_QUESTIONS_MAX) {
             let _ = response.push(question);
         }
         let (mut response, mut additional) = (response.answer(), Vec::new());
-        let first_requested = records.trailing_zeros() as usize;
+        let first_requested = requested_mask.trailing_zeros() as usize;
         for (index, (name, data)) in self.records.iter().enumerate().skip(first_requested) {
             let is_unique = *name == self.instance;
             let (class, ttl) = match legacy_query {
@@ -236,7 +249,7 @@ impl Service {
                 None => (Class::IN, TTL_SECONDS),
             };
             let record = (name, class, Ttl::from_secs(ttl), data);
-            if records & 1 << index != 0 {
+            if requested_mask & 1 << index != 0 {
                 let _ = response.push(record);
             } else if is_unique {
                 additional.push(record);

@@ -133,7 +133,9 @@ struct QueryRound {
 /// The next multicast response, which is delayed and aggregates the records of all queries received in the meantime.
 #[derive(Debug, Default)]
 struct MulticastResponse {
+    /// The records that have been requested since the last multicast response.
     records: RecordMask,
+    /// When to send the response, or `None` if no response is pending.
     deadline: Option<Instant>,
     last_sent_at: Option<Instant>,
 }
@@ -149,8 +151,10 @@ pub struct Mdns {
     multicast_response: MulticastResponse,
     /// Start of the current one-second rate limiting window for unicast responses.
     rate_window_start: Instant,
+    /// Number of unicast responses sent in the current window.
     unicast_response_count: u32,
     transmits: VecDeque<Transmit>,
+    /// Batches of discovered addresses that the caller has not polled yet.
     discovered: VecDeque<Vec<SocketAddr>>,
 }
 
@@ -215,7 +219,9 @@ impl Mdns {
             unicast |= std::mem::take(&mut multicast);
         }
         if unicast != 0 && self.admit_unicast_response(now) {
-            let payload = self.service.writer(unicast, is_legacy.then_some(query));
+            let payload = self
+                .service
+                .build_response(unicast, is_legacy.then_some(query));
             self.queue_transmit(Destination::Unicast(from), payload);
         }
         if multicast != 0 {
@@ -230,7 +236,8 @@ impl Mdns {
         }
     }
 
-    /// Applies the rate limit to a unicast response. Returns whether the response may be sent.
+    /// Counts a unicast response against the rate limit, and returns whether the response may be sent. Logs a warning
+    /// if the limit is exceeded.
     fn admit_unicast_response(&mut self, now: Instant) -> bool {
         if now.saturating_duration_since(self.rate_window_start) >= Duration::from_secs(1) {
             (self.rate_window_start, self.unicast_response_count) = (now, 0);
@@ -270,10 +277,10 @@ impl Mdns {
     /// When to call [`handle_timeout`](Self::handle_timeout).
     pub fn poll_timeout(&self) -> Option<Instant> {
         let round = self.round.iter();
-        let round = round
+        let round_deadlines = round
             .flat_map(|round| [round.follow_up_at, round.report_deadline])
             .flatten();
-        round
+        round_deadlines
             .chain(self.multicast_response.deadline)
             .chain([self.next_round_at])
             .min()
@@ -293,7 +300,7 @@ impl Mdns {
             ) = (None, Some(now));
             self.queue_transmit(
                 Destination::MulticastResponse,
-                self.service.writer(records, None),
+                self.service.build_response(records, None),
             );
         }
         let round = self.round.as_mut();
@@ -316,6 +323,7 @@ impl Mdns {
         }
     }
 
+    /// Sends the query that starts a new round, and schedules the next round.
     fn begin_round(&mut self, now: Instant) {
         self.queue_transmit(
             Destination::MulticastQuery,
@@ -354,6 +362,7 @@ impl Mdns {
         }
     }
 
+    /// Queues a packet, or drops it if the queue is full.
     fn queue_transmit(&mut self, to: Destination, payload: Vec<u8>) {
         if !payload.is_empty() && self.transmits.len() < QUEUED_TRANSMITS_MAX {
             self.transmits.push_back(Transmit { to, payload });

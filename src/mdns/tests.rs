@@ -235,10 +235,10 @@ fn queries_return_only_matching_records() {
         ("local", QTYPE::ANY, vec![]),
     ] {
         let mut fixture = Fixture::new();
-        let sent = fixture.query_node("10.0.0.2:40000", &build_query(name, qtype));
-        let response = sent
+        let transmits = fixture.query_node("10.0.0.2:40000", &build_query(name, qtype));
+        let response = transmits
             .first()
-            .map(|sent| Packet::parse(&sent.payload).unwrap());
+            .map(|transmit| Packet::parse(&transmit.payload).unwrap());
         let records = response.into_iter().flat_map(|response| response.answers);
         let record_types: Vec<TYPE> = records.map(|record| record.rdata.type_code()).collect();
         assert_eq!(record_types, expected, "{name} {qtype:?}");
@@ -253,17 +253,18 @@ fn response_honors_unicast_bit() {
     // Two queries in quick succession get a single response.
     assert_eq!(fixture.query_node("10.0.0.3:5353", &multicast_query), []);
     fixture.advance(Duration::from_millis(120));
-    let sent = fixture.drain_transmits();
-    assert_eq!(sent.len(), 1);
-    assert_eq!(sent[0].to, Destination::MulticastResponse);
-    let response = Packet::parse(&sent[0].payload).unwrap();
+    let transmits = fixture.drain_transmits();
+    assert_eq!(transmits.len(), 1);
+    assert_eq!(transmits[0].to, Destination::MulticastResponse);
+    let response = Packet::parse(&transmits[0].payload).unwrap();
     assert_eq!((response.id(), response.questions.len()), (0, 0));
     assert_eq!(response.answers[0].ttl, 120);
     assert!(!response.answers[0].cache_flush && response.additional_records[0].cache_flush);
     // There is at most one multicast response per second.
     let count_multicast_responses = |fixture: &mut Fixture| {
-        let sent = fixture.drain_transmits().into_iter();
-        sent.filter(|sent| sent.to == Destination::MulticastResponse)
+        let transmits = fixture.drain_transmits().into_iter();
+        transmits
+            .filter(|transmit| transmit.to == Destination::MulticastResponse)
             .count()
     };
     fixture.query_node("10.0.0.2:5353", &multicast_query);
@@ -274,9 +275,9 @@ fn response_honors_unicast_bit() {
 
     let mut unicast_query = multicast_query;
     unicast_query.questions[0].unicast_response = true;
-    let sent = fixture.query_node("10.0.0.2:5353", &unicast_query);
+    let transmits = fixture.query_node("10.0.0.2:5353", &unicast_query);
     assert_eq!(
-        sent[0].to,
+        transmits[0].to,
         Destination::Unicast(parse_addr("10.0.0.2:5353"))
     );
 }

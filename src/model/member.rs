@@ -144,6 +144,7 @@ impl NodeInfo {
     }
 }
 
+/// Returns a copy of `meta` if it differs from the canonical encoding of `tags`, and so must be stored separately.
 fn noncanonical_meta(tags: &Tags, meta: &[u8]) -> Option<Box<Box<[u8]>>> {
     (tags.encoded() != meta).then(|| Box::new(meta.into()))
 }
@@ -233,13 +234,13 @@ impl Member {
 
 impl Serialize for Member {
     fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
-        let mut member = serializer.serialize_struct("Member", 5)?;
-        member.serialize_field("name", &*self.name)?;
-        member.serialize_field("addr", &self.addr)?;
-        member.serialize_field("port", &self.port)?;
-        member.serialize_field("tags", &self.tags)?;
-        member.serialize_field("status", &self.status)?;
-        member.end()
+        let mut fields = serializer.serialize_struct("Member", 5)?;
+        fields.serialize_field("name", &*self.name)?;
+        fields.serialize_field("addr", &self.addr)?;
+        fields.serialize_field("port", &self.port)?;
+        fields.serialize_field("tags", &self.tags)?;
+        fields.serialize_field("status", &self.status)?;
+        fields.end()
     }
 }
 
@@ -327,7 +328,7 @@ impl Coordinate {
 pub struct NodeInfoInterner(Arc<Mutex<HashMap<NodeName, Arc<NodeInfo>>>>);
 
 impl NodeInfoInterner {
-    /// Returns the interned copy of `node`. Only the latest info for each name is retained.
+    /// Returns the interned copy of `node_info`. Only the latest info for each name is retained.
     pub fn intern(&self, node_info: NodeInfo) -> Arc<NodeInfo> {
         // A panic cannot leave the map inconsistent, so ignore poisoning.
         let mut nodes = self.0.lock().unwrap_or_else(PoisonError::into_inner);
@@ -345,7 +346,7 @@ impl NodeInfoInterner {
         node_info
     }
 
-    /// Interns `node` if an interner is given, and otherwise wraps it in a new `Arc`.
+    /// Interns `node_info` if an interner is given, and otherwise wraps it in a new `Arc`.
     pub fn intern_or_wrap(interner: Option<&Self>, node_info: NodeInfo) -> Arc<NodeInfo> {
         match interner {
             Some(interner) => interner.intern(node_info),

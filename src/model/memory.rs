@@ -19,6 +19,8 @@ const RESERVE_BYTES: usize = 4 * MIB;
 const SHARE_COUNT: usize = 32;
 /// Approximate size of a node, an open query or a queued broadcast.
 const ENTRY_BYTES: usize = KIB;
+/// Approximate size of an entry that stores only a name or a hash.
+const INDEX_ENTRY_BYTES: usize = 256;
 /// Budget per connection. This is mostly for the socket's kernel buffers, which count toward a cgroup's memory
 /// limit.
 const CONNECTION_BYTES: usize = 64 * KIB;
@@ -106,7 +108,7 @@ impl MemoryBudget {
     /// Maximum entries in each table that stores only names or hashes, such as the table of tombstones. An entry is
     /// budgeted at 256 bytes.
     pub fn index_entries(self) -> usize {
-        self.capped_share_bytes(2, 8 * MIB) / 256
+        self.capped_share_bytes(2, 8 * MIB) / INDEX_ENTRY_BYTES
     }
 
     /// Maximum number of open queries from other nodes.
@@ -155,7 +157,7 @@ mod tests {
                 + budget.event_history_bytes()
                 + budget.handler_queue_bytes()
                 + budget.client_bytes()
-                + budget.index_entries() * 256
+                + budget.index_entries() * INDEX_ENTRY_BYTES
                 + entry_count * ENTRY_BYTES;
             assert!(total_bytes + RESERVE_BYTES <= budget.bytes(), "{mib} MiB");
         }

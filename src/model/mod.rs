@@ -1,6 +1,6 @@
 //! Data types shared by all modules: members, events, queries, operations and the network interface.
 //!
-//! These types are plain data, and their behavior depends on neither the clock nor I/O. This file also holds the
+//! These types are plain data, and their behavior depends on neither the clock nor I/O. The module also exports the
 //! helpers that validate configuration structs, each of which reports an [`InvalidField`].
 
 pub(crate) mod agent_error;

@@ -133,7 +133,8 @@ impl QueryOutcome {
         let mut tail_start = output.len().saturating_sub(Self::OUTPUT_BYTES_MAX);
         if tail_start > 0 {
             self.truncated = true;
-            // Skip the continuation bytes of a UTF-8 sequence that the truncation has split.
+            // Skip the continuation bytes of a UTF-8 sequence that the truncation has split. There are at most
+            // three, and each has the bit pattern `10xxxxxx`.
             let leading_bytes = output.iter().skip(tail_start).take(3);
             tail_start += leading_bytes
                 .take_while(|byte| **byte & 0xc0 == 0x80)

@@ -47,8 +47,9 @@ impl StatSpec {
     }
 }
 
-/// Defines a constant with the `StatSpec` of each row. The rows must be sorted by key. The metric name is the first
-/// of the optional explicit name and the key.
+/// Defines a constant with the `StatSpec` of each row. The rows must be sorted by key.
+///
+/// A row has the form `key: Kind = "metric_name", "help";`. If the metric name is omitted, the key is used.
 macro_rules! section {
     ($list:ident $($key:ident: $kind:ident $(= $name:literal)?, $help:literal;)*) => {
         #[cfg(feature = "reactor")]
@@ -229,7 +230,7 @@ pub enum StatValue<'a> {
     Count(u64),
     /// A boolean.
     Flag(bool),
-    /// Any other value.
+    /// A textual value, such as a name or a version.
     Text(&'a str),
 }
 
@@ -293,11 +294,11 @@ impl Histogram {
 
     /// Returns each bucket's upper bound in seconds and its cumulative count.
     pub fn cumulative_buckets(&self) -> impl Iterator<Item = (f64, u64)> {
-        let bucket_counts = self.bucket_counts.iter().scan(0, |total, count| {
+        let running_totals = self.bucket_counts.iter().scan(0, |total, count| {
             *total += count;
             Some(*total)
         });
-        BUCKET_BOUNDS_SECONDS.into_iter().zip(bucket_counts)
+        BUCKET_BOUNDS_SECONDS.into_iter().zip(running_totals)
     }
 
     /// Number of recorded durations, including those above the last bucket.

@@ -126,6 +126,7 @@ impl Tags {
     }
 }
 
+/// Encodes name-value pairs as the magic byte followed by a MessagePack map.
 fn encode_pairs<T: AsRef<[u8]>>(pairs: impl ExactSizeIterator<Item = (T, T)>) -> Box<[u8]> {
     let mut out = vec![MAGIC_BYTE];
     let mut writer = RawWriter(&mut out);

@@ -56,8 +56,8 @@ impl NodeFiles {
         let mut snapshot = None;
         if let Some(path) = &config.snapshot_path {
             let open_result = SnapshotFile::open(now, path, after_leave);
-            let (file, content) = open_result.map_err(|error| error_with_path(path, &error))?;
-            (snapshot, config.snapshot) = (Some(file), Some(content));
+            let (file, recovered) = open_result.map_err(|error| error_with_path(path, &error))?;
+            (snapshot, config.snapshot) = (Some(file), Some(recovered));
         }
         Ok(Self {
             // The default paths are never used, because the node only writes files that are configured.
@@ -73,6 +73,8 @@ impl NodeFiles {
         self.disk_worker = HelperPool::new("disk", 1, Some(waker));
     }
 
+    /// Starts a write on the helper thread. A snapshot write takes the file with it, and returns the file on
+    /// completion.
     fn start_write(&mut self, command: FileCommand) {
         let (path, contents) = match command {
             FileCommand::Snapshot(command) => {
@@ -218,6 +220,7 @@ impl SnapshotFile {
         Err(io::Error::other("the file was replaced by another process"))
     }
 
+    /// Replaces the contents of the snapshot with `lines`, and leaves the resulting file open and locked.
     fn replace(&mut self, lines: &[u8]) -> io::Result<()> {
         if self.file.is_none() {
             // Take the lock first, because another agent may be using the file by now.

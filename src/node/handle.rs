@@ -28,7 +28,7 @@ type JobFn<C> = Box<dyn FnOnce(&mut C, Instant) + Send>;
 /// A closure that is waiting in the job queue.
 struct Job<C> {
     closure: JobFn<C>,
-    /// Whether the call sends an event, and so must wait until the cluster has capacity for it.
+    /// Whether the job sends an event, and so must wait until the cluster has capacity for it.
     sends_event: bool,
 }
 
@@ -212,6 +212,8 @@ impl<C> Handle<C> {
         self.submit(false, job)
     }
 
+    /// Queues a job and wakes the event loop. If `sends_event` is set, the job waits for event capacity in the
+    /// cluster.
     fn submit<T: Send + 'static>(
         &self,
         sends_event: bool,

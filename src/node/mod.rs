@@ -284,13 +284,18 @@ impl<C: Cluster> Node<C> {
         let sessions_deadline = self.sessions.poll_timeout();
         let rpc_deadline = self.rpc.poll_timeout();
         #[cfg(feature = "http")]
-        let http = self.http.as_ref().and_then(HttpServer::poll_timeout);
+        let http_deadline = self.http.as_ref().and_then(HttpServer::poll_timeout);
         #[cfg(not(feature = "http"))]
-        let http = None;
-        [cluster_deadline, sessions_deadline, rpc_deadline, http]
-            .into_iter()
-            .flatten()
-            .min()
+        let http_deadline = None;
+        [
+            cluster_deadline,
+            sessions_deadline,
+            rpc_deadline,
+            http_deadline,
+        ]
+        .into_iter()
+        .flatten()
+        .min()
     }
 
     /// Returns the cluster's next network command.
@@ -298,9 +303,11 @@ impl<C: Cluster> Node<C> {
         self.cluster.poll_network()
     }
 
-    /// Polls the cluster for an output that should already have been handled and that [`has_work`](Self::has_work)
-    /// does not cover, and describes it. The output is consumed, so use this only in assertions. Any result other
-    /// than `None` indicates a bug in the node's driver.
+    /// Checks that the node's driver has drained the cluster's outputs and network commands, which
+    /// [`has_work`](Self::has_work) does not report.
+    ///
+    /// Returns a description of what was left over, which indicates a bug in the driver. The check consumes the
+    /// leftover item, so use it only in assertions.
     pub fn find_unpolled_output(&mut self) -> Option<&'static str> {
         let output = self.cluster.poll_output();
         let output = output.map(|_| "an output of the cluster");
@@ -511,7 +518,7 @@ impl<C: Cluster> Node<C> {
         if let Some(http) = &mut self.http {
             http.wake_clients(now, &mut self.sessions, &self.cluster);
         }
-        // Each of these clients has a backlog, so check the time slice after every client.
+        // A client in the ready queue may have many buffered requests, so check the time slice after every client.
         let mut slice = self.sessions.phase_slice();
         for _ in 0..self.connections().ready_count() {
             if let Some(id) = self.rpc.poll_ready(&mut self.sessions) {

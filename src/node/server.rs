@@ -172,8 +172,8 @@ pub struct Server<C> {
     address_watch: Option<AddressWatch>,
     waker: Arc<Waker>,
     handle: Handle<C>,
-    /// Whether jobs from a [`Handle`] go before clients when both are waiting to send an event. This alternates, so
-    /// that neither starves.
+    /// Whether jobs from a [`Handle`] run before client requests when both are waiting to send an event. The
+    /// priority alternates, so that neither starves.
     jobs_have_priority: bool,
     /// The buffer that all socket and pipe reads share.
     read_buffer: Vec<u8>,

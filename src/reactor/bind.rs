@@ -225,11 +225,11 @@ pub(crate) fn describe_local_addresses() -> String {
         Ok(interfaces) => interfaces,
         Err(error) => return format!("addresses that cannot be listed ({error})"),
     };
-    let describe =
+    let describe_interface =
         |interface: &if_addrs::Interface| format!("{} on {}", interface.ip(), interface.name);
     let descriptions: Vec<String> = interfaces
         .iter()
-        .map(describe)
+        .map(describe_interface)
         .take(LISTED_ADDRESSES_MAX)
         .collect();
     match &*descriptions {

@@ -224,6 +224,7 @@ impl ChildProcesses {
         }
     }
 
+    /// Creates and registers the child's pipes, and queues the spawn on the helper thread.
     fn try_start(&mut self, registry: &Registry, spec: ChildSpec) -> io::Result<()> {
         let mut command = Command::new("/bin/sh");
         command.arg("-c").arg(&*spec.script);
@@ -250,15 +251,16 @@ impl ChildProcesses {
             .process_group(0);
         let entry = self.children.vacant_entry();
         let slot = entry.key();
-        let token = self.first_token + TOKENS_PER_CHILD * slot;
+        let stdin_token = self.first_token + TOKENS_PER_CHILD * slot;
         let mut outputs = [Some(stdout_reader), stderr_reader];
         let mut register_result =
-            registry.register(&mut stdin_writer, Token(token), Interest::WRITABLE);
+            registry.register(&mut stdin_writer, Token(stdin_token), Interest::WRITABLE);
         for (index, output) in outputs.iter_mut().enumerate() {
             if let Some(output) = output {
                 let interest = Interest::READABLE;
-                register_result = register_result
-                    .and_then(|()| registry.register(output, Token(token + 1 + index), interest));
+                register_result = register_result.and_then(|()| {
+                    registry.register(output, Token(stdin_token + 1 + index), interest)
+                });
             }
         }
         if let Err(error) = register_result {
@@ -272,10 +274,10 @@ impl ChildProcesses {
             output_pipes: outputs,
         });
         // Dropping `command` at the end of the job closes our copies of the child's pipe ends.
-        self.spawner.start(move |spawn_result| {
+        self.spawner.start(move |thread_result| {
             (
                 slot,
-                spawn_result.and_then(|()| process::spawn(&mut command)),
+                thread_result.and_then(|()| process::spawn(&mut command)),
             )
         });
         Ok(())
@@ -337,8 +339,8 @@ impl ChildProcesses {
     /// Reads once from a pipe. Returns the number of bytes read, or `None` if no data is available.
     fn read_pipe(&mut self, slot: usize, output_index: usize, scratch: &mut [u8]) -> Option<usize> {
         let child = self.children.get_mut(slot)?;
-        let entry = child.output_pipes.get_mut(output_index)?;
-        let pipe = entry.as_mut()?;
+        let pipe_slot = child.output_pipes.get_mut(output_index)?;
+        let pipe = pipe_slot.as_mut()?;
         match try_io(|| pipe.read(scratch)) {
             IoOutcome::Transferred(read_len @ 1..) => {
                 let bytes = scratch.get(..read_len).unwrap_or_default().to_vec();
@@ -351,7 +353,7 @@ impl ChildProcesses {
             }
             IoOutcome::WouldBlock => {}
             _ => {
-                *entry = None;
+                *pipe_slot = None;
                 self.remove_if_finished(slot);
             }
         }
@@ -401,7 +403,8 @@ impl ChildProcesses {
         }
     }
 
-    /// Reaps all exited processes, including orphans, without blocking.
+    /// Reaps all exited processes, including orphans, without blocking. Returns the slot and result of each that is
+    /// a known child.
     fn reap_all_processes(&mut self) -> Vec<(usize, Result<(), ChildError>)> {
         while let Ok(Some((pid, status))) = rustix::process::wait(WaitOptions::NOHANG) {
             let status = ExitStatus::from_raw(status.as_raw());
@@ -417,6 +420,7 @@ impl ChildProcesses {
             exited.extend(matching_child.map(|(slot, _)| (slot, exit_result(*status))));
             matching_child.is_none()
         });
+        // With no spawn in progress, the unclaimed exits can only belong to processes that are not tracked here.
         if !self.spawner.is_busy() {
             self.unclaimed_exits = Vec::new();
         }

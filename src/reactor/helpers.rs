@@ -34,6 +34,7 @@ pub(crate) struct HelperPool<T> {
 /// The results of completed jobs. A channel would add about 10 KB of code for each result type.
 struct Results<T> {
     queue: Mutex<VecDeque<T>>,
+    /// Notified whenever a result is added to `queue`.
     pushed: Condvar,
 }
 
@@ -49,10 +50,10 @@ impl<T> Results<T> {
     fn pop(&self, timeout: Duration) -> Option<T> {
         let mut queue = self.queue.lock().unwrap_or_else(PoisonError::into_inner);
         if !timeout.is_zero() {
-            let waited = self
+            let wait_result = self
                 .pushed
                 .wait_timeout_while(queue, timeout, |queue| queue.is_empty());
-            (queue, _) = waited.unwrap_or_else(PoisonError::into_inner);
+            (queue, _) = wait_result.unwrap_or_else(PoisonError::into_inner);
         }
         queue.pop_front()
     }
@@ -114,9 +115,9 @@ impl<T: Send + 'static> HelperPool<T> {
     }
 
     fn spawn(&self, job: Job<T>) {
-        let (result_sender, waker) = (Arc::clone(&self.results), self.waker.clone());
-        let task = move |thread| {
-            result_sender.push(job(thread));
+        let (results, waker) = (Arc::clone(&self.results), self.waker.clone());
+        let task = move |spawn_result| {
+            results.push(job(spawn_result));
             // This fails only after the event loop has shut down, when nobody needs the result.
             let _ = waker.map(|waker| waker.wake());
         };
@@ -124,12 +125,13 @@ impl<T: Send + 'static> HelperPool<T> {
     }
 }
 
-/// Runs a job on a new thread. Not generic, because threads and channels take much code per type.
+/// Runs a job on a new thread. This function is not generic, because monomorphizing the thread and channel code for
+/// each result type would enlarge the binary.
 fn run_on_thread(name: &str, job: Job<()>) {
     // Send the job only after the thread has started, because a failed spawn drops its closure.
     let (sender, receiver) = channel::<Job<()>>();
-    let spawn_result = thread::Builder::new().name(name.to_owned());
-    match spawn_result.spawn(move || receiver.recv().map(|job| job(Ok(())))) {
+    let builder = thread::Builder::new().name(name.to_owned());
+    match builder.spawn(move || receiver.recv().map(|job| job(Ok(())))) {
         Ok(_) => drop(sender.send(job)),
         Err(error) => job(Err(error)),
     }

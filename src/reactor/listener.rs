@@ -144,7 +144,7 @@ impl Listener {
     pub(crate) fn accept(&mut self, now: Instant) -> Option<(StreamSocket, Peer)> {
         self.backoff_until = None;
         loop {
-            let accepted = match &mut self.kind {
+            let accept_result = match &mut self.kind {
                 ListenerKind::Tcp { listener, .. } => listener.accept().map(|(stream, from)| {
                     // Responses are written whole, so Nagle's algorithm would only add latency.
                     let _ = stream.set_nodelay(true);
@@ -154,15 +154,15 @@ impl Listener {
                 #[cfg(unix)]
                 ListenerKind::Unix {
                     listener,
-                    accepted_count: accepted,
+                    accepted_count,
                     ..
                 } => listener.accept().map(|(stream, _)| {
-                    *accepted += 1;
-                    (stream.into(), Peer::Unix(*accepted))
+                    *accepted_count += 1;
+                    (stream.into(), Peer::Unix(*accepted_count))
                 }),
             };
-            match accepted {
-                Ok(accepted) => return Some(accepted),
+            match accept_result {
+                Ok(connection) => return Some(connection),
                 Err(error) => match error.kind() {
                     io::ErrorKind::WouldBlock => {
                         self.is_ready = false;

@@ -59,12 +59,12 @@ impl MulticastPort {
         let v6 = interface.use_ipv6.then(|| open_v6(interface.index));
         let mut sockets = Vec::new();
         let mut last_error = None;
-        for (version, opened) in [("IPv4", v4), ("IPv6", v6)] {
-            match opened {
+        for (ip_version, open_result) in [("IPv4", v4), ("IPv6", v6)] {
+            match open_result {
                 Some(Ok(pair)) => sockets.extend(pair),
                 Some(Err(error)) => {
                     log::warn!(
-                        "agent.mdns: {version} multicast is unavailable on {}: {error}",
+                        "agent.mdns: {ip_version} multicast is unavailable on {}: {error}",
                         interface.name
                     );
                     last_error = Some(error);
@@ -108,7 +108,8 @@ impl MulticastPort {
             .any(|mdns_socket| mdns_socket.socket.has_packets())
     }
 
-    /// Receives the next packet into `buffer`. Returns its length, the receiving socket and the source address.
+    /// Receives the next packet into `buffer`. Returns its length, the kind of socket that received it and the
+    /// source address.
     pub(crate) fn receive(&mut self, buffer: &mut [u8]) -> Option<(usize, SocketKind, SocketAddr)> {
         self.0.iter_mut().find_map(|mdns_socket| {
             let (len, from) = mdns_socket.socket.receive(buffer)?;
@@ -191,7 +192,7 @@ fn open(
     configure: impl Fn(&Socket) -> io::Result<()>,
     join_group: impl Fn(&Socket) -> io::Result<()>,
 ) -> io::Result<[MdnsSocket; 2]> {
-    let open = |bind_addr: SocketAddr, via| {
+    let open_socket = |bind_addr: SocketAddr, kind| {
         let socket = Socket::new(
             Domain::for_address(bind_addr),
             Type::DGRAM,
@@ -201,18 +202,18 @@ fn open(
         socket.set_reuse_address(bind_addr == group)?;
         configure(&socket)?;
         socket.bind(&bind_addr.into())?;
-        if via == SocketKind::Group {
+        if kind == SocketKind::Group {
             join_group(&socket)?;
         }
         Ok::<_, io::Error>(MdnsSocket {
             socket: PacketSocket::new(UdpSocket::from_std(socket.into()))?,
-            kind: via,
+            kind,
             group,
             last_send_succeeded: true,
         })
     };
     Ok([
-        open(group, SocketKind::Group)?,
-        open((wildcard, 0).into(), SocketKind::Query)?,
+        open_socket(group, SocketKind::Group)?,
+        open_socket((wildcard, 0).into(), SocketKind::Query)?,
     ])
 }

@@ -132,6 +132,7 @@ impl NetworkDriver {
             && let Some((len, from)) = port.udp.receive(scratch)
         {
             let payload = scratch.get(..len).unwrap_or_default();
+            // Strip the IPv6 zone, which the gossip protocol cannot carry.
             let from = bind::with_zone(from, 0);
             sink(NetworkEvent::Packet { from, payload });
             if slice.is_expired() {
@@ -314,8 +315,8 @@ impl NetworkDriver {
             return;
         };
         match stream.socket.read(scratch) {
-            IoOutcome::Transferred(count) => {
-                let bytes = scratch.get(..count).unwrap_or_default();
+            IoOutcome::Transferred(read_len) => {
+                let bytes = scratch.get(..read_len).unwrap_or_default();
                 sink(NetworkEvent::Received { stream: id, bytes });
                 self.mark_ready(id);
             }
@@ -337,9 +338,9 @@ impl NetworkDriver {
             }
             let (front, _) = stream.send_buffer.as_slices();
             match stream.socket.write(front.get(..remaining).unwrap_or(front)) {
-                IoOutcome::Transferred(count) => {
-                    remaining -= count;
-                    stream.send_buffer.drain(..count);
+                IoOutcome::Transferred(written_len) => {
+                    remaining -= written_len;
+                    stream.send_buffer.drain(..written_len);
                 }
                 IoOutcome::WouldBlock | IoOutcome::Eof => return,
                 IoOutcome::Failed(error) => return self.close_stream(sink, id, Some(&error)),
@@ -350,7 +351,8 @@ impl NetworkDriver {
         }
     }
 
-    /// Removes a stream and notifies the cluster that it was closed, failed or was refused.
+    /// Removes a stream and notifies the cluster. A refused connection has its own event, and any other `error` is
+    /// reported with the close.
     fn close_stream(&mut self, sink: NetworkSink<'_>, stream: StreamId, error: Option<&io::Error>) {
         self.remove_stream(stream);
         let is_connection_refused =

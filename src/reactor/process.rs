@@ -45,15 +45,21 @@ pub(super) fn orphan_pipes_max() -> usize {
     usize::try_from(orphan_pipe_descriptor_count(limit)).unwrap_or(usize::MAX)
 }
 
+/// Number of file descriptors set aside for the event loop, listeners, log and metrics collectors.
+const FIXED_DESCRIPTOR_COUNT: u64 = 24;
+
+/// Number of clients that are allowed however low the file descriptor limit is.
+const CLIENT_LIMIT_MIN: u64 = 4;
+
 /// Maximum number of clients under the current file descriptor limit.
 pub(crate) fn clients_max() -> usize {
-    let client_count = descriptor_limit().map_or(u64::MAX, |limit| {
-        // The event loop, listeners, log and metrics collectors use up to 24 file descriptors. Always allow at least four
-        // clients.
-        let reserved = 24 + reserved_descriptor_count(limit) + orphan_pipe_descriptor_count(limit);
-        limit.saturating_sub(reserved).max(4)
+    let client_limit = descriptor_limit().map_or(u64::MAX, |limit| {
+        let reserved = FIXED_DESCRIPTOR_COUNT
+            + reserved_descriptor_count(limit)
+            + orphan_pipe_descriptor_count(limit);
+        limit.saturating_sub(reserved).max(CLIENT_LIMIT_MIN)
     });
-    usize::try_from(client_count).unwrap_or(usize::MAX)
+    usize::try_from(client_limit).unwrap_or(usize::MAX)
 }
 
 #[cfg(unix)]
@@ -145,6 +151,7 @@ mod unix {
     /// Returns the resident set size in bytes, or `None` on systems without Linux's `/proc`.
     pub fn resident_bytes() -> Option<usize> {
         let statm = std::fs::read_to_string("/proc/self/statm").ok()?;
+        // The second field is the resident set size in pages.
         let resident_pages: usize = statm.split(' ').nth(1)?.parse().ok()?;
         Some(resident_pages * rustix::param::page_size())
     }

@@ -109,14 +109,9 @@ impl RpcServer {
         command: Command,
         body: &[u8],
     ) -> Result<ExecutionStatus, Error> {
-        let decode_key_operation = |operation: fn(String) -> KeyOperation| {
-            let decode_key_operation = decode_frame(body).map(
-                |KeyRequest {
-                     key: decode_key_operation,
-                 }| decode_key_operation.into_owned(),
-            );
-            decode_key_operation
-                .map(|decode_key_operation| Operation::Key(operation(decode_key_operation)))
+        let decode_key_operation = |make_operation: fn(String) -> KeyOperation| {
+            let key = decode_frame(body).map(|KeyRequest { key }| key.into_owned());
+            key.map(|key| Operation::Key(make_operation(key)))
         };
         match command {
             Command::Handshake => Self::handle_handshake(sessions, requester, &decode_frame(body)?),
@@ -158,10 +153,10 @@ impl RpcServer {
             Command::Stats => self.handle_stats(sessions, cluster, requester),
             Command::GetCoordinate => {
                 let CoordinateRequest { node } = decode_frame(body)?;
-                let body = CoordinateResponse::from(cluster.coordinate(&node));
+                let response = CoordinateResponse::from(cluster.coordinate(&node));
                 sessions
                     .connections
-                    .respond(requester, |out| push_value(out, &body));
+                    .respond(requester, |out| push_value(out, &response));
             }
             Command::Event => {
                 let request: EventRequest<'_> = decode_frame(body)?;
@@ -176,8 +171,8 @@ impl RpcServer {
                     Self::respond_result(sessions, requester, Err(OUTCOMES_NEED_EXTENDED_MESSAGE));
                     return Ok(ExecutionStatus::Completed);
                 }
-                // Tag filters and outcomes make a query expensive, so it goes through the slow queue. A large
-                // request has already done so before being decoded.
+                // Tag filters and outcomes make a query expensive, so it must wait in the slow queue. A large
+                // request has already waited there before being decoded, and is not deferred twice.
                 if (request.outcomes || !request.filter_tags.is_empty())
                     && !is_large_request(body)
                     && sessions.defer_to_slow_queue(requester.session)
@@ -323,17 +318,17 @@ impl RpcServer {
         requester: RequestId,
         request: &StreamRequest<'_>,
     ) {
-        let filters = &*request.r#type;
+        let filter_list = &*request.r#type;
         // Check the count before parsing, so that an arbitrarily long list is cheap to reject.
         let filters_max = sessions.config.filters_max;
-        if filters.split(',').nth(filters_max).is_some() {
+        if filter_list.split(',').nth(filters_max).is_some() {
             return Self::respond_result(
                 sessions,
                 requester,
                 Err(StreamError::TooManyFilters { limit: filters_max }),
             );
         }
-        let Ok(filters) = EventFilter::parse_list(filters) else {
+        let Ok(filters) = EventFilter::parse_list(filter_list) else {
             return Self::respond_result(sessions, requester, Err("Invalid event filter"));
         };
         self.reset_batch(sessions);
@@ -381,8 +376,8 @@ fn encode_stats<C: Cluster>(sessions: &Sessions, cluster: &C) -> Vec<u8> {
                 StatValue::Count(digit @ 0..10) => {
                     out.extend_from_slice(&[FIXSTR_MARKER | 1, b'0' + digit as u8]);
                 }
-                StatValue::Count(entry_count) => {
-                    push_msgpack_str(&mut out, itoa::Buffer::new().format(entry_count))
+                StatValue::Count(count) => {
+                    push_msgpack_str(&mut out, itoa::Buffer::new().format(count))
                 }
                 StatValue::Flag(flag) => {
                     push_msgpack_str(&mut out, if flag { "true" } else { "false" })
@@ -405,6 +400,7 @@ fn encode_stats<C: Cluster>(sessions: &Sessions, cluster: &C) -> Vec<u8> {
 /// Appends a MessagePack string. `stats` contains about 300 short strings, for which rmp's generic writer is several times
 /// slower.
 fn push_msgpack_str(out: &mut Vec<u8>, text: &str) {
+    // A string of up to 31 bytes is a fixstr, whose marker byte includes the length.
     if text.len() < 32 {
         out.push(FIXSTR_MARKER | text.len() as u8);
         out.extend_from_slice(text.as_bytes());

@@ -174,14 +174,15 @@ impl Monitors {
         }
     }
 
-    /// Returns a key that is equal for lines with the same recipients. It consists of the least verbose monitor
-    /// level that includes the line, and the monitoring client that the line is about, which is excluded.
+    /// Returns a key that is equal for lines with the same recipients. The key has two parts. The first is the least
+    /// verbose monitor level that includes the line. The second is the client that the line is about, if that client
+    /// has a monitor, because it must not receive the line.
     fn audience_key(&self, line: &LogLine) -> (Option<Level>, Option<u64>) {
-        let lowest_level = self.by_level.range(line.level..).next();
+        let least_verbose_level = self.by_level.range(line.level..).next();
         let subject_client = line
             .client_id
             .filter(|client| self.by_client.contains_key(client));
-        (lowest_level.map(|(level, _)| *level), subject_client)
+        (least_verbose_level.map(|(level, _)| *level), subject_client)
     }
 
     /// Returns the monitors that should receive a line.

@@ -54,9 +54,10 @@ struct QueryPacing {
 impl QueryPacing {
     /// Claims a slot in the current burst, if one is free. The caller must send held-back records first.
     fn claim_burst_slot(&mut self, is_done: bool) -> bool {
-        // `done` must be the first record of its burst.
-        let limit = if is_done { 1 } else { BURST_RECORDS_MAX };
-        let has_slot = self.sent_count < limit;
+        // `done` must be the first record of its burst, so that the client has had a pause to drain the earlier
+        // records.
+        let burst_limit = if is_done { 1 } else { BURST_RECORDS_MAX };
+        let has_slot = self.sent_count < burst_limit;
         self.sent_count += usize::from(has_slot);
         has_slot
     }
@@ -193,6 +194,7 @@ impl RpcServer {
         }
     }
 
+    /// Queues a query record for the client immediately, without pacing.
     fn send_record(
         &mut self,
         sessions: &mut Sessions,

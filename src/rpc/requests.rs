@@ -13,6 +13,9 @@ use crate::sessions::{CHEAP_REQUEST_BYTES_MAX, ExpectedFrame, RequestId, Session
 use crate::util::msgpack;
 use crate::wire::rpc::{Command, RequestHeader};
 
+/// The MessagePack encoding of nil.
+const NIL_MARKER: u8 = 0xc0;
+
 impl RpcServer {
     /// Handles the request at the start of `input`, or just its header or body if only that is available. Returns the number of
     /// bytes consumed, or `None` if the input is incomplete or the client has to wait.
@@ -42,7 +45,8 @@ impl RpcServer {
         Some(header_len + body_len.unwrap_or_default())
     }
 
-    /// Handles the header or body at the start of `input`.
+    /// Handles the header or body at the start of `input`. Returns its length, or `None` if it was not consumed
+    /// because it is incomplete, too long or deferred.
     fn handle_frame<C: Cluster>(
         &mut self,
         sessions: &mut Sessions,
@@ -133,8 +137,8 @@ impl RpcServer {
         Some(frame_len)
     }
 
-    /// Whether a request must be deferred because of backpressure or the memory budget. If so, the client is paused
-    /// or rescheduled, and the request is retried later.
+    /// Defers a request that backpressure or the memory budget blocks, by pausing or rescheduling its client.
+    /// Returns whether the request was deferred, in which case it is retried later.
     pub(super) fn must_defer_request<C: Cluster>(
         &mut self,
         sessions: &mut Sessions,
@@ -185,10 +189,10 @@ pub(super) const fn is_large_request(body: &[u8]) -> bool {
     body.len() > CHEAP_REQUEST_BYTES_MAX
 }
 
-/// Decodes a complete frame. A MessagePack nil (`0xc0`) decodes as a value with all fields at their defaults.
+/// Decodes a complete frame. A MessagePack nil decodes as a value with all fields at their defaults.
 pub(super) fn decode_frame<'a, T: Deserialize<'a> + Default>(frame: &'a [u8]) -> Result<T, Error> {
     match frame {
-        [0xc0] => Ok(T::default()),
+        [NIL_MARKER] => Ok(T::default()),
         _ => msgpack::decode(frame),
     }
 }

@@ -87,8 +87,8 @@ impl RpcServer {
         }
     }
 
-    /// Whether a client's next event must wait, because a subscriber is lagging, the cluster is at capacity, or this
-    /// iteration's fan-out quota is used up. If so, the client is paused or rescheduled.
+    /// Pauses or reschedules a publisher if a subscriber is lagging, the cluster is at capacity, or this
+    /// iteration's fan-out quota is used up. Returns whether the publisher's next event was deferred.
     pub(super) fn must_defer_event(
         &mut self,
         sessions: &mut Sessions,
@@ -293,7 +293,7 @@ impl RpcServer {
         } else {
             sessions.connections.counters.dropped_responses += dropped_count;
         }
-        // The two counts are equal only for a client's first drop, so the client is closed only once.
+        // `total_dropped` equals `dropped_count` only on a client's first drop, so the client is closed only once.
         match sessions.config.overflow {
             OverflowPolicy::Disconnect if total_dropped == dropped_count => {
                 warn!(client = id.as_u64(); "agent.ipc: Closing client {peer}: the client is not reading and its queue is full");

@@ -26,6 +26,7 @@ impl WrongProtocol {
         Some(match bytes {
             _ if is_http_request(bytes) => Self::Http,
             [b'{' | b'[', ..] => Self::Json,
+            // A TLS handshake record (0x16) with major version 3.
             [0x16, 0x03, ..] => Self::Tls,
             // memberlist's message types: push/pull (6) and compressed (9), each followed by a map; encrypted (10);
             // labeled (244).

@@ -25,13 +25,14 @@ use crate::util::token_bucket::TokenBucket;
 /// reject a message that is 512 Lamport times behind. A faster sender starves the agent's own
 /// messages until they are too old.
 const SERF_MESSAGES_PER_SECOND: usize = 100;
-/// Burst capacity, as time at the sustained rate. This allows 256 messages, half of Serf's window of 512 Lamport
-/// times.
+/// Burst capacity of the buckets that protect Serf agents, as time at the sustained rate. This allows 256 messages,
+/// half of Serf's window of 512 Lamport times.
 const SERF_BURST_DURATION: Duration = Duration::from_millis(2560);
-/// Burst capacity, as time at the sustained rate. This allows an eighth of the event history.
+/// Burst capacity of the history bucket, as time at the sustained rate. This allows an eighth of the event history.
 const HISTORY_BURST_DURATION: Duration = Duration::from_millis(250);
 /// Bytes per second that a node may send even if it keeps little or no history.
 const HISTORY_RATE_MIN: usize = 32 * 1024;
+/// Burst capacity of the response bucket, as time at the sustained rate.
 const RESPONSE_BURST_DURATION: Duration = Duration::from_secs(1);
 /// Estimated size of a query response or ack on the wire, in bytes.
 const RESPONSE_BYTES_ESTIMATE: usize = 200;

@@ -11,7 +11,7 @@ use super::message::records::{push_uint_record, read_uints};
 use crate::gossip::codec::extension::{Extensions, RecordType, push_record};
 use crate::util::lossless;
 
-/// Most samples that are read from one message. A node sends about twenty.
+/// Maximum number of query samples that are read from one message. A node sends about twenty.
 pub(super) const QUERY_SAMPLES_MAX: usize = 32;
 
 /// The lowest Lamport times of events and queries that a newly started node should accept. Anything older was sent
@@ -19,9 +19,10 @@ pub(super) const QUERY_SAMPLES_MAX: usize = 32;
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub(super) struct LamportFloors {
     pub(super) event: u64,
-    /// Excludes all queries that the author has seen.
+    /// The default query floor, which excludes all queries that the sending node has seen.
     pub(super) query: u64,
-    /// Lower query floors for a node that was already running when those queries were sent, oldest first.
+    /// Samples of the latest queries, oldest first. A node that was already running when a sampled query arrived uses
+    /// its Lamport time as a lower floor.
     pub(super) recent_queries: Vec<QuerySample>,
 }
 
@@ -64,8 +65,8 @@ impl LamportFloors {
     /// the node's previous run may have executed.
     pub(super) fn query_floor(&self, uptime: Duration) -> u64 {
         let mut samples = self.recent_queries.iter();
-        let first = samples.find(|sample| Duration::from_millis(sample.age) <= uptime);
-        first.map_or(self.query, |sample| sample.ltime.min(self.query))
+        let first_since_start = samples.find(|sample| Duration::from_millis(sample.age) <= uptime);
+        first_since_start.map_or(self.query, |sample| sample.ltime.min(self.query))
     }
 }
 

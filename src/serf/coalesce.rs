@@ -154,7 +154,8 @@ impl MemberChanges {
         if reported_state.is_none() && self.reaped {
             return false;
         }
-        // Suppress the join of a known member that was already present, or that has departed again.
+        // A join is emitted in two cases: consumers do not know the member yet, or they know it as departed and it
+        // is present at the end of the window.
         let emits_join = self.joined && !was_present && (is_present || reported_state.is_none());
         match kind {
             Join => emits_join,
@@ -358,16 +359,16 @@ mod tests {
 
     /// Drains the ready events, each formatted as "kind members" or "name ltime".
     fn drain_formatted(coalescer: &mut Coalescer) -> Vec<String> {
-        let formatted = |event: Event| match event {
+        let format_event = |event: Event| match event {
             Event::Member(event) => {
-                let formatted: Vec<_> = event.members.iter().map(|member| &*member.name).collect();
-                format!("{} {}", event.kind.as_str(), formatted.join(","))
+                let names: Vec<_> = event.members.iter().map(|member| &*member.name).collect();
+                format!("{} {}", event.kind.as_str(), names.join(","))
             }
             Event::User(event) => format!("{} {}", event.name, event.ltime),
             Event::Query(event) => event.name,
         };
         std::iter::from_fn(|| coalescer.poll())
-            .map(formatted)
+            .map(format_event)
             .collect()
     }
 

@@ -313,14 +313,14 @@ impl NameConflict {
                 && !(is_starting
                     && cx.gossip.receives_packets_from(member.socket_addr()) == Some(false))
         });
-        let voters = voters.count() as u32;
-        if let Some(winner) = winner.filter(|_| tally.is_lost(voters)) {
+        let voter_count = voters.count() as u32;
+        if let Some(winner) = winner.filter(|_| tally.is_lost(voter_count)) {
             self.vote = VoteState::Lost(tally);
             return cx.gossip.check_name_conflict(cx.now, winner);
         }
         let VoteTally { total, for_local } = tally;
         info!(
-            "serf: {for_local} of {total} votes in name conflict resolution are for this node ({voters} eligible voters); keeping the name"
+            "serf: {for_local} of {total} votes in name conflict resolution are for this node ({voter_count} eligible voters); keeping the name"
         );
         if tally.is_won() {
             self.finish_discovery(cx);

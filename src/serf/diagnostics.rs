@@ -36,8 +36,8 @@ pub(super) fn record_member_event(
             Observation::Recovered
         }
         (MemberEventKind::Failed, _) => {
-            let accuser = members.status_since(name).and_then(|status| status.from);
-            Observation::Failed(accuser.map(|accuser| (&*accuser).into()))
+            let reporter = members.status_since(name).and_then(|status| status.from);
+            Observation::Failed(reporter.map(|reporter| (&*reporter).into()))
         }
         (MemberEventKind::Leave, EventCause::Observed) => Observation::Left,
         (MemberEventKind::Leave | MemberEventKind::Reap, EventCause::Forced) => {
@@ -48,21 +48,22 @@ pub(super) fn record_member_event(
     cx.gossip.record(cx.now, name, observation);
 }
 
-/// Records a join intent from a node that has been a member for a while, which may have restarted unnoticed.
+/// Records a join intent from a long-standing member, because the intent suggests that the member has restarted
+/// without being detected as failed.
 pub(super) fn record_join_intent(cx: &mut Context, members: &MemberList, name: &str) {
     let status = members.status_since(name);
-    let member_for = status.map_or(0, |status| age(cx.now, status.since));
-    if member_for >= millis(JOIN_INTENT_DELAY) && *name != *cx.config.name {
-        let observation = Observation::JoinIntent(member_for);
+    let membership_age = status.map_or(0, |status| age_millis(cx.now, status.since));
+    if membership_age >= to_millis(JOIN_INTENT_DELAY) && *name != *cx.config.name {
+        let observation = Observation::JoinIntent(membership_age);
         cx.gossip.record(cx.now, name, observation);
     }
 }
 
-/// Describes why a member failed, from this node's evidence alone. Returns `None` if the evidence is too thin.
+/// Describes why a member failed, from this node's evidence alone. Returns `None` if the evidence is inconclusive.
 pub(super) fn describe_failure(cx: &Context, members: &MemberList, name: &str) -> Option<String> {
     let findings = why::diagnose(name, &[build_report(cx, members, name)]);
-    let latest = findings.first().filter(|finding| !finding.is_tentative);
-    latest.map(ToString::to_string)
+    let firm_finding = findings.first().filter(|finding| !finding.is_tentative);
+    firm_finding.map(ToString::to_string)
 }
 
 /// Responds to an internal ping with the requested reports, or with this node's broken paths if the ping requests none. Serf
@@ -91,31 +92,31 @@ pub(super) fn respond_to_ping(
 
 /// Encodes reports about this node, the members that are down, and the live members with a recent problem, in that order.
 fn encode_summary(cx: &Context, members: &MemberList, max_len: usize) -> Vec<u8> {
-    let local = members.local_name();
+    let local_name = members.local_name();
     let mut subjects: Vec<&NodeName> = members
         .iter_with_status(MemberStatus::Failed)
         .map(|member| &member.name)
         .chain(members.filter_non_members(cx.gossip.reconnect_targets()))
         .collect();
     // Each node starts at a different offset, so that the responses together cover a long list.
-    let rank = members
+    let local_index = members
         .iter_with_status(MemberStatus::Alive)
-        .position(|member| member.name == *local);
-    let offset = rank.unwrap_or_default() * (max_len / SUMMARY_ENTRY_BYTES);
+        .position(|member| member.name == *local_name);
+    let offset = local_index.unwrap_or_default() * (max_len / SUMMARY_ENTRY_BYTES);
     let offset = offset.checked_rem(subjects.len()).unwrap_or_default();
     subjects.rotate_left(offset);
-    subjects.insert(0, local);
+    subjects.insert(0, local_name);
 
     let has_recent_problem = |name: &NodeName| {
         cx.gossip.journal().entries(name).any(|entry| {
-            entry.observation.is_problem() && age(cx.now, entry.last_at) <= INCIDENT_WINDOW
+            entry.observation.is_problem() && age_millis(cx.now, entry.last_at) <= INCIDENT_WINDOW
         })
     };
     let alive = members.iter_with_status(MemberStatus::Alive);
     subjects.extend(
         alive
             .map(|member| &member.name)
-            .filter(|name| *name != local && has_recent_problem(name)),
+            .filter(|name| *name != local_name && has_recent_problem(name)),
     );
     let reports = subjects
         .iter()
@@ -136,7 +137,7 @@ fn build_report(cx: &Context, members: &MemberList, subject: &str) -> Report {
     let is_peer = !is_local && !matches!(status, MemberStatus::None | MemberStatus::Left);
     let degraded_peer_count = match journal.last_degraded_at(subject).filter(|_| !is_local) {
         Some(at) => journal.degraded_count_around(at, subject),
-        // Without trouble with the subject, only the current state matters.
+        // No problem with the subject is on record, so count the peers that have problems now.
         None => journal
             .degraded_count_around(cx.now, subject)
             .max(members.failed_count),
@@ -145,12 +146,12 @@ fn build_report(cx: &Context, members: &MemberList, subject: &str) -> Report {
 
     let entries = journal.entries(subject).rev();
     let mut records: Vec<Record> = entries.map(|entry| to_record(cx.now, entry)).collect();
-    // Members that are down are not probed, and neither is anyone by a node without live peers. Rejected traffic is then the
-    // only evidence of a key mismatch.
+    // Failed probes normally reveal an encryption key mismatch, but there are no probes if this node has no live
+    // peers or the subject is down. In both cases, rejected traffic is the only evidence.
     if is_local && agent.live_count == 0 {
-        records.extend(undecryptable_traffic(cx, |_| true));
+        records.extend(summarize_undecryptable_traffic(cx, |_| true));
     } else if let Some(addr) = addr.filter(|_| status != MemberStatus::Alive) {
-        records.extend(undecryptable_traffic(cx, |source| {
+        records.extend(summarize_undecryptable_traffic(cx, |source| {
             source == addr.ip() && !has_live_member_at(members, source)
         }));
     }
@@ -160,8 +161,8 @@ fn build_report(cx: &Context, members: &MemberList, subject: &str) -> Report {
         reporter: cx.config.name.clone(),
         status,
         addr,
-        peer_count: saturate(peer_count(members).saturating_sub(is_peer.into())),
-        degraded_peer_count: saturate(degraded_peer_count),
+        peer_count: saturating_u32(count_peers(members).saturating_sub(is_peer.into())),
+        degraded_peer_count: saturating_u32(degraded_peer_count),
         receives_from_subject: member
             .and_then(|member| cx.gossip.receives_packets_from(member.socket_addr())),
         failures,
@@ -170,9 +171,10 @@ fn build_report(cx: &Context, members: &MemberList, subject: &str) -> Report {
     }
 }
 
+/// Describes the local agent's own health, which every report includes.
 fn agent_state(cx: &Context, members: &MemberList) -> AgentState {
-    let uptime = age(cx.now, cx.started_at);
-    let peer_count = peer_count(members);
+    let uptime = age_millis(cx.now, cx.started_at);
+    let peer_count = count_peers(members);
     // Counting takes linear time, and the number matters only to a node that has not rejoined anyone.
     let missing_count = match peer_count {
         0 => members
@@ -191,20 +193,20 @@ fn agent_state(cx: &Context, members: &MemberList) -> AgentState {
     AgentState {
         uptime,
         host_uptime: (cx.config.host_uptime)
-            .map(|at_start| millis(at_start).saturating_add(uptime)),
+            .map(|at_start| to_millis(at_start).saturating_add(uptime)),
         last_run: cx.last_run,
-        live_count: saturate(peer_count.saturating_sub(members.failed_count)),
-        lost_count: saturate(members.failed_count + missing_count),
+        live_count: saturating_u32(peer_count.saturating_sub(members.failed_count)),
+        lost_count: saturating_u32(members.failed_count + missing_count),
         stall: stall.map(|entry| to_record(cx.now, entry)),
         isolation: isolation.map(|(since, receives_pings)| Isolation {
-            age: age(cx.now, since),
+            age: age_millis(cx.now, since),
             receives_pings,
         }),
     }
 }
 
 /// Number of other members that have not left.
-fn peer_count(members: &MemberList) -> usize {
+fn count_peers(members: &MemberList) -> usize {
     members.count().saturating_sub(members.left_count + 1)
 }
 
@@ -215,19 +217,22 @@ fn has_live_member_at(members: &MemberList, ip: IpAddr) -> bool {
 }
 
 /// Sums up the packets and streams from matching sources that had a different encryption key or label.
-fn undecryptable_traffic(cx: &Context, is_source: impl Fn(IpAddr) -> bool) -> Option<Record> {
-    let to_record = |rejection: &Rejection| Record {
-        first_age: age(cx.now, rejection.first_at),
-        last_age: age(cx.now, rejection.last_at),
-        count: saturate(rejection.count),
+fn summarize_undecryptable_traffic(
+    cx: &Context,
+    matches_source: impl Fn(IpAddr) -> bool,
+) -> Option<Record> {
+    let rejection_to_record = |rejection: &Rejection| Record {
+        first_age: age_millis(cx.now, rejection.first_at),
+        last_age: age_millis(cx.now, rejection.last_at),
+        count: saturating_u32(rejection.count),
         observation: Observation::Undecryptable,
     };
     cx.gossip
         .rejections()
         .iter()
         .filter(|rejection| matches!(rejection.reason, Reason::Decrypt | Reason::Label))
-        .filter(|rejection| is_source(rejection.source))
-        .map(to_record)
+        .filter(|rejection| matches_source(rejection.source))
+        .map(rejection_to_record)
         .reduce(|sum, record| Record {
             first_age: sum.first_age.max(record.first_age),
             last_age: sum.last_age.min(record.last_age),
@@ -236,6 +241,7 @@ fn undecryptable_traffic(cx: &Context, is_source: impl Fn(IpAddr) -> bool) -> Op
         })
 }
 
+/// Counts the recorded failures, and finds the age of the earliest.
 fn count_failures(records: &[Record]) -> Failures {
     let mut failures = Failures::default();
     for record in records {
@@ -247,7 +253,8 @@ fn count_failures(records: &[Record]) -> Failures {
     failures
 }
 
-/// Reorders newest-first records round-robin by kind: the latest of each kind, then the second latest of each, and so on.
+/// Sorts records so that truncating a report keeps the latest record of each kind. The input must be ordered newest
+/// first. The output has the latest record of each kind, then the second latest of each kind, and so on.
 fn sort_by_importance(records: &mut [Record]) {
     let mut counts: HashMap<Discriminant<Observation>, u32> = HashMap::new();
     records.sort_by_cached_key(|record| {
@@ -259,8 +266,8 @@ fn sort_by_importance(records: &mut [Record]) {
 
 /// The space available for the response payload, in bytes.
 fn max_payload_len(cx: &Context, query: QueryId) -> usize {
-    let empty = QueryResponseMessage::new(&cx.config.name, query, 0, &[]);
-    let overhead = empty.encoded_len() + RESPONSE_OVERHEAD_BYTES;
+    let empty_response = QueryResponseMessage::new(&cx.config.name, query, 0, &[]);
+    let overhead = empty_response.encoded_len() + RESPONSE_OVERHEAD_BYTES;
     cx.config.query_response_bytes_max.saturating_sub(overhead)
 }
 
@@ -268,7 +275,7 @@ fn max_payload_len(cx: &Context, query: QueryId) -> usize {
 fn describe_broken_paths(cx: &Context, max_len: usize) -> Option<Vec<u8>> {
     let mut text = String::new();
     for path in cx.gossip.broken_paths() {
-        if text.len() + path.len() + 2 > max_len {
+        if text.len() + path.len() + ", ".len() > max_len {
             break;
         }
         if !text.is_empty() {
@@ -281,22 +288,22 @@ fn describe_broken_paths(cx: &Context, max_len: usize) -> Option<Vec<u8>> {
 
 fn to_record(now: Instant, entry: &Entry) -> Record {
     Record {
-        first_age: age(now, entry.first_at),
-        last_age: age(now, entry.last_at),
+        first_age: age_millis(now, entry.first_at),
+        last_age: age_millis(now, entry.last_at),
         count: entry.count,
         observation: entry.observation.clone(),
     }
 }
 
 /// The time from `at` until `now`, in milliseconds.
-fn age(now: Instant, at: Instant) -> u32 {
-    millis(now.saturating_duration_since(at))
+fn age_millis(now: Instant, at: Instant) -> u32 {
+    to_millis(now.saturating_duration_since(at))
 }
 
-fn millis(duration: Duration) -> u32 {
-    saturate(duration.as_millis())
+fn to_millis(duration: Duration) -> u32 {
+    saturating_u32(duration.as_millis())
 }
 
-fn saturate(value: impl TryInto<u32>) -> u32 {
+fn saturating_u32(value: impl TryInto<u32>) -> u32 {
     value.try_into().unwrap_or(u32::MAX)
 }

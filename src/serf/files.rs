@@ -95,7 +95,7 @@ impl Files {
         }
     }
 
-    /// Schedules a keyring write, after which `response` is sent for `query`.
+    /// Schedules a keyring write, after which `response` is sent for `query_id`.
     pub(super) fn schedule_keyring_write(&mut self, query_id: QueryId, response: NodeKeyResponse) {
         self.pending_key_responses.push((query_id, response));
     }
@@ -119,7 +119,7 @@ impl Files {
         has_capacity
     }
 
-    /// Takes the write in flight, with the requests that wait for it.
+    /// Takes the write in flight, with the requests that wait for it. This allows the next write to be polled.
     pub(super) const fn take_in_flight(&mut self) -> Option<InFlightWrite> {
         self.in_flight.take()
     }
@@ -173,10 +173,10 @@ impl Files {
             log::error!("serf: Failed to update snapshot: {error}");
             if let Some(snapshot) = &mut self.snapshot {
                 snapshot.handle_write_error(now);
-                let count = snapshot.recovered().unhandled.len();
-                if count > 0 {
+                let unhandled_count = snapshot.recovered().unhandled.len();
+                if unhandled_count > 0 {
                     log::error!(
-                        "serf: {count} events that wait for handlers will be lost unless the snapshot can be written"
+                        "serf: {unhandled_count} events that wait for handlers will be lost unless the snapshot can be written"
                     );
                 }
             }

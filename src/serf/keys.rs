@@ -81,7 +81,9 @@ pub(super) struct UnconfirmedKeyQuery {
     pub(super) query_id: QueryId,
     pub(super) name: String,
     pub(super) payload: Zeroizing<Vec<u8>>,
+    /// Whether the query carried extension records, which shows that the requester is a serfling node.
     pub(super) supports_extensions: bool,
+    /// The name and address of the node that sent the query.
     requester: (String, SocketAddr),
     /// Number of challenges sent.
     challenge_count: u32,
@@ -142,8 +144,8 @@ enum KeyQueryError {
     },
 }
 
-/// Applies a key query to `ring`, which is `None` if encryption is disabled. `name` excludes the internal prefix. Returns the
-/// new keyring if it changed.
+/// Applies a key query to a copy of `keyring`, which is `None` if encryption is disabled, and fills in `response`.
+/// `name` excludes the internal prefix. Returns the new keyring if it differs from `keyring`.
 fn apply_key_query(
     keyring: Option<&Keyring>,
     name: &str,
@@ -272,10 +274,10 @@ impl KeyManager {
         has_responded: bool,
         challenge_payload: Option<&ChallengePayload<'_>>,
     ) -> Option<UnconfirmedKeyQuery> {
-        let is_match = |unconfirmed: &UnconfirmedKeyQuery| unconfirmed.query_id.id == query_id;
+        let has_query_id = |unconfirmed: &UnconfirmedKeyQuery| unconfirmed.query_id.id == query_id;
         let mut unconfirmed = self
             .unconfirmed
-            .remove(self.unconfirmed.iter().position(is_match)?)?;
+            .remove(self.unconfirmed.iter().position(has_query_id)?)?;
         let (requester, addr) = &unconfirmed.requester;
         if !has_responded && unconfirmed.challenge_count < CHALLENGE_ATTEMPTS_MAX {
             unconfirmed.challenge_count += 1;
@@ -332,9 +334,9 @@ impl KeyManager {
         let names = unresponsive.map(|member| member.name.clone());
         let unresponsive: Vec<_> = names.take(UNRESPONSIVE_NAMES_MAX).collect();
         if !unresponsive.is_empty() {
-            let names = format_name_list(unresponsive.iter().map(|name| &**name));
+            let name_list = format_name_list(unresponsive.iter().map(|name| &**name));
             warn!(
-                "serf: No response to a key query from {names}; they may be missing a key that other members use"
+                "serf: No response to a key query from {name_list}; they may be missing a key that other members use"
             );
         }
         self.complete_running(cx, unresponsive);
@@ -344,10 +346,11 @@ impl KeyManager {
     /// time.
     pub(super) fn complete_running(&mut self, cx: &mut Context, unresponsive: Vec<NodeName>) {
         if let Some((operation_id, mut report)) = self.running.take() {
-            let no_response = |name: NodeName| (name.to_string(), NO_RESPONSE_MESSAGE.to_owned());
+            let no_response_entry =
+                |name: NodeName| (name.to_string(), NO_RESPONSE_MESSAGE.to_owned());
             report
                 .messages
-                .extend(unresponsive.into_iter().map(no_response));
+                .extend(unresponsive.into_iter().map(no_response_entry));
             let (nodes, responses, failed) = (report.nodes, report.responses, report.errors);
             let error = if failed > 0 {
                 Some(ClusterError::KeyFailures { failed, nodes })
@@ -362,6 +365,7 @@ impl KeyManager {
     }
 }
 
+/// Completes a key operation with an error and an empty report.
 fn fail_operation(cx: &mut Context, operation_id: OperationId, error: ClusterError) {
     let report = KeyReport::default();
     let error = Some(error);
@@ -480,8 +484,8 @@ mod tests {
     #[test]
     fn key_queries_fail_without_keyring() {
         assert_eq!(apply(None, "list-keys", b"").0.message, NO_KEYRING_TO_LIST);
-        let (installed, _) = apply(None, "install-key", &[1; 16]);
-        assert_eq!(installed.message, NO_KEYRING_TO_MODIFY);
+        let (install_response, _) = apply(None, "install-key", &[1; 16]);
+        assert_eq!(install_response.message, NO_KEYRING_TO_MODIFY);
         let mut response = NodeKeyResponse::default();
         // A malformed request leaves the response empty. 0xc1 is never valid in MessagePack.
         assert!(apply_key_query(None, "list-keys", b"\x07\xc1", &mut response).is_err());

@@ -14,9 +14,9 @@
 //!   state forever.
 //! - Pruning a leaving member takes effect after a delay, without blocking. A live member is removed immediately,
 //!   because operators remove a node first and shut it down afterwards.
-//! - A pruned member leaves a tombstone, so that nodes that missed the prune cannot resurrect the member. The node
-//!   is readmitted only after it sends a join intent or acks a ping. A node that was pruned while running acks pings
-//!   anyway, so it must first restart, rejoin, fail or leave.
+//! - A pruned member leaves a tombstone, so that nodes that missed the prune cannot resurrect the member. A join
+//!   intent from the node clears the tombstone. So does an ack to a ping, but only if the node has been down: a
+//!   node that was pruned while running keeps acking pings, so its acks count only after it has failed or left.
 //!
 //! Invariants: the local node is always a member. A node is either a member or has a [`BufferedIntent`], never both.
 //! Every change that is visible to clients increments the version.
@@ -44,8 +44,8 @@ const LEAVING_DURATION_MAX: Duration = Duration::from_secs(60);
 /// members.
 const INTENT_CAPACITY_MIN: usize = 16 * 1024;
 /// Serf agents refute their own removal by broadcasting a join intent. For this long after a prune, a join intent
-/// that is not flagged as a new join (`Intent::Stay`) is assumed to be such a refutation, and does not readmit the
-/// node.
+/// that is not flagged as a new join (`Intent::JoinOrRefute`) is assumed to be such a refutation, and does not
+/// readmit the node.
 const REFUTATION_WINDOW: Duration = Duration::from_secs(5);
 /// How long an intent about a non-member is kept.
 const INTENT_LIFETIME: Duration = Duration::from_secs(5 * 60);
@@ -325,8 +325,8 @@ impl MemberList {
 
     /// Records that a pruned node has failed or left, so that a later ack readmits it.
     fn mark_pruned_node_departed(&mut self, name: &str) {
-        let key = self.name_hash(name);
-        if let Some(buffered) = self.buffered_intents.get_mut(&key) {
+        let name_hash = self.name_hash(name);
+        if let Some(buffered) = self.buffered_intents.get_mut(&name_hash) {
             buffered.pruned_alive_ltime = None;
         }
     }
@@ -424,8 +424,8 @@ impl MemberList {
         self.record_change(kind, member, Some(old_status), EventCause::Observed);
     }
 
-    /// When a member entered its current status, and which node reported the change. The `why` field is left for the
-    /// caller to fill in.
+    /// When a member entered its current status, and which node reported the change. The `reason` field is left for
+    /// the caller to fill in.
     pub fn status_since(&self, name: &str) -> Option<StatusSince> {
         let state = self.members.get(name)?;
         let departure = state.departure.as_ref();
@@ -449,8 +449,8 @@ impl MemberList {
     /// tombstone was cleared.
     pub fn remove_tombstone(&mut self, name: &str) -> bool {
         let has_returned = self.has_tombstone(name) && !self.was_pruned_alive(name);
-        let key = self.name_hash(name);
-        if has_returned && let Some(buffered) = self.buffered_intents.get_mut(&key) {
+        let name_hash = self.name_hash(name);
+        if has_returned && let Some(buffered) = self.buffered_intents.get_mut(&name_hash) {
             // Keep the Lamport time, because copies of the prune may still arrive from other nodes.
             buffered.kind = Intent::Join;
         }
@@ -544,17 +544,18 @@ impl MemberList {
         intent: Intent,
         ltime: u64,
     ) -> IntentReaction {
-        let key = self.name_hash(name);
+        let name_hash = self.name_hash(name);
         let has_capacity = self.has_intent_capacity();
-        let existing = self.buffered_intents.get(&key);
+        let existing = self.buffered_intents.get(&name_hash);
         let is_stale = |existing: &BufferedIntent| {
             if let (Intent::Join, Some(prune_ltime)) = (intent, existing.pruned_alive_ltime) {
                 // A new join only has to be as recent as the prune. The tombstone's `ltime` may be later, because a
                 // refutation that arrived first has advanced it.
                 return ltime < prune_ltime;
             }
-            // As with members, a join wins a tie against a leave. `Stay` does not win against a tombstone: the
-            // tombstone may carry the time of that very refutation, so a duplicate would clear it.
+            // As with members, a join wins a tie against a leave. A `JoinOrRefute` intent does not win a tie
+            // against a tombstone. The tombstone may have taken its time from that same refutation, and a duplicate
+            // of the refutation would then clear it.
             let wins_tie = match intent {
                 Intent::Join => existing.kind != Intent::Join,
                 Intent::Stay => existing.kind == Intent::Leave,
@@ -580,12 +581,12 @@ impl MemberList {
                 }
             }
             (Intent::Join | Intent::Stay, _) => {
-                let existing = existing.map_or(0, |existing| existing.ltime);
-                BufferedIntent::new(now, Intent::Join, ltime.max(existing))
+                let existing_ltime = existing.map_or(0, |existing| existing.ltime);
+                BufferedIntent::new(now, Intent::Join, ltime.max(existing_ltime))
             }
             _ => BufferedIntent::new(now, Intent::Leave, ltime),
         };
-        self.buffered_intents.insert(key, buffered);
+        self.buffered_intents.insert(name_hash, buffered);
         IntentReaction::Rebroadcast
     }
 
@@ -655,12 +656,12 @@ impl MemberList {
         for (name, state) in
             entries.filter(|(name, state)| is_not_alive(state) && **name != self.local_name)
         {
-            let is_pruned = state
+            let is_prune_due = state
                 .pruned_at()
                 .is_some_and(|pruned_at| pruned_at + prune_delay <= now);
             let should_reap = match state.member.status {
                 MemberStatus::Failed => is_expired(state, failed_timeout),
-                MemberStatus::Left => is_pruned || is_expired(state, left_timeout),
+                MemberStatus::Left => is_prune_due || is_expired(state, left_timeout),
                 MemberStatus::Leaving => {
                     // The member is still alive long after the leave intent, so it evidently missed the intent and
                     // is not leaving.
@@ -670,7 +671,7 @@ impl MemberList {
                         state.set_alive(now);
                         self.version += 1;
                     }
-                    is_pruned
+                    is_prune_due
                 }
                 MemberStatus::Alive | MemberStatus::None => false,
             };
@@ -690,8 +691,8 @@ impl MemberList {
             }
         }
         self.buffered_intents.retain(|_, buffered| {
-            let is_pruned = buffered.kind == Intent::Prune;
-            let lifetime = if is_pruned {
+            let is_tombstone = buffered.kind == Intent::Prune;
+            let lifetime = if is_tombstone {
                 left_timeout
             } else {
                 INTENT_LIFETIME

@@ -153,6 +153,7 @@ impl Members {
     /// does not flood the log.
     fn update_outage_state(&mut self) {
         let (failed_count, active_count) = (self.list.failed_count, self.list.active_count());
+        // Relative to the sum of both counts, the first threshold is one third and the second is one half.
         let is_outage = if self.in_outage {
             2 * failed_count >= active_count
         } else {

@@ -36,6 +36,10 @@ pub use push_pull_state::{LamportTimes, PushPullMessage, StateItem, StateReader}
 
 /// Maximum number of filters in a query: one for node names, plus one per tag of a node with the most tags possible.
 pub const FILTERS_MAX: usize = 128;
+/// The type byte of a filter that lists node names.
+const NODE_FILTER_TYPE: u8 = 0;
+/// The type byte of a filter that matches a tag's value.
+const TAG_FILTER_TYPE: u8 = 1;
 
 /// A top-level message between nodes. The other message types are query payloads or part of a push/pull.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -57,8 +61,8 @@ pub enum Message<'a> {
 impl<'a> Message<'a> {
     /// Decodes a message, including its type byte.
     ///
-    /// Nested data, such as filters and relayed messages, is validated too. A valid message is passed on, and Serf
-    /// agents would read past the end of truncated data.
+    /// Nested data, such as filters and relayed messages, is validated too. This node forwards the messages that it
+    /// accepts, and a Serf agent that received truncated nested data would read past its end.
     ///
     /// # Errors
     ///
@@ -596,13 +600,12 @@ impl<'a> Filter<'a> {
     ///
     /// Returns [`DecodeError`] if the filter has an unknown type or is malformed.
     pub fn decode(bytes: &'a [u8]) -> Result<Self, DecodeError> {
-        // The type bytes are those of Serf: 0 for a node filter, and 1 for a tag filter.
         let (&kind, body) = bytes.split_first().ok_or(DecodeError::Empty)?;
         match kind {
-            0 => decode_name_list(body)
+            NODE_FILTER_TYPE => decode_name_list(body)
                 .map(Self::Nodes)
                 .ok_or(DecodeError::MalformedNodeFilter),
-            1 => Ok(Self::Tag(msgpack::decode(body)?)),
+            TAG_FILTER_TYPE => Ok(Self::Tag(msgpack::decode(body)?)),
             _ => Err(DecodeError::UnexpectedType(kind)),
         }
     }
@@ -628,14 +631,14 @@ fn decode_name_list(bytes: &[u8]) -> Option<Vec<&[u8]>> {
 
 /// Encodes a node name filter.
 pub fn encode_node_filter(nodes: &[String]) -> Vec<u8> {
-    let mut out = vec![0];
+    let mut out = vec![NODE_FILTER_TYPE];
     msgpack::write_raw(&mut out, nodes);
     out
 }
 
 /// Encodes a filter for the value of a tag.
 pub fn encode_tag_filter(tag: &str, expression: &str) -> Vec<u8> {
-    let mut out = vec![1];
+    let mut out = vec![TAG_FILTER_TYPE];
     let expression = expression.into();
     let tag = tag.into();
     msgpack::write_raw(&mut out, &TagFilter { expression, tag });

@@ -49,7 +49,6 @@ enum PendingStep {
     Handover(OperationId),
     /// Broadcasting a force-leave or a tag change. If the broadcast times out, the operations fail with the given
     /// error.
-    /// #61f7
     Broadcast(Vec<OperationId>, ClusterError),
 }
 
@@ -68,7 +67,7 @@ pub(super) struct Operations {
     flush_token: Option<BroadcastToken>,
     /// While this node is leaving: how far other members have confirmed its events.
     handover: Handover,
-    /// Identifies the last step of a leave while it waits for that confirmation.
+    /// The token of the `Handover` step, while a leave is waiting in that step.
     handover_token: Option<BroadcastToken>,
     /// Operations that wait for a broadcast.
     pending_steps: HashMap<BroadcastToken, (TimerKey, PendingStep)>,
@@ -291,19 +290,16 @@ impl Operations {
         }
     }
 
-    /// Records whether another member has yet to confirm this node's last user events. Resumes a leave that was
-    /// waiting for the confirmation.
+    /// Records how far other members have confirmed this node's last user events. Resumes a leave that was waiting in
+    /// the `Handover` step, once there is nothing left to wait for.
     pub(super) fn set_has_unconfirmed_events(
         &mut self,
         cx: &mut Context,
         members: &mut Members,
-        handover_token: Handover,
+        handover: Handover,
     ) {
-        self.handover = handover_token;
-        if let Some(token) = self
-            .handover_token
-            .take_if(|_| !handover_token.is_in_progress)
-        {
+        self.handover = handover;
+        if let Some(token) = self.handover_token.take_if(|_| !handover.is_in_progress) {
             self.resume(cx, members, token, true);
         }
     }
@@ -346,6 +342,7 @@ impl Operations {
         }
     }
 
+    /// Broadcasts the leave intent of the local node.
     fn announce_leave(
         &mut self,
         cx: &mut Context,

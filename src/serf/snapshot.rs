@@ -47,17 +47,21 @@ pub struct Snapshot {
     /// The latest startup or shutdown marker, which a compaction must preserve.
     marker: Option<&'static str>,
     state: Recovered,
+    /// The clocks as of the last write. A line is added only for a clock that has advanced since.
     clocks_written: Clocks,
     /// Origins whose cursors have moved since they were last written.
     dirty_cursors: BTreeSet<u64>,
+    /// The horizon as of the last write.
     horizon_written: Option<u64>,
     /// Lines for the next append.
-    unwritten: String,
+    unwritten_lines: String,
     flush_interval: Duration,
+    /// When the unwritten changes become due.
     flush_at: Option<Instant>,
     /// Whether the file must be replaced before lines can be appended.
     needs_rewrite: bool,
     file_bytes: u64,
+    /// The file size above which the next write is a compaction, in bytes.
     compaction_threshold: u64,
     /// Whether the next poll writes the unwritten changes.
     is_write_due: bool,
@@ -80,7 +84,7 @@ impl Snapshot {
             dirty_cursors: BTreeSet::new(),
             horizon_written: state.horizon,
             state,
-            unwritten: String::new(),
+            unwritten_lines: String::new(),
             flush_interval: FLUSH_INTERVAL,
             flush_at: needs_rewrite.then_some(now),
             needs_rewrite,
@@ -109,7 +113,7 @@ impl Snapshot {
 
     /// Records that this node has started.
     pub fn start(&mut self, now: Instant) {
-        self.modify(now, |snapshot| snapshot.write_marker(START_MARKER));
+        self.modify_unless_leaving(now, |snapshot| snapshot.write_marker(START_MARKER));
     }
 
     /// Records a clean shutdown, and flushes the file.
@@ -125,12 +129,12 @@ impl Snapshot {
 
     /// Records a member event. Nothing is recorded after a leave.
     pub fn handle_members(&mut self, now: Instant, event: &MemberEvent) {
-        self.modify(now, |snapshot| snapshot.record_members(event));
+        self.modify_unless_leaving(now, |snapshot| snapshot.record_members(event));
     }
 
     /// Removes a node that the snapshot lists, but that has not been a member during this run.
     pub fn forget(&mut self, now: Instant, name: &str) {
-        self.modify(now, |snapshot| {
+        self.modify_unless_leaving(now, |snapshot| {
             let state = &snapshot.state;
             if state.alive.contains_key(name) || state.failed.contains_key(name) {
                 let line = format!("not-alive: {name}");
@@ -142,7 +146,7 @@ impl Snapshot {
 
     /// Records the last Lamport times.
     pub fn handle_clocks(&mut self, now: Instant, mut clocks: Clocks) {
-        self.modify_progress(now, |snapshot| {
+        self.modify_if_resumable(now, |snapshot| {
             let saved = snapshot.state.clocks.fields_by_key().into_iter();
             for ((_, saved), (_, latest)) in saved.zip(clocks.fields_by_key()) {
                 *saved = (*saved).max(*latest);
@@ -156,7 +160,7 @@ impl Snapshot {
         if cursor.sender.contains(['\n', '\0']) {
             cursor.sender = NodeName::default();
         }
-        self.modify_progress(now, |snapshot| {
+        self.modify_if_resumable(now, |snapshot| {
             snapshot.state.cursors.insert(origin, cursor);
             snapshot.dirty_cursors.insert(origin);
         });
@@ -168,9 +172,9 @@ impl Snapshot {
         self.dirty_cursors.remove(&origin);
     }
 
-    /// Records the horizon, in milliseconds since the Unix epoch.
+    /// Records the horizon, the time before which events are stale, in milliseconds since the Unix epoch.
     pub fn handle_horizon(&mut self, now: Instant, horizon: u64) {
-        self.modify_progress(now, |snapshot| snapshot.state.horizon = Some(horizon));
+        self.modify_if_resumable(now, |snapshot| snapshot.state.horizon = Some(horizon));
     }
 
     /// Whether the next run will use what is recorded now. A leave voids the file, unless the node is to rejoin.
@@ -180,7 +184,7 @@ impl Snapshot {
 
     /// Saves events for the next run. Only a compaction writes them, so this forces a rewrite of the file.
     pub fn save_unhandled(&mut self, now: Instant, events: Vec<UnhandledEvent>) {
-        self.modify_progress(now, |snapshot| {
+        self.modify_if_resumable(now, |snapshot| {
             snapshot.needs_rewrite |= !events.is_empty();
             snapshot.state.unhandled.extend(events);
         });
@@ -196,14 +200,15 @@ impl Snapshot {
     }
 
     /// Applies a change and schedules a write, unless this node is leaving.
-    fn modify(&mut self, now: Instant, change: impl FnOnce(&mut Self)) {
+    fn modify_unless_leaving(&mut self, now: Instant, change: impl FnOnce(&mut Self)) {
         if !self.is_leaving {
-            self.modify_progress(now, change);
+            self.modify_if_resumable(now, change);
         }
     }
 
-    /// Like [`modify`](Self::modify), but a node that will rejoin also records the events that it delivers while it leaves.
-    fn modify_progress(&mut self, now: Instant, change: impl FnOnce(&mut Self)) {
+    /// Applies a change and schedules a write, unless a leave has voided the file. A node that will rejoin thus keeps
+    /// recording the events that it delivers while it leaves.
+    fn modify_if_resumable(&mut self, now: Instant, change: impl FnOnce(&mut Self)) {
         if self.is_resumable() {
             change(self);
             if !self.is_write_due && self.flush_at.is_none() && self.has_unwritten_changes() {
@@ -213,7 +218,7 @@ impl Snapshot {
     }
 
     fn has_unwritten_changes(&self) -> bool {
-        !self.unwritten.is_empty()
+        !self.unwritten_lines.is_empty()
             || self.state.clocks != self.clocks_written
             || !self.dirty_cursors.is_empty()
             || self.state.horizon != self.horizon_written
@@ -259,10 +264,10 @@ impl Snapshot {
         let mut command = None;
         if std::mem::take(&mut self.is_write_due) {
             self.write_progress();
-            let appended_size = self.file_bytes + self.unwritten.len() as u64;
+            let appended_size = self.file_bytes + self.unwritten_lines.len() as u64;
             if self.needs_rewrite || appended_size > self.compaction_threshold {
                 command = Some(SnapshotCommand::Replace(self.compact()));
-            } else if !self.unwritten.is_empty() {
+            } else if !self.unwritten_lines.is_empty() {
                 self.file_bytes = appended_size;
                 command = Some(SnapshotCommand::Append(self.take_lines()));
             }
@@ -278,12 +283,14 @@ impl Snapshot {
         self.is_write_due || self.is_sync_due
     }
 
-    /// Handles a failure of the last polled command. Nothing is lost, because the whole file is rewritten. The rewrite is
-    /// immediate, unless the failed command was itself a rewrite and no [`flush`](Self::flush) is pending.
+    /// Handles a failure of the last polled command. Nothing is lost, because the whole file is rewritten.
+    ///
+    /// The rewrite is immediate after a failed append or sync, or if a [`flush`](Self::flush) is pending. After a
+    /// failed rewrite, the next attempt otherwise waits for `RETRY_INTERVAL`.
     pub fn handle_write_error(&mut self, now: Instant) {
         self.is_write_due = std::mem::take(&mut self.is_sync_due) || !self.is_replacing;
         self.flush_at = (!self.is_write_due).then_some(now + RETRY_INTERVAL);
-        self.unwritten = String::new();
+        self.unwritten_lines = String::new();
         self.needs_rewrite = true;
     }
 
@@ -291,16 +298,18 @@ impl Snapshot {
         for member in &event.members {
             let name = &member.name;
             let addr = member.socket_addr();
-            let alive = self.state.alive.get(name);
+            let saved_addr = self.state.alive.get(name);
             let lines = match event.kind {
                 // A line break in a name could forge lines.
                 _ if name.contains(['\n', '\0']) => continue,
-                MemberEventKind::Join if alive != Some(&addr) => format!("alive: {name} {addr}"),
+                MemberEventKind::Join if saved_addr != Some(&addr) => {
+                    format!("alive: {name} {addr}")
+                }
                 MemberEventKind::Failed => {
                     format!("not-alive: {name}\n#failed: {name} {addr}")
                 }
                 MemberEventKind::Leave | MemberEventKind::Reap
-                    if alive.is_some() || self.state.failed.contains_key(name) =>
+                    if saved_addr.is_some() || self.state.failed.contains_key(name) =>
                 {
                     format!("not-alive: {name}")
                 }
@@ -319,9 +328,9 @@ impl Snapshot {
             return;
         }
         // Writing to a `String` cannot fail, here and below.
-        let _ = writeln!(self.unwritten, "{line}");
-        if self.unwritten.len() as u64 > self.compaction_threshold {
-            self.unwritten = String::new();
+        let _ = writeln!(self.unwritten_lines, "{line}");
+        if self.unwritten_lines.len() as u64 > self.compaction_threshold {
+            self.unwritten_lines = String::new();
             self.needs_rewrite = true;
         }
     }
@@ -334,11 +343,11 @@ impl Snapshot {
             .horizon
             .filter(|_| state.horizon != self.horizon_written)
         {
-            let _ = writeln!(self.unwritten, "#horizon: {horizon}");
+            let _ = writeln!(self.unwritten_lines, "#horizon: {horizon}");
         }
         self.horizon_written = state.horizon;
-        let dirty = std::mem::take(&mut self.dirty_cursors);
-        for (origin, cursor) in dirty
+        let dirty_origins = std::mem::take(&mut self.dirty_cursors);
+        for (origin, cursor) in dirty_origins
             .iter()
             .filter_map(|origin| state.cursors.get_key_value(origin))
         {
@@ -348,12 +357,16 @@ impl Snapshot {
                 sender,
             } = cursor;
             let _ = writeln!(
-                self.unwritten,
+                self.unwritten_lines,
                 "#cursor: {origin:016x} {seq} {unix_seconds} {sender}"
             );
         }
         if state.has_delivery_state() && state.cursor_clock < state.clocks.event {
-            let _ = writeln!(self.unwritten, "#cursor-clock: {}", state.clocks.event);
+            let _ = writeln!(
+                self.unwritten_lines,
+                "#cursor-clock: {}",
+                state.clocks.event
+            );
             self.state.cursor_clock = state.clocks.event;
         }
     }
@@ -361,36 +374,37 @@ impl Snapshot {
     /// Writes the cursors and the clocks that have advanced since they were last written.
     fn write_progress(&mut self) {
         self.write_cursors();
-        let mut current = self.state.clocks;
+        let mut current_clocks = self.state.clocks;
         let mut written_clocks = self.clocks_written;
-        // The parser derives the witnessed times from the last messages, so they need a line only if they are higher.
-        written_clocks.event_witnessed = written_clocks.event_witnessed.max(current.event);
-        written_clocks.query_witnessed = written_clocks.query_witnessed.max(current.query);
-        for ((key, time), (_, written)) in current
+        // On restart, a witnessed time is raised to at least the time of the last received message. It therefore
+        // needs its own line only if it is higher.
+        written_clocks.event_witnessed = written_clocks.event_witnessed.max(current_clocks.event);
+        written_clocks.query_witnessed = written_clocks.query_witnessed.max(current_clocks.query);
+        for ((key, time), (_, written)) in current_clocks
             .fields_by_key()
             .into_iter()
             .zip(written_clocks.fields_by_key())
         {
             if time > written {
-                let _ = writeln!(self.unwritten, "{key}: {time}");
+                let _ = writeln!(self.unwritten_lines, "{key}: {time}");
             }
         }
         self.clocks_written = self.state.clocks;
     }
 
     fn take_lines(&mut self) -> Vec<u8> {
-        lossless::to_bytes(&std::mem::take(&mut self.unwritten)).into_owned()
+        lossless::to_bytes(&std::mem::take(&mut self.unwritten_lines)).into_owned()
     }
 
     /// Returns the compacted content of the file.
     fn compact(&mut self) -> Vec<u8> {
-        self.unwritten.clear();
+        self.unwritten_lines.clear();
         for (key, nodes) in [
             ("alive", &self.state.alive),
             ("#failed", &self.state.failed),
         ] {
             for (name, addr) in nodes {
-                let _ = writeln!(self.unwritten, "{key}: {name} {addr}");
+                let _ = writeln!(self.unwritten_lines, "{key}: {name} {addr}");
             }
         }
         self.clocks_written = Clocks::default();
@@ -398,13 +412,13 @@ impl Snapshot {
         (self.horizon_written, self.state.cursor_clock) = (None, 0);
         self.write_progress();
         for event in &self.state.unhandled {
-            event.write(&mut self.unwritten);
+            event.write(&mut self.unwritten_lines);
         }
         if self.is_leaving {
-            self.unwritten.push_str("leave\n");
+            self.unwritten_lines.push_str("leave\n");
         }
         if let Some(marker) = self.marker {
-            let _ = writeln!(self.unwritten, "{marker}");
+            let _ = writeln!(self.unwritten_lines, "{marker}");
         }
         self.needs_rewrite = false;
         let lines = self.take_lines();

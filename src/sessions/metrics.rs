@@ -287,7 +287,7 @@ impl Sessions {
         writer.add_members(cluster, self.config.metrics_members_max);
         for section in ["serf", "gossip", "rpc", "handlers"] {
             self.visit_section(cluster, section, &mut |key, value| {
-                // Skip this value, because a histogram already covers it.
+                // Skip `probe_ack_micros`, because a histogram already covers it.
                 if key != "probe_ack_micros" {
                     writer.add_stat(section, key, value);
                 }

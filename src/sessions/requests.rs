@@ -21,6 +21,9 @@ use crate::util::time_slice::{CLIENT_SLICE, ITERATION_SLICE, TimeSlice};
 /// Requests larger than this many bytes are treated as expensive.
 pub(crate) const CHEAP_REQUEST_BYTES_MAX: usize = 1024;
 
+/// Number of a client's requests between checks of its time slice.
+const REQUESTS_PER_CLOCK_CHECK: u32 = 8;
+
 /// The result of checking an auth token.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum AuthResult {
@@ -73,7 +76,9 @@ impl Sessions {
     /// Returns the time slice for a single client. Check it after each request.
     pub(crate) fn client_slice(&self) -> TimeSlice {
         // Check only every few requests, so that pipelined events reach subscribers in batches.
-        self.clock.slice(CLIENT_SLICE).check_every(8)
+        self.clock
+            .slice(CLIENT_SLICE)
+            .check_every(REQUESTS_PER_CLOCK_CHECK)
     }
 
     /// Returns the time slice that all clients share in one phase of an event loop iteration. Check it after each
@@ -278,8 +283,8 @@ impl Sessions {
         cluster: &mut C,
     ) -> Option<SessionId> {
         self.connections.now = now;
-        let (id, pause) = self.connections.disconnected.pop()?;
-        if let Some(PauseReason::Operation(operation_id)) = pause
+        let (id, pause_reason) = self.connections.disconnected.pop()?;
+        if let Some(PauseReason::Operation(operation_id)) = pause_reason
             && self.operations.remove(&operation_id).is_some()
         {
             // Canceling does not abort a leave. The application is notified when the leave completes.

@@ -17,7 +17,7 @@ use crate::model::{Event, EventFilter, QueryEvent, QueryId};
 /// The reason a stream could not be opened.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 pub(crate) enum StreamError {
-    /// The client already has a stream with this Seq.
+    /// The client already has a stream with this `Seq`.
     #[error("Stream with given sequence exists")]
     DuplicateSeq,
     /// The client's streams would have too many filters in total.
@@ -33,7 +33,7 @@ pub(crate) enum StreamError {
 /// The streams of a client.
 #[derive(Debug, Default)]
 struct ClientStreams {
-    /// The filters of each stream, by the Seq that opened it.
+    /// The filters of each stream, by the `Seq` of the request that opened it.
     filters_by_seq: BTreeMap<u64, Vec<EventFilter>>,
     /// Total number of filters.
     filter_count: usize,
@@ -73,7 +73,7 @@ impl Subscriptions {
         client.map_or(0, |client| client.filters_by_seq.len())
     }
 
-    /// Whether a client has a stream with this Seq.
+    /// Whether a client has a stream with this `Seq`.
     pub(crate) fn contains(&self, stream: RequestId) -> bool {
         let client = self.clients.get(&stream.session);
         client.is_some_and(|client| client.filters_by_seq.contains_key(&stream.seq))
@@ -102,7 +102,7 @@ impl Subscriptions {
         Ok(())
     }
 
-    /// Closes a stream, if there is one with this Seq.
+    /// Closes a stream, if there is one with this `Seq`.
     pub(crate) fn close(&mut self, stream: RequestId) {
         if let Some(client) = self.clients.get_mut(&stream.session)
             && let Some(filters) = client.filters_by_seq.remove(&stream.seq)
@@ -242,8 +242,7 @@ impl QueryTable {
     pub(crate) fn pending_count(&self, now: Instant) -> usize {
         let queues = self.clients.values().map(|client| &client.received);
         let is_expired = |(_, deadline): &(_, Instant)| *deadline <= now;
-        let pending_counts =
-            queues.map(|queries| queries.len() - queries.partition_point(is_expired));
+        let pending_counts = queues.map(|queue| queue.len() - queue.partition_point(is_expired));
         pending_counts.sum()
     }
 
@@ -430,11 +429,11 @@ mod tests {
                     prop_assert_eq!(actual, expected);
                 }
             }
-            let filters = |subscriptions: &Subscriptions| {
+            let total_filter_count = |subscriptions: &Subscriptions| {
                 subscriptions.clients.values().map(|client| client.filter_count).sum::<usize>()
             };
             let expected_filter_count: usize = model.iter().map(|(_, filters)| filters.len()).sum();
-            prop_assert_eq!(filters(&subscriptions), expected_filter_count);
+            prop_assert_eq!(total_filter_count(&subscriptions), expected_filter_count);
             for client in 0..3 {
                 subscriptions.remove_client(SessionId::new(client, 0));
             }

@@ -42,11 +42,11 @@ impl Sessions {
             return Vec::new();
         }
         let queries = self.queries.deadlines();
-        let (queries, remaining_queries): (Vec<_>, Vec<_>) =
+        let (overdue_queries, remaining_queries): (Vec<_>, Vec<_>) =
             queries.partition(|(_, deadline)| *deadline <= now);
         let operations = self.operations.iter();
         let operations = operations.filter_map(|(id, pending)| Some((*id, pending.deadline?)));
-        let (operations, remaining_operations): (Vec<_>, Vec<_>) =
+        let (overdue_operations, remaining_operations): (Vec<_>, Vec<_>) =
             operations.partition(|(_, deadline)| *deadline <= now);
         let query_deadlines = remaining_queries.into_iter().map(|(_, deadline)| deadline);
         let next_check = query_deadlines
@@ -58,11 +58,11 @@ impl Sessions {
             .min();
         self.next_watchdog_check = next_check.map(|next_check| next_check.max(now + GRACE_PERIOD));
         let time_limit = cluster.operation_timeout().unwrap_or_default();
-        let queries = queries.into_iter().map(|(query, _)| {
+        let query_outputs = overdue_queries.into_iter().map(|(query, _)| {
             warn!("agent: The backend did not complete a query by its deadline");
             Output::QueryDone { query }
         });
-        let operations = operations.into_iter().map(|(operation_id, _)| {
+        let operation_outputs = overdue_operations.into_iter().map(|(operation_id, _)| {
             cluster.cancel(now, operation_id);
             let outcome = OperationOutcome::Done(Err(ClusterError::OperationTimedOut(time_limit)));
             Output::Completed {
@@ -70,6 +70,6 @@ impl Sessions {
                 outcome,
             }
         });
-        queries.chain(operations).collect()
+        query_outputs.chain(operation_outputs).collect()
     }
 }

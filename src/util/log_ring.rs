@@ -30,6 +30,7 @@ const LINES_PER_PERIOD_MAX: u32 = 1024;
 /// Initial rate limiting period. Warnings and errors back off exponentially: after a period with suppressed lines, the next
 /// period is twice as long and admits a single line, which reports the suppressed count.
 const INITIAL_PERIOD: Duration = Duration::from_secs(10);
+/// Longest rate limiting period that the backoff can reach.
 const PERIOD_MAX: Duration = Duration::from_secs(60 * 60);
 /// A call site's backoff resets after it has been silent for this long.
 const BACKOFF_RESET_INTERVAL: Duration = Duration::from_secs(60);
@@ -115,6 +116,7 @@ struct RingState {
     /// Rate limiters, keyed by the address of the file name, the line number and a hash of the subject (0 if absent). Even
     /// suppressed records need a lookup, so the key must be cheap to build and compare.
     limiters: BTreeMap<(usize, u32, u64), CallSiteLimiter>,
+    /// Hashes the subjects for the keys of `limiters`.
     hasher: RandomState,
     suppressed_count: u64,
 }
@@ -158,15 +160,18 @@ impl LogRing {
         let state = &mut *lock_ignoring_poison(&self.state);
         let subject = record.key_values().get(SUBJECT_KEY.into());
         let subject = subject.and_then(|subject| subject.to_borrowed_str());
-        let subject = subject.map_or(0, |subject| state.hasher.hash_one(subject));
-        let limiter = (file.as_ptr().addr(), line, subject);
-        let limiter = state.limiters.entry(limiter).or_insert(CallSiteLimiter {
-            period: INITIAL_PERIOD,
-            period_start: now,
-            last_seen: now,
-            admitted_count: 0,
-            suppressed_count: 0,
-        });
+        let subject_hash = subject.map_or(0, |subject| state.hasher.hash_one(subject));
+        let limiter_key = (file.as_ptr().addr(), line, subject_hash);
+        let limiter = state
+            .limiters
+            .entry(limiter_key)
+            .or_insert(CallSiteLimiter {
+                period: INITIAL_PERIOD,
+                period_start: now,
+                last_seen: now,
+                admitted_count: 0,
+                suppressed_count: 0,
+            });
         let admission = limiter.admit(now, lines_max);
         state.suppressed_count += u64::from(admission.is_none());
         Some(match admission? {
@@ -341,7 +346,7 @@ mod tests {
     #[test]
     fn repeated_warnings_back_off_exponentially() {
         let (start, ring) = (Instant::now(), LogRing::new());
-        let second = |second| start + Duration::from_secs(second);
+        let at_second = |second| start + Duration::from_secs(second);
         let every_100_ms_for_a_day =
             (0..24 * 60 * 60 * 10).map(|tenth| start + Duration::from_millis(100) * tenth);
         let suppressed_counts = log_at_times(&ring, Level::Warn, every_100_ms_for_a_day.clone());
@@ -361,10 +366,10 @@ mod tests {
         let suppressed_counts = log_at_times(
             &ring,
             Level::Warn,
-            (after_pause..after_pause + 8).map(second),
+            (after_pause..after_pause + 8).map(at_second),
         );
         assert_eq!(suppressed_counts[1..], [0; 7]);
-        let infrequent_times = (0..1000).map(|index| second(2 * after_pause + 2 * index));
+        let infrequent_times = (0..1000).map(|index| at_second(2 * after_pause + 2 * index));
         assert_eq!(
             log_at_times(&ring, Level::Error, infrequent_times),
             [0; 1000]

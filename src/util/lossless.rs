@@ -147,6 +147,7 @@ fn is_ascii(bytes: &[u8]) -> bool {
     bytes.iter().all(u8::is_ascii)
 }
 
+/// The slow path of `from_bytes`: escapes each invalid byte, and each byte of a character from the escape range.
 fn escape(bytes: &[u8]) -> String {
     let mut text = String::with_capacity(bytes.len() + 16);
     let push_escaped = |text: &mut String, byte: u8| {

@@ -22,6 +22,7 @@ pub mod lossless;
 pub mod msgpack;
 pub mod printable;
 pub mod queue;
+pub mod sort;
 pub mod time_slice;
 #[cfg(any(feature = "reactor", feature = "serf"))]
 pub mod timer_wheel;

@@ -5,7 +5,8 @@ use std::collections::VecDeque;
 /// Maximum capacity retained by an empty queue.
 const IDLE_CAPACITY_MAX: usize = 64;
 
-/// Pops the front item. If the queue is empty and has excess capacity, frees its allocation.
+/// Pops the front item. A call that finds the queue empty frees the allocation if its capacity exceeds
+/// `IDLE_CAPACITY_MAX`, so draining a queue until `None` releases the memory of a burst.
 pub fn pop_and_shrink<T>(queue: &mut VecDeque<T>) -> Option<T> {
     let item = queue.pop_front();
     if item.is_none() && queue.capacity() > IDLE_CAPACITY_MAX {

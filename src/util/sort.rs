@@ -34,6 +34,7 @@ pub fn collect<T, C: Default + Extend<T>>(items: impl IntoIterator<Item = T>) ->
     collection
 }
 
+/// Returns the indices `0..len` in sorted order. Never inlined, so that the binary holds a single copy of the sort.
 #[inline(never)]
 fn sorted_indices(len: usize, compare: &mut dyn FnMut(usize, usize) -> Ordering) -> Vec<usize> {
     let mut indices: Vec<usize> = (0..len).collect();

@@ -34,7 +34,7 @@ impl Clock {
         TimeSlice {
             clock: self,
             duration,
-            check_every: 1,
+            check_interval: 1,
             item_count: 0,
             started_at: None,
         }
@@ -46,8 +46,9 @@ impl Clock {
 pub struct TimeSlice {
     clock: Clock,
     duration: Duration,
-    check_every: u32,
-    /// Number of items processed so far, which equals the number of expiry checks.
+    /// Number of items between two reads of the clock.
+    check_interval: u32,
+    /// Number of items processed so far, which equals the number of calls to `is_expired`.
     item_count: u32,
     /// When the real clock was first read. Always `None` with a simulated clock.
     started_at: Option<Instant>,
@@ -58,7 +59,7 @@ impl TimeSlice {
     #[must_use]
     pub const fn check_every(self, item_count: u32) -> Self {
         Self {
-            check_every: item_count,
+            check_interval: item_count,
             ..self
         }
     }
@@ -69,7 +70,7 @@ impl TimeSlice {
     pub fn started(self) -> Self {
         let started_at = match self.clock {
             Clock::Simulated => None,
-            Clock::Real(now) => Some(self.started_at.unwrap_or_else(now)),
+            Clock::Real(read_clock) => Some(self.started_at.unwrap_or_else(read_clock)),
         };
         Self { started_at, ..self }
     }
@@ -78,13 +79,13 @@ impl TimeSlice {
     /// than before it, so that every event loop iteration makes progress.
     pub fn is_expired(&mut self) -> bool {
         self.item_count += 1;
-        if !self.item_count.is_multiple_of(self.check_every) {
+        if !self.item_count.is_multiple_of(self.check_interval) {
             return false;
         }
         match self.clock {
             Clock::Simulated => SIMULATED_ITEM_DURATION * self.item_count >= self.duration,
-            Clock::Real(now) => {
-                let now = now();
+            Clock::Real(read_clock) => {
+                let now = read_clock();
                 now.saturating_duration_since(*self.started_at.get_or_insert(now)) >= self.duration
             }
         }

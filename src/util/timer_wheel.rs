@@ -16,6 +16,7 @@ use std::time::{Duration, Instant};
 
 use slab::Slab;
 
+/// Number of bits of a tick that select the slot within one level.
 const SLOT_BITS: u32 = 6;
 const SLOTS_PER_LEVEL: usize = 1 << SLOT_BITS;
 /// Enough levels to cover every `u64` tick.
@@ -35,6 +36,7 @@ pub struct TimerKey {
 #[derive(Debug)]
 struct Entry<T> {
     generation: u32,
+    /// The tick at which the timer expires.
     tick: u64,
     /// Index of this entry within its slot.
     position: usize,
@@ -105,10 +107,10 @@ impl<T> TimerWheel<T> {
 
     /// Removes and returns the next timer that is due at `now`. Call this until it returns `None`.
     pub fn pop_expired(&mut self, now: Instant) -> Option<T> {
-        let now = now.saturating_duration_since(self.start).as_millis() as u64;
+        let now_tick = now.saturating_duration_since(self.start).as_millis() as u64;
         while let Some((slot, slot_start)) = self
             .next_slot()
-            .filter(|(_, slot_start)| *slot_start <= now)
+            .filter(|(_, slot_start)| *slot_start <= now_tick)
         {
             self.tick = slot_start;
             // A slot at level 0 spans a single tick, so all of its timers are due.
@@ -116,14 +118,13 @@ impl<T> TimerWheel<T> {
                 let index = *self.slots[slot].last()?;
                 return Some(self.unlink(index));
             }
-            // The slot is at a higher level, so cascade its timers to lower levels.
+            // The current tick has reached a slot at a higher level, so cascade its timers to lower levels.
             self.occupied[slot / SLOTS_PER_LEVEL] &= !(1 << (slot % SLOTS_PER_LEVEL));
-            // Cascade: now that the current tick has reached this slot, its timers belong at lower levels.
             for index in std::mem::take(&mut self.slots[slot]) {
                 self.link(index);
             }
         }
-        self.tick = self.tick.max(now);
+        self.tick = self.tick.max(now_tick);
         None
     }
 
@@ -340,7 +341,7 @@ mod tests {
                         let fired = drain_expired(&mut wheel, start + ms(now));
                         let mut expected: Vec<_> = due.keys().copied().collect();
                         let mut actual: Vec<_> =
-                            fired.iter().map(|id| *due.keys().find(|(_, expected)| expected == id).unwrap()).collect();
+                            fired.iter().map(|id| *due.keys().find(|(_, due_id)| due_id == id).unwrap()).collect();
                         // Timers fire in tick order. The order within a tick is unspecified.
                         prop_assert!(actual.is_sorted_by_key(|(millis, _)| *millis));
                         actual.sort_unstable();

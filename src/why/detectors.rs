@@ -1,4 +1,5 @@
-//! Finds the symptoms in the evidence.
+//! Finds the symptoms in the evidence about the *subject*, the member being diagnosed. All times are ages in
+//! milliseconds, so a smaller value is more recent.
 //!
 //! Each detector looks for one symptom among the records that are still unexplained. Detectors run from the most direct evidence
 //! to the least: first what a member knows for certain, then what the subject's address sent back, and last the absence of any
@@ -23,29 +24,31 @@ const ROUND_TRIP_MAX: u32 = 2000;
 /// Tolerance for comparing ages from different reports, which arrive with different latencies, in milliseconds.
 const AGE_TOLERANCE: u32 = 1000;
 
+/// Looks for one symptom, and returns a finding if the unexplained records show that symptom.
 type Detector = fn(&Evidence<'_>) -> Option<Finding>;
 
+/// The detectors, in the order in which they run.
 const DETECTORS: [Detector; 16] = [
     // Events that a member knows for certain.
-    restart,
-    departure,
-    address_change,
-    name_conflict,
-    address_in_use,
-    subject_stall,
-    peer_stalls,
+    detect_restart,
+    detect_departure,
+    detect_address_change,
+    detect_name_conflict,
+    detect_address_in_use,
+    detect_subject_stall,
+    detect_peer_stalls,
     // Traffic that came from the subject's address.
-    key_mismatch,
-    rejection,
-    one_way,
-    tcp_response,
+    detect_key_mismatch,
+    detect_rejection,
+    detect_one_way_path,
+    detect_tcp_response,
     // A second pass finds an earlier, different response, such as refused connections before another process took over the port.
-    tcp_response,
+    detect_tcp_response,
     // Missing responses.
-    faulty_observers,
-    outage,
-    degraded,
-    no_peers,
+    detect_faulty_observers,
+    detect_outage,
+    detect_degraded_connectivity,
+    detect_no_peers,
 ];
 
 /// Diagnoses the subject's current or most recent incident. Returns the findings, most recent first, or none if the subject is
@@ -53,7 +56,7 @@ const DETECTORS: [Detector; 16] = [
 pub(crate) fn diagnose(subject: &str, reports: &[Report]) -> Vec<Finding> {
     let mut evidence = Evidence::new(subject, reports);
     // An isolated member's records say nothing about the subject.
-    if let Some(finding) = isolation(&evidence) {
+    if let Some(finding) = detect_isolation(&evidence) {
         return vec![finding];
     }
     let mut findings = Vec::new();
@@ -69,13 +72,16 @@ pub(crate) fn diagnose(subject: &str, reports: &[Report]) -> Vec<Finding> {
     if findings.iter().any(|finding| !finding.is_tentative) {
         findings.retain(|finding| !finding.is_tentative);
     } else if findings.is_empty() {
-        findings.extend(subject_loses_peers(&evidence).or_else(|| unconfirmed(&evidence)));
+        findings.extend(
+            detect_subject_losing_peers(&evidence)
+                .or_else(|| detect_unconfirmed_failure(&evidence)),
+        );
     }
     // The sort is stable, so findings of about the same age stay in order of directness.
     let ages = findings.iter().map(|finding| finding.span.last_age);
-    let newest = ages.min().unwrap_or_default();
+    let newest_age = ages.min().unwrap_or_default();
     sort::by_key(&mut findings, |finding| {
-        (finding.span.last_age - newest) / SETTLE_TIME
+        (finding.span.last_age - newest_age) / SETTLE_TIME
     });
     findings.truncate(FINDINGS_MAX);
     findings
@@ -84,7 +90,7 @@ pub(crate) fn diagnose(subject: &str, reports: &[Report]) -> Vec<Finding> {
 /// Whether `observation` can be a side effect of whatever caused `symptom`.
 fn can_explain(symptom: &Symptom, observation: &Observation, is_down: bool) -> bool {
     match (symptom, observation) {
-        // These are events in their own right.
+        // These observations are independent events, never side effects.
         (
             _,
             Observation::Left
@@ -94,7 +100,8 @@ fn can_explain(symptom: &Symptom, observation: &Observation, is_down: bool) -> b
             | Observation::NameConflict(_)
             | Observation::Stalled(_),
         ) => false,
-        // Neither keeps a member down.
+        // An address change or a name conflict disrupts probes only briefly, so it cannot explain a subject that is
+        // still down.
         (Symptom::AddressChanged(..) | Symptom::NameConflict(..), _) => !is_down,
         // A stalled agent responds late or not at all, and does so on every path.
         (Symptom::Stalled { .. }, Observation::DegradedProbe(probe)) => {
@@ -104,7 +111,8 @@ fn can_explain(symptom: &Symptom, observation: &Observation, is_down: bool) -> b
     }
 }
 
-fn isolation(evidence: &Evidence<'_>) -> Option<Finding> {
+/// Detects that every reporter is isolated, which means that no member responds to its probes.
+fn detect_isolation(evidence: &Evidence<'_>) -> Option<Finding> {
     let mut receives_pings = false;
     for report in evidence.reports {
         receives_pings |= report.agent.isolation?.receives_pings;
@@ -125,10 +133,10 @@ fn isolation(evidence: &Evidence<'_>) -> Option<Finding> {
 ///
 /// The uptime alone does not show that, because the agent's clock stops while its host is suspended. Some member must also have
 /// recorded activity around the time of the start.
-fn restart(evidence: &Evidence<'_>) -> Option<Finding> {
+fn detect_restart(evidence: &Evidence<'_>) -> Option<Finding> {
     let agent = &evidence.self_report()?.agent;
     // The report may come from the other agent of the same name.
-    if name_conflict(evidence).is_some() {
+    if detect_name_conflict(evidence).is_some() {
         return None;
     }
     let around_start =
@@ -136,46 +144,50 @@ fn restart(evidence: &Evidence<'_>) -> Option<Finding> {
     let mut is_corroborated = false;
     let mut was_member = false;
     for (report, record) in evidence.entries() {
-        let is_near =
+        let is_near_start =
             around_start.contains(&record.first_age) || around_start.contains(&record.last_age);
-        is_corroborated |= is_near && report.reporter != evidence.subject;
+        is_corroborated |= is_near_start && report.reporter != evidence.subject;
         // If no probe failed during the restart, only the new join intent reveals it.
-        if let Observation::JoinIntent(member_for) = record.observation {
-            let joined = record.last_age.saturating_add(member_for);
-            was_member |= is_near && joined > agent.uptime.saturating_add(AGE_TOLERANCE);
+        if let Observation::JoinIntent(membership_millis) = record.observation {
+            let first_join_age = record.last_age.saturating_add(membership_millis);
+            was_member |=
+                is_near_start && first_join_age > agent.uptime.saturating_add(AGE_TOLERANCE);
         }
     }
-    let onset = Span::covering(evidence.matching(Observation::is_problem))
+    // The age of the earliest problem, if that problem preceded the start of the agent.
+    let onset_age = Span::covering(evidence.matching(Observation::is_problem))
         .map(|span| span.first_age)
         .filter(|age| *age > agent.uptime);
-    if !is_corroborated || onset.is_none() && !was_member {
+    if !is_corroborated || onset_age.is_none() && !was_member {
         return None;
     }
-    let onset = onset.unwrap_or_else(|| agent.uptime.saturating_add(INCIDENT_WINDOW));
+    let onset_age = onset_age.unwrap_or_else(|| agent.uptime.saturating_add(INCIDENT_WINDOW));
     let symptom = Symptom::Restarted {
         last_run: agent.last_run,
-        rebooted: agent.host_uptime.is_some_and(|uptime| uptime < onset),
+        rebooted: agent.host_uptime.is_some_and(|uptime| uptime < onset_age),
     };
     Some(Finding::new(symptom, Span::until(agent.uptime), []))
 }
 
-fn departure(evidence: &Evidence<'_>) -> Option<Finding> {
+/// Detects that the subject left gracefully or was removed with `force-leave`.
+fn detect_departure(evidence: &Evidence<'_>) -> Option<Finding> {
     let record = evidence
         .latest(|observation| matches!(observation, Observation::Left | Observation::Removed))?;
     let span = Span::of(record);
     // To other members, the removal of a live member looks like a graceful leave.
-    let remover = evidence.entries().find(|(_, other)| {
+    let removal = evidence.entries().find(|(_, other)| {
         other.observation == Observation::RemovedLocally
             && other.last_age.abs_diff(record.last_age) <= INCIDENT_WINDOW
     });
-    let symptom = match (remover, &record.observation) {
+    let symptom = match (removal, &record.observation) {
         (None, Observation::Left) => Symptom::Left,
-        _ => Symptom::Removed(remover.map(|(report, _)| report.reporter.clone())),
+        _ => Symptom::Removed(removal.map(|(report, _)| report.reporter.clone())),
     };
     Some(Finding::new(symptom, span, []))
 }
 
-fn address_change(evidence: &Evidence<'_>) -> Option<Finding> {
+/// Detects that the subject moved to another address.
+fn detect_address_change(evidence: &Evidence<'_>) -> Option<Finding> {
     let record =
         evidence.latest(|observation| matches!(observation, Observation::AddressChanged(_)))?;
     let Observation::AddressChanged(addrs) = &record.observation else {
@@ -185,20 +197,22 @@ fn address_change(evidence: &Evidence<'_>) -> Option<Finding> {
     Some(Finding::new(symptom, Span::until(record.last_age), []))
 }
 
-fn name_conflict(evidence: &Evidence<'_>) -> Option<Finding> {
+/// Detects that two agents use the subject's name.
+fn detect_name_conflict(evidence: &Evidence<'_>) -> Option<Finding> {
     let record =
         evidence.latest(|observation| matches!(observation, Observation::NameConflict(_)))?;
     let Observation::NameConflict(addrs) = &record.observation else {
         return None;
     };
     // Every move begins as a conflict, and alive messages with the old address circulate for a while afterwards.
-    let is_move = address_change(evidence)
+    let is_move = detect_address_change(evidence)
         .is_some_and(|moved| moved.span.last_age <= record.last_age.saturating_add(SETTLE_TIME));
     let symptom = Symptom::NameConflict(addrs.0, addrs.1);
     (!is_move).then(|| Finding::new(symptom, Span::of(record), []))
 }
 
-fn address_in_use(evidence: &Evidence<'_>) -> Option<Finding> {
+/// Detects that pings for the subject arrive at another member.
+fn detect_address_in_use(evidence: &Evidence<'_>) -> Option<Finding> {
     let (report, record) = evidence
         .entries()
         .find(|(_, record)| record.observation == Observation::MisdirectedPing)?;
@@ -216,96 +230,101 @@ fn address_in_use(evidence: &Evidence<'_>) -> Option<Finding> {
     Some(Finding::new(symptom, span, candidates))
 }
 
-fn subject_stall(evidence: &Evidence<'_>) -> Option<Finding> {
+/// Detects stalls that the subject recorded about itself.
+fn detect_subject_stall(evidence: &Evidence<'_>) -> Option<Finding> {
     let stalls = evidence.matching(|observation| matches!(observation, Observation::Stalled(_)));
     stall_finding(Vec::new(), stalls)
 }
 
 /// Stalls of other members matter if they account for all trouble with the subject, or if they affected most reporters. In that
 /// case, a healthy subject saw most of its peers fail.
-fn peer_stalls(evidence: &Evidence<'_>) -> Option<Finding> {
-    let latest_problem = latest_age(evidence.reports, Observation::is_problem);
-    let horizon = latest_problem.map_or(INCIDENT_WINDOW, |_| evidence.horizon);
+fn detect_peer_stalls(evidence: &Evidence<'_>) -> Option<Finding> {
+    let latest_problem_age = latest_age(evidence.reports, Observation::is_problem);
+    let horizon = latest_problem_age.map_or(INCIDENT_WINDOW, |_| evidence.horizon);
     let has_stalled = |report: &Report| {
         let stall = report.agent.stall.as_ref();
         stall.is_some_and(|stall| stall.last_age <= horizon)
     };
-    let stalled: Vec<&Report> = evidence
+    let stalled_peers: Vec<&Report> = evidence
         .peer_reports()
         .filter(|report| has_stalled(report))
         .collect();
     let observers = evidence.observers();
-    let are_observers = !observers.is_empty() && observers.into_iter().all(has_stalled);
-    let are_majority = 2 * stalled.len() > evidence.reports.len();
-    if evidence.is_unresponsive || !are_observers && !are_majority {
+    let all_observers_stalled = !observers.is_empty() && observers.into_iter().all(has_stalled);
+    let majority_stalled = 2 * stalled_peers.len() > evidence.reports.len();
+    if evidence.is_unresponsive || !all_observers_stalled && !majority_stalled {
         return None;
     }
-    let stalls = stalled.iter().flat_map(|report| &report.agent.stall);
-    stall_finding(reporter_names(stalled.iter().copied()), stalls)
+    let stalls = stalled_peers.iter().flat_map(|report| &report.agent.stall);
+    stall_finding(reporter_names(stalled_peers.iter().copied()), stalls)
 }
 
+/// Combines `stalls` into one finding, which is tentative if the stalls were too short to make probes fail. `peers`
+/// lists the members that stalled, and is empty if the subject stalled.
 fn stall_finding<'a>(
     peers: Vec<String>,
     stalls: impl Iterator<Item = &'a Record> + Clone,
 ) -> Option<Finding> {
     let span = Span::covering(stalls.clone())?;
-    let (mut longest, mut total) = (0, 0u32);
+    let (mut longest_millis, mut total_millis) = (0, 0u32);
     for record in stalls {
         if let Observation::Stalled(millis) = record.observation {
-            longest = millis.max(longest);
-            total = total.saturating_add(millis.saturating_mul(record.count));
+            longest_millis = millis.max(longest_millis);
+            total_millis = total_millis.saturating_add(millis.saturating_mul(record.count));
         }
     }
     let symptom = Symptom::Stalled {
         peers,
-        millis: longest,
+        millis: longest_millis,
     };
     Some(Finding {
-        is_tentative: total < LONG_STALL,
+        is_tentative: total_millis < LONG_STALL,
         ..Finding::new(symptom, span, [Cause::Suspended, Cause::Overloaded])
     })
 }
 
-/// A mismatch shows only that two sides differ. The side with fewer members is the one to fix.
-fn key_mismatch(evidence: &Evidence<'_>) -> Option<Finding> {
+/// Detects an encryption key or label mismatch. The evidence shows only that two sides differ, so the side with
+/// fewer members is assumed to be misconfigured.
+fn detect_key_mismatch(evidence: &Evidence<'_>) -> Option<Finding> {
     let span = tcp_span(evidence, TcpOutcome::KeyMismatch)?;
     let agent = &evidence.reports.first()?.agent;
-    let local = Cause::WrongKey(reporter_names(evidence.reports));
-    let remote = Cause::WrongKey(Vec::new());
-    let local_side = agent.live_count.saturating_add(1);
-    let candidates = if local_side > agent.lost_count.max(1) {
-        vec![remote]
-    } else if local_side < agent.lost_count {
-        vec![local]
+    let wrong_local_key = Cause::WrongKey(reporter_names(evidence.reports));
+    let wrong_remote_key = Cause::WrongKey(Vec::new());
+    let local_side_size = agent.live_count.saturating_add(1);
+    let candidates = if local_side_size > agent.lost_count.max(1) {
+        vec![wrong_remote_key]
+    } else if local_side_size < agent.lost_count {
+        vec![wrong_local_key]
     } else {
-        vec![local, remote]
+        vec![wrong_local_key, wrong_remote_key]
     };
     Some(Finding::new(Symptom::KeyMismatch, span, candidates))
 }
 
-fn rejection(evidence: &Evidence<'_>) -> Option<Finding> {
+/// Detects that the subject's agent responds with errors.
+fn detect_rejection(evidence: &Evidence<'_>) -> Option<Finding> {
     let span = tcp_span(evidence, TcpOutcome::Rejected)?;
     Some(Finding::new(Symptom::Rejected, span, []))
 }
 
-/// Pings arrive from a subject that acks none. A recovering subject also does that briefly, so the pings must either continue
-/// for a while, or be the last that was heard of the subject.
-fn one_way(evidence: &Evidence<'_>) -> Option<Finding> {
+/// Detects that pings arrive from a subject that acks no probes. A recovering subject also does that briefly, so the
+/// pings must either continue for a while, or be the last traffic from the subject.
+fn detect_one_way_path(evidence: &Evidence<'_>) -> Option<Finding> {
     if ProbeStats::new(evidence).is_lossy(evidence) {
         return None;
     }
-    let last_ack = latest_age(evidence.reports, is_ack).filter(|_| evidence.is_unresponsive);
+    let last_ack_age = latest_age(evidence.reports, is_ack).filter(|_| evidence.is_unresponsive);
     let pings = evidence
         .matching(|observation| matches!(observation, Observation::HeardFrom(_)))
         .filter(|ping| {
-            last_ack.is_none_or(|age| ping.last_age.saturating_add(ROUND_TRIP_MAX) < age)
+            last_ack_age.is_none_or(|age| ping.last_age.saturating_add(ROUND_TRIP_MAX) < age)
         });
     let span = Span::covering(pings.clone())?;
-    let last_seen = latest_age(evidence.reports, is_sign_of_life).unwrap_or(u32::MAX);
+    let last_seen_age = latest_age(evidence.reports, is_sign_of_life).unwrap_or(u32::MAX);
     let is_sustained = span.first_age.saturating_sub(span.last_age) >= SETTLE_TIME / 2;
-    let is_last_heard = evidence.is_unresponsive
+    let is_last_traffic = evidence.is_unresponsive
         && span.first_age >= ROUND_TRIP_MAX
-        && last_seen > span.last_age.saturating_add(ROUND_TRIP_MAX);
+        && last_seen_age > span.last_age.saturating_add(ROUND_TRIP_MAX);
     let latest_ping = pings.min_by_key(|ping| ping.last_age)?;
     let Observation::HeardFrom(source) = latest_ping.observation else {
         return None;
@@ -320,11 +339,11 @@ fn one_way(evidence: &Evidence<'_>) -> Option<Finding> {
         vec![Cause::WrongAdvertiseAddress, Cause::InboundBlocked]
     };
     let symptom = Symptom::OneWay { source, advertised };
-    (is_sustained || is_last_heard).then(|| Finding::new(symptom, span, candidates))
+    (is_sustained || is_last_traffic).then(|| Finding::new(symptom, span, candidates))
 }
 
-/// The latest response from the subject's host that was not an ack: a refused or closed connection.
-fn tcp_response(evidence: &Evidence<'_>) -> Option<Finding> {
+/// Detects that the subject's host refused or closed a connection, and reports whichever happened last.
+fn detect_tcp_response(evidence: &Evidence<'_>) -> Option<Finding> {
     let (outcome, span) = [TcpOutcome::Refused, TcpOutcome::Closed]
         .into_iter()
         .filter_map(|outcome| Some((outcome, tcp_span(evidence, outcome)?)))
@@ -343,46 +362,55 @@ fn tcp_response(evidence: &Evidence<'_>) -> Option<Finding> {
     Some(Finding::new(symptom, span, candidates))
 }
 
-/// The only members that had trouble reaching the subject also had trouble with most of their other peers.
-fn faulty_observers(evidence: &Evidence<'_>) -> Option<Finding> {
+/// Detects that the observers are at fault: every member that had trouble reaching the subject also had trouble with
+/// most of its other peers.
+fn detect_faulty_observers(evidence: &Evidence<'_>) -> Option<Finding> {
     let observers = evidence.observers();
-    let names = reporter_names(observers.iter().copied());
-    // A healthy bystander has trouble with the observers at most.
-    let has_bystander = evidence.peer_reports().any(|report| {
-        !names.contains(&report.reporter) && report.degraded_peer_count as usize <= names.len()
+    let observer_names = reporter_names(observers.iter().copied());
+    // The diagnosis needs a healthy member for comparison: one that is not an observer, and that had trouble with no
+    // more peers than there are observers.
+    let has_healthy_peer = evidence.peer_reports().any(|report| {
+        !observer_names.contains(&report.reporter)
+            && report.degraded_peer_count as usize <= observer_names.len()
     });
-    let are_suspect = observers
+    let all_have_widespread_trouble = observers
         .iter()
         .all(|report| report.has_widespread_trouble());
-    if evidence.is_unresponsive || observers.is_empty() || !are_suspect || !has_bystander {
+    if evidence.is_unresponsive
+        || observers.is_empty()
+        || !all_have_widespread_trouble
+        || !has_healthy_peer
+    {
         return None;
     }
     let span = Span::covering(evidence.matching(Observation::is_problem))?;
-    let is_group = names.len() > 1;
-    Some(peers_failing(names, is_group, span))
+    let is_group = observer_names.len() > 1;
+    Some(peers_failing(observer_names, is_group, span))
 }
 
-/// No member had trouble reaching the subject, but the subject had trouble reaching most members.
-fn subject_loses_peers(evidence: &Evidence<'_>) -> Option<Finding> {
+/// Detects that the subject had trouble reaching most members, although no member had trouble reaching the subject.
+fn detect_subject_losing_peers(evidence: &Evidence<'_>) -> Option<Finding> {
     let report = evidence.self_report()?;
-    let isolated = evidence.latest(|observation| matches!(observation, Observation::Isolated(_)));
+    let isolation_record =
+        evidence.latest(|observation| matches!(observation, Observation::Isolated(_)));
     // With a single peer, that peer's failure is the simpler explanation.
     let is_affected =
-        report.peer_count > 1 && (isolated.is_some() || report.has_widespread_trouble());
-    let span = isolated.map_or(Span::NOW, Span::of);
+        report.peer_count > 1 && (isolation_record.is_some() || report.has_widespread_trouble());
+    let span = isolation_record.map_or(Span::NOW, Span::of);
     let is_group = evidence.peer_reports().any(Report::has_widespread_trouble);
     is_affected.then(|| peers_failing(vec![report.reporter.clone()], is_group, span))
 }
 
-/// `is_group` is set if several members share the problem, as they would on one side of a partition.
+/// Builds the finding that `observers` had trouble reaching most members. `is_group` is set if several members share
+/// the problem, as they would on one side of a partition.
 fn peers_failing(observers: Vec<String>, is_group: bool, span: Span) -> Finding {
     let mut candidates = Vec::from_iter(is_group.then_some(Cause::Partition));
     candidates.extend([Cause::ObserverNetwork(observers.clone()), Cause::PeersDown]);
     Finding::new(Symptom::PeersFailing(observers), span, candidates)
 }
 
-/// One uninterrupted period in which the subject sent nothing.
-fn outage(evidence: &Evidence<'_>) -> Option<Finding> {
+/// Detects an outage: a period in which the subject did not respond on any path.
+fn detect_outage(evidence: &Evidence<'_>) -> Option<Finding> {
     let stats = ProbeStats::new(evidence);
     let has_failed = evidence.latest(Observation::is_departure).is_some();
     let is_confirmed = evidence.is_down || has_failed || stats.unacked >= SAMPLES_MIN;
@@ -392,8 +420,8 @@ fn outage(evidence: &Evidence<'_>) -> Option<Finding> {
     let connected = tcp_attempts(evidence, TcpOutcome::NoResponse);
     let unconnected = tcp_attempts(evidence, TcpOutcome::ConnectFailed);
     let span = Span::covering(connected.clone().chain(unconnected.clone()))?;
-    let (connected, unconnected) = (connected.count(), unconnected.count());
-    let (symptom, mut candidates) = if connected > unconnected {
+    let (connected_count, unconnected_count) = (connected.count(), unconnected.count());
+    let (symptom, mut candidates) = if connected_count > unconnected_count {
         let candidates = vec![Cause::Suspended, Cause::Overloaded, Cause::AddressReused];
         (Symptom::Unresponsive, candidates)
     } else {
@@ -403,44 +431,47 @@ fn outage(evidence: &Evidence<'_>) -> Option<Finding> {
         candidates.push(Cause::LinkFlapping);
     }
     // A lossy path lets some TCP handshakes through.
-    if stats.is_intermittent || connected > 0 && unconnected > 0 {
+    if stats.is_intermittent || connected_count > 0 && unconnected_count > 0 {
         candidates.push(Cause::PacketLoss);
     }
     Some(Finding::new(symptom, span, candidates))
 }
 
+/// Returns the candidate causes for a subject that was unreachable during `span`, most likely first.
 fn unreachable_causes(evidence: &Evidence<'_>, span: Span) -> Vec<Cause> {
     let mut candidates = Vec::new();
     let reports = evidence.peer_reports();
     // This includes a cluster of two, in which neither node can tell whose network failed.
-    let are_cut_off = reports
+    let are_reporters_cut_off = reports
         .clone()
         .all(|report| report.peer_count == 0 || report.has_widespread_trouble());
     if reports.clone().any(|report| report.degraded_peer_count > 0) {
         candidates.push(Cause::Partition);
     }
     // An agent that noticed its own isolation was neither down nor suspended.
-    let isolated = evidence.latest(|observation| matches!(observation, Observation::Isolated(_)));
-    match (evidence.was_running(span), isolated) {
+    let isolation_record =
+        evidence.latest(|observation| matches!(observation, Observation::Isolated(_)));
+    match (evidence.was_running(span), isolation_record) {
         (false, _) => candidates.push(Cause::HostDown),
         (true, None) => candidates.push(Cause::Suspended),
         (true, Some(_)) => {}
     }
     candidates.push(Cause::LinkDown);
-    candidates.extend(are_cut_off.then(|| Cause::ObserverNetwork(reporter_names(reports))));
+    candidates
+        .extend(are_reporters_cut_off.then(|| Cause::ObserverNetwork(reporter_names(reports))));
     candidates
 }
 
-/// All failed attempts that no other finding explains.
-fn degraded(evidence: &Evidence<'_>) -> Option<Finding> {
+/// Detects degraded connectivity, from all failed probes and push/pulls that no other finding explains.
+fn detect_degraded_connectivity(evidence: &Evidence<'_>) -> Option<Finding> {
     let span = Span::covering(evidence.matching(is_failed_attempt))?;
     let stats = ProbeStats::new(evidence);
-    let probe_count = stats
+    let degraded_probe_count = stats
         .fallback_acks()
         .saturating_add(stats.unacked)
         .saturating_add(stats.late);
-    let stream_count = stats.connect_failures.saturating_add(stats.stalled_streams);
-    if probe_count == 0 && stream_count == 0 {
+    let failed_stream_count = stats.connect_failures.saturating_add(stats.stalled_streams);
+    if degraded_probe_count == 0 && failed_stream_count == 0 {
         return None;
     }
     // A host also refuses a push/pull just after its agent has exited, before any probe has failed.
@@ -451,17 +482,20 @@ fn degraded(evidence: &Evidence<'_>) -> Option<Finding> {
     let mut candidates = stats.candidates(evidence, span);
     candidates.extend(may_have_exited.then_some(Cause::AgentStopped));
     Some(Finding {
-        is_tentative: probe_count < SAMPLES_MIN && (stream_count == 0 || may_have_exited),
+        is_tentative: degraded_probe_count < SAMPLES_MIN
+            && (failed_stream_count == 0 || may_have_exited),
         ..Finding::new(Symptom::Degraded(stats), span, candidates)
     })
 }
 
-fn no_peers(evidence: &Evidence<'_>) -> Option<Finding> {
+/// Detects that the subject knows no other members.
+fn detect_no_peers(evidence: &Evidence<'_>) -> Option<Finding> {
     let is_alone = evidence.self_report()?.peer_count == 0;
     is_alone.then(|| Finding::new(Symptom::NoPeers, Span::NOW, []))
 }
 
-fn unconfirmed(evidence: &Evidence<'_>) -> Option<Finding> {
+/// The fallback if no other detector matches: the subject was suspected or is down, but no record shows why.
+fn detect_unconfirmed_failure(evidence: &Evidence<'_>) -> Option<Finding> {
     let accusation = evidence
         .entries()
         .find_map(|(_, record)| match &record.observation {
@@ -481,6 +515,7 @@ fn unconfirmed(evidence: &Evidence<'_>) -> Option<Finding> {
     })
 }
 
+/// The unexplained records of failed attempts to reach the subject whose TCP outcome was `outcome`.
 fn tcp_attempts<'a>(
     evidence: &Evidence<'a>,
     outcome: TcpOutcome,

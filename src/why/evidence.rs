@@ -13,7 +13,7 @@ pub(crate) const INCIDENT_WINDOW: u32 = 60_000;
 /// Maximum time between an event and the last record of its side effects, in milliseconds. It covers probes in flight, the
 /// suspicion timeout of a small cluster, and gossip.
 pub(crate) const SETTLE_TIME: u32 = 10_000;
-/// Stalls of this total length make probes fail, in milliseconds.
+/// The total stall time from which probes start to fail, in milliseconds.
 pub(crate) const LONG_STALL: u32 = 2000;
 
 /// A time interval, as ages in milliseconds. `first_age` is the older and therefore larger one.
@@ -24,8 +24,10 @@ pub(crate) struct Span {
 }
 
 impl Span {
+    /// The present moment.
     pub(crate) const NOW: Self = Self::at(0);
 
+    /// The single instant that lies `age` milliseconds in the past.
     pub(super) const fn at(age: u32) -> Self {
         Self {
             first_age: age,
@@ -33,7 +35,7 @@ impl Span {
         }
     }
 
-    /// Everything up to `age`.
+    /// The span from the indefinite past until `age` milliseconds ago.
     pub(super) const fn until(age: u32) -> Self {
         Self {
             first_age: u32::MAX,
@@ -61,6 +63,7 @@ impl Span {
         }
     }
 
+    /// Whether `record` lies within this span, with a margin of `SETTLE_TIME` at both ends.
     const fn contains(self, record: &Record) -> bool {
         record.first_age <= self.first_age.saturating_add(SETTLE_TIME)
             && record.last_age.saturating_add(SETTLE_TIME) >= self.last_age
@@ -69,18 +72,21 @@ impl Span {
 
 /// The reports about the subject, and the records of its latest incident.
 pub(super) struct Evidence<'a> {
+    /// The name of the member being diagnosed.
     pub subject: &'a str,
     pub reports: &'a [Report],
-    /// See [`is_down`].
+    /// Whether the cluster considers the subject failed or left. See [`is_down`].
     pub is_down: bool,
     /// Whether the subject is down, or has not responded since its latest failed probe.
     pub is_unresponsive: bool,
     /// Age of the oldest record that can belong to the incident.
     pub horizon: u32,
+    /// The records of the incident that no finding has explained yet, each with the report that contains it.
     unexplained: Vec<(&'a Report, &'a Record)>,
 }
 
 impl<'a> Evidence<'a> {
+    /// Selects the records of the latest incident from `reports`. All of them start out unexplained.
     pub(super) fn new(subject: &'a str, reports: &'a [Report]) -> Self {
         let is_down = is_down(subject, reports);
         let horizon = incident_horizon(reports, is_down);
@@ -189,15 +195,16 @@ pub(crate) fn is_down(subject: &str, reports: &[Report]) -> bool {
 
 /// Whether the subject is down, or has shown no sign of life since its latest failed probe.
 pub(crate) fn is_unresponsive(subject: &str, reports: &[Report]) -> bool {
-    let last_seen = latest_age(reports, is_sign_of_life).unwrap_or(u32::MAX);
+    let last_seen_age = latest_age(reports, is_sign_of_life).unwrap_or(u32::MAX);
     // Probes of the old address keep failing for a while after a move.
-    let moved = latest_age(reports, |observation| {
+    let move_age = latest_age(reports, |observation| {
         matches!(observation, Observation::AddressChanged(_))
     });
-    let last_seen = moved.map_or(last_seen, |age| {
-        last_seen.min(age.saturating_sub(SETTLE_TIME))
+    let last_seen_age = move_age.map_or(last_seen_age, |age| {
+        last_seen_age.min(age.saturating_sub(SETTLE_TIME))
     });
-    let is_silent = latest_age(reports, is_unacked_probe).is_some_and(|age| age < last_seen);
+    // Ages count backward, so a smaller age is more recent.
+    let is_silent = latest_age(reports, is_unacked_probe).is_some_and(|age| age < last_seen_age);
     is_down(subject, reports) || is_silent && !has_reported(subject, reports)
 }
 
@@ -207,20 +214,24 @@ fn has_reported(name: &str, reports: &[Report]) -> bool {
 
 /// The age of the oldest record that can belong to the latest incident.
 fn incident_horizon(reports: &[Report], is_down: bool) -> u32 {
-    let departed = latest_age(reports, Observation::is_departure);
+    let departure_age = latest_age(reports, Observation::is_departure);
     if is_down {
-        return departed.unwrap_or_default().saturating_add(INCIDENT_WINDOW);
+        return departure_age
+            .unwrap_or_default()
+            .saturating_add(INCIDENT_WINDOW);
     }
-    let problem = latest_age(reports, Observation::is_problem).unwrap_or(u32::MAX);
-    let recovered = latest_age(reports, |observation| {
+    let problem_age = latest_age(reports, Observation::is_problem).unwrap_or(u32::MAX);
+    let recovery_age = latest_age(reports, |observation| {
         *observation == Observation::Recovered
     });
     // Members that are down are not probed, so the evidence of a long outage lies at its beginning.
-    let start = match (departed, recovered) {
-        (Some(departed), Some(age)) if age <= problem.saturating_add(INCIDENT_WINDOW) => departed,
-        _ => problem,
+    let start_age = match (departure_age, recovery_age) {
+        (Some(departure_age), Some(age)) if age <= problem_age.saturating_add(INCIDENT_WINDOW) => {
+            departure_age
+        }
+        _ => problem_age,
     };
-    start.saturating_add(INCIDENT_WINDOW)
+    start_age.saturating_add(INCIDENT_WINDOW)
 }
 
 /// The age of the latest matching record in any report, whether explained or not.
@@ -259,6 +270,7 @@ pub(super) fn is_unacked_probe(observation: &Observation) -> bool {
     matches!(observation, Observation::DegradedProbe(probe) if probe.ack == AckPath::None)
 }
 
+/// Whether a probe got no direct ack in time, or a push/pull failed.
 pub(super) const fn is_failed_attempt(observation: &Observation) -> bool {
     matches!(
         observation,

@@ -1,4 +1,5 @@
-//! The result of a diagnosis: observed symptoms, each with its candidate causes.
+//! The result of a diagnosis: observed symptoms, each with its candidate causes. The *subject* is the member being
+//! diagnosed, and a *reporter* is a member that sent evidence about the subject.
 
 use std::net::SocketAddr;
 
@@ -13,6 +14,7 @@ pub(crate) struct Finding {
     pub symptom: Symptom,
     /// The causes that fit the evidence, most likely first. Empty if the symptom needs no further explanation.
     pub candidates: Vec<Cause>,
+    /// The period in which the symptom was observed.
     pub span: Span,
     /// Whether there is too little evidence to tell the symptom from ordinary noise, such as a single lost packet.
     pub is_tentative: bool,
@@ -42,9 +44,10 @@ pub(crate) enum Symptom {
     NameConflict(SocketAddr, SocketAddr),
     /// The given member receives the pings that are addressed to the subject.
     AddressInUse(String),
-    /// The subject's agent started after the other members first knew it.
+    /// The subject's agent restarted. `rebooted` is set if its host restarted too.
     Restarted { last_run: LastRun, rebooted: bool },
-    /// The event loops of `peers` stalled, or that of the subject if `peers` is empty.
+    /// The event loops of `peers` stalled, or that of the subject if `peers` is empty. `millis` is the length of the
+    /// longest stall.
     Stalled { peers: Vec<String>, millis: u32 },
     /// The subject knows no other members.
     NoPeers,

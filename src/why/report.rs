@@ -1,4 +1,5 @@
-//! The report that a member sends about the subject, encoded as MessagePack.
+//! The report that a member (the *reporter*) sends about the member being diagnosed (the *subject*), encoded as
+//! MessagePack.
 //!
 //! A report must fit in one query response, so the encoder drops records from the end of the list. Any host with the cluster's
 //! encryption key can respond, so the decoder truncates lists to the lengths that an honest member sends.
@@ -22,7 +23,7 @@ const PROBED_PEERS_MAX: u32 = 10;
 /// One reporter's evidence about the subject.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Report {
-    /// Taken from the query response, so it is not encoded.
+    /// The reporter's name. It is taken from the query response, so it is not encoded.
     #[serde(skip)]
     pub reporter: String,
     /// The subject's status in the reporter's member list.
@@ -35,10 +36,11 @@ pub(crate) struct Report {
     pub degraded_peer_count: u32,
     /// Whether packets from the subject arrive. `None` unless packets to the subject are being lost.
     pub receives_from_subject: Option<bool>,
-    /// Counted separately, because `records` may be truncated.
+    /// The subject's failures. They are counted separately, because `records` may be truncated.
     pub failures: Failures,
     pub agent: AgentState,
-    /// The latest record of each kind comes first, so that truncation drops repetitions.
+    /// The reporter's journal entries about the subject. The latest record of each kind comes first, so that
+    /// truncation drops only repetitions.
     pub records: Vec<Record>,
 }
 
@@ -120,20 +122,21 @@ impl Report {
         encode_payload(&self.truncated(max_len, 0))
     }
 
-    /// Encodes reports about `count` subjects, which share `max_len` bytes. Trailing reports that do not fit are omitted.
+    /// Encodes reports about `subject_count` subjects, which share `max_len` bytes. Trailing reports that do not fit are omitted.
     pub(crate) fn encode_summary(
         reports: impl Iterator<Item = (String, Self)>,
-        count: usize,
+        subject_count: usize,
         max_len: usize,
     ) -> Vec<u8> {
-        let mut remaining = max_len.saturating_sub(HEADER_BYTES);
-        let quota = remaining / count.max(1);
+        let mut remaining_bytes = max_len.saturating_sub(HEADER_BYTES);
+        let bytes_per_subject = remaining_bytes / subject_count.max(1);
         let mut summary = Vec::new();
         for (subject, report) in reports {
-            let report = report.abridged(quota.saturating_sub(subject.len() + HEADER_BYTES));
+            let report =
+                report.abridged(bytes_per_subject.saturating_sub(subject.len() + HEADER_BYTES));
             let entry = (subject, report);
-            match remaining.checked_sub(to_msgpack(&entry).len()) {
-                Some(len) => remaining = len,
+            match remaining_bytes.checked_sub(to_msgpack(&entry).len()) {
+                Some(len) => remaining_bytes = len,
                 None => break,
             }
             summary.push(entry);
@@ -143,18 +146,19 @@ impl Report {
 
     /// Drops the records that do not fit in `max_len` bytes, but always keeps the first `min_records`.
     fn truncated(mut self, max_len: usize, min_records: usize) -> Self {
-        let optional = self.records.split_off(min_records.min(self.records.len()));
-        let mut remaining = max_len.saturating_sub(to_msgpack(&self).len() + HEADER_BYTES);
-        for record in optional {
-            if let Some(len) = remaining.checked_sub(to_msgpack(&record).len()) {
-                remaining = len;
+        let optional_records = self.records.split_off(min_records.min(self.records.len()));
+        let mut remaining_bytes = max_len.saturating_sub(to_msgpack(&self).len() + HEADER_BYTES);
+        for record in optional_records {
+            if let Some(len) = remaining_bytes.checked_sub(to_msgpack(&record).len()) {
+                remaining_bytes = len;
                 self.records.push(record);
             }
         }
         self
     }
 
-    /// Shrinks the report to about `max_len` bytes. Member names go first, because a summary prints no timeline.
+    /// Shrinks the report to about `max_len` bytes. The names of relays and accusers are removed before any records,
+    /// because a summary does not print the timeline in which the names appear.
     fn abridged(mut self, max_len: usize) -> Self {
         if to_msgpack(&self).len() <= max_len {
             return self;
@@ -210,6 +214,7 @@ impl Report {
         crate::util::msgpack::decode(payload.strip_prefix(&[VERSION])?).ok()
     }
 
+    /// Sets the reporter's name, and truncates the untrusted lists to the lengths that an honest member sends.
     fn sanitized(mut self, reporter: &str) -> Self {
         reporter.clone_into(&mut self.reporter);
         self.records
@@ -223,11 +228,12 @@ impl Report {
     }
 }
 
+/// Encodes `value` as MessagePack, preceded by the version byte.
 fn encode_payload(value: &impl Serialize) -> Vec<u8> {
     [&[VERSION][..], &to_msgpack(value)].concat()
 }
 
-/// Serializing plain data into a vector cannot fail.
+/// Encodes `value` as MessagePack. Serializing plain data into a vector cannot fail.
 fn to_msgpack(value: &impl Serialize) -> Vec<u8> {
     rmp_serde::to_vec(value).unwrap_or_default()
 }

@@ -13,14 +13,20 @@ pub(crate) fn addr(octet: u8) -> SocketAddr {
 }
 
 /// An observation that occurred once.
-pub(crate) fn once(age: u32, observation: Observation) -> Record {
-    repeated(1, age, age, observation)
+pub(crate) fn once(secs_ago: u32, observation: Observation) -> Record {
+    repeated(1, secs_ago, secs_ago, observation)
 }
 
-pub(crate) fn repeated(count: u32, first: u32, last: u32, observation: Observation) -> Record {
+/// An observation that occurred `count` times.
+pub(crate) fn repeated(
+    count: u32,
+    first_secs_ago: u32,
+    last_secs_ago: u32,
+    observation: Observation,
+) -> Record {
     Record {
-        first_age: first * 1000,
-        last_age: last * 1000,
+        first_age: first_secs_ago * 1000,
+        last_age: last_secs_ago * 1000,
         count,
         observation,
     }
@@ -45,6 +51,7 @@ pub(crate) fn acked(ack: AckPath) -> Observation {
     probe(ack, TcpOutcome::Acked, 80)
 }
 
+/// The subject was declared failed by `n1`.
 pub(crate) fn failed() -> Observation {
     Observation::Failed(Some("n1".into()))
 }
@@ -89,9 +96,10 @@ impl Report {
         self
     }
 
-    pub(crate) const fn with_uptime(mut self, agent: u32, host: u32) -> Self {
-        self.agent.uptime = agent * 1000;
-        self.agent.host_uptime = Some(host * 1000);
+    /// Sets the uptimes of the reporter's agent and host.
+    pub(crate) const fn with_uptime(mut self, agent_secs: u32, host_secs: u32) -> Self {
+        self.agent.uptime = agent_secs * 1000;
+        self.agent.host_uptime = Some(host_secs * 1000);
         self
     }
 

@@ -26,6 +26,7 @@ fn variant_name(value: &impl Debug) -> String {
         .collect()
 }
 
+/// Diagnoses the subject, and formats the findings in the notation that the module comment describes.
 fn summarize(reports: &[Report]) -> String {
     let summaries = diagnose(SUBJECT, reports).into_iter().map(|finding| {
         let mut text = variant_name(&finding.symptom);
@@ -55,8 +56,8 @@ fn assert_findings(reports: impl AsRef<[Report]>, expected: &str) {
     }
     // Reports are untrusted, so extreme values must not overflow.
     for (first_age, last_age) in [(u32::MAX, u32::MAX), (0, u32::MAX), (u32::MAX, 0)] {
-        let mut hostile = reports.to_vec();
-        for report in &mut hostile {
+        let mut hostile_reports = reports.to_vec();
+        for report in &mut hostile_reports {
             (report.peer_count, report.degraded_peer_count) = (u32::MAX, u32::MAX);
             report.agent.live_count = u32::MAX;
             for record in &mut report.records {
@@ -64,7 +65,7 @@ fn assert_findings(reports: impl AsRef<[Report]>, expected: &str) {
                 record.count = u32::MAX;
             }
         }
-        for finding in diagnose(SUBJECT, &hostile) {
+        for finding in diagnose(SUBJECT, &hostile_reports) {
             assert!(!finding.to_string().is_empty());
         }
     }
@@ -75,12 +76,13 @@ fn abridge(report: &Report) -> Report {
     let mut report = report.clone();
     report.records.sort_by_key(|record| record.last_age);
     let reporter = report.reporter.clone();
+    // The 100 subjects share 950 bytes, about the capacity of one query response.
     let payload = Report::encode_summary([(SUBJECT.to_owned(), report)].into_iter(), 100, 950);
     Report::decode_summary(&reporter, &payload).remove(0).1
 }
 
 /// A probe that failed 9 seconds ago with this outcome, and the resulting failure.
-fn failure(tcp: TcpOutcome) -> Vec<Record> {
+fn failure_records(tcp: TcpOutcome) -> Vec<Record> {
     vec![once(9, unacked(tcp)), once(5, failed())]
 }
 
@@ -110,7 +112,7 @@ fn tcp_outcome_determines_symptom_of_failed_member() {
         (TcpOutcome::KeyMismatch, "KeyMismatch: WrongKey"),
         (TcpOutcome::Rejected, "Rejected"),
     ] {
-        assert_findings([down("n1", failure(tcp))], expected);
+        assert_findings([down("n1", failure_records(tcp))], expected);
         // A member that did not probe the subject itself learns the outcome from the suspect message.
         let suspicion = once(9, Suspected("n2".into(), tcp));
         assert_findings([down("n1", [suspicion, once(5, failed())])], expected);
@@ -120,8 +122,8 @@ fn tcp_outcome_determines_symptom_of_failed_member() {
 #[test]
 fn response_from_host_explains_concurrent_timeouts() {
     let reports = [
-        down("n1", failure(ConnectFailed)),
-        down("n2", failure(Refused)),
+        down("n1", failure_records(ConnectFailed)),
+        down("n2", failure_records(Refused)),
     ];
     assert_findings(reports, REFUSED);
 }
@@ -147,7 +149,7 @@ fn suspected_member_needs_several_timeouts_but_only_one_refusal() {
 
 #[test]
 fn only_latest_incident_is_diagnosed() {
-    let mut records = failure(ConnectFailed);
+    let mut records = failure_records(ConnectFailed);
     records.push(once(600, NameConflict(Box::new((addr(4), addr(9))))));
     records.push(once(500, PushPullFailed(Refused)));
     assert_findings([down("n1", records)], UNREACHABLE);
@@ -184,7 +186,8 @@ fn leave_and_removal_are_distinguished() {
 
 #[test]
 fn self_report_reveals_restart_and_reboot() {
-    let rebooted = |reports: &[Report]| match diagnose(SUBJECT, reports)[..] {
+    // Returns whether the host rebooted, or `None` unless a restart is the only finding.
+    let reboot_verdict = |reports: &[Report]| match diagnose(SUBJECT, reports)[..] {
         [
             Finding {
                 symptom: Symptom::Restarted { rebooted, .. },
@@ -193,7 +196,8 @@ fn self_report_reveals_restart_and_reboot() {
         ] => Some(rebooted),
         _ => None,
     };
-    let rejoined = |member_for: u32| alive("n1", [once(4, JoinIntent(member_for * 1000))]);
+    let rejoined =
+        |membership_secs: u32| alive("n1", [once(4, JoinIntent(membership_secs * 1000))]);
     let suspected = alive("n1", [once(9, unacked(Refused)), once(7, Refuted)]);
     for (peer, (agent_uptime, host_uptime), expected) in [
         (past_outage(ConnectFailed), (8, 30), Some(true)),
@@ -209,12 +213,12 @@ fn self_report_reveals_restart_and_reboot() {
     ] {
         let subject = alive(SUBJECT, []).with_uptime(agent_uptime, host_uptime);
         let reports = [peer, subject];
-        assert_eq!(rebooted(&reports), expected, "{reports:#?}");
+        assert_eq!(reboot_verdict(&reports), expected, "{reports:#?}");
     }
 }
 
 #[test]
-fn short_uptime_alone_is_no_restart() {
+fn short_uptime_alone_is_not_a_restart() {
     // The agent's clock stopped while its host was suspended.
     let records = [
         once(900, unacked(ConnectFailed)),
@@ -263,7 +267,7 @@ fn short_stall_does_not_hide_lasting_fault() {
 }
 
 #[test]
-fn stale_conflict_after_move_is_no_name_conflict() {
+fn stale_conflict_after_move_is_not_a_name_conflict() {
     let addrs = || Box::new((addr(4), addr(9)));
     let conflict = |age| once(age, NameConflict(addrs()));
     let moved = || once(30, AddressChanged(addrs()));
@@ -279,7 +283,7 @@ fn stale_conflict_after_move_is_no_name_conflict() {
 #[test]
 fn misdirected_pings_reveal_shared_address() {
     let reports = [
-        down("n1", failure(Closed)),
+        down("n1", failure_records(Closed)),
         down("n2", [once(9, MisdirectedPing)]),
     ];
     assert_findings(reports, "AddressInUse: AddressReused, DuplicateAddress");
@@ -300,7 +304,7 @@ fn misdirected_pings_reveal_shared_address() {
 #[test]
 fn pings_from_failed_member_reveal_one_way_path() {
     let with_ping = |tcp, age, source| {
-        let mut records = failure(tcp);
+        let mut records = failure_records(tcp);
         records.push(once(age, HeardFrom(source)));
         [down("n1", records)]
     };
@@ -314,7 +318,7 @@ fn pings_from_failed_member_reveal_one_way_path() {
     // A member that has just resumed has had no time to ack yet.
     assert_findings(with_ping(NoResponse, 1, addr(4)), UNRESPONSIVE);
     // The member recovered after that ping, and was killed later.
-    let mut records = failure(Refused);
+    let mut records = failure_records(Refused);
     records.extend([once(49, HeardFrom(addr(4))), once(48, Refuted)]);
     assert_findings([down("n1", records)], REFUSED);
 }
@@ -358,7 +362,7 @@ fn isolated_reporter_does_not_diagnose_subject() {
         (false, "Isolated: ObserverNetwork, PeersDown"),
         (true, "Isolated: ObserverNetwork"),
     ] {
-        let mut report = down("n1", failure(ConnectFailed));
+        let mut report = down("n1", failure_records(ConnectFailed));
         report.agent.isolation = Some(Isolation {
             age: 9000,
             receives_pings,
@@ -369,7 +373,7 @@ fn isolated_reporter_does_not_diagnose_subject() {
 
 #[test]
 fn observer_that_lost_most_peers_is_a_candidate() {
-    let cut_off = down("n1", failure(ConnectFailed)).with_degraded_peers(3);
+    let cut_off = down("n1", failure_records(ConnectFailed)).with_degraded_peers(3);
     let expected = "Unreachable: Partition, HostDown, LinkDown, ObserverNetwork";
     assert_findings([cut_off], expected);
 

@@ -86,6 +86,7 @@ impl Data {
         Self::Other(Rtype::TXT, data)
     }
 
+    /// Parses the data of a record. Returns `None` if the data is malformed for the record's type.
     fn parse(record: &ParsedRecord<'_, [u8]>) -> Option<Self> {
         Some(match record.rtype() {
             Rtype::A => Self::Address(record.to_record::<A>().ok()??.data().addr().into()),

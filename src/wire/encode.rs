@@ -13,8 +13,11 @@ use crate::util::msgpack::write_text;
 /// The encoding of `{"Error": "", "Seq": …` up to the sequence number, which starts nearly every header.
 pub(crate) const SUCCESS_HEADER_PREFIX: &[u8] = b"\x82\xa5Error\xa0\xa3Seq";
 
+const NIL_MARKER: u8 = 0xc0;
+
 /// Appends an unsigned integer in its shortest form.
 pub(crate) fn push_uint(out: &mut Vec<u8>, value: u64) {
+    // Fast path: a positive fixint is encoded as the value itself.
     if value < 128 {
         out.push(value as u8);
     } else {
@@ -116,7 +119,7 @@ fn push_uint_field(out: &mut Vec<u8>, encoded_name: &[u8], value: u64) {
 /// Appends a byte string, or nil if it is empty.
 fn push_bin_or_nil(out: &mut Vec<u8>, bytes: &[u8]) {
     if bytes.is_empty() {
-        out.push(0xc0);
+        out.push(NIL_MARKER);
     } else {
         // Writing to a `Vec` cannot fail.
         let _ = rmp::encode::write_bin(out, bytes);
@@ -179,19 +182,19 @@ mod tests {
     #[test]
     fn encoded_member_round_trips() {
         let long_value = "x".repeat(200);
-        let bytes = lossless::from_bytes(b"\xff\x00");
+        let non_utf8 = lossless::from_bytes(b"\xff\x00");
         let tags = [
             ("role", "web"),
             ("", ""),
             ("long", &long_value),
-            ("raw", &bytes),
+            ("raw", &non_utf8),
         ];
         let (ipv4, ipv6) = ([10, 0, 0, 1].into(), Ipv6Addr::LOCALHOST.into());
         let version_range = |min, max, cur| VersionRange { min, max, cur };
         let mut members = [
             Member::alive("", ipv4, 0),
             Member::alive("n1", ipv6, 7946).with_tags(tags.into_iter().collect()),
-            Member::alive(&*bytes, ipv4, 200)
+            Member::alive(&*non_utf8, ipv4, 200)
                 .with_versions(version_range(1, 200, 3), version_range(0, 127, 128)),
         ];
         members[0].status = MemberStatus::Failed;

@@ -151,13 +151,13 @@ fn flags_in_help(kind: AgentKind, command: &str) -> BTreeSet<String> {
 #[test]
 #[ignore = "needs serf"]
 fn all_serf_agent_flags_are_accepted() {
-    let tested: BTreeSet<String> = SERF_FLAGS
+    let tested_flags: BTreeSet<String> = SERF_FLAGS
         .iter()
         .map(|(flag, _)| (*flag).to_owned())
         .collect();
     let serf_flags = flags_in_help(AgentKind::GoSerf, "agent");
     assert!(serf_flags.len() > 20, "{serf_flags:?}");
-    let untested: Vec<_> = serf_flags.difference(&tested).collect();
+    let untested: Vec<_> = serf_flags.difference(&tested_flags).collect();
     assert!(
         untested.is_empty(),
         "Serf flags without a test: {untested:?}"
@@ -238,10 +238,11 @@ fn serf_config_options() -> BTreeSet<String> {
 #[ignore = "needs serf"]
 fn all_serf_config_options_are_accepted() {
     let options = || SERF_OPTIONS.iter().chain(NEWER_SERF_OPTIONS);
-    let tested: BTreeSet<String> = options().map(|(option, _)| (*option).to_owned()).collect();
+    let tested_options: BTreeSet<String> =
+        options().map(|(option, _)| (*option).to_owned()).collect();
     let serf_options = serf_config_options();
     assert!(serf_options.len() >= SERF_OPTIONS.len(), "{serf_options:?}");
-    let untested: Vec<_> = serf_options.difference(&tested).collect();
+    let untested: Vec<_> = serf_options.difference(&tested_options).collect();
     assert!(
         untested.is_empty(),
         "Serf options without a test: {untested:?}"
@@ -379,7 +380,7 @@ fn late_statsd_collector_receives_metrics() {
 #[ignore = "slow"]
 fn low_soft_fd_limit_applies_to_handlers_but_not_clients() {
     const CLIENT_COUNT: usize = 450;
-    let environment = LaunchOptions {
+    let launch_options = LaunchOptions {
         shell_prelude: "ulimit -Sn 256",
         ..LaunchOptions::default()
     };
@@ -387,7 +388,8 @@ fn low_soft_fd_limit_applies_to_handlers_but_not_clients() {
     // `ulimit` until then.
     let handler = "-event-handler=query:limit=cat > /dev/null; ulimit -Sn";
     let (dir, ports) = (tempfile::tempdir().unwrap(), (free_port(), free_port()));
-    let agent = Agent::start_with_options(dir, AgentKind::Serfling, &[handler], environment, ports);
+    let agent =
+        Agent::start_with_options(dir, AgentKind::Serfling, &[handler], launch_options, ports);
     let clients = (0..CLIENT_COUNT).map(|number| {
         println!("client {number}");
         agent.raw_client()
@@ -423,7 +425,7 @@ fn reload_reports_oversized_tags() {
     for kind in AgentKind::BOTH {
         let agent = loop {
             let mut agent = Agent::start_with_config(kind, &[], Some(r#"{"tags": {"a": "1"}}"#));
-            wait_for("the start is complete", || {
+            wait_for("startup is complete", || {
                 agent.log().contains("Log data will now stream in")
             });
             write_and_reload(&agent, &"x".repeat(600));
@@ -438,7 +440,7 @@ fn reload_reports_oversized_tags() {
             // Serf installs its signal handlers shortly after it prints its last startup line, so an early SIGHUP
             // kills it. Start over in that case.
             assert_eq!(kind, AgentKind::GoSerf, "{exit_status:?}");
-            println!("the reference was not ready for SIGHUP: trying again");
+            println!("Serf was not ready for SIGHUP; retrying");
         };
         let mut client = agent.raw_client();
         let fetch_tag = |client: &mut RawClient| {

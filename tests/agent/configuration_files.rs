@@ -307,10 +307,10 @@ fn config_file_acceptance_matches_serf() {
         "-config-file",
         &files,
         |file, [serf_state, serfling_state]| {
-            let accepted_by = DIVERGENT_CONFIG_FILES
+            let entry = DIVERGENT_CONFIG_FILES
                 .iter()
                 .find(|(text, _)| text.as_bytes() == file);
-            let (text, accepted_by) = accepted_by.unwrap();
+            let (text, accepted_by) = entry.unwrap();
             assert_eq!(
                 serf_state.is_some(),
                 *accepted_by == AgentKind::GoSerf,

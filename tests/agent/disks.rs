@@ -25,20 +25,25 @@ fn full_disk_drops_whole_log_lines_and_counts_them() {
         let disk = tempfile::tempdir().unwrap();
         mount_tmpfs(disk.path(), 64);
         let log_path = disk.path().join("log");
-        let environment = LaunchOptions {
+        let launch_options = LaunchOptions {
             stdout: Some(Stdio::from(File::create(&log_path).unwrap())),
             ..LaunchOptions::default()
         };
         let ports = (free_port(), free_port());
         let dir = tempfile::tempdir().unwrap();
-        let agent =
-            Agent::start_with_options(dir, AgentKind::Serfling, &["-log-json"], environment, ports);
+        let agent = Agent::start_with_options(
+            dir,
+            AgentKind::Serfling,
+            &["-log-json"],
+            launch_options,
+            ports,
+        );
         let mut client = agent.connect();
         // Returns the logged messages, and asserts that every line is a complete JSON object.
         let read_messages = || {
             let mut text = String::new();
             // The agent may be writing a line, or truncating a partial line that did not fit.
-            wait_for("whole lines", || {
+            wait_for("the log ends with a complete line", || {
                 text = fs::read_to_string(&log_path).unwrap();
                 text.is_empty() || text.ends_with('\n')
             });
@@ -53,7 +58,7 @@ fn full_disk_drops_whole_log_lines_and_counts_them() {
         wait_for("the first event is logged", || {
             read_messages().iter().any(|line| line.ends_with(": first"))
         });
-        let filler_path = disk.path().join("ballast");
+        let filler_path = disk.path().join("filler");
         assert!(fs::write(&filler_path, vec![b'x'; 65_536]).is_err());
         // The first few lines still fit into the log file's last allocated page. The following lines are lost.
         let padding = "x".repeat(400);
@@ -106,14 +111,15 @@ fn hanging_log_disk_does_not_stall_agent() {
         "-e",
         &delay_injection,
     ];
-    let environment = LaunchOptions {
+    let launch_options = LaunchOptions {
         wrapper: &wrapper,
         stdout: Some(Stdio::from(File::create(&log_path).unwrap())),
         ..LaunchOptions::default()
     };
     let ports = (free_port(), free_port());
     let agent_dir = tempfile::tempdir().unwrap();
-    let agent = Agent::start_with_options(agent_dir, AgentKind::Serfling, &[], environment, ports);
+    let agent =
+        Agent::start_with_options(agent_dir, AgentKind::Serfling, &[], launch_options, ports);
     let mut client = agent.connect();
     for number in 0..20 {
         let event = format!("event{number}");
@@ -153,11 +159,11 @@ fn event_loop_performs_no_disk_io() {
     let config = r#"{"event_handlers": ["user:deploy=cat", "query:ask=echo yes"]}"#;
     fs::write(path("config.json"), config).unwrap();
     fs::write(path("keys"), r#"["AAAAAAAAAAAAAAAAAAAAAA=="]"#).unwrap();
-    let trace = path("trace");
-    let calls = "trace=%file,%desc,fsync,fdatasync,ftruncate,flock,execve,vfork";
-    let output_flag = format!("-o{trace}");
-    let wrapper = ["strace", "-D", "-f", "-y", &output_flag, "-e", calls];
-    let environment = LaunchOptions {
+    let trace_path = path("trace");
+    let trace_filter = "trace=%file,%desc,fsync,fdatasync,ftruncate,flock,execve,vfork";
+    let output_flag = format!("-o{trace_path}");
+    let wrapper = ["strace", "-D", "-f", "-y", &output_flag, "-e", trace_filter];
+    let launch_options = LaunchOptions {
         wrapper: &wrapper,
         ..LaunchOptions::default()
     };
@@ -171,8 +177,13 @@ fn event_loop_performs_no_disk_io() {
     let flags: Vec<&str> = flags.iter().map(String::as_str).collect();
     let ports = (free_port(), free_port());
     let agent_dir = tempfile::tempdir().unwrap();
-    let mut agent =
-        Agent::start_with_options(agent_dir, AgentKind::Serfling, &flags, environment, ports);
+    let mut agent = Agent::start_with_options(
+        agent_dir,
+        AgentKind::Serfling,
+        &flags,
+        launch_options,
+        ports,
+    );
     for command_line in [
         "event deploy payload",
         "query -timeout=500ms ask",
@@ -199,7 +210,7 @@ fn event_loop_performs_no_disk_io() {
     });
     agent.signal(Signal::KILL);
     agent.wait_for_exit();
-    let trace = fs::read_to_string(trace).unwrap();
+    let trace = fs::read_to_string(trace_path).unwrap();
     assert!(
         trace.contains("snapshot") && trace.contains("/bin/sh"),
         "{trace}"

@@ -39,7 +39,7 @@ fn collect_replies<const COUNT: usize>(
     names: [&str; COUNT],
 ) -> [Vec<QueryReply>; COUNT] {
     let queries = names.map(|name| send_query(client, name, b"cpu"));
-    queries.map(|queries| collect_query_replies(client, &queries))
+    queries.map(|query| collect_query_replies(client, &query))
 }
 
 /// A shell command that prints a handler's `SERF_*` variables, except those that only serfling or the test sets.
@@ -81,9 +81,9 @@ fn handler_environment_and_input_match_serf() {
                 "Data-Centre.1=a b\tc",
             ],
         );
-        let wait_for_runs = |wait_for_runs: usize| {
+        let wait_for_runs = |run_count: usize| {
             wait_for("the handler has run", || {
-                read_lossy(&output_path).matches("\n.\n").count() >= wait_for_runs
+                read_lossy(&output_path).matches("\n.\n").count() >= run_count
             });
         };
         wait_for_runs(1);
@@ -140,11 +140,11 @@ fn record_handler_input(kind: AgentKind) -> Vec<String> {
     // In the local profile, a join attempt times out after a second, so retry.
     let join_flag = format!("-retry-join=127.0.0.1:{}", agent.gossip_port);
     let start_peer = |name: &str| {
-        let name = format!("-node={name}");
+        let node_flag = format!("-node={name}");
         Agent::start(
             AgentKind::Serfling,
             &[
-                &name,
+                &node_flag,
                 &join_flag,
                 "-retry-interval=1s",
                 "-tag=role=db",
@@ -191,11 +191,11 @@ fn handler_input_matches_serf_for_every_event_type() {
     assert_eq!(outputs[0].len(), 10, "{outputs:?}");
     // Lamport times differ between the implementations, because other messages also advance the clocks.
     let without_ltime = |lines: &[String]| {
-        let tokens = |line: &String| {
+        let strip_ltime = |line: &String| {
             let tokens = line.split(' ').filter(|word| !word.contains("_LTIME="));
             tokens.collect::<Vec<_>>().join(" ")
         };
-        lines.iter().map(tokens).collect::<Vec<_>>()
+        lines.iter().map(strip_ltime).collect::<Vec<_>>()
     };
     assert_eq!(without_ltime(&outputs[1]), without_ltime(&outputs[0]));
 }
@@ -241,7 +241,7 @@ fn handlers_inherit_same_process_state_as_in_serf() {
         let _stream = client.stream("*").unwrap();
         client.user_event("x", b"", false).unwrap();
         wait_for("the handler has run", || read_lossy(&output_path).ends_with(".\n"));
-        let line = |line: &str| match line.split_once(":\t") {
+        let normalize_line = |line: &str| match line.split_once(":\t") {
             // Mask out signals 32 and 33, which the C library reserves for itself and ignores while it spawns a
             // process.
             Some((name, mask)) => {
@@ -250,7 +250,7 @@ fn handlers_inherit_same_process_state_as_in_serf() {
             }
             None => line.to_owned(),
         };
-        read_lossy(&output_path).lines().map(line).collect::<Vec<_>>()
+        read_lossy(&output_path).lines().map(normalize_line).collect::<Vec<_>>()
     });
     assert!(outputs[0].contains(&"SigIgn 0".to_owned()), "{outputs:?}");
     assert_eq!(outputs[1], outputs[0]);
@@ -287,7 +287,7 @@ fn agent_as_pid_1_reaps_orphans() {
         &["--pid", "--fork", "--kill-child"],
     ]
     .concat();
-    let environment = LaunchOptions {
+    let launch_options = LaunchOptions {
         wrapper: &wrapper,
         ..LaunchOptions::default()
     };
@@ -296,7 +296,7 @@ fn agent_as_pid_1_reaps_orphans() {
         agent_dir,
         AgentKind::Serfling,
         &[&handler_flag],
-        environment,
+        launch_options,
         ports,
     );
     let mut client = agent.connect();
@@ -425,7 +425,7 @@ fn hung_handler_delays_other_handlers_once_and_never_the_agent() {
     );
     let mut client = agent.connect();
     let stream = client.stream("user").unwrap();
-    let start = Instant::now();
+    let started_at = Instant::now();
     let event_names = (0..100).map(|number| format!("e{number}"));
     let event_names: Vec<String> = event_names.collect();
     for name in &event_names {
@@ -439,11 +439,11 @@ fn hung_handler_delays_other_handlers_once_and_never_the_agent() {
                 .is_some()
         );
     }
-    assert!(read_lossy(&output_path).is_empty() || start.elapsed() >= Duration::from_secs(1));
+    assert!(read_lossy(&output_path).is_empty() || started_at.elapsed() >= Duration::from_secs(1));
     wait_for("the fast handler has finished", || {
         read_lossy(&output_path).lines().count() == 100
     });
-    assert!(start.elapsed() >= Duration::from_secs(1));
+    assert!(started_at.elapsed() >= Duration::from_secs(1));
     assert_eq!(
         read_lossy(&output_path).lines().collect::<Vec<_>>(),
         event_names
@@ -575,7 +575,7 @@ fn sighup_reloads_handlers_and_tags_and_reports_restart_only_options() {
         log.contains("Reloaded tags") && log.contains("Changes to snapshot_path require a restart")
     });
     client.user_event("x", b"", false).unwrap();
-    wait_for("the other handler runs", || {
+    wait_for("the new handler runs", || {
         read_lossy(&output_path) == "before\nafter\n"
     });
     let tags = client.members().unwrap().remove(0).tags.clone();

@@ -127,11 +127,11 @@ const STEPS: &[Step] = &[
         ],
     ),
     (
-        "send a packet that is not encrypted",
+        "send an unencrypted packet",
         &["[ERR] memberlist: Decrypt packet failed: Unsupported encryption version 104 from=ADDR"],
     ),
     (
-        "send a request that is none",
+        "send a malformed RPC request",
         &["[ERR] agent.ipc: failed to decode request header: "],
     ),
     (
@@ -223,14 +223,14 @@ fn start_pair(kind: AgentKind) -> [Agent; 2] {
 fn execute_step(step: &'static str, node: &Agent, peer: &mut Agent) {
     match step {
         "start" => {}
-        "send a packet that is not encrypted" => {
+        "send an unencrypted packet" => {
             let socket = UdpSocket::bind("127.0.0.1:0").unwrap();
             let gossip_addr = ("127.0.0.1", node.gossip_port);
             socket
                 .send_to(b"hello, this is not encrypted at all", gossip_addr)
                 .unwrap();
         }
-        "send a request that is none" => {
+        "send a malformed RPC request" => {
             let mut socket = TcpStream::connect(("127.0.0.1", node.rpc_port)).unwrap();
             socket.write_all(b"no request").unwrap();
         }

@@ -85,8 +85,8 @@ impl IdleAgent {
     }
 }
 
-fn start_idle_agent(name: &str) -> IdleAgent {
-    IdleAgent::start(&[name], None, Fifo::new())
+fn start_idle_agent(node_flag: &str) -> IdleAgent {
+    IdleAgent::start(&[node_flag], None, Fifo::new())
 }
 
 /// Number of voluntary context switches of the agent's threads, or `None` if any thread is awake.
@@ -95,14 +95,16 @@ fn context_switches_while_asleep(agent: &Agent) -> Option<u64> {
     tasks
         .map(|task| {
             let status = std::fs::read_to_string(task.unwrap().path().join("status")).unwrap();
-            let value = |field_name: &str| {
+            let status_field = |field_name: &str| {
                 let value = status
                     .lines()
                     .find_map(|line| line.strip_prefix(field_name));
-                value.expect("the key").trim()
+                value.expect("the field is in the status file").trim()
             };
-            let count = value("voluntary_ctxt_switches:").parse::<u64>();
-            value("State:").starts_with('S').then_some(count.unwrap())
+            let count = status_field("voluntary_ctxt_switches:").parse::<u64>();
+            status_field("State:")
+                .starts_with('S')
+                .then_some(count.unwrap())
         })
         .sum()
 }
@@ -183,7 +185,7 @@ fn handler_response_reaches_remote_node_promptly() {
             ("Payload", Value::Nil),
             ("Port", port.into()),
             ("RelayFactor", 0.into()),
-            ("SourceNode", "asker".into()),
+            ("SourceNode", "requester".into()),
             ("Timeout", 60_000_000_000_u64.into()),
         ]);
         let packet = [vec![USER_MESSAGE, QUERY], encode(&query)].concat();
@@ -393,7 +395,7 @@ fn rpc_join_completes_promptly() {
 fn startup_join_runs_promptly() {
     assert_completes_within(
         COALESCE_PERIOD + REACTION_TIME_MAX,
-        "a join at the start",
+        "a join at startup",
         || {
             let seed = start_idle_agent("-node=n1");
             let join_flag = format!("-join=127.0.0.1:{}", seed.agent.gossip_port);

@@ -112,32 +112,32 @@ fn metrics_follow_prometheus_conventions() {
     drop(idle_connections);
     let (head, body) = response.split_once("\r\n\r\n").unwrap();
     assert!(head.starts_with("HTTP/1.1 200 OK"));
-    let value = |sample: &str| -> f64 {
-        let value = |line: &str| line.strip_prefix(sample)?.strip_prefix(' ')?.parse().ok();
-        let value = body.lines().find_map(value);
+    let sample_value = |sample: &str| -> f64 {
+        let parse_line = |line: &str| line.strip_prefix(sample)?.strip_prefix(' ')?.parse().ok();
+        let value = body.lines().find_map(parse_line);
         value.unwrap_or_else(|| panic!("{sample}: {body}"))
     };
-    assert_eq!(value(r#"serfling_members{status="alive"}"#), 1.0);
-    assert_eq!(value(r#"serfling_members{status="failed"}"#), 0.0);
-    assert_eq!(value("serfling_serf_event_lamport_time"), 2.0);
-    assert_eq!(value("serfling_serf_encrypted"), 0.0);
+    assert_eq!(sample_value(r#"serfling_members{status="alive"}"#), 1.0);
+    assert_eq!(sample_value(r#"serfling_members{status="failed"}"#), 0.0);
+    assert_eq!(sample_value("serfling_serf_event_lamport_time"), 2.0);
+    assert_eq!(sample_value("serfling_serf_encrypted"), 0.0);
     // The count includes HTTP connections that have not sent a request yet.
-    assert!(value("serfling_rpc_clients") >= 1.0);
-    assert!(value("serfling_rpc_requests_total") >= 1.0);
-    assert!(value("process_resident_memory_bytes") > 1e6);
-    assert!(value("process_cpu_seconds_total") > 0.0);
-    assert!(value("process_start_time_seconds") > 1.7e9);
-    assert!(value("process_max_fds") >= 64.0);
-    assert_eq!(value("serfling_process_log_lines_lost_total"), 0.0);
+    assert!(sample_value("serfling_rpc_clients") >= 1.0);
+    assert!(sample_value("serfling_rpc_requests_total") >= 1.0);
+    assert!(sample_value("process_resident_memory_bytes") > 1e6);
+    assert!(sample_value("process_cpu_seconds_total") > 0.0);
+    assert!(sample_value("process_start_time_seconds") > 1.7e9);
+    assert!(sample_value("process_max_fds") >= 64.0);
+    assert_eq!(sample_value("serfling_process_log_lines_lost_total"), 0.0);
     let version = env!("CARGO_PKG_VERSION");
     let build_info = format!("serfling_build_info{{version=\"{version}\"}}");
-    assert_eq!(value(&build_info), 1.0);
+    assert_eq!(sample_value(&build_info), 1.0);
     for name in ["outage", "snapshot_missing", "suspects", "tombstones"] {
-        assert_eq!(value(&format!("serfling_gossip_{name}")), 0.0);
+        assert_eq!(sample_value(&format!("serfling_gossip_{name}")), 0.0);
     }
-    // These counters can have any value. `value` panics if a sample is missing.
+    // These counters can have any value. `sample_value` panics if a sample is missing.
     for name in ["packets_in", "probe_acks", "queue_drops"] {
-        value(&format!("serfling_gossip_{name}_total"));
+        sample_value(&format!("serfling_gossip_{name}_total"));
     }
     for name in [
         "dropped_events",
@@ -145,9 +145,9 @@ fn metrics_follow_prometheus_conventions() {
         "dropped_responses",
         "events",
     ] {
-        value(&format!("serfling_rpc_{name}_total"));
+        sample_value(&format!("serfling_rpc_{name}_total"));
     }
-    assert_eq!(value(r#"serfling_member_up{member="n1"}"#), 1.0);
+    assert_eq!(sample_value(r#"serfling_member_up{member="n1"}"#), 1.0);
     for name in ["handlers_duration", "loop_turn", "gossip_probe_round_trip"] {
         let type_line = format!("# TYPE serfling_{name}_seconds histogram\n");
         assert!(body.contains(&type_line), "{name}");
@@ -165,13 +165,13 @@ fn service_manager_is_notified_of_ready_and_stopping() {
     notify_socket
         .set_read_timeout(Some(crate::common::TEST_TIMEOUT))
         .unwrap();
-    let environment = LaunchOptions {
+    let launch_options = LaunchOptions {
         shell_prelude: &format!("export NOTIFY_SOCKET={}", socket_path.display()),
         ..LaunchOptions::default()
     };
     let (agent_dir, ports) = (tempfile::tempdir().unwrap(), (free_port(), free_port()));
     let mut agent =
-        Agent::start_with_options(agent_dir, AgentKind::Serfling, &[], environment, ports);
+        Agent::start_with_options(agent_dir, AgentKind::Serfling, &[], launch_options, ports);
     let mut buffer = [0; 100];
     let mut receive = || {
         let len = notify_socket.recv(&mut buffer).unwrap();
@@ -221,7 +221,7 @@ fn statsd_metric_names_match_serf() {
         names_by_kind.push(received_names);
     }
     println!(
-        "the reference's: {:?}, ours: {:?}",
+        "Serf: {:?}, serfling: {:?}",
         names_by_kind[0], names_by_kind[1]
     );
 }

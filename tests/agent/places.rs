@@ -106,7 +106,7 @@ fn start_agent(layout: FileLayout, dir: &Path) -> Agent {
         "setpriv",
         "--bounding-set=-dac_override,-dac_read_search,-fowner",
     ];
-    let environment = LaunchOptions {
+    let launch_options = LaunchOptions {
         wrapper: if layout == FileLayout::UnwritableDir {
             &wrapper
         } else {
@@ -120,7 +120,7 @@ fn start_agent(layout: FileLayout, dir: &Path) -> Agent {
         agent_dir,
         AgentKind::Serfling,
         &arguments,
-        environment,
+        launch_options,
         ports,
     )
 }
@@ -128,8 +128,8 @@ fn start_agent(layout: FileLayout, dir: &Path) -> Agent {
 #[test]
 #[ignore = "needs namespaces"]
 fn file_updates_preserve_links_mounts_owner_and_mode() {
-    let name = "places::file_updates_preserve_links_mounts_owner_and_mode";
-    run_in_mount_namespace(name, || {
+    let test_name = "state_files::file_updates_preserve_links_mounts_owner_and_mode";
+    run_in_mount_namespace(test_name, || {
         for layout in [
             FileLayout::GroupShared,
             FileLayout::BindMounted,
@@ -192,7 +192,7 @@ fn file_updates_preserve_links_mounts_owner_and_mode() {
 #[test]
 #[ignore = "needs namespaces"]
 fn read_only_snapshot_does_not_prevent_rejoin() {
-    let test_name = "places::read_only_snapshot_does_not_prevent_rejoin";
+    let test_name = "state_files::read_only_snapshot_does_not_prevent_rejoin";
     run_in_mount_namespace(test_name, || {
         let peer = Agent::start(AgentKind::Serfling, &["-node=other", "-profile=local"]);
         let dir = tempfile::tempdir().unwrap();
@@ -280,7 +280,7 @@ fn stdout_redirected_to_snapshot_is_rejected() {
 #[test]
 #[ignore = "needs namespaces"]
 fn check_detects_full_disk() {
-    run_in_mount_namespace("places::check_detects_full_disk", || {
+    run_in_mount_namespace("state_files::check_detects_full_disk", || {
         let (root, agent_dir) = (tempdir_in_memory(), tempfile::tempdir().unwrap());
         mount_tmpfs(root.path(), 64);
         fs::write(root.path().join("ballast"), [b'x'; 65_537]).unwrap_err();
@@ -299,14 +299,14 @@ fn check_detects_full_disk() {
 /// directory and root's file.
 const SYMLINK_RACE_SCRIPT: &str = r#"
 umask 0;
-my ($folder, $secret) = @ARGV;
-until (-e "$folder/done") {
-    open(FILE, ">", "$folder/file");
+my ($dir, $secret) = @ARGV;
+until (-e "$dir/done") {
+    open(FILE, ">", "$dir/file");
     print FILE qq({"mine":"1"});
     close FILE;
-    rename "$folder/file", "$folder/tags";
-    symlink $secret, "$folder/link";
-    rename "$folder/link", "$folder/tags";
+    rename "$dir/file", "$dir/tags";
+    symlink $secret, "$dir/link";
+    rename "$dir/link", "$dir/tags";
 }
 "#;
 
@@ -314,13 +314,13 @@ until (-e "$folder/done") {
 #[ignore = "needs root, perl, setpriv"]
 fn symlink_race_exposes_no_file_to_another_user() {
     if !geteuid().is_root() {
-        return println!("only root can give files away");
+        return println!("skipped: only root can change a file's owner");
     }
     // Without and with the sticky bit, as on `/tmp`.
     for mode in [0o777, 0o1777] {
         let root = tempdir_in_memory();
         fs::set_permissions(root.path(), fs::Permissions::from_mode(0o755)).unwrap();
-        let (dir, private_dir) = (root.path().join("shared"), root.path().join("own"));
+        let (dir, private_dir) = (root.path().join("shared"), root.path().join("private"));
         fs::create_dir(&dir).unwrap();
         fs::create_dir(&private_dir).unwrap();
         let secret_path = private_dir.join("secret");

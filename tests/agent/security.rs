@@ -20,11 +20,11 @@ const NEXT_KEY: &str = "bmV4dC1rZXktYS1zZWNyZXQhISEhISEh";
 /// file.
 fn start_secured_agent() -> (Agent, tempfile::TempDir) {
     let dir = tempfile::tempdir().unwrap();
-    let keyring = dir.path().join("keyring.json");
-    std::fs::write(&keyring, format!("[\"{INITIAL_KEY}\"]")).unwrap();
+    let keyring_path = dir.path().join("keyring.json");
+    std::fs::write(&keyring_path, format!("[\"{INITIAL_KEY}\"]")).unwrap();
     let config = format!(r#"{{"rpc_auth": "{AUTH_TOKEN}"}}"#);
-    let keyring = format!("-keyring-file={}", keyring.display());
-    let arguments = ["-log-level=trace", &keyring];
+    let keyring_flag = format!("-keyring-file={}", keyring_path.display());
+    let arguments = ["-log-level=trace", &keyring_flag];
     let agent = Agent::start_with_config(AgentKind::Serfling, &arguments, Some(&config));
     (agent, dir)
 }
@@ -111,8 +111,8 @@ fn memory_contains(pid: u32, needle: &[u8]) -> bool {
 #[test]
 #[ignore = "slow"]
 fn removed_key_leaves_no_copy_in_memory() {
-    let unit = concat!(env!("CARGO_MANIFEST_DIR"), "/dist/serfling.service");
-    let unit = std::fs::read_to_string(unit).unwrap();
+    let unit_path = concat!(env!("CARGO_MANIFEST_DIR"), "/dist/serfling.service");
+    let unit = std::fs::read_to_string(unit_path).unwrap();
     let assignments = unit
         .lines()
         .filter_map(|line| line.strip_prefix("Environment="));
@@ -149,12 +149,12 @@ fn assert_removed_key_is_erased(shell_setup: &str, key_from_config: bool) {
             extra_flag,
             &file_flag,
         ];
-        let environment = LaunchOptions {
+        let launch_options = LaunchOptions {
             shell_prelude: shell_setup,
             ..LaunchOptions::default()
         };
         let ports = (free_port(), free_port());
-        Agent::start_with_options(dir, AgentKind::Serfling, &arguments, environment, ports)
+        Agent::start_with_options(dir, AgentKind::Serfling, &arguments, launch_options, ports)
     };
     let agent = start_agent("-profile=local");
     // Broadcasts leave the queue only if there is a peer to send them to.
@@ -184,7 +184,7 @@ fn forged_gossip_without_the_key_changes_nothing() {
     let attacker = UdpSocket::bind("127.0.0.1:0").unwrap();
     let forged_claim = Message::Claim(Claim {
         incarnation: 1,
-        node: "stranger".into(),
+        node: "attacker".into(),
         addr: Some([127, 0, 0, 1].into()),
         port: 1,
         meta: b"",

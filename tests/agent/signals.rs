@@ -13,6 +13,12 @@ use crate::common::agent::{Agent, AgentKind, LaunchOptions, free_port};
 use crate::common::raw::map;
 use crate::common::wait_for;
 
+const SIGINT: u8 = 2;
+const SIGBUS: u8 = 7;
+const SIGSEGV: u8 = 11;
+const SIGTERM: u8 = 15;
+const SIGCONT: u8 = 18;
+
 /// Signals that both agents survive: HUP, USR1, USR2, PIPE, ALRM, CHLD, CONT, URG, XCPU, XFSZ, VTALRM, PROF, WINCH, IO and PWR.
 const NONFATAL_SIGNALS: [u8; 15] = [1, 10, 12, 13, 14, 17, 18, 23, 24, 25, 26, 27, 28, 29, 30];
 /// Signals that may suspend both agents: TSTP, TTIN and TTOU. Each is followed by CONT.
@@ -45,8 +51,7 @@ fn nonfatal_signals_match_serf() {
         }
         for signal in STOP_SIGNALS {
             send_signal(&agent, signal);
-            // Signal 18 is SIGCONT.
-            send_signal(&agent, 18);
+            send_signal(&agent, SIGCONT);
             client.call_ok("stats", None);
         }
         let exit_status = agent.child.try_wait().unwrap();
@@ -57,20 +62,20 @@ fn nonfatal_signals_match_serf() {
 /// Signals an agent as soon as it is serving. Returns its exit code, or `None` if the signal killed it.
 fn exit_code_after_signal(kind: AgentKind, signal: u8) -> Option<i32> {
     // A crash must not leave core files in the test's directory.
-    let environment = LaunchOptions {
+    let launch_options = LaunchOptions {
         shell_prelude: "ulimit -c 0",
         ..LaunchOptions::default()
     };
     let dir = tempfile::tempdir().unwrap();
     let ports = (free_port(), free_port());
-    let mut agent = Agent::start_with_options(dir, kind, &[], environment, ports);
+    let mut agent = Agent::start_with_options(dir, kind, &[], launch_options, ports);
     wait_for("the agent is serving", || {
         agent.log().contains("Log data will now")
     });
     send_signal(&agent, signal);
-    if kind == AgentKind::Serfling && matches!(signal, 7 | 11) {
-        // Signals 7 and 11 are SIGBUS and SIGSEGV. Rust's stack overflow handler swallows the first one and restores
-        // the default action, so a second one is needed.
+    if kind == AgentKind::Serfling && matches!(signal, SIGBUS | SIGSEGV) {
+        // Rust's stack overflow handler swallows the first such signal and restores the default action, so a second
+        // signal is needed.
         agent.raw_client().call_ok("stats", None);
         send_signal(&agent, signal);
     }
@@ -85,19 +90,17 @@ fn exit_code_after_signal(kind: AgentKind, signal: u8) -> Option<i32> {
 fn fatal_signals_match_serf() {
     for signal in FATAL_SIGNALS {
         let mut exit_codes = AgentKind::BOTH.map(|kind| exit_code_after_signal(kind, signal));
-        // Serf's exit code for SIGINT (2) and SIGTERM (15) depends on timing, so retry Serf on a mismatch.
+        // Serf's exit code for SIGINT and SIGTERM depends on timing, so retry Serf on a mismatch.
         for _ in 0..SERF_RETRIES_MAX {
-            if !matches!(signal, 2 | 15) || exit_codes[0] == exit_codes[1] {
+            if !matches!(signal, SIGINT | SIGTERM) || exit_codes[0] == exit_codes[1] {
                 break;
             }
-            println!(
-                "The reference was not ready for signal {signal}, or too slow: {exit_codes:?}"
-            );
+            println!("Serf was not ready for signal {signal}, or too slow: {exit_codes:?}");
             exit_codes[0] = exit_code_after_signal(AgentKind::GoSerf, signal);
         }
         // Exit codes must match only for SIGINT and SIGTERM. For the other signals, Go's runtime prints a stack dump
         // and exits with 2, so any failure is acceptable.
-        if matches!(signal, 2 | 15) {
+        if matches!(signal, SIGINT | SIGTERM) {
             assert_eq!(exit_codes[0], exit_codes[1], "signal {signal}");
         } else {
             assert_ne!(exit_codes[1], Some(0), "signal {signal}");
@@ -109,13 +112,13 @@ fn fatal_signals_match_serf() {
 fn dump_metrics(kind: AgentKind, marker: &str) -> String {
     let dir = tempfile::tempdir().unwrap();
     let stderr_path = dir.path().join("errors");
-    let environment = LaunchOptions {
+    let launch_options = LaunchOptions {
         stderr: Some(File::create(&stderr_path).unwrap().into()),
         ..LaunchOptions::default()
     };
     let ports = (free_port(), free_port());
     let agent_dir = tempfile::tempdir().unwrap();
-    let agent = Agent::start_with_options(agent_dir, kind, &[], environment, ports);
+    let agent = Agent::start_with_options(agent_dir, kind, &[], launch_options, ports);
     let event_body = map([
         ("Name", "deploy".into()),
         ("Payload", "".into()),

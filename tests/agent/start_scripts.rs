@@ -13,13 +13,13 @@ use crate::common::mounts::run_in_mount_namespace;
 /// Shell definitions that precede every script:
 ///
 /// - `$AGENT` is the command line of an agent, and `$CLI` is the binary for client commands.
-/// - `patiently` retries a command until it succeeds, and fails the script after 400 retries.
-/// - `gone` succeeds if a process has exited.
+/// - `retry` retries a command until it succeeds, and fails the script after 400 retries.
+/// - `has_exited` succeeds if a process has exited.
 const PRELUDE: &str = r#"
 AGENT="$PROGRAM agent -node=n1 -bind=127.0.0.1:$GOSSIP -rpc-addr=127.0.0.1:$RPC"
 CLI=$PROGRAM
 export SERF_RPC_ADDR=127.0.0.1:$RPC
-patiently() {
+retry() {
     tries=0
     until "$@" > /dev/null 2>&1; do
         tries=$((tries + 1))
@@ -27,7 +27,7 @@ patiently() {
         sleep 0.05
     done
 }
-gone() { ! kill -0 "$1"; }
+has_exited() { ! kill -0 "$1"; }
 "#;
 
 /// Runs a script in `dir` with the given implementation.
@@ -72,18 +72,18 @@ fn nohup_script_with_log_watcher_works() {
         r#"
 nohup $AGENT > log 2> errors &
 pid=$!
-patiently grep -q '^==> Log data will now stream in as it occurs:$' log
+retry grep -q '^==> Log data will now stream in as it occurs:$' log
 # Match the exact line format, including indentation, as real log watchers do.
-tail -n +1 -f log > heard &
+tail -n +1 -f log > followed_log &
 listener=$!
 $CLI event deploy v1 > /dev/null
-patiently grep -E '^    [0-9]{4}/[0-9/]{5} [0-9:]{8} \[INFO\] agent: Received event: user-event: deploy$' heard
+retry grep -E '^    [0-9]{4}/[0-9/]{5} [0-9:]{8} \[INFO\] agent: Received event: user-event: deploy$' followed_log
 # The terminal closes, and the agent treats the SIGHUP as a reload request.
 kill -HUP $pid
-patiently grep -qx '==> Reloading configuration...' heard
-grep -x '==> Caught signal: hangup' heard
+retry grep -qx '==> Reloading configuration...' followed_log
+grep -x '==> Caught signal: hangup' followed_log
 kill -INT $pid
-patiently grep -q 'shutdown complete$' heard
+retry grep -q 'shutdown complete$' followed_log
 kill $listener
 # On a busy machine Serf does not leave in time.
 wait $pid
@@ -104,8 +104,8 @@ supervise() {
     if [ -s failure ]; then echo "failed: $(cat failure)"; else echo fine; fi
 }
 supervise $AGENT -log-level=debug -event-handler='user=exit 3' "" stray -node=n2 &
-patiently $CLI event deploy v1
-patiently grep -q "Error invoking script 'exit 3': exit status 3" log
+retry $CLI event deploy v1
+retry grep -q "Error invoking script 'exit 3': exit status 3" log
 $CLI leave > /dev/null
 wait
 "#,
@@ -121,14 +121,14 @@ fn init_script_with_pid_file_works() {
 start() {
     $AGENT > log 2>&1 &
     echo $! > pid
-    patiently $CLI info
+    retry $CLI info
 }
 running() { [ -s pid ] && kill -0 "$(cat pid)" 2> /dev/null; }
 stop() {
     kill -"$1" "$(cat pid)"
     wait "$(cat pid)"
     echo "$1: $?"
-    patiently gone "$(cat pid)"
+    retry has_exited "$(cat pid)"
     rm pid
 }
 for signal in INT TERM; do
@@ -153,7 +153,7 @@ fn empty_argument_from_quoted_variable_is_accepted() {
         r#"
 EXTRA=
 $AGENT "$EXTRA" -node=unseen > log 2> errors &
-patiently $CLI info
+retry $CLI info
 $CLI members | cut -d ' ' -f 1
 $CLI leave
 wait $!
@@ -201,19 +201,19 @@ fn packaged_service_keeps_secrets_private() {
     std::fs::write(dir.path().join("secrets.json"), secrets_template).unwrap();
     let exec_start = exec_start
         .unwrap()
-        .replace("/usr/bin/serfling", "$ORDINARY $PROGRAM")
+        .replace("/usr/bin/serfling", "$UNPRIVILEGED $PROGRAM")
         .replace("/etc/serfling", ".");
-    // Simulate `LoadCredential`: the service cannot read the original secrets file, only systemd's copy. `$ORDINARY`
+    // Simulate `LoadCredential`: the service cannot read the original secrets file, only systemd's copy. `$UNPRIVILEGED`
     // drops the capabilities that would let root read it anyway.
     let script = format!(
         r#"
 chmod 000 secrets.json
-ORDINARY=$(id -u | grep -qx 0 && echo setpriv --bounding-set=-dac_override,-dac_read_search --inh-caps=-dac_override,-dac_read_search)
-{exec_start} -bind=127.0.0.1:$GOSSIP -rpc-addr=127.0.0.1:$RPC -snapshot=snapshot > refused
-grep -o 'cannot read ./secrets.json: Permission denied' refused
+UNPRIVILEGED=$(id -u | grep -qx 0 && echo setpriv --bounding-set=-dac_override,-dac_read_search --inh-caps=-dac_override,-dac_read_search)
+{exec_start} -bind=127.0.0.1:$GOSSIP -rpc-addr=127.0.0.1:$RPC -snapshot=snapshot > denied
+grep -o 'cannot read ./secrets.json: Permission denied' denied
 export CREDENTIALS_DIRECTORY=$PWD/copies
 {exec_start} -bind=127.0.0.1:$GOSSIP -rpc-addr=127.0.0.1:$RPC -snapshot=snapshot > log &
-patiently $CLI info -rpc-auth=opensesame
+retry $CLI info -rpc-auth=opensesame
 $CLI info 2>&1 | grep -o 'Authentication required'
 # A reload cannot refresh the copy, and warns about world-readable secrets.
 touch -d 2000-01-01 copies/secrets.json
@@ -221,8 +221,8 @@ chmod 755 .
 echo '{{"rpc_auth": "opensesame"}}' > keys.json
 chmod 644 keys.json
 kill -HUP $!
-patiently grep 'secrets.json has changed; restart the service to apply the change' log
-patiently grep 'keys.json contains secrets and is world-readable; move them to secrets.json' log
+retry grep 'secrets.json has changed; restart the service to apply the change' log
+retry grep 'keys.json contains secrets and is world-readable; move them to secrets.json' log
 kill $!
 # A file written under a strict umask.
 echo '{{}}' > cluster.json
@@ -280,7 +280,7 @@ fn installed_files_are_root_writable_only_regardless_of_umask() {
         // Mount empty file systems so that the host stays unchanged. Start with a world-writable unit, as if left by
         // an earlier installation.
         let script = r#"
-            for folder in /usr/local /etc /var/lib /run; do mount -t tmpfs -o mode=755 tmpfs $folder; done
+            for dir in /usr/local /etc /var/lib /run; do mount -t tmpfs -o mode=755 tmpfs $dir; done
             umask 0
             mkdir -p "$CARGO_TARGET_DIR/release" /usr/local/lib/systemd/system
             echo > /usr/local/lib/systemd/system/serfling.service

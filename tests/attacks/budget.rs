@@ -135,7 +135,7 @@ fn event_burst_is_shed_for_slow_handler_and_stalled_client() {
 fn large_events_and_long_joins_stay_within_the_budget() {
     for name in [
         "1000 events of 60 KB",
-        "100 clients at once, each joins 3000 names",
+        "100 concurrent clients that join 3000 hostnames",
     ] {
         let mut cases = [
             plaintext::CASES,

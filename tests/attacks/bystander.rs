@@ -41,14 +41,14 @@ impl ObservedLatency {
 /// A client with its own connection and thread that sends requests in a loop.
 pub(crate) struct Bystander {
     stop_flag: Arc<AtomicBool>,
-    request_loop: JoinHandle<ObservedLatency>,
+    thread: JoinHandle<ObservedLatency>,
 }
 
 impl Bystander {
     /// Starts a bystander that repeats a cheap RPC request, `get-coordinate`.
     pub(crate) fn start_rpc(agent: &Agent) -> Self {
         let mut client = agent.raw_client();
-        Self::request_loop(agent, move || {
+        Self::start(agent, move || {
             client.send("get-coordinate", Some(map([("Node", "n1".into())])));
             let header = client.try_read(RESPONSE_TIMEOUT);
             header.is_some() && client.try_read(RESPONSE_TIMEOUT).is_some()
@@ -56,26 +56,23 @@ impl Bystander {
     }
 
     /// Starts a bystander that calls `send_request`, which makes one request and returns whether it got a response.
-    pub(crate) fn request_loop(
+    pub(crate) fn start(
         agent: &Agent,
         send_request: impl FnMut() -> bool + Send + 'static,
     ) -> Self {
         let stop_flag = Arc::new(AtomicBool::new(false));
         let agent_schedstat_path = format!("/proc/{}/schedstat", agent.child.id());
-        let request_loop = std::thread::spawn({
+        let thread = std::thread::spawn({
             let stop_flag = Arc::clone(&stop_flag);
             move || measure_latency(send_request, &agent_schedstat_path, &stop_flag)
         });
-        Self {
-            stop_flag,
-            request_loop,
-        }
+        Self { stop_flag, thread }
     }
 
     /// Stops the request loop and returns the latencies that it observed.
     pub(crate) fn finish(self) -> ObservedLatency {
         self.stop_flag.store(true, Ordering::Relaxed);
-        self.request_loop.join().unwrap()
+        self.thread.join().unwrap()
     }
 }
 
@@ -116,6 +113,8 @@ fn measure_latency(
 /// are zero if the file cannot be read.
 pub(crate) fn read_schedstat(path: &str) -> [Duration; 2] {
     let text = fs::read_to_string(path).unwrap_or_default();
-    let mut nanos = text.split_whitespace().map_while(|text| text.parse().ok());
+    let mut nanos = text
+        .split_whitespace()
+        .map_while(|field| field.parse().ok());
     [(); 2].map(|()| Duration::from_nanos(nanos.next().unwrap_or_default()))
 }

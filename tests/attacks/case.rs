@@ -76,7 +76,7 @@ impl fmt::Display for CaseOutcome {
 
 /// The header of the results table.
 pub(crate) const TABLE_HEADER: &str = "\
-case                                                       longest wait   by the clock     peak   kept       time  wrong";
+case                                                          latency  wall clock        peak   retained     time  violations";
 
 /// The latency limit for the agent under test. A binary given in `SERFLING_TEST_PROGRAM` is assumed to be a release
 /// build.
@@ -107,8 +107,8 @@ impl AttackCase {
             outcome.violations.extend(retry.violations);
         }
         let suspecting_peers = outcome.suspecting_peers.iter();
-        let suspecting_peers = suspecting_peers.map(|kind| format!("{kind:?} suspects the agent"));
-        outcome.violations.extend(suspecting_peers);
+        let suspicions = suspecting_peers.map(|kind| format!("{kind:?} suspects the agent"));
+        outcome.violations.extend(suspicions);
         if outcome.latency.worst_adjusted > latency_limit() {
             outcome
                 .violations
@@ -119,7 +119,7 @@ impl AttackCase {
 
     fn run_once(&self, cluster: &AttackCluster) -> CaseOutcome {
         let victim = &cluster.victim;
-        let baseline = victim.proc_status_kib("VmRSS");
+        let baseline_rss = victim.proc_status_kib("VmRSS");
         let suspicions_before: Vec<usize> = cluster.peers.iter().map(suspicion_count).collect();
         // Writing 5 to `clear_refs` resets the process's peak RSS (`VmHWM`).
         let _ = std::fs::write(format!("/proc/{}/clear_refs", victim.child.id()), "5");
@@ -149,7 +149,7 @@ impl AttackCase {
         } else {
             0
         };
-        let rss_limit = baseline + RETAINED_KIB_MAX + 1024 * self.retained_mib_max;
+        let rss_limit = baseline_rss + RETAINED_KIB_MAX + 1024 * self.retained_mib_max;
         let final_rss = if is_alive {
             wait_for_memory_release(victim, rss_limit)
         } else {
@@ -165,16 +165,16 @@ impl AttackCase {
             .saturating_sub(latency.worst_adjusted);
         let suspecting_peers = cluster.peers.iter().zip(suspicions_before);
         let suspecting_peers = suspecting_peers
-            .filter(|(peer, baseline)| {
-                suspicion_count(peer) > *baseline && scheduler_delay < SCHEDULER_DELAY_MAX
+            .filter(|(peer, count_before)| {
+                suspicion_count(peer) > *count_before && scheduler_delay < SCHEDULER_DELAY_MAX
             })
             .map(|(peer, _)| peer.kind);
         CaseOutcome {
             name: self.name,
             elapsed,
             latency,
-            peak_growth_kib: peak_rss.saturating_sub(baseline),
-            retained_kib: final_rss as i64 - baseline as i64,
+            peak_growth_kib: peak_rss.saturating_sub(baseline_rss),
+            retained_kib: final_rss as i64 - baseline_rss as i64,
             suspecting_peers: suspecting_peers.collect(),
             violations,
         }
@@ -209,6 +209,7 @@ fn wait_for_memory_release(victim: &Agent, rss_limit: u64) -> u64 {
         }
         std::thread::sleep(Duration::from_millis(20));
         let cpu_time = read_schedstat(&schedstat_path)[0];
+        // The victim counts as busy if it uses at least 5% of a CPU, but the total wait is limited to six timeouts.
         if cpu_time > last_cpu_time + TEST_TIMEOUT / 20 && started_at.elapsed() < 6 * TEST_TIMEOUT {
             (last_busy_at, last_cpu_time) = (Instant::now(), cpu_time);
         }
@@ -254,10 +255,9 @@ fn check_recovery(cluster: &AttackCluster) -> Result<(), String> {
             send_event(client, &format!("from-{from}-{round_id}-{}", unique_id()))
         };
         let send_result = send(&mut victim, "n1").and_then(|()| send(&mut requester, "p2"));
-        let from = ["p2", "n1"].map(|from| format!("from-{from}-{round_id}"));
-        let mut pairs = subscribers.iter_mut().zip(&from);
-        send_result.is_ok()
-            && pairs.all(|(subscriber, node_name)| receives_event(subscriber, node_name))
+        let name_prefixes = ["p2", "n1"].map(|from| format!("from-{from}-{round_id}"));
+        let mut pairs = subscribers.iter_mut().zip(&name_prefixes);
+        send_result.is_ok() && pairs.all(|(subscriber, prefix)| receives_event(subscriber, prefix))
     })?;
     // A single query may be lost, but not several in a row.
     poll_until("queries are not acked", || {
@@ -362,15 +362,12 @@ fn sees_all_alive(client: &mut RawClient, member_views: &mut String) -> Result<b
     let name_and_status = |member: &Value| (str_field(member, "Name"), str_field(member, "Status"));
     let statuses: Vec<_> = members.iter().map(name_and_status).collect();
     *member_views += &format!("{statuses:?} ");
-    Ok(statuses.len() == 3
-        && statuses
-            .iter()
-            .all(|(_, name_and_status)| name_and_status == "alive"))
+    Ok(statuses.len() == 3 && statuses.iter().all(|(_, status)| status == "alive"))
 }
 
 /// Sends a query through `client`, and returns whether the attacked agent acks it.
 fn victim_acks_query(client: &mut RawClient) -> Result<bool, String> {
-    let name = format!("ask-{}", unique_id());
+    let name = format!("ack-{}", unique_id());
     let query_body = map([
         ("FilterNodes", list(["n1"])),
         ("Name", name.into()),

@@ -83,13 +83,13 @@ impl AttackCluster {
                 .chain(server_flags.map(String::as_str))
                 .collect();
             let shell_setup = format!("{ALLOCATOR_ENV}\n{}", config.shell_setup);
-            let environment = LaunchOptions {
+            let launch_options = LaunchOptions {
                 shell_prelude: &shell_setup,
                 ..LaunchOptions::default()
             };
             let dir = tempfile::tempdir().unwrap();
             let ports = (free_port(), free_port());
-            Agent::start_with_options(dir, kind, &arguments, environment, ports)
+            Agent::start_with_options(dir, kind, &arguments, launch_options, ports)
         };
         let join_flag = format!("-join=127.0.0.1:{}", victim.gossip_port);
         let start_peer = |kind, node_flag: &'static str| {

@@ -216,14 +216,14 @@ fn mutated_inputs_have_bounded_cost() {
         let cost = cost_harness::cost(&input);
         if cost > highest_cost {
             highest_cost = cost;
-            println!("{attempt_count} tries: {cost:?} with {input:?}");
+            println!("attempt {attempt_count}: {cost:?} with {input:?}");
             if seconds.is_some() && !cfg!(debug_assertions) {
                 assert!(cost <= CALL_TIME_MAX, "{cost:?} with {input:?}");
             }
         }
         add_to_corpus(&mut corpus, cost, input);
     }
-    println!("{attempt_count} conversations, at most {highest_cost:?} in one call");
+    println!("{attempt_count} inputs, slowest call: {highest_cost:?}");
 }
 
 /// Adds an input to the corpus. If the corpus is full, the input replaces the cheapest entry, provided that it costs

@@ -20,7 +20,7 @@ use crate::common::raw::{encode_request, map};
 use crate::common::{TEST_TIMEOUT, wait_for};
 use crate::malicious_member::{self, Misbehavior};
 use crate::single_messages::AttackMessage;
-use crate::wire::{event, node_state, push_pull};
+use crate::wire::{STATE_ALIVE, event, node_state, push_pull};
 
 /// Number of impersonated members, slightly below the agent's limit for members that it has not yet verified.
 const MEMBER_COUNT: usize = 16_000;
@@ -68,14 +68,14 @@ impl LargeCluster {
             }),
         ];
         let nodes = (0..MEMBER_COUNT)
-            .map(|index| node_state(&format!("member-{index:05}"), member_port, 1, 0));
+            .map(|index| node_state(&format!("member-{index:05}"), member_port, 1, STATE_ALIVE));
         let state = push_pull(&nodes.collect::<Vec<_>>(), b"");
         send_and_drain(
             agent.gossip_port,
             &seal_stream(&cluster::envelope(false), &state),
         );
         let mut client = agent.raw_client();
-        wait_for("all spoofed members have joined", || {
+        wait_for("all impersonated members have joined", || {
             let stats = client.call_ok("stats", None).expect("a body");
             let serf_stats = crate::common::raw::field(&stats, "serf").unwrap();
             crate::common::raw::str_field(serf_stats, "members").parse() == Ok(MEMBER_COUNT + 1)
@@ -100,12 +100,12 @@ impl LargeCluster {
         let question = b"\0\x07\x01\0\0\x01\0\0\0\0\0\0\x04self\x04serf\0\0\x01\0\x01";
         let bystanders = [
             Bystander::start_rpc(&self.agent),
-            Bystander::request_loop(&self.agent, move || {
+            Bystander::start(&self.agent, move || {
                 let sent = (&http_stream)
                     .write_all(b"OPTIONS /v1/agent/members HTTP/1.1\r\nHost: ::1\r\n\r\n");
                 sent.is_ok() && (&http_stream).read(&mut [0; 4096]).is_ok_and(|len| len > 0)
             }),
-            Bystander::request_loop(&self.agent, move || {
+            Bystander::start(&self.agent, move || {
                 dns_socket.send(question).is_ok() && dns_socket.recv(&mut [0; 4096]).is_ok()
             }),
         ];
@@ -157,7 +157,7 @@ impl LargeCluster {
             ["VmRSS", "VmHWM"].map(|key| self.agent.proc_status_kib(key) / 1024);
         // Writing 5 to `clear_refs` resets the peak.
         let _ = std::fs::write(format!("/proc/{}/clear_refs", self.agent.child.id()), "5");
-        format!("{rss_mib} MiB, at most {peak_mib}")
+        format!("{rss_mib} MiB, peak {peak_mib} MiB")
     }
 
     /// Connects `count` clients that each send `bytes`.
@@ -245,18 +245,18 @@ fn hold_then_close(connections: Vec<TcpStream>) {
 
 pub(crate) const LOADS: &[Load] = &[
     Load {
-        name: "nothing",
+        name: "idle",
         apply: |_| std::thread::sleep(LOAD_DURATION),
     },
     Load {
-        name: "RPC: 200 clients that ask for members and never read",
+        name: "RPC: 200 clients that list members and never read",
         apply: |cluster| {
             let encoded_request = handshake_and_request("members", Value::Nil);
             hold_then_close(cluster.connect_clients(200, cluster.agent.rpc_port, &encoded_request));
         },
     },
     Load {
-        name: "RPC: 40 clients that ask for members",
+        name: "RPC: 40 clients that list members",
         apply: |cluster| {
             let encoded_request = encode_request("members", 1, None);
             cluster.run_request_loops(
@@ -285,22 +285,22 @@ pub(crate) const LOADS: &[Load] = &[
         },
     },
     Load {
-        name: "RPC: 400 filters of members, all new",
+        name: "RPC: 400 unique member filters",
         apply: |cluster| {
             let filter = |_| {
                 let name = format!(r"member-\d*{}|n1", cluster::unique_id());
                 let body = map([("Name", name.into())]);
                 encode_request("members-filtered", 1, Some(&body))
             };
-            let encoded_request: Vec<u8> = (0..400).flat_map(filter).collect();
+            let encoded_requests: Vec<u8> = (0..400).flat_map(filter).collect();
             send_and_drain(
                 cluster.agent.rpc_port,
-                &[encode_handshake(), encoded_request].concat(),
+                &[encode_handshake(), encoded_requests].concat(),
             );
         },
     },
     Load {
-        name: "RPC: 100 clients, each with a refused expression",
+        name: "RPC: 100 clients with an oversized regex",
         apply: |cluster| {
             let encoded_request =
                 handshake_and_request("members-filtered", map([("Name", "(.{99}){99}".into())]));
@@ -308,7 +308,7 @@ pub(crate) const LOADS: &[Load] = &[
         },
     },
     Load {
-        name: "gossip: packets with 692 filters each, refused or large",
+        name: "gossip: packets with 692 oversized or expensive regexes",
         apply: |cluster| {
             let socket = UdpSocket::bind("127.0.0.1:0").unwrap();
             for pattern in ["(.{99}){99}", r"\w{300}|"] {
@@ -319,7 +319,7 @@ pub(crate) const LOADS: &[Load] = &[
         },
     },
     Load {
-        name: "RPC: 40 clients that ask for stats",
+        name: "RPC: 40 clients that fetch stats",
         apply: |cluster| {
             let encoded_request = encode_request("stats", 1, None);
             cluster.run_request_loops(
@@ -340,7 +340,7 @@ pub(crate) const LOADS: &[Load] = &[
         },
     },
     Load {
-        name: "RPC: 5000 monitors that end at once",
+        name: "RPC: 5000 monitors that disconnect simultaneously",
         apply: |cluster| {
             let encoded_request =
                 handshake_and_request("monitor", map([("LogLevel", "info".into())]));
@@ -352,38 +352,38 @@ pub(crate) const LOADS: &[Load] = &[
         },
     },
     Load {
-        name: "HTTP: 200 clients that ask for members and never read",
+        name: "HTTP: 200 clients that list members and never read",
         apply: |cluster| {
             let encoded_request = http_get("/v1/agent/members");
             hold_then_close(cluster.connect_clients(200, cluster.http_port, &encoded_request));
         },
     },
     Load {
-        name: "HTTP: 40 clients that ask for members",
+        name: "HTTP: 40 clients that list members",
         apply: |cluster| run_http_clients(cluster, "/v1/agent/members"),
     },
     Load {
-        name: "HTTP: 40 clients that ask for Prometheus' targets",
+        name: "HTTP: 40 clients that fetch Prometheus targets",
         apply: |cluster| run_http_clients(cluster, "/v1/sd/prometheus?port=80&name=member.*"),
     },
     Load {
-        name: "HTTP: 40 clients that ask for coordinates",
+        name: "HTTP: 40 clients that fetch coordinates",
         apply: |cluster| run_http_clients(cluster, "/v1/coordinate/nodes"),
     },
     Load {
-        name: "HTTP: 40 clients that ask for metrics",
+        name: "HTTP: 40 clients that fetch metrics",
         apply: |cluster| run_http_clients(cluster, "/metrics"),
     },
     Load {
-        name: "HTTP: 40 clients that ask for metrics as JSON",
+        name: "HTTP: 40 clients that fetch metrics as JSON",
         apply: |cluster| run_http_clients(cluster, "/v1/agent/metrics"),
     },
     Load {
-        name: "HTTP: 40 clients that ask for the agent itself",
+        name: "HTTP: 40 clients that fetch agent information",
         apply: |cluster| run_http_clients(cluster, "/v1/agent/self"),
     },
     Load {
-        name: "HTTP: 40 clients that ask for the history",
+        name: "HTTP: 40 clients that fetch the history",
         apply: |cluster| run_http_clients(cluster, "/v1/agent/history"),
     },
     Load {
@@ -396,7 +396,7 @@ pub(crate) const LOADS: &[Load] = &[
         },
     },
     Load {
-        name: "DNS: 40 clients over TCP that ask for all members",
+        name: "DNS: 40 TCP clients that resolve all members",
         apply: |cluster| {
             // A question for the SRV records of `all.serf`. Over TCP, it is prefixed with its length.
             let question = b"\0\x07\x01\0\0\x01\0\0\0\0\0\0\x03all\x04serf\0\0\x21\0\x01";

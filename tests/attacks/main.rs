@@ -76,7 +76,7 @@ fn run_attack_cases(
         println!("{outcome}");
         table += &format!("{outcome}\n");
     }
-    println!("{title}: nobody waited longer than {worst_latency:.1?}");
+    println!("{title}: worst latency {worst_latency:.1?}");
     if let Ok(dir) = std::env::var(LOG_DIR_VAR) {
         cluster.save_logs(dir.as_ref());
     }
@@ -95,28 +95,28 @@ const PLAINTEXT: AttackConfig<'_> = AttackConfig {
 
 /// The cases that run by default: fast ones, one for each kind of limit.
 const SAMPLE_CASE_NAMES: &[&str] = &[
-    "400 filters of members, all new",
-    "a stream with 80,000 filters",
-    "500 clients that speak nonsense",
-    "128 HTTP clients whose bodies come in chunks of a byte",
-    "128 HTTP clients that ask for members and never read",
-    "20,000 DNS questions for everything",
+    "400 unique member filters",
+    "event stream with 80,000 filters",
+    "500 clients that send garbage",
+    "128 HTTP request bodies in one-byte chunks",
+    "128 HTTP clients that list members and never read",
+    "20,000 DNS ANY questions for all members",
     "DNS questions with names of up to 32,000 labels",
-    "a query with 33 filters that are dear",
-    "a packet with 692 queries that all have a filter to refuse",
-    "100 clients at once, each with a refused expression",
-    "100 clients at once, each joins 3000 names",
-    "100 HTTP clients at once, each with 64 parameters",
-    "5000 events of one time",
-    "5000 suspicions and deaths of all",
-    "deaths in the last incarnations",
-    "a state of 200,000 names that nobody has",
-    "20 streams of 25 KB that unpack to nodes of 64 KB",
-    "20,000 packets that say nothing right",
-    "pings to all the names that there are not",
-    "1200 streams that begin and go no further",
-    "that all mean to leave",
-    "that a peer leaves at the time at which it joins",
+    "queries with 33 expensive filters",
+    "packet of 692 queries with an oversized regex",
+    "100 concurrent clients with an oversized regex",
+    "100 concurrent clients that join 3000 hostnames",
+    "100 concurrent HTTP requests with 64 parameters",
+    "5000 events with the same Lamport time",
+    "5000 suspect and dead messages about all nodes",
+    "dead messages near the maximum incarnation",
+    "push/pull with 200,000 unknown member names",
+    "20 streams of 25 KB that decompress to 64 KB nodes",
+    "20,000 malformed packets",
+    "20,000 pings for unknown nodes",
+    "1200 streams that stall in the header",
+    "forged leave intents for all nodes",
+    "leave intent that ties with the peer's refutation",
 ];
 
 #[test]
@@ -138,38 +138,38 @@ fn sample_attacks_do_not_stall_agent() {
             named_case.unwrap_or_else(|| panic!("no case is named {name}"))
         })
         .collect();
-    run_attack_cases("a few of each", PLAINTEXT, cases);
+    run_attack_cases("sample of attacks", PLAINTEXT, cases);
 }
 
 #[test]
 #[ignore = "manual: run with `tests/task attacks`"]
 fn rpc_attacks_do_not_stall_agent() {
-    run_attack_cases("clients", ENCRYPTED, rpc::CASES);
+    run_attack_cases("RPC clients", ENCRYPTED, rpc::CASES);
 }
 
 #[test]
 #[ignore = "manual: run with `tests/task attacks`"]
 fn http_attacks_do_not_stall_agent() {
-    run_attack_cases("clients of HTTP", PLAINTEXT, http::CASES);
+    run_attack_cases("HTTP clients", PLAINTEXT, http::CASES);
 }
 
 #[test]
 #[ignore = "manual: run with `tests/task attacks`"]
 fn simultaneous_expensive_requests_do_not_stall_agent() {
-    run_attack_cases("a hundred clients at once", PLAINTEXT, simultaneous::CASES);
+    run_attack_cases("concurrent clients", PLAINTEXT, simultaneous::CASES);
 }
 
 #[test]
 #[ignore = "manual: run with `tests/task attacks`"]
 fn dns_attacks_do_not_stall_agent() {
-    run_attack_cases("clients of DNS", PLAINTEXT, dns::CASES);
+    run_attack_cases("DNS clients", PLAINTEXT, dns::CASES);
 }
 
 #[test]
 #[ignore = "manual: run with `tests/task attacks`"]
 fn unencrypted_gossip_attacks_do_not_stall_agent() {
     run_attack_cases(
-        "strangers at an open gossip port",
+        "non-members on an unencrypted gossip port",
         PLAINTEXT,
         plaintext::CASES,
     );
@@ -179,7 +179,7 @@ fn unencrypted_gossip_attacks_do_not_stall_agent() {
 #[ignore = "manual: run with `tests/task attacks`"]
 fn gossip_floods_do_not_stall_agent() {
     run_attack_cases(
-        "floods at an open gossip port",
+        "floods on an unencrypted gossip port",
         PLAINTEXT,
         plaintext::FLOOD_CASES,
     );
@@ -188,13 +188,13 @@ fn gossip_floods_do_not_stall_agent() {
 #[test]
 #[ignore = "manual: run with `tests/task attacks`"]
 fn encrypted_gossip_attacks_do_not_stall_agent() {
-    run_attack_cases("at an encrypted gossip port", ENCRYPTED, encrypted::CASES);
+    run_attack_cases("encrypted gossip port", ENCRYPTED, encrypted::CASES);
 }
 
 #[test]
 #[ignore = "manual: run with `tests/task attacks`"]
 fn malicious_members_do_not_stall_agent() {
-    run_attack_cases("members that lie", ENCRYPTED, members::CASES);
+    run_attack_cases("malicious members", ENCRYPTED, members::CASES);
 }
 
 #[test]
@@ -209,7 +209,7 @@ fn latency_is_bounded_with_16000_members() {
     }
     let cluster = LargeCluster::start();
     println!(
-        "{:<56} {:>8} {:>8} {:>8}  longest wait in ms",
+        "{:<56} {:>8} {:>8} {:>8}  worst latency in ms",
         "load", "RPC", "HTTP", "DNS"
     );
     let mut slow_loads = Vec::new();
@@ -287,13 +287,13 @@ fn run_against_serf(title: &str, config: AttackConfig<'_>, cases: &[AttackCase])
 #[test]
 #[ignore = "manual: run with `tests/task attacks --serf`"]
 fn reference_serf_under_rpc_attacks() {
-    run_against_serf("clients", ENCRYPTED, rpc::CASES);
+    run_against_serf("RPC clients", ENCRYPTED, rpc::CASES);
 }
 
 #[test]
 #[ignore = "manual: run with `tests/task attacks --serf`"]
 fn reference_serf_under_unencrypted_gossip_attacks() {
-    run_against_serf("strangers", PLAINTEXT, plaintext::CASES);
+    run_against_serf("non-members", PLAINTEXT, plaintext::CASES);
 }
 
 #[test]
@@ -305,6 +305,6 @@ fn reference_serf_under_gossip_floods() {
 #[test]
 #[ignore = "manual: run with `tests/task attacks --serf`"]
 fn reference_serf_under_encrypted_gossip_attacks() {
-    run_against_serf("sealed", ENCRYPTED, encrypted::CASES);
-    run_against_serf("members", ENCRYPTED, members::CASES);
+    run_against_serf("encrypted", ENCRYPTED, encrypted::CASES);
+    run_against_serf("malicious members", ENCRYPTED, members::CASES);
 }

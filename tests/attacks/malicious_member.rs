@@ -158,8 +158,7 @@ pub(crate) fn serve_udp(
                     let ack = cluster::seal(envelope, &wire::message(ACK, fields));
                     let _ = socket.send_to(&ack, from);
                 }
-                // A memberlist user message (8) that contains a Serf query (4).
-                [8, 4, body @ ..] => {
+                [wire::USER_MESSAGE, wire::QUERY, body @ ..] => {
                     let Ok(query) = rmpv::decode::read_value(&mut &*body) else {
                         continue;
                     };

@@ -9,8 +9,8 @@ use crate::cases::plaintext::packet_of_queries;
 use crate::cluster::unique_id;
 use crate::common::raw::{encode_request, map};
 use crate::wire::{
-    ALIVE, DEAD, QUERY, SUSPECT, alive, compound, compressed, event, intent, list, push_pull,
-    serf_message, suspect_or_dead,
+    ALIVE, DEAD, LEAVE, QUERY, SUSPECT, alive, compound, compressed, event, intent, list,
+    push_pull, serf_message, suspect_or_dead,
 };
 
 /// The encoded bytes of an attack, tagged with the transport that carries them.
@@ -30,12 +30,12 @@ const DECOMPRESSED_BYTES_MAX: usize = 64 * 1024 - 1;
 /// A port without a listener.
 const CLOSED_PORT: u16 = 9;
 
-/// Builds a compressed compound packet with as many messages as fit. `message` is called with consecutive indices
+/// Builds a compressed compound packet with as many messages as fit. `make_message` is called with consecutive indices
 /// from a block of 1024 that no other packet uses, so the agent cannot discard the messages as duplicates.
-fn full_packet(message: impl Fn(u64) -> Vec<u8>) -> AttackMessage {
+fn full_packet(make_message: impl Fn(u64) -> Vec<u8>) -> AttackMessage {
     let (first_index, mut packet_len) = (1024 * unique_id(), 16);
     let messages = (first_index..first_index + 1000)
-        .map(message)
+        .map(make_message)
         .take_while(|message| {
             // Each part also takes a two-byte length in the compound header.
             packet_len += message.len() + 2;
@@ -65,16 +65,16 @@ type NamedAttack = (&'static str, fn() -> AttackMessage);
 
 /// All single-message attacks.
 pub(crate) const SINGLE_MESSAGE_ATTACKS: &[NamedAttack] = &[
-    ("a push/pull without nodes", || {
+    ("stream: empty push/pull", || {
         AttackMessage::Stream(push_pull(&[], b""))
     }),
-    ("packet: filters to refuse", || {
+    ("packet: oversized regexes", || {
         AttackMessage::Packet(packet_of_queries("(.{99}){99}"))
     }),
-    ("packet: filters to compile", || {
+    ("packet: expensive regexes", || {
         AttackMessage::Packet(packet_of_queries(r"\w{300}|"))
     }),
-    ("packet: questions why a member is gone", || {
+    ("packet: failure diagnosis queries", || {
         full_packet(|index| {
             let fields = [
                 ("Addr", Value::Binary(vec![127, 0, 0, 1])),
@@ -98,7 +98,7 @@ pub(crate) const SINGLE_MESSAGE_ATTACKS: &[NamedAttack] = &[
     ("packet: new members", || {
         full_packet(|index| alive(&format!("new{index}"), CLOSED_PORT, 1, "x"))
     }),
-    ("packet: members with new tags", || {
+    ("packet: tag updates", || {
         full_packet(|index| {
             alive(
                 &member_name(index),
@@ -108,20 +108,19 @@ pub(crate) const SINGLE_MESSAGE_ATTACKS: &[NamedAttack] = &[
             )
         })
     }),
-    ("packet: suspicions", || {
+    ("packet: suspect messages", || {
         full_packet(|index| suspect_or_dead(SUSPECT, &member_name(index), "x", 1))
     }),
-    ("packet: deaths", || {
+    ("packet: dead messages", || {
         full_packet(|index| suspect_or_dead(DEAD, &member_name(index), "x", 1))
     }),
     ("packet: events", || {
         full_packet(|index| event(&format!("e{index}"), 1000 + index / 1024, b""))
     }),
-    // Intent type 0 is a leave.
-    ("packet: members that mean to leave", || {
-        full_packet(|index| intent(0, &member_name(index), 1000 + index))
+    ("packet: leave intents", || {
+        full_packet(|index| intent(LEAVE, &member_name(index), 1000 + index))
     }),
-    ("packet: nodes whose names are long", || {
+    ("packet: new members with long names", || {
         full_packet(|index| {
             alive(
                 &format!("{index}{}", "n".repeat(100)),
@@ -142,7 +141,7 @@ pub(crate) const SINGLE_MESSAGE_ATTACKS: &[NamedAttack] = &[
             map([("Existing", list(addresses)), ("Replay", false.into())]),
         )
     }),
-    ("RPC: join of names", || {
+    ("RPC: join of hostnames", || {
         rpc_request(
             "join",
             map([
@@ -151,7 +150,7 @@ pub(crate) const SINGLE_MESSAGE_ATTACKS: &[NamedAttack] = &[
             ]),
         )
     }),
-    ("RPC: a query for many nodes", || {
+    ("RPC: query for many nodes", || {
         rpc_request(
             "query",
             map([
@@ -160,7 +159,7 @@ pub(crate) const SINGLE_MESSAGE_ATTACKS: &[NamedAttack] = &[
             ]),
         )
     }),
-    ("RPC: a query with many expressions", || {
+    ("RPC: query with many regexes", || {
         let tags = (0..2000).map(|index| (format!("t{index}").into(), r"\w{9}|".into()));
         rpc_request(
             "query",
@@ -170,26 +169,26 @@ pub(crate) const SINGLE_MESSAGE_ATTACKS: &[NamedAttack] = &[
             ]),
         )
     }),
-    ("RPC: a stream with many filters", || {
+    ("RPC: event stream with many filters", || {
         let filters: Vec<_> = (0..4096).map(|index| format!("user:{index}")).collect();
         rpc_request("stream", map([("Type", filters.join(",").into())]))
     }),
-    ("RPC: one filter with many expressions", || {
+    ("RPC: member filter with many regexes", || {
         let tags = (0..250).map(|index| (format!("t{index}").into(), r"\w{9}|".into()));
         rpc_request(
             "members-filtered",
             map([("Tags", Value::Map(tags.collect()))]),
         )
     }),
-    ("RPC: a filter that takes long on names", || {
+    ("RPC: name filter that is slow to match", || {
         let name = format!("((m|e|b|[a-z0-9-]){{0,20}}){{1,20}}!{}", unique_id());
         rpc_request("members-filtered", map([("Name", name.into())]))
     }),
-    ("RPC: the largest expression", || {
+    ("RPC: largest regex", || {
         let name = format!(r"\w{{900}}|(a.*b){{99}}{}", unique_id());
         rpc_request("members-filtered", map([("Name", name.into())]))
     }),
-    ("RPC: the log", || {
+    ("RPC: monitor at trace level", || {
         rpc_request("monitor", map([("LogLevel", "trace".into())]))
     }),
     ("HTTP: tags", || {

@@ -19,7 +19,7 @@ pub(crate) const ALIVE: u8 = 4;
 pub(crate) const DEAD: u8 = 5;
 const PUSH_PULL: u8 = 6;
 const COMPOUND: u8 = 7;
-const USER_MESSAGE: u8 = 8;
+pub(crate) const USER_MESSAGE: u8 = 8;
 const COMPRESS: u8 = 9;
 pub(crate) const NACK: u8 = 11;
 
@@ -27,10 +27,25 @@ pub(crate) const NACK: u8 = 11;
 pub(crate) const LEAVE: u8 = 0;
 pub(crate) const JOIN: u8 = 1;
 const SERF_STATE: u8 = 2;
-const USER_EVENT: u8 = 3;
+pub(crate) const USER_EVENT: u8 = 3;
 pub(crate) const QUERY: u8 = 4;
 const QUERY_RESPONSE: u8 = 5;
+pub(crate) const CONFLICT_RESPONSE: u8 = 6;
+pub(crate) const KEY_REQUEST: u8 = 7;
+pub(crate) const KEY_RESPONSE: u8 = 8;
 const RELAY: u8 = 9;
+
+// The member states in a push/pull.
+pub(crate) const STATE_ALIVE: u8 = 0;
+pub(crate) const STATE_DEAD: u8 = 2;
+pub(crate) const STATE_LEFT: u8 = 3;
+
+// The type bytes of query filters.
+pub(crate) const NODE_FILTER: u8 = 0;
+pub(crate) const TAG_FILTER: u8 = 1;
+
+/// The first byte of node metadata that holds tags.
+pub(crate) const TAGS_MAGIC_BYTE: u8 = 255;
 
 /// Encodes a memberlist message: a type byte followed by a MessagePack map.
 pub(crate) fn message<const N: usize>(message_type: u8, fields: [(&str, Value); N]) -> Vec<u8> {
@@ -84,7 +99,11 @@ pub(crate) fn alive(node: &str, port: u16, incarnation: u32, role: &str) -> Vec<
 
 /// Encodes node metadata: Serf's magic byte for tags, followed by a map with only `role`.
 fn encode_role_tag(role: &str) -> Vec<u8> {
-    [&[255][..], &encode(&map([("role", role.into())]))].concat()
+    [
+        &[TAGS_MAGIC_BYTE][..],
+        &encode(&map([("role", role.into())])),
+    ]
+    .concat()
 }
 
 pub(crate) fn ping(seq: u32, node: &str) -> Vec<u8> {
@@ -145,12 +164,12 @@ impl Query<'_> {
 /// A query filter for nodes whose `role` tag matches `pattern`.
 pub(crate) fn tag_filter(pattern: &str) -> Vec<u8> {
     let fields = [("Expr", pattern.into()), ("Tag", "role".into())];
-    message(1, fields)
+    message(TAG_FILTER, fields)
 }
 
 /// A query filter that selects only `node`.
 pub(crate) fn node_filter(node: &str) -> Vec<u8> {
-    [&[0][..], &encode(&list([node]))].concat()
+    [&[NODE_FILTER][..], &encode(&list([node]))].concat()
 }
 
 /// A reply to a query. Bit 0 of `flags` marks it as an ack instead of a response.
@@ -195,7 +214,7 @@ pub(crate) fn compressed(bytes: &[u8]) -> Vec<u8> {
     )
 }
 
-/// A node's entry in a push/pull. `state` is 0 for alive, 1 for suspect, 2 for dead and 3 for left.
+/// A node's entry in a push/pull. `state` is one of the `STATE_*` constants.
 pub(crate) fn node_state(node: &str, port: u16, incarnation: u32, state: u8) -> Value {
     map([
         ("Addr", loopback_ip()),

@@ -287,14 +287,14 @@ fn accepted_command_lines_match_serf() {
                     |kind| scope.spawn(move || run_for_exit_code(kind, agent, command_line));
                 AgentKind::BOTH
                     .map(spawn_cli)
-                    .map(|exit_codes| exit_codes.join().unwrap())
+                    .map(|thread| thread.join().unwrap())
             })
         };
         let results = CLIENT_COMMANDS.iter().map(|(command_line, expected)| {
             (command_line, exit_codes(command_line), [*expected; 2])
         });
         let mismatches: Vec<_> = results
-            .filter(|(_, exit_codes, expected)| exit_codes != expected)
+            .filter(|(_, actual, expected)| actual != expected)
             .collect();
         assert!(mismatches.is_empty(), "with {agent_kind:?}: {mismatches:?}");
         // Skip the Serf agent, which sometimes reports an extra ack with an empty sender and so fails

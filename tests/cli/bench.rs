@@ -150,12 +150,7 @@ fn mixed_workload_reports_each_part_and_counts_log_lines() {
             .map(|part| report_count(part, "answered"))
             .collect();
         assert_eq!(response_counts.len(), 5);
-        assert!(
-            response_counts
-                .iter()
-                .all(|response_counts| *response_counts > 0),
-            "{report}"
-        );
+        assert!(response_counts.iter().all(|count| *count > 0), "{report}");
         assert!(response_counts[0] > 2 * response_counts[1], "{report}");
         assert_eq!(
             response_counts.iter().sum::<u64>(),
@@ -191,15 +186,15 @@ fn events_and_queries_are_measured_across_agents() {
         wait_for("both agents know each other", || {
             first.connect().members().expect("members").len() == 2
         });
-        let (first, second) = (rpc_address(first), rpc_address(second));
+        let (first_address, second_address) = (rpc_address(first), rpc_address(second));
         let load_flags = [
-            &format!("-send={second}"),
-            &format!("-listen={first},{second}"),
+            &format!("-send={second_address}"),
+            &format!("-listen={first_address},{second_address}"),
             "-threads=2",
             "-rate=20",
             "-requests=20",
         ];
-        let event_report = run_for_json_report(&first, &load_flags);
+        let event_report = run_for_json_report(&first_address, &load_flags);
         let (delivered_count, lost_count) = (
             report_count(&event_report, "delivered"),
             report_count(&event_report, "lost"),
@@ -214,8 +209,10 @@ fn events_and_queries_are_measured_across_agents() {
         );
 
         let query_arguments = ["-query-timeout=5s", "query"];
-        let query_report =
-            run_for_json_report(&first, &[&load_flags[..], &query_arguments].concat());
+        let query_report = run_for_json_report(
+            &first_address,
+            &[&load_flags[..], &query_arguments].concat(),
+        );
         let (response_count, lost_count) = (
             report_count(&query_report, "answered"),
             report_count(&query_report, "lost"),
@@ -510,13 +507,13 @@ fn runs_can_be_repeated_compared_and_split_into_intervals() {
 
     let dir = tempfile::tempdir().expect("a temporary directory");
     let histogram_path = dir.path().join("times.hgrm");
-    let histogram = format!("-histogram={}", histogram_path.display());
+    let histogram_flag = format!("-histogram={}", histogram_path.display());
     let load_flags = ["-duration=1s", "-interval=100ms", "-rate=500", "-poisson"];
-    let rows = run_for_text_report(
+    let csv = run_for_text_report(
         &address,
-        &[&load_flags[..], &["-format=csv", &histogram]].concat(),
+        &[&load_flags[..], &["-format=csv", &histogram_flag]].concat(),
     );
-    let rows: Vec<&str> = rows.lines().collect();
+    let rows: Vec<&str> = csv.lines().collect();
     assert!(
         rows[0].starts_with("agent,workload,run,") && rows.len() >= 3,
         "{rows:?}"

@@ -52,7 +52,7 @@ fn create_fixture_files() -> tempfile::TempDir {
     write_file("bad_tags", r#"["role"]"#);
     write_file("large_tags", &format!("{{\"a\": \"{}\"}}", "x".repeat(600)));
     write_file("snapshot", "alive: a 10.0.0.1:7946\n");
-    write_file("wrong.json", r#"{"log_levl": "info"}"#);
+    write_file("misspelled.json", r#"{"log_levl": "info"}"#);
     write_file(
         "collectors.json",
         r#"{"statsd_addr": "nosuch.invalid", "statsite_addr": "nosuch.invalid:1"}"#,
@@ -65,7 +65,7 @@ fn create_fixture_files() -> tempfile::TempDir {
     write_file("locked.json", "{}");
     write_file("locked_keys", "[]");
     write_file("locked_snapshot", "");
-    for name in ["folder", "locked_folder", "conf"] {
+    for name in ["subdir", "locked_dir", "conf"] {
         std::fs::create_dir(dir.path().join(name)).unwrap();
     }
     // The agent's own state files may be in its configuration directory, even with a `.json` extension.
@@ -81,8 +81,12 @@ fn create_fixture_files() -> tempfile::TempDir {
     write_file("own/tags.json", r#"{"dc": "east"}"#);
     std::os::unix::fs::symlink(".", dir.path().join("here")).unwrap();
     // A hard-linked file must be written in place, so a read-only one cannot be updated by renaming.
-    write_file("locked_twin", "");
-    std::fs::hard_link(dir.path().join("locked_twin"), dir.path().join("twin")).unwrap();
+    write_file("locked_hard_link", "");
+    std::fs::hard_link(
+        dir.path().join("locked_hard_link"),
+        dir.path().join("hard_link"),
+    )
+    .unwrap();
     write_file(
         "conf/secrets.json",
         r#"{"encrypt_key": "AAECAwQFBgcICQoLDA0ODw=="}"#,
@@ -95,8 +99,8 @@ fn create_fixture_files() -> tempfile::TempDir {
         ("locked.json", 0),
         ("locked_keys", 0),
         ("locked_snapshot", 0),
-        ("locked_twin", 0o444),
-        ("locked_folder", 0o555),
+        ("locked_hard_link", 0o444),
+        ("locked_dir", 0o555),
     ] {
         let mode = std::os::unix::fs::PermissionsExt::from_mode(mode);
         std::fs::set_permissions(dir.path().join(name), mode).unwrap();
@@ -140,7 +144,7 @@ const STARTUP_CASES: &[(&[&str], &str, &str)] = &[
     // Files.
     (
         &[],
-        "-bind=127.0.0.1 -config-file=DIR/wrong.json",
+        "-bind=127.0.0.1 -config-file=DIR/misspelled.json",
         "did you mean \"log_level\"",
     ),
     (
@@ -163,7 +167,7 @@ const STARTUP_CASES: &[(&[&str], &str, &str)] = &[
         "-bind=127.0.0.1 -snapshot=/proc/snapshot",
         "snapshot_path /proc/snapshot",
     ),
-    (&[], "-bind=127.0.0.1 -snapshot=DIR/folder", "a directory"),
+    (&[], "-bind=127.0.0.1 -snapshot=DIR/subdir", "a directory"),
     (
         &[],
         "-bind=127.0.0.1 -keyring-file=DIR/missing",
@@ -184,7 +188,7 @@ const STARTUP_CASES: &[(&[&str], &str, &str)] = &[
         "-bind=127.0.0.1 -tags-file=DIR/large_tags",
         "limit of 512 bytes",
     ),
-    (&[], "-bind=127.0.0.1 -tags-file=DIR/folder", "tags_file"),
+    (&[], "-bind=127.0.0.1 -tags-file=DIR/subdir", "tags_file"),
     (
         &[],
         "-bind=127.0.0.1 -rpc-addr-file=/nonexistent/file",
@@ -275,17 +279,17 @@ const STARTUP_CASES: &[(&[&str], &str, &str)] = &[
     ),
     (
         NO_DAC_OVERRIDE,
-        "-bind=127.0.0.1 -rpc-addr-file=DIR/locked_folder/address",
+        "-bind=127.0.0.1 -rpc-addr-file=DIR/locked_dir/address",
         "cannot write the RPC address",
     ),
     (
         NO_DAC_OVERRIDE,
-        "-bind=127.0.0.1 -rpc-addr-file=DIR/locked_twin",
+        "-bind=127.0.0.1 -rpc-addr-file=DIR/locked_hard_link",
         "cannot write the RPC address",
     ),
     (
         NO_DAC_OVERRIDE,
-        "-bind=127.0.0.1 -rpc-addr=unix:DIR/locked_folder/rpc",
+        "-bind=127.0.0.1 -rpc-addr=unix:DIR/locked_dir/rpc",
         "cannot listen on unix:",
     ),
     (
@@ -295,7 +299,7 @@ const STARTUP_CASES: &[(&[&str], &str, &str)] = &[
     ),
     (
         NO_DAC_OVERRIDE,
-        "-bind=127.0.0.1 -snapshot=DIR/locked_folder/snapshot",
+        "-bind=127.0.0.1 -snapshot=DIR/locked_dir/snapshot",
         "",
     ),
     // Joins.
@@ -447,8 +451,8 @@ fn check_agrees_with_startup() {
     let namespace = Namespace::new();
     namespace.add_interface("v0");
     namespace.ip("address add 10.5.5.5/24 dev v0");
-    let snapshot_in_use = tempfile::NamedTempFile::new().unwrap();
-    let snapshot_in_use = snapshot_in_use.path().to_str().unwrap();
+    let snapshot_file = tempfile::NamedTempFile::new().unwrap();
+    let snapshot_in_use = snapshot_file.path().to_str().unwrap();
     let flags = [
         "-node=other",
         "-bind=127.0.0.1:8000",
@@ -652,7 +656,7 @@ fn check_lists_all_errors_and_marks_host_dependent_ones() {
             "-retry-interval=5",
             "-tag=role",
             "-rpc-addr=10.9.9.8",
-            &format!("-config-file={}", path("wrong.json")),
+            &format!("-config-file={}", path("misspelled.json")),
             "-metrics-addr=10.9.9.7",
             "-rpc-addr-file=/nonexistent/file",
             "-snapshot=/nonexistent/snapshot",
@@ -737,7 +741,7 @@ fn check_rejects_unusable_options_that_startup_tolerates() {
             "missing: no such file or directory",
         ),
         ("-event-handler=DIR/keys", "keys: permission denied"),
-        ("-event-handler=DIR/folder", "folder: is a directory"),
+        ("-event-handler=DIR/subdir", "subdir: is a directory"),
         (
             "-event-handler=no-such-command",
             "cannot run no-such-command: command not found",

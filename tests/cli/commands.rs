@@ -116,11 +116,11 @@ fn has_reply_without_sender(output: &Output) -> bool {
 /// Runs a command line with both CLIs concurrently, and returns the outputs, Serf's first. The Serf agent loses some
 /// query responses, so a query to it is retried if the outputs differ.
 fn run_both_clis(agent: &Agent, command_line: &[&str]) -> [Output; 2] {
-    let run = |cli| run(cli, agent.rpc_port, command_line);
+    let run_cli = |cli| run(cli, agent.rpc_port, command_line);
     let run_once = || {
         std::thread::scope(|scope| {
-            let runs = AgentKind::BOTH.map(|cli| scope.spawn(move || run(cli)));
-            runs.map(|run| run.join().unwrap())
+            let threads = AgentKind::BOTH.map(|cli| scope.spawn(move || run_cli(cli)));
+            threads.map(|thread| thread.join().unwrap())
         })
     };
     let mut outputs = run_once();
@@ -176,11 +176,11 @@ fn valid_command_output_matches_serf() {
         let (serfling_text, _) =
             stdout_and_code(&run(AgentKind::Serfling, agent.rpc_port, &["info"]));
         let field_names = |text: &str| {
-            let field_names = text
+            let names = text
                 .lines()
                 .map(|line| line.split(" = ").next().unwrap_or_default().to_owned());
-            field_names
-                .filter(|key| !key.contains("127.0.0.1"))
+            names
+                .filter(|name| !name.contains("127.0.0.1"))
                 .collect::<Vec<_>>()
         };
         assert_eq!(field_names(&serfling_text), field_names(&serf_text));
@@ -276,7 +276,7 @@ fn invalid_command_exit_code_and_error_match_serf() {
         {
             assert!(
                 stderr.contains(first_line),
-                "{line:?}: {stderr:?} has {first_line:?}"
+                "{line:?}: {stderr:?} must contain {first_line:?}"
             );
         }
     }
@@ -357,11 +357,16 @@ fn wait_for_three_members(agent: &Agent) {
 #[ignore = "needs serf"]
 fn missing_query_response_is_explained() {
     let oversized_handler = "-event-handler=query:big=head -c 3000 /dev/zero | tr '\\0' x";
-    let bad = "-event-handler=query:bad=exit 3";
+    let failing_handler = "-event-handler=query:bad=exit 3";
     let seed = Agent::start(AgentKind::Serfling, &["-event-handler=query=echo hi"]);
-    let peer = Agent::join_with(AgentKind::Serfling, &seed, "n2", &[oversized_handler, bad]);
-    let serf = Agent::join_with(AgentKind::GoSerf, &seed, "n3", &[oversized_handler]);
-    for (origin, reports_reasons) in [(&seed, true), (&peer, true), (&serf, false)] {
+    let peer = Agent::join_with(
+        AgentKind::Serfling,
+        &seed,
+        "n2",
+        &[oversized_handler, failing_handler],
+    );
+    let serf_peer = Agent::join_with(AgentKind::GoSerf, &seed, "n3", &[oversized_handler]);
+    for (origin, reports_reasons) in [(&seed, true), (&peer, true), (&serf_peer, false)] {
         wait_for_three_members(origin);
         // Run the queries concurrently, because each stays open until its timeout. The Serf agent gets them one at a time,
         // because it has been seen to drop all responses to one of several concurrent queries.
@@ -375,22 +380,22 @@ fn missing_query_response_is_explained() {
                     run(kind, origin.rpc_port, &query_command(name))
                 })
             };
-            let outputs = [
+            let query_threads = [
                 (AgentKind::Serfling, "big"),
                 (AgentKind::Serfling, "bad"),
                 (AgentKind::GoSerf, "big"),
             ]
             .map(spawn_query);
-            let query_lock = serialize_queries();
+            let guard = serialize_queries();
             let mut terminal = Terminal::spawn(&query_command("big"), origin.rpc_port);
             terminal.wait_for_exit();
-            drop(query_lock);
-            let outputs = outputs.map(|output| output.join().unwrap());
+            drop(guard);
+            let outputs = query_threads.map(|thread| thread.join().unwrap());
             (outputs, terminal.raw_output_text())
         });
-        let [output, bad, serf] = outputs;
-        let (stdout, exit_code) = stdout_and_code(&output);
-        let stderr = String::from_utf8_lossy(&output.stderr).into_owned();
+        let [oversized_output, failed_output, serf_cli_output] = outputs;
+        let (stdout, exit_code) = stdout_and_code(&oversized_output);
+        let stderr = String::from_utf8_lossy(&oversized_output.stderr).into_owned();
         assert_eq!(exit_code, Some(0));
         // At the deadline, Serf may report acks with an empty sender.
         let expected_totals = "Total Acks: 3\nTotal Responses: 1\n";
@@ -416,17 +421,17 @@ fn missing_query_response_is_explained() {
         assert!(summary.contains(unresponsive_nodes), "{summary}");
         let expected_reason = "No response from 'n2': exit status 3\n";
         assert_eq!(
-            String::from_utf8_lossy(&bad.stderr).contains(expected_reason),
+            String::from_utf8_lossy(&failed_output.stderr).contains(expected_reason),
             reports_reasons
         );
         // Serf's CLI receives no extensions from any agent.
-        let (stdout, _) = stdout_and_code(&serf);
+        let (stdout, _) = stdout_and_code(&serf_cli_output);
         assert!(
             !reports_reasons || stdout.contains(expected_totals),
             "{stdout}"
         );
         assert!(stdout.contains("Response from 'n1': hi"), "{stdout}");
-        assert!(serf.stderr.is_empty(), "{serf:?}");
+        assert!(serf_cli_output.stderr.is_empty(), "{serf_cli_output:?}");
     }
 }
 
@@ -566,7 +571,7 @@ fn stop_agent(mut agent: Agent, observer: &Agent) {
     wait_for_status(observer, "-status=left");
 }
 
-/// Waits until the agent has a member that matches the `status` flag.
+/// Waits until the agent has a member that matches `status_flag`.
 fn wait_for_status(agent: &Agent, status_flag: &str) {
     let command_line = ["members", status_flag, "-wait=1", "-timeout=60s"];
     assert!(
@@ -653,7 +658,7 @@ fn leave_works_with_every_cli_and_agent() {
                 }
                 // The Serf agent may close the connection before sending its response (hashicorp/serf issue 400), and Serf's CLI
                 // may notice the close first if it receives both late.
-                println!("the answer of {agent_kind:?} to {cli:?} was lost: once more");
+                println!("the response from {agent_kind:?} to {cli:?} was lost; retrying");
                 result = run_leave(cli, agent_kind);
             }
             let expected = ("Graceful leave complete\n".to_owned(), Some(0));
@@ -693,9 +698,9 @@ fn monitor_shows_log_and_events_until_interrupted() {
                 .stdout(std::fs::File::create(&output_path).unwrap())
                 .spawn()
                 .unwrap();
-            let printed = || std::fs::read_to_string(&output_path).unwrap();
+            let read_output = || std::fs::read_to_string(&output_path).unwrap();
             wait_for("the log is replayed", || {
-                printed().contains("[INFO] agent: Serf agent starting")
+                read_output().contains("[INFO] agent: Serf agent starting")
             });
             run(
                 cli,
@@ -710,9 +715,11 @@ fn monitor_shows_log_and_events_until_interrupted() {
                 "user-event: deploy",
             ];
             wait_for("the event is shown", || {
-                expected_parts.iter().all(|part| printed().contains(part))
+                expected_parts
+                    .iter()
+                    .all(|part| read_output().contains(part))
             });
-            let printed = printed();
+            let printed = read_output();
             assert!(printed.contains("[DEBUG] agent: Requesting user event send: deploy"));
             let pid = rustix::process::Pid::from_raw(monitor.id() as i32).unwrap();
             rustix::process::kill_process(pid, rustix::process::Signal::INT).unwrap();

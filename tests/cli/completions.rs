@@ -164,10 +164,10 @@ fn zsh_completes_commands_flags_values_and_members() {
 fn man_pages_cover_all_flags_and_options() {
     let dir = install_completions();
     let path = |name: &str| dir.path().join("share/man/man1").join(name);
-    let page = |name: &str| std::fs::read_to_string(path(name)).unwrap();
+    let read_page = |name: &str| std::fs::read_to_string(path(name)).unwrap();
     for command in serfling::cli::commands() {
         let name = format!("serfling-{}.1", command.name);
-        let page = page(&name);
+        let page = read_page(&name);
         for flag in command.all_flags() {
             let syntax = flag.syntax().replace('-', "\\-");
             assert!(page.contains(&format!(".B {syntax}\n")), "{name}: {syntax}");
@@ -175,7 +175,7 @@ fn man_pages_cover_all_flags_and_options() {
         let examples_heading = ".SH EXAMPLES\n.TP\n.B serfling ";
         assert!(page.contains(examples_heading) && !page.contains("{program}"));
     }
-    let agent_page = page("serfling-agent.1");
+    let agent_page = read_page("serfling-agent.1");
     for section in ["SIGNALS", "EXIT STATUS", "ENVIRONMENT", "FILES", "EXAMPLES"] {
         let heading = format!("\n.SH {section}\n.TP\n.B ");
         assert!(agent_page.contains(&heading), "{section}");
@@ -185,9 +185,9 @@ fn man_pages_cover_all_flags_and_options() {
         let heading = format!("\n.TP\n.B {}\n", option.path);
         assert!(agent_page.contains(&heading), "{}", option.path);
     }
-    let groff = prerequisites::find_binary("groff");
+    let groff_path = prerequisites::find_binary("groff");
     for entry in std::fs::read_dir(path("")).unwrap() {
-        let mut groff = Command::new(&groff);
+        let mut groff = Command::new(&groff_path);
         // Enable all warnings and discard the formatted page.
         groff.args(["-man", "-ww", "-Tutf8", "-z"]);
         let output = groff.arg(entry.unwrap().path()).output().unwrap();

@@ -240,7 +240,7 @@ fn assert_no_control_chars(command_line: &[&str], text: &[u8]) {
     let text = std::str::from_utf8(text).expect("UTF-8");
     let control_char = text
         .chars()
-        .find(|char| char.is_control() && !matches!(char, '\n' | '\t') || *char == '\u{202e}');
+        .find(|c| c.is_control() && !matches!(c, '\n' | '\t') || *c == '\u{202e}');
     assert_eq!(control_char, None, "{command_line:?}: {text:?}");
 }
 

@@ -102,7 +102,7 @@ fn json_watch_prints_one_list_per_line() {
     for kind in AgentKind::BOTH {
         let agent = Agent::start(kind, &[]);
         let watch = WatchProcess::start(&agent, &["-format=json", "-name=n[01]"]);
-        let names = || -> Vec<Vec<String>> {
+        let name_lists = || -> Vec<Vec<String>> {
             let stdout = watch.read_output("out");
             let complete_lines = stdout
                 .split_inclusive('\n')
@@ -111,13 +111,13 @@ fn json_watch_prints_one_list_per_line() {
                 .map(|line| {
                     let list: serde_json::Value = serde_json::from_str(line).unwrap();
                     let members = list["members"].as_array().unwrap().clone();
-                    let name =
+                    let member_name =
                         |member: &serde_json::Value| member["name"].as_str().unwrap().to_owned();
-                    members.iter().map(name).collect()
+                    members.iter().map(member_name).collect()
                 })
                 .collect()
         };
-        wait_for("the first list", || names() == [["n1"]]);
+        wait_for("the first list", || name_lists() == [["n1"]]);
         // A second, unfiltered watch shows when the agent has reported a member that the first watch must ignore.
         let unfiltered_watch = WatchProcess::start(&agent, &[]);
         let _filtered_out_peer = Agent::join(AgentKind::Serfling, &agent, "other");
@@ -126,10 +126,12 @@ fn json_watch_prints_one_list_per_line() {
         });
         let _matching_peer = Agent::join(AgentKind::Serfling, &agent, "n0");
         wait_for("a list with two members", || {
-            names().last().is_some_and(|names| names == &["n0", "n1"])
+            name_lists()
+                .last()
+                .is_some_and(|names| names == &["n0", "n1"])
         });
         assert_eq!(
-            names().len(),
+            name_lists().len(),
             2,
             "a filtered-out member must not cause output"
         );

@@ -120,7 +120,7 @@ fn six_nodes_show_one_outcome_each() {
 
     let arguments = ["-timeout=8s", "deploy", "v2"];
     let json_arguments = [&["-format=json"][..], &arguments].concat();
-    let (stdout, status) = run_query_with_outcomes(&sender, &arguments);
+    let (stdout, exit_code) = run_query_with_outcomes(&sender, &arguments);
     let expected_lines = [
         "Total: 6 nodes, 1 ok, 1 failed, 1 no-handler, 1 timed-out, 1 unreachable, 1 down",
         "n1  ok           deployed v2",
@@ -131,11 +131,11 @@ fn six_nodes_show_one_outcome_each() {
         "n6  down         the member failed",
     ];
     assert_eq!(
-        (sorted_lines(&stdout), status),
+        (sorted_lines(&stdout), exit_code),
         (expected_lines.to_vec(), Some(2))
     );
 
-    let (stdout, status) = run_query_with_outcomes(&sender, &json_arguments);
+    let (stdout, exit_code) = run_query_with_outcomes(&sender, &json_arguments);
     let row = |node, status, code: Option<u8>, reason, output| json!({"Node": node, "Status": status, "ExitCode": code, "Reason": reason, "Output": output, "Truncated": false});
     let timed_out_reason = "acknowledged, but no result before the timeout";
     let expected_rows = json!([
@@ -147,7 +147,7 @@ fn six_nodes_show_one_outcome_each() {
         row("n6", "down", None, "the member failed", ""),
     ]);
     let json: Value = serde_json::from_str(&stdout).unwrap();
-    assert_eq!((&json["Outcomes"], status), (&expected_rows, Some(2)));
+    assert_eq!((&json["Outcomes"], exit_code), (&expected_rows, Some(2)));
     assert_eq!(json["Responses"], json!({"n1": "deployed v2\n"}));
 
     // On a terminal, rows and progress appear while the query is still running.

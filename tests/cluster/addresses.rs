@@ -1,5 +1,5 @@
-//! Compares serfling's listen and advertise addresses with Serf's, in separate network namespaces. Requires util-linux,
-//! iproute2, and either root or unprivileged user namespaces.
+//! Compares serfling's listen and advertise addresses with Serf's, in separate network namespaces. Requires
+//! util-linux, iproute2, and either root or unprivileged user namespaces.
 
 use std::path::PathBuf;
 
@@ -247,9 +247,9 @@ fn explicit_address_is_advertised_even_if_not_private() {
         assert_eq!(advertised, [expected; 2], "{flags:?}");
     }
     // Serf advertises `::` here, which no node can reach.
-    for flags in ["-bind=:7946", "-bind=[::]:7946"] {
+    for bind_flag in ["-bind=:7946", "-bind=[::]:7946"] {
         assert_eq!(
-            advertised_address(AgentKind::Serfling, &namespace, &[flags]),
+            advertised_address(AgentKind::Serfling, &namespace, &[bind_flag]),
             "10.5.5.5"
         );
     }
@@ -280,7 +280,7 @@ fn link_local_address_is_advertised_as_last_resort() {
 fn assert_agents_communicate(
     kinds: [AgentKind; 2],
     ip_commands: [&[&str]; 2],
-    join: &str,
+    seed_addr: &str,
     expected_addrs: [&str; 2],
 ) {
     let first = Namespace::new();
@@ -306,11 +306,11 @@ fn assert_agents_communicate(
         &["-node=one", &handler_flag(&events_file_one)],
     );
     assert!(agent_one.wait_until_serving(), "{}", agent_one.log());
-    let join = format!("-join={join}");
+    let join_flag = format!("-join={seed_addr}");
     let mut agent_two = NamespacedAgent::start(
         &namespaces[1],
         kinds[1],
-        &["-node=two", &join, &handler_flag(&events_file_two)],
+        &["-node=two", &join_flag, &handler_flag(&events_file_two)],
     );
     assert!(agent_two.wait_until_serving(), "{}", agent_two.log());
     for agent in [&agent_one, &agent_two] {
@@ -323,7 +323,7 @@ fn assert_agents_communicate(
         (&namespaces[1], &events_file_one, "from-two"),
     ] {
         namespace.run(&[AgentKind::Serfling.binary(), "event", "hello", payload]);
-        wait_for("the event", || {
+        wait_for("the handler receives the event", || {
             std::fs::read_to_string(events_file).is_ok_and(|text| text.contains(payload))
         });
     }

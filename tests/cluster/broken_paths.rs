@@ -86,8 +86,8 @@ impl TestNetwork {
     /// reassembles fragments.
     fn drop_packets(&self, rule: &str) {
         let create_chain = "add table inet cut; add chain inet cut in { type filter hook prerouting priority -450; }";
-        let rule = format!("{create_chain}; add rule inet cut in {rule} counter drop");
-        self.namespace.run(&["nft", &rule]);
+        let script = format!("{create_chain}; add rule inet cut in {rule} counter drop");
+        self.namespace.run(&["nft", &script]);
     }
 }
 
@@ -149,14 +149,14 @@ fn packets_are_not_fragmented_in_tunnel() {
     let dir = tempfile::tempdir().unwrap();
     let config_file = dir.path().join("config.json");
     std::fs::write(&config_file, config).unwrap();
-    let config = format!("-config-file={}", config_file.display());
+    let config_flag = format!("-config-file={}", config_file.display());
     let mut net = TestNetwork::new("fd00::");
     // Use WireGuard's default MTU, and drop all IPv6 fragments.
     net.namespace.ip("link set lo mtu 1420");
     net.drop_packets("exthdr frag exists");
     let handler_flag = "-event-handler=query:long=head -c 5000 /dev/zero | tr '\\0' x";
     for _ in 0..4 {
-        net.start_agent(Serfling, &[&config, handler_flag, ENCRYPT_FLAG]);
+        net.start_agent(Serfling, &[&config_flag, handler_flag, ENCRYPT_FLAG]);
     }
     net.wait_for_convergence();
     // Pipelined events are batched, which fills packets to their maximum size.

@@ -73,14 +73,15 @@ impl Node {
         Self::start(kind, name, &all_args)
     }
 
-    /// Subscribes to events. Serf activates a stream only after responding, but before it reads the next request, so a second
-    /// request acts as a barrier.
+    /// Subscribes to events. Serf responds before it activates the stream, so an event sent right after the response
+    /// could be missed. Serf does activate the stream before it reads the next request, so a second request acts as
+    /// a barrier.
     pub(crate) fn subscribe(&mut self, filter: &str) -> Subscription<StreamEvent> {
         let subscription = self
             .client
             .stream(filter)
             .expect("failed to subscribe to events");
-        self.client.members().expect("members");
+        self.client.members().expect("failed to list members");
         subscription
     }
 
@@ -168,8 +169,8 @@ pub(crate) fn wait_until(
 
 /// Waits until the other nodes have joined the first node, and their join intents have reached it.
 ///
-/// Call this before a force-leave or prune. A join intent that is still in flight is concurrent with the leave intent, and can
-/// undo it.
+/// Call this before a force-leave or prune. A join intent that is still in flight is concurrent with the leave
+/// intent, and can undo it.
 pub(crate) fn wait_for_join_intents(nodes: &mut [Node]) {
     wait_until("the join intents have spread", nodes, |nodes| {
         let (first, joiners) = nodes.split_first_mut().expect("a node");

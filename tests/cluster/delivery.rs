@@ -78,7 +78,7 @@ fn serf_agent_gets_new_events_in_order_and_ignores_the_extensions() {
         assert_eq!(nodes[joiner].join(&[address]), (1, None));
     }
     send_events(&mut nodes[2], 60..61);
-    wait_until("all have the last event", &mut nodes, |nodes| {
+    wait_until("every node has the last event", &mut nodes, |nodes| {
         nodes
             .iter()
             .all(|node| logged_event_numbers(node).contains(&60))
@@ -129,9 +129,11 @@ fn restarted_agent_catches_up_and_reports_evicted_events() {
         send_events(&mut nodes[0], 10..710);
         // Wait until the receiver is marked as failed. Otherwise, queued broadcasts would reach it after the
         // restart.
-        wait_until("the gossip has ended", &mut nodes[..1], |nodes| {
-            nodes[0].fetch_stat("serf", "failed") == 1
-        });
+        wait_until(
+            "the receiver is marked as failed",
+            &mut nodes[..1],
+            |nodes| nodes[0].fetch_stat("serf", "failed") == 1,
+        );
 
         // Suspend the sender until the receiver's stream is open, so that the stream sees the whole catch-up.
         nodes[0].agent.signal(Signal::STOP);
@@ -173,9 +175,9 @@ fn shutdown_runs_the_handlers_of_queued_and_coalesced_events() {
     send_events(&mut node, 0..2);
     node.client.user_event("coalesced", b"", true).unwrap();
     terminate(&mut node);
-    let handler_output = std::fs::read_to_string(handler_output).unwrap_or_default();
+    let handled_events = std::fs::read_to_string(handler_output).unwrap_or_default();
     assert_eq!(
-        handler_output,
+        handled_events,
         "e0\ne1\ncoalesced\n",
         "{}",
         node.agent.log()
@@ -192,7 +194,8 @@ fn shutdown_logs_count_of_unhandled_events() {
     assert!(log.contains("Lost 4 events"), "{log}");
 }
 
-/// A handler that appends the event's name to the file `name`, and then waits until the file `gate` exists.
+/// Returns the flag for a handler that appends the event's name and payload to the file `name` in `dir`, and then
+/// waits until the file `gate` exists.
 fn gated_handler(dir: &Path, name: &str) -> String {
     let dir = dir.display();
     format!(
@@ -206,13 +209,18 @@ fn gated_handler(dir: &Path, name: &str) -> String {
 fn restart_with_a_snapshot_runs_each_queued_handler_once() {
     for signal in [Signal::TERM, Signal::INT] {
         let dir = tempfile::tempdir().unwrap();
-        let read = |name| std::fs::read_to_string(dir.path().join(name)).unwrap_or_default();
+        let read_output = |name| std::fs::read_to_string(dir.path().join(name)).unwrap_or_default();
         let snapshot_flag = format!("-snapshot={}", dir.path().join("snapshot").display());
-        let handlers = ["first", "second"].map(|name| gated_handler(dir.path(), name));
-        let arguments = [&*snapshot_flag, "-rejoin", &handlers[0], &handlers[1]];
+        let handler_flags = ["first", "second"].map(|name| gated_handler(dir.path(), name));
+        let arguments = [
+            &*snapshot_flag,
+            "-rejoin",
+            &handler_flags[0],
+            &handler_flags[1],
+        ];
         let ports = (free_port(), free_port());
-        let start = || Node::start_on_ports(Serfling, "receiver", ports, &arguments);
-        let mut nodes = vec![start()];
+        let start_receiver = || Node::start_on_ports(Serfling, "receiver", ports, &arguments);
+        let mut nodes = vec![start_receiver()];
         for (kind, name) in [(Serfling, "serfling"), (GoSerf, "serf")] {
             nodes.push(Node::start_and_join(kind, name, &nodes[0], &[]));
         }
@@ -232,26 +240,29 @@ fn restart_with_a_snapshot_runs_each_queued_handler_once() {
         nodes[0].client.user_event("coalesced", b"", true).unwrap();
         nodes[0].agent.signal(signal);
         nodes[0].agent.wait_for_exit();
-        assert_eq!(read("first"), "e0 v1\n");
+        assert_eq!(read_output("first"), "e0 v1\n");
         assert!(
             !nodes[0].agent.log().contains("Lost"),
             "{}",
             nodes[0].agent.log()
         );
 
-        // No other member is needed. The second restart must find nothing left to run.
+        // The queued handlers run without any other member. The second restart must find nothing left to run.
         nodes.clear();
         std::fs::write(dir.path().join("gate"), "").unwrap();
         expected += "coalesced\n";
         for marker in ["restarted", "restarted-again"] {
-            let mut node = start();
+            let mut node = start_receiver();
             node.client.user_event(marker, b"", false).unwrap();
             expected += &format!("{marker}\n");
             wait_for("the last handler", || {
-                read("second").ends_with(&format!("{marker}\n"))
+                read_output("second").ends_with(&format!("{marker}\n"))
             });
             terminate(&mut node);
-            assert_eq!([read("first"), read("second")], [&*expected; 2]);
+            assert_eq!(
+                [read_output("first"), read_output("second")],
+                [&*expected; 2]
+            );
         }
     }
 }
@@ -260,13 +271,13 @@ fn restart_with_a_snapshot_runs_each_queued_handler_once() {
 #[ignore = "slow"]
 fn leave_that_voids_the_snapshot_reports_the_queued_events_as_lost() {
     let dir = tempfile::tempdir().unwrap();
-    let snapshot_flag = dir.path().join("snapshot");
+    let snapshot_path = dir.path().join("snapshot");
     let handler_flag = gated_handler(dir.path(), "handled");
     let mut node = Node::start(
         Serfling,
         "n1",
         &[
-            &format!("-snapshot={}", snapshot_flag.display()),
+            &format!("-snapshot={}", snapshot_path.display()),
             &handler_flag,
         ],
     );
@@ -279,7 +290,7 @@ fn leave_that_voids_the_snapshot_reports_the_queued_events_as_lost() {
         node.agent.log()
     );
     assert!(
-        !std::fs::read_to_string(snapshot_flag)
+        !std::fs::read_to_string(snapshot_path)
             .unwrap()
             .contains("#unhandled")
     );
@@ -308,23 +319,23 @@ fn shutdown_without_a_leave_sends_all_accepted_events() {
 #[test]
 #[ignore = "needs serf"]
 fn leave_command_warns_of_unconfirmed_events_and_succeeds() {
-    for program in [Serfling, GoSerf] {
+    for cli_kind in [Serfling, GoSerf] {
         let leaver = Node::start(Serfling, "leaver", &[]);
         let peer = Node::start_and_join(Serfling, "peer", &leaver, &[]);
         let mut nodes = vec![leaver, peer];
         wait_for_convergence(&mut nodes, 2);
         terminate(&mut nodes[1]);
         send_events(&mut nodes[0], 0..3);
-        let address = format!("-rpc-addr=127.0.0.1:{}", nodes[0].agent.rpc_port);
-        let output = Command::new(program.binary())
-            .args(["leave", &address])
+        let rpc_addr_flag = format!("-rpc-addr=127.0.0.1:{}", nodes[0].agent.rpc_port);
+        let output = Command::new(cli_kind.binary())
+            .args(["leave", &rpc_addr_flag])
             .output()
             .unwrap();
         assert!(output.status.success(), "{output:?}");
         assert_eq!(output.stdout, b"Graceful leave complete\n");
         let warning = "has confirmed the last 3 user events";
         let stderr = String::from_utf8_lossy(&output.stderr);
-        assert_eq!(stderr.contains(warning), program == Serfling, "{stderr}");
+        assert_eq!(stderr.contains(warning), cli_kind == Serfling, "{stderr}");
         nodes[0].agent.wait_for_exit();
         assert_eq!(nodes[0].agent.log().matches(warning).count(), 1);
     }
@@ -364,7 +375,7 @@ fn embedded_server_returns_the_unconfirmed_events_of_its_leave() {
         server.turn(None).unwrap();
     }
     terminate(&mut peer);
-    let sent = server.with_cluster(|go_serf, now| go_serf.user_event(now, "deploy", b"", false));
+    let sent = server.with_cluster(|serf, now| serf.user_event(now, "deploy", b"", false));
     sent.unwrap();
     server.leave();
     assert_eq!(
@@ -378,7 +389,7 @@ fn embedded_server_returns_the_unconfirmed_events_of_its_leave() {
 #[test]
 #[ignore = "needs serf"]
 fn burst_reaches_a_serf_agent_completely_and_in_order() {
-    const BURST: usize = 50;
+    const BURST_LEN: usize = 50;
     let sender = Node::start(Serfling, "sender", &[]);
     let go_serf = Node::start_and_join(GoSerf, "serf", &sender, &[]);
     let mut nodes = vec![sender, go_serf];
@@ -387,7 +398,7 @@ fn burst_reaches_a_serf_agent_completely_and_in_order() {
         nodes[1].agent.log().contains("Join completed")
     });
     let is_ordered = (0..20).any(|round| {
-        let numbers = round * BURST..(round + 1) * BURST;
+        let numbers = round * BURST_LEN..(round + 1) * BURST_LEN;
         send_events(&mut nodes[0], numbers.clone());
         wait_until("the burst arrives", &mut nodes, |nodes| {
             logged_event_numbers(&nodes[1]).len() == numbers.end

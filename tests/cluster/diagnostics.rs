@@ -14,8 +14,8 @@ use crate::common::cli::{run, stdout_and_code};
 
 use AgentKind::{GoSerf, Serfling};
 
-/// The node fails, is pruned, and restarts from its snapshot, so it sends no join intent. The LAN profile is required because
-/// the local profile retransmits too little to reach every node.
+/// The node fails, is pruned, and restarts from its snapshot, so it sends no join intent. The LAN profile is
+/// required because the local profile retransmits too little to reach every node.
 #[test]
 #[ignore = "needs serf"]
 fn pruned_node_rejoins_promptly_from_snapshot() {
@@ -52,7 +52,7 @@ fn pruned_node_rejoins_promptly_from_snapshot() {
         let serfling_nodes = &mut nodes[..2];
         wait_for_status(serfling_nodes, "back", Some(MemberStatus::Alive));
         let elapsed = start.elapsed();
-        println!("{kind:?} is a member after {elapsed:?}");
+        println!("{kind:?} rejoined after {elapsed:?}");
         assert!(elapsed < Duration::from_secs(10), "{elapsed:?}");
         drop(rejoining_node);
     }
@@ -194,16 +194,16 @@ fn pruned_serf_agent_rejoins_after_immediate_restart() {
 fn mass_failure_is_reported_as_outage() {
     let a = Node::start(Serfling, "a", &[]);
     let kinds = [Serfling, GoSerf, GoSerf, Serfling, GoSerf];
-    let peers = ["b", "c", "d", "e", "f"];
-    let peers = kinds.iter().zip(peers);
-    let peers: Vec<Node> = peers
+    let names = ["b", "c", "d", "e", "f"];
+    let peer_specs = kinds.iter().zip(names);
+    let peers: Vec<Node> = peer_specs
         .map(|(kind, name)| Node::start_and_join(*kind, name, &a, &[]))
         .collect();
     let mut nodes = vec![a];
     nodes.extend(peers);
     wait_for_convergence(&mut nodes, 6);
     drop(nodes.split_off(3));
-    wait_until("half has failed", &mut nodes, |nodes| {
+    wait_until("half of the members have failed", &mut nodes, |nodes| {
         nodes[0].fetch_stat("serf", "failed") == 3
     });
     assert_eq!(nodes[0].fetch_stat("gossip", "outage"), 1);
@@ -303,12 +303,16 @@ fn rejected_gossip_is_counted_by_source_and_reason() {
     assert_eq!(joined_count, 0);
     let socket = std::net::UdpSocket::bind("127.0.0.1:0").unwrap();
     let mut nodes = [member];
-    wait_until("both are counted", &mut nodes, |nodes| {
-        socket.send_to(b"plain", nodes[0].gossip_addr()).unwrap();
-        let stats = nodes[0].client.stats().unwrap();
-        let rejections = &stats["refused"];
-        rejections.contains_key("127.0.0.1 packet decrypt")
-            && rejections.contains_key("127.0.0.1 stream decrypt")
-    });
+    wait_until(
+        "the packet and the stream are both counted",
+        &mut nodes,
+        |nodes| {
+            socket.send_to(b"plain", nodes[0].gossip_addr()).unwrap();
+            let stats = nodes[0].client.stats().unwrap();
+            let rejections = &stats["refused"];
+            rejections.contains_key("127.0.0.1 packet decrypt")
+                && rejections.contains_key("127.0.0.1 stream decrypt")
+        },
+    );
     assert_eq!(nodes[0].fetch_stat("gossip", "stream_decrypt_errors"), 1);
 }

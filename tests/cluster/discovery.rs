@@ -1,5 +1,5 @@
-//! mDNS discovery between Serf and serfling agents, on the loopback interface and across network namespaces. The namespace tests
-//! require util-linux, iproute2, and either root or unprivileged user namespaces.
+//! mDNS discovery between Serf and serfling agents, on the loopback interface and across network namespaces. The
+//! namespace tests require util-linux, iproute2, and either root or unprivileged user namespaces.
 
 use std::collections::BTreeSet;
 use std::net::{Ipv4Addr, SocketAddr, TcpListener};
@@ -12,6 +12,9 @@ use crate::common::wait_for;
 use simple_dns::rdata::{PTR, RData, SRV};
 use simple_dns::{CLASS, Name, Packet, QCLASS, QTYPE, Question, ResourceRecord};
 use socket2::{Domain, Socket, Type};
+
+/// The IPv4 multicast group and port of mDNS (RFC 6762).
+const MDNS_GROUP_ADDR: &str = "224.0.0.251:5353";
 
 #[test]
 #[ignore = "needs namespaces, serf"]
@@ -67,12 +70,12 @@ fn only_the_chosen_interface_is_used() {
     let serfling = pair.start_agent(1, AgentKind::Serfling, &[]);
     // Start a third agent next to the loopback-only agent, as a control. By the time the third is discovered, the
     // loopback-only agent would have been too.
-    let third = [
+    let third_flags = [
         "-node=third",
         "-bind=10.77.0.1:7950",
         "-rpc-addr=127.0.0.1:7374",
     ];
-    let third = pair.start_agent(0, AgentKind::Serfling, &third);
+    let third = pair.start_agent(0, AgentKind::Serfling, &third_flags);
     serfling.wait_for_member_count(2);
     drop(third);
     loopback_only.wait_for_member_count(1);
@@ -97,12 +100,12 @@ fn query_mdns(cluster_name: &str, name: &str, qtype: QTYPE) -> BTreeSet<String> 
         false,
     );
     query.questions.push(question);
-    let question = query.build_bytes_vec().unwrap();
+    let query_bytes = query.build_bytes_vec().unwrap();
     let (mut buffer, mut len) = ([0; 9000], 0);
     // Retry, because Serf accepts RPC clients shortly before it starts its mDNS listener, and agents of other tests
     // may also respond.
     wait_for("an mDNS response", || {
-        socket.send_to(&question, "224.0.0.251:5353").unwrap();
+        socket.send_to(&query_bytes, MDNS_GROUP_ADDR).unwrap();
         len = socket.recv(&mut buffer).unwrap_or_default();
         let mut windows = buffer[..len].windows(cluster_name.len());
         windows.any(|window| window == cluster_name.as_bytes())
@@ -137,12 +140,12 @@ fn loopback_mdns_records_match_serf_and_nodes_join() {
     // Use a cluster name that is unique to this test.
     let cluster_name = format!("test{}", std::process::id());
     let service = format!("_serf_{cluster_name}._tcp.local");
-    let node = format!("n1.{service}");
+    let instance = format!("n1.{service}");
     let ptr_type = QTYPE::TYPE(simple_dns::TYPE::PTR);
     let questions = [
         (&*service, ptr_type),
         ("_services._dns-sd._udp.local", ptr_type),
-        (&*node, QTYPE::ANY),
+        (&*instance, QTYPE::ANY),
     ];
     let discover_flag = format!("-discover={cluster_name}");
     let records = AgentKind::BOTH.map(|kind| {
@@ -151,16 +154,18 @@ fn loopback_mdns_records_match_serf_and_nodes_join() {
         drop(agent);
         records
     });
+    // Serf responds to the service question with four records: PTR, SRV, A and TXT.
     assert_eq!(records[0][0].len(), 4, "{records:?}");
     assert_eq!(records[1], records[0]);
 
-    let start_agent = |node: &str, discover_flag: &str| {
+    let start_agent = |node_flag: &str, discover_flag: &str| {
         Agent::start(
             AgentKind::Serfling,
-            &[node, discover_flag, "-mdns-iface=lo"],
+            &[node_flag, discover_flag, "-mdns-iface=lo"],
         )
     };
-    let [first, second] = ["-node=n1", "-node=n2"].map(|node| start_agent(node, &discover_flag));
+    let [first, second] =
+        ["-node=n1", "-node=n2"].map(|node_flag| start_agent(node_flag, &discover_flag));
     // This agent discovers a different cluster name, and must stay alone.
     let foreign_agent = start_agent("-node=n3", &format!("{discover_flag}x"));
     for agent in [&first, &second] {
@@ -196,7 +201,7 @@ fn spawn_mdns_advertiser(service: &str, ports: &[u16]) {
     socket.set_multicast_if_v4(&Ipv4Addr::LOCALHOST).unwrap();
     let socket = std::net::UdpSocket::from(socket);
     std::thread::spawn(move || {
-        while socket.send_to(&reply, "224.0.0.251:5353").is_ok() {
+        while socket.send_to(&reply, MDNS_GROUP_ADDR).is_ok() {
             std::thread::sleep(Duration::from_millis(20));
         }
     });

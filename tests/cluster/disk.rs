@@ -67,8 +67,8 @@ impl FaultyDisk {
     pub(crate) fn file_names(&self) -> Vec<String> {
         let entries = fs::read_dir(self.data_dir()).into_iter().flatten();
         let entry_name = |entry: std::io::Result<fs::DirEntry>| {
-            let entry_name = entry.unwrap().file_name();
-            entry_name.into_string().unwrap()
+            let file_name = entry.unwrap().file_name();
+            file_name.into_string().unwrap()
         };
         let mut names: Vec<String> = entries.map(entry_name).collect();
         names.sort();
@@ -125,7 +125,8 @@ impl FaultyDisk {
 impl Drop for FaultyDisk {
     fn drop(&mut self) {
         if matches!(self.fault, DiskFault::Full | DiskFault::ReadOnly) {
-            // The directory cannot be removed while mounted. If unmounting fails, the mounts disappear with the process.
+            // The directory cannot be removed while mounted. If unmounting fails, the mounts disappear with the
+            // process.
             let _ = std::process::Command::new("umount")
                 .args(["--recursive", "--lazy"])
                 .arg(self.root.path())

@@ -47,15 +47,18 @@ fn wrong_or_missing_key_is_rejected_in_both_directions() {
         let mut encrypted_node = Node::start(member_kind, "encrypted", &[&right_key_flag]);
         let mut plaintext_node = Node::start(member_kind, "plain", &[]);
         for args in [&[&*wrong_key_flag][..], &[]] {
-            let mut outsider = Node::start(outsider_kind, "stranger", args);
+            let mut outsider = Node::start(outsider_kind, "outsider", args);
             let (joined_count, error) = outsider.join(&[encrypted_node.gossip_addr()]);
-            println!("{outsider_kind:?}, {} keys: {error:?}", args.len());
+            println!(
+                "{outsider_kind:?} with {} encryption keys: {error:?}",
+                args.len()
+            );
             assert!(
                 joined_count == 0 && error.is_some(),
                 "{outsider_kind:?} {args:?}"
             );
             assert_eq!(outsider.status_of("encrypted"), None);
-            assert_eq!(encrypted_node.status_of("stranger"), None);
+            assert_eq!(encrypted_node.status_of("outsider"), None);
         }
         // An agent whose initial join fails reports the cause exactly once, and suggests a fix.
         let join_flag = format!("-join={}", encrypted_node.gossip_addr());
@@ -79,11 +82,11 @@ fn wrong_or_missing_key_is_rejected_in_both_directions() {
             stdout.contains("need the same encryption key (-encrypt"),
             "{stdout}"
         );
-        let mut outsider = Node::start(outsider_kind, "stranger", &[&right_key_flag]);
+        let mut outsider = Node::start(outsider_kind, "outsider", &[&right_key_flag]);
         let (joined_count, error) = outsider.join(&[plaintext_node.gossip_addr()]);
-        println!("{outsider_kind:?}, into a cluster without keys: {error:?}");
+        println!("{outsider_kind:?} joining an unencrypted cluster: {error:?}");
         assert_eq!(
-            (joined_count, plaintext_node.status_of("stranger")),
+            (joined_count, plaintext_node.status_of("outsider")),
             (0, None)
         );
     }
@@ -176,13 +179,13 @@ fn gossip_label_separates_clusters() {
     let mut nodes = [blue, blue_peer];
     wait_for_convergence(&mut nodes, 2);
     for kind in AgentKind::BOTH {
-        let mut outsider = Node::start(kind, "stranger", &[]);
+        let mut outsider = Node::start(kind, "outsider", &[]);
         let (joined_count, error) = outsider.join(&[nodes[0].gossip_addr()]);
         println!("{kind:?}: {error:?}");
-        assert_eq!((joined_count, nodes[0].status_of("stranger")), (0, None));
+        assert_eq!((joined_count, nodes[0].status_of("outsider")), (0, None));
         // The other direction fails too.
         let (joined_count, error) = nodes[0].join(&[outsider.gossip_addr()]);
-        println!("into {kind:?}: {error:?}");
+        println!("joining {kind:?}: {error:?}");
         assert_eq!((joined_count, outsider.status_of("blue")), (0, None));
     }
 }

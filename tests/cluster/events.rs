@@ -89,8 +89,8 @@ fn bursts_of_events_reach_every_node_once() {
 #[ignore = "needs serf"]
 fn burst_to_serf_agent_is_rate_limited() {
     const EVENT_COUNT: usize = 400;
-    let serfling = Node::start(Serfling, "ours", &["-profile=lan"]);
-    let go_serf = Node::start_and_join(GoSerf, "reference", &serfling, &["-profile=lan"]);
+    let serfling = Node::start(Serfling, "serfling", &["-profile=lan"]);
+    let go_serf = Node::start_and_join(GoSerf, "go-serf", &serfling, &["-profile=lan"]);
     let mut nodes = vec![serfling, go_serf];
     wait_for_convergence(&mut nodes, 2);
     let start = Instant::now();
@@ -115,9 +115,9 @@ fn event_flood_is_delivered_without_loss() {
     wait_for_convergence(&mut nodes, 2);
     let stream = nodes[1].subscribe("user");
     let rpc_flag = format!("-rpc-addr=127.0.0.1:{}", nodes[0].agent.rpc_port);
-    let flood = ["bench", "-requests=10000", "-duration=60s", "-depth=64"];
+    let flood_args = ["bench", "-requests=10000", "-duration=60s", "-depth=64"];
     let mut flood = Command::new(Serfling.binary())
-        .args(flood)
+        .args(flood_args)
         .args([&rpc_flag, "event"])
         .stdout(Stdio::null())
         .spawn()
@@ -167,7 +167,8 @@ fn queries_work_between_serf_and_serfling() {
                 id, name, payload, ..
             }) = record
             else {
-                let message = format!("n{node_index} does not get {missing_queries:?}: {record:?}");
+                let message =
+                    format!("n{node_index} did not receive {missing_queries:?}: {record:?}");
                 panic_with_logs(&message, &mut nodes);
             };
             let node = &mut nodes[node_index];
@@ -240,12 +241,12 @@ fn query_filters_select_nodes() {
     let lan_profile = "-profile=lan";
     let mut nodes = vec![Node::start(
         Serfling,
-        "ours",
+        "serfling",
         &[lan_profile, "-tag", "dc=east"],
     )];
     let go_serf = Node::start_and_join(
         GoSerf,
-        "other",
+        "go-serf",
         &nodes[0],
         &[lan_profile, "-tag", "dc=west"],
     );
@@ -255,17 +256,17 @@ fn query_filters_select_nodes() {
     // Run the queries concurrently, because each stays open until its timeout.
     for (node_index, node) in nodes.iter_mut().enumerate() {
         for (filter_nodes, filter_tags, expected) in [
-            (vec!["ours".to_owned()], vec![], vec!["ours"]),
-            (vec!["other".to_owned()], vec![], vec!["other"]),
+            (vec!["serfling".to_owned()], vec![], vec!["serfling"]),
+            (vec!["go-serf".to_owned()], vec![], vec!["go-serf"]),
             (
                 vec![],
                 vec![("dc".to_owned(), "^w".to_owned())],
-                vec!["other"],
+                vec!["go-serf"],
             ),
             (
                 vec![],
                 vec![("dc".to_owned(), "st$".to_owned())],
-                vec!["other", "ours"],
+                vec!["go-serf", "serfling"],
             ),
             (vec![], vec![("nope".to_owned(), "x".to_owned())], vec![]),
         ] {
@@ -296,13 +297,14 @@ fn query_filters_select_nodes() {
 #[test]
 #[ignore = "needs serf"]
 fn coordinates_and_reachability_work_in_mixed_cluster() {
-    let mut nodes = vec![Node::start(GoSerf, "reference", &[])];
-    let serfling = Node::start_and_join(Serfling, "ours", &nodes[0], &[]);
+    let mut nodes = vec![Node::start(GoSerf, "go-serf", &[])];
+    let serfling = Node::start_and_join(Serfling, "serfling", &nodes[0], &[]);
     nodes.push(serfling);
     wait_for_convergence(&mut nodes, 2);
+    // A coordinate starts at the origin with an error estimate of 1.5. Both change with the first measurement.
     wait_until("coordinates are known", &mut nodes, |nodes| {
         nodes.iter_mut().all(|node| {
-            ["ours", "reference"].iter().all(|name| {
+            ["serfling", "go-serf"].iter().all(|name| {
                 let coordinate = node.client.coordinate(name).unwrap();
                 coordinate.is_some_and(|coordinate| {
                     coordinate.vec.iter().any(|component| *component != 0.0)
@@ -317,7 +319,7 @@ fn coordinates_and_reachability_work_in_mixed_cluster() {
         let rpc_flag = format!("-rpc-addr=127.0.0.1:{}", node.agent.rpc_port);
         for cli_kind in AgentKind::BOTH {
             for (args, expected) in [
-                (vec!["rtt", &rpc_flag, "ours", "reference"], " rtt: "),
+                (vec!["rtt", &rpc_flag, "serfling", "go-serf"], " rtt: "),
                 (
                     vec!["reachability", &rpc_flag],
                     "Successfully contacted all live nodes",
@@ -416,8 +418,8 @@ fn replayed_push_pull_does_not_revive_old_events() {
     }
     .encode(&mut event);
     let socket = UdpSocket::bind("127.0.0.1:0").unwrap();
-    let event = Message::User(&event).to_bytes();
-    socket.send_to(&event, newcomer.gossip_addr()).unwrap();
+    let packet = Message::User(&event).to_bytes();
+    socket.send_to(&packet, newcomer.gossip_addr()).unwrap();
 
     let mut nodes = vec![member, newcomer];
     wait_for_convergence(&mut nodes, 2);

@@ -17,17 +17,17 @@ fn node_killed_at_random_times_rejoins_from_snapshot() {
     let dir = tempfile::tempdir().unwrap();
     let snapshot_flag = format!("-snapshot={}", dir.path().join("snapshot").display());
     let mut rng = StdRng::seed_from_u64(6);
-    let mut nodes = vec![Node::start(Serfling, "stays", &[])];
+    let mut nodes = vec![Node::start(Serfling, "survivor", &[])];
     nodes.push(Node::start_and_join(
         Serfling,
-        "dies",
+        "victim",
         &nodes[0],
         &[&snapshot_flag],
     ));
     wait_for_convergence(&mut nodes, 2);
     wait_for("the snapshot is written", || {
         let text = std::fs::read_to_string(dir.path().join("snapshot"));
-        text.is_ok_and(|text| text.contains("alive: stays"))
+        text.is_ok_and(|text| text.contains("alive: survivor"))
     });
     for round in 0..6 {
         for index in 0..rng.random_range(1..200) {
@@ -40,7 +40,7 @@ fn node_killed_at_random_times_rejoins_from_snapshot() {
         killed_node.agent.wait_for_exit();
         nodes.push(Node::start_on_ports(
             Serfling,
-            "dies",
+            "victim",
             ports,
             &[&snapshot_flag],
         ));

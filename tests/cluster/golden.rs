@@ -108,13 +108,15 @@ fn check_packet(capture: &Capture, packet: &[u8], seen_types: &mut SeenTypes) {
     });
     // Serf compresses even the smallest packets, whereas serfling does not, so those cannot match byte for byte.
     let is_small = messages.concat().len() < 256;
-    assert!(is_small && capture.is_compressed || sealed.iter().any(|sealed| sealed == packet));
+    assert!(
+        is_small && capture.is_compressed || sealed.iter().any(|candidate| candidate == packet)
+    );
 }
 
 fn check_message(bytes: &[u8], seen_types: &mut SeenTypes) {
-    let message = Message::decode(bytes).expect("decodes");
+    let message = Message::decode(bytes).expect("failed to decode");
     assert_eq!(message.to_bytes(), bytes, "{message:?}");
-    let message_type = MessageType::from_byte(bytes[0]).expect("a type");
+    let message_type = MessageType::from_byte(bytes[0]).expect("unknown message type");
     seen_types.insert(format!("{message_type:?}"));
     match message {
         Message::User(body) => check_serf_message(body, seen_types),
@@ -143,7 +145,7 @@ fn check_tags(meta: &[u8]) {
 /// Asserts that a message survives a decode and encode round trip.
 macro_rules! assert_round_trips {
     ($type:ident, $bytes:expr) => {{
-        let message = $type::decode($bytes).expect("decodes");
+        let message = $type::decode($bytes).expect("failed to decode");
         let mut out = Vec::new();
         message.encode(&mut out);
         assert_eq!(out, $bytes, "{message:?}");
@@ -152,7 +154,7 @@ macro_rules! assert_round_trips {
 }
 
 fn check_serf_message(bytes: &[u8], seen_types: &mut SeenTypes) {
-    let kind = match SerfMessage::decode(bytes).expect("a message of Serf") {
+    let kind = match SerfMessage::decode(bytes).expect("failed to decode the Serf message") {
         SerfMessage::Leave(_) => {
             assert_round_trips!(LeaveMessage, bytes);
             "Leave"
@@ -183,7 +185,8 @@ fn check_serf_message(bytes: &[u8], seen_types: &mut SeenTypes) {
                     seen_types.insert("Serf KeyResponse".to_owned());
                 }
                 Some(&ConflictResponse::TYPE) => {
-                    let conflict = ConflictResponse::decode(response.payload).expect("decodes");
+                    let conflict =
+                        ConflictResponse::decode(response.payload).expect("failed to decode");
                     assert!(conflict.addr.is_some());
                     seen_types.insert("Serf ConflictResponse".to_owned());
                 }
@@ -203,7 +206,7 @@ fn check_serf_message(bytes: &[u8], seen_types: &mut SeenTypes) {
 fn check_filter(bytes: &[u8], seen_types: &mut SeenTypes) {
     let reencoded = match Filter::decode(bytes).expect("a filter") {
         Filter::Nodes(nodes) => {
-            seen_types.insert("Filter of nodes".to_owned());
+            seen_types.insert("Node filter".to_owned());
             encode_node_filter(
                 &nodes
                     .into_iter()
@@ -212,7 +215,7 @@ fn check_filter(bytes: &[u8], seen_types: &mut SeenTypes) {
             )
         }
         Filter::Tag(TagFilter { tag, expression }) => {
-            seen_types.insert("Filter of tags".to_owned());
+            seen_types.insert("Tag filter".to_owned());
             encode_tag_filter(&tag, &expression)
         }
     };
@@ -250,9 +253,9 @@ fn check_stream(capture: &Capture, bytes: &[u8], seen_types: &mut SeenTypes) {
             .encode(&mut plaintext);
         }
         StreamMessage::Ping { .. } | StreamMessage::Ack { .. } => {
-            let kind = MessageType::from_byte(bytes[0]).expect("a type");
-            seen_types.insert(format!("{kind:?} by stream"));
-            let message = Message::decode(bytes).expect("decodes");
+            let kind = MessageType::from_byte(bytes[0]).expect("unknown message type");
+            seen_types.insert(format!("{kind:?} over TCP"));
+            let message = Message::decode(bytes).expect("failed to decode");
             message.encode(&mut plaintext);
         }
         StreamMessage::User(_) | StreamMessage::Request(_) => {
@@ -267,17 +270,17 @@ fn check_stream(capture: &Capture, bytes: &[u8], seen_types: &mut SeenTypes) {
 
 /// Checks that a push/pull's user state decodes. It is not re-encoded, because Serf also writes empty event slots.
 fn check_user_state(bytes: &[u8]) {
-    let mut reader = StateReader::new(bytes.to_vec()).expect("decodes");
-    let mut clock_count = 0;
+    let mut reader = StateReader::new(bytes.to_vec()).expect("failed to decode");
+    let mut member_clock_count = 0;
     while !reader.is_done() {
-        match reader.step().expect("decodes") {
-            Some(StateItem::LamportTimes(times)) => clock_count += times.member.min(1),
+        match reader.step().expect("failed to decode") {
+            Some(StateItem::LamportTimes(times)) => member_clock_count += times.member.min(1),
             Some(StateItem::Status { node, .. }) => assert!(!node.is_empty()),
             Some(StateItem::Event(event)) => assert!(!event.name.is_empty()),
             None => {}
         }
     }
-    assert_eq!(clock_count, 1);
+    assert_eq!(member_clock_count, 1);
 }
 
 fn check_capture(capture: &Capture) -> SeenTypes {
@@ -286,7 +289,7 @@ fn check_capture(capture: &Capture) -> SeenTypes {
         match kind {
             "packet" => check_packet(capture, &bytes, &mut seen_types),
             "stream" => check_stream(capture, &bytes, &mut seen_types),
-            other => panic!("a line of kind {other}"),
+            other => panic!("unknown line kind: {other}"),
         }
     }
     seen_types
@@ -308,8 +311,8 @@ fn uncompressed_traffic_round_trips() {
             "Alive",
             "Coordinate",
             "Dead",
-            "Filter of nodes",
-            "Filter of tags",
+            "Node filter",
+            "Tag filter",
             "IndirectPing",
             "Node Alive",
             "Ping",
@@ -377,11 +380,11 @@ fn responses_to_peer_round_trip() {
     assert_seen(
         &seen_types,
         &[
-            "Ack by stream",
+            "Ack over TCP",
             "Error",
             "IndirectPing",
             "Nack",
-            "Ping by stream",
+            "Ping over TCP",
             "PushPull, join: false",
             "Serf ConflictResponse",
             "Serf KeyResponse",

@@ -1,5 +1,5 @@
-//! With raised size limits, events and queries larger than a packet either reach all Serf and serfling nodes or fail with an
-//! error.
+//! With raised size limits, events and queries larger than a packet either reach all Serf and serfling nodes or fail
+//! with an error.
 
 use std::time::{Duration, Instant};
 
@@ -90,7 +90,7 @@ fn large_events_and_queries_reach_every_node_within_seconds() {
             Some(QueryReply::Response { .. }) => {}
             Some(QueryReply::Targets { .. } | QueryReply::Outcome { .. } | QueryReply::Done)
             | None => {
-                panic!("{ack_count} acknowledgements")
+                panic!("the query ended after only {ack_count} acks")
             }
             other => panic!("unexpected reply: {other:?}"),
         }

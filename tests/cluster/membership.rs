@@ -13,9 +13,9 @@ use AgentKind::{GoSerf, Serfling};
 fn join_from_disallowed_network_gets_an_error() {
     // Allow only 127.0.0.2. Loopback connections come from 127.0.0.1, so they are rejected.
     let args = ["-advertise=127.0.0.2", "-gossip-allowed-cidr=127.0.0.2/32"];
-    let mut restricted_node = Node::start(Serfling, "closed", &args);
+    let mut restricted_node = Node::start(Serfling, "restricted", &args);
     for kind in [GoSerf, Serfling] {
-        let mut outsider = Node::start(kind, "stranger", &[]);
+        let mut outsider = Node::start(kind, "outsider", &[]);
         let (joined_count, error) = outsider.join(&[restricted_node.gossip_addr()]);
         let expected_error = "remote error: 127.0.0.1 is not in an allowed network";
         assert!(
@@ -25,7 +25,7 @@ fn join_from_disallowed_network_gets_an_error() {
                     .is_some_and(|error| error.contains(expected_error)),
             "{kind:?}: {error:?}"
         );
-        assert_eq!(restricted_node.status_of("stranger"), None);
+        assert_eq!(restricted_node.status_of("outsider"), None);
     }
 }
 
@@ -66,8 +66,8 @@ fn five_nodes_agree_on_tags_failures_and_leaves() {
     // A force-leave reaches every node, and so does a prune.
     nodes[1].client.force_leave("n4", false).unwrap();
     wait_for_status(&mut nodes, "n4", Some(MemberStatus::Left));
-    // Serf agents waste some of their few transmissions on dead nodes, and push/pull does not carry prunes, so the prune may
-    // need repeating.
+    // Serf agents waste some of their few transmissions on dead nodes, and push/pull does not carry prunes, so the
+    // prune may need repeating.
     wait_until("n3 is pruned", &mut nodes, |nodes| {
         nodes[0].client.force_leave("n3", true).unwrap();
         let mut nodes = nodes.iter_mut();

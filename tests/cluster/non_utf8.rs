@@ -138,7 +138,7 @@ fn non_utf8_event_names_are_delivered_and_replayed() {
         let mut received = Vec::new();
         let deadline = Instant::now() + DELIVERY_TIMEOUT;
         while received.len() < names.len() {
-            assert!(Instant::now() < deadline, "only {received:?}");
+            assert!(Instant::now() < deadline, "received only {received:?}");
             let record = late_joiner
                 .client
                 .next(&stream, Some(Duration::from_secs(1)));
@@ -231,7 +231,7 @@ fn snapshot_and_handlers_get_raw_bytes() {
         std::fs::remove_file(&handler_output).unwrap();
         // Both implementations write the raw name to the snapshot.
         let expected_line = [b"alive: ", NON_UTF8_NAME, b" 127.0.0.1:"].concat();
-        wait_for("the file has the name", || {
+        wait_for("the snapshot contains the raw name", || {
             let bytes = std::fs::read(&snapshot_path).unwrap_or_default();
             bytes
                 .windows(expected_line.len())

@@ -1,5 +1,5 @@
-//! Replay attacks: captured traffic has no effect when it is resent by an attacker without the encryption key, even from a
-//! former member's address.
+//! Replay attacks: captured traffic has no effect when it is resent by an attacker without the encryption key, even
+//! from a former member's address.
 
 use std::io::{Read, Write};
 use std::net::{SocketAddr, TcpListener, TcpStream, UdpSocket};
@@ -150,7 +150,7 @@ fn replayed_key_operation_is_ignored_after_full_restart() {
         port: requester_addr.port(),
         relay_factor: 0,
         source_node: "b".into(),
-        timeout: 60_000_000_000,
+        timeout: 60_000_000_000, // One minute, in nanoseconds.
         extensions: Extensions::EMPTY,
     }
     .encode(&mut query);
@@ -187,8 +187,13 @@ fn replayed_events_are_ignored_after_full_restart_with_snapshots() {
     let ports = [(free_port(), free_port()), (free_port(), free_port())];
     let start_node = |index: usize| {
         let name = format!("n{index}");
-        let snapshot = format!("-snapshot={}", dir.path().join(&name).display());
-        Node::start_on_ports(Serfling, &name, ports[index], &[&encrypt_flag, &snapshot])
+        let snapshot_flag = format!("-snapshot={}", dir.path().join(&name).display());
+        Node::start_on_ports(
+            Serfling,
+            &name,
+            ports[index],
+            &[&encrypt_flag, &snapshot_flag],
+        )
     };
     let mut nodes = [start_node(0), start_node(1)];
     let peer_addr = nodes[1].gossip_addr();
@@ -228,6 +233,6 @@ fn replayed_events_are_ignored_after_full_restart_with_snapshots() {
         .unwrap()
     {
         Some(StreamEvent::User(event)) => assert_eq!(event.name, "after"),
-        peer_addr => panic!("{peer_addr:?}"),
+        other => panic!("expected a user event, got {other:?}"),
     }
 }

@@ -25,8 +25,8 @@ const OLD_KEY: &str = "AAAAAAAAAAAAAAAAAAAAAA==";
 const NEW_KEY: &str = "AQEBAQEBAQEBAQEBAQEBAQ==";
 /// The latency that strace injects into every fsync.
 const FSYNC_DELAY: Duration = Duration::from_millis(1500);
-/// Maximum latency for unrelated requests, unless the machine itself is slower. A request that waits for the disk takes far
-/// longer.
+/// Maximum latency for unrelated requests, unless the machine itself is slower. A request that waits for the disk
+/// takes far longer.
 const UNRELATED_LATENCY_MAX: Duration = Duration::from_millis(500);
 /// Enough events for their log lines to overflow the pipe and the log buffers.
 const EVENT_COUNT: u32 = 2000;
@@ -90,7 +90,7 @@ fn slow_disk_delays_only_requests_that_persist_data() {
     let args: Vec<&str> = args.iter().map(String::as_str).collect();
     // Delay every fsync with strace. `-D` runs strace as a descendant of the agent, so that the agent remains this
     // test's child.
-    let slow = format!(
+    let inject_delay = format!(
         "inject=fsync,fdatasync:delay_enter={}",
         FSYNC_DELAY.as_micros()
     );
@@ -103,16 +103,16 @@ fn slow_disk_delays_only_requests_that_persist_data() {
         "-e",
         "trace=fsync,fdatasync",
         "-e",
-        &slow,
+        &inject_delay,
     ];
     let options = LaunchOptions {
         wrapper: &wrapper,
         ..LaunchOptions::default()
     };
-    let slow = start_node("slow", &args, options);
+    let slow_node = start_node("slow", &args, options);
     let encrypt_flag = format!("-encrypt={OLD_KEY}");
     let peer = start_node("peer", &[&encrypt_flag], LaunchOptions::default());
-    let mut nodes = [slow, peer];
+    let mut nodes = [slow_node, peer];
     let slow_addr = nodes[0].gossip_addr();
     assert_eq!(nodes[1].join(&[slow_addr]), (1, None));
     wait_for_convergence(&mut nodes, 2);
@@ -211,7 +211,7 @@ fn assert_survives_blocked_log(shares_stderr: bool) {
     let (dropped_count, kept_count) = count_dropped_and_kept(&log);
     assert!(
         dropped_count > 1000,
-        "{dropped_count} are missing, {kept_count} are there"
+        "{dropped_count} lines dropped, {kept_count} kept"
     );
     assert!(kept_count > 100 && kept_count < u64::from(EVENT_COUNT));
     let is_log_entry = |line: &&str| line.starts_with("    20") && line.contains("] ");

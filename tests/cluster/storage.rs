@@ -1,8 +1,9 @@
-//! Agents that cannot write their files because the disk is full or read-only, files are deleted, or file descriptors run out.
+//! Agents that cannot write their files because the disk is full or read-only, files are deleted, or file
+//! descriptors run out.
 //!
-//! Every fault uses the same scenario. A node in an encrypted cluster has a snapshot, a tags file and a keyring file when the
-//! fault begins. It must keep serving, reject changes that it cannot persist, and log the errors. After the fault, it must
-//! persist everything again and rejoin the cluster after a restart.
+//! Every fault uses the same scenario. A node in an encrypted cluster has a snapshot, a tags file and a keyring file
+//! when the fault begins. It must keep serving, reject changes that it cannot persist, and log the errors. After the
+//! fault, it must persist everything again and rejoin the cluster after a restart.
 
 use std::collections::HashSet;
 use std::panic::{AssertUnwindSafe, catch_unwind};
@@ -184,7 +185,8 @@ fn run_fault_scenario(fault: DiskFault) -> FaultOutcome {
     outcome
 }
 
-/// Starts the fault and waits until it affects the agent. Returns a guard that keeps file descriptors exhausted, if applicable.
+/// Starts the fault and waits until it affects the agent. Returns a guard that keeps file descriptors exhausted, if
+/// applicable.
 fn inject_fault(
     disk: &FaultyDisk,
     node: &Node,
@@ -194,6 +196,7 @@ fn inject_fault(
     let fd_guard = (fault == DiskFault::FdExhaustion).then(|| FdExhaustionGuard::new(node));
     if fd_guard.is_some() {
         wait_for("the agent runs out of file descriptors", || {
+            // The first letter is omitted, so that both capitalizations match.
             monitor.drain_and_find("oo many open files")
         });
     }
@@ -219,9 +222,9 @@ impl FdExhaustionGuard {
         let open_fds: HashSet<u64> = open_fds
             .filter_map(|entry| entry.ok()?.file_name().to_str()?.parse().ok())
             .collect();
-        let limit = (0..).find(|fd| !open_fds.contains(fd)).unwrap();
+        let lowest_unused_fd = (0..).find(|fd| !open_fds.contains(fd)).unwrap();
         let limit = Rlimit {
-            current: Some(limit),
+            current: Some(lowest_unused_fd),
             maximum: Some(FD_LIMIT.into()),
         };
         let original_limit = prlimit(Some(pid), Resource::Nofile, limit).unwrap();
@@ -246,7 +249,7 @@ fn assert_keeps_serving(nodes: &mut [Node], monitor: &mut LogMonitor, outcome: &
     let start = Instant::now();
     let mut expected_clock = nodes[0].fetch_stat("serf", "event_time");
     while start.elapsed() < FAULT_DURATION {
-        nodes[0].client.user_event("news", b"", false).unwrap();
+        nodes[0].client.user_event("tick", b"", false).unwrap();
         expected_clock += 1;
         wait_until("the event arrives", nodes, |nodes| {
             nodes[1].fetch_stat("serf", "event_time") >= expected_clock
@@ -259,7 +262,7 @@ fn assert_keeps_serving(nodes: &mut [Node], monitor: &mut LogMonitor, outcome: &
 /// Changes the tags and installs a key during the fault, and records the results in `outcome`.
 fn change_tags_and_keys(nodes: &mut [Node], disk: &FaultyDisk, outcome: &mut FaultOutcome) {
     let original_contents = ["tags", "keyring"].map(|name| disk.read(name));
-    let tags_result = nodes[1].client.update_tags(&[("role", "unkept")], &[]);
+    let tags_result = nodes[1].client.update_tags(&[("role", "during")], &[]);
     outcome.tags_error = tags_result
         .err()
         .map(|error| error.to_string())
@@ -325,7 +328,7 @@ fn assert_survives_fault(fault: DiskFault, os_error: &str, expected_files: &[&st
     // Expect one failed append and at most one failed rewrite, then silence until the next retry.
     assert!(
         (1..=2).contains(&count_warnings("Failed to update snapshot")),
-        "the snapshot"
+        "expected one or two snapshot warnings"
     );
     // On a full disk, tag and key changes still succeed, because they fit into the existing files.
     let is_rejected = fault != DiskFault::Full;

@@ -19,9 +19,9 @@ use serfling::client::{Client, Options};
 /// Number of nodes in the default test.
 const NODE_COUNT: usize = 10;
 const SEND_INTERVAL: Duration = Duration::from_millis(200);
-/// Timeout for any wait. Serf's gossip occasionally misses a node, which then gets the event by push/pull. A Serf agent runs its
-/// first push/pull up to a minute after startup and then every 30 seconds, possibly with a newly started node that also lacks
-/// the event.
+/// Timeout for any wait. Serf's gossip occasionally misses a node, which then gets the event by push/pull. A Serf
+/// agent runs its first push/pull up to a minute after startup and then every 30 seconds, possibly with a newly
+/// started node that also lacks the event.
 const TEST_TIMEOUT: Duration = Duration::from_secs(180);
 /// Maximum number of events that have not yet reached all nodes. A push/pull can repair only the events of the last
 /// 512 Lamport times.
@@ -219,10 +219,10 @@ fn wait_until(description: &str, hosts: &[Host], mut condition: impl FnMut() -> 
     });
 }
 
-/// Waits until `problem` returns `None`. On timeout, prints all logs and panics with the last problem.
-fn wait_until_resolved(hosts: &[Host], mut problem: impl FnMut() -> Option<String>) {
+/// Waits until `find_problem` returns `None`. On timeout, prints all logs and panics with the last problem.
+fn wait_until_resolved(hosts: &[Host], mut find_problem: impl FnMut() -> Option<String>) {
     let deadline = Instant::now() + TEST_TIMEOUT;
-    while let Some(problem) = problem() {
+    while let Some(problem) = find_problem() {
         if Instant::now() > deadline {
             for host in hosts {
                 println!("== {}", host.name);
@@ -305,9 +305,9 @@ fn twelve_nodes_are_replaced_three_times_under_load() {
 /// Starts `node_count` Serf agents, then performs one rolling replacement for each `(old, new)` pair in `steps`.
 fn run_rolling_replacements(node_count: usize, steps: &[(AgentKind, AgentKind)]) {
     let mut hosts: Vec<Host> = (0..node_count).map(Host::new).collect();
-    let first = hosts[0].ports.1;
+    let seed_port = hosts[0].ports.1;
     for (index, host) in hosts.iter_mut().enumerate() {
-        host.start(AgentKind::GoSerf, (index > 0).then_some(first));
+        host.start(AgentKind::GoSerf, (index > 0).then_some(seed_port));
     }
     wait_until("every node lists all members", &hosts, || {
         let views = hosts
@@ -354,10 +354,10 @@ fn run_rolling_replacements(node_count: usize, steps: &[(AgentKind, AgentKind)])
         }
         let kinds = hosts.iter().map(|host| host.agent.as_ref().unwrap().kind);
         assert!(kinds.into_iter().all(|kind| kind == new_kind));
-        wait_until("all have the same view", &hosts, || {
-            let first = member_view(new_kind, hosts[0].ports.0);
+        wait_until("all member lists agree", &hosts, || {
+            let first_view = member_view(new_kind, hosts[0].ports.0);
             let mut other_hosts = hosts.iter().skip(1);
-            other_hosts.all(|host| member_view(new_kind, host.ports.0) == first)
+            other_hosts.all(|host| member_view(new_kind, host.ports.0) == first_view)
         });
     }
     let events = load_generator.finish();
@@ -372,10 +372,11 @@ fn run_rolling_replacements(node_count: usize, steps: &[(AgentKind, AgentKind)])
     });
     assert!(events.len() > 2 * node_count);
     wait_for_deliveries(&hosts, &events);
-    // On a busy machine, Serf itself reorders some events, because it handles messages while it is still parsing their packet.
+    // On a busy machine, Serf itself reorders some events, because it handles messages while it is still parsing
+    // their packet.
     let reordered: BTreeSet<String> = hosts.iter().flat_map(Host::reordered_pairs).collect();
     let pair_count = events.len() / 2;
-    println!("{reordered:?} of {pair_count} pairs of events were reversed");
+    println!("{reordered:?} of {pair_count} event pairs were reordered");
     assert!(
         reordered.len() * PAIRS_PER_REORDERING_MIN <= pair_count,
         "{reordered:?} of {pair_count}"

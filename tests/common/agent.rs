@@ -178,7 +178,7 @@ impl Agent {
     /// Waits until the agent completes an RPC handshake.
     fn wait_until_ready(&mut self) {
         wait_for("the agent responds", || {
-            if let Some(status) = self.child.try_wait().expect("a status") {
+            if let Some(status) = self.child.try_wait().expect("failed to poll the agent") {
                 panic!(
                     "{} exited with {status}. Log:\n{}",
                     self.kind.binary(),
@@ -203,7 +203,7 @@ impl Agent {
         let agent = Self::start(kind, &[&join_args, args].concat());
         let mut client = seed.connect();
         wait_for("the seed lists the new member", || {
-            let members = client.members().expect("members");
+            let members = client.members().expect("failed to list members");
             members.iter().any(|member| &*member.name == name)
         });
         agent
@@ -222,7 +222,7 @@ impl Agent {
     /// Connects the library's RPC client.
     pub fn connect(&self) -> Client {
         let address = format!("127.0.0.1:{}", self.rpc_port).parse();
-        Client::connect(&Options::new(address.expect("an address")))
+        Client::connect(&Options::new(address.expect("invalid RPC address")))
             .expect("failed to connect to the agent")
     }
 
@@ -241,7 +241,7 @@ impl Agent {
     pub fn wait_for_exit(&mut self) -> ExitStatus {
         let mut status = None;
         wait_for("the agent exits", || {
-            status = self.child.try_wait().expect("a status");
+            status = self.child.try_wait().expect("failed to poll the agent");
             status.is_some()
         });
         status.expect("the agent has exited")
@@ -250,7 +250,7 @@ impl Agent {
     /// Reads a memory field of `/proc/PID/status`, such as `VmRSS`, in KiB.
     pub fn proc_status_kib(&self, field: &str) -> u64 {
         let status = std::fs::read_to_string(format!("/proc/{}/status", self.child.id()))
-            .expect("a status file");
+            .expect("failed to read /proc/PID/status");
         let line = status
             .lines()
             .find(|line| line.starts_with(field))
@@ -264,7 +264,7 @@ impl Agent {
     /// Returns the user and system CPU time used so far, in clock ticks of 10 ms.
     pub fn cpu_ticks(&self) -> u64 {
         let stat = std::fs::read_to_string(format!("/proc/{}/stat", self.child.id()))
-            .expect("a stat file");
+            .expect("failed to read /proc/PID/stat");
         // Skip the command name, which may contain spaces. After it, `utime` and `stime` are at indexes 11 and 12.
         let fields: Vec<&str> = stat
             .rsplit(')')
@@ -277,7 +277,8 @@ impl Agent {
     }
 }
 
-/// Reads an agent's log after waiting for its log thread to flush pending output.
+/// Reads an agent's log. serfling writes its log on a background thread, so this first waits until that thread is
+/// idle.
 pub(crate) fn read_log(kind: AgentKind, pid: u32, path: &Path) -> String {
     /// Limits the wait to about a second, because some tests make the disk hang.
     const POLLS_MAX: usize = 1000;
@@ -330,11 +331,11 @@ pub(crate) fn split_interleaved_lines(log: &str) -> String {
 }
 
 fn new_temp_dir() -> tempfile::TempDir {
-    tempfile::tempdir().expect("a directory")
+    tempfile::tempdir().expect("failed to create a temporary directory")
 }
 
-/// Sends a signal to a child process. For `STOP`, waits until the process has stopped: on a busy machine, the Serf agent's other
-/// threads keep responding until the signaled thread is scheduled.
+/// Sends a signal to a child process. For `STOP`, waits until the process has stopped: on a busy machine, the Serf
+/// agent's other threads keep responding until the signaled thread is scheduled.
 pub(crate) fn signal(raw_pid: u32, signal: Signal) {
     let pid = i32::try_from(raw_pid).ok().and_then(Pid::from_raw);
     let pid = pid.expect("a valid process ID");

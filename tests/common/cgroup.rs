@@ -5,7 +5,8 @@ use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicU32, Ordering};
 use std::time::{Duration, Instant};
 
-/// A cgroup with a memory limit. It is created below the test's own cgroup, whose limits keep applying, and removed when dropped.
+/// A cgroup with a memory limit. It is created below the test's own cgroup, whose limits keep applying, and removed
+/// when dropped.
 pub struct MemoryCgroup {
     dir: PathBuf,
 }

@@ -26,8 +26,8 @@ impl Fifo {
             .expect("failed to create the named pipe");
         let open_pipe = || File::options().read(true).write(true).open(&path);
         let (reader, writer) = (
-            open_pipe().expect("the pipe"),
-            open_pipe().expect("the pipe"),
+            open_pipe().expect("failed to open the pipe"),
+            open_pipe().expect("failed to open the pipe"),
         );
         let (sender, lines) = channel();
         std::thread::spawn(move || {

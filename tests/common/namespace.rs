@@ -51,7 +51,7 @@ impl Namespace {
             .expect("failed to read the test's network namespace");
         let link_path = format!("/proc/{}/ns/net", holder.id());
         wait_for("a network namespace", || {
-            let exit_status = holder.try_wait().expect("a status");
+            let exit_status = holder.try_wait().expect("failed to poll the process");
             assert_eq!(exit_status, None, "failed to create a network namespace");
             std::fs::read_link(&link_path).is_ok_and(|holder_netns| holder_netns != test_netns)
         });
@@ -163,7 +163,11 @@ impl NamespacedAgent {
     pub fn wait_until_serving(&mut self) -> bool {
         let mut is_serving = false;
         wait_for("the agent is serving or has exited", || {
-            let has_exited = self.child.try_wait().expect("a status").is_some();
+            let has_exited = self
+                .child
+                .try_wait()
+                .expect("failed to poll the process")
+                .is_some();
             is_serving = self.log().contains(READY_BANNER);
             is_serving || has_exited
         });
@@ -176,7 +180,10 @@ impl NamespacedAgent {
 
     /// Whether the agent is still running.
     pub fn is_running(&mut self) -> bool {
-        self.child.try_wait().expect("a status").is_none()
+        self.child
+            .try_wait()
+            .expect("failed to poll the process")
+            .is_none()
     }
 
     /// Waits until the log contains `text`. On timeout, panics with the whole log.

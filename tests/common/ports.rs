@@ -1,13 +1,15 @@
 //! Reserves free ports for agents.
 //!
-//! A port is chosen before its agent starts and stays reserved across agent restarts. It must therefore lie outside the kernel's
-//! ephemeral range, and no other test binary may choose it. Each port has a lock file that the process holds until it exits.
+//! A port is chosen before its agent starts and stays reserved across agent restarts. It must therefore lie outside
+//! the kernel's ephemeral range, and no other test binary may choose it. Each port has a lock file that the process
+//! holds until it exits.
 
 use std::fs::File;
 use std::net::{TcpListener, UdpSocket};
 use std::sync::Mutex;
 
-/// The range lies above common service ports and below the ephemeral ranges of Linux (32768), the BSDs and macOS (49152).
+/// The range lies above common service ports and below the ephemeral ranges of Linux (32768), the BSDs and macOS
+/// (49152).
 const PORT_RANGE_START: u16 = 20_000;
 const PORT_RANGE_END: u16 = 32_000;
 

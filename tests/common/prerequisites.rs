@@ -1,6 +1,7 @@
 //! Test prerequisites: external tools and permission to create namespaces.
 //!
-//! Plain `cargo test` may rely only on `/bin/sh` and coreutils. A test that needs more must be marked `#[ignore = "needs ..."]`.
+//! Plain `cargo test` may rely only on `/bin/sh` and coreutils. A test that needs more must be marked `#[ignore =
+//! "needs ..."]`.
 
 use std::process::Command;
 use std::sync::OnceLock;
@@ -25,7 +26,7 @@ pub fn find_binary(name: &str) -> String {
         .find(|path| std::path::Path::new(path).is_file());
     binary_path.unwrap_or_else(|| {
         abort_missing(&format!(
-            "the program {name}, which `tests/task tools` downloads"
+            "the executable {name}, which `tests/task tools` downloads"
         ))
     })
 }

@@ -56,7 +56,7 @@ pub fn field<'a>(value: &'a Value, key: &str) -> Option<&'a Value> {
 pub fn str_field(value: &Value, key: &str) -> String {
     field(value, key)
         .and_then(Value::as_str)
-        .unwrap_or_else(|| panic!("{key} of {value:?}"))
+        .unwrap_or_else(|| panic!("missing or mistyped field {key} in {value:?}"))
         .to_owned()
 }
 
@@ -64,7 +64,7 @@ pub fn str_field(value: &Value, key: &str) -> String {
 pub fn u64_field(value: &Value, key: &str) -> u64 {
     field(value, key)
         .and_then(Value::as_u64)
-        .unwrap_or_else(|| panic!("{key} of {value:?}"))
+        .unwrap_or_else(|| panic!("missing or mistyped field {key} in {value:?}"))
 }
 
 impl RawClient {
@@ -114,7 +114,7 @@ impl RawClient {
             }
             self.stream
                 .set_read_timeout(Some(remaining))
-                .expect("a timeout");
+                .expect("failed to set the read timeout");
             let mut buffer = [0; 65536];
             match self.stream.read(&mut buffer) {
                 Ok(0) => return None,
@@ -182,7 +182,7 @@ impl RawClient {
     pub fn wait_for_close(&mut self) -> bool {
         self.stream
             .set_read_timeout(Some(TEST_TIMEOUT))
-            .expect("a timeout");
+            .expect("failed to set the read timeout");
         let mut buffer = [0; 1024];
         match self.stream.read(&mut buffer) {
             Ok(len) => len == 0,

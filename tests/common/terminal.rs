@@ -109,7 +109,7 @@ impl Terminal {
             }
             assert!(
                 exit_status.is_none() && Instant::now() < deadline,
-                "{texts:?} is not on the screen ({exit_status:?}), but\n{screen}"
+                "{texts:?} is not on the screen (exit status {exit_status:?}):\n{screen}"
             );
             std::thread::sleep(Duration::from_millis(5));
         }

@@ -46,8 +46,11 @@ impl VethPair {
 
     /// Starts an agent on one `side` (0 or 1), with mDNS discovery for the cluster `test`.
     pub fn start_agent(&self, side: usize, kind: AgentKind, args: &[&str]) -> VethAgent<'_> {
-        let log_path = tempfile::Builder::new().tempfile_in(self.dir.path());
-        let (log_file, log_path) = log_path.expect("a log file").keep().expect("a log file");
+        let temp_file = tempfile::Builder::new().tempfile_in(self.dir.path());
+        let (log_file, log_path) = temp_file
+            .expect("failed to create the log file")
+            .keep()
+            .expect("failed to keep the log file");
         let bind_flag = format!("-bind=10.77.0.{}", side + 1);
         let name_flag = format!("-node=end{side}");
         let mut command = self.namespaces[side].command(&[
@@ -66,7 +69,7 @@ impl VethPair {
                     .expect("failed to duplicate the log file descriptor"),
             )
             .stderr(log_file);
-        let child = command.spawn().expect("nsenter runs");
+        let child = command.spawn().expect("failed to run nsenter");
         VethAgent {
             pair: self,
             side,
@@ -105,9 +108,9 @@ impl VethAgent<'_> {
             self.pair.namespaces[self.side]
                 .command(&argv)
                 .output()
-                .expect("nsenter runs")
+                .expect("failed to run nsenter")
         };
-        wait_for("members", || {
+        wait_for("the expected number of alive members", || {
             String::from_utf8_lossy(&list_members().stdout)
                 .lines()
                 .count()

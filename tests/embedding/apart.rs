@@ -33,7 +33,7 @@ impl ExampleProcess {
     pub(crate) fn start(args: &[&str]) -> Self {
         let mut command = Command::new(std::env::current_exe().unwrap());
         command
-            .args(["--exact", "apart::example"])
+            .args(["--exact", "example_process::example"])
             .env(EXAMPLE_VAR, args.join(" "))
             .stdin(Stdio::null())
             .stdout(Stdio::piped());
@@ -113,9 +113,9 @@ fn example() {
             let seeds = seeds.iter().map(|seed| (*seed).to_owned());
             embed_leader::run(name, address, seeds.collect(), out)
         }
-        ["watch_members", agent] => {
-            let agent = serfling::client::Options::new(agent.parse().unwrap());
-            watch_members::watch(&agent, out)
+        ["watch_members", address] => {
+            let options = serfling::client::Options::new(address.parse().unwrap());
+            watch_members::watch(&options, out)
         }
         ["meter", address, seed] => applications::run_meter(address, seed, out),
         _ => panic!("{args:?}"),

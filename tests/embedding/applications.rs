@@ -162,9 +162,9 @@ fn evicted_node_returns_the_reason() {
     // The two nodes have the same name and have both just started, so either may lose the conflict.
     match exit_results.recv_timeout(TEST_TIMEOUT).unwrap() {
         Err(RunError::Evicted(reason)) => assert!(reason.contains("'twin'"), "{reason}"),
-        exit_results => panic!("{exit_results:?}"),
+        other => panic!("{other:?}"),
     }
-    let leave_results = [first_handle, second_handle].map(|node| node.leave());
+    let leave_results = [first_handle, second_handle].map(|handle| handle.leave());
     assert!(leave_results.contains(&Err(HandleError::Stopped)) && leave_results.contains(&Ok(())));
     let exit = exit_results.recv_timeout(TEST_TIMEOUT).unwrap().unwrap();
     assert_eq!(exit, ExitReason::Left);
@@ -179,7 +179,7 @@ fn embedded_node_persists_state_and_rejoins_without_seeds() {
     let mut seeds = vec![format!("127.0.0.1:{}", agent.gossip_port)];
     // Only the first run has a seed. The second must find the cluster through its snapshot.
     for run in ["first", "second"] {
-        let mut config = SerfConfig::new("kept", addr);
+        let mut config = SerfConfig::new("persistent", addr);
         config.gossip.seeds = std::mem::take(&mut seeds);
         config.snapshot_path = Some(dir.path().join("snapshot"));
         config.tags_file = Some(dir.path().join("tags.json"));
@@ -233,11 +233,11 @@ async fn run_member_service(
     Ok(())
 }
 
-async fn serve_connection(node: &Handle<Serf>, stream: &tokio::net::TcpStream) -> Result {
+async fn serve_connection(handle: &Handle<Serf>, stream: &tokio::net::TcpStream) -> Result {
     // A job that panics must return an error to its caller, and must not stop the server.
-    let panicking_job = node.call(|serf, _| serf.member("nobody").unwrap())?;
+    let panicking_job = handle.call(|serf, _| serf.member("nobody").unwrap())?;
     assert!(panicking_job.await.is_err());
-    let members = node.call(|serf, _| serf.members())?.await?;
+    let members = handle.call(|serf, _| serf.members())?.await?;
     let names: Vec<_> = members.iter().map(|member| &*member.name).collect();
     stream.writable().await?;
     stream.try_write(names.join(" ").as_bytes())?;
@@ -328,8 +328,8 @@ fn event_stream_survives_restart_and_pipelined_events_are_counted() {
                 };
                 let pending_responses: Vec<_> =
                     (batch_start..batch_start + 1000).map(send_event).collect();
-                for event in &pending_responses {
-                    match client.next(event, None) {
+                for response in &pending_responses {
+                    match client.next(response, None) {
                         Ok(_) => accepted_count += 1,
                         Err(_) => rejected_count += 1,
                     }

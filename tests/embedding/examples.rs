@@ -177,7 +177,7 @@ fn watch_members_reconnects_after_agent_restart() {
 #[test]
 #[ignore = "slow"]
 fn every_example_leaves_on_signal() {
-    let address = |port| format!("127.0.0.1:{port}");
+    let loopback_address = |port| format!("127.0.0.1:{port}");
     for signal in [Signal::TERM, Signal::INT] {
         for name in ["embed_mio", "embed_tokio", "embed_sensors"] {
             let (mut example, address) = ExampleProcess::start_server(name);
@@ -187,7 +187,7 @@ fn every_example_leaves_on_signal() {
             assert!(client.members().is_err());
         }
         for name in ["embed_leader", "embed_node"] {
-            let addresses = [free_port(), free_port()].map(address);
+            let addresses = [free_port(), free_port()].map(loopback_address);
             let mut leaving_node = ExampleProcess::start(&[name, "a", &addresses[0]]);
             let observer =
                 ExampleProcess::start(&["embed_node", "b", &addresses[1], &addresses[0]]);
@@ -202,19 +202,20 @@ fn every_example_leaves_on_signal() {
 
 #[test]
 fn leader_is_chosen_only_after_joining() {
-    let [a, b, c] = [free_port(), free_port(), free_port()].map(|port| format!("127.0.0.1:{port}"));
+    let [address_a, address_b, address_c] =
+        [free_port(), free_port(), free_port()].map(|port| format!("127.0.0.1:{port}"));
     // Start `b` before its seed is running. It must not elect itself in the meantime.
-    let b = ExampleProcess::start(&["embed_leader", "b", &b, &a]);
-    let lines = b.read_lines_until(&format!(
-        "still looking for {a}: Failed to join 127.0.0.1: dial tcp {a}: connect: connection refused"
+    let node_b = ExampleProcess::start(&["embed_leader", "b", &address_b, &address_a]);
+    let lines = node_b.read_lines_until(&format!(
+        "still looking for {address_a}: Failed to join 127.0.0.1: dial tcp {address_a}: connect: connection refused"
     ));
     assert!(
         !lines.iter().any(|line| line.contains("leads")),
         "{lines:?}"
     );
-    let mut leader = ExampleProcess::start(&["embed_leader", "a", &a]);
-    let c = ExampleProcess::start(&["embed_leader", "c", &c, &a]);
-    for node in [&leader, &b, &c] {
+    let mut leader = ExampleProcess::start(&["embed_leader", "a", &address_a]);
+    let node_c = ExampleProcess::start(&["embed_leader", "c", &address_c, &address_a]);
+    for node in [&leader, &node_b, &node_c] {
         let earlier_lines = node.read_lines_until("a leads");
         assert!(
             !earlier_lines.iter().any(|line| line.contains("leads")),
@@ -222,7 +223,7 @@ fn leader_is_chosen_only_after_joining() {
         );
     }
     leader.signal(Signal::TERM);
-    for node in [&b, &c] {
+    for node in [&node_b, &node_c] {
         node.wait_for_line("b leads");
     }
     assert!(leader.wait_for_exit().success());

@@ -27,6 +27,10 @@ const TEST_TIMEOUT: Duration = Duration::from_secs(20);
 /// Number of requests that each client pipelines, small enough to fit in the socket buffers.
 const REQUEST_COUNT: usize = 1500;
 
+/// The mio tokens that the host loop registers.
+const SERVER_TOKEN: Token = Token(0);
+const WAKER_TOKEN: Token = Token(1);
+
 fn bind_server() -> (Server<Serf>, String) {
     let cluster = standalone_node(Instant::now(), standalone_config("host"));
     let mut server = Server::new(Config::default(), cluster, Arc::new(LogRing::new())).unwrap();
@@ -43,22 +47,22 @@ fn work_queued_between_iterations_runs_before_host_sleeps() {
     let (server, address) = bind_server();
     let handle = server.handle();
     let mut poll = Poll::new().unwrap();
-    let waker = Arc::new(Waker::new(poll.registry(), Token(1)).unwrap());
+    let waker = Arc::new(Waker::new(poll.registry(), WAKER_TOKEN).unwrap());
     let host_waker = Arc::clone(&waker);
     let host_thread = std::thread::spawn(move || {
         let mut server = server;
         let fd = server.as_raw_fd();
         poll.registry()
-            .register(&mut SourceFd(&fd), Token(0), Interest::READABLE)
+            .register(&mut SourceFd(&fd), SERVER_TOKEN, Interest::READABLE)
             .unwrap();
         let mut events = Events::with_capacity(8);
         while !server.is_stopped() {
             poll.poll(&mut events, server.poll_timeout()).unwrap();
-            if events.iter().any(|event| event.token() == Token(1)) {
+            if events.iter().any(|event| event.token() == WAKER_TOKEN) {
                 // The host emits an event and skips `turn`. `poll_timeout` must now keep the host from sleeping on
                 // the pending delivery.
                 server
-                    .with_cluster(|cluster, now| cluster.user_event(now, "own", b"", false))
+                    .with_cluster(|cluster, now| cluster.user_event(now, "from-host", b"", false))
                     .unwrap();
                 continue;
             }
@@ -72,7 +76,7 @@ fn work_queued_between_iterations_runs_before_host_sleeps() {
         waker.wake().unwrap();
         // The server has no timers, so nothing else would flush this event.
         let event = client.next(&stream, Some(TEST_TIMEOUT)).unwrap();
-        assert!(matches!(event, Some(StreamEvent::User(event)) if event.name == "own"));
+        assert!(matches!(event, Some(StreamEvent::User(event)) if event.name == "from-host"));
     }
     handle.stop();
     host_thread.join().unwrap();
@@ -122,12 +126,12 @@ fn handle_publishes_updates_and_reads_from_another_thread() {
     let (handle, address, server_thread) = spawn_server();
     let mut client = connect(&address);
     let stream = client.stream("*").unwrap();
-    let reply = handle.user_event("from-afar", b"1", false).unwrap();
+    let reply = handle.user_event("from-thread", b"1", false).unwrap();
     assert_eq!(reply.wait(), Ok(Ok(())));
     let next_event =
         |client: &mut Client| client.next(&stream, Some(TEST_TIMEOUT)).unwrap().unwrap();
     assert!(
-        matches!(next_event(&mut client), StreamEvent::User(event) if event.name == "from-afar")
+        matches!(next_event(&mut client), StreamEvent::User(event) if event.name == "from-thread")
     );
     // An oversized event is rejected rather than silently lost.
     let reply = handle.user_event("large", vec![0; 10_000], false).unwrap();
@@ -164,8 +168,8 @@ fn query_response_can_come_from_another_thread() {
     });
     let responder_handle = handle.clone();
     let responder_thread = std::thread::spawn(move || {
-        for query in query_ids {
-            let respond = move |cluster: &mut Serf, now| cluster.respond(now, query, b"42");
+        for query_id in query_ids {
+            let respond = move |cluster: &mut Serf, now| cluster.respond(now, query_id, b"42");
             responder_handle.call(respond).unwrap();
         }
     });

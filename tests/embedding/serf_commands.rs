@@ -24,6 +24,7 @@ fn run_serf(address: &str, args: &str) -> (String, bool) {
         stdout,
         stderr,
     } = command.output().unwrap();
+    // `timeout` exits with 124 if it had to kill the command.
     assert_ne!(status.code(), Some(124), "serf {args} timed out");
     let output = [stdout, stderr].concat();
     (String::from_utf8(output).unwrap(), status.success())

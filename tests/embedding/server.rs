@@ -198,12 +198,12 @@ macro_rules! invalidate {
 /// error that starts with the field's name.
 fn assert_rejected<C, E: std::fmt::Display>(
     rows: &[(&str, ConfigMutation<C>)],
-    config: impl Fn() -> C,
+    valid_config: impl Fn() -> C,
     build: impl Fn(C) -> Result<(), E>,
 ) {
-    assert!(build(config()).is_ok());
+    assert!(build(valid_config()).is_ok());
     for (index, (field, invalidate)) in rows.iter().enumerate() {
-        let mut config = config();
+        let mut config = valid_config();
         invalidate(&mut config);
         let Err(error) = build(config) else {
             panic!("row {index}, {field}: the invalid value was accepted")
@@ -268,8 +268,8 @@ fn invalid_node_config_is_rejected_with_field_name() {
         invalidate!(gossip: timing.gossip_nodes = 0),
         invalidate!(gossip: timing.indirect_checks = usize::MAX),
     ];
-    let config = || SerfConfig::new("host", ([127, 0, 0, 1], 7946).into());
-    assert_rejected(rows, config, |config| {
+    let valid_config = || SerfConfig::new("host", ([127, 0, 0, 1], 7946).into());
+    assert_rejected(rows, valid_config, |config| {
         Serf::new(Instant::now(), config, system_random()).map(drop)
     });
     let rows: &[(&str, ConfigMutation<SerfConfig>)] = &[
@@ -285,7 +285,7 @@ fn invalid_node_config_is_rejected_with_field_name() {
         Server::serf(config, Config::default()).map(drop)
     });
     for timing in [Timing::LAN, Timing::WAN, Timing::LOCAL] {
-        let mut config = config();
+        let mut config = valid_config();
         config.gossip.timing = timing;
         assert!(Serf::new(Instant::now(), config, system_random()).is_ok());
     }

@@ -51,13 +51,13 @@ fn members_can_be_looked_up_iterated_and_serialized() {
         kind: MemberEventKind::Join,
         members: vec![member.clone()],
     });
-    let event = serde_json::to_value(&event).unwrap();
+    let event_json = serde_json::to_value(&event).unwrap();
     let expected_json = json!({"Member": {"kind": "member-join", "members": [expected_json]}});
-    assert_eq!(event, expected_json);
+    assert_eq!(event_json, expected_json);
     let handle = server.handle();
     let server_thread = std::thread::spawn(move || server.run());
-    let members = handle.call(|serf, _| serf.members()).unwrap();
-    assert_eq!(members.wait().unwrap(), [member]);
+    let members_reply = handle.call(|serf, _| serf.members()).unwrap();
+    assert_eq!(members_reply.wait().unwrap(), [member]);
     handle.stop();
     server_thread.join().unwrap().unwrap();
 }

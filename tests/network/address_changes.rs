@@ -209,8 +209,8 @@ fn nodes_join_over_link_local_addresses() {
             .ip(&format!("-6 address add {ip}/64 dev eth0 nodad"));
     }
     let a = hosts[0].start(Serfling, "a", "-bind=[fe80::a%eth0]:7946");
-    let join_flags = "-bind=[fe80::b%eth0]:7946 -join=[fe80::a%eth0]:7946";
-    let b = hosts[1].start(Serfling, "b", join_flags);
+    let flags = "-bind=[fe80::b%eth0]:7946 -join=[fe80::a%eth0]:7946";
+    let b = hosts[1].start(Serfling, "b", flags);
     wait_for_cluster(TEST_TIMEOUT, &[&a, &b]);
     b.run_cli("event hello");
     a.wait_for_log("user-event: hello");

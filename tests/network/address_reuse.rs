@@ -65,8 +65,8 @@ fn start_with_snapshot<'a>(
     host.start(kind, name, &flags)
 }
 
-/// One machine of each cluster takes over an address of the other cluster, and all nodes restart from snapshots. Serf joins any
-/// node that responds at an address in its snapshot.
+/// One machine of each cluster takes over an address of the other cluster, and all nodes restart from snapshots.
+/// Serf joins any node that responds at an address in its snapshot.
 #[test]
 #[ignore = "needs namespaces"]
 fn swapped_addresses_do_not_merge() {

@@ -69,7 +69,7 @@ impl Cluster<'_> {
         &self.hosts[DB]
     }
 
-    /// Sends db a signal that ends it, and waits for it to exit.
+    /// Sends db a terminating signal, and waits for the process to exit.
     pub(crate) fn stop_db(&self, signal: Signal) {
         self.db().agent.signal(signal);
         wait_until("db has exited", TEST_TIMEOUT, &[], || {
@@ -117,6 +117,7 @@ impl Cluster<'_> {
     }
 }
 
+/// Stops the agents with SIGSTOP, and resumes them after `duration`.
 pub(crate) fn suspend(nodes: &[&Node<'_>], duration: Duration) {
     nodes
         .iter()
@@ -127,22 +128,23 @@ pub(crate) fn suspend(nodes: &[&Node<'_>], duration: Duration) {
         .for_each(|node| node.agent.signal(Signal::CONT));
 }
 
-/// Changes a host's address from `old` to 10.0.0.9.
-pub(crate) fn renumber(host: &Host, old: &str) {
-    host.namespace.ip(&format!("address del {old}/24 dev eth0"));
+/// Changes a host's address from `old_ip` to 10.0.0.9.
+pub(crate) fn renumber(host: &Host, old_ip: &str) {
+    host.namespace
+        .ip(&format!("address del {old_ip}/24 dev eth0"));
     host.namespace.ip("address add 10.0.0.9/24 dev eth0");
 }
 
 /// Appends an nftables rule for the `input` or `output` hook of a host. Loopback traffic is unaffected.
 fn add_firewall_rule(host: &Host, hook: &str, rule: &str) {
-    let interface = if hook == "input" {
+    let interface_selector = if hook == "input" {
         "iifname"
     } else {
         "oifname"
     };
     let script = format!(
         "add table inet fault; add chain inet fault {hook} {{ type filter hook {hook} priority 0; }}; \
-         add rule inet fault {hook} {interface} eth0 {rule}"
+         add rule inet fault {hook} {interface_selector} eth0 {rule}"
     );
     host.namespace.run(&["nft", &script]);
 }
@@ -159,6 +161,7 @@ pub(crate) fn drop_packets(host: &Host, filter: &str) {
     }
 }
 
+/// Drops `percent` percent of the packets in each direction.
 pub(crate) fn drop_randomly(host: &Host, percent: u32) {
     drop_packets(host, &format!("numgen random mod 100 lt {percent}"));
 }

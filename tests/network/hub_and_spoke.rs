@@ -31,27 +31,32 @@ fn events_reach_all_spokes(kind: AgentKind) {
     wait_for_cluster(TEST_TIMEOUT, &all_nodes);
     let (mut sent_count, mut consecutive_count) = (0, 0);
     // The hub learns the topology from the indirect pings that it relays, so early events may not reach every spoke.
-    wait_until("events reach all", 3 * TEST_TIMEOUT, &all_nodes, || {
-        sent_count += 1;
-        let event_name = format!("deploy-{sent_count:03}");
-        nodes[1 + sent_count % 6].run_cli(&format!("event {event_name}"));
-        let expected_log = format!("user-event: {event_name}");
-        let is_delivered_everywhere = || {
-            nodes
-                .iter()
-                .all(|node| node.agent.log().contains(&expected_log))
-        };
-        let sent_at = Instant::now();
-        while !is_delivered_everywhere() && sent_at.elapsed() < DELIVERY_TIMEOUT {
-            std::thread::sleep(Duration::from_millis(50));
-        }
-        consecutive_count = if is_delivered_everywhere() {
-            consecutive_count + 1
-        } else {
-            0
-        };
-        consecutive_count == CONSECUTIVE_DELIVERIES_MIN
-    });
+    wait_until(
+        "events consistently reach all nodes",
+        3 * TEST_TIMEOUT,
+        &all_nodes,
+        || {
+            sent_count += 1;
+            let event_name = format!("deploy-{sent_count:03}");
+            nodes[1 + sent_count % 6].run_cli(&format!("event {event_name}"));
+            let expected_log = format!("user-event: {event_name}");
+            let is_delivered_everywhere = || {
+                nodes
+                    .iter()
+                    .all(|node| node.agent.log().contains(&expected_log))
+            };
+            let sent_at = Instant::now();
+            while !is_delivered_everywhere() && sent_at.elapsed() < DELIVERY_TIMEOUT {
+                std::thread::sleep(Duration::from_millis(50));
+            }
+            consecutive_count = if is_delivered_everywhere() {
+                consecutive_count + 1
+            } else {
+                0
+            };
+            consecutive_count == CONSECUTIVE_DELIVERIES_MIN
+        },
+    );
     // Check only the serfling agents. A Serf agent readmits a member only after a push/pull with the hub, and it
     // picks its push/pull peers at random.
     let serfling_nodes =

@@ -30,7 +30,7 @@ pub(crate) struct Network {
 impl Network {
     pub(crate) fn new() -> Self {
         let switch = Namespace::new();
-        for bridge in ["main", "apart"] {
+        for bridge in ["main", "split"] {
             switch.ip(&format!("link add {bridge} type bridge"));
             switch.ip(&format!("link set {bridge} up"));
         }
@@ -80,7 +80,7 @@ impl Network {
     pub(crate) fn partition(&self, hosts: &[&Host]) {
         for host in hosts {
             self.switch
-                .ip(&format!("link set {} master apart", host.switch_port));
+                .ip(&format!("link set {} master split", host.switch_port));
         }
     }
 
@@ -262,7 +262,7 @@ pub(crate) fn wait_until(
                 let (name, log) = (&node.name, node.agent.log());
                 write!(dump, "\n== {name} sees {:?}\n{log}", node.alive_members()).unwrap();
             }
-            panic!("not within {timeout:?}: {description}{dump}");
+            panic!("timed out after {timeout:?} waiting until: {description}{dump}");
         }
         std::thread::sleep(Duration::from_millis(50));
     }

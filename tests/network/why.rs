@@ -43,7 +43,7 @@ const INTERMEDIATE_CAUSES: [(&str, &str); 10] = [
     ("unreachable", "address-mismatch"),
 ];
 
-/// Longer than the one minute for which spurious evidence from a busy machine still counts.
+/// Exceeds the one-minute incident window, so that spurious evidence from a busy test machine has time to expire.
 const DIAGNOSIS_TIMEOUT: Duration = Duration::from_secs(150);
 
 /// Polls the agent on `host` until it reports `cause` for `subject`, and returns that diagnosis.
@@ -51,32 +51,32 @@ fn wait_for_cause(host: &Host, subject: &str, cause: &str, nodes: &[&Node<'_>]) 
     wait_for_cause_with(host, subject, cause, nodes, || {})
 }
 
-/// Like [`wait_for_cause`], but calls `stimulate` before each poll to make the fault observable.
+/// Like [`wait_for_cause`], but calls `generate_traffic` before each poll to make the fault observable.
 fn wait_for_cause_with(
     host: &Host,
     subject: &str,
     cause: &str,
     nodes: &[&Node<'_>],
-    stimulate: impl Fn(),
+    generate_traffic: impl Fn(),
 ) -> Value {
-    let (mut diagnosis, mut previous) = (Value::Null, Value::Null);
+    let (mut diagnosis, mut previous_verdict) = (Value::Null, Value::Null);
     wait_until(cause, DIAGNOSIS_TIMEOUT, nodes, || {
-        stimulate();
+        generate_traffic();
         diagnosis = why_json(host, subject);
-        if diagnosis["verdict"] != previous {
-            previous = diagnosis["verdict"].clone();
-            println!("{previous}");
+        if diagnosis["verdict"] != previous_verdict {
+            previous_verdict = diagnosis["verdict"].clone();
+            println!("{previous_verdict}");
         }
-        let Some(reported) = diagnosis["cause"].as_str() else {
+        let Some(reported_cause) = diagnosis["cause"].as_str() else {
             return false;
         };
         assert!(
             latest_causes(&diagnosis).contains(&cause)
-                || PROVISIONAL_CAUSES.contains(&reported)
-                || INTERMEDIATE_CAUSES.contains(&(reported, cause)),
+                || PROVISIONAL_CAUSES.contains(&reported_cause)
+                || INTERMEDIATE_CAUSES.contains(&(reported_cause, cause)),
             "wrong diagnosis before {cause}: {diagnosis:#}"
         );
-        reported == cause
+        reported_cause == cause
     });
     diagnosis
 }
@@ -227,6 +227,7 @@ fn blocked_udp_is_diagnosed_with_and_without_name() {
 #[ignore = "needs namespaces"]
 fn mtu_black_hole_is_diagnosed() {
     // The best evidence is a push/pull that hangs, so the state must not compress well, and push/pulls must be frequent.
+    // Multiplying by a large odd constant yields pseudorandom hex digits.
     let tag: String = (1..=50_u32)
         .map(|number| format!("{:08x}", number.wrapping_mul(0x9e37_79b9)))
         .collect();
@@ -335,7 +336,7 @@ fn address_reused_by_another_cluster_after_failure_is_diagnosed() {
     let diagnosis = diagnose("foreign-service", |cluster| {
         cluster.stop_db(Signal::KILL);
         cluster.wait_for_failure();
-        cluster.replace_db("stranger", "");
+        cluster.replace_db("non-member", "");
     });
     assert_contains(&diagnosis["verdict"], "the agent stopped or crashed");
 }

@@ -21,32 +21,34 @@ use crate::faults::{
 };
 use crate::testbed::{Host, Network, TEST_TIMEOUT, wait_for_cluster, wait_until};
 
-/// The index of the healthy member that is asked.
+/// The index of the healthy member on which `serfling why` runs.
 const N1: usize = 0;
+/// How long after the fault each diagnosis is requested.
 const CHECK_TIMES: [Duration; 2] = [Duration::from_secs(5), Duration::from_secs(30)];
 
 /// Diagnoses `subject` on each of the given members. Each entry pairs a member's index with the causes that count as correct.
-fn check(cluster: &Cluster<'_>, subject: &str, expectations: &[(usize, &[&str])]) {
+fn assert_diagnosis(cluster: &Cluster<'_>, subject: &str, expectations: &[(usize, &[&str])]) {
     let expectations: Vec<_> = expectations
         .iter()
         .map(|(index, causes)| (&cluster.hosts[*index], subject, *causes))
         .collect();
-    check_hosts(&expectations);
+    assert_diagnosis_on_hosts(&expectations);
 }
 
 /// Expects the same causes on n1 and on db.
-fn check_on_both(cluster: &Cluster<'_>, subject: &str, causes: &[&str]) {
-    check(cluster, subject, &[(N1, causes), (DB, causes)]);
+fn assert_diagnosis_on_n1_and_db(cluster: &Cluster<'_>, subject: &str, causes: &[&str]) {
+    assert_diagnosis(cluster, subject, &[(N1, causes), (DB, causes)]);
 }
 
-/// Each entry holds the host to ask, the subject, and the causes that count as correct.
-fn check_hosts(expectations: &[(&Host, &str, &[&str])]) {
+/// Runs `serfling why` at each of the `CHECK_TIMES`, prints a grade for each diagnosis, and panics if any is wrong.
+/// Each expectation holds the host to run on, the subject, and the causes that count as correct.
+fn assert_diagnosis_on_hosts(expectations: &[(&Host, &str, &[&str])]) {
     let thread = std::thread::current();
     let test_name = thread.name().unwrap_or_default();
     let start = Instant::now();
-    let mut wrong = Vec::new();
-    for time in CHECK_TIMES {
-        sleep(time.saturating_sub(start.elapsed()));
+    let mut misdiagnoses = Vec::new();
+    for delay in CHECK_TIMES {
+        sleep(delay.saturating_sub(start.elapsed()));
         for (index, (host, subject, expected)) in expectations.iter().enumerate() {
             let diagnosis = why_json(host, subject);
             let causes = latest_causes(&diagnosis);
@@ -56,24 +58,27 @@ fn check_hosts(expectations: &[(&Host, &str, &[&str])]) {
                 _ => "WRONG",
             };
             let (state, verdict) = (&diagnosis["state"], &diagnosis["verdict"]);
-            println!("{grade}: {test_name}, expectation {index} after {time:?}: {state} {verdict}");
+            println!(
+                "{grade}: {test_name}, expectation {index} after {delay:?}: {state} {verdict}"
+            );
             if grade == "WRONG" {
-                wrong.push(format!("expected one of {expected:?}: {diagnosis:#}"));
+                misdiagnoses.push(format!("expected one of {expected:?}: {diagnosis:#}"));
             }
         }
     }
-    assert!(wrong.is_empty(), "{}", wrong.join("\n"));
+    assert!(misdiagnoses.is_empty(), "{}", misdiagnoses.join("\n"));
 }
 
+/// Drops `percent` percent of db's packets, and checks the diagnosis on n1 and on db.
 fn check_packet_loss(percent: u32) {
     with_cluster(Serfling, "", |cluster| {
         drop_randomly(cluster.db_host(), percent);
         // The reports of the other members may be lost on their way to db.
-        let on_db = ["packet-loss", "healthy", "observer-network"];
-        check(
+        let causes_on_db = ["packet-loss", "healthy", "observer-network"];
+        assert_diagnosis(
             cluster,
             "db",
-            &[(N1, &["packet-loss", "healthy"]), (DB, &on_db)],
+            &[(N1, &["packet-loss", "healthy"]), (DB, &causes_on_db)],
         );
     });
 }
@@ -88,7 +93,7 @@ fn check_flapping_link(outage: Duration) {
             cluster.wait_for_recovery();
             sleep(Duration::from_secs(5));
         }
-        check_on_both(cluster, "db", &["link-flapping"]);
+        assert_diagnosis_on_n1_and_db(cluster, "db", &["link-flapping"]);
     });
 }
 
@@ -96,7 +101,7 @@ fn check_flapping_link(outage: Duration) {
 #[ignore = "manual: takes minutes, and needs namespaces"]
 fn no_fault() {
     with_cluster(Serfling, "", |cluster| {
-        check(cluster, "db", &[(N1, &["healthy"])]);
+        assert_diagnosis(cluster, "db", &[(N1, &["healthy"])]);
     });
 }
 
@@ -105,14 +110,14 @@ fn no_fault() {
 fn cable_pulled() {
     with_cluster(Serfling, "", |cluster| {
         cluster.disconnect_db();
-        check(
+        assert_diagnosis(
             cluster,
             "db",
             &[(N1, &["link-down"]), (DB, &["observer-network"])],
         );
         cluster.net.heal();
         cluster.wait_for_recovery();
-        check_on_both(cluster, "db", &["link-down"]);
+        assert_diagnosis_on_n1_and_db(cluster, "db", &["link-down"]);
     });
 }
 
@@ -134,12 +139,12 @@ fn power_cut() {
     with_cluster(Serfling, "", |cluster| {
         cluster.disconnect_db();
         cluster.stop_db(Signal::KILL);
-        check(cluster, "db", &[(N1, &["host-down"])]);
+        assert_diagnosis(cluster, "db", &[(N1, &["host-down"])]);
         cluster.net.heal();
         cluster.db_host().simulate_reboot();
         cluster.restart_db("");
         cluster.wait_for_recovery();
-        check_on_both(cluster, "db", &["host-rebooted"]);
+        assert_diagnosis_on_n1_and_db(cluster, "db", &["host-rebooted"]);
     });
 }
 
@@ -150,13 +155,13 @@ fn reboot() {
         cluster.stop_db(Signal::TERM);
         sleep(Duration::from_secs(2));
         cluster.disconnect_db();
-        check(cluster, "db", &[(N1, &["host-down", "agent-stopped"])]);
+        assert_diagnosis(cluster, "db", &[(N1, &["host-down", "agent-stopped"])]);
         cluster.net.heal();
         sleep(Duration::from_secs(5));
         cluster.db_host().simulate_reboot();
         cluster.restart_db("");
         cluster.wait_for_recovery();
-        check_on_both(cluster, "db", &["host-rebooted"]);
+        assert_diagnosis_on_n1_and_db(cluster, "db", &["host-rebooted"]);
     });
 }
 
@@ -166,11 +171,11 @@ fn power_cut_of_serf_agent() {
     with_cluster(GoSerf, "", |cluster| {
         cluster.disconnect_db();
         cluster.stop_db(Signal::KILL);
-        check(cluster, "db", &[(N1, &["host-down"])]);
+        assert_diagnosis(cluster, "db", &[(N1, &["host-down"])]);
         cluster.net.heal();
         cluster.nodes[DB] = cluster.hosts[DB].start(GoSerf, "db", JOIN_FLAGS);
         cluster.wait_for_recovery();
-        check(cluster, "db", &[(N1, &["host-down"])]);
+        assert_diagnosis(cluster, "db", &[(N1, &["host-down"])]);
     });
 }
 
@@ -182,7 +187,7 @@ fn host_back_without_agent() {
         cluster.stop_db(Signal::KILL);
         cluster.wait_for_failure();
         cluster.net.heal();
-        check(cluster, "db", &[(N1, &["agent-stopped"])]);
+        assert_diagnosis(cluster, "db", &[(N1, &["agent-stopped"])]);
     });
 }
 
@@ -191,10 +196,10 @@ fn host_back_without_agent() {
 fn killed() {
     with_cluster(Serfling, "", |cluster| {
         cluster.stop_db(Signal::KILL);
-        check(cluster, "db", &[(N1, &["agent-stopped"])]);
+        assert_diagnosis(cluster, "db", &[(N1, &["agent-stopped"])]);
         cluster.restart_db("");
         cluster.wait_for_recovery();
-        check_on_both(cluster, "db", &["agent-stopped"]);
+        assert_diagnosis_on_n1_and_db(cluster, "db", &["agent-stopped"]);
     });
 }
 
@@ -206,7 +211,7 @@ fn killed_and_restarted_immediately() {
         sleep(Duration::from_secs(5));
         cluster.stop_db(Signal::KILL);
         cluster.restart_db("");
-        check_on_both(cluster, "db", &["agent-stopped"]);
+        assert_diagnosis_on_n1_and_db(cluster, "db", &["agent-stopped"]);
     });
 }
 
@@ -215,10 +220,10 @@ fn killed_and_restarted_immediately() {
 fn suspended() {
     with_cluster(Serfling, "", |cluster| {
         cluster.db().agent.signal(Signal::STOP);
-        check(cluster, "db", &[(N1, &["agent-unresponsive"])]);
+        assert_diagnosis(cluster, "db", &[(N1, &["agent-unresponsive"])]);
         cluster.db().agent.signal(Signal::CONT);
         cluster.wait_for_recovery();
-        check_on_both(cluster, "db", &["stalled"]);
+        assert_diagnosis_on_n1_and_db(cluster, "db", &["stalled"]);
     });
 }
 
@@ -231,7 +236,7 @@ fn four_of_five_suspended() {
         let suspended = cluster.all_nodes();
         wait_for_cluster(TEST_TIMEOUT, &[&suspended[..], &[&healthy]].concat());
         suspend(&suspended, Duration::from_secs(15));
-        check_hosts(&[
+        assert_diagnosis_on_hosts(&[
             (&host, "n5", &["peers-stalled"]),
             (&host, "db", &["stalled"]),
             (cluster.db_host(), "n5", &["peers-stalled"]),
@@ -244,7 +249,7 @@ fn four_of_five_suspended() {
 fn other_member_suspended() {
     with_cluster(Serfling, "", |cluster| {
         suspend(&[&cluster.nodes[1]], Duration::from_secs(15));
-        check_on_both(cluster, "n2", &["stalled"]);
+        assert_diagnosis_on_n1_and_db(cluster, "n2", &["stalled"]);
     });
 }
 
@@ -253,7 +258,7 @@ fn other_member_suspended() {
 fn cpu_starvation() {
     with_cluster(Serfling, "", |cluster| {
         cluster.starve_db();
-        check_on_both(cluster, "db", &["stalled", "high-latency"]);
+        assert_diagnosis_on_n1_and_db(cluster, "db", &["stalled", "high-latency"]);
     });
 }
 
@@ -280,7 +285,7 @@ fn packet_loss_60_percent() {
 fn packet_loss_at_observer() {
     with_cluster(Serfling, "", |cluster| {
         drop_randomly(&cluster.hosts[2], 60);
-        check_on_both(cluster, "db", &["faulty-observer", "healthy"]);
+        assert_diagnosis_on_n1_and_db(cluster, "db", &["faulty-observer", "healthy"]);
     });
 }
 
@@ -292,7 +297,7 @@ fn large_packets_dropped() {
         cluster
             .db()
             .run_cli(&format!("tags -set x={}", "x".repeat(400)));
-        check_on_both(cluster, "db", &["large-packets-dropped", "healthy"]);
+        assert_diagnosis_on_n1_and_db(cluster, "db", &["large-packets-dropped", "healthy"]);
     });
 }
 
@@ -301,7 +306,7 @@ fn large_packets_dropped() {
 fn udp_dropped() {
     with_cluster(Serfling, "", |cluster| {
         drop_packets(cluster.db_host(), "meta l4proto udp");
-        check_on_both(cluster, "db", &["udp-blocked"]);
+        assert_diagnosis_on_n1_and_db(cluster, "db", &["udp-blocked"]);
     });
 }
 
@@ -310,7 +315,7 @@ fn udp_dropped() {
 fn tcp_dropped() {
     with_cluster(Serfling, "", |cluster| {
         drop_packets(cluster.db_host(), "meta l4proto tcp");
-        check_on_both(cluster, "db", &["tcp-blocked", "healthy"]);
+        assert_diagnosis_on_n1_and_db(cluster, "db", &["tcp-blocked", "healthy"]);
     });
 }
 
@@ -319,7 +324,7 @@ fn tcp_dropped() {
 fn new_tcp_connections_dropped() {
     with_cluster(Serfling, "", |cluster| {
         drop_at(cluster.db_host(), "input", "meta l4proto tcp ct state new");
-        check_on_both(cluster, "db", &["tcp-blocked", "healthy"]);
+        assert_diagnosis_on_n1_and_db(cluster, "db", &["tcp-blocked", "healthy"]);
     });
 }
 
@@ -328,7 +333,7 @@ fn new_tcp_connections_dropped() {
 fn stateful_firewall() {
     with_cluster(Serfling, "", |cluster| {
         drop_at(cluster.db_host(), "input", "ct state new");
-        check_on_both(
+        assert_diagnosis_on_n1_and_db(
             cluster,
             "db",
             &["tcp-blocked", "inbound-blocked", "healthy"],
@@ -341,7 +346,7 @@ fn stateful_firewall() {
 fn inbound_traffic_dropped() {
     with_cluster(Serfling, "", |cluster| {
         drop_at(cluster.db_host(), "input", "");
-        check(
+        assert_diagnosis(
             cluster,
             "db",
             &[(N1, &["inbound-blocked"]), (DB, &["isolated"])],
@@ -354,7 +359,7 @@ fn inbound_traffic_dropped() {
 fn outbound_traffic_dropped() {
     with_cluster(Serfling, "", |cluster| {
         drop_at(cluster.db_host(), "output", "");
-        check(cluster, "db", &[(N1, &["link-down"]), (DB, &["isolated"])]);
+        assert_diagnosis(cluster, "db", &[(N1, &["link-down"]), (DB, &["isolated"])]);
     });
 }
 
@@ -363,7 +368,7 @@ fn outbound_traffic_dropped() {
 fn inbound_traffic_rejected() {
     with_cluster(Serfling, "", |cluster| {
         reject_inbound(cluster.db_host());
-        check(
+        assert_diagnosis(
             cluster,
             "db",
             &[
@@ -383,7 +388,7 @@ fn restarted_on_another_port() {
             "db",
             "-retry-join=10.0.0.1:7946 -retry-interval=1s -bind=0.0.0.0:7999",
         );
-        check_on_both(cluster, "db", &["address-changed", "agent-stopped"]);
+        assert_diagnosis_on_n1_and_db(cluster, "db", &["address-changed", "agent-stopped"]);
     });
 }
 
@@ -399,7 +404,7 @@ fn restarted_on_another_port_that_is_blocked() {
             "meta l4proto { tcp, udp } th dport 7999",
         );
         cluster.replace_db("db", "-retry-join=10.0.0.1:7946 -bind=0.0.0.0:7999");
-        check(cluster, "db", &[(N1, &["inbound-blocked"])]);
+        assert_diagnosis(cluster, "db", &[(N1, &["inbound-blocked"])]);
     });
 }
 
@@ -417,7 +422,7 @@ fn restarted_on_another_port_that_is_blocked_in_both_directions() {
         );
         drop_at(cluster.db_host(), "output", "udp sport 7999");
         cluster.replace_db("db", "-retry-join=10.0.0.1:7946 -bind=0.0.0.0:7999");
-        check(cluster, "db", &[(N1, &["inbound-blocked"])]);
+        assert_diagnosis(cluster, "db", &[(N1, &["inbound-blocked"])]);
     });
 }
 
@@ -433,7 +438,7 @@ fn restarted_after_its_port_was_blocked() {
             "meta l4proto { tcp, udp } th dport 7946",
         );
         cluster.restart_db("");
-        check(cluster, "db", &[(N1, &["inbound-blocked"])]);
+        assert_diagnosis(cluster, "db", &[(N1, &["inbound-blocked"])]);
     });
 }
 
@@ -444,7 +449,7 @@ fn restarted_with_wrong_key() {
         cluster.net.kill_after_snapshot(&cluster.nodes[DB..]);
         cluster.wait_for_failure();
         cluster.restart_db(KEY_FLAGS[1]);
-        check(
+        assert_diagnosis(
             cluster,
             "db",
             &[(N1, &["remote-key"]), (DB, &["local-key"])],
@@ -461,7 +466,7 @@ fn restarted_with_restrictive_allowed_cidrs() {
             .net
             .config_flag(r#"{"gossip_allowed_cidrs": ["10.0.0.4/32"]}"#);
         cluster.replace_db("db", &flags);
-        check(cluster, "db", &[(N1, &["agent-rejects-peers"])]);
+        assert_diagnosis(cluster, "db", &[(N1, &["agent-rejects-peers"])]);
     });
 }
 
@@ -470,7 +475,7 @@ fn restarted_with_restrictive_allowed_cidrs() {
 fn address_changed() {
     with_cluster(Serfling, "", |cluster| {
         renumber(cluster.db_host(), "10.0.0.4");
-        check_on_both(cluster, "db", &["address-changed"]);
+        assert_diagnosis_on_n1_and_db(cluster, "db", &["address-changed"]);
     });
 }
 
@@ -479,7 +484,7 @@ fn address_changed() {
 fn address_shared_with_other_host() {
     with_cluster(Serfling, "", |cluster| {
         let _duplicate = cluster.net.host("10.0.0.4");
-        check_on_both(
+        assert_diagnosis_on_n1_and_db(
             cluster,
             "db",
             &["address-conflict", "connections-refused", "healthy"],
@@ -493,7 +498,7 @@ fn address_shared_with_other_member() {
     with_cluster(Serfling, "", |cluster| {
         let host = cluster.net.host("10.0.0.4");
         let _duplicate = host.start(Serfling, "other", JOIN_FLAGS);
-        check_on_both(
+        assert_diagnosis_on_n1_and_db(
             cluster,
             "db",
             &["address-conflict", "foreign-service", "isolated", "healthy"],
@@ -510,7 +515,7 @@ fn name_shared_with_other_agent() {
         wait_until("the duplicate exits", TEST_TIMEOUT, &[], || {
             !duplicate.is_running()
         });
-        check_on_both(cluster, "db", &["name-conflict"]);
+        assert_diagnosis_on_n1_and_db(cluster, "db", &["name-conflict"]);
     });
 }
 
@@ -519,8 +524,8 @@ fn name_shared_with_other_agent() {
 fn address_reused_by_other_cluster() {
     with_cluster(Serfling, "", |cluster| {
         cluster.stop_db(Signal::KILL);
-        cluster.replace_db("stranger", "");
-        check(cluster, "db", &[(N1, &["foreign-service"])]);
+        cluster.replace_db("non-member", "");
+        assert_diagnosis(cluster, "db", &[(N1, &["foreign-service"])]);
     });
 }
 
@@ -530,8 +535,8 @@ fn address_reused_by_other_cluster_after_failure() {
     with_cluster(Serfling, "", |cluster| {
         cluster.stop_db(Signal::KILL);
         cluster.wait_for_failure();
-        cluster.replace_db("stranger", "");
-        check(cluster, "db", &[(N1, &["foreign-service"])]);
+        cluster.replace_db("non-member", "");
+        assert_diagnosis(cluster, "db", &[(N1, &["foreign-service"])]);
     });
 }
 
@@ -541,7 +546,7 @@ fn address_reused_by_new_member() {
     with_cluster(Serfling, "", |cluster| {
         cluster.stop_db(Signal::KILL);
         cluster.replace_db("new", JOIN_FLAGS);
-        check(cluster, "db", &[(N1, &["address-reused"])]);
+        assert_diagnosis(cluster, "db", &[(N1, &["address-reused"])]);
     });
 }
 
@@ -562,7 +567,7 @@ fn port_reused_by_web_server() {
                 .spawn()
                 .unwrap(),
         );
-        check(cluster, "db", &[(N1, &["address-reused", "agent-stopped"])]);
+        assert_diagnosis(cluster, "db", &[(N1, &["address-reused", "agent-stopped"])]);
     });
 }
 
@@ -575,7 +580,7 @@ fn partition_in_halves() {
             .partition(&[&cluster.hosts[2], cluster.db_host()]);
         // Until both members have been probed, a partition looks like a single disconnected host.
         cluster.nodes[N1].wait_for_log("EventMemberFailed: ");
-        check(
+        assert_diagnosis(
             cluster,
             "db",
             &[
@@ -585,7 +590,7 @@ fn partition_in_halves() {
         );
         cluster.net.heal();
         cluster.wait_for_recovery();
-        check_on_both(cluster, "db", &["partition"]);
+        assert_diagnosis_on_n1_and_db(cluster, "db", &["partition"]);
     });
 }
 
@@ -594,7 +599,7 @@ fn partition_in_halves() {
 fn asked_on_disconnected_member() {
     with_cluster(Serfling, "", |cluster| {
         cluster.net.partition(&[&cluster.hosts[N1]]);
-        check(cluster, "n3", &[(N1, &["isolated"])]);
+        assert_diagnosis(cluster, "n3", &[(N1, &["isolated"])]);
     });
 }
 
@@ -607,7 +612,7 @@ fn one_of_two_disconnected() {
     let b = host_b.start(Serfling, "b", JOIN_FLAGS);
     wait_for_cluster(TEST_TIMEOUT, &[&a, &b]);
     net.partition(&[&host_b]);
-    check_hosts(&[
+    assert_diagnosis_on_hosts(&[
         (&host_a, "b", &["link-down"]),
         (&host_b, "a", &["observer-network"]),
     ]);
@@ -621,7 +626,7 @@ fn only_one_member_reaches_subject() {
             drop_packets(host, "ip saddr 10.0.0.4");
             drop_packets(host, "ip daddr 10.0.0.4");
         }
-        check_on_both(cluster, "db", &["broken-path"]);
+        assert_diagnosis_on_n1_and_db(cluster, "db", &["broken-path"]);
     });
 }
 
@@ -632,7 +637,7 @@ fn hub_and_spoke() {
         for host in &cluster.hosts[1..] {
             drop_at(host, "input", "ip saddr 10.0.0.2-10.0.0.4");
         }
-        check_on_both(cluster, "n2", &["broken-path"]);
+        assert_diagnosis_on_n1_and_db(cluster, "n2", &["broken-path"]);
     });
 }
 
@@ -641,10 +646,10 @@ fn hub_and_spoke() {
 fn left() {
     with_cluster(Serfling, "", |cluster| {
         cluster.stop_db(Signal::INT);
-        check(cluster, "db", &[(N1, &["left"])]);
+        assert_diagnosis(cluster, "db", &[(N1, &["left"])]);
         cluster.restart_db("");
         cluster.wait_for_recovery();
-        check_on_both(cluster, "db", &["left", "agent-stopped"]);
+        assert_diagnosis_on_n1_and_db(cluster, "db", &["left", "agent-stopped"]);
     });
 }
 
@@ -655,7 +660,7 @@ fn removed() {
         cluster.stop_db(Signal::KILL);
         cluster.wait_for_failure();
         cluster.nodes[1].run_cli("force-leave db");
-        check(cluster, "db", &[(N1, &["removed"])]);
+        assert_diagnosis(cluster, "db", &[(N1, &["removed"])]);
     });
 }
 
@@ -666,7 +671,7 @@ fn pruned() {
         cluster.stop_db(Signal::KILL);
         cluster.wait_for_failure();
         cluster.nodes[1].run_cli("force-leave -prune db");
-        check(cluster, "db", &[(N1, &["removed"])]);
+        assert_diagnosis(cluster, "db", &[(N1, &["removed"])]);
     });
 }
 

@@ -58,47 +58,47 @@ In the tables below, options with a version in the last column were added by ser
 
 #[test]
 fn configuration_page_is_current() {
-    assert_current("configuration.md", &page());
+    assert_current("configuration.md", &render_page());
 }
 
-fn page() -> String {
+fn render_page() -> String {
     let mut text = INTRODUCTION.to_owned();
     for group in OPTION_GROUPS {
         text.push_str(&format!(
             "\n## {}\n\n| Option | Flag | Type | Default | Description | Since |\n|---|---|---|---|---|---|\n",
             group.title
         ));
-        for key in group.options {
-            text.push_str(&row(key));
+        for option in group.options {
+            text.push_str(&render_row(option));
         }
     }
     text
 }
 
-fn row(key: &OptionSpec) -> String {
-    let flag = match key.flag {
+fn render_row(option: &OptionSpec) -> String {
+    let flag = match option.flag {
         "" => String::new(),
         flag => format!("`-{flag}`"),
     };
-    let default = match (key.default, key.unset_behavior) {
-        ("", "") if key.kind == ValueKind::Boolean => "`false`".to_owned(),
+    let default = match (option.default, option.unset_behavior) {
+        ("", "") if option.kind == ValueKind::Boolean => "`false`".to_owned(),
         ("", unset) => unset.to_owned(),
         (default, _) => format!("`{default}`"),
     };
-    let (path, meaning) = (key.path, markdown(key.description));
+    let (path, description_text) = (option.path, markdown(option.description));
     format!(
-        "| `{path}` | {flag} | {} | {default} | {meaning}. | {} |\n",
-        value(key),
-        key.since
+        "| `{path}` | {flag} | {} | {default} | {description_text}. | {} |\n",
+        describe_type(option),
+        option.since
     )
 }
 
 /// The type of the value in a configuration file.
-fn value(key: &OptionSpec) -> String {
-    if key.placeholder.contains('|') {
-        return format!("`{}`", key.placeholder.replace('|', "`, `"));
+fn describe_type(option: &OptionSpec) -> String {
+    if option.placeholder.contains('|') {
+        return format!("`{}`", option.placeholder.replace('|', "`, `"));
     }
-    let text = match (key.kind, key.placeholder) {
+    let text = match (option.kind, option.placeholder) {
         (ValueKind::Text, "LEVEL") => "`trace`, `debug`, `info`, `warn`, `err`",
         (ValueKind::Text, "ADDRESS") => "address",
         (ValueKind::Text, "PATH") => "path",

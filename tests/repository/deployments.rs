@@ -10,7 +10,7 @@ use crate::common::{ProcessGroupGuard, wait_for};
 const GUIDE: &str = include_str!("../../docs/deployments.md");
 
 /// The concatenated code blocks of one language.
-fn blocks(language: &str) -> String {
+fn code_blocks(language: &str) -> String {
     let fence = format!("```{language}\n");
     let blocks = GUIDE.split(&fence).skip(1);
     blocks
@@ -19,7 +19,7 @@ fn blocks(language: &str) -> String {
 }
 
 /// The rows, summaries and exit statuses in `text`. They are sorted, because outcomes arrive in any order.
-fn results(text: &str) -> Vec<&str> {
+fn result_lines(text: &str) -> Vec<&str> {
     let is_result = |line: &&str| {
         let is_row = line.starts_with("web-") && !line.contains(":7946");
         is_row || line.starts_with("Total:") || line.starts_with("exit status")
@@ -35,7 +35,7 @@ fn guide_deploys_exactly_once_to_every_node() {
     let (namespace, directory) = (Namespace::new(), tempfile::tempdir().unwrap());
     let read = |name: &str| std::fs::read_to_string(directory.path().join(name)).unwrap();
     let log = std::fs::File::create(directory.path().join("output")).unwrap();
-    let mut command = namespace.command(&["dash", "-ec", &blocks("sh")]);
+    let mut command = namespace.command(&["dash", "-ec", &code_blocks("sh")]);
     command
         .current_dir(directory.path())
         .env("PATH", search_path())
@@ -52,7 +52,7 @@ fn guide_deploys_exactly_once_to_every_node() {
     });
     let output = read("output");
     assert!(status.unwrap().success(), "{output}");
-    assert_eq!(results(&output), results(&blocks("text")));
+    assert_eq!(result_lines(&output), result_lines(&code_blocks("text")));
     for node in 1..=4 {
         assert_eq!(read(&format!("versions.web-{node}")), "v2\n");
     }

@@ -21,7 +21,7 @@ const SHELLS: [(&str, &str); 6] = [
 ];
 
 const README: &str = include_str!("../../README.md");
-const DNS: &str = include_str!("../../docs/dns.md");
+const DNS_GUIDE: &str = include_str!("../../docs/dns.md");
 
 /// The shell blocks of a text.
 fn shell_blocks(text: &str) -> impl Iterator<Item = &str> {
@@ -37,7 +37,13 @@ fn section_blocks(page: &'static str, heading: &str) -> Vec<&'static str> {
 }
 
 /// Runs a script in a shell inside the namespace.
-fn shell(namespace: &Namespace, shell: (&str, &str), text: &str, dir: &Path, path: &str) -> Output {
+fn run_in_shell(
+    namespace: &Namespace,
+    shell: (&str, &str),
+    text: &str,
+    dir: &Path,
+    path: &str,
+) -> Output {
     let mut command = namespace.command(&[shell.0, shell.1, text]);
     command
         .current_dir(dir)
@@ -50,7 +56,7 @@ fn shell(namespace: &Namespace, shell: (&str, &str), text: &str, dir: &Path, pat
 }
 
 /// The paths and contents of all Markdown pages.
-fn pages() -> Vec<(PathBuf, String)> {
+fn markdown_pages() -> Vec<(PathBuf, String)> {
     let root = Path::new(env!("CARGO_MANIFEST_DIR"));
     let dirs =
         ["", "docs", "benches", "tests"].map(|dir| std::fs::read_dir(root.join(dir)).unwrap());
@@ -66,16 +72,16 @@ fn pages() -> Vec<(PathBuf, String)> {
 /// Interactive zsh treats comments as arguments, so blocks must not contain any. Blocks also must not use the HTTP port for RPC.
 #[test]
 fn every_block_can_be_pasted_into_a_terminal() {
-    let mut lines = 0;
-    for (file, text) in pages() {
+    let mut line_count = 0;
+    for (file, text) in markdown_pages() {
         for line in shell_blocks(&text).flat_map(str::lines) {
             let is_plain = !line.starts_with('#') && !line.contains(" # ");
             assert!(is_plain, "{}: {line}", file.display());
             assert!(!line.contains("-rpc-addr=127.0.0.1:7374"), "{line}");
-            lines += 1;
+            line_count += 1;
         }
     }
-    assert!(lines > 50, "{lines}");
+    assert!(line_count > 50, "{line_count}");
 }
 
 /// The anchor that Markdown renderers generate for a heading.
@@ -87,8 +93,8 @@ fn anchor(heading: &str) -> String {
 
 #[test]
 fn all_documentation_links_resolve() {
-    let mut links = 0;
-    for (file, text) in pages() {
+    let mut link_count = 0;
+    for (file, text) in markdown_pages() {
         // Skip code blocks, which may contain link-like brackets.
         let prose = text.split("```").step_by(2).collect::<String>();
         for link in prose.split("](").skip(1) {
@@ -108,10 +114,10 @@ fn all_documentation_links_resolve() {
                 let exists = headings.any(|line| anchor(line.trim_start_matches('#')) == fragment);
                 assert!(exists, "{}: {link}", file.display());
             }
-            links += 1;
+            link_count += 1;
         }
     }
-    assert!(links > 50, "{links}");
+    assert!(link_count > 50, "{link_count}");
 }
 
 #[test]
@@ -149,12 +155,12 @@ fn tests_cited_by_security_claims_exist() {
             }
         }
     }
-    // Test names have at least five needle, which distinguishes them from configuration options.
+    // Test names have at least five words, which distinguishes them from configuration options.
     let pattern = regex::Regex::new(r"`([a-z0-9]+(?:_[a-z0-9]+){4,})`").unwrap();
     let claims = include_str!("../security-claims.md");
     let names: Vec<_> = pattern
         .captures_iter(claims)
-        .map(|found| found[1].to_owned())
+        .map(|captures| captures[1].to_owned())
         .collect();
     assert!(!names.is_empty());
     for name in names {
@@ -184,7 +190,7 @@ fn three_node_tutorial_works_in_every_shell() {
 
 fn run_three_node_tutorial((program, flags): (&str, &str), block: &str) {
     let (namespace, dir) = (Namespace::new(), tempfile::tempdir().unwrap());
-    let output = shell(
+    let output = run_in_shell(
         &namespace,
         (program, flags),
         block,
@@ -227,7 +233,7 @@ fn run_three_node_tutorial((program, flags): (&str, &str), block: &str) {
 fn three_node_tutorial_fails_fast_without_the_binary() {
     let (namespace, dir) = (Namespace::new(), tempfile::tempdir().unwrap());
     let block = section_blocks(README, "Try a three-node cluster")[0];
-    let output = shell(
+    let output = run_in_shell(
         &namespace,
         ("dash", "-ec"),
         block,
@@ -243,8 +249,8 @@ fn three_node_tutorial_fails_fast_without_the_binary() {
 fn readme_quick_start_works() {
     // `tests/task quick-start` runs the first two blocks.
     let readme_blocks: Vec<_> = shell_blocks(README).map(str::trim).collect();
-    let first = "cargo run --release -- agent -http-addr=127.0.0.1";
-    assert_eq!(readme_blocks[..2], [first, "cargo test"]);
+    let run_command = "cargo run --release -- agent -http-addr=127.0.0.1";
+    assert_eq!(readme_blocks[..2], [run_command, "cargo test"]);
     let (namespace, dir) = (Namespace::new(), tempfile::tempdir().unwrap());
     let log = std::fs::File::create(dir.path().join("log")).unwrap();
     let mut command = namespace.command(&[
@@ -258,7 +264,7 @@ fn readme_quick_start_works() {
         .stdin(Stdio::null())
         .stdout(log);
     let mut agent = ChildGuard(command.spawn().unwrap());
-    shell(
+    run_in_shell(
         &namespace,
         ("dash", "-ec"),
         "serfling members -wait=1",
@@ -268,7 +274,7 @@ fn readme_quick_start_works() {
     // The last command needs a terminal and has its own tests.
     let (_, commands) = readme_blocks[2].split_once("\n").unwrap();
     let (commands, _) = commands.split_once("serfling top").unwrap();
-    let output = shell(
+    let output = run_in_shell(
         &namespace,
         ("dash", "-ec"),
         commands,
@@ -282,8 +288,8 @@ fn readme_quick_start_works() {
     );
     let log = || std::fs::read_to_string(dir.path().join("log")).unwrap();
     // The agent prints the URL that the README gives.
-    let page = "http://127.0.0.1:7374/ui/";
-    assert!(README.contains(page) && log().contains(&format!("Status page: {page}\n")));
+    let status_url = "http://127.0.0.1:7374/ui/";
+    assert!(README.contains(status_url) && log().contains(&format!("Status page: {status_url}\n")));
     wait_for("the event is logged", || {
         log().contains("user-event: deploy")
     });
@@ -333,7 +339,7 @@ fn readme_two_machine_setup_forms_a_cluster() {
     );
 }
 
-/// The block writes to a private `/etc`.
+/// The guide's commands write to `/etc`, so the test mounts a private directory there.
 #[test]
 #[ignore = "needs dig"]
 fn dns_guide_resolves_member_name() {
@@ -355,7 +361,7 @@ fn dns_guide_resolves_member_name() {
             service() {{ {dnsmasq} &
                 until dig +tries=1 +time=1 @127.0.0.1 web1.node.serf >dig; do sleep 0.1; done; }}"
         );
-        let commands: Vec<_> = shell_blocks(DNS).take(2).collect();
+        let commands: Vec<_> = shell_blocks(DNS_GUIDE).take(2).collect();
         let text = format!("{setup}\n{}\ntouch resolved; wait", commands.concat());
         let mut command = namespace.command(&["dash", "-ec", &text]);
         command
@@ -404,11 +410,11 @@ fn http_bench_and_upgrade_examples_work() {
             .replace("-duration=5s", "-duration=1s")
             .replace("-listen=10.0.0.2:7373", "-listen=10.0.0.2:7573")
             .replace("-sweep=10ms -rate=1000", "-sweep=10s -duration=100ms")
-            // A starved machine sustains no rate.
+            // An overloaded machine may sustain no rate, for which `bench` exits with code 99.
             .replace("sweep.svg members", "sweep.svg members || [ $? = 99 ]")
             .replace("-repeat=5", "-repeat=1 -duration=1s");
         let text = format!("{MIXED_CLUSTER}\n{shortened}");
-        let output = shell(
+        let output = run_in_shell(
             &namespace,
             ("dash", "-ec"),
             &text,
@@ -424,7 +430,7 @@ fn http_bench_and_upgrade_examples_work() {
 }
 
 /// How an example is expected to finish.
-enum Expected {
+enum ExpectedResult {
     /// The example exits with this code.
     ExitCode(i32),
     /// The example runs until it is stopped, and prints this text once it is working.
@@ -432,13 +438,13 @@ enum Expected {
 }
 
 /// The success condition for an example from the help.
-fn expected_result(line: &str) -> Expected {
+fn expected_result(line: &str) -> ExpectedResult {
     match line.split(' ').next().unwrap_or_default() {
-        "agent" if !line.contains("-check") => Expected::Output("Serf agent running!"),
-        "monitor" => Expected::Output("[DEBUG]"),
-        "members" if line.contains("-watch") => Expected::Output("{\"members\":["),
-        "top" => Expected::ExitCode(1),
-        _ => Expected::ExitCode(0),
+        "agent" if !line.contains("-check") => ExpectedResult::Output("Serf agent running!"),
+        "monitor" => ExpectedResult::Output("[DEBUG]"),
+        "members" if line.contains("-watch") => ExpectedResult::Output("{\"members\":["),
+        "top" => ExpectedResult::ExitCode(1),
+        _ => ExpectedResult::ExitCode(0),
     }
 }
 
@@ -522,22 +528,22 @@ fn run_example(namespace: &Namespace, dir: &Path, line: &str) {
     let text = format!("exec serfling {line}");
     match expected_result(line) {
         // Retry, because nodes need a few seconds to learn coordinates and membership, and a response may be late.
-        Expected::ExitCode(0)
+        ExpectedResult::ExitCode(0)
             if ["rtt ", "reachability", "keys "]
                 .iter()
                 .any(|command| line.starts_with(command)) =>
         {
             wait_for(line, || {
-                shell(namespace, ("dash", "-c"), &text, dir, &search_path())
+                run_in_shell(namespace, ("dash", "-c"), &text, dir, &search_path())
                     .status
                     .success()
             })
         }
-        Expected::ExitCode(code) => {
-            let output = shell(namespace, ("dash", "-c"), &text, dir, &search_path());
+        ExpectedResult::ExitCode(code) => {
+            let output = run_in_shell(namespace, ("dash", "-c"), &text, dir, &search_path());
             assert_eq!(output.status.code(), Some(code), "{line}: {output:?}");
         }
-        Expected::Output(needle) => {
+        ExpectedResult::Output(needle) => {
             let out = std::fs::File::create(dir.join("out")).unwrap();
             let mut command = namespace.command(&["dash", "-c", &text]);
             command

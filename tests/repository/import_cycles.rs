@@ -6,7 +6,7 @@ use std::path::Path;
 /// The path of a module or other item from the crate root.
 type ItemPath = Vec<String>;
 
-/// The paths that each module uses, without its tests, and whether it re-exports them.
+/// The paths that each module's non-test code refers to. Each path has a flag that is set for a re-export.
 struct Modules(BTreeMap<ItemPath, Vec<(bool, String)>>);
 
 impl Modules {
@@ -165,13 +165,15 @@ fn expand_use_tree(tree: &str) -> Vec<String> {
 /// The modules that are part of an import cycle or lie on a path between two cycles.
 fn modules_in_cycles(mut graph: BTreeMap<String, BTreeSet<String>>) -> BTreeSet<String> {
     loop {
-        let previous = graph.clone();
-        let imported: BTreeSet<_> = previous.values().flatten().collect();
+        // A module that imports nothing, or that nothing imports, cannot be in a cycle. Remove such modules until
+        // none is left.
+        let previous_graph = graph.clone();
+        let imported: BTreeSet<_> = previous_graph.values().flatten().collect();
         graph.retain(|name, imports| {
-            imports.retain(|other| previous.contains_key(other));
+            imports.retain(|other| previous_graph.contains_key(other));
             imported.contains(name) && !imports.is_empty()
         });
-        if graph == previous {
+        if graph == previous_graph {
             return graph.into_keys().collect();
         }
     }

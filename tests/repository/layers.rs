@@ -44,7 +44,7 @@ fn source_dir() -> PathBuf {
 }
 
 /// The source files of a module and their code, excluding tests.
-fn sources(module: &str) -> Vec<(PathBuf, String)> {
+fn module_sources(module: &str) -> Vec<(PathBuf, String)> {
     let file = source_dir().join(module).with_extension("rs");
     let mut files: Vec<_> = file.exists().then_some(file).into_iter().collect();
     let mut dirs: Vec<_> = vec![source_dir().join(module)];
@@ -60,25 +60,26 @@ fn sources(module: &str) -> Vec<(PathBuf, String)> {
         }
     }
     assert!(!files.is_empty(), "module {module} does not exist");
-    let code = |path: PathBuf| {
+    let read_code = |path: PathBuf| {
         let text = std::fs::read_to_string(&path).unwrap();
         let code = text.split("#[cfg(test)]\nmod tests {").next().unwrap();
         // Names in the documentation are not imports.
         let lines = code.lines().filter(|line| !line.trim().starts_with("//"));
         (path, lines.collect::<Vec<_>>().join("\n"))
     };
-    files.into_iter().map(code).collect()
+    files.into_iter().map(read_code).collect()
 }
 
 /// The top-level modules that the code refers to.
-fn imports(code: &str) -> BTreeSet<&str> {
-    let rest = code.split("crate::").skip(1);
-    rest.filter_map(|rest| {
-        let end = rest.find(|c: char| !c.is_ascii_alphanumeric() && c != '_');
-        rest.get(..end.unwrap_or(rest.len()))
-    })
-    .filter(|module| !module.is_empty())
-    .collect()
+fn imported_modules(code: &str) -> BTreeSet<&str> {
+    let paths = code.split("crate::").skip(1);
+    paths
+        .filter_map(|path| {
+            let end = path.find(|c: char| !c.is_ascii_alphanumeric() && c != '_');
+            path.get(..end.unwrap_or(path.len()))
+        })
+        .filter(|module| !module.is_empty())
+        .collect()
 }
 
 #[test]
@@ -89,13 +90,13 @@ fn modules_import_only_lower_layers() {
             allowed.iter().all(|import| lower_layers.contains(import)),
             "{module} lists a higher layer"
         );
-        for (file, code) in sources(module) {
+        for (file, code) in module_sources(module) {
             assert!(
                 !code.contains("crate::{"),
                 "{}: use one `crate::` import per module",
                 file.display()
             );
-            for import in imports(&code) {
+            for import in imported_modules(&code) {
                 assert!(
                     import == *module || allowed.contains(&import),
                     "{} imports {import}, which is not allowed for {module}",
@@ -156,7 +157,7 @@ fn protocol_cores_are_sans_io() {
         // Only this file: the rest of `node` is the event loop.
         "node/mod",
     ];
-    for (file, code) in CORES.into_iter().flat_map(sources) {
+    for (file, code) in CORES.into_iter().flat_map(module_sources) {
         for pattern in FORBIDDEN {
             assert!(!code.contains(pattern), "{pattern} in {}", file.display());
         }

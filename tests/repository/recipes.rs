@@ -9,11 +9,11 @@ use crate::common::wait_for;
 use serfling::client::QueryReply;
 use serfling::model::QueryRequest;
 
-fn read(path: &Path) -> String {
+fn read_or_empty(path: &Path) -> String {
     std::fs::read_to_string(path).unwrap_or_default()
 }
 
-fn recipe(name: &str) -> String {
+fn recipe_path(name: &str) -> String {
     format!("{}/examples/{name}", env!("CARGO_MANIFEST_DIR"))
 }
 
@@ -38,7 +38,7 @@ fn start_balancer(
     format: &str,
     directory: &Path,
     ports: (u16, u16),
-    extra: &[&str],
+    extra_arguments: &[&str],
 ) -> Agent {
     let handler = format!(
         "-event-handler=member-join,member-update,member-leave,member-failed,member-reap=\
@@ -47,10 +47,10 @@ fn start_balancer(
         rpc = ports.0,
         cli = kind.binary(),
         directory = directory.display(),
-        script = recipe("load-balancer/balance.sh")
+        script = recipe_path("load-balancer/balance.sh")
     );
     // The profile `local` transmits a change twice, which may miss one of three peers until the next push/pull.
-    let arguments = [&[&handler, "-tag=role=lb", "-profile=lan"], extra].concat();
+    let arguments = [&[&handler, "-tag=role=lb", "-profile=lan"], extra_arguments].concat();
     Agent::start_on_ports(kind, &arguments, ports)
 }
 
@@ -61,18 +61,20 @@ fn load_balancer_drops_a_server_that_left_while_its_agent_was_stopped() {
     let path = |name: &str| directory.path().join(name);
     std::fs::write(path("head"), "").unwrap();
     let ports = (free_port(), free_port());
-    let mut first = start_balancer(AgentKind::Serfling, "haproxy", directory.path(), ports, &[]);
-    let staying = start_member(&first, "web-1", "web", 8080);
-    let mut leaving = start_member(&first, "web-2", "web", 8081);
-    wait_for("both servers", || read(&path("history")).contains("web-2"));
-    first.connect().leave().unwrap();
-    first.wait_for_exit();
+    let mut balancer = start_balancer(AgentKind::Serfling, "haproxy", directory.path(), ports, &[]);
+    let staying = start_member(&balancer, "web-1", "web", 8080);
+    let mut leaving = start_member(&balancer, "web-2", "web", 8081);
+    wait_for("both servers", || {
+        read_or_empty(&path("history")).contains("web-2")
+    });
+    balancer.connect().leave().unwrap();
+    balancer.wait_for_exit();
     leaving.connect().leave().unwrap();
     leaving.wait_for_exit();
 
     std::fs::remove_file(path("history")).unwrap();
     let join = format!("-join=127.0.0.1:{}", staying.gossip_port);
-    let _second = start_balancer(
+    let _restarted_balancer = start_balancer(
         AgentKind::Serfling,
         "haproxy",
         directory.path(),
@@ -80,7 +82,7 @@ fn load_balancer_drops_a_server_that_left_while_its_agent_was_stopped() {
         &[&join],
     );
     wait_for("only the remaining server", || {
-        read(&path("history")) == "    server web-1 127.0.0.1:8080 check\n"
+        read_or_empty(&path("history")) == "    server web-1 127.0.0.1:8080 check\n"
     });
 }
 
@@ -113,7 +115,7 @@ fn load_balancer_lists_exactly_the_live_servers() {
             };
             let expected = format!("# header\n{list}");
             wait_for(&format!("{kind:?}: {expected}"), || {
-                read(&path("list")) == expected
+                read_or_empty(&path("list")) == expected
             });
         };
         wait_for_servers(&[]);
@@ -138,10 +140,11 @@ fn load_balancer_lists_exactly_the_live_servers() {
         wait_for_servers(&[("web-1", 9090), ("web-2", 8081)]);
         web1.connect().leave().unwrap();
         wait_for_servers(&[("web-2", 8081)]);
-        let mode = std::fs::metadata(path("list")).unwrap().permissions();
-        assert_eq!(mode.mode() & 0o777, permissions.mode());
+        let actual_permissions = std::fs::metadata(path("list")).unwrap().permissions();
+        assert_eq!(actual_permissions.mode() & 0o777, permissions.mode());
+        // There were five membership changes, and each of the six invalid ports removed and restored a server.
         wait_for("each change causes one reload", || {
-            read(&path("reloads")).lines().count() == 5 + 2 * 6
+            read_or_empty(&path("reloads")).lines().count() == 5 + 2 * 6
         });
     }
 }
@@ -167,10 +170,10 @@ fn router_dispatches_to_handler_named_after_event() {
         let handler = format!(
             "-event-handler=*=HANDLERS={} {}",
             handlers.display(),
-            recipe("handler-router/router.sh")
+            recipe_path("handler-router/router.sh")
         );
         let agent = Agent::start(kind, &[&handler]);
-        wait_for("the join", || read(&event_log) == "join n1\n");
+        wait_for("the join", || read_or_empty(&event_log) == "join n1\n");
         // A handler that is added later does not get earlier events.
         install(&handlers.join("user-deploy"), &log_event);
         install(&handlers.join("query-uptime"), "echo up since today");
@@ -178,8 +181,10 @@ fn router_dispatches_to_handler_named_after_event() {
         for name in ["unhandled", "../outside", "x/../../outside", "deploy"] {
             client.user_event(name, b"v1", false).unwrap();
         }
-        wait_for("the event", || read(&event_log).lines().count() >= 2);
-        assert_eq!(read(&event_log), "join n1\nuser v1\n");
+        wait_for("the event", || {
+            read_or_empty(&event_log).lines().count() >= 2
+        });
+        assert_eq!(read_or_empty(&event_log), "join n1\nuser v1\n");
         let mut request = QueryRequest::default();
         request.name = "uptime".into();
         request.timeout = Some(Duration::from_secs(15));

@@ -48,7 +48,7 @@ pub(crate) fn markdown(text: &str) -> String {
     parts.collect::<Vec<_>>().join("`")
 }
 
-fn table(heading: &str, rows: impl IntoIterator<Item = (String, String)>) -> String {
+fn render_table(heading: &str, rows: impl IntoIterator<Item = (String, String)>) -> String {
     let mut text = format!("\n| {heading} | Description |\n|---|---|\n");
     for (term, description) in rows {
         let cells = [format!("`{term}`"), markdown(&description)];
@@ -58,6 +58,7 @@ fn table(heading: &str, rows: impl IntoIterator<Item = (String, String)>) -> Str
     text
 }
 
+/// Renders a command's usage, description, flags and examples as Markdown.
 fn command_section(command: &CommandSpec, usage: &str) -> String {
     let mut text = format!("\n```text\n{usage}\n```\n");
     for paragraph in command.paragraphs() {
@@ -71,13 +72,13 @@ fn command_section(command: &CommandSpec, usage: &str) -> String {
         let rows = flags.iter().map(|flag| (flag.syntax(), flag.description()));
         // The connection flags are documented once, at the top of the page.
         if title != CONNECTION_FLAGS {
-            text.push_str(&table(title, rows));
+            text.push_str(&render_table(title, rows));
         }
     }
     for (title, items) in command.titled_lists() {
         let program = if title == "Examples" { "serfling " } else { "" };
         let row = |(term, text): (&str, &str)| (format!("{program}{term}"), text.to_owned());
-        text.push_str(&table(title, items.into_iter().map(row)));
+        text.push_str(&render_table(title, items.into_iter().map(row)));
     }
     text
 }
@@ -104,7 +105,7 @@ fn cli_page_is_current() {
         .find(|(title, _)| *title == CONNECTION_FLAGS)
         .unwrap();
     let rows = flags.iter().map(|flag| (flag.syntax(), flag.description()));
-    page.push_str(&table(title, rows));
+    page.push_str(&render_table(title, rows));
     for command in cli::commands() {
         page.push_str(&format!("\n## {}\n", command.name));
         let usage = format!("serfling {}", command.usage());
@@ -145,8 +146,9 @@ const METRIC_SECTIONS: [(&str, &[&str]); 6] = [
     ),
 ];
 
-/// Labels cannot be read from the agent's output, because a new agent has no samples for some of these metrics.
-fn labels(metric: &str) -> &'static str {
+/// Returns the label names of a metric. They cannot be read from the agent's output, because a new agent has no
+/// samples for some of these metrics.
+fn metric_labels(metric: &str) -> &'static str {
     match metric {
         "serfling_members" => "{status}",
         "serfling_member_up" | "serfling_member_round_trip_seconds" => "{member}",
@@ -156,7 +158,8 @@ fn labels(metric: &str) -> &'static str {
     }
 }
 
-fn scrape() -> String {
+/// Starts an agent and returns its HTTP response for `/metrics`.
+fn scrape_metrics() -> String {
     let address = format!("127.0.0.1:{}", free_port());
     let agent = Agent::start(AgentKind::Serfling, &[&format!("-metrics-addr={address}")]);
     // A completed RPC call shows that the event loop is running.
@@ -172,24 +175,24 @@ fn scrape() -> String {
 
 #[test]
 fn metrics_page_is_current() {
-    let output = scrape();
-    let comments = |prefix: &str| -> BTreeMap<&str, &str> {
+    let output = scrape_metrics();
+    let parse_comments = |prefix: &str| -> BTreeMap<&str, &str> {
         let lines = output.lines().filter_map(|line| line.strip_prefix(prefix));
         lines.filter_map(|line| line.split_once(' ')).collect()
     };
-    let (mut types, help) = (comments("# TYPE "), comments("# HELP "));
+    let (mut types, help) = (parse_comments("# TYPE "), parse_comments("# HELP "));
     let mut page = METRICS_INTRODUCTION.to_owned();
     for (title, prefixes) in METRIC_SECTIONS {
         page.push_str(&format!(
             "\n## {title}\n\n| Metric | Type | Description |\n|---|---|---|\n"
         ));
         types.retain(|name, kind| {
-            let belongs = prefixes.iter().any(|prefix| name.starts_with(prefix));
-            if belongs {
-                let (labels, help) = (labels(name), markdown(help[name]));
+            let is_in_section = prefixes.iter().any(|prefix| name.starts_with(prefix));
+            if is_in_section {
+                let (labels, help) = (metric_labels(name), markdown(help[name]));
                 page.push_str(&format!("| `{name}{labels}` | {kind} | {help} |\n"));
             }
-            !belongs
+            !is_in_section
         });
     }
     assert!(types.is_empty(), "no section for {types:?}");

@@ -45,7 +45,8 @@ fn documentation_lists_every_release_artifact() {
 
 #[test]
 fn every_packaged_file_exists() {
-    let mut files = 0;
+    // The script installs each file with a line of the form `put MODE SOURCE... DESTINATION`.
+    let mut file_count = 0;
     for line in SCRIPT
         .lines()
         .filter_map(|line| line.trim().strip_prefix("put "))
@@ -62,10 +63,10 @@ fn every_packaged_file_exists() {
                 Path::new(env!("CARGO_MANIFEST_DIR")).join(path).exists(),
                 "{source}"
             );
-            files += 1;
+            file_count += 1;
         }
     }
-    assert!(files > 10, "{files}");
+    assert!(file_count > 10, "{file_count}");
 }
 
 /// The release page renders every line break, so paragraphs must be unwrapped.
@@ -73,7 +74,7 @@ fn every_packaged_file_exists() {
 #[ignore = "needs awk, bash"]
 fn release_notes_have_one_line_per_paragraph() {
     let (_, rest) = SCRIPT.split_once("\nnotes() {\n").unwrap();
-    let (notes, _) = rest.split_once("\n}\n").unwrap();
+    let (function_body, _) = rest.split_once("\n}\n").unwrap();
     let dir = tempfile::tempdir().unwrap();
     let changelog = "# Changelog\n\n## [Unreleased]\n\n## [1.2.3] - 2026-12-23\n\nThe\nfirst.\n\n### Added\n\n- One\n  - and\n    a half.\n\
         - `two`\n  three.\n\n```sh\na\nb\n```\nLast\nline.\n\n## [1.2.2]\n\nOld.\n";
@@ -81,7 +82,7 @@ fn release_notes_have_one_line_per_paragraph() {
     let output = Command::new("bash")
         .args([
             "-c",
-            &format!("set -eu; version=1.2.3; notes() {{\n{notes}\n}}; notes"),
+            &format!("set -eu; version=1.2.3; notes() {{\n{function_body}\n}}; notes"),
         ])
         .current_dir(&dir)
         .output()

@@ -240,7 +240,7 @@ fn log_line_shape(line: &Value) -> Value {
             .expect("the pattern is valid");
     let line = line.as_str().unwrap_or_default();
     assert!(pattern.is_match(line), "{line}");
-    "a line".into()
+    "<log line>".into()
 }
 
 /// Runs a conversation and returns each step's output. `expected` holds Serf's outputs, if they are already known.
@@ -364,13 +364,13 @@ fn find_differences(setup: AgentSetup, title: &str, conversation: &Conversation)
     agent.wait_for_exit();
     let agent = start_serfling_on(ports, setup);
     wait_for_local_join(&agent);
-    let serfling_output = run_conversation(&agent, conversation, Some(&serf_outputs));
+    let serfling_outputs = run_conversation(&agent, conversation, Some(&serf_outputs));
     let mut failures = Vec::new();
     for ((step, serf_output), serfling_output) in conversation
         .steps
         .iter()
         .zip(&serf_outputs)
-        .zip(&serfling_output)
+        .zip(&serfling_outputs)
     {
         let name = format!("{title}: {}", step.name);
         match &step.difference {
@@ -431,12 +431,12 @@ fn start_serfling_on((rpc_port, gossip_port): (u16, u16), setup: AgentSetup) -> 
     wait_for("the port is free again", || {
         std::net::TcpListener::bind(("127.0.0.1", rpc_port)).is_ok()
     });
-    let environment = LaunchOptions {
+    let launch_options = LaunchOptions {
         config: setup.config,
         ..LaunchOptions::default()
     };
     let (dir, ports) = (tempfile::tempdir().unwrap(), (rpc_port, gossip_port));
-    Agent::start_with_options(dir, AgentKind::Serfling, &arguments, environment, ports)
+    Agent::start_with_options(dir, AgentKind::Serfling, &arguments, launch_options, ports)
 }
 
 fn key_body(key: &str) -> Option<Value> {
@@ -460,11 +460,11 @@ fn filter_body(name: &str, status: &str, tag_filters: &[(&str, &str)]) -> Option
     ]))
 }
 
-fn event_body(name: &str, payload: usize, coalesce: bool) -> Option<Value> {
-    let payload = if payload == 0 {
+fn event_body(name: &str, payload_len: usize, coalesce: bool) -> Option<Value> {
+    let payload = if payload_len == 0 {
         Value::Nil
     } else {
-        Value::Binary(vec![b'x'; payload])
+        Value::Binary(vec![b'x'; payload_len])
     };
     Some(map([
         ("Name", name.into()),
@@ -568,7 +568,8 @@ fn command_responses_match_serf() {
     join.with_silence_period(Duration::from_secs(3));
 
     let mut tags = Conversation::after_handshake();
-    let name_list = |keys: &[&str]| Value::Array(keys.iter().map(|key| (*key).into()).collect());
+    let name_list =
+        |names: &[&str]| Value::Array(names.iter().map(|name| (*name).into()).collect());
     for (tags_to_set, tags_to_delete) in [
         (&[("a", "1")][..], &[][..]),
         (&[("a", "2"), ("b", "3")], &["b", "dc"]),
@@ -626,7 +627,7 @@ fn command_responses_match_serf() {
 #[test]
 #[ignore = "needs serf"]
 fn handshake_and_auth_ordering_matches_serf() {
-    let version_body = |version_body: i64| Some(map([("Version", version_body.into())]));
+    let version_body = |version: i64| Some(map([("Version", version.into())]));
     let auth_body = |token: &str| Some(map([("AuthKey", token.into())]));
     let mut conversations = Vec::new();
     for command in ["members", "stats", "leave", "nope"] {
@@ -652,8 +653,8 @@ fn handshake_and_auth_ordering_matches_serf() {
     conversations.push(("handshake", conversation));
     for (name, bytes) in [
         ("a reserved byte", &b"\xc1"[..]),
-        ("a number for a header", b"\x05"),
-        ("a list for a header", b"\x91\x05"),
+        ("an integer as the header", b"\x05"),
+        ("an array as the header", b"\x91\x05"),
     ] {
         let mut conversation = Conversation::after_handshake();
         conversation.send_raw(name, bytes);
@@ -694,39 +695,39 @@ fn handshake_and_auth_ordering_matches_serf() {
 fn alternative_request_encodings_match_serf() {
     let conversations = [
         (
-            "keys in another order",
+            "reordered fields",
             &b"\x82\xa3Seq\x05\xa7Command\xa7members"[..],
         ),
         (
-            "unknown keys",
+            "unknown fields",
             b"\x84\xa1x\xc0\xa3Seq\x05\xa4nest\x81\xa1a\x92\x01\x80\xa7Command\xa7members",
         ),
         (
-            "a wide number",
+            "Seq as uint64",
             b"\x82\xa7Command\xa7members\xa3Seq\xcf\x00\x00\x00\x00\x00\x00\x00\x07",
         ),
         (
-            "a signed number",
+            "Seq as int64",
             b"\x82\xa7Command\xa7members\xa3Seq\xd3\x00\x00\x00\x00\x00\x00\x00\x07",
         ),
         (
-            "a great number",
+            "maximum Seq",
             b"\x82\xa7Command\xa7members\xa3Seq\xcf\xff\xff\xff\xff\xff\xff\xff\xff",
         ),
         (
-            "a long form of text",
+            "Command as str16",
             b"\x82\xa7Command\xda\x00\x07members\xa3Seq\x07",
         ),
         (
-            "text of 8 bits' length",
+            "Command as str8",
             b"\x82\xa7Command\xd9\x07members\xa3Seq\x07",
         ),
         (
-            "text for bytes",
+            "Payload as a string",
             b"\x82\xa7Command\xa5event\xa3Seq\x08\x82\xa4Name\xa1n\xa7Payload\xa2hi",
         ),
         (
-            "nil for everything",
+            "nil in every field",
             b"\x82\xa7Command\xa5event\xa3Seq\x08\x83\xa4Name\xc0\xa7Payload\xc0\xa8Coalesce\xc0",
         ),
         ("an empty body", b"\x82\xa7Command\xa5event\xa3Seq\x08\x80"),
@@ -741,9 +742,9 @@ fn alternative_request_encodings_match_serf() {
     fragmented
         .send_raw("half a request", b"\x82\xa7Command\xa7mem")
         .wait_for_output(AwaitedOutput::Objects(0))
-        .send_raw("and the other half", b"bers\xa3Seq\x03")
+        .send_raw("the second half", b"bers\xa3Seq\x03")
         .send_raw(
-            "two requests at once",
+            "two pipelined requests",
             b"\x82\xa7Command\xa7members\xa3Seq\x01\x82\xa7Command\xa7members\xa3Seq\x02",
         )
         .wait_for_output(AwaitedOutput::Objects(4));
@@ -860,24 +861,24 @@ fn streams_monitors_and_queries_match_serf() {
         .wait_for_query_done();
 
     let mut monitor = Conversation::after_handshake();
-    let level = |level: &str| Some(map([("LogLevel", level.into())]));
+    let monitor_body = |level: &str| Some(map([("LogLevel", level.into())]));
     for invalid_level in ["bogus", "", "error", "information"] {
-        monitor.call("monitor", level(invalid_level));
+        monitor.call("monitor", monitor_body(invalid_level));
     }
     monitor
-        .call("monitor", level("err"))
-        .call("monitor", level("debug"));
+        .call("monitor", monitor_body("err"))
+        .call("monitor", monitor_body("debug"));
     let monitor_seq = monitor.seq - 1;
     monitor
         .call("stop", Some(map([("Stop", monitor_seq.into())])))
-        .call("monitor", level("Warn"));
+        .call("monitor", monitor_body("Warn"));
     assert_matches_serf(
         DEFAULT_SETUP,
         &[
             ("events", events),
             ("all events", all_events),
             ("queries", queries),
-            ("answers", responses),
+            ("responses", responses),
             ("monitor", monitor),
         ],
     );
@@ -943,8 +944,8 @@ fn intended_differences_from_serf_hold() {
     assert_matches_serf(
         DEFAULT_SETUP,
         &[
-            ("alternations are anchored whole", alternation),
-            ("a wrong expression is answered", invalid_regex),
+            ("alternation is anchored as a whole", alternation),
+            ("invalid regex gets an error response", invalid_regex),
         ],
     );
 }

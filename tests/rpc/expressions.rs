@@ -18,7 +18,7 @@ use serfling::util::expression::{Anchors, Budget, Expression, Matcher};
 use crate::common::agent::{Agent, AgentKind};
 use crate::common::raw::{RawClient, field, map, str_field};
 
-/// Default number of random patterns. The environment variables `MADE_UP` and `SEED` override the count and the
+/// Default number of random patterns. The environment variables `PATTERN_COUNT` and `SEED` override the count and the
 /// seed.
 const RANDOM_REGEX_COUNT: usize = 320;
 
@@ -128,10 +128,11 @@ impl SerfEvaluator {
     }
 
     /// The compile error that the agent logged for each pattern, if any.
-    fn errors(&self, patterns: &[String]) -> Vec<Option<String>> {
+    fn compile_errors(&self, patterns: &[String]) -> Vec<Option<String>> {
         let log = self.agent.log();
         let mut errors = std::collections::HashMap::new();
         for line in log.lines() {
+            // The first letter is omitted so that the match does not depend on its case.
             if let Some((_, message)) = line.split_once("ailed to compile filter regex (")
                 && let Some((pattern, error)) = message.split_once("): error parsing regexp: ")
             {
@@ -155,11 +156,11 @@ fn evaluate_with_serfling(
     let compiled = Expression::compile(pattern, anchors, &mut budget);
     let compiled = compiled.map_err(|error| error.to_string())?;
     let mut matcher = Matcher::default();
-    let matched = samples.iter().map(|sample| {
+    let mask = samples.iter().map(|sample| {
         let matched = matcher.matches(&compiled, sample, &mut budget);
         if matched.unwrap() { 'x' } else { '.' }
     });
-    Ok(matched.collect())
+    Ok(mask.collect())
 }
 
 /// A pattern's full-match mask and substring-match mask, or its compile error.
@@ -183,7 +184,7 @@ fn evaluate_with_serf(samples: &[String], patterns: &[String]) -> Vec<Evaluation
         let results = substring_matches
             .into_iter()
             .zip(full_matches)
-            .zip(evaluator.errors(patterns));
+            .zip(evaluator.compile_errors(patterns));
         evaluations.extend(
             results.map(|((substring, full), error)| error.map_or(Ok((full, substring)), Err)),
         );
@@ -223,14 +224,13 @@ fn regex_table_matches_serf() {
         })
         .unzip();
     let evaluations = evaluate_with_serf(&samples, &patterns);
-    let lines = |evaluations: &[Evaluation]| -> String {
-        let lines = patterns.iter().zip(evaluations);
-        lines
-            .map(|(pattern, evaluation)| format_row(pattern, evaluation) + ",\n")
+    let format_table = |evaluations: &[Evaluation]| -> String {
+        let rows = patterns.iter().zip(evaluations);
+        rows.map(|(pattern, evaluation)| format_row(pattern, evaluation) + ",\n")
             .collect()
     };
     if std::env::var_os("RECORD_EXPRESSIONS").is_some() {
-        print!("{}", lines(&evaluations));
+        print!("{}", format_table(&evaluations));
     }
     let mismatches: Vec<String> = patterns
         .iter()
@@ -249,13 +249,13 @@ fn regex_table_matches_serf() {
 #[ignore = "needs serf"]
 fn random_regexes_match_serf() {
     let samples = load_table().0;
-    let count = std::env::var("MADE_UP")
+    let count = std::env::var("PATTERN_COUNT")
         .ok()
         .and_then(|count| count.parse().ok())
         .unwrap_or(RANDOM_REGEX_COUNT);
     let seed = std::env::var("SEED")
         .ok()
-        .and_then(|count| count.parse().ok())
+        .and_then(|seed| seed.parse().ok())
         .unwrap_or(1);
     let mut rng = StdRng::seed_from_u64(seed);
     let patterns: Vec<String> = (0..count)
@@ -279,7 +279,7 @@ fn random_regexes_match_serf() {
             && !is_intended_difference(&serfling_result, serf_result)
         {
             mismatches.push(format!(
-                "theirs {}\nours   {}",
+                "Serf:     {}\nserfling: {}",
                 format_row(pattern, serf_result),
                 format_row(pattern, &serfling_result)
             ));

@@ -30,13 +30,13 @@ fn code_block_after(page: &'static str, marker: &str) -> &'static str {
 }
 
 /// Reads the responses that `consul_watches.py` has logged for one of the lists that it watches.
-fn read_watch_responses(log: &Path, list_name: &str) -> Vec<Value> {
-    let content = std::fs::read_to_string(log).unwrap();
+fn read_watch_responses(log_path: &Path, list_name: &str) -> Vec<Value> {
+    let content = std::fs::read_to_string(log_path).unwrap();
     // The last line may be incomplete.
-    let log = content
+    let complete_lines = content
         .split_inclusive('\n')
         .filter(|line| line.ends_with('\n'));
-    let responses = log.map(|line| serde_json::from_str::<Value>(line).unwrap());
+    let responses = complete_lines.map(|line| serde_json::from_str::<Value>(line).unwrap());
     responses
         .filter(|response| response["list"] == list_name)
         .collect()
@@ -52,7 +52,7 @@ fn py_consul_watches_lists() {
     let port = free_port();
     let http_flag = format!("-http-addr=127.0.0.1:{port}");
     let agent = Agent::start(AgentKind::Serfling, &[&http_flag]);
-    let output_path = agent.dir().join("answers");
+    let output_path = agent.dir().join("responses");
     let mut command = python_command("consul_watches.py", &[&port.to_string()]);
     command.stdout(File::create(&output_path).unwrap());
     let _watch_process = ChildGuard(command.spawn().unwrap());
@@ -74,9 +74,9 @@ fn py_consul_watches_lists() {
             .unwrap();
     }
     for list_name in ["members", "targets"] {
-        let last = format!("b{CHANGE_COUNT}.");
-        wait_for(&format!("{last} is in {list_name}"), || {
-            latest_contains(list_name, &last)
+        let last_build = format!("b{CHANGE_COUNT}.");
+        wait_for(&format!("{last_build} is in {list_name}"), || {
+            latest_contains(list_name, &last_build)
         });
     }
     let _peer = Agent::join(AgentKind::Serfling, &agent, "n2");
@@ -103,7 +103,7 @@ fn py_consul_watches_lists() {
 }
 
 /// An nginx configuration that needs no root and runs in a single process, so that the test can kill it. `PORT` and
-/// `RECIPE` are placeholders for the listening port and the documented snippet.
+/// `SNIPPET` are placeholders for the listening port and the documented snippet.
 const NGINX_CONFIG: &str = r#"
 daemon off;
 master_process off;
@@ -118,7 +118,7 @@ http {
     scgi_temp_path scgi;
     server {
         listen 127.0.0.1:PORT;
-        RECIPE
+        SNIPPET
     }
 }
 "#;
@@ -157,7 +157,7 @@ fn assert_page_works_behind_nginx(auth_token: Option<&str>) {
         .replace("/etc/nginx/operators", &password_file.display().to_string())
         .replace("127.0.0.1:7374", &format!("127.0.0.1:{agent_port}"));
     let nginx_config = NGINX_CONFIG.replace("PORT", &proxy_port.to_string());
-    let nginx_config = nginx_config.replace("RECIPE", &snippet);
+    let nginx_config = nginx_config.replace("SNIPPET", &snippet);
     std::fs::write(dir.path().join("nginx.conf"), nginx_config).unwrap();
     let mut nginx = prerequisites::command(&["nginx", "-e", "stderr", "-c", "nginx.conf", "-p"]);
     let _nginx = ChildGuard(nginx.arg(dir.path()).spawn().unwrap());
@@ -169,8 +169,8 @@ fn assert_page_works_behind_nginx(auth_token: Option<&str>) {
         let mut curl =
             prerequisites::command(&["curl", "--silent", "--write-out", "\n%{http_code}"]);
         curl.args(BROWSER_HEADERS).args(extra_args);
-        let output = curl.arg(format!("http://127.0.0.1:{proxy_port}/serf/{path}"));
-        let stdout = String::from_utf8(output.output().unwrap().stdout).unwrap();
+        let curl = curl.arg(format!("http://127.0.0.1:{proxy_port}/serf/{path}"));
+        let stdout = String::from_utf8(curl.output().unwrap().stdout).unwrap();
         let (body, status) = stdout.rsplit_once('\n').unwrap();
         (status.to_owned(), body.to_owned())
     };
@@ -236,7 +236,7 @@ fn run_on_simulated_hosts(test_name: &str, binaries: &[&str], script: &str) {
     for binary in binaries {
         prerequisites::find_binary(binary);
     }
-    run_in_mount_namespace(&format!("other_programs::{test_name}"), || {
+    run_in_mount_namespace(&format!("third_party::{test_name}"), || {
         let (namespace, dir) = (Namespace::new(), tempdir_in_memory());
         let full_script = format!("{HOST_SETUP_SCRIPT}\n{script}\ntouch done\nwait");
         let mut command = namespace.command(&["dash", "-ec", &full_script]);
@@ -256,8 +256,8 @@ fn run_on_simulated_hosts(test_name: &str, binaries: &[&str], script: &str) {
 #[test]
 #[ignore = "needs etcd"]
 fn etcd_finds_its_members() {
-    let (_, snippet) = DNS_DOC.split_once("\n## Use with etcd\n").unwrap();
-    let snippet = code_block_after(snippet, "```sh\n");
+    let (_, section) = DNS_DOC.split_once("\n## Use with etcd\n").unwrap();
+    let snippet = code_block_after(section, "```sh\n");
     let start_command = |number: u32| {
         let snippet = snippet.replace("db1", &format!("db{number}"));
         let snippet = snippet.replace("10.0.0.1:", &format!("10.0.0.{number}:"));

@@ -137,8 +137,8 @@ impl SeqDemultiplexer {
 /// received. The handshake and authentication are implicit unless the example shows them.
 fn replay_example(kind: AgentKind, example: &str) {
     let agent = start_agent(kind, "web-1");
-    let peer = example.contains(PEER_ADDRESS);
-    let peer = peer.then(|| start_agent(kind, "db-1"));
+    let needs_peer = example.contains(PEER_ADDRESS);
+    let peer = needs_peer.then(|| start_agent(kind, "db-1"));
     let example = match &peer {
         Some(peer) => example.replace(PEER_ADDRESS, &format!("127.0.0.1:{}", peer.gossip_port)),
         None => example.to_owned(),

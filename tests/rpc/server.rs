@@ -180,7 +180,7 @@ fn unix_socket_is_owner_only_and_removed_on_exit() {
 #[test]
 fn public_port_without_auth_token_causes_a_warning() {
     let dir = tempfile::tempdir().unwrap();
-    let log = dir.path().join("log");
+    let log_path = dir.path().join("log");
     let mut child = std::process::Command::new(env!("CARGO_BIN_EXE_serfling"))
         .args([
             "agent",
@@ -188,12 +188,12 @@ fn public_port_without_auth_token_causes_a_warning() {
             "-rpc-addr=0.0.0.0:0",
             "-http-addr=0.0.0.0:0",
         ])
-        .stdout(std::fs::File::create(&log).unwrap())
+        .stdout(std::fs::File::create(&log_path).unwrap())
         .stderr(std::process::Stdio::null())
         .spawn()
         .unwrap();
     wait_for("both warnings are logged", || {
-        let log = std::fs::read_to_string(&log).unwrap();
+        let log = std::fs::read_to_string(&log_path).unwrap();
         let warning = "without an auth token and is reachable";
         log.matches(warning).count() == 2 && log.contains("HTTP is listening on")
     });
@@ -353,12 +353,12 @@ fn fd_exhaustion_defers_new_clients_without_spinning() {
 #[test]
 fn client_flood_leaves_fds_for_gossip_files_and_handlers() {
     let dir = tempfile::tempdir().unwrap();
-    let (tags_path, handler_output) = (dir.path().join("tags"), dir.path().join("told"));
+    let (tags_path, handler_output) = (dir.path().join("tags"), dir.path().join("handler_output"));
     let peer = start_serfling(&["-node=other"]);
     let arguments = [
         format!("-tags-file={}", tags_path.display()),
         format!(
-            "-event-handler=user:told=cat > {}",
+            "-event-handler=user:notify=cat > {}",
             handler_output.display()
         ),
     ];
@@ -380,7 +380,7 @@ fn client_flood_leaves_fds_for_gossip_files_and_handlers() {
     let role_tag = map([("role", "web".into())]);
     existing_client.call_ok("tags", Some(map([("Tags", role_tag)])));
     assert!(std::fs::read_to_string(&tags_path).unwrap().contains("web"));
-    existing_client.call_ok("event", event_body("told", b"x".to_vec()));
+    existing_client.call_ok("event", event_body("notify", b"x".to_vec()));
     wait_for("the handler runs", || handler_output.exists());
     assert!(
         !agent.log().contains("Too many open files"),
@@ -580,7 +580,7 @@ fn all_payload_encodings_of_serf_are_accepted() {
             client.call_ok("event", Some(event));
             let query = map([("Name", "form".into()), ("Payload", payload.clone())]);
             client.call_ok("query", Some(query));
-            let mut query = None;
+            let mut query_id = None;
             for _ in 0..2 {
                 let (header, (record, _)) = (subscriber.read().0, subscriber.read());
                 assert_eq!(str_field(&header, "Error"), "");
@@ -598,11 +598,11 @@ fn all_payload_encodings_of_serf_are_accepted() {
                     "{kind:?} {payload:?}"
                 );
                 if str_field(&record, "Event") == "query" {
-                    query = Some(u64_field(&record, "ID"));
+                    query_id = Some(u64_field(&record, "ID"));
                 }
             }
-            let query = query.expect("one of the two records is the query");
-            let response = map([("ID", query.into()), ("Payload", payload.clone())]);
+            let query_id = query_id.expect("one of the two records is the query");
+            let response = map([("ID", query_id.into()), ("Payload", payload.clone())]);
             subscriber.call_ok("respond", Some(response));
             let (_, (response, _)) = (client.read(), client.read());
             assert_eq!(str_field(&response, "Type"), "response", "{kind:?}");

@@ -179,10 +179,10 @@ fn query_overload_is_rejected_and_every_accepted_query_is_acknowledged() {
         request.timeout = Some(SECOND / 2);
         // Offer 1,500 queries per second for four seconds. The last second shows the sustained rate.
         let mut accepted_per_sec = [0; 4];
-        for accepted_per_sec in &mut accepted_per_sec {
+        for accepted_count in &mut accepted_per_sec {
             for _ in 0..1500 {
                 match sim.with_serf(0, |serf, now| serf.query(now, request.clone())) {
-                    Ok(_) => *accepted_per_sec += 1,
+                    Ok(_) => *accepted_count += 1,
                     Err(error) => assert_eq!(error, ClusterError::QueryRateExceeded),
                 }
                 sim.run(SECOND / 1500);

@@ -56,7 +56,9 @@ pub(crate) struct ChaosOptions {
 pub(crate) struct ChaosSummary {
     pub(crate) packets_sent: u64,
     pub(crate) bytes_sent: u64,
+    /// Number of RPC requests that received a response.
     pub(crate) request_count: u64,
+    /// Number of user events, queries and query completions that were streamed to clients.
     pub(crate) record_count: u64,
     pub(crate) fault_count: u64,
     /// Number of user event deliveries, summed over all nodes.
@@ -110,7 +112,7 @@ enum DeferredAction {
     Join(ProcessId),
     /// The operator checks whether a started node has rejoined the cluster unaided.
     CheckRejoin(ProcessId),
-    /// Reassigns a released address to a node of the second cluster.
+    /// Reassigns a released address to a node of the foreign cluster.
     ReuseAddress(SocketAddr),
 }
 
@@ -120,6 +122,7 @@ pub(crate) struct ChaosRun {
     rng: StdRng,
     options: ChaosOptions,
     profile: FaultProfile,
+    /// The connected clients, keyed by node and session.
     clients: BTreeMap<(usize, SessionId), SimClient>,
     ledger: Ledger,
     history: HistoryChecker,
@@ -146,6 +149,7 @@ pub(crate) struct ChaosRun {
     retention: Option<Duration>,
     /// Makes the names of events and queries unique.
     next_name_id: u64,
+    /// Gives each client a distinct peer address.
     next_peer_id: u64,
     is_partitioned: bool,
     /// Whether fault injection has stopped so that the cluster can recover.
@@ -176,6 +180,7 @@ pub(crate) fn run(options: ChaosOptions) -> ChaosSummary {
 
 impl ChaosRun {
     fn new(options: ChaosOptions) -> Self {
+        // XOR with an arbitrary constant, so that this generator's sequence differs from the simulator's.
         let mut rng = StdRng::seed_from_u64(options.seed ^ 0x5eed);
         let profile = [
             FaultProfile::NoFaults,

@@ -263,7 +263,8 @@ impl SimClient {
     /// Decodes the object at `offset` and returns it with its end offset, or `None` if the object is incomplete.
     fn decode_body(&self, offset: usize) -> Option<(Value, usize)> {
         let end = offset + self.frame_len(offset)?;
-        let value = rmpv::decode::read_value(&mut &self.read_buffer[offset..end]).expect("MsgPack");
+        let value = rmpv::decode::read_value(&mut &self.read_buffer[offset..end])
+            .expect("invalid MessagePack");
         Some((value, end))
     }
 
@@ -280,7 +281,7 @@ impl SimClient {
             .front()
             .filter(|pending| pending.seq == seq);
         let Some(command) = request.map(|pending| pending.command) else {
-            assert_eq!(error, "", "a record with an error");
+            assert_eq!(error, "", "a record must not carry an error");
             let (body, end) = self.decode_body(end)?;
             self.read_buffer.drain(..end);
             return Some(self.handle_record(seq, &body));
@@ -354,7 +355,7 @@ impl SimClient {
                             responses,
                         });
                     }
-                    other => panic!("a query record of type {other}"),
+                    other => panic!("unknown query record type: {other}"),
                 }
                 None
             }
@@ -387,6 +388,6 @@ fn parse_event(seq: u64, body: &Value) -> Option<ServerMessage> {
             }
             None
         }
-        other => panic!("an event of type {other}"),
+        other => panic!("unknown event type: {other}"),
     }
 }

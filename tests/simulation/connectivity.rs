@@ -28,9 +28,9 @@ fn event_missed_during_short_outage_arrives_soon_after() {
             let events = &sim.get(1).unwrap().events;
             events
                 .iter()
-                .any(|events| format!("{events:?}").contains("deploy"))
+                .any(|event| format!("{event:?}").contains("deploy"))
         });
-        println!("{node_count} nodes: the event came {elapsed:?} after the gap");
+        println!("{node_count} nodes: the event arrived {elapsed:?} after the outage");
         assert_eq!(delivery_counts(&mut sim, "deploy"), vec![1; node_count]);
     }
 }
@@ -50,7 +50,7 @@ fn send_only_node_does_not_flap() {
             let reported_failures = failure_count(&mut sim, node, 4);
             assert!(
                 reported_failures <= 1,
-                "n{node} saw it fail {reported_failures} times"
+                "n{node} reported n4 as failed {reported_failures} times"
             );
         }
         // The node becomes a member once it is reachable.

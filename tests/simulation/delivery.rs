@@ -26,6 +26,7 @@ const MILLISECOND: Duration = Duration::from_millis(1);
 struct Scenario {
     sim: Simulation,
     history: HistoryChecker,
+    /// Adjusts each node's configuration before the node starts.
     configure: fn(&mut SerfConfig),
     /// The receiving node of each query delivery so far.
     query_receivers: Vec<usize>,
@@ -42,6 +43,7 @@ impl Scenario {
         Self::with_config(seed, node_count, |_| {})
     }
 
+    /// Starts `node_count` nodes, and runs the simulation until the cluster has converged.
     fn with_config(seed: u64, node_count: usize, configure: fn(&mut SerfConfig)) -> Self {
         let mut sim = Simulation::new(seed);
         sim.journal = Some(Vec::new());
@@ -66,6 +68,7 @@ impl Scenario {
         scenario
     }
 
+    /// Starts or restarts a node, from its snapshot if one exists. The node does not join explicitly.
     fn start_node(&mut self, node: usize) {
         self.drain_and_check_journal();
         let mut config = self.sim.config(node);
@@ -167,10 +170,10 @@ impl Scenario {
 
     /// Makes a node leave, and returns the outcome.
     fn leave(&mut self, node: usize) -> OperationOutcome {
-        let leave = self
+        let leave_id = self
             .sim
             .with_serf(node, |serf, now| serf.start(now, Operation::Leave));
-        let outcome = |sim: &Simulation| {
+        let find_outcome = |sim: &Simulation| {
             let mut journal = sim.journal.iter().flatten();
             journal.find_map(|entry| match &entry.event {
                 _ if entry.node != node => None,
@@ -178,13 +181,13 @@ impl Scenario {
                 NodeEvent::Output(Output::Completed {
                     operation_id,
                     outcome,
-                }) if *operation_id == leave => Some(outcome.clone()),
+                }) if *operation_id == leave_id => Some(outcome.clone()),
                 _ => None,
             })
         };
         self.sim
-            .run_until(30 * SECOND, |sim| outcome(sim).is_some());
-        outcome(&self.sim).unwrap()
+            .run_until(30 * SECOND, |sim| find_outcome(sim).is_some());
+        find_outcome(&self.sim).unwrap()
     }
 
     /// Returns the value of one of a node's named counters.
@@ -387,10 +390,10 @@ fn encrypted_seed_that_cannot_open_connections_delivers_events_and_queries() {
     scenario.start_node(1);
     scenario.sim.join(1, 0);
     scenario.sim.run_until(5 * SECOND, Simulation::is_converged);
-    let event = scenario.send_event(1);
+    let event_name = scenario.send_event(1);
     scenario.send_query(1);
     scenario.run(SECOND);
-    assert!(scenario.history.delivered_at(0, &event).is_some());
+    assert!(scenario.history.delivered_at(0, &event_name).is_some());
     assert!(scenario.query_receivers.contains(&0));
 }
 
@@ -402,11 +405,11 @@ fn restarted_encrypted_node_delivers_only_new_events_and_queries() {
         scenario.destroy_node(0);
         scenario.start_node(0);
         scenario.run(MILLISECOND);
-        let event = scenario.send_event(1);
+        let event_name = scenario.send_event(1);
         scenario.send_query(2);
         scenario.run(5 * SECOND);
         assert!(
-            scenario.history.delivered_at(0, &event).is_some(),
+            scenario.history.delivered_at(0, &event_name).is_some(),
             "seed {seed}"
         );
         assert!(scenario.query_receivers.contains(&0), "seed {seed}");
@@ -449,8 +452,8 @@ fn loss_in_a_large_cluster_causes_few_syncs() {
     scenario.sim.network.loss_rate = 0.01;
     scenario.send_at_interval(&[0], 100, 100 * MILLISECOND);
     scenario.assert_complete_after(5 * SECOND);
-    let sync_count = (0..100).map(|node| scenario.counter(node, "event_syncs"));
-    let sync_count: u64 = sync_count.sum();
+    let syncs_per_node = (0..100).map(|node| scenario.counter(node, "event_syncs"));
+    let sync_count: u64 = syncs_per_node.sum();
     println!("{sync_count} syncs for about 100 lost packets");
     assert!(sync_count < 300, "{sync_count}");
 }
@@ -458,7 +461,7 @@ fn loss_in_a_large_cluster_causes_few_syncs() {
 #[test]
 #[cfg_attr(not(optimized), ignore = "slow")]
 fn old_events_cost_no_bytes_in_joins_and_push_pulls() {
-    let bytes_by_case = [0, 512].map(|event_count| {
+    let bytes_by_history_size = [0, 512].map(|event_count| {
         let mut scenario = Scenario::new(19, 3);
         for _ in 0..event_count {
             scenario.send_event_of_size(0, 400);
@@ -478,8 +481,8 @@ fn old_events_cost_no_bytes_in_joins_and_push_pulls() {
         stream_bytes(&scenario) - bytes_before
     });
     assert!(
-        bytes_by_case[1] < 2 * bytes_by_case[0] + 2000,
-        "{bytes_by_case:?}"
+        bytes_by_history_size[1] < 2 * bytes_by_history_size[0] + 2000,
+        "{bytes_by_history_size:?}"
     );
 }
 
@@ -506,25 +509,27 @@ fn events_of_evicted_senders_are_not_redelivered() {
     assert_eq!(scenario.counter(0, "event_senders"), 1024);
 }
 
-/// Prints the figures of `docs/internals.md`. Run it with `--ignored --nocapture`; `NODES` sets the cluster size.
+/// Prints the sync rates quoted in `docs/internals.md`. Run it with `--ignored --nocapture`; `NODES` sets the cluster size.
 #[test]
 #[ignore = "manual: prints measurements"]
 fn sync_rate_figures() {
     const SECONDS: u32 = 10;
-    let count = std::env::var("NODES").map_or(100, |count| count.parse().unwrap());
-    let mut scenario = Scenario::new(1, count);
+    let node_count = std::env::var("NODES").map_or(100, |value| value.parse().unwrap());
+    let mut scenario = Scenario::new(1, node_count);
     scenario.run(10 * SECOND);
     scenario.sim.network.loss_rate = 0.01;
-    let syncs = |scenario: &Scenario| -> u64 {
-        (0..count)
+    let total_syncs = |scenario: &Scenario| -> u64 {
+        (0..node_count)
             .map(|node| scenario.counter(node, "event_syncs"))
             .sum()
     };
     for rate in [1, 10, 100] {
-        let before = syncs(&scenario);
+        let syncs_before = total_syncs(&scenario);
         scenario.send_at_interval(&[0], (rate * SECONDS) as usize, SECOND / rate);
-        let per_second = (syncs(&scenario) - before) as f64 / f64::from(SECONDS);
-        println!("{count} nodes, {rate} events per second: {per_second} syncs per second in total");
+        let syncs_per_second = (total_syncs(&scenario) - syncs_before) as f64 / f64::from(SECONDS);
+        println!(
+            "{node_count} nodes, {rate} events per second: {syncs_per_second} syncs per second in total"
+        );
         scenario.assert_complete_after(15 * SECOND);
     }
 }

@@ -68,9 +68,9 @@ impl Disk {
     pub(crate) fn peer_addrs(&self, local_name: &str) -> Vec<SocketAddr> {
         let snapshot = Snapshot::new(Instant::now(), &self.snapshot, AfterLeave::StayAway);
         let recovered = snapshot.recovered();
-        let peer_addrs = recovered.alive.iter().chain(&recovered.failed);
-        peer_addrs
-            .filter(|(peer, _)| ***peer != *local_name)
+        let members = recovered.alive.iter().chain(&recovered.failed);
+        members
+            .filter(|(name, _)| ***name != *local_name)
             .map(|(_, addr)| *addr)
             .collect()
     }

@@ -30,8 +30,10 @@ fn failure_cause_is_reported_by_all_members_for_hours() {
         for minutes in [1, 4, 175] {
             sim.run(minutes * MINUTE);
             for node in (0..NODE_COUNT).filter(|node| *node != FAILED_NODE) {
-                let status = sim.serf(node).status_since(&format!("n{FAILED_NODE}"));
-                let cause = status.and_then(|status| status.why).unwrap_or_default();
+                let status_change = sim.serf(node).status_since(&format!("n{FAILED_NODE}"));
+                let cause = status_change
+                    .and_then(|change| change.why)
+                    .unwrap_or_default();
                 assert!(
                     cause.contains(expected),
                     "n{node} after {minutes} more minutes: {cause:?}"

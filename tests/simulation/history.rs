@@ -22,7 +22,7 @@ use serfling::serf::Recovered;
 /// Identifies one process of a node, as `(node index, run number)`.
 pub(crate) type ProcessId = (usize, u32);
 
-/// Lifetime of an event in a node's rumor queue, with the LAN profile.
+/// Lifetime of an event in a node's gossip queue, with the LAN profile.
 const RUMOR_LIFETIME: Duration = Duration::from_secs(10);
 
 /// An event that its sender has accepted.
@@ -31,7 +31,8 @@ struct AcceptedEvent {
     name: String,
     sender: ProcessId,
     accepted_at: Instant,
-    /// When the event last reached a node while gossip may have carried it.
+    /// The time of the event's latest delivery within `RUMOR_LIFETIME`, which bounds the time that it spent in
+    /// gossip.
     last_arrival: Instant,
 }
 
@@ -159,7 +160,7 @@ impl HistoryChecker {
         self.pauses.push(period);
     }
 
-    /// Records the delays of stream data that has been sent since the last call.
+    /// Drains `delays`, the periods during which the simulated network delayed stream data.
     pub(crate) fn record_stream_delays(&mut self, delays: &mut Vec<Range<Instant>>) {
         self.stream_delays.append(delays);
     }
@@ -189,15 +190,23 @@ impl HistoryChecker {
             .horizon = None;
     }
 
-    /// Records and checks an event of a process. Coalesced events are exempt from the guarantees.
-    pub(crate) fn record_node_event(&mut self, id: ProcessId, now: Instant, event: &NodeEvent) {
-        let receiver = self.receivers.get_mut(&id.0).expect("the node was started");
+    /// Records and checks a node event that `process` emitted. Coalesced user events are exempt from the guarantees.
+    pub(crate) fn record_node_event(
+        &mut self,
+        process: ProcessId,
+        now: Instant,
+        event: &NodeEvent,
+    ) {
+        let receiver = self
+            .receivers
+            .get_mut(&process.0)
+            .expect("the node was started");
         match event {
             NodeEvent::Event(Event::User(event)) if !event.coalesce => {
-                self.record_delivery(id, now, &event.name)
+                self.record_delivery(process, now, &event.name)
             }
             NodeEvent::Event(Event::Member(event)) => {
-                let local_name = format!("n{}", id.0);
+                let local_name = format!("n{}", process.0);
                 if event
                     .members
                     .iter()
@@ -217,12 +226,13 @@ impl HistoryChecker {
         }
     }
 
-    fn record_delivery(&mut self, id: ProcessId, now: Instant, name: &str) {
+    /// Records the delivery of the event `name`, and panics if the delivery is stale, a duplicate, or out of order.
+    fn record_delivery(&mut self, process: ProcessId, now: Instant, name: &str) {
         let index = *self
             .index_by_name
             .entry(name.to_owned())
             .or_insert_with(|| {
-                let (name, sender, accepted_at) = (name.to_owned(), id, now);
+                let (name, sender, accepted_at) = (name.to_owned(), process, now);
                 self.events.push(AcceptedEvent {
                     name,
                     sender,
@@ -232,27 +242,30 @@ impl HistoryChecker {
                 self.events.len() - 1
             });
         let event = &self.events[index];
-        if let Some(horizon) = self.receivers[&id.0]
+        if let Some(horizon) = self.receivers[&process.0]
             .horizon
             .filter(|horizon| *horizon > event.accepted_at)
         {
             assert!(
                 horizon <= self.latest_apparent_time(event),
-                "stale: {id:?} delivers {event:?}, which precedes its horizon by {:?}",
+                "stale: {process:?} delivers {event:?}, which precedes its horizon by {:?}",
                 horizon - event.accepted_at
             );
         }
-        let receiver = self.receivers.get_mut(&id.0).expect("the node was started");
+        let receiver = self
+            .receivers
+            .get_mut(&process.0)
+            .expect("the node was started");
         let state = receiver.delivery_state(index);
         assert!(
             matches!(state, DeliveryState::Undelivered | DeliveryState::Unsaved),
-            "duplicate: {id:?} delivers {event:?} again ({state:?})"
+            "duplicate: {process:?} delivers {event:?} again ({state:?})"
         );
         if let Some(last_index) = receiver.last_index_by_sender.insert(event.sender, index) {
             let last_event = &self.events[last_index];
             assert!(
                 last_index < index,
-                "reordered: {id:?} delivers {event:?} after {last_event:?}"
+                "reordered: {process:?} delivers {event:?} after {last_event:?}"
             );
         }
         if receiver.deliveries.len() <= index {
@@ -302,18 +315,20 @@ impl HistoryChecker {
                 .filter(|(_, receiver)| receiver.run.is_some())
         };
         // For each sender, find the latest event that any running node has delivered.
-        let mut highest_index = BTreeMap::new();
+        let mut highest_index_by_sender = BTreeMap::new();
         for (sender, last_index) in
             running_receivers().flat_map(|(_, receiver)| &receiver.last_index_by_sender)
         {
-            let highest_index = highest_index.entry(*sender).or_insert(*last_index);
-            *highest_index = (*highest_index).max(*last_index);
+            let highest = highest_index_by_sender
+                .entry(*sender)
+                .or_insert(*last_index);
+            *highest = (*highest).max(*last_index);
         }
         running_receivers().find_map(|(node, receiver)| {
             let owed_since = receiver.owed_since?;
             let mut missing_by_sender: BTreeMap<usize, Vec<&AcceptedEvent>> = BTreeMap::new();
             for (index, event) in self.events.iter().enumerate() {
-                let is_owed = event.accepted_at > owed_since && highest_index.get(&event.sender) >= Some(&index);
+                let is_owed = event.accepted_at > owed_since && highest_index_by_sender.get(&event.sender) >= Some(&index);
                 if is_owed && receiver.delivery_state(index) == DeliveryState::Undelivered {
                     missing_by_sender.entry(event.sender.0).or_default().push(event);
                 }
@@ -324,7 +339,7 @@ impl HistoryChecker {
                 let (missing_count, reported_count) = (events.len() as u64, self.reported_lost_count(*node, sender) + unattributed_count);
                 let first_missing = events[0];
                 (missing_count > reported_count).then(|| {
-                    format!("lost: n{node} lacks {missing_count} events of n{sender} and has reported {reported_count}; the first is {first_missing:?}")
+                    format!("lost: n{node} is missing {missing_count} events from n{sender} but has reported only {reported_count}; the first is {first_missing:?}")
                 })
             })
         })

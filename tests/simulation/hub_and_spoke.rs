@@ -90,7 +90,7 @@ fn events_and_queries_reach_all_spokes() {
                 "{node_count}: {event_name}"
             );
             let events = &sim.get(sender).unwrap().events;
-            let is_ack = |events: &&_| matches!(events, NodeEvent::Output(Output::QueryAck { .. }));
+            let is_ack = |event: &&_| matches!(event, NodeEvent::Output(Output::QueryAck { .. }));
             let ack_count = events.iter().filter(is_ack).count();
             // Acks accumulate: every node acks each query that this sender has sent so far.
             assert_eq!(
@@ -157,7 +157,7 @@ fn spoke_address_change_is_accepted() {
         sim.spawn(4);
         sim.join(4, 0);
         let elapsed = sim.run_until(10 * SECOND, Simulation::is_converged);
-        println!("all knew {elapsed:?} after its start where it is");
+        println!("all nodes learned the new address {elapsed:?} after the restart");
         sim.run(30 * SECOND);
         assert!(!is_evicted(&sim, 4));
     }
@@ -205,7 +205,7 @@ fn name_conflict_evicts_the_later_spoke() {
         );
         sim.join(node_count, 0);
         let elapsed = sim.run_until(20 * SECOND, |sim| is_evicted(sim, node_count));
-        println!("it went {elapsed:?} after its start");
+        println!("the duplicate was evicted {elapsed:?} after its start");
         sim.kill(node_count);
         sim.run(60 * SECOND);
         assert!(!is_evicted(&sim, 4));

@@ -49,18 +49,18 @@ fn run_key_operation(
     operation: KeyOperation,
 ) -> (KeyReport, Option<ClusterError>) {
     let operation_id = sim.with_serf(node, |serf, now| serf.start(now, Operation::Key(operation)));
-    let completed = |event: &NodeEvent| match event {
+    let key_result = |event: &NodeEvent| match event {
         NodeEvent::Output(Output::Completed {
-            operation_id: completed,
+            operation_id: completed_id,
             outcome: OperationOutcome::Keys { report, error },
-        }) if *completed == operation_id => Some((report.clone(), error.clone())),
+        }) if *completed_id == operation_id => Some((report.clone(), error.clone())),
         _ => None,
     };
     sim.run_until(60 * SECOND, |sim| {
-        let event = &sim.get(node).unwrap().events;
-        event.iter().any(|event| completed(event).is_some())
+        let events = &sim.get(node).unwrap().events;
+        events.iter().any(|event| key_result(event).is_some())
     });
-    sim.node(node).events.iter().find_map(completed).unwrap()
+    sim.node(node).events.iter().find_map(key_result).unwrap()
 }
 
 fn install_key_op(id: u8) -> KeyOperation {

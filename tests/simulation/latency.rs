@@ -42,8 +42,8 @@ impl LatencyReport {
     /// Builds a report from the latency of each event (outer index) at each node that received it.
     fn new(mut latencies: Vec<Vec<f64>>, node_count: usize, packets_per_sec: f64) -> Self {
         let event_count = latencies.len();
-        latencies.retain(|latencies| latencies.len() == node_count);
-        let slowest = |latencies: &Vec<f64>| latencies.iter().copied().fold(0.0, f64::max);
+        latencies.retain(|per_node| per_node.len() == node_count);
+        let slowest = |per_node: &Vec<f64>| per_node.iter().copied().fold(0.0, f64::max);
         let mut latencies_ms: Vec<f64> = latencies.iter().map(slowest).collect();
         latencies_ms.sort_by(f64::total_cmp);
         Self {
@@ -159,16 +159,16 @@ pub(crate) fn model_go_serf_latency(
                 for index in pending {
                     transmit_counts[*node][index] += 1;
                     let earliest: &mut Option<f64> = &mut received_at[peer][index];
-                    *earliest = Some(earliest.map_or(arrival, |earliest| earliest.min(arrival)));
+                    *earliest = Some(earliest.map_or(arrival, |previous| previous.min(arrival)));
                 }
             }
         }
     }
     let latencies = (0..event_count).map(|index| {
-        let latencies = received_at
-            .iter()
-            .filter_map(|received_at| received_at[index]);
-        latencies.map(|at| (at - sent_at[index]) * 1e3).collect()
+        let arrival_times = received_at.iter().filter_map(|per_event| per_event[index]);
+        arrival_times
+            .map(|at| (at - sent_at[index]) * 1e3)
+            .collect()
     });
     LatencyReport::new(
         latencies.collect(),

@@ -1,5 +1,5 @@
-//! Records each process's delivered events and Lamport clocks during a chaos run, so that client streams can be checked against
-//! them.
+//! Records each process's delivered events and Lamport clocks during a chaos run, so that client streams can be
+//! checked against them.
 
 use std::collections::{BTreeMap, BTreeSet};
 

@@ -75,10 +75,10 @@ fn failure_count(sim: &mut Simulation, node: usize, subject: usize) -> usize {
 /// Whether a node was evicted after losing a name conflict.
 fn is_evicted(sim: &Simulation, node: usize) -> bool {
     let mut events = sim.get(node).unwrap().events.iter();
-    events.any(|events| matches!(events, NodeEvent::Output(Output::Evicted { .. })))
+    events.any(|event| matches!(event, NodeEvent::Output(Output::Evicted { .. })))
 }
 
-/// Whether a node has reported any member as failed, ignoring its first `consecutive_skip_count` events.
+/// Whether a node has reported any member as failed, ignoring its first `skip_count` events.
 fn reported_any_failure(sim: &mut Simulation, node: usize, skip_count: usize) -> bool {
     sim.node(node).events[skip_count..].iter().any(|event| {
         matches!(event, NodeEvent::Event(Event::Member(event)) if event.kind == MemberEventKind::Failed)
@@ -246,8 +246,8 @@ fn event_latency_stays_low_under_load() {
             let measured = latency::measure_latency(&mut sim, 0, rate, 100);
             let baseline = latency::model_go_serf_latency(node_count, rate, 100);
             let report = format!(
-                "{node_count} nodes, {rate} events a second: last after {:.1} ms, 90 % {:.1} ms, worst {:.1} ms, {:.0} packets a second; by \
-                 ticks {:.1} ms, 90 % {:.1} ms, {:.0} packets",
+                "{node_count} nodes, {rate} events/s: p50 {:.1} ms, p90 {:.1} ms, max {:.1} ms, {:.0} packets/s; \
+                 Serf model: p50 {:.1} ms, p90 {:.1} ms, {:.0} packets/s",
                 measured.quantile(0.5),
                 measured.quantile(0.9),
                 measured.quantile(1.0),

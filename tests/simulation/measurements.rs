@@ -85,7 +85,7 @@ fn measure_partition_recovery() {
         sim.run(40 * SECOND);
         let report_count = failure_report_count(&sim, isolated_count) - reports_before;
         println!(
-            "{isolated_count} cut off for 60 s: healed in {elapsed:?}; the others report {report_count} failures"
+            "{isolated_count} nodes isolated for 60 s: healed in {elapsed:?}; the remaining nodes reported {report_count} failures"
         );
     }
 }
@@ -111,12 +111,13 @@ fn measure_push_pulls_under_churn() {
             sim.join(node, 0);
             sim.run(period_secs as u32 * SECOND);
         }
-        let running: u64 = sim
+        let running_nodes_total: u64 = sim
             .running_nodes()
             .map(|node| push_pull_count(&sim, node))
             .sum();
         // Divide by 4 because the run lasts two minutes and each exchange is counted on both sides.
-        let rate = (killed_nodes_total + running - total_before) as f64 / 4.0 / count as f64;
+        let rate =
+            (killed_nodes_total + running_nodes_total - total_before) as f64 / 4.0 / count as f64;
         println!(
             "one node replaced every {period_secs} s: {rate:.2} push/pulls per node and minute"
         );

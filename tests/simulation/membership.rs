@@ -109,8 +109,8 @@ fn healed_isolation_causes_no_false_failures() {
 fn greeting_to_a_reused_address_does_not_reach_the_other_cluster() {
     let mut sim = Simulation::new(13);
     (0..5).for_each(|node| sim.spawn(node));
-    for (node, seed) in [(1, 0), (2, 0), (4, 3)] {
-        sim.join(node, seed);
+    for (node, seed_node) in [(1, 0), (2, 0), (4, 3)] {
+        sim.join(node, seed_node);
     }
     sim.run(10 * SECOND);
     sim.kill(2);

@@ -74,10 +74,10 @@ fn cluster_merge_loses_no_events_or_queries() {
         sim.run(40 * SECOND);
         for node in 0..node_count {
             let events = &sim.get(node).unwrap().events;
-            let events: Vec<_> = events.iter().map(|events| format!("{events:?}")).collect();
+            let events: Vec<_> = events.iter().map(|event| format!("{event:?}")).collect();
             for name in &names {
                 // Each name must appear twice: once as an event and once as a query.
-                let delivery_count = events.iter().filter(|events| events.contains(name)).count();
+                let delivery_count = events.iter().filter(|event| event.contains(name)).count();
                 assert_eq!(delivery_count, 2, "n{node} of {cluster_sizes:?}, {name}");
             }
         }

@@ -1,6 +1,7 @@
 //! The simulated network: connectivity, latency, and loss of packets and stream segments.
 //!
-//! Lost packets are not retransmitted. Lost stream segments are, as in TCP: see [`Network::sample_retransmission_delay`].
+//! A lost packet is gone for good, as in UDP. A lost stream segment is retransmitted, as in TCP: see
+//! [`Network::sample_retransmission_delay`].
 
 #![allow(dead_code, reason = "each test binary uses only part of this module")]
 
@@ -12,6 +13,8 @@ use rand::rngs::StdRng;
 
 /// First byte of a packet that carries a checksum, which makes corruption detectable.
 const CHECKSUM_MARKER: u8 = 12;
+/// Length of the checksum header: the marker and a 32-bit checksum.
+const CHECKSUM_HEADER_LEN: usize = 5;
 
 /// Initial retransmission timeout for a SYN (RFC 6298, and Linux).
 pub(crate) const SYN_RTO: Duration = Duration::from_secs(1);
@@ -37,8 +40,8 @@ pub(crate) struct Network {
     pub(crate) stream_reset_rate: f64,
     /// Maximum size of a delivered stream chunk, in bytes.
     pub(crate) chunk_bytes_max: usize,
-    /// For each node, a bit mask of the partitions it belongs to. Nodes that share a partition can reach each other. Nodes
-    /// without an entry are in the first partition.
+    /// For each node, a bit mask of the partitions it belongs to. Nodes that share a partition can reach each other.
+    /// Nodes without an entry are in the first partition.
     partition_masks: Vec<u8>,
     /// Blocked directed links, as `(from, to)`.
     blocked_links: HashSet<(usize, usize)>,
@@ -196,9 +199,9 @@ impl Network {
             // Cut a plaintext packet inside its checksum header, so that the remainder cannot parse as a different
             // packet.
             packet.truncate(if self.is_encrypted { packet.len() } else { 3 });
-        } else if packet.len() > 5 {
-            // Leave the first five bytes intact: the marker and the 32-bit checksum.
-            let offset = rng.random_range(5..packet.len());
+        } else if packet.len() > CHECKSUM_HEADER_LEN {
+            // Leave the header intact, so that the receiver still verifies the checksum.
+            let offset = rng.random_range(CHECKSUM_HEADER_LEN..packet.len());
             packet[offset] ^= 1 << rng.random_range(0..8);
         }
     }

@@ -20,10 +20,10 @@ fn spawn_node(sim: &mut Simulation, node: usize) {
     sim.spawn_with(node, config, rpc::Config::default(), agent_config);
 }
 
-fn cluster_with_handlers(seed: u64, count: usize) -> Simulation {
+fn cluster_with_handlers(seed: u64, node_count: usize) -> Simulation {
     let mut sim = Simulation::new(seed);
     spawn_node(&mut sim, 0);
-    for node in 1..count {
+    for node in 1..node_count {
         spawn_node(&mut sim, node);
         sim.join(node, 0);
         sim.run(SECOND / 50);
@@ -101,19 +101,19 @@ fn every_outcome_arrives_and_handlers_run_once_at_30_percent_loss() {
                 assert_eq!(delivery_count(&sim, node, id), 1, "seed {seed}, n{node}");
             }
         }
-        let mean = (sim.now - started) / QUERY_COUNT as u32;
-        assert!(mean < 5 * SECOND, "seed {seed}: {mean:?}");
+        let mean_latency = (sim.now - started) / QUERY_COUNT as u32;
+        assert!(mean_latency < 5 * SECOND, "seed {seed}: {mean_latency:?}");
 
         // As a control, check that queries without outcomes do lose acks on the same network.
         let plain_queries: Vec<_> = (0..QUERY_COUNT)
             .map(|_| send_query(&mut sim, false))
             .collect();
         sim.run(20 * SECOND);
-        let acks = sender_outputs(&sim)
+        let ack_count = sender_outputs(&sim)
             .filter(|output| matches!(output, Output::QueryAck { query, .. } if plain_queries.contains(query)))
             .count();
-        println!("seed {seed}: all outcomes after {mean:?}; plain acks: {acks}");
-        assert!(acks < NODE_COUNT * QUERY_COUNT, "seed {seed}");
+        println!("seed {seed}: all outcomes after {mean_latency:?}; plain acks: {ack_count}");
+        assert!(ack_count < NODE_COUNT * QUERY_COUNT, "seed {seed}");
     }
 }
 

@@ -203,7 +203,7 @@ fn partition_heals_in_a_fraction_of_its_duration() {
                     slowest_heal.max(sim.run_until(5 * MINUTE, Simulation::is_converged));
             }
             println!(
-                "{isolated_count} of {node_count} nodes cut off for {partition_secs} s: healed in {slowest_heal:?}"
+                "{isolated_count} of {node_count} nodes isolated for {partition_secs} s: healed in {slowest_heal:?}"
             );
             assert!(slowest_heal <= heal_secs_max * SECOND);
         }

@@ -34,8 +34,8 @@ fn lamport_clocks(sim: &Simulation, node: usize) -> [u64; 2] {
     clocks
 }
 
-/// Each node first joins one peer, then reconnects to the remaining members in its snapshot. Some nodes start before their peers
-/// are up. Clock values learned from peers survive the restart.
+/// Each node first joins one peer, then reconnects to the remaining members in its snapshot. Some nodes start before
+/// their peers are up. Clock values learned from peers survive the restart.
 #[test]
 #[cfg_attr(not(optimized), ignore = "slow")]
 fn full_restart_converges_in_ten_seconds_with_monotonic_clocks() {
@@ -73,7 +73,7 @@ fn full_restart_converges_in_ten_seconds_with_monotonic_clocks() {
             sim.run(Duration::from_millis(50));
         }
         let elapsed = sim.run_until(10 * SECOND, Simulation::is_converged);
-        println!("{node_count} nodes were back {elapsed:?} after the last had started");
+        println!("{node_count} nodes converged {elapsed:?} after the last restart");
     }
 }
 
@@ -133,7 +133,7 @@ fn address_change_is_accepted_within_three_seconds() {
         sim.change_address(4);
         sim.spawn_from_disk(4);
         let elapsed = sim.run_until(3 * SECOND, Simulation::is_converged);
-        println!("all knew {elapsed:?} after its start where it is");
+        println!("all nodes learned the new address {elapsed:?} after the restart");
         sim.run(30 * SECOND);
         assert!(!is_evicted(&sim, 4));
     }
@@ -195,13 +195,13 @@ fn event_is_not_redelivered_after_restart() {
 fn event_missing_from_snapshot_is_redelivered() {
     let mut sim = cluster_with_snapshots(7);
     sim.with_serf(2, |serf, now| {
-        serf.user_event(now, "news", b"", false).unwrap()
+        serf.user_event(now, "unsaved", b"", false).unwrap()
     });
     sim.run_until(3 * SECOND, |sim| {
         let events = &sim.get(5).unwrap().events;
         events
             .iter()
-            .any(|events| format!("{events:?}").contains("news"))
+            .any(|event| format!("{event:?}").contains("unsaved"))
     });
     sim.run(Duration::from_millis(100));
     sim.kill(5);
@@ -211,7 +211,7 @@ fn event_missing_from_snapshot_is_redelivered() {
         let events = &sim.get(5).unwrap().events;
         events
             .iter()
-            .any(|events| format!("{events:?}").contains("news"))
+            .any(|event| format!("{event:?}").contains("unsaved"))
     });
 }
 
@@ -235,7 +235,7 @@ fn captured_messages(name: &str, ltime: u64) -> [Vec<u8>; 2] {
         port: Simulation::initial_addr(0).port(),
         relay_factor: 0,
         source_node: "n0".into(),
-        timeout: 1_000_000_000,
+        timeout: 1_000_000_000, // One second, in nanoseconds.
         extensions: Default::default(),
     }
     .encode(&mut query);
@@ -259,7 +259,7 @@ fn node_without_snapshot_ignores_old_events_and_queries() {
         let events = &sim.get(node).unwrap().events;
         events
             .iter()
-            .filter(|events| format!("{events:?}").contains(name))
+            .filter(|event| format!("{event:?}").contains(name))
             .count()
     };
     (0..3).for_each(|_| send_event_and_query(&mut sim, "early"));

@@ -69,7 +69,7 @@ fn passive_seed_is_rejoined_after_restart() {
         }
         sim.spawn(0);
         let elapsed = sim.run_until(CONVERGENCE_TIMEOUT, Simulation::is_converged);
-        println!("the seed was a member {elapsed:?} after its start");
+        println!("the seed rejoined {elapsed:?} after its restart");
     }
 }
 
@@ -88,7 +88,7 @@ fn cluster_started_partitioned_converges_after_healing() {
         assert_eq!((sim.status(0, 2), sim.status(2, 0)), (None, None));
         sim.network.heal();
         let elapsed = sim.run_until(CONVERGENCE_TIMEOUT, Simulation::is_converged);
-        println!("the halves were one cluster {elapsed:?} after the network was whole");
+        println!("the halves converged {elapsed:?} after the partition healed");
     }
 }
 
@@ -133,7 +133,7 @@ fn cluster_recovers_from_asymmetric_partition() {
         sim.run(180 * SECOND);
         sim.network.heal();
         let elapsed = sim.run_until(CONVERGENCE_TIMEOUT, Simulation::is_converged);
-        println!("all were one cluster {elapsed:?} after the network was whole");
+        println!("the cluster converged {elapsed:?} after the partition healed");
     }
 }
 
@@ -161,7 +161,7 @@ fn seed_may_resolve_to_several_nodes() {
         sim.network.heal();
         // Attempts are up to 30 s apart by now, and the balancer may lead a node to itself or to its own half.
         let elapsed = sim.run_until(300 * SECOND, Simulation::is_converged);
-        println!("{seed}: the nodes were one cluster {elapsed:?} after the network was whole");
+        println!("{seed}: the nodes converged {elapsed:?} after the partition healed");
         let streams_before = sim.accepted_stream_count;
         sim.run(300 * SECOND);
         let stream_count = sim.accepted_stream_count - streams_before;
@@ -188,11 +188,11 @@ fn idle_cluster_sends_only_probes_and_push_pulls() {
         }
         sim.run(120 * SECOND);
         assert!(sim.is_converged());
-        let (packets, streams) = (sim.packets_sent, sim.accepted_stream_count);
+        let (packets_before, streams_before) = (sim.packets_sent, sim.accepted_stream_count);
         sim.run(300 * SECOND);
         let (packets, streams) = (
-            sim.packets_sent - packets,
-            sim.accepted_stream_count - streams,
+            sim.packets_sent - packets_before,
+            sim.accepted_stream_count - streams_before,
         );
         println!(
             "{node_count} nodes sent {packets} packets and opened {streams} streams in five minutes"
@@ -217,7 +217,7 @@ fn hundred_nodes_started_together_converge() {
         let packets_sent_by = |node| sim.serf(node).gossip().counters().packets_out;
         let packets_per_node = (0..100).map(packets_sent_by).sum::<u64>() / 100;
         println!(
-            "100 nodes, {stagger_ms} ms apart, were one cluster after {elapsed:?}; {packets_per_node} packets each"
+            "100 nodes started {stagger_ms} ms apart converged in {elapsed:?}; {packets_per_node} packets per node"
         );
         // Per node: up to 45 probes and acks, 100 initial pings to new members and their acks, and gossip about 99
         // members.
@@ -250,11 +250,12 @@ fn assert_clusters_separate(sim: &Simulation) {
     for node in sim.running_nodes().collect::<Vec<_>>() {
         let listed = (0..8).filter(|peer| sim.status(node, *peer).is_some());
         let clusters: BTreeSet<usize> = listed.map(|peer| peer / 4).collect();
-        assert_eq!(clusters.len(), 1, "n{node} is in both");
+        assert_eq!(clusters.len(), 1, "n{node} lists members of both clusters");
     }
 }
 
-/// A member's address is reassigned before its failure is detected, while broadcasts are still being sent to that address.
+/// A member's address is reassigned before its failure is detected, while broadcasts are still being sent to that
+/// address.
 #[test]
 #[cfg_attr(not(optimized), ignore = "slow")]
 fn gossip_to_reused_address_does_not_merge_clusters() {
@@ -270,7 +271,7 @@ fn gossip_to_reused_address_does_not_merge_clusters() {
             sim.spawn_from_disk(departed);
             sim.with_serf(0, |serf, now| {
                 let mut tags = Tags::new();
-                tags.insert("gone", &departed.to_string());
+                tags.insert("move", &departed.to_string());
                 serf.start(now, Operation::SetTags(tags))
             });
             sim.run(60 * SECOND);
@@ -345,11 +346,12 @@ fn node_without_snapshot_rejoins_members_that_ping_it() {
         sim.kill(0);
         sim.spawn(0);
         let elapsed = sim.run_until(7 * SECOND, Simulation::is_converged);
-        println!("with a delay of {delay:?}, it was a member after {elapsed:?}");
+        println!("with a network delay of {delay:?}, the node rejoined after {elapsed:?}");
     }
 }
 
-/// A rejoining node is suspended at an arbitrary point. By the time it reads the responses, every address has been reassigned.
+/// A rejoining node is suspended at an arbitrary point. By the time it reads the responses, every address has been
+/// reassigned.
 #[test]
 #[cfg_attr(not(optimized), ignore = "slow")]
 fn stale_responses_after_suspension_do_not_merge_clusters() {
@@ -442,7 +444,7 @@ fn cluster_with_permuted_addresses_converges() {
     (0..8).for_each(|node| sim.assign_address(node, Simulation::initial_addr((node + 3) % 8)));
     (0..8).for_each(|node| sim.spawn_from_disk(node));
     let elapsed = sim.run_until(2 * CONVERGENCE_TIMEOUT, Simulation::is_converged);
-    println!("8 nodes that had changed places were one cluster after {elapsed:?}");
+    println!("8 nodes with permuted addresses converged after {elapsed:?}");
 }
 
 /// Runs for `duration`, killing every node that loses a name conflict. Returns the nodes that are still running.
@@ -476,11 +478,11 @@ fn name_conflict_keeps_the_first_node() {
             assert_eq!(
                 survivors.len(),
                 1,
-                "{survivors:?} stay of {start_order:?}, {stagger_secs} s apart"
+                "{survivors:?} survived, of {start_order:?} started {stagger_secs} s apart"
             );
             assert!(
                 stagger_secs == 0 || survivors == start_order[..1],
-                "{survivors:?} had the name"
+                "{survivors:?} kept the name instead of the first node"
             );
         }
     }

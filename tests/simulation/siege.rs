@@ -30,13 +30,20 @@ use self::attacks::Attacker;
 
 const SECOND: Duration = Duration::from_secs(1);
 const TICK: Duration = Duration::from_millis(100);
+/// Legitimate requests are three seconds apart, so that each query times out before the next one starts.
+const TICKS_PER_LEGITIMATE_REQUEST: u32 = 30;
 /// Number of attacked nodes. A majority must ack each query despite packet loss.
 const NODE_COUNT: usize = 5;
 /// Limits on members that have not yet acked a ping. They are set low so that the attacks reach them.
 const UNVERIFIED_MAX: usize = 64;
 const UNVERIFIED_BYTES_MAX: usize = 256 * 1024;
+/// Limits on the open queries that a node has received and sent, also set low.
 const INBOUND_QUERIES_MAX: usize = 64;
 const OUTBOUND_QUERIES_MAX: usize = 64;
+/// Mirrors the node's separate limit on Serf's internal queries, such as key operations.
+const INTERNAL_QUERIES_MAX: usize = 1024;
+/// Upper bound on the indirect pings that a node may be relaying at once.
+const RELAYS_MAX: usize = 1024;
 /// Maximum number of attack messages per tick. The nodes rebroadcast many of them, as gossip capacity allows.
 const ATTACKS_PER_TICK_MAX: usize = 10;
 /// Time limit for recovery after the attack, long enough for suspicions to expire and for several push/pulls.
@@ -87,7 +94,7 @@ pub(crate) fn run(options: ChaosOptions) -> ChaosSummary {
     let mut tick_count = 0_u32;
     while attack_run.sim.now < end {
         attack_run.attack_for_one_tick();
-        if tick_count.is_multiple_of(30) {
+        if tick_count.is_multiple_of(TICKS_PER_LEGITIMATE_REQUEST) {
             attack_run.send_legitimate_requests();
         }
         tick_count += 1;
@@ -105,6 +112,7 @@ pub(crate) fn run(options: ChaosOptions) -> ChaosSummary {
 
 impl AttackRun {
     fn new(options: ChaosOptions) -> Self {
+        // XOR with an arbitrary constant, so that this generator's sequence differs from the simulator's.
         let mut rng = StdRng::seed_from_u64(options.seed ^ 0x51e9e);
         let kinds = [
             AttackerKind::Keyless,
@@ -362,7 +370,8 @@ impl AttackRun {
             gauges.gossip.nodes <= UNVERIFIED_MAX + NODE_COUNT + 1,
             "n{node}: {gauges:?}"
         );
-        let queries_max = INBOUND_QUERIES_MAX + 1024 + OUTBOUND_QUERIES_MAX + 8;
+        // `pending_items` counts more than queries, so both sums include some slack.
+        let queries_max = INBOUND_QUERIES_MAX + INTERNAL_QUERIES_MAX + OUTBOUND_QUERIES_MAX + 8;
         assert!(
             gauges.pending_items <= queries_max + 1024,
             "n{node}: {gauges:?}"
@@ -371,7 +380,7 @@ impl AttackRun {
             rpc_gauges.active_queries as usize <= OUTBOUND_QUERIES_MAX,
             "n{node}: {rpc_gauges:?}"
         );
-        assert!(gauges.gossip.relays <= 1024, "n{node}: {gauges:?}");
+        assert!(gauges.gossip.relays <= RELAYS_MAX, "n{node}: {gauges:?}");
     }
 
     /// Stops the attack, and checks that the cluster recovers and that it stayed available throughout.
@@ -392,7 +401,11 @@ impl AttackRun {
             self.advance(SECOND);
         }
         if self.options.trace {
-            println!("{:?}: well after {:?}", self.kind, self.sim.now - start);
+            println!(
+                "{:?}: recovered after {:?}",
+                self.kind,
+                self.sim.now - start
+            );
         }
         // Exclude the last query and the last key operation, which may still be in progress.
         let (sent, acked) = (self.queries_sent - 1, self.queries_acked);

@@ -29,15 +29,15 @@ use self::chaos::{ChaosOptions, ChaosSummary};
 
 const HELP: &str = "\
 cargo test --profile simulation --test simulate -- [options]
-  --seed N          only this seed
-  --seeds A..B      these seeds (default 0..4)
-  --nodes N         nodes of the cluster, at least 4 (default 8)
-  --minutes N       simulated minutes before everything heals (default 1)
-  --siege           attackers of four kinds, one after the other, instead of weather, and five nodes
-  --churn           hours of nodes that come, go, fail, return and change, instead of weather; the minutes are all
-  --first           stop at the first seed that fails
-  --trace           print what happens
-Of every four seeds one is calm, one lossy, one divided, one stormy.";
+  --seed N          Run only this seed.
+  --seeds A..B      Run this range of seeds (default 0..4).
+  --nodes N         Cluster size, at least 4 (default 8).
+  --minutes N       Simulated minutes of fault injection before recovery (default 1).
+  --siege           Attack a five-node cluster instead of injecting faults. The seed selects one of four attackers.
+  --churn           Run a soak test in which nodes join, leave, fail and restart. --minutes is the total duration.
+  --first           Stop at the first seed that fails.
+  --trace           Print every fault and membership event.
+The seed modulo 4 selects the faults: none, packet loss, partitions and pauses, or all of these plus crashes.";
 
 struct Args {
     seeds: Range<u64>,
@@ -51,7 +51,7 @@ struct Args {
 
 fn parse_number(value: Option<String>) -> u64 {
     let number = value.and_then(|value| value.parse().ok());
-    number.unwrap_or_else(|| panic!("a number is expected\n{HELP}"))
+    number.unwrap_or_else(|| panic!("expected a number\n{HELP}"))
 }
 
 /// Parses the command line. Returns `None` after printing the help, and `Some(None)` if no options were given, which
@@ -174,7 +174,7 @@ fn run_seeds(args: &Args) -> bool {
             Err(_) => {
                 failed_count += 1;
                 println!(
-                    "SEED {seed} FAILED; again: cargo test --profile simulation --test simulate -- \
+                    "SEED {seed} FAILED; reproduce with: cargo test --profile simulation --test simulate -- \
                      --seed {seed} --nodes {node_count} --minutes {minutes}{mode_flag} --trace"
                 );
                 if args.fail_fast {
@@ -184,9 +184,10 @@ fn run_seeds(args: &Args) -> bool {
         }
     }
     println!(
-        "{seed_count} seeds of {node_count} nodes and {minutes} min{mode_flag} in {:.0} s, {failed_count} failed: {} packets, {} MiB, {} \
-         requests, {} records, {} faults, {} events delivered ({} reported as lost), {} keys replaced ({} nodes \
-         given them), {} moves ({} addresses reused by strangers), {} clones, {} returns by snapshot alone, {} queries answered by handlers, at most {} s until all was well",
+        "{seed_count} seeds of {node_count} nodes and {minutes} min{mode_flag} in {:.0} s, {failed_count} failed: \
+         {} packets, {} MiB, {} requests, {} records, {} faults, {} events delivered ({} reported as lost), \
+         {} key rotations ({} keyring repairs), {} address changes ({} addresses reused by foreign nodes), \
+         {} clones, {} rejoins from snapshots, {} queries handled, longest recovery {} s",
         start.elapsed().as_secs_f64(),
         total.packets_sent,
         total.bytes_sent >> 20,

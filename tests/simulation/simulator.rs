@@ -1,7 +1,7 @@
 //! A deterministic discrete-event simulator that runs many nodes in one process. The same seed always produces the
 //! same result.
 //!
-//! Each node is a complete agent without sockets: the agent's `Program` around a [`Node`](serfling::node::Node). The
+//! Each node is a complete agent without sockets: an `AgentCore` that drives a `Node`. The
 //! simulator executes the node's network, disk and child process commands after a simulated delay, or drops them.
 //! The clock jumps from one event to the next. A process sleeps exactly until its `poll_timeout` unless an input
 //! arrives earlier. On each wakeup, the simulator checks that the process has not slept on pending work or past a
@@ -12,8 +12,8 @@
 
 #![allow(dead_code, reason = "each test binary uses only part of this module")]
 
-#[path = "owner.rs"]
-mod owner;
+#[path = "agent_driver.rs"]
+mod agent_driver;
 #[path = "streams.rs"]
 mod streams;
 
@@ -32,7 +32,7 @@ use serfling::model::{
     MemberStatus, NetworkCommand, NetworkEvent, Operation, OperationId, ResolveError, StreamId,
     TaskOutput,
 };
-use serfling::node::{Node as Glue, NodeEvent};
+use serfling::node::{Node, NodeEvent};
 use serfling::reactor::ChildEvent;
 use serfling::rpc::{self, SessionId, Sessions};
 use serfling::serf::{FileCommand, Serf, SerfConfig};
@@ -41,7 +41,7 @@ use crate::disk::Disk;
 use crate::event_queue::EventQueue;
 use crate::network::Network;
 
-pub(crate) use self::owner::AgentDriver;
+pub(crate) use self::agent_driver::AgentDriver;
 use self::streams::StreamEnd;
 
 /// The gossip port of all nodes.
@@ -92,8 +92,8 @@ enum Input {
 }
 
 impl Input {
-    /// Whether the input is delivered even if the node has restarted since the input was sent. All other inputs
-    /// refer to state of the previous process.
+    /// Whether the input is delivered even if the node has restarted since the input was sent. Packets and new
+    /// connections reach whichever process is listening. All other inputs refer to state of the previous process.
     const fn survives_restart(&self) -> bool {
         matches!(self, Self::Packet { .. } | Self::IncomingConnection { .. })
     }
@@ -111,7 +111,7 @@ enum ScheduledEvent {
 /// One run of a node: the agent's state, plus what the simulator tracks about its scheduling.
 pub(crate) struct Process {
     /// The sans-I/O core of the agent: the cluster protocol and the client sessions.
-    pub(crate) core: Glue<Serf>,
+    pub(crate) core: Node<Serf>,
     driver: AgentDriver,
     /// How many times the node has been started, including this process.
     pub(crate) run: u32,
@@ -141,10 +141,10 @@ impl Process {
         let ready_deadline = sessions.has_queued_requests().then_some(now);
         let components = [
             (self.core.cluster().poll_timeout(), "cluster"),
-            (sessions.poll_timeout(), "clients"),
+            (sessions.poll_timeout(), "sessions"),
             (rpc.poll_timeout(), "RPC"),
-            (ready_deadline, "clients' requests"),
-            (self.driver.program.poll_timeout(), "program"),
+            (ready_deadline, "queued requests"),
+            (self.driver.agent.poll_timeout(), "agent"),
         ];
         let deadlines = components
             .into_iter()
@@ -158,7 +158,7 @@ impl Process {
 
     fn poll_timeout(&self) -> Option<Instant> {
         let node_timeout = self.core.poll_timeout().into_iter();
-        node_timeout.chain(self.driver.program.poll_timeout()).min()
+        node_timeout.chain(self.driver.agent.poll_timeout()).min()
     }
 
     /// Takes the events that the node has emitted since the last call.
@@ -175,10 +175,11 @@ pub(crate) struct Simulation {
     pub(crate) rng: StdRng,
     /// The process of each node, by index. `None` while the node is stopped.
     nodes: Vec<Option<Box<Process>>>,
-    /// Nodes with this index or higher belong to a second cluster and are excluded from `running_nodes`.
+    /// Nodes with this index or higher belong to a separate, *foreign* cluster and are excluded from `running_nodes`.
     pub(crate) first_foreign_node: usize,
     /// Each node's disk, which outlives its processes.
     pub(crate) disks: HashMap<usize, Disk>,
+    /// How many times each node has been started.
     run_counts: HashMap<usize, u32>,
     /// For each node that has moved, the number of address changes and the last run at the previous address.
     address_changes: HashMap<usize, (u8, u32)>,
@@ -187,6 +188,7 @@ pub(crate) struct Simulation {
     /// A load balancer, as its virtual address and the nodes behind it.
     pub(crate) load_balancer: Option<(SocketAddr, Vec<usize>)>,
     queue: EventQueue<ScheduledEvent>,
+    /// The open stream ends, keyed by the owning node and that node's ID for the stream.
     streams: HashMap<(usize, StreamId), StreamEnd>,
     /// Number of streams accepted so far. Also serves as the ID of the next inbound stream.
     pub(crate) accepted_stream_count: u64,
@@ -382,7 +384,7 @@ impl Simulation {
         let serf = Serf::new(now, config, rng).expect("failed to start the node");
         let sessions = Sessions::new(now, rpc_config, Arc::new(LogRing::new()))
             .expect("failed to start the node");
-        let mut core = Glue::new(now, serf, sessions);
+        let mut core = Node::new(now, serf, sessions);
         core.enable_events();
         let driver = AgentDriver::new(now, agent_config, &mut core);
         let run = self.run_counts.entry(node).or_default();
@@ -461,7 +463,7 @@ impl Simulation {
             .cluster()
     }
 
-    /// Returns the indexes of all running nodes, including paused nodes but not the second cluster.
+    /// Returns the indexes of all running nodes, including paused nodes but not the foreign cluster.
     pub(crate) fn running_nodes(&self) -> impl Iterator<Item = usize> + '_ {
         let index_if_running =
             |(node, process): (usize, &Option<_>)| process.as_ref().map(|_| node);
@@ -470,7 +472,7 @@ impl Simulation {
     }
 
     /// Number of open stream ends. An established connection has two.
-    pub(crate) fn streams(&self) -> usize {
+    pub(crate) fn stream_end_count(&self) -> usize {
         self.streams.len()
     }
 
@@ -556,7 +558,7 @@ impl Simulation {
 
     /// Describes the first node whose member list differs from the true state of the cluster, if any.
     pub(crate) fn find_disagreement(&self) -> Option<String> {
-        let count = self.running_count();
+        let running_count = self.running_count();
         self.running_nodes().find_map(|node| {
             let mut alive_count = 0;
             let mut mismatch = None;
@@ -577,9 +579,9 @@ impl Simulation {
             mismatch.or_else(|| {
                 let is_listed = |peer: &usize| self.status(node, *peer).is_some();
                 let unlisted = || self.running_nodes().filter(|peer| !is_listed(peer));
-                (alive_count != count).then(|| {
+                (alive_count != running_count).then(|| {
                     let unlisted: Vec<_> = unlisted().take(10).collect();
-                    format!("n{node} lists {alive_count} of {count} nodes as alive, and is missing {unlisted:?}")
+                    format!("n{node} lists {alive_count} of {running_count} nodes as alive, and is missing {unlisted:?}")
                 })
             })
         })
@@ -662,10 +664,7 @@ impl Simulation {
             && process.is_due(now)
         {
             process.core.handle_timeout(now);
-            process
-                .driver
-                .program
-                .handle_timeout(now, &mut process.core);
+            process.driver.agent.handle_timeout(now, &mut process.core);
             process.core.handle_deferred_requests(now);
             self.process_pending(node);
             iteration_count += 1;
@@ -699,7 +698,7 @@ impl Simulation {
             let overdue = now.saturating_duration_since(at);
             assert!(
                 overdue.is_zero(),
-                "n{node} slept {overdue:?} past a deadline of its {component}"
+                "n{node} slept {overdue:?} past a deadline ({component})"
             );
         }
     }
@@ -714,7 +713,7 @@ impl Simulation {
         let wakeup_at = if process.core.has_work() {
             Some(now)
         } else {
-            process.poll_timeout().map(|wakeup_at| wakeup_at.max(now))
+            process.poll_timeout().map(|deadline| deadline.max(now))
         };
         if let Some(wakeup_at) = wakeup_at
             && process
@@ -794,22 +793,22 @@ impl Simulation {
             while let Some(id) = process.core.connections_mut().poll_close() {
                 process.closed_sessions.push(id);
             }
-            // Poll file and program commands first, because they may queue network commands.
+            // Poll file and agent commands first, because they may queue network commands.
             let file_command = process.core.with_cluster(now, Serf::poll_file);
-            let command = process.driver.poll_command(now, &mut process.core);
+            let agent_command = process.driver.poll_command(now, &mut process.core);
             let network_command = process.core.poll_network();
             self.collect_node_events(node);
             let made_progress =
-                command.is_some() || network_command.is_some() || file_command.is_some();
-            if let Some(command) = command {
-                self.execute_program_command(node, command);
+                agent_command.is_some() || network_command.is_some() || file_command.is_some();
+            if let Some(command) = agent_command {
+                self.execute_agent_command(node, command);
             }
             if let Some(command) = network_command {
                 match self.delayed_until(node) {
                     Some(until) => {
-                        let command =
+                        let delayed =
                             ScheduledEvent::DelayedCommand(node, self.current_run(node), command);
-                        self.queue.schedule(until, command);
+                        self.queue.schedule(until, delayed);
                     }
                     None => self.execute_network_command(node, command),
                 }
@@ -855,15 +854,15 @@ impl Simulation {
         }
     }
 
-    /// Executes a command of the agent's `Program`. Only child processes are simulated: each runs for a random time
+    /// Executes a command of the `AgentCore`. Only child processes are simulated: each runs for a random time
     /// and exits successfully. For a query whose name starts with `HANDLED_QUERY_PREFIX`, the child prints the query
     /// name and the node name.
-    fn execute_program_command(&mut self, node: usize, command: AgentCommand) {
+    fn execute_agent_command(&mut self, node: usize, command: AgentCommand) {
         if let AgentCommand::StartChild(spec) = command {
-            let query_name_var = |(name, value): &(String, String)| {
+            let extract_query_name = |(name, value): &(String, String)| {
                 (name == "SERF_QUERY_NAME").then(|| value.clone())
             };
-            let query_name = spec.environment.iter().find_map(query_name_var);
+            let query_name = spec.environment.iter().find_map(extract_query_name);
             let run_time = self.rng.random_range(CHILD_RUN_TIME);
             if let Some(query_name) =
                 query_name.filter(|query_name| query_name.starts_with(HANDLED_QUERY_PREFIX))

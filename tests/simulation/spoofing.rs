@@ -42,10 +42,10 @@ fn live_member_refutes_forged_claims() {
         ..Claim::default()
     };
     for (case, message) in [
-        ("failed", Message::Claim(Claim::dead("n1", 1, "n0"))),
-        ("left", Message::Claim(Claim::dead("n1", 1, "n1"))),
-        ("leaves", Message::User(&leave_intent)),
-        ("has other tags", Message::Claim(forged_tags_claim)),
+        ("dead claim", Message::Claim(Claim::dead("n1", 1, "n0"))),
+        ("left claim", Message::Claim(Claim::dead("n1", 1, "n1"))),
+        ("leave intent", Message::User(&leave_intent)),
+        ("tag change", Message::Claim(forged_tags_claim)),
     ] {
         for (seed, node_count) in [(31, 3), (32, 20)] {
             let mut sim = converged_cluster(seed, node_count);
@@ -57,7 +57,7 @@ fn live_member_refutes_forged_claims() {
                 assert!(sim.step(sim.now + SECOND).is_some(), "{case}");
             }
             let elapsed = sim.run_until(5 * SECOND, Simulation::is_converged);
-            println!("\"n1 {case}\": all of {node_count} nodes knew {elapsed:?} later the truth");
+            println!("forged {case}: {node_count} nodes converged again after {elapsed:?}");
             sim.run(20 * SECOND);
             assert!(sim.is_converged(), "{case}");
         }

@@ -1,4 +1,5 @@
-//! Simulated TCP streams. Data arrives in order, but may be fragmented or delayed by retransmission, and streams may break.
+//! Simulated TCP streams. Data arrives in order, but may be fragmented or delayed by retransmission, and streams may
+//! break.
 
 use std::net::SocketAddr;
 use std::time::{Duration, Instant};
@@ -175,11 +176,11 @@ impl Simulation {
 
     /// Resets all streams of a killed node.
     pub(super) fn reset_all_streams(&mut self, node: usize) {
-        let mut ends: Vec<_> = self.streams.keys().copied().collect();
-        ends.retain(|(owner, _)| *owner == node);
+        let mut stream_keys: Vec<_> = self.streams.keys().copied().collect();
+        stream_keys.retain(|(owner, _)| *owner == node);
         // Sort, because `HashMap` iteration order would make the simulation nondeterministic.
-        ends.sort_by_key(|(_, stream)| format!("{stream:?}"));
-        for (_, stream) in ends {
+        stream_keys.sort_by_key(|(_, stream)| format!("{stream:?}"));
+        for (_, stream) in stream_keys {
             self.close_stream(node, stream, reset_error());
         }
     }

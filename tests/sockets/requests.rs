@@ -74,7 +74,7 @@ fn slow_reader_gets_every_response() {
     });
     // The client pipelines all requests, and starts reading only once the server's writes have blocked.
     let (start_reading_tx, start_reading_rx) = channel();
-    let client = thread::spawn(move || {
+    let client_thread = thread::spawn(move || {
         let mut client = connect(&address);
         let begin_request = |_| client.begin_members().unwrap();
         let pending_responses: Vec<_> = (0..REQUEST_COUNT).map(begin_request).collect();
@@ -90,9 +90,9 @@ fn slow_reader_gets_every_response() {
     });
     start_reading_tx.send(()).unwrap();
     turn_until(&mut server, "the client has read all responses", |_| {
-        client.is_finished()
+        client_thread.is_finished()
     });
-    client.join().unwrap();
+    client_thread.join().unwrap();
 }
 
 #[test]

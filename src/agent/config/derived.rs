@@ -9,7 +9,7 @@ use super::table::Settings;
 use crate::model::MemoryBudget;
 use crate::rpc;
 
-/// Returns the defaults for all options, given the settings that the user has made `explicit`.
+/// Returns the defaults for all options, given the `explicit` settings from files and flags.
 ///
 /// An invalid profile or memory budget is ignored here, and is reported later when the options are parsed.
 pub(super) fn derive_defaults(explicit: &Settings) -> Settings {
@@ -17,10 +17,10 @@ pub(super) fn derive_defaults(explicit: &Settings) -> Settings {
     let profile = explicit.text("profile").and_then(|name| name.parse().ok());
     apply_profile_defaults(&mut defaults, profile.unwrap_or_default());
     let budget_bytes = explicit.text("memory_budget_bytes");
-    let budget_bytes = budget_bytes.and_then(|budget_bytes| budget_bytes.parse().ok());
+    let budget_bytes = budget_bytes.and_then(|text| text.parse().ok());
     let budget = budget_bytes.map_or_else(default_budget, MemoryBudget::new);
     let broadcast_rate = explicit.text("broadcast_rate");
-    let broadcast_rate = broadcast_rate.and_then(|broadcast_rate| broadcast_rate.parse().ok());
+    let broadcast_rate = broadcast_rate.and_then(|text| text.parse().ok());
     apply_budget_defaults(&mut defaults, budget, broadcast_rate.unwrap_or_default());
     defaults
 }

@@ -1,8 +1,8 @@
 //! Scans a configuration directory: decides which files to read, and which ignored files to warn about.
 //!
 //! As in Serf, every file whose name ends in `.json` is read. Any other file, including hidden files and those in
-//! subdirectories, might contain an encryption key that the user expects to be loaded. Such a file causes a warning unless
-//! it has a known purpose: an option refers to it, the agent writes it, or it belongs to a tool such as git.
+//! subdirectories, might contain an encryption key that the user expects to be loaded. Such a file causes a warning
+//! unless it has a known purpose: an option refers to it, the agent writes it, or it belongs to a tool such as git.
 
 use std::io;
 use std::path::{Path, PathBuf};
@@ -61,6 +61,7 @@ fn is_tool_artifact(path: &Path) -> bool {
 pub(super) struct KnownFiles<'a> {
     /// Canonical paths of the files and directories that were read.
     loaded_paths: Vec<PathBuf>,
+    /// The settings from the files and from the command line.
     settings: [&'a Settings; 2],
 }
 
@@ -82,8 +83,8 @@ impl<'a> KnownFiles<'a> {
     fn contains(&self, path: &Path) -> bool {
         // A snapshot can be accompanied by a keyring and by Serf's temporary compaction file, named by appending an
         // extension.
-        let is_snapshot_sidecar = |extension| extension == "keyring" || extension == "compact";
-        let is_snapshot_sidecar = path.extension().is_some_and(is_snapshot_sidecar);
+        let is_sidecar_extension = |extension| extension == "keyring" || extension == "compact";
+        let is_snapshot_sidecar = path.extension().is_some_and(is_sidecar_extension);
         let path_without_extension = path.with_extension("");
         let is_referenced = |settings: &&Settings| {
             settings.mentions_path(&path.to_string_lossy())

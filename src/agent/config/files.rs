@@ -40,6 +40,7 @@ const SUGGESTION_INPUT_CHARS_MAX: usize = 64;
 const DIAGNOSTICS_MAX: usize = 50;
 /// The largest edit distance that counts as a typo. Beyond it, the user more likely meant a different word.
 const TYPO_EDITS_MAX: usize = 2;
+/// Maximum number of similar names to suggest.
 const SUGGESTIONS_MAX: usize = 3;
 
 /// Whether a configuration file may be a pipe.
@@ -82,12 +83,12 @@ pub(super) fn read_and_merge(
     pipes: PipePolicy,
     report: &mut ConfigReport,
 ) -> Settings {
-    let (mut parsed_files, mut other_entries) = (Vec::new(), Vec::new());
+    let (mut parsed_files, mut ignored_entries) = (Vec::new(), Vec::new());
     for path in paths {
         if path.is_dir() {
             let entries = ConfigDirEntries::scan(path).map_err(|error| read_error(path, error));
             let entries = report.record_error(entries).unwrap_or_default();
-            other_entries.extend(entries.ignored);
+            ignored_entries.extend(entries.ignored);
             let files = entries.config_files.into_iter();
             parsed_files.extend(files.map(|file| ParsedFile::read(file, PipePolicy::Reject, true)));
         } else {
@@ -97,16 +98,16 @@ pub(super) fn read_and_merge(
     // Skip a file that was found in a directory if another source names it as a file that the agent writes, such as
     // a JSON keyring.
     let is_owned_by_agent = |parsed_file: &ParsedFile| {
-        let other_entries = parsed_files
+        let other_files = parsed_files
             .iter()
             .filter(|other| other.path != parsed_file.path);
-        let mut other_entries = other_entries.map(|other| &other.settings).chain([flags]);
+        let mut other_sources = other_files.map(|other| &other.settings).chain([flags]);
         parsed_file.is_from_directory
-            && other_entries
+            && other_sources
                 .any(|settings| settings.option_owning_file(&parsed_file.path).is_some())
     };
-    let is_owned: Vec<bool> = parsed_files.iter().map(is_owned_by_agent).collect();
-    let parsed_files = parsed_files.into_iter().zip(is_owned);
+    let ownership: Vec<bool> = parsed_files.iter().map(is_owned_by_agent).collect();
+    let parsed_files = parsed_files.into_iter().zip(ownership);
     let mut merged = Settings::default();
     let mut loaded_paths = Vec::new();
     for (parsed_file, _) in parsed_files.filter(|(_, is_owned)| !is_owned) {
@@ -131,7 +132,7 @@ pub(super) fn read_and_merge(
     // Warn about ignored directory entries, except for those with a known purpose, such as keyrings, tags files and
     // event handlers.
     let known_files = KnownFiles::new(loaded_paths.iter().chain(paths), [&merged, flags]);
-    let ignored_warnings = other_entries
+    let ignored_warnings = ignored_entries
         .iter()
         .filter_map(|entry| known_files.ignored_entry_warning(entry));
     report
@@ -157,6 +158,7 @@ fn warn_if_secret_overridden(
     }
 }
 
+/// Builds the error for an unreadable file or directory, with advice if permission was denied.
 fn read_error(path: &Path, error: io::Error) -> StartError {
     let is_denied = error.kind() == io::ErrorKind::PermissionDenied;
     let advice = match std::env::var_os(CREDENTIALS_DIR_ENV) {
@@ -224,6 +226,7 @@ fn read_with_credential_fallback(path: &Path) -> io::Result<Vec<u8>> {
     result
 }
 
+/// Reads and parses one configuration file. If it cannot be read, records the error and returns empty settings.
 fn read_file(path: &Path, pipes: PipePolicy, report: &mut ConfigReport) -> Settings {
     let metadata = path.metadata();
     let is_pipe = metadata.is_ok_and(|metadata| metadata.file_type().is_fifo());
@@ -296,10 +299,10 @@ impl Settings {
                         "{option:?} is set more than once; using the last value"
                     ));
                 }
-                settings.add_json_object("", &value, &mut |name, message| {
+                settings.add_json_object("", &value, &mut |name, error| {
                     // Cap the number of errors, because finding each line number takes a linear search.
                     if file_errors.len() < DIAGNOSTICS_MAX {
-                        file_errors.push((find_key_line(&text, name), message));
+                        file_errors.push((find_key_line(&text, name), error));
                     }
                 });
             }
@@ -334,7 +337,7 @@ impl Settings {
         };
         for (name, value) in object {
             let path = format!("{prefix}{name}").to_ascii_lowercase();
-            let group = format!("{path}.");
+            let nested_prefix = format!("{path}.");
             let result = match all_options().find(|option| option.path.eq_ignore_ascii_case(&path))
             {
                 Some(option) if self.text(option.path).is_some() => {
@@ -344,8 +347,8 @@ impl Settings {
                     let values = json_to_strings(option, option.kind, option.path, value);
                     values.map(|values| self.set(option, values))
                 }
-                None if all_options().any(|option| option.path.starts_with(&group)) => {
-                    self.add_json_object(&group, value, on_error);
+                None if all_options().any(|option| option.path.starts_with(&nested_prefix)) => {
+                    self.add_json_object(&nested_prefix, value, on_error);
                     Ok(())
                 }
                 None => Err(unknown_option_error(prefix, name)),
@@ -403,7 +406,8 @@ fn json_to_strings(
     label: &str,
     value: &Json,
 ) -> Result<Vec<String>, ConfigFileError> {
-    let element = |label: String, value| json_to_strings(option, ValueKind::Text, &label, value);
+    let convert_element =
+        |label: String, value| json_to_strings(option, ValueKind::Text, &label, value);
     // The value may be a secret, so errors do not include it.
     let expected = match (kind, value) {
         (_, Json::Null) => return Ok(Vec::new()),
@@ -431,13 +435,13 @@ fn json_to_strings(
         (ValueKind::List, Json::Array(list)) => {
             let elements = list
                 .iter()
-                .map(|value| element(format!("{label}[]"), value));
+                .map(|value| convert_element(format!("{label}[]"), value));
             return elements.map(|element| Ok(element?.concat())).collect();
         }
         (ValueKind::Map, Json::Object(map)) => {
             let mut pairs = Vec::new();
             for (name, value) in map {
-                let text = element(format!("{label}.{name}"), value)?.concat();
+                let text = convert_element(format!("{label}.{name}"), value)?.concat();
                 pairs.extend([name.clone(), text]);
             }
             return Ok(pairs);
@@ -485,12 +489,12 @@ pub(crate) fn similar_names<'a>(input: &str, names: &[&'a str]) -> Vec<&'a str> 
     if char_count == 0 || char_count > SUGGESTION_INPUT_CHARS_MAX {
         return Vec::new();
     }
-    let distance = |name: &str| edit_distance(&input, name);
-    let min_distance = names.iter().map(|name| distance(name)).min();
+    let distance_to = |name: &str| edit_distance(&input, name);
+    let min_distance = names.iter().map(|name| distance_to(name)).min();
     // Allow at most one edit per three characters, so that short names do not match everything.
     let typo_distance = min_distance.filter(|edits| *edits <= TYPO_EDITS_MAX.min(char_count / 3));
     let rules: [&dyn Fn(&str) -> bool; 3] = [
-        &|name| Some(distance(name)) == typo_distance,
+        &|name| Some(distance_to(name)) == typo_distance,
         &|name| name.starts_with(&input),
         &|name| strip_generic_suffix(name) == strip_generic_suffix(&input),
     ];

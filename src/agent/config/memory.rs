@@ -107,7 +107,7 @@ mod tests {
     }
 
     #[test]
-    fn version_2_finds_a_container_limit_at_the_mount_root() {
+    fn cgroup_v2_finds_a_container_limit_at_the_mount_root() {
         let files = [("memory.max", "700\n"), ("init.scope/memory.max", "max\n")];
         // With a cgroup namespace, in a child of the namespace's root, and without a namespace.
         for path in ["/", "/init.scope", "/system.slice/docker-abc.scope"] {
@@ -120,7 +120,7 @@ mod tests {
     }
 
     #[test]
-    fn version_2_ignores_the_limits_of_descendants() {
+    fn cgroup_v2_ignores_the_limits_of_descendants() {
         let files = [("a/memory.max", "800\n"), ("a/b/memory.max", "1\n")];
         assert_eq!(limit_with_files("0::/a\n", &files), Some(800));
     }

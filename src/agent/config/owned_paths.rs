@@ -82,8 +82,8 @@ impl Settings {
             let Ok(identity) = FileIdentity::of_path(&path) else {
                 continue;
             };
-            if let Some((other, _)) = seen.iter().find(|(_, other)| *other == identity) {
-                report.reject(option, OptionError::SameFile(other));
+            if let Some((other_option, _)) = seen.iter().find(|(_, other)| *other == identity) {
+                report.reject(option, OptionError::SameFile(other_option));
             }
             seen.push((option, identity));
         }

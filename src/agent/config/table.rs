@@ -105,12 +105,12 @@ const fn trim_doc_comment(doc: &'static str) -> &'static str {
 }
 
 /// Parses a field's value, using the row's parser if it has one.
-macro_rules! read {
-    ($settings:ident, $defaults:ident, $report:ident, $key:literal) => {
-        $settings.read($key, $defaults, $report, FromSettings::read)
+macro_rules! parse_field {
+    ($settings:ident, $defaults:ident, $report:ident, $option:literal) => {
+        $settings.read($option, $defaults, $report, FromSettings::read)
     };
-    ($settings:ident, $defaults:ident, $report:ident, $key:literal, $parse:expr) => {
-        $settings.read($key, $defaults, $report, |values| {
+    ($settings:ident, $defaults:ident, $report:ident, $option:literal, $parse:expr) => {
+        $settings.read($option, $defaults, $report, |values| {
             parse_scalar(values, $parse)
         })
     };
@@ -119,10 +119,10 @@ macro_rules! read {
 /// Generates `OPTION_GROUPS`, `Config` and the parser of `Config` from the rows of the option table. Besides the
 /// syntax in the module documentation, a row can have `any bytes` to allow non-UTF-8 flag values, and `keeps zero`
 /// to make zero a meaningful value.
-macro_rules! settings {
+macro_rules! option_table {
     ($($title:literal {$(
         $(#[doc = $doc:literal])*
-        $key:literal $(-$flag:literal)? $(= $value:literal)? => $field:ident: $type:ty $(= $default:literal)?
+        $option:literal $(-$flag:literal)? $(= $value:literal)? => $field:ident: $type:ty $(= $default:literal)?
         $(, by $parse:expr)? $(, any $bytes:ident)? $(, keeps $zero:ident)? $(, unset_behavior $unset:literal)?
         $(, since $since:literal)?;
     )*})*) => {
@@ -130,7 +130,7 @@ macro_rules! settings {
         pub const OPTION_GROUPS: &[OptionGroup] = &[$(OptionGroup {
             title: $title,
             options: &[$(OptionSpec {
-                path: $key,
+                path: $option,
                 flag: concat!($($flag)?),
                 placeholder: concat!($($value)?),
                 kind: <$type as HasValueKind>::KIND,
@@ -157,11 +157,11 @@ macro_rules! settings {
 
         impl Config {
             /// Parses each option's value into its field. Invalid values are added to `report`.
-            pub(super) fn of(settings: Settings, defaults: &Settings, report: &mut ConfigReport) -> Self {
+            pub(super) fn from_settings(settings: Settings, defaults: &Settings, report: &mut ConfigReport) -> Self {
                 Self {
                     collectors: Vec::new(),
                     syslog: None,
-                    $($($field: read!(settings, defaults, report, $key $(, $parse)?),)*)*
+                    $($($field: parse_field!(settings, defaults, report, $option $(, $parse)?),)*)*
                     settings,
                 }
             }
@@ -169,7 +169,7 @@ macro_rules! settings {
     };
 }
 
-settings! {
+option_table! {
     "Node" {
         /// Name of this node. Must be unique in the cluster.
         "node_name" -"node"="NAME" => node_name: String, any bytes, unset_behavior "the hostname";
@@ -395,8 +395,8 @@ impl OptionSpec {
     ///
     /// Fails if the input is not a valid duration.
     pub fn normalize_duration(&self, text: &str) -> Result<String, ValueError> {
-        let negated = text.strip_prefix('-').filter(|_| self.since.is_empty());
-        let duration = match negated.map(parse_duration) {
+        let magnitude = text.strip_prefix('-').filter(|_| self.since.is_empty());
+        let duration = match magnitude.map(parse_duration) {
             Some(Ok(duration)) => duration.min(DURATION_MIN),
             _ => parse_duration(text)?,
         };
@@ -470,14 +470,14 @@ impl Settings {
     /// values.
     pub fn merge(&mut self, later: Self) {
         for option in all_options() {
-            let Some(later) = later.0.get(option.path) else {
+            let Some(later_values) = later.0.get(option.path) else {
                 continue;
             };
             let values = self.0.entry(option.path).or_default();
             if !matches!(option.kind, ValueKind::List | ValueKind::Map) {
                 values.clear();
             }
-            values.extend_from_slice(later);
+            values.extend_from_slice(later_values);
         }
     }
 
@@ -607,7 +607,8 @@ fn parse_choice(text: &str, choices: &'static str) -> Result<String, ValueError>
     }
 }
 
-macro_rules! values {
+/// Implements `FromSettings` for each listed scalar type, using the given parser.
+macro_rules! impl_from_settings {
     ($($type:ty: $parse:expr,)*) => {$(
         impl FromSettings for $type {
             fn read(values: &[Secret]) -> Result<Self, ParseError> {
@@ -617,7 +618,7 @@ macro_rules! values {
     )*};
 }
 
-values! {
+impl_from_settings! {
     String: str::parse,
     Secret: |text: &str| Ok::<_, Infallible>(text.into()),
     bool: str::parse,

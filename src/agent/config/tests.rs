@@ -170,8 +170,11 @@ fn every_option_in_a_file_is_applied() {
         defaults.settings.to_effective_json(),
     );
     let secrets = ["encrypt_key", "rpc_auth"];
-    for key in input.keys().filter(|key| !secrets.contains(&key.as_str())) {
-        assert_ne!(rendered[key], defaults[key], "{key}");
+    for option in input
+        .keys()
+        .filter(|option| !secrets.contains(&option.as_str()))
+    {
+        assert_ne!(rendered[option], defaults[option], "{option}");
     }
     assert_eq!(rendered["mdns"], input["mdns"]);
     assert_eq!(tag_pairs(&config.tags), [("dc", "east"), ("role", "web")]);
@@ -265,9 +268,9 @@ fn later_files_and_flags_take_precedence() {
 fn rpc_addr_off_disables_rpc() {
     assert_eq!(load_valid(r#"{"rpc_addr": "off"}"#).rpc_addr, None);
     // An agent on a host called `off` can still be configured.
-    let host = load_valid(r#"{"rpc_addr": "off:7373"}"#).rpc_addr;
+    let rpc_addr = load_valid(r#"{"rpc_addr": "off:7373"}"#).rpc_addr;
     assert_eq!(
-        host.map(|addr| addr.to_string()).as_deref(),
+        rpc_addr.map(|addr| addr.to_string()).as_deref(),
         Some("off:7373")
     );
     // A flag can disable RPC, or enable it again.
@@ -315,8 +318,8 @@ fn directory_is_read_in_name_order_without_recursion() {
     std::os::unix::fs::symlink("missing", directory.path().join("f.json")).unwrap();
     let load = |paths: &[PathBuf]| Config::load(Settings::default(), paths, PipePolicy::Read);
 
-    let dangling = load(&[directory.path().to_owned()]).unwrap_err();
-    assert!(dangling.to_string().contains("f.json: No such file"));
+    let error = load(&[directory.path().to_owned()]).unwrap_err();
+    assert!(error.to_string().contains("f.json: No such file"));
 
     fs::remove_file(directory.path().join("f.json")).unwrap();
     std::os::unix::fs::symlink("README2", directory.path().join("f.json")).unwrap();
@@ -420,12 +423,12 @@ fn agent_defaults_match_embedded_rpc_limits() {
 
 #[test]
 fn reload_changes_only_reconfigured_tags() {
-    let old_config = load_valid(r#"{"tags": {"role": "web", "old": "1", "mine": "a"}}"#);
+    let old_config = load_valid(r#"{"tags": {"role": "web", "old": "1", "edited": "a"}}"#);
     let new_config = load_valid(r#"{"tags": {"role": "db", "new": "2"}}"#);
     let tags = |pairs: &[(&str, &str)]| pairs.iter().copied().collect::<Tags>();
     // An RPC client has added one tag and changed another.
-    let current = tags(&[("role", "web"), ("old", "1"), ("mine", "b"), ("rpc", "x")]);
-    let expected = tags(&[("role", "db"), ("new", "2"), ("mine", "b"), ("rpc", "x")]);
+    let current = tags(&[("role", "web"), ("old", "1"), ("edited", "b"), ("rpc", "x")]);
+    let expected = tags(&[("role", "db"), ("new", "2"), ("edited", "b"), ("rpc", "x")]);
     assert_eq!(
         old_config.tags_after_reload(&new_config, &current),
         Some(expected)
@@ -460,12 +463,12 @@ proptest! {
                 "retry_interval": format!("{number}s"), "enable_compression": compression,
             }).to_string())
         });
-        let merged = |a: &Settings, b: &Settings| {
+        let merge = |a: &Settings, b: &Settings| {
             let mut merged = a.clone();
             merged.merge(b.clone());
             merged
         };
-        prop_assert_eq!(merged(&merged(&a, &b), &c), merged(&a, &merged(&b, &c)));
+        prop_assert_eq!(merge(&merge(&a, &b), &c), merge(&a, &merge(&b, &c)));
     }
 
     #[test]

@@ -62,44 +62,45 @@ pub(super) const fn event_type(event: &Event) -> &'static str {
 
 /// Builds the environment and standard input for a handler of `event`. `local` is the current state of the local node.
 pub(in crate::agent) fn child_spec(event: &Event, local: &Member) -> ChildSpec {
-    let input = match event {
+    let stdin = match event {
         Event::Member(event) => format_members(event),
         Event::User(event) => with_trailing_newline(&event.payload),
         Event::Query(event) => with_trailing_newline(&event.payload),
     };
     let mut environment = Vec::new();
-    // An environment variable cannot contain NUL, but a name or tag from another node can. Strip NULs so that the command still
-    // runs.
-    let mut set =
+    // An environment variable cannot contain NUL, but a name or tag from another node can. Strip NULs so that the
+    // command still runs.
+    let mut set_var =
         |key: &str, value: &str| environment.push((key.to_owned(), value.replace('\0', "")));
-    set("SERF_EVENT", event_type(event));
-    set("SERF_SELF_NAME", &local.name);
-    set("SERF_SELF_ROLE", local.tags.get("role").unwrap_or_default());
+    set_var("SERF_EVENT", event_type(event));
+    set_var("SERF_SELF_NAME", &local.name);
+    set_var("SERF_SELF_ROLE", local.tags.get("role").unwrap_or_default());
     // Serf does not set these two variables.
-    set("SERF_SELF_IP", &local.addr.to_string());
-    set("SERF_SELF_PORT", &local.port.to_string());
+    set_var("SERF_SELF_IP", &local.addr.to_string());
+    set_var("SERF_SELF_PORT", &local.port.to_string());
     for (key, value) in local.tags.iter() {
-        set(&tag_variable_name(key), value);
+        set_var(&tag_variable_name(key), value);
     }
     match event {
         Event::Member(_) => {}
         Event::User(event) => {
-            set("SERF_USER_EVENT", &event.name);
-            set("SERF_USER_LTIME", &event.ltime.to_string());
+            set_var("SERF_USER_EVENT", &event.name);
+            set_var("SERF_USER_LTIME", &event.ltime.to_string());
         }
         Event::Query(event) => {
-            set("SERF_QUERY_NAME", &event.name);
-            set("SERF_QUERY_LTIME", &event.id.ltime.to_string());
+            set_var("SERF_QUERY_NAME", &event.name);
+            set_var("SERF_QUERY_LTIME", &event.id.ltime.to_string());
         }
     }
     ChildSpec {
         environment,
-        stdin: input,
+        stdin,
         ..ChildSpec::default()
     }
 }
 
-/// The name of the environment variable for a tag: `SERF_TAG_` plus the tag name in uppercase, with `_` for any other character.
+/// The name of the environment variable for a tag: `SERF_TAG_` plus the tag name in uppercase, with every character
+/// other than ASCII letters and digits replaced by `_`.
 fn tag_variable_name(tag: &str) -> String {
     let uppercase = tag.to_uppercase();
     let is_allowed = |char: char| char.is_ascii_uppercase() || char.is_ascii_digit() || char == '_';
@@ -161,8 +162,8 @@ mod tests {
             payload: b"v1".to_vec(),
             coalesce: false,
         });
-        let invocation = child_spec(&event, &local());
-        let environment: Vec<(&str, &str)> = invocation
+        let spec = child_spec(&event, &local());
+        let environment: Vec<(&str, &str)> = spec
             .environment
             .iter()
             .map(|(key, value)| (key.as_str(), value.as_str()))
@@ -181,7 +182,7 @@ mod tests {
                 ("SERF_USER_LTIME", "7"),
             ]
         );
-        assert_eq!(invocation.stdin, b"v1\n");
+        assert_eq!(spec.stdin, b"v1\n");
     }
 
     #[test]
@@ -193,10 +194,10 @@ mod tests {
             kind: MemberEventKind::Join,
             members: vec![local(), with_separators],
         });
-        let invocation = child_spec(&event, &local());
+        let spec = child_spec(&event, &local());
         let expected = "me\t10.0.0.1\tweb\tdata-centre.1=é\0x,role=web\n\
                         a\\tb\\n\t10.0.0.2\tdb\trole=db,x=1\\n2\n";
-        assert_eq!(String::from_utf8(invocation.stdin).unwrap(), expected);
+        assert_eq!(String::from_utf8(spec.stdin).unwrap(), expected);
     }
 
     #[test]

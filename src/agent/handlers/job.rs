@@ -62,8 +62,8 @@ pub(super) enum TimerAction {
     Terminate,
     /// Send SIGKILL, because the command has ignored SIGTERM.
     Kill,
-    /// Report the query outcome without waiting further for background jobs. The response still waits for their output, until
-    /// the given time.
+    /// Report the query outcome without waiting further for background jobs. The response still waits for their
+    /// output, until the given time.
     ReportOutcome(Instant),
     /// Treat the output as complete and report the result.
     Finish,
@@ -76,22 +76,26 @@ impl Job {
     }
 }
 
-/// Whether `command` has to wait for a running job before it handles `event`. This upholds the ordering invariants of
-/// the scheduler.
+/// Whether `command` has to wait for a running job before it handles `event`. This upholds the scheduler's ordering
+/// invariants:
+///
+/// - A user or member event waits while the same command is handling another user or member event.
+/// - A query waits while any command is handling a query with the same name.
+/// - A query also waits while the same command is handling `CONCURRENT_QUERIES_MAX` queries.
 pub(super) fn is_busy(jobs: &BTreeMap<u64, Job>, command: &str, event: &Event) -> bool {
-    let mut query_runs = 0;
+    let mut running_query_count = 0;
     jobs.values().any(|job| {
         let Some(run) = job.running() else {
             return false;
         };
-        let same_command = *job.command == *command;
+        let is_same_command = *job.command == *command;
         match (&*run.event, event) {
             (Event::Query(running), Event::Query(next)) => {
-                query_runs += usize::from(same_command);
-                running.name == next.name || query_runs == CONCURRENT_QUERIES_MAX
+                running_query_count += usize::from(is_same_command);
+                running.name == next.name || running_query_count == CONCURRENT_QUERIES_MAX
             }
             (Event::Query(_), _) | (_, Event::Query(_)) => false,
-            _ => same_command,
+            _ => is_same_command,
         }
     })
 }

@@ -1,15 +1,15 @@
 //! Combines the results of all handlers of a query into the one outcome that the node reports.
 //!
-//! The outcome is that of the first handler that failed, or else that of the first handler with output. It is complete when
-//! every handler has finished.
+//! The outcome is that of the first handler that failed, or else that of the first handler with output. It is
+//! complete when every handler has finished.
 
 use std::collections::HashMap;
 
 use crate::model::{OutcomeStatus, QueryId, QueryOutcome};
 use crate::reactor::ChildError;
 
-/// The queries whose handlers have not all finished. Each entry corresponds to a queued or running handler, which bounds
-/// their number.
+/// The queries whose handlers have not all finished. Each entry corresponds to a queued or running handler, which
+/// bounds their number.
 #[derive(Debug, Default)]
 pub(super) struct PendingOutcomes {
     queries: HashMap<QueryId, PendingOutcome>,
@@ -54,20 +54,21 @@ impl PendingOutcomes {
 
 /// Orders outcomes: a failure outranks a success with output, which outranks a silent success.
 fn priority(outcome: &QueryOutcome) -> (bool, bool) {
-    let failed = outcome.status != OutcomeStatus::Ok;
-    (failed, !failed && !outcome.output.is_empty())
+    let is_failure = outcome.status != OutcomeStatus::Ok;
+    (is_failure, !is_failure && !outcome.output.is_empty())
 }
 
-/// The outcome of a single handler, without its output. `is_terminated` means that it exceeded `handler_timeout`.
+/// The outcome of a single handler, without its output. `is_timed_out` means that the handler exceeded
+/// `handler_timeout`.
 pub(super) fn outcome_from_exit(
     result: &Result<(), ChildError>,
-    is_terminated: bool,
+    is_timed_out: bool,
 ) -> QueryOutcome {
     let Err(error) = result else {
         return QueryOutcome::ok().with_exit_code(0);
     };
     let mut outcome = QueryOutcome::failed(error.to_string());
-    if is_terminated {
+    if is_timed_out {
         outcome.reason.push_str(" after exceeding handler_timeout");
     }
     if let ChildError::Status(code) = error {

@@ -1,7 +1,7 @@
 //! The backlog of events whose handlers have not all started.
 //!
-//! The queue is FIFO, except that it skips a handler that is busy. It keeps a cursor past the events that wait only for busy
-//! handlers, so that the backlog of a hung handler is scanned once and not for every new event.
+//! The queue is FIFO, except that it skips a handler that is busy. It keeps a cursor past the events that wait only
+//! for busy handlers, so that the backlog of a hung handler is scanned once and not for every new event.
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -10,25 +10,29 @@ use super::EventScript;
 use crate::model::Event;
 use crate::serf::UnhandledEvent;
 
+/// Estimated memory that a member occupies in a queued event, excluding its name and tags.
+const MEMBER_OVERHEAD_BYTES: usize = 256;
+
 /// An event with handlers that have not started.
 #[derive(Debug)]
 struct QueuedEvent {
     /// Position in the order of arrival, across all queues.
     sequence: u64,
     event: Arc<Event>,
-    /// The commands still to start. `None` until the event is first considered, because a reload may change the handlers.
+    /// The commands still to start. `None` until the event is first considered, because a reload may change the
+    /// handlers.
     commands: Option<VecDeque<Arc<str>>>,
     /// The [IDs](command_id) of the commands that have started, in this run of the agent or in an earlier one.
-    started: Vec<u32>,
+    started_ids: Vec<u32>,
 }
 
 impl QueuedEvent {
     /// The commands that match the event and have not started.
-    fn commands(&mut self, scripts: &[EventScript]) -> &VecDeque<Arc<str>> {
+    fn remaining_commands(&mut self, scripts: &[EventScript]) -> &VecDeque<Arc<str>> {
         self.commands.get_or_insert_with(|| {
             let mut commands = matching_commands(scripts, &self.event);
             // A command that is configured twice runs twice, so each ID cancels only one entry.
-            for id in &self.started {
+            for id in &self.started_ids {
                 if let Some(index) = commands.iter().position(|other| command_id(other) == *id) {
                     commands.remove(index);
                 }
@@ -72,20 +76,21 @@ impl Queue {
         self.entries.front().map(|queued| queued.sequence)
     }
 
-    /// Appends an event. Without `commands`, its handlers are looked up when it is first considered, except for those in `started`.
+    /// Appends an event. If `commands` is `None`, the matching commands are looked up when the event is first
+    /// considered, and those in `started_ids` are left out.
     pub(super) fn push(
         &mut self,
         sequence: u64,
         event: Event,
         commands: Option<VecDeque<Arc<str>>>,
-        started: Vec<u32>,
+        started_ids: Vec<u32>,
     ) {
         self.bytes += event_bytes(&event);
         self.entries.push_back(QueuedEvent {
             sequence,
             event: Arc::new(event),
             commands,
-            started,
+            started_ids,
         });
     }
 
@@ -99,7 +104,7 @@ impl Queue {
             self.bytes -= event_bytes(&queued.event);
             taken.push(UnhandledEvent {
                 event: event.clone(),
-                started_handlers: std::mem::take(&mut queued.started),
+                started_handlers: std::mem::take(&mut queued.started_ids),
             });
             false
         });
@@ -119,7 +124,10 @@ impl Queue {
         self.skipped_count = 0;
     }
 
-    /// Finds the first command for which `is_busy` is false.
+    /// Finds the first command for which `is_busy` is false, without removing it.
+    ///
+    /// As a side effect, this advances the cursor past events that wait only for busy handlers, and removes events
+    /// that have no commands left.
     pub(super) fn peek(
         &mut self,
         scripts: &[EventScript],
@@ -127,7 +135,7 @@ impl Queue {
     ) -> Option<Candidate> {
         while let Some(queued) = self.entries.get_mut(self.skipped_count) {
             let (sequence, event) = (queued.sequence, Arc::clone(&queued.event));
-            let commands = queued.commands(scripts);
+            let commands = queued.remaining_commands(scripts);
             if let Some(index) = commands
                 .iter()
                 .position(|command| !is_busy(command, &event))
@@ -148,7 +156,7 @@ impl Queue {
         None
     }
 
-    /// Removes the command that [`peek`](Self::peek) has just returned.
+    /// Removes the command that [`find_ready`](Self::find_ready) has just returned.
     pub(super) fn mark_started(&mut self, candidate: &Candidate) {
         if let Some(queued) = self.entries.get_mut(self.skipped_count)
             && let Some(commands) = &mut queued.commands
@@ -157,7 +165,7 @@ impl Queue {
             if commands.is_empty() {
                 self.remove(self.skipped_count);
             } else {
-                queued.started.push(command_id(&candidate.command));
+                queued.started_ids.push(command_id(&candidate.command));
             }
         }
     }
@@ -182,16 +190,20 @@ pub(super) fn matching_commands(scripts: &[EventScript], event: &Event) -> VecDe
 
 /// The approximate memory that an event holds while it is queued.
 pub(super) fn event_bytes(event: &Event) -> usize {
-    let content = match event {
+    let content_bytes = match event {
         Event::Member(event) => {
-            let tags = |(key, value): (&str, &str)| key.len() + value.len();
+            let tag_bytes = |(key, value): (&str, &str)| key.len() + value.len();
             let members = event.members.iter();
             members
-                .map(|member| 256 + member.name.len() + member.tags.iter().map(tags).sum::<usize>())
+                .map(|member| {
+                    MEMBER_OVERHEAD_BYTES
+                        + member.name.len()
+                        + member.tags.iter().map(tag_bytes).sum::<usize>()
+                })
                 .sum()
         }
         Event::User(event) => event.name.len() + event.payload.len(),
         Event::Query(event) => event.name.len() + event.payload.len(),
     };
-    size_of::<QueuedEvent>() + size_of::<Event>() + content
+    size_of::<QueuedEvent>() + size_of::<Event>() + content_bytes
 }

@@ -19,16 +19,16 @@ struct Fixture {
 
 impl Fixture {
     fn new(definitions: &[&str]) -> Self {
-        Self::with(definitions, None)
+        Self::with_timeout(definitions, None)
     }
 
-    fn with(definitions: &[&str], timeout: Option<Duration>) -> Self {
+    fn with_timeout(definitions: &[&str], timeout: Option<Duration>) -> Self {
         let now = Instant::now();
         let handlers = Handlers::new(&scripts(definitions), MAX_DELAY, timeout);
         Self { now, handlers }
     }
 
-    fn user_event(&mut self, name: &str) {
+    fn receive_user_event(&mut self, name: &str) {
         self.receive(Event::User(UserEvent {
             ltime: 1,
             name: name.into(),
@@ -42,13 +42,13 @@ impl Fixture {
     }
 
     /// Delivers a query with a deadline in ten seconds.
-    fn query(&mut self) {
-        self.named_query("load");
+    fn receive_query(&mut self) {
+        self.receive_named_query("load");
     }
 
-    fn named_query(&mut self, name: &str) {
+    fn receive_named_query(&mut self, name: &str) {
         self.receive(Event::Query(QueryEvent {
-            id: QUERY,
+            id: QUERY_ID,
             name: name.into(),
             payload: b"?".to_vec(),
             deadline: self.now + Duration::from_secs(10),
@@ -56,29 +56,29 @@ impl Fixture {
     }
 
     /// The commands that were started since the last call, with the name of their event: `COMMAND EVENT`.
-    fn started(&mut self) -> Vec<String> {
-        let name = |script: &str, event: &Event| match event {
+    fn take_launches(&mut self) -> Vec<String> {
+        let describe = |script: &str, event: &Event| match event {
             Event::User(event) => format!("{script} {}", event.name),
             _ => script.to_owned(),
         };
         let launches = self
-            .commands()
+            .take_commands()
             .into_iter()
             .filter_map(|command| match command {
-                HandlerCommand::Launch { script, event, .. } => Some(name(&script, &event)),
+                HandlerCommand::Launch { script, event, .. } => Some(describe(&script, &event)),
                 _ => None,
             });
         launches.collect()
     }
 
     /// The query responses since the last call.
-    fn responses(&mut self) -> Vec<String> {
+    fn take_responses(&mut self) -> Vec<String> {
         let responses = self
-            .commands()
+            .take_commands()
             .into_iter()
             .filter_map(|command| match command {
                 HandlerCommand::Respond { query, payload, .. } => {
-                    assert_eq!(query, QUERY);
+                    assert_eq!(query, QUERY_ID);
                     Some(String::from_utf8(payload).unwrap())
                 }
                 _ => None,
@@ -87,16 +87,16 @@ impl Fixture {
     }
 
     /// The outcomes since the last call.
-    fn outcomes(&mut self) -> Vec<QueryOutcome> {
-        let commands = self.commands().into_iter();
+    fn take_outcomes(&mut self) -> Vec<QueryOutcome> {
+        let commands = self.take_commands().into_iter();
         let outcomes = commands.filter_map(|command| match command {
-            HandlerCommand::Outcome(QUERY, outcome) => Some(outcome),
+            HandlerCommand::Outcome(QUERY_ID, outcome) => Some(outcome),
             _ => None,
         });
         outcomes.collect()
     }
 
-    fn commands(&mut self) -> Vec<HandlerCommand> {
+    fn take_commands(&mut self) -> Vec<HandlerCommand> {
         std::iter::from_fn(|| self.handlers.poll_command()).collect()
     }
 
@@ -110,89 +110,87 @@ impl Fixture {
         self.handlers.handle_exit(self.now, job, Ok(()));
     }
 
+    /// The command's process exits successfully and its output closes.
     fn finish(&mut self, job: u64) {
         self.exit(job);
         self.handlers.handle_output_closed(self.now, job);
     }
 
-    fn advance(&mut self, time: Duration) {
-        self.now += time;
+    fn advance(&mut self, duration: Duration) {
+        self.now += duration;
         self.handlers.handle_timeout(self.now);
     }
 }
 
-const QUERY: QueryId = QueryId { ltime: 3, id: 4 };
+const QUERY_ID: QueryId = QueryId { ltime: 3, id: 4 };
 
 #[test]
 fn handlers_run_sequentially_in_event_order() {
     let mut fixture = Fixture::new(&["user=all", "user:b=some", "user=last"]);
     for name in ["a", "b"] {
-        fixture.user_event(name);
+        fixture.receive_user_event(name);
     }
     for (job, expected) in ["all a", "last a", "all b", "some b", "last b"]
         .into_iter()
         .enumerate()
     {
-        assert_eq!(fixture.started(), [expected]);
+        assert_eq!(fixture.take_launches(), [expected]);
         fixture.finish(job as u64);
     }
-    let counters = fixture.handlers.stats();
-    assert_eq!(
-        (counters.running, counters.queued, counters.started),
-        (0, 0, 5)
-    );
+    let stats = fixture.handlers.stats();
+    assert_eq!((stats.running, stats.queued, stats.started), (0, 0, 5));
     assert_eq!(fixture.handlers.poll_timeout(), None);
 }
 
 #[test]
 fn slow_handler_never_overtakes_itself() {
     let mut fixture = Fixture::new(&["user,member-join=deploy"]);
-    fixture.user_event("v1");
+    fixture.receive_user_event("v1");
     fixture.advance(Duration::from_secs(5));
-    fixture.user_event("v2");
-    fixture.user_event("v3");
+    fixture.receive_user_event("v2");
+    fixture.receive_user_event("v3");
     fixture.advance(10 * MAX_DELAY);
-    assert_eq!(fixture.started(), ["deploy v1"]);
+    assert_eq!(fixture.take_launches(), ["deploy v1"]);
     for (job, next) in [(0, "deploy v2"), (1, "deploy v3")] {
         fixture.finish(job);
         fixture.advance(10 * MAX_DELAY);
-        assert_eq!(fixture.started(), [next]);
+        assert_eq!(fixture.take_launches(), [next]);
     }
 }
 
 #[test]
 fn slow_handler_delays_other_handlers_once_and_then_catches_up() {
     let mut fixture = Fixture::new(&["user=slow", "user:b=quick"]);
-    fixture.user_event("a");
-    fixture.user_event("a");
-    fixture.user_event("b");
-    assert_eq!(fixture.started(), ["slow a"]);
+    fixture.receive_user_event("a");
+    fixture.receive_user_event("a");
+    fixture.receive_user_event("b");
+    assert_eq!(fixture.take_launches(), ["slow a"]);
     fixture.advance(MAX_DELAY - Duration::from_millis(1));
-    assert_eq!(fixture.started(), [""; 0]);
+    assert_eq!(fixture.take_launches(), [""; 0]);
     fixture.advance(Duration::from_millis(1));
-    assert_eq!(fixture.started(), ["quick b"]);
+    assert_eq!(fixture.take_launches(), ["quick b"]);
     fixture.finish(1);
     fixture.finish(0);
-    assert_eq!(fixture.started(), ["slow a"]);
-    fixture.user_event("b");
-    assert_eq!(fixture.started(), ["quick b"]);
+    assert_eq!(fixture.take_launches(), ["slow a"]);
+    fixture.receive_user_event("b");
+    assert_eq!(fixture.take_launches(), ["quick b"]);
     fixture.finish(3);
     for job in [2, 4] {
         fixture.finish(job);
-        assert_eq!(fixture.started(), ["slow b"]);
+        assert_eq!(fixture.take_launches(), ["slow b"]);
     }
 }
 
 #[test]
 fn backlog_of_a_hung_handler_does_not_block_others() {
     let mut fixture = Fixture::new(&["user=hung", "user:b=quick"]);
-    fixture.user_event("a");
+    fixture.receive_user_event("a");
     fixture.advance(MAX_DELAY);
     for _ in 0..=QUEUE_MAX {
-        fixture.user_event("a");
+        fixture.receive_user_event("a");
     }
-    fixture.user_event("b");
-    assert_eq!(fixture.started(), ["hung a", "quick b"]);
+    fixture.receive_user_event("b");
+    assert_eq!(fixture.take_launches(), ["hung a", "quick b"]);
 }
 
 #[test]
@@ -200,17 +198,17 @@ fn query_starts_beside_a_slow_handler_before_its_deadline() {
     let now = Instant::now();
     let handlers = Handlers::new(&scripts(&["router", "user:b=other"]), 6 * MAX_DELAY, None);
     let mut fixture = Fixture { now, handlers };
-    fixture.user_event("a");
-    fixture.user_event("b");
-    fixture.query();
-    assert_eq!(fixture.started(), ["router a"]);
+    fixture.receive_user_event("a");
+    fixture.receive_user_event("b");
+    fixture.receive_query();
+    assert_eq!(fixture.take_launches(), ["router a"]);
     fixture.advance(SLOW_THRESHOLD);
     let start_at = now + Duration::from_secs(10) - QUERY_START_MARGIN;
     assert_eq!(fixture.handlers.poll_timeout(), Some(start_at));
     fixture.advance(start_at - fixture.now);
-    assert_eq!(fixture.started(), ["router"]);
+    assert_eq!(fixture.take_launches(), ["router"]);
     fixture.finish(1);
-    assert_eq!(fixture.started(), [""; 0]);
+    assert_eq!(fixture.take_launches(), [""; 0]);
 }
 
 #[test]
@@ -218,30 +216,30 @@ fn queries_with_one_name_run_sequentially_and_others_up_to_a_limit() {
     let mut fixture = Fixture::new(&["query=hung"]);
     for number in 0..=CONCURRENT_QUERIES_MAX {
         for _ in 0..2 {
-            fixture.named_query(&number.to_string());
+            fixture.receive_named_query(&number.to_string());
             fixture.advance(MAX_DELAY);
         }
         let expected = usize::from(number < CONCURRENT_QUERIES_MAX);
-        assert_eq!(fixture.started().len(), expected, "query {number}");
+        assert_eq!(fixture.take_launches().len(), expected, "query {number}");
     }
     fixture.finish(0);
-    assert_eq!(fixture.started(), ["hung"]);
+    assert_eq!(fixture.take_launches(), ["hung"]);
 }
 
 #[test]
 fn background_jobs_delay_queue_only_briefly() {
     let mut fixture = Fixture::new(&["user=server"]);
     for name in ["a", "b", "c"] {
-        fixture.user_event(name);
+        fixture.receive_user_event(name);
     }
-    assert_eq!(fixture.started(), ["server a"]);
+    assert_eq!(fixture.take_launches(), ["server a"]);
     fixture.exit(0);
-    assert_eq!(fixture.started(), [""; 0]);
+    assert_eq!(fixture.take_launches(), [""; 0]);
     fixture.advance(BACKGROUND_WAIT);
-    assert_eq!(fixture.started(), ["server b"]);
+    assert_eq!(fixture.take_launches(), ["server b"]);
     fixture.exit(1);
     fixture.advance(BACKGROUND_WAIT / 2);
-    assert_eq!(fixture.started(), ["server c"]);
+    assert_eq!(fixture.take_launches(), ["server c"]);
     // Background jobs that finish in time are awaited.
     fixture.finish(2);
     fixture.advance(BACKGROUND_WAIT);
@@ -255,7 +253,7 @@ fn background_jobs_delay_queue_only_briefly() {
 
 #[test]
 fn successful_handler_responds_with_output_tail() {
-    let mut fixture = Fixture::new(&["query=answer"]);
+    let mut fixture = Fixture::new(&["query=respond"]);
     let long = ["x".repeat(5000), "y".repeat(5000)];
     for (job, (output_chunks, result, response)) in [
         (["0.", "7"], Ok(()), Some("0.7".to_owned())),
@@ -270,19 +268,19 @@ fn successful_handler_responds_with_output_tail() {
     .into_iter()
     .enumerate()
     {
-        fixture.query();
-        assert_eq!(fixture.started(), ["answer"]);
+        fixture.receive_query();
+        assert_eq!(fixture.take_launches(), ["respond"]);
         // The exit may be reported before the last output.
         fixture.print(job as u64, output_chunks[0]);
         fixture
             .handlers
             .handle_exit(fixture.now, job as u64, result);
         fixture.print(job as u64, output_chunks[1]);
-        assert_eq!(fixture.commands(), []);
+        assert_eq!(fixture.take_commands(), []);
         fixture
             .handlers
             .handle_output_closed(fixture.now, job as u64);
-        assert_eq!(fixture.responses(), Vec::from_iter(response));
+        assert_eq!(fixture.take_responses(), Vec::from_iter(response));
     }
     assert_eq!(fixture.handlers.stats().failed, 1);
 }
@@ -290,7 +288,7 @@ fn successful_handler_responds_with_output_tail() {
 #[test]
 fn first_handler_with_output_responds_before_deadline() {
     let mut fixture = Fixture::new(&["query=silent", "query=slow", "query=quick"]);
-    fixture.query();
+    fixture.receive_query();
     fixture.exit(0);
     fixture.advance(BACKGROUND_WAIT);
     fixture.print(1, "started");
@@ -298,53 +296,56 @@ fn first_handler_with_output_responds_before_deadline() {
     fixture.advance(BACKGROUND_WAIT);
     fixture.print(2, "quick");
     fixture.finish(2);
-    assert_eq!(fixture.responses(), [""; 0]);
+    assert_eq!(fixture.take_responses(), [""; 0]);
     fixture.print(1, ", ready");
     fixture.advance(Duration::from_millis(9_400) - 2 * BACKGROUND_WAIT);
-    assert_eq!(fixture.responses(), [""; 0]);
+    assert_eq!(fixture.take_responses(), [""; 0]);
     fixture.advance(Duration::from_millis(100));
-    assert_eq!(fixture.responses(), ["started, ready"]);
+    assert_eq!(fixture.take_responses(), ["started, ready"]);
 }
 
 #[test]
 fn timed_out_handler_is_terminated_and_then_killed() {
     let timeout = Some(Duration::from_secs(10));
-    let mut fixture = Fixture::with(&["user=slow"], timeout);
-    fixture.user_event("a");
-    fixture.started();
+    let mut fixture = Fixture::with_timeout(&["user=slow"], timeout);
+    fixture.receive_user_event("a");
+    fixture.take_launches();
     fixture.advance(Duration::from_secs(9));
-    assert_eq!(fixture.commands(), []);
+    assert_eq!(fixture.take_commands(), []);
     fixture.advance(Duration::from_secs(1));
-    assert_eq!(fixture.commands(), [HandlerCommand::Signal(0, SIGTERM)]);
+    assert_eq!(
+        fixture.take_commands(),
+        [HandlerCommand::Signal(0, SIGTERM)]
+    );
     fixture.advance(KILL_GRACE_PERIOD);
-    assert_eq!(fixture.commands(), [HandlerCommand::Signal(0, SIGKILL)]);
+    assert_eq!(
+        fixture.take_commands(),
+        [HandlerCommand::Signal(0, SIGKILL)]
+    );
     fixture
         .handlers
         .handle_exit(fixture.now, 0, Err(ChildError::Signal(SIGKILL)));
     fixture.handlers.handle_output_closed(fixture.now, 0);
-    fixture.user_event("b");
-    assert_eq!(fixture.started(), ["slow b"]);
+    fixture.receive_user_event("b");
+    assert_eq!(fixture.take_launches(), ["slow b"]);
     fixture.finish(1);
     fixture.advance(Duration::from_secs(60));
-    assert_eq!(fixture.commands(), []);
-    let counters = fixture.handlers.stats();
-    assert_eq!(
-        (counters.timeouts, counters.failed, counters.running),
-        (1, 1, 0)
-    );
+    assert_eq!(fixture.take_commands(), []);
+    let stats = fixture.handlers.stats();
+    assert_eq!((stats.timeouts, stats.failed, stats.running), (1, 1, 0));
 }
 
 #[test]
 fn full_handler_queue_drops_and_counts_oldest_events() {
     let mut fixture = Fixture::new(&["user=hung"]);
     for number in 0..QUEUE_MAX + 3 {
-        fixture.user_event(&number.to_string());
+        fixture.receive_user_event(&number.to_string());
     }
-    let counters = fixture.handlers.stats();
-    assert_eq!((counters.queued, counters.dropped), (QUEUE_MAX as u64, 2));
-    assert_eq!(fixture.started(), ["hung 0"]);
+    let stats = fixture.handlers.stats();
+    assert_eq!((stats.queued, stats.dropped), (QUEUE_MAX as u64, 2));
+    assert_eq!(fixture.take_launches(), ["hung 0"]);
     fixture.finish(0);
-    assert_eq!(fixture.started(), ["hung 3"]);
+    assert_eq!(fixture.take_launches(), ["hung 3"]);
     let payload = vec![0; MemoryBudget::UNLIMITED.handler_queue_bytes() / 2];
     for ltime in 1..4 {
         fixture.receive(Event::User(UserEvent {
@@ -362,24 +363,24 @@ fn full_handler_queue_drops_and_counts_oldest_events() {
 #[test]
 fn reloaded_handlers_receive_queued_events() {
     let mut fixture = Fixture::new(&["user=old", "user=second"]);
-    fixture.user_event("a");
-    fixture.user_event("b");
+    fixture.receive_user_event("a");
+    fixture.receive_user_event("b");
     fixture.handlers.set_scripts(&scripts(&["user=new"]));
-    assert_eq!(fixture.started(), ["old a"]);
+    assert_eq!(fixture.take_launches(), ["old a"]);
     fixture.finish(0);
     // An event whose handlers have started keeps the old handlers.
-    assert_eq!(fixture.started(), ["second a"]);
+    assert_eq!(fixture.take_launches(), ["second a"]);
     fixture.finish(1);
-    assert_eq!(fixture.started(), ["new b"]);
+    assert_eq!(fixture.take_launches(), ["new b"]);
     fixture.handlers.set_scripts(&[]);
-    fixture.user_event("c");
+    fixture.receive_user_event("c");
     fixture.finish(2);
-    assert_eq!(fixture.started(), [""; 0]);
+    assert_eq!(fixture.take_launches(), [""; 0]);
 }
 
 #[test]
 fn queued_event_size_includes_names_and_tags() {
-    let member = |name: &str, tags: &[(&str, &str)]| {
+    let event_size = |name: &str, tags: &[(&str, &str)]| {
         let member = Member::alive(name, [127, 0, 0, 1].into(), 7946);
         let member = member.with_tags(tags.iter().copied().collect());
         queue::event_bytes(&Event::Member(MemberEvent {
@@ -387,71 +388,80 @@ fn queued_event_size_includes_names_and_tags() {
             members: vec![member],
         }))
     };
-    let base_size = member("a", &[]);
-    assert_eq!(member("a-long-name", &[]), base_size + 10);
-    assert_eq!(member("a-long-name", &[("role", "web")]), base_size + 17);
+    let base_size = event_size("a", &[]);
+    assert_eq!(event_size("a-long-name", &[]), base_size + 10);
+    assert_eq!(
+        event_size("a-long-name", &[("role", "web")]),
+        base_size + 17
+    );
 }
 
 #[test]
 fn query_outcome_is_the_first_failure_once_all_handlers_have_finished() {
     let mut fixture = Fixture::new(&["query=first", "query=second", "query=third"]);
-    fixture.query();
+    fixture.receive_query();
     fixture.print(0, "fetched");
     fixture.finish(0);
     for (job, code, output) in [(1, 2, "No space left"), (2, 3, "skipped")] {
-        assert_eq!(fixture.outcomes(), []);
+        assert_eq!(fixture.take_outcomes(), []);
         fixture.print(job, output);
         let result = Err(ChildError::Status(code));
         fixture.handlers.handle_exit(fixture.now, job, result);
         fixture.handlers.handle_output_closed(fixture.now, job);
     }
     let failure = QueryOutcome::failed("exit status 2").with_exit_code(2);
-    assert_eq!(fixture.outcomes(), [failure.with_output(b"No space left")]);
+    assert_eq!(
+        fixture.take_outcomes(),
+        [failure.with_output(b"No space left")]
+    );
 }
 
 #[test]
 fn query_outcome_does_not_wait_for_a_daemon_that_the_handler_started() {
     let mut fixture = Fixture::new(&["query=start-server"]);
-    fixture.query();
+    fixture.receive_query();
     fixture.exit(0);
     fixture.advance(BACKGROUND_WAIT);
-    assert_eq!(fixture.outcomes(), [QueryOutcome::ok().with_exit_code(0)]);
+    assert_eq!(
+        fixture.take_outcomes(),
+        [QueryOutcome::ok().with_exit_code(0)]
+    );
     fixture.handlers.handle_output_closed(fixture.now, 0);
-    assert_eq!(fixture.outcomes(), []);
+    assert_eq!(fixture.take_outcomes(), []);
 }
 
 #[test]
 fn query_outcome_mentions_the_handler_timeout() {
-    let mut fixture = Fixture::with(&["query=hang"], Some(SLOW_THRESHOLD));
-    fixture.query();
+    let mut fixture = Fixture::with_timeout(&["query=hang"], Some(SLOW_THRESHOLD));
+    fixture.receive_query();
     fixture.advance(SLOW_THRESHOLD);
     let result = Err(ChildError::Signal(SIGTERM));
     fixture.handlers.handle_exit(fixture.now, 0, result);
     fixture.handlers.handle_output_closed(fixture.now, 0);
     let expected = QueryOutcome::failed("signal 15 after exceeding handler_timeout");
-    assert_eq!(fixture.outcomes(), [expected]);
+    assert_eq!(fixture.take_outcomes(), [expected]);
 }
 
 #[test]
 fn restored_events_run_only_the_handlers_that_have_not_started() {
     let mut before = Fixture::new(&["user=twice", "user=twice", "user=last"]);
-    before.user_event("a");
-    before.user_event("b");
+    before.receive_user_event("a");
+    before.receive_user_event("b");
     before.handlers.start_draining();
     let unhandled = before.handlers.take_unhandled();
     assert_eq!(before.handlers.queued_bytes(), 0);
     assert!(!before.handlers.is_drained());
     before.finish(0);
-    assert_eq!(before.started(), ["twice a"]);
+    assert_eq!(before.take_launches(), ["twice a"]);
     assert!(before.handlers.is_drained());
 
     // The order of the configuration has changed meanwhile.
     let mut after = Fixture::new(&["user=last", "user=twice", "user=twice"]);
     after.handlers.restore(after.now, unhandled);
-    after.user_event("c");
+    after.receive_user_event("c");
     (0..5).for_each(|job| after.finish(job));
     let expected = [
         "last a", "twice a", "last b", "twice b", "twice b", "last c",
     ];
-    assert_eq!(after.started(), expected);
+    assert_eq!(after.take_launches(), expected);
 }

@@ -32,8 +32,8 @@ const DIRECT_WRITE_BYTES_MAX: usize = 4096;
 const BATCH_DELAY: Duration = Duration::from_millis(100);
 /// A batch larger than this wakes the writer thread early.
 const BATCH_BYTES_MAX: usize = 16 * 1024;
-/// Stack size of the writer thread. Loading the time zone takes up to 264 KiB, on whichever thread needs the time first, and
-/// recurs every few minutes. Untouched stack pages cost no memory.
+/// Stack size of the writer thread. The thread formats drop notices, whose timestamp may require loading the time
+/// zone, and that takes up to 264 KiB of stack. Untouched stack pages cost no memory.
 pub(super) const WRITER_STACK_BYTES: usize = 1024 * 1024;
 
 /// A handle to standard output or standard error whose writes never block.
@@ -169,11 +169,11 @@ impl OutputStream {
     }
 
     fn spawn_writer(&self) -> io::Result<()> {
-        let thread = thread::Builder::new()
+        let builder = thread::Builder::new()
             .name("log".to_owned())
             .stack_size(WRITER_STACK_BYTES);
         let shared = Arc::clone(&self.0);
-        thread.spawn(move || shared.run_writer()).map(drop)
+        builder.spawn(move || shared.run_writer()).map(drop)
     }
 
     /// Returns the total number of dropped lines.
@@ -241,8 +241,8 @@ impl DirectWriter {
         reopened.map_or(Self::Unsupported, Self::File)
     }
 
-    /// Writes without blocking, and returns the number of bytes written. Errors are ignored here, because the thread will hit
-    /// the same error and count the loss.
+    /// Writes without blocking, and returns the number of bytes written. Errors are ignored here, because the thread
+    /// will hit the same error and count the loss.
     fn write(&self, stream: &File, lines: &[u8]) -> usize {
         let written = match self {
             _ if lines.len() > DIRECT_WRITE_BYTES_MAX => Ok(0),

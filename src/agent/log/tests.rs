@@ -7,10 +7,11 @@ use ::log::Log as _;
 use super::*;
 
 /// Creates a logger that writes to a pipe.
-fn piped_logger(json: bool) -> (Logger, PipeReader) {
+fn piped_logger(is_json: bool) -> (Logger, PipeReader) {
     let (reader, writer) = io::pipe().unwrap();
-    let stream = OutputStream::open(writer, move |count| format_drop_notice(json, count)).unwrap();
-    (Logger::new(stream, json, None), reader)
+    let stream =
+        OutputStream::open(writer, move |count| format_drop_notice(is_json, count)).unwrap();
+    (Logger::new(stream, is_json, None), reader)
 }
 
 fn log_at(logger: &Logger, level: ::log::Level, text: &str) {
@@ -54,8 +55,8 @@ fn log_lines_are_ordered_and_indented_only_on_stdout() {
 #[test]
 #[ignore = "slow"]
 fn blocked_output_drops_and_reports_excess_lines() {
-    for json in [false, true] {
-        let (logger, reader) = piped_logger(json);
+    for is_json in [false, true] {
+        let (logger, reader) = piped_logger(is_json);
         for number in 0..10_000 {
             log_info(&logger, &format!("agent: line {number}"));
         }
@@ -65,7 +66,11 @@ fn blocked_output_drops_and_reports_excess_lines() {
         logger.drain();
         let text = collect_output(logger, reader);
         let notice_counts = text.lines().filter_map(|line| {
-            let level = if json { r#""level":"WARN""# } else { "[WARN]" };
+            let level = if is_json {
+                r#""level":"WARN""#
+            } else {
+                "[WARN]"
+            };
             let (_, count) = line.split_once("agent: Dropped ")?;
             let (count, rest) = count.split_once(' ')?;
             assert!(line.contains(level), "{line}");
@@ -164,11 +169,11 @@ fn failed_startup_prints_buffered_warnings() {
     let (logger, reader) = piped_logger(false);
     lock_ignoring_poison(&logger.writer).mode = OutputMode::Buffering(Vec::new());
     log_info(&logger, "agent: starting");
-    log_at(&logger, ::log::Level::Warn, "agent: odd");
-    logger.print_startup_failure("==> no");
-    log_at(&logger, ::log::Level::Warn, "agent: ended");
+    log_at(&logger, ::log::Level::Warn, "agent: early warning");
+    logger.print_startup_failure("==> failed");
+    log_at(&logger, ::log::Level::Warn, "agent: late warning");
     logger.flush_startup_buffer();
-    let expected = ["agent: odd", "==> no"];
+    let expected = ["agent: early warning", "==> failed"];
     assert_eq!(messages(&collect_output(logger, reader)), expected);
 }
 

@@ -76,23 +76,23 @@ pub(super) fn render_table(runs: &[Report], agent_count: usize) -> String {
     };
     let (title, headers, metric_columns): (_, Vec<&str>, Vec<MetricMap>) = match runs {
         [_, second_run, ..] if agent_count > 1 => {
-            let (a, b) = (agent_metrics(0), agent_metrics(1));
-            let round_ratios = |(a, b): (&MetricMap, &MetricMap)| {
-                let ratios = a.iter().filter_map(|(name, a)| {
-                    let b = b.get(name).filter(|b| **b > 0.0)?;
-                    Some((name.clone(), a / b))
+            let (a_runs, b_runs) = (agent_metrics(0), agent_metrics(1));
+            let round_ratios = |(a_metrics, b_metrics): (&MetricMap, &MetricMap)| {
+                let ratios = a_metrics.iter().filter_map(|(name, a_value)| {
+                    let b_value = b_metrics.get(name).filter(|value| **value > 0.0)?;
+                    Some((name.clone(), a_value / b_value))
                 });
                 sort::collect(ratios)
             };
-            let ratios: Vec<MetricMap> = a.iter().zip(&b).map(round_ratios).collect();
-            let medians = [a, b].map(|runs| median_min_max(&runs)[0].clone());
-            let (a, b, rounds) = (
+            let ratios: Vec<MetricMap> = a_runs.iter().zip(&b_runs).map(round_ratios).collect();
+            let medians = [a_runs, b_runs].map(|runs| median_min_max(&runs)[0].clone());
+            let (a_addresses, b_addresses, rounds) = (
                 format_agent_addresses(first_run),
                 format_agent_addresses(second_run),
                 runs.len() / agent_count,
             );
             (
-                format!("A is {a}, B is {b}; medians of {rounds} rounds"),
+                format!("A is {a_addresses}, B is {b_addresses}; medians of {rounds} rounds"),
                 vec!["A", "B", "A / B", "lowest", "highest"],
                 medians.into_iter().chain(median_min_max(&ratios)).collect(),
             )

@@ -77,7 +77,7 @@ pub(super) fn run(
         for (rate, run) in first_failed_step.map(|step| (step.rate, &step.run)) {
             let warnings = run.warnings.iter();
             for warning in
-                warnings.filter(|kind| !matches!(kind, RunWarning::RateNotReached { .. }))
+                warnings.filter(|warning| !matches!(warning, RunWarning::RateNotReached { .. }))
             {
                 print_error(&format!("Warning: at {rate}/s, {warning}"));
             }

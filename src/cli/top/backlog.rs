@@ -87,14 +87,14 @@ fn parse_line(line: &str) -> Option<ParsedLine<'_>> {
             _ => ParsedLine::MemberEventsFlushed(description),
         });
     }
-    let (kind, name_and_address) = message
+    let (kind_text, name_and_address) = message
         .strip_prefix("serf: EventMember")?
         .split_once(": ")?;
-    let (kind, is_forced) = match kind.strip_suffix(" (forced)") {
-        Some(kind) => (kind, true),
-        None => (kind, false),
+    let (kind_name, is_forced) = match kind_text.strip_suffix(" (forced)") {
+        Some(kind_name) => (kind_name, true),
+        None => (kind_text, false),
     };
-    let kind = match kind {
+    let kind = match kind_name {
         "Join" => MemberEventKind::Join,
         "Leave" => MemberEventKind::Leave,
         "Failed" => MemberEventKind::Failed,

@@ -41,6 +41,7 @@ const SORT_ORDERS: [(&str, RowComparator); 3] = [
     }),
 ];
 
+/// The position of a member's status in the sort order, in which failed members come first.
 fn status_rank(row: &MemberRow) -> usize {
     use MemberStatus::{Alive, Failed, Leaving, Left, None};
     let ranks = [Failed, Leaving, None, Alive, Left];
@@ -200,14 +201,16 @@ impl State {
         }
     }
 
-    /// Moves the selection down by `lines`, or up if negative.
+    /// Moves the selection down by `offset` lines, or up if negative.
     fn scroll(&mut self, offset: isize) {
         if self.is_log_focused {
             let (log, selected_index) = self.log();
-            let line = selected_index.saturating_add_signed(offset);
+            let target_index = selected_index.saturating_add_signed(offset);
             // An older line stays selected as new events arrive. Reaching the last line resumes following the newest
             // event.
-            let pinned_line = log.get(line).filter(|_| line + 1 < log.len());
+            let pinned_line = log
+                .get(target_index)
+                .filter(|_| target_index + 1 < log.len());
             self.selected_log_seq = pinned_line.map(|line| line.seq);
         } else {
             let (members, selected_index) = self.members();
@@ -297,8 +300,8 @@ impl ClusterView {
         self.push_log_line(timestamp, now, kind, text);
     }
 
-    /// Adds events from before the dashboard was started. `wall_clock_now` corresponds to `now` and is used to
-    /// compute each event's age.
+    /// Adds events from before the dashboard was started. `wall_clock_now` is the calendar time at `now`, from
+    /// which each event's age is computed.
     pub(super) fn apply_past_events(
         &mut self,
         now: Instant,
@@ -340,9 +343,9 @@ impl ClusterView {
 
     /// Replaces the member list.
     pub(super) fn apply_members(&mut self, members: Vec<Member>) {
-        let mut previous = std::mem::take(&mut self.members);
+        let mut previous_rows = std::mem::take(&mut self.members);
         for member in members {
-            let previous = previous.remove(&*member.name);
+            let previous = previous_rows.remove(&*member.name);
             self.insert_member(member, previous);
         }
     }

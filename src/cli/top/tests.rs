@@ -54,9 +54,9 @@ fn coordinate_at_ms(milliseconds: f64) -> Option<Coordinate> {
 }
 
 /// Builds a `stats` response from `(section, key, value)` triples.
-pub(super) fn stats(pairs: &[(&str, &str, &str)]) -> Stats {
+pub(super) fn stats(entries: &[(&str, &str, &str)]) -> Stats {
     let mut stats = Stats::new();
-    for (section, key, value) in pairs {
+    for (section, key, value) in entries {
         let section = stats.entry((*section).to_owned()).or_default();
         section.insert((*key).to_owned(), (*value).to_owned());
     }
@@ -208,14 +208,14 @@ fn header_shows_rates_and_serfling_stats() {
         "{screen:?}"
     );
     state.live = ClusterView::new(start);
-    let mut pairs = SERF_STATS.to_vec();
-    pairs.extend(SERFLING_STATS);
-    state.live.apply_stats(start, stats(&pairs));
+    let mut stat_entries = SERF_STATS.to_vec();
+    stat_entries.extend(SERFLING_STATS);
+    state.live.apply_stats(start, stats(&stat_entries));
     // 30 more packets in 4 seconds are a rate of 7.5 per second.
-    pairs.push(("gossip", "packets_in", "130"));
+    stat_entries.push(("gossip", "packets_in", "130"));
     state
         .live
-        .apply_stats(start + Duration::from_secs(4), stats(&pairs));
+        .apply_stats(start + Duration::from_secs(4), stats(&stat_entries));
     let screen = render(&mut state, now, 100, 24);
     assert_eq!(
         screen[0],
@@ -257,17 +257,17 @@ fn footer_shows_filter_pause_and_connection_error() {
 #[test]
 fn stale_banner_and_failure_cause_are_shown() {
     let (mut state, now) = sample_state(Instant::now());
-    let fresh = render(&mut state, now, 80, 24);
+    let fresh_screen = render(&mut state, now, 80, 24);
     for (width, height) in [(80, 24), (40, 6)] {
-        let later = render(&mut state, now + Duration::from_secs(11), width, height);
+        let stale_screen = render(&mut state, now + Duration::from_secs(11), width, height);
         let banner = "No response from n1 for 11s; showing the last known state";
         assert_eq!(
-            later[0],
+            stale_screen[0],
             banner[..banner.len().min(width.into())].trim_end()
         );
     }
-    let later = render(&mut state, now + Duration::from_secs(11), 80, 24);
-    assert_eq!(later[4..], fresh[4..]);
+    let stale_screen = render(&mut state, now + Duration::from_secs(11), 80, 24);
+    assert_eq!(stale_screen[4..], fresh_screen[4..]);
     let next_day = render(&mut state, now + Duration::from_secs(86_400), 80, 24);
     assert!(
         next_day[17].starts_with("01 Mar 12:00  member-join"),
@@ -654,8 +654,8 @@ proptest! {
                 }
                 Step::Draw(width, height) => {
                     render(&mut state, now, width, height);
-                    let ((members, member), (log, line)) = (state.members(), state.log());
-                    prop_assert!(member <= members.len() && line <= log.len());
+                    let ((members, member_index), (log, line_index)) = (state.members(), state.log());
+                    prop_assert!(member_index <= members.len() && line_index <= log.len());
                 }
             }
             let members = state.live.members.keys();

@@ -23,6 +23,11 @@ const STALE_AFTER: Duration = Duration::from_secs(3);
 const FULL_HEADER_HEIGHT_MIN: u16 = 16;
 /// Number of lines needed for member details. If the log pane is smaller, the details also cover the member list.
 const DETAILS_HEIGHT: u16 = 6;
+/// The body needs this many lines to be split into the member list and the event log.
+const SPLIT_BODY_HEIGHT_MIN: u16 = 8;
+/// The number of blank cells between two columns of the member list.
+const COLUMN_GAP: u16 = 2;
+const ONE_DAY: Duration = Duration::from_secs(24 * 60 * 60);
 
 /// The shortcut summary in the footer. The most important shortcuts come first, so that they fit a 40-column
 /// terminal.
@@ -62,7 +67,7 @@ pub(super) fn draw(frame: &mut Frame<'_>, state: &State, now: Instant) {
     };
     let body_height = area.height - header_height - footer_height;
     // The event log gets 40% of the body, and is dropped if the body is too small to split.
-    let log_height = if body_height < 8 {
+    let log_height = if body_height < SPLIT_BODY_HEIGHT_MIN {
         0
     } else {
         body_height * 2 / 5
@@ -159,13 +164,13 @@ fn header_lines(state: &State, height: u16) -> Vec<Line<'static>> {
     if height == 1 {
         return vec![vec![failed, other_counts, "  ".into(), name].into()];
     }
-    let rate = |rate: Option<f64>| {
+    let format_rate = |rate: Option<f64>| {
         rate.map_or_else(
             || UNKNOWN.to_owned(),
             |per_second| format!("{per_second:.1}"),
         )
     };
-    let [events, queries, packets_in, packets_out] = cluster.rates().map(rate);
+    let [events, queries, packets_in, packets_out] = cluster.rates().map(format_rate);
     let stat = |section, key| sanitize(cluster.stat(section, key).unwrap_or(UNKNOWN));
     // The health score describes only the local node. A healthy score (0) is not colored, because that could suggest
     // that the whole cluster is healthy.
@@ -183,15 +188,15 @@ fn header_lines(state: &State, height: u16) -> Vec<Line<'static>> {
             style.unwrap_or_default(),
         ),
     ];
-    let unrejoined = match cluster.stat("gossip", "snapshot_missing") {
+    let missing_note = match cluster.stat("gossip", "snapshot_missing") {
         None | Some("0") => String::new(),
-        Some(unrejoined) => format!(" ({} not rejoined)", sanitize(unrejoined)),
+        Some(missing_count) => format!(" ({} not rejoined)", sanitize(missing_count)),
     };
     let members_line = vec![
         format!("members {}: ", cluster.members.len()).into(),
         failed,
         other_counts,
-        Span::styled(unrejoined, Color::Yellow),
+        Span::styled(missing_note, Color::Yellow),
         format!("  events {events}/s  queries {queries}/s").into(),
     ];
     let drops_line = format!(
@@ -245,7 +250,7 @@ fn draw_members(frame: &mut Frame<'_>, state: &State, area: Rect) {
     let status_cell =
         |row: &MemberRow| Span::styled(row.member.status.as_str(), status_style(row.member.status));
     let tags_cell = |row: &MemberRow| sanitize(&format_tags(&row.member)).into();
-    let rtt = |row: &MemberRow| match row.rtt {
+    let rtt_cell = |row: &MemberRow| match row.rtt {
         _ if local_name == Some(&*row.member.name) => format!("{:>9}", "local").into(),
         Some(rtt) => format!("{:>9}", format_millis(rtt)).into(),
         None => format!("{UNKNOWN:>9}").into(),
@@ -258,13 +263,14 @@ fn draw_members(frame: &mut Frame<'_>, state: &State, area: Rect) {
             row.member.socket_addr().to_string().into()
         }),
         ("STATUS ", 7, 0, &status_cell),
-        ("      RTT", 9, 32, &rtt),
+        ("      RTT", 9, 32, &rtt_cell),
         ("TAGS", u16::MAX, 32, &tags_cell),
     ];
     let mut remaining_area = area;
     remaining_area.y += 1;
-    for (title, width_max, _, render_cell) in
-        columns.into_iter().filter(|column| area.width >= column.2)
+    for (title, width_max, _, render_cell) in columns
+        .into_iter()
+        .filter(|(_, _, terminal_width_min, _)| area.width >= *terminal_width_min)
     {
         let cells = visible_rows.iter().map(|row| Line::from(render_cell(row)));
         let lines = std::iter::once(Line::styled(title, Modifier::DIM)).chain(cells);
@@ -278,7 +284,10 @@ fn draw_members(frame: &mut Frame<'_>, state: &State, area: Rect) {
         }
         .intersection(area);
         frame.render_widget(column, column_area);
-        remaining_area.x = remaining_area.x.saturating_add(width).saturating_add(2);
+        remaining_area.x = remaining_area
+            .x
+            .saturating_add(width)
+            .saturating_add(COLUMN_GAP);
     }
     if !state.is_log_focused && !visible_rows.is_empty() {
         highlight_row(frame, area, 2 + selected - start);
@@ -286,9 +295,9 @@ fn draw_members(frame: &mut Frame<'_>, state: &State, area: Rect) {
 }
 
 /// Highlights the selected row.
-fn highlight_row(frame: &mut Frame<'_>, area: Rect, row: usize) {
-    let row = area.rows().nth(row).unwrap_or_default();
-    frame.buffer_mut().set_style(row, Modifier::REVERSED);
+fn highlight_row(frame: &mut Frame<'_>, area: Rect, row_index: usize) {
+    let row_area = area.rows().nth(row_index).unwrap_or_default();
+    frame.buffer_mut().set_style(row_area, Modifier::REVERSED);
 }
 
 fn status_style(status: MemberStatus) -> Style {
@@ -313,7 +322,7 @@ fn draw_details(frame: &mut Frame<'_>, state: &State, area: Rect, now: Instant) 
     let failures = FailureInfo::parse_all(&state.displayed_view().stats);
     let failure = failures.get(&*member.name);
     let cause = failure.and_then(|failure| failure.failed_why.clone());
-    let failure = failure.map_or_else(String::new, |failure| format!("  {failure}"));
+    let failure_text = failure.map_or_else(String::new, |failure| format!("  {failure}"));
     let versions = member.delegate;
     let (cur, min, max) = (versions.cur, versions.min, versions.max);
     let details = [
@@ -327,7 +336,7 @@ fn draw_details(frame: &mut Frame<'_>, state: &State, area: Rect, now: Instant) 
     let label = |text: &str| Span::styled(format!("{text:<10}"), Modifier::DIM);
     let status = Span::styled(member.status.as_str(), status_style(member.status));
     let mut lines: Vec<Line<'_>> =
-        vec![vec![label("status"), status, sanitize(&failure).into()].into()];
+        vec![vec![label("status"), status, sanitize(&failure_text).into()].into()];
     let cause = cause.map(|cause| ("cause", cause));
     let details = cause.into_iter().chain(details).chain(tags);
     lines.extend(details.map(|(field, text)| vec![label(field), sanitize(&text).into()].into()));
@@ -348,8 +357,8 @@ fn draw_details(frame: &mut Frame<'_>, state: &State, area: Rect, now: Instant) 
     );
     frame.render_widget(Clear, area);
     let block = pane_block(sanitize(&member.name), true);
-    let lines = Paragraph::new(lines).wrap(Wrap { trim: false });
-    frame.render_widget(lines.block(block), area);
+    let paragraph = Paragraph::new(lines).wrap(Wrap { trim: false });
+    frame.render_widget(paragraph.block(block), area);
 }
 
 fn draw_log(frame: &mut Frame<'_>, state: &State, area: Rect, now: Instant) {
@@ -361,8 +370,11 @@ fn draw_log(frame: &mut Frame<'_>, state: &State, area: Rect, now: Instant) {
         lines.len()
     );
     let lines = visible_lines.iter().map(|line| format_log_line(line, now));
-    let lines = Paragraph::new(Text::from_iter(lines));
-    frame.render_widget(lines.block(pane_block(title, state.is_log_focused)), area);
+    let paragraph = Paragraph::new(Text::from_iter(lines));
+    frame.render_widget(
+        paragraph.block(pane_block(title, state.is_log_focused)),
+        area,
+    );
     if state.is_log_focused && !visible_lines.is_empty() {
         highlight_row(frame, area, 1 + selected - start);
     }
@@ -371,7 +383,7 @@ fn draw_log(frame: &mut Frame<'_>, state: &State, area: Rect, now: Instant) {
 /// Formats a line of the event log. Events that are at least a day old also show their date.
 fn format_log_line(line: &LogLine, now: Instant) -> Line<'static> {
     let time_format = match now.saturating_duration_since(line.received_at) {
-        age if age < Duration::from_secs(86_400) => "%H:%M:%S",
+        age if age < ONE_DAY => "%H:%M:%S",
         _ => "%d %b %H:%M",
     };
     let color = match line.kind {
@@ -391,6 +403,7 @@ fn format_log_line(line: &LogLine, now: Instant) -> Line<'static> {
     .into()
 }
 
+/// Builds the footer: a connection error, the filter that is being typed, or the status flags and shortcuts.
 fn footer_line(state: &State) -> Line<'static> {
     if let Some(error) = &state.connection_error {
         let text = format!("Connection lost, retrying: {}", sanitize(error));
@@ -415,6 +428,7 @@ fn footer_line(state: &State) -> Line<'static> {
 fn draw_help(frame: &mut Frame<'_>) {
     let area = frame.area();
     let lines = HELP.lines();
+    // The border adds two cells in each dimension.
     let width = lines.clone().map(str::len).max().unwrap_or_default() + 2;
     let max_constraint = |length: usize| Constraint::Max(u16::try_from(length).unwrap_or(u16::MAX));
     let area = area.centered(max_constraint(width), max_constraint(lines.count() + 2));

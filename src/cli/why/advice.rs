@@ -1,4 +1,5 @@
-//! What to check for each symptom and cause, and the stable identifiers in JSON output. `docs/operating.md` lists the identifiers.
+//! Troubleshooting advice for the symptoms and causes that `why` reports, and their stable identifiers in JSON output.
+//! `docs/operating.md` lists the identifiers.
 //!
 //! Advice is phrased to follow the word "Check".
 
@@ -7,6 +8,7 @@ use crate::why::{Cause, Finding, LastRun, Symptom};
 /// The value of `cause` in JSON output.
 pub(super) fn finding_id(finding: &Finding) -> &'static str {
     match (&finding.symptom, &finding.candidates[..]) {
+        // Stalls are matched first, so they keep their identifiers even if the finding is tentative.
         (Symptom::Stalled { peers, .. }, _) if peers.is_empty() => "stalled",
         (Symptom::Stalled { .. }, _) => "peers-stalled",
         _ if finding.is_tentative => "inconclusive",
@@ -63,7 +65,8 @@ pub(super) const fn cause_id(cause: &Cause) -> &'static str {
     }
 }
 
-/// Advice that applies to the finding as a whole. Findings with candidates usually leave the advice to those.
+/// Returns advice that applies to the finding as a whole. Most findings with candidate causes have none, because each
+/// cause has its own advice.
 pub(super) const fn finding_advice(finding: &Finding) -> Option<&'static str> {
     Some(match finding.symptom {
         Symptom::Degraded(_) if finding.is_tentative => {

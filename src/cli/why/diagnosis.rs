@@ -19,17 +19,20 @@ use crate::util::printable;
 use crate::why::messages::truncate_name;
 use crate::why::{self, Failures, Finding, INCIDENT_WINDOW, Report, Symptom, latest_age};
 
-/// Number of failures from which a member is reported as flapping.
-const FLAPPING_FAILURES: u32 = 3;
-const HEALTHY: &str = "No responding member has recorded a problem with the node.";
+/// A member that has failed at least this many times is reported as flapping.
+const FLAPPING_FAILURES_MIN: u32 = 3;
+/// The text that is shown if there are no findings.
+const HEALTHY_VERDICT: &str = "No responding member has recorded a problem with the node.";
 
 /// The findings about one member, and the reports that they are based on.
 pub(super) struct Diagnosis {
+    /// The name of the diagnosed member.
     pub(super) subject: String,
     reports: Vec<Report>,
     /// The most recent finding comes first.
     pub(super) findings: Vec<Finding>,
     pub(super) is_down: bool,
+    /// The address that this command tried to connect to, and the result.
     port_check: Option<(SocketAddr, PortState)>,
     /// The subject's status on the local agent.
     status: MemberStatus,
@@ -37,6 +40,7 @@ pub(super) struct Diagnosis {
     missing_reporters: Vec<String>,
 }
 
+/// A diagnosis in the output of `-format=json`.
 #[derive(Serialize)]
 pub(super) struct DiagnosisJson {
     node: String,
@@ -54,6 +58,7 @@ pub(super) struct DiagnosisJson {
     not_reported_by: Vec<String>,
 }
 
+/// A symptom and its possible causes. `check` holds the advice on what to check.
 #[derive(Serialize)]
 struct FindingJson {
     cause: &'static str,
@@ -64,6 +69,7 @@ struct FindingJson {
     candidates: Vec<CandidateJson>,
 }
 
+/// One possible cause of a symptom.
 #[derive(Serialize)]
 struct CandidateJson {
     cause: &'static str,
@@ -72,8 +78,9 @@ struct CandidateJson {
 }
 
 impl Diagnosis {
+    /// Diagnoses `subject` from the reports about it. `members` is the member list of the local agent.
     pub(super) fn new(subject: &str, reports: Vec<Report>, members: &[Member]) -> Self {
-        let listed = members.iter().find(|member| *member.name == *subject);
+        let member = members.iter().find(|member| *member.name == *subject);
         let mut missing_reporters = super::live_names(members);
         for report in &reports {
             missing_reporters.remove(&*report.reporter);
@@ -83,7 +90,7 @@ impl Diagnosis {
             findings: why::diagnose(subject, &reports),
             is_down: why::is_down(subject, &reports),
             port_check: None,
-            status: listed.map_or(MemberStatus::None, |member| member.status),
+            status: member.map_or(MemberStatus::None, |member| member.status),
             missing_reporters: missing_reporters.into_iter().map(str::to_owned).collect(),
             reports,
         }
@@ -91,9 +98,9 @@ impl Diagnosis {
 
     /// The address for a port check, or `None` if the result could add nothing to the diagnosis.
     pub(super) fn port_check_addr(&self, members: &[Member]) -> Option<SocketAddr> {
-        let latest = &self.findings.first()?.symptom;
-        let is_comparable =
-            PortState::implied_by(latest).is_some() || matches!(latest, Symptom::Unconfirmed(_));
+        let latest_symptom = &self.findings.first()?.symptom;
+        let is_comparable = PortState::implied_by(latest_symptom).is_some()
+            || matches!(latest_symptom, Symptom::Unconfirmed(_));
         let addr = match members.iter().find(|member| *member.name == *self.subject) {
             Some(member) if member.status == MemberStatus::Failed => member.socket_addr(),
             Some(_) => return None,
@@ -127,12 +134,13 @@ impl Diagnosis {
         })
     }
 
+    /// Formats the state, the findings and the timeline, and lists the members that sent no report.
     pub(super) fn to_text(&self, now: &ZonedDateTime) -> String {
         let mut lines = format_findings(&self.findings, &self.describe_state(now), now);
-        let timeline = timeline(&self.reports, self.port_check, now);
-        lines.extend((!timeline.is_empty()).then(String::new));
+        let entries = timeline(&self.reports, self.port_check, now);
+        lines.extend((!entries.is_empty()).then(String::new));
         lines.extend(
-            timeline
+            entries
                 .iter()
                 .map(|entry| format!("  {}  {}", entry.time, entry.text)),
         );
@@ -152,7 +160,7 @@ impl Diagnosis {
             finding_advice(finding).or_else(|| finding.candidates.first().map(cause_advice))
         });
         let mut sentences: Vec<String> = self.findings.iter().map(to_sentence).collect();
-        sentences.extend(latest.is_none().then(|| HEALTHY.to_owned()));
+        sentences.extend(latest.is_none().then(|| HEALTHY_VERDICT.to_owned()));
         DiagnosisJson {
             node: self.subject.clone(),
             status: self.status,
@@ -174,8 +182,9 @@ impl Diagnosis {
 
     /// The highest failure count that any member has recorded.
     fn failures(&self) -> Failures {
-        let all = self.reports.iter().map(|report| report.failures);
-        all.max_by_key(|failures| failures.count)
+        let failures_per_reporter = self.reports.iter().map(|report| report.failures);
+        failures_per_reporter
+            .max_by_key(|failures| failures.count)
             .unwrap_or_default()
     }
 
@@ -183,10 +192,10 @@ impl Diagnosis {
     fn describe_state(&self, now: &ZonedDateTime) -> String {
         let mut text = match &self.reports[..] {
             [report] if let Some(isolation) = report.agent.isolation => {
-                let local = truncate_name(&report.reporter);
+                let local_name = truncate_name(&report.reporter);
                 let since = format_time(now, isolation.age);
                 format!(
-                    "The local node, {local}, has been unable to reach any member since {since}."
+                    "The local node, {local_name}, has been unable to reach any member since {since}."
                 )
             }
             _ => self.describe_status(now),
@@ -198,39 +207,39 @@ impl Diagnosis {
             }
         }
         let Failures { count, first_age } = self.failures();
-        if count >= FLAPPING_FAILURES {
+        if count >= FLAPPING_FAILURES_MIN {
             let period = format_age(first_age);
             text.push_str(&format!(" It failed {count} times within {period}."));
         }
-        let dissenters: Vec<&str> = (self.reports.iter())
+        let reporters_of_failure: Vec<&str> = (self.reports.iter())
             .filter(|report| !self.is_down && report.status == MemberStatus::Failed)
             .map(|report| &*report.reporter)
             .collect();
-        if !dissenters.is_empty() {
-            let names = summarize_names(dissenters.into_iter());
+        if !reporters_of_failure.is_empty() {
+            let names = summarize_names(reporters_of_failure.into_iter());
             text.push_str(&format!(" Only some members consider it failed: {names}."));
         }
         text
     }
 
-    /// One sentence that starts with the subject's name.
+    /// Describes whether the subject is down, unresponsive or alive. The text starts with the subject's name.
     fn describe_status(&self, now: &ZonedDateTime) -> String {
         let (name, reports) = (&self.subject, &self.reports[..]);
         let departure = self.latest_departure();
-        let recovered = latest_age(reports, |observation| {
+        let recovery_age = latest_age(reports, |observation| {
             *observation == Observation::Recovered
         });
-        match (departure, recovered) {
+        match (departure, recovery_age) {
             (Some((verb, age)), _) if self.is_down => {
                 let (at, ago) = (format_time(now, age), format_age(age));
                 format!("{name} {verb} at {at} ({ago} ago) and has not returned.")
             }
             (None, _) if self.is_down => {
                 // These reporters know the subject only from their snapshots.
-                let waiting = reports
+                let snapshot_reports = reports
                     .iter()
                     .filter(|report| report.status == MemberStatus::None && report.addr.is_some());
-                match waiting.max_by_key(|report| report.agent.uptime) {
+                match snapshot_reports.max_by_key(|report| report.agent.uptime) {
                     Some(report) => {
                         let reporter = truncate_name(&report.reporter);
                         let since = format_time(now, report.agent.uptime);
@@ -240,9 +249,9 @@ impl Diagnosis {
                 }
             }
             _ if why::is_unresponsive(name, reports) => format!("{name} is not responding."),
-            (Some((verb, age)), Some(recovered)) if recovered < age => {
-                let (at, recovered) = (format_time(now, age), format_time(now, recovered));
-                format!("{name} {verb} at {at} and returned at {recovered}.")
+            (Some((verb, age)), Some(recovery_age)) if recovery_age < age => {
+                let (at, returned_at) = (format_time(now, age), format_time(now, recovery_age));
+                format!("{name} {verb} at {at} and returned at {returned_at}.")
             }
             _ => match latest_age(reports, Observation::is_problem) {
                 Some(age) if age > INCIDENT_WINDOW => {
@@ -254,16 +263,20 @@ impl Diagnosis {
         }
     }
 
-    /// The verb for the latest failure, leave or removal, and its age.
+    /// Returns how the subject last departed ("failed", "left" or "was removed"), and how many milliseconds ago.
     fn latest_departure(&self) -> Option<(&'static str, u32)> {
         let age = latest_age(&self.reports, Observation::is_departure)?;
-        let failed = latest_age(&self.reports, |o| matches!(o, Observation::Failed(_)));
-        let left = latest_age(&self.reports, |o| *o == Observation::Left);
+        let failure_age = latest_age(&self.reports, |observation| {
+            matches!(observation, Observation::Failed(_))
+        });
+        let leave_age = latest_age(&self.reports, |observation| {
+            *observation == Observation::Left
+        });
         let was_removed =
             (self.findings.iter()).any(|finding| matches!(finding.symptom, Symptom::Removed(_)));
         let verb = match Some(age) {
-            latest if latest == failed => "failed",
-            latest if latest == left && !was_removed => "left",
+            latest if latest == failure_age => "failed",
+            latest if latest == leave_age && !was_removed => "left",
             _ => "was removed",
         };
         Some((verb, age))
@@ -296,10 +309,10 @@ impl FindingJson {
 }
 
 /// Summarizes the diagnoses without timelines. Members with the same findings share one explanation, but each keeps its own
-/// time. `down` lists all members that are down, some of which may not have fit in the responses.
+/// time. `down_names` lists all members that are down, some of which may not have fit in the responses.
 pub(super) fn format_summary(
     diagnoses: &[Diagnosis],
-    down: &BTreeSet<String>,
+    down_names: &BTreeSet<String>,
     now: &ZonedDateTime,
 ) -> String {
     let mut groups: Vec<Vec<&Diagnosis>> = Vec::new();
@@ -313,7 +326,7 @@ pub(super) fn format_summary(
         }
     }
     let mut paragraphs = Vec::new();
-    if down.is_empty() {
+    if down_names.is_empty() {
         paragraphs.push(match diagnoses {
             [] => "No member has failed.".to_owned(),
             _ => "All members are listed as alive, but some have problems.".to_owned(),
@@ -324,7 +337,7 @@ pub(super) fn format_summary(
             [] => continue,
             [only] => format_findings(&only.findings, &only.describe_state(now), now),
             [first, ..] => {
-                let statuses = group.iter().map(|member| member.describe_status(now));
+                let statuses = group.iter().map(|diagnosis| diagnosis.describe_status(now));
                 let explanation = format_findings(&first.findings, "In each case:", now);
                 statuses.chain(explanation).collect()
             }
@@ -333,9 +346,9 @@ pub(super) fn format_summary(
     }
     let diagnosed_count = diagnoses
         .iter()
-        .filter(|d| down.contains(&d.subject))
+        .filter(|diagnosis| down_names.contains(&diagnosis.subject))
         .count();
-    let omitted_count = down.len() - diagnosed_count;
+    let omitted_count = down_names.len() - diagnosed_count;
     if omitted_count > 0 {
         paragraphs.push(expand_binary_name(&format!(
             "{omitted_count} more members have failed. Run `{{program}} why NAME` to diagnose each one."
@@ -347,7 +360,7 @@ pub(super) fn format_summary(
 /// Formats each symptom, followed by its candidates and advice. The first line starts with `prefix`.
 fn format_findings(findings: &[Finding], prefix: &str, now: &ZonedDateTime) -> Vec<String> {
     if findings.is_empty() {
-        return vec![format!("{prefix} {HEALTHY}")];
+        return vec![format!("{prefix} {HEALTHY_VERDICT}")];
     }
     let mut lines = Vec::new();
     for (index, finding) in findings.iter().enumerate() {

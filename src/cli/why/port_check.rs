@@ -1,8 +1,8 @@
 //! Checks the current state of a failed member's gossip port with one TCP connection attempt.
 //!
-//! Agents stop probing a member once it has failed, and their reconnect pings are answered only by that member. The reports
-//! therefore describe the moment of the failure. This check shows what has happened to the address since: the host may be back
-//! without its agent, or another process may have taken over the port.
+//! Agents stop probing a member once it has failed, and their reconnect pings reveal nothing unless the member itself
+//! acks them. The agents' reports therefore describe the moment of the failure. This check shows what has happened to
+//! the address since: the host may be back without its agent, or another process may have taken over the port.
 
 use std::io::ErrorKind;
 use std::net::{SocketAddr, TcpStream};
@@ -19,8 +19,11 @@ const CHECKS_MAX: usize = 32;
 /// The result of a connection attempt.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum PortState {
+    /// Some process accepted the connection.
     Open,
+    /// The host or a firewall refused the connection.
     Refused,
+    /// The attempt timed out or failed for another reason.
     Unreachable,
 }
 
@@ -33,7 +36,7 @@ impl PortState {
         }
     }
 
-    /// The state that the members observed, if the symptom shows it.
+    /// Returns the state that the port was in when the members observed `symptom`, if the symptom determines it.
     pub(super) const fn implied_by(symptom: &Symptom) -> Option<Self> {
         match symptom {
             Symptom::ConnectionRefused => Some(Self::Refused),
@@ -46,7 +49,7 @@ impl PortState {
         }
     }
 
-    /// The finding for a member that is down although its port is in this state now.
+    /// Returns the symptom and the possible causes for a member that is down and whose port is now in this state.
     pub(super) fn to_finding(self) -> Finding {
         let (symptom, candidates) = match self {
             Self::Open => (

@@ -7,6 +7,9 @@ use crate::gossip::diagnostics::journal::{AckPath, TcpOutcome};
 use crate::why::testing::*;
 use crate::why::{Record, Symptom};
 
+/// The size limit for an encoded summary, which leaves room for headers in a query response.
+const SUMMARY_BYTES_MAX: usize = 950;
+
 fn now() -> ZonedDateTime {
     let timestamp: jiff::Timestamp = "2026-12-22T05:46:23Z".parse().unwrap();
     timestamp.to_zoned_datetime(jiff::tz::TimeZone::UTC)
@@ -17,8 +20,8 @@ fn live_members(names: &[&str]) -> Vec<Member> {
     names.iter().map(member).collect()
 }
 
-/// A probe, suspicion and failure, the last of which was `age` seconds ago.
-fn failure(age: u32, tcp: TcpOutcome) -> Vec<Record> {
+/// The records of a failure `age` seconds ago, and of the unacked probe and the suspicion four seconds earlier.
+fn failure_records(age: u32, tcp: TcpOutcome) -> Vec<Record> {
     vec![
         once(age, failed()),
         once(age + 4, Observation::Suspected("n1".into(), tcp)),
@@ -30,7 +33,7 @@ fn diagnosis(reports: impl Into<Vec<Report>>) -> Diagnosis {
     Diagnosis::new(SUBJECT, reports.into(), &live_members(&["n1", "n2"]))
 }
 
-/// A member's response to a request without a name.
+/// A member's response to `why` without a node name: one report for each listed subject.
 fn summary_response(from: &str, reports: Vec<(&str, Report)>) -> MemberResponse {
     let count = reports.len();
     let reports = reports
@@ -38,7 +41,7 @@ fn summary_response(from: &str, reports: Vec<(&str, Report)>) -> MemberResponse 
         .map(|(subject, report)| (subject.to_owned(), report));
     MemberResponse {
         from: from.to_owned(),
-        payload: Report::encode_summary(reports, count, 950),
+        payload: Report::encode_summary(reports, count, SUMMARY_BYTES_MAX),
         age: Duration::ZERO,
     }
 }
@@ -62,20 +65,20 @@ Possible causes:
   05:46:18  n1 declared the node failed
 
 No report from n2. Serf agents do not record failure causes, and responses can be lost.";
-    let records = failure(5, TcpOutcome::ConnectFailed);
+    let records = failure_records(5, TcpOutcome::ConnectFailed);
     assert_eq!(
         diagnosis([down("n1", records.clone())]).to_text(&now()),
         expected
     );
 
     let text = diagnosis([down("n1", records.clone()), down("n2", records)]).to_text(&now());
-    let merged = "  05:46:14  n1 and n2 probed the node: no direct response, no response to indirect probes through each other,";
-    assert!(text.contains(merged), "{text}");
+    let merged_line = "  05:46:14  n1 and n2 probed the node: no direct response, no response to indirect probes through each other,";
+    assert!(text.contains(merged_line), "{text}");
 }
 
 #[test]
 fn json_lists_findings_with_candidates() {
-    let diagnosis = diagnosis([down("n1", failure(5, TcpOutcome::Refused))]);
+    let diagnosis = diagnosis([down("n1", failure_records(5, TcpOutcome::Refused))]);
     let json = serde_json::to_value(diagnosis.to_json(&now())).unwrap();
     assert_eq!(json["cause"], "agent-stopped");
     let candidates = &json["findings"][0]["candidates"];
@@ -96,22 +99,26 @@ fn port_check_adds_finding_only_if_state_has_changed() {
             vec![Symptom::Unreachable, Symptom::ConnectionRefused],
         ),
     ] {
-        let mut killed = diagnosis([down("n1", failure(40, TcpOutcome::Refused))]);
-        killed.add_port_check(addr(4), state);
-        let symptoms: Vec<Symptom> = killed.findings.into_iter().map(|f| f.symptom).collect();
+        let mut checked = diagnosis([down("n1", failure_records(40, TcpOutcome::Refused))]);
+        checked.add_port_check(addr(4), state);
+        let symptoms: Vec<Symptom> = checked
+            .findings
+            .into_iter()
+            .map(|finding| finding.symptom)
+            .collect();
         assert_eq!(symptoms, expected);
     }
 }
 
 #[test]
 fn node_names_cannot_forge_lines() {
-    let hostile = "x\n  05:46:14  n2 confessed\x1b[2J";
-    let mut records = failure(5, TcpOutcome::ConnectFailed);
+    let malicious_name = "x\n  05:46:14  n2 confessed\x1b[2J";
+    let mut records = failure_records(5, TcpOutcome::ConnectFailed);
     records.push(once(
         3,
-        Observation::Suspected(hostile.into(), TcpOutcome::NotAttempted),
+        Observation::Suspected(malicious_name.into(), TcpOutcome::NotAttempted),
     ));
-    let text = diagnosis([down(hostile, records)]).to_text(&now());
+    let text = diagnosis([down(malicious_name, records)]).to_text(&now());
     assert!(!text.contains('\x1b'), "{text:?}");
     assert!(!text.contains("\n  05:46:14  n2 confessed"), "{text}");
 }
@@ -139,7 +146,7 @@ fn malicious_member_cannot_flood_output() {
 
 #[test]
 fn summary_groups_failures_but_keeps_each_time() {
-    let unreachable = |age| down("n1", failure(age, TcpOutcome::ConnectFailed));
+    let unreachable = |age| down("n1", failure_records(age, TcpOutcome::ConnectFailed));
     let reports = vec![
         ("n1", alive("n1", [])),
         ("n6", unreachable(50)),
@@ -162,7 +169,7 @@ In each case: The node was unreachable over both UDP and TCP.
 #[test]
 fn summary_reports_live_member_with_blocked_udp() {
     let tcp_only = || [repeated(8, 25, 1, acked(AckPath::Tcp))];
-    let healthy_peer = |name| {
+    let healthy_peer_response = |name| {
         let local = alive(name, []).with_degraded_peers(1);
         summary_response(
             name,
@@ -177,8 +184,8 @@ fn summary_reports_live_member_with_blocked_udp() {
         ("n2", affected(&tcp_only())),
     ];
     let responses = [
-        healthy_peer("n1"),
-        healthy_peer("n2"),
+        healthy_peer_response("n1"),
+        healthy_peer_response("n2"),
         summary_response(SUBJECT, reports),
     ];
     let text = summary_text(&responses, &["n1", "n2", SUBJECT], &[]);

@@ -17,7 +17,7 @@ use crate::why::{Record, Report, SETTLE_TIME};
 /// Maximum number of lines. The oldest are dropped.
 const LINES_MAX: usize = 40;
 /// Resolution of the timeline, in milliseconds. Within this interval, lines are ordered by [`Stage`].
-const RESOLUTION: u32 = 200;
+const RESOLUTION_MILLIS: u32 = 200;
 
 /// A line of the timeline, as in JSON output.
 #[derive(Debug, Serialize)]
@@ -43,19 +43,24 @@ enum Stage {
 struct MergedRecord {
     /// The grammatical subject of `action`. Empty if `action` is a complete sentence.
     actors: BTreeSet<String>,
+    /// What happened, such as "declared the node failed".
     action: String,
-    /// For an unacked probe: the members that were asked to probe indirectly, and the outcome of the TCP ping.
+    /// For an unacked probe, the members that were asked to probe indirectly.
     relays: BTreeSet<String>,
+    /// For an unacked probe, the outcome of the fallback ping over TCP.
     tcp: TcpOutcome,
     stage: Stage,
+    /// Milliseconds since the first occurrence.
     first_age: u32,
+    /// Milliseconds since the last occurrence.
     last_age: u32,
+    /// The highest number of occurrences that any one member recorded.
     count: u32,
 }
 
 impl MergedRecord {
     fn new(reporter: &str, record: &Record) -> Self {
-        let (stage, actor, action) = describe(reporter, &record.observation);
+        let (stage, actor, action) = describe_observation(reporter, &record.observation);
         let (relays, tcp) = match &record.observation {
             Observation::DegradedProbe(probe) if probe.ack == AckPath::None => {
                 let relays = probe.relays.iter().map(ToString::to_string).collect();
@@ -133,15 +138,18 @@ pub(super) fn timeline(
         });
         for record in report.records.iter().chain(stall) {
             let record = MergedRecord::new(&report.reporter, record);
-            if !merged.iter_mut().any(|other| other.try_merge(&record)) {
+            if !merged
+                .iter_mut()
+                .any(|existing| existing.try_merge(&record))
+            {
                 merged.push(record);
             }
         }
     }
     sort::by_key(&mut merged, |record| {
-        (Reverse(record.first_age / RESOLUTION), record.stage)
+        (Reverse(record.first_age / RESOLUTION_MILLIS), record.stage)
     });
-    let port_check = port_check.map(|(addr, state)| TimelineEntry {
+    let port_check_entry = port_check.map(|(addr, state)| TimelineEntry {
         time: format_time(now, 0),
         seconds_ago: 0,
         text: format!(
@@ -152,10 +160,11 @@ pub(super) fn timeline(
     let recent = merged.iter().skip(merged.len().saturating_sub(LINES_MAX));
     recent
         .map(|record| record.to_entry(now))
-        .chain(port_check)
+        .chain(port_check_entry)
         .collect()
 }
 
+/// Whether any member recorded a problem within `SETTLE_TIME` of the moment `age` milliseconds ago.
 fn has_problem_near(reports: &[Report], age: u32) -> bool {
     let mut records = reports.iter().flat_map(|report| &report.records);
     records.any(|record| {
@@ -175,7 +184,7 @@ pub(super) fn format_time(now: &ZonedDateTime, age: u32) -> String {
 }
 
 /// Returns the stage of an observation, the member that acted if any, and the rest of the sentence.
-fn describe<'a>(
+fn describe_observation<'a>(
     reporter: &'a str,
     observation: &'a Observation,
 ) -> (Stage, Option<&'a str>, String) {
@@ -234,18 +243,18 @@ fn describe<'a>(
             reporter,
             "received no responses from any member",
         ),
-        Observation::Suspected(accuser, _) if accuser.is_empty() => {
+        Observation::Suspected(reported_by, _) if reported_by.is_empty() => {
             (Stage::Suspicion, None, "the node was suspected")
         }
-        Observation::Suspected(accuser, _) => (
+        Observation::Suspected(reported_by, _) => (
             Stage::Suspicion,
-            Some(&**accuser),
+            Some(&**reported_by),
             "marked the node as suspect",
         ),
         Observation::Refuted => (Stage::Refutation, None, "the node refuted the suspicion"),
-        Observation::Failed(Some(accuser)) => (
+        Observation::Failed(Some(reported_by)) => (
             Stage::Departure,
-            Some(&**accuser),
+            Some(&**reported_by),
             "declared the node failed",
         ),
         Observation::Failed(None) => (Stage::Departure, None, "the node failed"),

@@ -1,8 +1,8 @@
 //! The digest: a ten-byte summary of a node's state, which lets two nodes detect divergence without a push/pull.
 //!
-//! Acks to serfling members carry the digest, so every probe compares the state of two nodes. The technique is the checksum
-//! comparison of Demers et al., "Epidemic Algorithms for Replicated Database Maintenance" (1987), section 1.3. `docs/protocol.md`
-//! specifies the encoding and the hash function.
+//! Acks to serfling members carry the digest, so every probe compares the state of two nodes. The technique is the
+//! checksum comparison of Demers et al., "Epidemic Algorithms for Replicated Database Maintenance" (1987), section
+//! 1.3. `docs/protocol.md` specifies the encoding and the hash function.
 
 use crate::gossip::codec::extension::{Extensions, RecordType, push_record};
 

@@ -22,16 +22,20 @@ use crate::gossip::membership::state::Members;
 use crate::gossip::membership::table::Implementation;
 use crate::util::time_slice::TimeSlice;
 
-/// Maximum number of incoming push/pulls in progress. memberlist's `maxPushPullRequests` is 128, which rejects many joins when
-/// hundreds of nodes start with the same seed.
+/// Maximum number of incoming push/pulls in progress. memberlist's `maxPushPullRequests` is 128, which rejects many
+/// joins when hundreds of nodes start with the same seed.
 pub const PUSH_PULLS_MAX: usize = 400;
 /// Maximum number of member events that merging or reaping emits per event loop iteration. Events are limited
 /// separately from time, because processing a new member costs ten times as much as processing a known one.
 pub const MEMBER_EVENTS_PER_ITERATION_MAX: usize = 32;
 /// Lower bound for the size of a valid node in a state, in bytes. The field names alone take 34.
 const NODE_BYTES_MIN: usize = 48;
+/// Number of nodes that are merged between two readings of the clock.
+const NODES_PER_CLOCK_CHECK: u32 = 4;
+/// Maximum number of states that are merged in one event loop iteration.
+const MERGE_BATCH_STATES_MAX: usize = 16;
 /// Several small states, such as those of joining nodes, are merged in one iteration until their total size reaches
-/// this many bytes. Each state counts as at least a sixteenth of the limit, so a batch has at most 16 states.
+/// this many bytes. Each state is charged a minimum size, which enforces `MERGE_BATCH_STATES_MAX`.
 const MERGE_BATCH_BYTES_MAX: usize = 8 * 1024;
 
 /// The current pass over the nodes of a state. A join takes two passes if a merge delegate is configured.
@@ -90,7 +94,7 @@ pub(crate) enum StopReason {
     PassComplete,
 }
 
-/// The queue of states to merge.
+/// The received states that wait to be merged, in FIFO order.
 #[derive(Default)]
 pub(crate) struct MergeQueue {
     queue: VecDeque<Merge>,
@@ -167,18 +171,21 @@ impl MergeQueue {
             return None;
         }
         let mut merge = self.queue.pop_front()?;
-        *merged_bytes += merge.state.buffered_bytes().max(MERGE_BATCH_BYTES_MAX / 16);
+        *merged_bytes += merge
+            .state
+            .buffered_bytes()
+            .max(MERGE_BATCH_BYTES_MAX / MERGE_BATCH_STATES_MAX);
         if merge.pass == MergePass::Pending {
             let known_count = members.nodes.len();
             merge.pass = MergePass::Merge {
                 was_alone: known_count == 1,
             };
-            // The node count in the header is untrusted, so the reservation follows the bytes received.
+            // The node count in the header is untrusted, so estimate the count from the bytes received.
             let node_count = merge.state.node_bytes() / NODE_BYTES_MIN;
             let node_count = node_count.min(known_count + members.unverified_limits.count);
             members.nodes.reserve_index(node_count);
         }
-        merge.slice = cx.time_slice().check_every(4);
+        merge.slice = cx.time_slice().check_every(NODES_PER_CLOCK_CHECK);
         merge.pending_events_max = cx.pending_event_count() + MEMBER_EVENTS_PER_ITERATION_MAX;
         Some(merge)
     }
@@ -204,9 +211,11 @@ impl MergeQueue {
 impl Merge {
     /// Whether to rebroadcast the members that this state introduces.
     ///
-    /// Only joins cause rebroadcasts. A lone node that joins a cluster skips them, because the cluster already knows
-    /// its own members. That exception no longer holds once this node has sent its state to several peers, which may
-    /// not know each other.
+    /// - The peer is joining this node: yes, because the other members do not know the peer yet.
+    /// - This node was alone and has contacted only this peer: no, because the cluster knows its own members.
+    /// - This node is joining, and already knew or has contacted other nodes: yes, because those nodes may not know
+    ///   the peer's members.
+    /// - The push/pull is not a join: no, because other nodes detect missing members by comparing digests.
     pub(crate) fn should_rebroadcast_new_members(&self, has_sent_state_at_most_once: bool) -> bool {
         match self.kind {
             PushPullKind::Join(_) => {

@@ -24,10 +24,11 @@ use crate::model::{NodeName, StreamId};
 
 /// For states larger than this, in bytes, reading, responding and merging take separate event loop iterations.
 const LARGE_STATE_BYTES: usize = 64 * 1024;
-/// Number of iterations that must begin between two encodings of a large state. One of these iterations is free for
-/// clients, so no client waits for more than one encoding.
+/// Number of event loop iterations between two encodings of a large state. The pause leaves an iteration in which the
+/// agent serves its clients, so no client waits for more than one encoding.
 const LARGE_STATE_COOLDOWN_ITERATIONS: u8 = 3;
-/// Largest node list that is searched for this node's name, in bytes: about 10,000 nodes, or two milliseconds.
+/// Largest node list that is searched for this node's name, in bytes. That is about 10,000 nodes, and the search
+/// takes two milliseconds. Larger requests are served without the check.
 const NAME_SEARCH_BYTES_MAX: usize = 1024 * 1024;
 /// Maximum total size of the responses that share one encoded state, in bytes before compression.
 pub(crate) const SHARED_STATE_BYTES_MAX: usize = 1024 * 1024;
@@ -68,9 +69,10 @@ pub(crate) struct PushPullServer {
     failed_pull_count: u8,
     /// Number of times this node has sent its state.
     sent_state_count: u64,
+    /// The inbound push/pulls that have not received their response yet.
     requests: HashMap<StreamId, PendingRequest>,
-    /// The requests for which no state has been encoded yet. They are served last in, first out, because under overload the oldest
-    /// have timed out already.
+    /// The requests for which no state has been encoded yet. They are served last in, first out, because under
+    /// overload the oldest have timed out already.
     waiting_streams: VecDeque<StreamId>,
     /// Number of iterations that must begin before the next state is encoded for a request.
     cooldown_iterations: u8,
@@ -137,13 +139,14 @@ impl PushPullServer {
 
     /// Bytes held for states that await a response or a merge.
     pub(crate) fn buffered_bytes(&self) -> usize {
-        let requests = self
+        let request_sizes = self
             .requests
             .values()
             .map(|request| request.state.buffered_bytes());
-        requests.sum::<usize>() + self.merges.buffered_bytes()
+        request_sizes.sum::<usize>() + self.merges.buffered_bytes()
     }
 
+    /// Whether at most one peer has received this node's state.
     pub(crate) const fn has_sent_state_at_most_once(&self) -> bool {
         self.sent_state_count <= 1
     }
@@ -181,8 +184,8 @@ impl PushPullServer {
         state: RemoteState,
         unsent_bytes: usize,
     ) {
-        // Anyone may join, or pull with an empty request. Any other request must list this node, or it was meant for the previous
-        // owner of this address.
+        // Joins and pull-only requests, which list no nodes, may come from a peer that does not know this node. A
+        // periodic push/pull that does not list this node was meant for the previous owner of this address.
         let is_for_any_node = state.is_join() || state.nodes_left() == 0;
         if !is_for_any_node
             && state.node_bytes() <= NAME_SEARCH_BYTES_MAX
@@ -235,7 +238,8 @@ impl PushPullServer {
         Some(request.state.is_join())
     }
 
-    /// Records that this node's state was sent on a stream. Returns the request, if the other node started the push/pull.
+    /// Records that this node's state was sent on a stream. Returns the request, if the other node started the
+    /// push/pull.
     pub(crate) fn complete_request(
         &mut self,
         stream: StreamId,
@@ -255,8 +259,8 @@ impl PushPullServer {
         &mut self,
         predicate: impl FnOnce(&RemoteState) -> bool,
     ) -> Option<StreamId> {
-        let next = *self.waiting_streams.back()?;
-        predicate(self.request(next)?).then(|| self.waiting_streams.pop_back())?
+        let next_stream = *self.waiting_streams.back()?;
+        predicate(self.request(next_stream)?).then(|| self.waiting_streams.pop_back())?
     }
 }
 

@@ -34,9 +34,11 @@ const COUNT_TOLERANCE_DIVISOR: u16 = 8;
 pub(crate) struct PushPullScheduler {
     /// Whether [`Timer::PushPull`] is running.
     is_armed: bool,
+    /// Whether the periodic timer has fired, and the push/pull waits for the next ack.
     is_periodic_due: bool,
+    /// Number of periodic push/pulls that were skipped since the last push/pull.
     consecutive_skip_count: u32,
-    /// Tokens missing from the bucket.
+    /// Number of repair tokens that have been spent and not refilled yet.
     repair_tokens_spent: u32,
     /// The local `members_hash` and `delegate_hash` at the previous ack. An entry is `None` if that hash matched the
     /// peer's.
@@ -72,7 +74,8 @@ impl PushPullScheduler {
         self.has_dropped_update = true;
     }
 
-    /// Decides whether to start a push/pull with a member that has just acked.
+    /// Decides whether to start a push/pull with a member that has just acked. If the result is true, the caller must
+    /// start one, because this call has consumed either the pending periodic push/pull or a repair token.
     ///
     /// `may_skip` is false if the cluster depends on periodic push/pulls for state that the digest does not cover.
     pub(crate) fn should_start(
@@ -104,7 +107,8 @@ impl PushPullScheduler {
         true
     }
 
-    /// Whether the two states differ in a way that rumors are unlikely to repair.
+    /// Whether the two states differ in a way that rumors are unlikely to repair. Also stores the mismatching hashes
+    /// for comparison at the next ack.
     fn has_diverged(&mut self, local: Digest, remote: Digest) -> bool {
         let mismatches = [
             (local.members_hash != remote.members_hash).then_some(local.members_hash),
@@ -195,7 +199,7 @@ mod tests {
     }
 
     #[test]
-    fn dropped_update_is_repaired_if_the_partner_sends_no_digest() {
+    fn dropped_update_is_repaired_if_the_peer_sends_no_digest() {
         for (remote, expected) in [(None, true), (Some(LOCAL_DIGEST), false)] {
             let mut scheduler = PushPullScheduler::default();
             scheduler.handle_dropped_update();

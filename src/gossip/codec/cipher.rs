@@ -9,6 +9,8 @@ use aes_gcm::{AeadInOut, AesGcm, KeyInit, Nonce, Tag};
 use base64::Engine as _;
 use zeroize::Zeroizing;
 
+/// Size of the stack region that `wipe_stack` overwrites, in bytes.
+const STACK_WIPE_BYTES: usize = 16 * 1024;
 /// AES block size in bytes.
 pub(super) const BLOCK_BYTES: usize = 16;
 
@@ -43,8 +45,8 @@ pub(super) fn new_cipher(key: &[u8]) -> Option<Arc<dyn Cipher>> {
     })
 }
 
-/// Key fingerprint: the GCM tag of an empty message, which identifies the key without revealing it. Returns `None` if the key
-/// length is invalid.
+/// Key fingerprint: the GCM tag of an empty message, which identifies the key without revealing it. Returns `None` if
+/// the key length is invalid.
 pub(super) fn fingerprint(key: &[u8]) -> Option<String> {
     // A fixed nonce is safe here: a message's random nonce equals the all-zero nonce with probability 2^-96.
     let tag = new_cipher(key)?.encrypt(&Nonce::<U12>::default(), b"fingerprint", &mut []);
@@ -52,8 +54,9 @@ pub(super) fn fingerprint(key: &[u8]) -> Option<String> {
     Some(base64::engine::general_purpose::STANDARD.encode(tag?))
 }
 
-/// Overwrites the stack region that a cipher has just used, because moves and register spills leave copies of key material behind.
+/// Overwrites the stack region that a cipher has just used, because moves and register spills leave copies of key
+/// material behind.
 #[inline(never)]
 pub(super) fn wipe_stack() {
-    Zeroizing::new([0u8; 16 * 1024]);
+    Zeroizing::new([0u8; STACK_WIPE_BYTES]);
 }

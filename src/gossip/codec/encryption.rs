@@ -1,11 +1,12 @@
 //! AES-GCM encryption of packets and streams with the keys of a [`Keyring`].
 //!
-//! An encrypted payload consists of a version byte, a nonce, the ciphertext and a tag. Current nodes use version 1; nodes of
-//! protocol version 1 send the padded version 0. The caller supplies the associated data.
+//! An encrypted payload consists of a version byte, a nonce, the ciphertext and a tag. Current nodes use version 1;
+//! nodes of protocol version 1 send the padded version 0. The caller supplies the associated data.
 //!
-//! AES-GCM processes a payload in one call that cannot be interrupted. For the 20 MiB that Serf accepts on a stream, that call
-//! takes over a second on a CPU without AES instructions, and an unauthenticated peer can trigger it once per installed key.
-//! Large payloads are therefore encrypted and decrypted in place by a [`Task`], which the driver runs on a helper thread.
+//! AES-GCM processes a payload in one call that cannot be interrupted. For the 20 MiB that Serf accepts on a stream,
+//! that call takes over a second on a CPU without AES instructions, and an unauthenticated peer can trigger it once
+//! per installed key. Large payloads are therefore encrypted and decrypted in place by a [`Task`], which the driver
+//! runs on a helper thread.
 //!
 //! Source: hashicorp/memberlist, `security.go`.
 
@@ -86,7 +87,7 @@ struct PayloadLayout {
     nonce: [u8; NONCE_BYTES],
     tag: [u8; TAG_BYTES],
     /// Length of the whole payload in bytes.
-    length: usize,
+    payload_len: usize,
 }
 
 impl PayloadLayout {
@@ -105,13 +106,13 @@ impl PayloadLayout {
             version,
             nonce: *rest.first_chunk().ok_or(too_small)?,
             tag: *rest.last_chunk().ok_or(too_small)?,
-            length: payload.len(),
+            payload_len: payload.len(),
         })
     }
 
     /// Position of the ciphertext in the payload, and of the plaintext after decryption in place.
     const fn ciphertext_range(&self) -> Range<usize> {
-        VERSION_BYTES + NONCE_BYTES..self.length - TAG_BYTES
+        VERSION_BYTES + NONCE_BYTES..self.payload_len - TAG_BYTES
     }
 
     /// Length of the plaintext without its padding.
@@ -132,8 +133,8 @@ pub(in crate::gossip) struct Ciphers {
     keyring: Keyring,
     /// One cipher per key, in keyring order.
     ciphers: Vec<Arc<dyn Cipher>>,
-    /// Index of the secondary key that most recently decrypted a payload. During a key rotation, that key is likely to be needed
-    /// again.
+    /// Index of the secondary key that most recently decrypted a payload. During a key rotation, that key is likely
+    /// to be needed again.
     last_secondary_index: Cell<usize>,
 }
 
@@ -175,11 +176,12 @@ impl Ciphers {
         rng: &mut R,
         out: &mut Vec<u8>,
     ) {
-        let plaintext = Plaintext::append(version, plaintext, rng, out);
-        plaintext.encrypt(self.ciphers.first(), aad, out);
+        let unsealed = UnsealedPayload::append(version, plaintext, rng, out);
+        unsealed.encrypt(self.ciphers.first(), aad, out);
     }
 
-    /// Like [`encrypt`](Self::encrypt), but defers the encryption to a task. The task's output is `out` with the payload appended.
+    /// Like [`encrypt`](Self::encrypt), but defers the encryption to a task. The task's output is `out` with the
+    /// payload appended.
     pub(in crate::gossip) fn encryption_task<R: CryptoRng + ?Sized>(
         &self,
         version: EncryptionVersion,
@@ -188,10 +190,10 @@ impl Ciphers {
         rng: &mut R,
         mut out: Vec<u8>,
     ) -> Task {
-        let plaintext = Plaintext::append(version, plaintext, rng, &mut out);
+        let unsealed = UnsealedPayload::append(version, plaintext, rng, &mut out);
         let primary = self.ciphers.first().cloned();
         Task::new(out, move |out| {
-            plaintext.encrypt(primary.as_ref(), &aad, out);
+            unsealed.encrypt(primary.as_ref(), &aad, out);
             wipe_stack();
             true
         })
@@ -218,6 +220,7 @@ impl Ciphers {
         }
         let plaintext_len = matching_index.ok_or(DecryptError::NoMatchingKey);
         let plaintext_len = plaintext_len.and_then(|_| layout.unpadded_len(out));
+        // Remove the padding, or everything if decryption has failed.
         out.truncate(*plaintext_len.as_ref().unwrap_or(&0));
         plaintext_len.map(drop)
     }
@@ -235,14 +238,14 @@ impl Ciphers {
 }
 
 /// A payload at the end of a buffer that is not encrypted yet, and so has no tag.
-struct Plaintext {
+struct UnsealedPayload {
     nonce: Nonce<U12>,
-    /// Offset of the text in the buffer.
+    /// Offset of the plaintext in the buffer.
     start: usize,
 }
 
-impl Plaintext {
-    /// Appends the version, a random nonce and the padded text, and reserves space for the tag.
+impl UnsealedPayload {
+    /// Appends the version, a random nonce and the plaintext with any padding, and reserves space for the tag.
     fn append<R: CryptoRng + ?Sized>(
         version: EncryptionVersion,
         plaintext: &[u8],
@@ -263,7 +266,7 @@ impl Plaintext {
         Self { nonce, start }
     }
 
-    /// Encrypts the text in place and appends the tag.
+    /// Encrypts the plaintext in place and appends the tag.
     fn encrypt(&self, cipher: Option<&Arc<dyn Cipher>>, aad: &[u8], out: &mut Vec<u8>) {
         let plaintext = out.get_mut(self.start..).unwrap_or_default();
         match cipher.and_then(|cipher| cipher.encrypt(&self.nonce, aad, plaintext)) {
@@ -277,44 +280,46 @@ impl Plaintext {
 /// Trial decryption of a payload in place, one key at a time, so that the caller can yield or give up between keys.
 pub(in crate::gossip) struct Decryption {
     layout: PayloadLayout,
-    /// Position of the ciphertext in the caller's buffer.
-    plaintext: Range<usize>,
+    /// Position of the ciphertext in the caller's buffer. Decryption leaves the plaintext at the same position.
+    ciphertext_range: Range<usize>,
     aad: Vec<u8>,
     /// The keys that have not failed yet, in reverse trial order.
     candidates: Vec<Arc<dyn Cipher>>,
 }
 
 impl Decryption {
-    /// Prepares to decrypt `payload`, which starts at offset `start` of the caller's buffer. `aad` is the associated data.
+    /// Prepares to decrypt `payload`, which starts at offset `start` of the caller's buffer. `aad` is the associated
+    /// data.
     pub(in crate::gossip) fn new(
         ciphers: &Ciphers,
         aad: Vec<u8>,
         payload: &[u8],
         start: usize,
     ) -> Result<Self, DecryptError> {
-        let payload = PayloadLayout::parse(payload)?;
+        let layout = PayloadLayout::parse(payload)?;
         let candidates = ciphers
             .trial_order()
             .filter_map(|index| ciphers.ciphers.get(index));
         let mut candidates: Vec<_> = candidates.cloned().collect();
         candidates.reverse();
         Ok(Self {
-            layout: payload,
-            plaintext: start + payload.ciphertext_range().start
-                ..start + payload.ciphertext_range().end,
+            layout,
+            ciphertext_range: start + layout.ciphertext_range().start
+                ..start + layout.ciphertext_range().end,
             aad,
             candidates,
         })
     }
 
-    /// Returns a function that tries the next key on the buffer. If the tag is correct, the function decrypts the payload and
-    /// returns true. Otherwise the buffer stays unchanged. Pass the result to [`conclude`](Self::conclude).
+    /// Returns a function that tries the next key on the buffer. If the tag is correct, the function decrypts the
+    /// payload and returns true. Otherwise the buffer stays unchanged. Pass the result to
+    /// [`record_attempt`](Self::record_attempt).
     pub(in crate::gossip) fn attempt(&self) -> impl Fn(&mut [u8]) -> bool + Send + Sync + use<> {
         let cipher = self.candidates.last().cloned();
         let (nonce, tag) = (self.layout.nonce.into(), self.layout.tag.into());
-        let (plaintext, aad) = (self.plaintext.clone(), self.aad.clone());
-        move |buffer| match (&cipher, buffer.get_mut(plaintext.clone())) {
-            (Some(cipher), Some(plaintext)) => cipher.decrypt(&nonce, &aad, plaintext, &tag),
+        let (ciphertext_range, aad) = (self.ciphertext_range.clone(), self.aad.clone());
+        move |buffer| match (&cipher, buffer.get_mut(ciphertext_range.clone())) {
+            (Some(cipher), Some(ciphertext)) => cipher.decrypt(&nonce, &aad, ciphertext, &tag),
             _ => false,
         }
     }
@@ -329,16 +334,21 @@ impl Decryption {
         })
     }
 
-    /// Records the result of an attempt. Returns the position of the plaintext in `buffer`, or `None` if there is another key to try.
+    /// Records the result of an attempt. Returns the position of the plaintext in `buffer`, or `None` if there is
+    /// another key to try.
     pub(in crate::gossip) fn conclude(
         &mut self,
         is_authentic: bool,
         buffer: &[u8],
     ) -> Result<Option<Range<usize>>, DecryptError> {
         if is_authentic {
-            let plaintext = buffer.get(self.plaintext.clone()).unwrap_or_default();
+            let plaintext = buffer
+                .get(self.ciphertext_range.clone())
+                .unwrap_or_default();
             let length = self.layout.unpadded_len(plaintext)?;
-            return Ok(Some(self.plaintext.start..self.plaintext.start + length));
+            return Ok(Some(
+                self.ciphertext_range.start..self.ciphertext_range.start + length,
+            ));
         }
         self.candidates.pop();
         if self.candidates.is_empty() {
@@ -368,6 +378,7 @@ mod tests {
         Ciphers::new(keyring)
     }
 
+    /// Encrypts into a buffer that already holds a prefix, and returns only the payload.
     fn encrypt_with(key: Key, version: EncryptionVersion, aad: &[u8], plaintext: &[u8]) -> Vec<u8> {
         let mut payload = b"before".to_vec();
         let mut rng = StdRng::seed_from_u64(1);
@@ -402,14 +413,14 @@ mod tests {
             key_position in 0usize..4,
             corruption in proptest::option::of((any::<prop::sample::Index>(), 0u8..8)),
         ) {
-            let matching_index = key(length, 1);
+            let matching_key = key(length, 1);
             let mut keys: Vec<Key> = (2..5).map(|byte| key(32, byte)).collect();
             let unrelated_ciphers = ciphers(&keys);
-            keys.insert(key_position, matching_index.clone());
+            keys.insert(key_position, matching_key.clone());
             let version = if padded { EncryptionVersion::Padded } else { EncryptionVersion::Plain };
-            let mut payload = encrypt_with(matching_index.clone(), version, &aad, &plaintext);
+            let mut payload = encrypt_with(matching_key.clone(), version, &aad, &plaintext);
             let mut rng = StdRng::seed_from_u64(1);
-            let task = ciphers(&[matching_index]).encryption_task(version, aad.clone(), &plaintext, &mut rng, b"before".to_vec());
+            let task = ciphers(&[matching_key]).encryption_task(version, aad.clone(), &plaintext, &mut rng, b"before".to_vec());
             prop_assert_eq!(task.run().bytes, [b"before", &payload[..]].concat());
             prop_assert_eq!(payload.len(), version.encrypted_len(plaintext.len()));
             prop_assert!(payload.len() <= plaintext.len() + version.overhead());
@@ -425,8 +436,8 @@ mod tests {
             prop_assert_eq!(&result, &one_shot);
             if corruption.is_none() {
                 prop_assert_eq!(result, Ok(plaintext));
-                let other = [&aad[..], b"x"].concat();
-                prop_assert_eq!(ciphers.decrypt(&other, &payload, &mut out), Err(DecryptError::NoMatchingKey));
+                let wrong_aad = [&aad[..], b"x"].concat();
+                prop_assert_eq!(ciphers.decrypt(&wrong_aad, &payload, &mut out), Err(DecryptError::NoMatchingKey));
                 prop_assert_eq!(unrelated_ciphers.decrypt(&aad, &payload, &mut out), Err(DecryptError::NoMatchingKey));
             } else {
                 prop_assert!(result.is_err());

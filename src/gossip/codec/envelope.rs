@@ -26,8 +26,9 @@ use crate::util::msgpack;
 use crate::util::msgpack::RawWriter;
 use crate::util::msgpack::value::{Bytes, or_zero};
 
-/// The default packet size, in bytes. With IPv6 and UDP headers it is 1,280 bytes, the smallest MTU of IPv6 and of common tunnels, so
-/// packets are not fragmented. (memberlist's `UDPBufferSize` is 1,400, which is too much for WireGuard.)
+/// The default packet size, in bytes. With IPv6 and UDP headers it is 1,280 bytes, the smallest MTU of IPv6 and of
+/// common tunnels, so packets are not fragmented. (memberlist's `UDPBufferSize` is 1,400, which is too much for
+/// WireGuard.)
 pub(in crate::gossip) const PACKET_BYTES_DEFAULT: usize = 1280 - 48;
 /// Longest label, in bytes. Its length is encoded as one byte.
 pub const LABEL_BYTES_MAX: usize = 255;
@@ -205,7 +206,10 @@ impl Envelope {
 
 /// The wire code of LZW, the only compression algorithm that memberlist defines.
 const ALGORITHM_LZW: u8 = 0;
+/// Width of an LZW literal. Every byte value is a literal.
 const LITERAL_BITS: u8 = 8;
+/// Minimum growth of the output buffer per step, in bytes.
+const OUTPUT_CHUNK_BYTES_MIN: usize = 4096;
 /// Maximum growth of the output buffer per step, in bytes.
 const OUTPUT_CHUNK_BYTES_MAX: usize = 64 * 1024;
 
@@ -240,14 +244,14 @@ struct CompressedBody<'a> {
 }
 
 thread_local! {
-    /// Cached because the LZW tables take 30 and 60 KiB, which some allocators would map and unmap for every packet. Encrypted
-    /// clusters do not use the cache, because the tables could retain an encryption key.
+    /// Cached because the LZW tables take 30 and 60 KiB, which some allocators would map and unmap for every packet.
+    /// Encrypted clusters do not use the cache, because the tables could retain an encryption key.
     static ENCODER: Cell<Option<Encoder>> = const { Cell::new(None) };
     static DECODER: Cell<Option<Decoder>> = const { Cell::new(None) };
 }
 
 /// Compresses `message`, or returns `None` if the result would not be smaller. `cache_tables` keeps the encoder for
-/// the next call; callers pass false for large messages, which grow the tables.
+/// the next call. Callers pass false in encrypted clusters, and for large messages, which grow the tables.
 pub(in crate::gossip) fn compress(message: &[u8], cache_tables: bool) -> Option<Vec<u8>> {
     let new_encoder = || Encoder::new(BitOrder::Lsb, LITERAL_BITS);
     let mut encoder = ENCODER.take().unwrap_or_else(new_encoder);
@@ -387,8 +391,9 @@ impl Decompression {
         let end = self.out.len().saturating_add(step_len);
         while self.out.len() < end {
             let filled_len = self.out.len();
-            // Allow one byte above the limit, to detect an oversized result.
-            let chunk_len = filled_len.clamp(4096, OUTPUT_CHUNK_BYTES_MAX);
+            // Double the buffer within the chunk bounds. Allow one byte above the limit, to detect an oversized
+            // result.
+            let chunk_len = filled_len.clamp(OUTPUT_CHUNK_BYTES_MIN, OUTPUT_CHUNK_BYTES_MAX);
             let chunk_len = chunk_len.min(self.bytes_max + 1 - filled_len);
             self.out.resize(filled_len + chunk_len, 0);
             let chunk = self.out.get_mut(filled_len..).unwrap_or_default();
@@ -474,7 +479,7 @@ mod tests {
             decompress_body(b"\xc1", 100),
             Err(DecompressError::Malformed(_))
         ));
-        let mut corrupted = compress_body(b"torn in the middle");
+        let mut corrupted = compress_body(b"missing end marker");
         let length = corrupted.len();
         corrupted[length - 1] = 0;
         corrupted[length - 2] = 0;
@@ -538,10 +543,10 @@ mod tests {
         fn incremental_decompression_matches_one_shot(message in proptest::collection::vec(0u8..8, 1..20_000), step_len in 1usize..30_000) {
             let body = compress_body(&message);
             let mut decompression = Decompression::new(&body, 20_000).unwrap();
-            let mut calls = 1;
+            let mut call_count = 1;
             while !decompression.step(&body, step_len).unwrap() {
-                calls += 1;
-                prop_assert!(decompression.out.len() <= calls * (step_len + OUTPUT_CHUNK_BYTES_MAX));
+                call_count += 1;
+                prop_assert!(decompression.out.len() <= call_count * (step_len + OUTPUT_CHUNK_BYTES_MAX));
             }
             prop_assert_eq!(decompression.out, message);
         }

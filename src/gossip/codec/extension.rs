@@ -1,7 +1,7 @@
 //! Protocol extensions: type-length-value (TLV) records that Serf agents ignore.
 //!
-//! All data that serfling adds to a memberlist or Serf message is carried in one byte string under the additional map key `X`.
-//! Go's decoder skips unknown map keys. The byte string is a sequence of records:
+//! All data that serfling adds to a memberlist or Serf message is carried in one byte string under the additional map
+//! key `X`. Go's decoder skips unknown map keys. The byte string is a sequence of records:
 //!
 //! ```text
 //! type (1 byte) | length (1 byte) | value (length bytes)
@@ -9,7 +9,8 @@
 //!
 //! Versioning rules, specified with test vectors in `docs/protocol.md`:
 //!
-//! - Receivers skip records of unknown types and ignore trailing bytes in a value, so a value can be extended by appending fields.
+//! - Receivers skip records of unknown types and ignore trailing bytes in a value, so a value can be extended by
+//!   appending fields.
 //! - The meaning of a type never changes. An incompatible version is a new type.
 //! - A type may occur several times, which is how lists are encoded.
 //! - A record must be safe to lose: Serf agents drop the key from every message that they encode again.
@@ -21,7 +22,8 @@ use crate::util::msgpack::value::Bytes;
 
 /// The registry of record types. `docs/protocol.md` specifies each value and the messages that carry it.
 ///
-/// A number is never reused. Ranges: 1 to 15 membership, 16 to 31 event delivery, 32 to 39 queries, 40 to 47 dissemination.
+/// A number is never reused. Ranges: 1 to 15 membership, 16 to 31 event delivery, 32 to 39 queries, 40 to 47
+/// dissemination.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 #[repr(u8)]
 #[non_exhaustive]
@@ -44,7 +46,8 @@ pub enum RecordType {
     EventId = 16,
     /// In an event, a Serf state or a challenge response: the name of the node that created the message.
     Sender = 17,
-    /// In a Serf state or a challenge response: the Lamport times below which a newly started node ignores messages.
+    /// In a Serf state or a challenge response: the Lamport times below which a newly started node ignores events and
+    /// queries as old.
     Floors = 18,
     /// In a challenge response: the ID of the key operation that the node is running.
     KeyOperation = 19,
@@ -83,8 +86,8 @@ impl From<RecordType> for u8 {
 
 /// The encoded extension records of one message.
 ///
-/// The default is a message without the key `X`. That differs from a key without records, which still identifies the author
-/// as a serfling node.
+/// The default is a message without the key `X`. That differs from a key without records, which still identifies the
+/// author as a serfling node.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct Extensions<'a>(Option<&'a [u8]>);
 

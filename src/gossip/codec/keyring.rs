@@ -1,7 +1,7 @@
 //! The encryption keys of a cluster. The primary key encrypts, and any installed key can decrypt.
 //!
-//! The rules and error messages match the released version of memberlist (`keyring.go`), because clients see the messages in the
-//! results of key operations.
+//! The rules and error messages match the released version of memberlist (`keyring.go`), because clients see the
+//! messages in the results of key operations.
 
 use std::fmt;
 use std::str::FromStr;
@@ -101,8 +101,8 @@ pub enum KeyringError {
 pub struct Keyring {
     /// The installed keys. The first is the primary key.
     keys: Vec<Key>,
-    /// Fingerprint of the configured key that the keyring was seeded with, to be stored in the keyring file. The key itself may
-    /// have been removed since.
+    /// Fingerprint of the configured key that the keyring was seeded with, to be stored in the keyring file. The key
+    /// itself may have been removed since.
     seed_fingerprint: Option<String>,
     /// Fingerprints of the last [`KEYS_MAX`] removed keys. Tracked only for a seeded keyring.
     removed_fingerprints: Vec<String>,
@@ -118,8 +118,8 @@ impl Keyring {
         }
     }
 
-    /// Creates a keyring from a configured key. The keyring file stores the key's fingerprint, so that after a restart a key
-    /// rotation in the cluster can be distinguished from a configuration change.
+    /// Creates a keyring from a configured key. The keyring file stores the key's fingerprint, so that after a
+    /// restart a key rotation in the cluster can be distinguished from a configuration change.
     pub fn seeded(key: Key) -> Self {
         Self {
             seed_fingerprint: fingerprint(key.as_bytes()),
@@ -129,9 +129,14 @@ impl Keyring {
 
     /// Reconciles a keyring loaded from a file with the configured `key`.
     ///
-    /// If `key` differs from the seed (the configured key that the keyring was created from), the user has changed
-    /// the configuration. An installed key then becomes primary, and an unknown key replaces the whole keyring. A
-    /// key that the cluster has removed is ignored, because the configuration predates the last rotation.
+    /// The *seed* is the configured key that the keyring was created from. The result depends on what `key` is:
+    ///
+    /// - The seed: the configuration has not changed, so the keyring is kept as it is.
+    /// - Another installed key: that key becomes the primary key.
+    /// - A key that the cluster has removed: the configuration predates a rotation, so the keyring is kept.
+    /// - An unknown key: that key replaces the whole keyring.
+    ///
+    /// A keyring without a seed is kept as it is, provided that it contains `key`.
     ///
     /// # Errors
     /// Returns [`KeyringError::NotInstalled`] if the keyring has no seed and does not contain `key`.
@@ -248,7 +253,8 @@ impl Keyring {
     #[cfg(feature = "cli")]
     pub fn from_json(json: &str) -> Result<Self, KeyringFileError> {
         #[derive(serde::Deserialize)]
-        struct Seeded {
+        struct SeededKeyringFile {
+            /// Fingerprint of the seed.
             begun_with: String,
             #[serde(default)]
             removed: Vec<String>,
@@ -261,13 +267,14 @@ impl Keyring {
         if !json.trim_start().starts_with('{') {
             return Self::from_base64(serde_json::from_str(json).map_err(json_error)?);
         }
-        let seeded: Seeded = serde_json::from_str(json).map_err(json_error)?;
+        let seeded: SeededKeyringFile = serde_json::from_str(json).map_err(json_error)?;
         let mut keyring = Self::from_base64(seeded.keys)?;
         (keyring.seed_fingerprint, keyring.removed_fingerprints) =
             (Some(seeded.begun_with), seeded.removed);
         Ok(keyring)
     }
 
+    /// Builds a keyring from base64 keys, of which the first is the primary key.
     fn from_base64(keys: Vec<String>) -> Result<Self, KeyringFileError> {
         let keys = Zeroizing::new(keys);
         let mut keys = keys.iter().map(|key| key.parse());
@@ -280,21 +287,22 @@ impl Keyring {
 
     /// Serializes the keyring in the format that `from_json` parses. The key list is formatted as in Serf.
     pub fn to_json(&self) -> String {
-        // Allocate up front, because reallocation would leave copies of keys in freed memory. A key's line takes up to 50 bytes.
+        // Allocate up front, because reallocation would leave copies of keys in freed memory. A key's line takes up
+        // to 50 bytes.
         let mut json =
             String::with_capacity(64 * (2 + self.keys.len() + self.removed_fingerprints.len()));
         if let Some(seed_fingerprint) = &self.seed_fingerprint {
-            let removed_fingerprints = self
+            let quoted_fingerprints = self
                 .removed_fingerprints
                 .iter()
                 .map(|removed_fingerprint| format!("\"{removed_fingerprint}\""));
-            let removed_fingerprints = removed_fingerprints.collect::<Vec<_>>().join(", ");
+            let removed_list = quoted_fingerprints.collect::<Vec<_>>().join(", ");
             json.extend([
                 "{\"begun_with\": \"",
                 seed_fingerprint,
                 "\", \"removed\": [",
             ]);
-            json.extend([&removed_fingerprints, "], \"keys\": "]);
+            json.extend([&removed_list, "], \"keys\": "]);
         }
         let mut separator = "[\n  \"";
         for key in &self.keys {

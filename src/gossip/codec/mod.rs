@@ -1,7 +1,8 @@
 //! Encoding and decoding of memberlist's wire format. This module holds no cluster state.
 //!
-//! A `packet` wraps `message`s in an `envelope`: label, `encryption`, checksum, compression and compound framing. A `stream`
-//! uses the same envelope and is decoded incrementally. Both use the keys in the `keyring`, with one `cipher` per key.
+//! A `packet` wraps `message`s in an `envelope`: label, `encryption`, checksum, compression and compound framing. A
+//! `stream` uses the same envelope and is decoded incrementally. Both use the keys in the `keyring`, with one
+//! `cipher` per key.
 
 mod cipher;
 pub(crate) mod encryption;

@@ -1,8 +1,8 @@
 //! Framing of memberlist's UDP packets.
 //!
-//! From the outside in, the layers are a label header, encryption, a checksum, compression, and a compound of
-//! several messages. All layers are optional. A message can itself be compressed or a compound: [`NestingBudget`] opens
-//! such messages, up to a depth and a total number of bytes per packet.
+//! From the outside in, the layers are a label header, encryption, a checksum, compression, and a compound of several
+//! messages. All layers are optional. A message can itself be compressed or a compound: [`NestingBudget`] opens such
+//! messages, up to a depth and a total number of bytes per packet.
 //!
 //! Source: hashicorp/memberlist, `net.go` (`ingestPacket`, `rawSendMsgPacket`) and `util.go`
 //! (`makeCompoundMessages`).
@@ -23,20 +23,25 @@ pub const PACKET_BYTES_BUDGET: usize = super::envelope::PACKET_BYTES_DEFAULT;
 pub const PACKET_BYTES_RANGE: RangeInclusive<usize> = 576 - 28..=9000 - 28;
 /// Largest packet that UDP can carry, in bytes.
 pub const PACKET_BYTES_MAX: usize = 65_507;
-/// Maximum decompressed size of a packet, and of all its nested messages combined. Serf does not compress packets that would be
-/// too large for UDP.
+/// Maximum decompressed size of a packet, and of all its nested messages combined. Serf does not compress packets
+/// that would be too large for UDP.
 pub const DECOMPRESSED_BYTES_MAX: usize = 64 * 1024;
 /// Maximum nesting depth of compressed and compound messages, excluding the two outermost layers.
 pub const NESTED_DEPTH_MAX: usize = 4;
 /// Maximum number of messages in a compound. The count is encoded as one byte.
 pub const COMPOUND_MESSAGES_MAX: usize = 255;
-/// Maximum number of messages in a packet, including nested messages. Agents do not send nested compounds, and adding 500 new
-/// members takes a few milliseconds.
+/// Maximum number of messages in a packet, including nested messages. The limit bounds the work per packet: even if
+/// every message adds a member, that takes only a few milliseconds. Genuine agents never reach the limit, because
+/// they do not nest compounds.
 pub const MESSAGES_PER_PACKET_MAX: usize = 2 * COMPOUND_MESSAGES_MAX;
-/// Overhead per message in a compound, in bytes.
+/// Size of a message's entry in the length table of a compound, in bytes.
 pub const COMPOUND_ENTRY_BYTES: usize = 2;
 /// Smaller packets are not compressed: compression rarely shrinks them, and would dominate the cost of sending.
 pub(crate) const COMPRESSION_THRESHOLD_BYTES: usize = 256;
+/// A compound's type byte and message count.
+const COMPOUND_HEADER_BYTES: usize = 2;
+/// Largest scratch buffer that is kept for the next packet, in bytes.
+const SCRATCH_BYTES_RETAINED: usize = 16 * 1024;
 /// The `HasCrc` type byte and a CRC-32.
 const CHECKSUM_HEADER_BYTES: usize = 5;
 /// First memberlist protocol version that supports checksums.
@@ -99,7 +104,7 @@ impl PacketScratch {
     pub fn wipe(&mut self) {
         for buffer in [&mut self.decrypted, &mut self.decompressed] {
             zeroize_bytes(buffer);
-            if buffer.capacity() > 16 * 1024 {
+            if buffer.capacity() > SCRATCH_BYTES_RETAINED {
                 *buffer = Vec::new();
             }
         }
@@ -152,8 +157,9 @@ impl<'a> PacketMessages<'a> {
         })
     }
 
-    /// Iterates in memberlist's processing order. Pings, acks and nacks come first, in packet order. memberlist defers the rest
-    /// to two LIFO queues, so alive messages follow in reverse order, and then all remaining messages in reverse order.
+    /// Iterates in memberlist's processing order. Pings, acks and nacks come first, in packet order. memberlist
+    /// defers the rest to two LIFO queues, so alive messages follow in reverse order, and then all remaining messages
+    /// in reverse order.
     pub fn in_processing_order(self) -> impl Iterator<Item = &'a [u8]> {
         let has_priority = |message: &[u8], priority: Priority| Priority::of(message) == priority;
         let immediate = self
@@ -173,8 +179,11 @@ impl<'a> PacketMessages<'a> {
 /// The processing priority of a message within a packet.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Priority {
+    /// Pings, acks, nacks and invalid messages.
     Immediate,
+    /// Alive messages.
     Alive,
+    /// Suspect, dead, user and nested messages.
     Deferred,
 }
 
@@ -242,7 +251,7 @@ impl Default for NestingBudget {
 
 impl NestingBudget {
     /// Returns the messages nested in a message, decompressed into `buffer` if necessary, or `None` for a plain
-    /// message. Call [`Self::leave`] after handling nested messages.
+    /// message. Every call charges one message to the budget. Call [`Self::leave`] after handling nested messages.
     ///
     /// # Errors
     /// Returns a [`PacketError`] if the message is malformed or a limit is exceeded.
@@ -323,8 +332,11 @@ impl Envelope {
             .outgoing_ciphers()
             .map_or(0, |_| self.config.encryption.overhead());
         let label_overhead = self.config.label.overhead();
-        // The last two bytes are the compound's type byte and message count.
-        self.config.packet_bytes - label_overhead - encryption_overhead - CHECKSUM_HEADER_BYTES - 2
+        self.config.packet_bytes
+            - label_overhead
+            - encryption_overhead
+            - CHECKSUM_HEADER_BYTES
+            - COMPOUND_HEADER_BYTES
     }
 
     /// Encodes messages, type bytes included, as packets for a node that supports memberlist's protocol up to
@@ -380,14 +392,14 @@ impl Envelope {
         &self,
         message: &[u8],
         receiver_protocol_max: u8,
-        compress: bool,
+        may_compress: bool,
         rng: &mut R,
     ) -> Vec<u8> {
-        let compress =
-            compress && self.config.compress && message.len() >= COMPRESSION_THRESHOLD_BYTES;
+        let should_compress =
+            may_compress && self.config.compress && message.len() >= COMPRESSION_THRESHOLD_BYTES;
         let cache_tables = self.ciphers().is_none() && message.len() <= PACKET_BYTES_BUDGET;
-        let compressed = compress
-            .then(|| self::compress(message, cache_tables))
+        let compressed = should_compress
+            .then(|| compress(message, cache_tables))
             .flatten();
         let message = compressed.as_deref().unwrap_or(message);
         let label = &self.config.label;
@@ -443,7 +455,7 @@ fn verify_checksum(bytes: &[u8]) -> Result<&[u8], PacketError> {
 fn encode_compound<M: AsRef<[u8]>>(messages: &[M]) -> Vec<u8> {
     let messages_len: usize = messages.iter().map(|message| message.as_ref().len()).sum();
     let table_len = COMPOUND_ENTRY_BYTES * messages.len();
-    let mut out = Vec::with_capacity(2 + table_len + messages_len);
+    let mut out = Vec::with_capacity(COMPOUND_HEADER_BYTES + table_len + messages_len);
     out.extend_from_slice(&[MessageType::Compound as u8, messages.len() as u8]);
     for message in messages {
         out.extend_from_slice(&(message.as_ref().len() as u16).to_be_bytes());

@@ -1,12 +1,13 @@
-//! Streams: the layers of a TCP connection.
+//! Encodes and decodes the messages that nodes exchange over TCP streams.
 //!
-//! Each end sends at most one message: a push/pull, a user message, a request or reply, a ping, an ack or an error. The
-//! surrounding layers are all optional: a label header (sent only by the initiator), encryption, and compression.
+//! Each end sends at most one message: a push/pull, a user message, a request or reply, a ping, an ack or an error.
+//! The surrounding layers are all optional: a label header (sent only by the initiator), encryption, and compression.
 //!
-//! [`StreamReader`] accepts input in arbitrary chunks and returns the message only once it is complete, so an interrupted
-//! push/pull has no effect. Memory use is bounded and proportional to the bytes received. Decompression and scanning are
-//! incremental, and the decryption of a large message is offloaded as a [`Task`], so each call is short regardless of the message
-//! size. A [`PushPull`] keeps the raw bytes and decodes nodes lazily, over as many event loop iterations as necessary.
+//! [`StreamReader`] accepts input in arbitrary chunks and returns the message only once it is complete, so an
+//! interrupted push/pull has no effect. Memory use is bounded and proportional to the bytes received. Decompression
+//! and scanning are incremental, and the decryption of a large message is offloaded as a [`Task`], so each call is
+//! short regardless of the message size. A [`RemoteState`] keeps the raw bytes and decodes nodes lazily, over as many
+//! event loop iterations as necessary.
 //!
 //! Source: hashicorp/memberlist, `net.go` (`readStream`, `rawSendMsgStream`, `readRemoteState`, `readUserMsg`).
 
@@ -42,15 +43,15 @@ const KEY_ATTEMPT_COST_BYTES: usize = 512;
 pub const STATE_BYTES_MAX: usize = 20 * 1024 * 1024;
 /// Maximum size of the delegate's state that this node sends in a push/pull, in bytes.
 pub const USER_STATE_BYTES_MAX: usize = 8 * 1024 * 1024;
-/// Maximum size of the node list in an outbound push/pull, in bytes. Together with the delegate's state, this stays below the
-/// limit for an encrypted message.
+/// Maximum size of the node list in an outbound push/pull, in bytes. Together with the delegate's state, this stays
+/// below the limit for an encrypted message.
 pub const NODE_STATES_BYTES_MAX: usize = 11 * 1024 * 1024;
 const _: () =
     assert!(USER_STATE_BYTES_MAX + NODE_STATES_BYTES_MAX + NODE_BYTES_MAX <= STATE_BYTES_MAX);
 /// Maximum number of nodes in a push/pull (memberlist's `maxPushStateNodes`).
 pub const NODES_MAX: u64 = 1024 * 1024;
-/// Maximum size of a node entry in a push/pull, in bytes. A smaller entry that still exceeds the [valid
-/// size](super::message::MESSAGE_BYTES_MAX) is skipped without invalidating the other entries.
+/// Maximum size of a node entry in a push/pull, in bytes. A larger entry fails the whole stream. An entry between the
+/// [largest valid size](super::message::MESSAGE_BYTES_MAX) and this limit is merely skipped.
 pub const NODE_BYTES_MAX: usize = 64 * 1024;
 /// Maximum size of a delegate request or reply, in bytes.
 pub const REQUEST_BYTES_MAX: usize = 2 * 1024 * 1024;
@@ -121,7 +122,7 @@ pub enum StreamMessage {
     Ack {
         /// Sequence number of the ping.
         seq: u32,
-        /// The delegate's current challenge response, if the sender is a serfling node.
+        /// The payload that the sender's delegate has set for nonce challenges. Empty if the sender is a Serf agent.
         payload: Vec<u8>,
     },
     /// A human-readable error from the peer.
@@ -140,6 +141,7 @@ pub struct StreamReader {
     scan_end: usize,
     /// The current layer is complete, so no more bytes will be added to it.
     is_layer_complete: bool,
+    /// Whether the last call ran out of budget before it had processed all input.
     is_busy: bool,
     task: TaskState,
     /// Maximum message size, before and after decompression.
@@ -170,6 +172,7 @@ enum DecodeStage {
     DetectCompression,
     /// Reads a compressed message until it is complete.
     Compressed(Scanner),
+    /// Decompresses a complete compressed message, one chunk per call.
     Decompress(Box<Decompression>),
     /// Reads the first object of a message until it is complete.
     Header(Scanner),
@@ -177,7 +180,7 @@ enum DecodeStage {
     Nodes(RemoteState, u64, Scanner),
     /// Reads the delegate's state, which ends at this offset.
     UserState(RemoteState, usize),
-    /// Reads the user message between these two offsets.
+    /// Reads the user message or request between these two offsets.
     User(usize, usize),
     /// The message was returned.
     Done,
@@ -185,13 +188,15 @@ enum DecodeStage {
 
 /// The result of one decoding step.
 enum DecodeStep {
+    /// Continue with this stage.
     Next(DecodeStage),
     /// Repeat the stage with the next chunk. Holds the cost of the last chunk, in bytes.
     Repeat(usize),
     /// More bytes are needed.
     NeedMore,
-    /// The next step is too expensive for the event loop.
+    /// The next step is too expensive for the event loop, and has to run as a task.
     Offload,
+    /// The message is complete.
     Done(StreamMessage),
 }
 
@@ -259,8 +264,8 @@ impl StreamReader {
 
     /// Adds received bytes, and returns the message once it is complete. Further bytes are dropped. A large message
     /// takes several calls: see [`Self::is_busy`] and [`Self::awaits_task`].
-    ///
-    /// # Errors [`StreamError`]. The stream can't be used after that.
+    /// # Errors
+    /// Returns a [`StreamError`] if the input is invalid or exceeds a limit. The reader cannot be used after that.
     pub fn handle_received(
         &mut self,
         envelope: &Envelope,
@@ -308,6 +313,7 @@ impl StreamReader {
         self.scan_end = scan_end.min(self.bytes.len());
     }
 
+    /// Runs the current stage on the bytes within the scan window.
     fn step(&mut self, envelope: &Envelope) -> Result<DecodeStep, StreamError> {
         // Unwrapping a layer may have truncated the buffer.
         self.scan_end = self.scan_end.min(self.bytes.len());
@@ -346,11 +352,11 @@ impl StreamReader {
                         payload_bytes + KEY_ATTEMPT_COST_BYTES,
                     ),
                 };
-                let Some(plaintext) = decryption.conclude(is_authentic, &self.bytes)? else {
+                let Some(plaintext_range) = decryption.conclude(is_authentic, &self.bytes)? else {
                     return Ok(DecodeStep::Repeat(cost));
                 };
-                self.bytes.truncate(plaintext.end);
-                (self.start, self.scan_end) = (plaintext.start, 0);
+                self.bytes.truncate(plaintext_range.end);
+                (self.start, self.scan_end) = (plaintext_range.start, 0);
                 self.extend_scan_window();
                 Ok(DecodeStep::Next(DecodeStage::DetectCompression))
             }
@@ -363,6 +369,7 @@ impl StreamReader {
         }
     }
 
+    /// Waits until the encrypted payload is complete, and then prepares its decryption.
     fn begin_decryption(&mut self, envelope: &Envelope) -> Result<DecodeStep, StreamError> {
         let ciphers = envelope.ciphers().ok_or(StreamError::Encrypted)?;
         let received = self.bytes.get(self.start..).unwrap_or_default();
@@ -387,27 +394,28 @@ impl StreamReader {
         Ok(DecodeStep::Next(DecodeStage::Decrypt(Box::new(decryption))))
     }
 
+    /// Waits until the compressed message is complete, and then decompresses one chunk per call.
     fn decompress(&mut self, kind: u8) -> Result<DecodeStep, StreamError> {
-        let body = self.start + 1;
+        let body_start = self.start + 1;
         if let DecodeStage::Compressed(scanner) = &mut self.stage {
-            let marker = self.bytes.get(body);
+            let marker = self.bytes.get(body_start);
             // The body must be a MessagePack fixmap (markers 0x80 to 0x8f), because it has only two fields.
             if marker.is_some_and(|marker| !(0x80..=0x8f).contains(marker)) {
                 return Err(WireError::UnexpectedType(kind).into());
             }
-            let Some(end) = scan_object(&self.bytes, body..self.scan_end, scanner)? else {
+            let Some(end) = scan_object(&self.bytes, body_start..self.scan_end, scanner)? else {
                 return Ok(DecodeStep::NeedMore);
             };
             self.bytes.truncate(end);
             self.is_layer_complete = true;
-            let body = self.bytes.get(body..).unwrap_or_default();
+            let body = self.bytes.get(body_start..).unwrap_or_default();
             let decompression = Decompression::new(body, self.bytes_max)?;
             self.stage = DecodeStage::Decompress(Box::new(decompression));
         }
         let DecodeStage::Decompress(decompression) = &mut self.stage else {
             return Ok(DecodeStep::NeedMore);
         };
-        let body = self.bytes.get(body..).unwrap_or_default();
+        let body = self.bytes.get(body_start..).unwrap_or_default();
         if !decompression.step(body, DECODE_BYTES_PER_CALL)? {
             return Ok(DecodeStep::Repeat(DECODE_BYTES_PER_CALL));
         }
@@ -418,6 +426,7 @@ impl StreamReader {
         begin_message(self.bytes.first().copied().unwrap_or_default())
     }
 
+    /// Runs the stages that read the innermost message, whose type byte is `kind`.
     fn read_message(&mut self, kind: u8) -> Result<DecodeStep, StreamError> {
         match &mut self.stage {
             DecodeStage::Header(scanner) => {
@@ -572,7 +581,9 @@ pub struct RemoteState {
     /// The offset of the first node, and the node count.
     first_node_and_count: (usize, u64),
     nodes_left: u64,
+    /// Offset of the node that `next_node` returns next.
     node_cursor: usize,
+    /// Offset of the delegate's state, which is also the end of the nodes.
     user_state_start: usize,
     user_state_len: u64,
 }
@@ -756,12 +767,13 @@ impl Envelope {
             out.extend_from_slice(&message);
             return out;
         };
-        let extra = self.write_encryption_header(message.len(), &mut out);
-        ciphers.encrypt(self.config.encryption, &extra, &message, rng, &mut out);
+        let aad = self.write_encryption_header(message.len(), &mut out);
+        ciphers.encrypt(self.config.encryption, &aad, &message, rng, &mut out);
         out
     }
 
-    /// Returns a task whose output is that of [`Self::seal_stream`], if `message` is too large to encrypt on the event loop.
+    /// Returns a task whose output is that of [`Self::seal_stream`], if `message` is too large to encrypt on the
+    /// event loop.
     pub(in crate::gossip) fn seal_stream_task<R: CryptoRng + ?Sized>(
         &self,
         sender: StreamEnd,
@@ -772,8 +784,8 @@ impl Envelope {
             .outgoing_ciphers()
             .filter(|_| message.len() > DECODE_BYTES_PER_CALL)?;
         let mut out = self.stream_label(sender);
-        let extra = self.write_encryption_header(message.len(), &mut out);
-        Some(ciphers.encryption_task(self.config.encryption, extra, message, rng, out))
+        let aad = self.write_encryption_header(message.len(), &mut out);
+        Some(ciphers.encryption_task(self.config.encryption, aad, message, rng, out))
     }
 
     /// The label header that `sender` sends, which may be empty.
@@ -785,10 +797,10 @@ impl Envelope {
         out
     }
 
-    /// Appends the header of an encrypted message with `text_bytes` of plaintext, and returns the associated data.
-    fn write_encryption_header(&self, text_bytes: usize, out: &mut Vec<u8>) -> Vec<u8> {
+    /// Appends the header of an encrypted message with `plaintext_len` of plaintext, and returns the associated data.
+    fn write_encryption_header(&self, plaintext_len: usize, out: &mut Vec<u8>) -> Vec<u8> {
         // Peers reject messages long before the length overflows a `u32`.
-        let length = self.config.encryption.encrypted_len(text_bytes) as u32;
+        let length = self.config.encryption.encrypted_len(plaintext_len) as u32;
         let mut header = [MessageType::Encrypt as u8, 0, 0, 0, 0];
         header[1..].copy_from_slice(&length.to_be_bytes());
         out.extend_from_slice(&header);

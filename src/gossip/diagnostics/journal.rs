@@ -21,6 +21,7 @@ use crate::model::NodeName;
 
 /// Memory limit for all entries, in bytes.
 const MEMORY_BYTES_MAX: usize = 64 * 1024;
+/// Maximum number of entries about one member. A further entry evicts that member's oldest entry.
 pub const ENTRIES_PER_MEMBER_MAX: usize = 48;
 /// Size from which the loss of a packet may be caused by an MTU problem.
 pub const LARGE_PACKET_BYTES: u32 = 400;
@@ -60,7 +61,7 @@ pub enum TcpOutcome {
 }
 
 impl TcpOutcome {
-    /// The codes in extension records.
+    /// The one-byte code that represents each outcome in the extension records of gossip messages.
     const CODES: [(Self, u8); 7] = [
         (Self::Acked, b'a'),
         (Self::Refused, b'r'),
@@ -71,7 +72,7 @@ impl TcpOutcome {
         (Self::Rejected, b'x'),
     ];
 
-    /// The code in extension records; `None` without an attempt.
+    /// Returns the wire code of this outcome, or `None` if no attempt was made.
     pub(crate) fn code(self) -> Option<u8> {
         let mut codes = Self::CODES.into_iter();
         codes.find_map(|(outcome, code)| (outcome == self).then_some(code))
@@ -124,7 +125,7 @@ impl DegradedProbe {
 /// An observation about a member or about the local node.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Observation {
-    /// A probe of the member needed the fallback.
+    /// A probe of the member received no direct UDP ack within the timeout.
     #[serde(rename = "p")]
     DegradedProbe(Box<DegradedProbe>),
     /// A probe was acked directly after a degraded probe or a failure. Holds the size of the ping's packet in bytes.
@@ -213,10 +214,12 @@ impl Observation {
             {
                 probe.clone_from(newer);
             }
-            (Self::DirectAck(max), Self::DirectAck(newer))
-            | (Self::Stalled(max), Self::Stalled(newer))
-            | (Self::JoinIntent(max), Self::JoinIntent(newer)) => *max = (*max).max(*newer),
-            (Self::Isolated(is_pinged), Self::Isolated(newer)) => *is_pinged |= newer,
+            (Self::DirectAck(largest), Self::DirectAck(newer))
+            | (Self::Stalled(largest), Self::Stalled(newer))
+            | (Self::JoinIntent(largest), Self::JoinIntent(newer)) => {
+                *largest = (*largest).max(*newer)
+            }
+            (Self::Isolated(received_pings), Self::Isolated(newer)) => *received_pings |= newer,
             // Source addresses can be spoofed, so they must not create an entry each.
             (Self::HeardFrom(source), Self::HeardFrom(newer)) => *source = *newer,
             (older, newer) => return !older.is_membership_change() && older == newer,
@@ -253,7 +256,7 @@ pub struct Entry {
 }
 
 impl Entry {
-    /// Includes the member's name and its slot in the eviction queue.
+    /// The memory that this entry uses, including the name of `member` and its slot in the eviction queue.
     fn memory_bytes(&self, member: &str) -> usize {
         size_of::<Self>() + size_of::<NodeName>() + member.len() + self.observation.heap_bytes()
     }
@@ -264,7 +267,7 @@ impl Entry {
 pub struct Journal {
     /// The entries about each member, oldest first.
     entries: HashMap<NodeName, VecDeque<Entry>>,
-    /// A member appears once per entry, and loses its oldest entry on reaching the front.
+    /// Member names in eviction order, with one slot per entry. Popping a name evicts that member's oldest entry.
     eviction_queue: VecDeque<NodeName>,
     /// [`last_degraded_at`](Self::last_degraded_at) of every member, sorted, so that a time range can be counted by binary search.
     degraded_times: VecDeque<Instant>,
@@ -291,8 +294,8 @@ impl Journal {
             observation,
         };
         let entry_bytes = entry.memory_bytes(member);
-        let limit = MEMORY_BYTES_MAX.saturating_sub(entry_bytes);
-        if self.memory_bytes > limit && !is_verified {
+        let existing_bytes_max = MEMORY_BYTES_MAX.saturating_sub(entry_bytes);
+        if self.memory_bytes > existing_bytes_max && !is_verified {
             return;
         }
         let entry_count = self.entries.get(member).map_or(0, VecDeque::len);
@@ -302,24 +305,24 @@ impl Journal {
         } else {
             self.eviction_queue.push_back(member.clone());
         }
-        while self.memory_bytes > limit
+        while self.memory_bytes > existing_bytes_max
             && let Some(victim) = self.eviction_queue.pop_front()
         {
             self.evict_oldest(&victim);
         }
         self.memory_bytes += entry_bytes;
-        let previous = self.last_degraded_at(member);
+        let previous_degraded_at = self.last_degraded_at(member);
         self.entries
             .entry(member.clone())
             // Most members have a single entry, and the default growth would allocate four.
             .or_insert_with(|| VecDeque::with_capacity(1))
             .push_back(entry);
-        self.update_degraded_time(member, previous);
+        self.update_degraded_time(member, previous_degraded_at);
     }
 
     /// Merges the observation into an equivalent entry, if there is one. Returns whether it did.
     fn try_coalesce(&mut self, now: Instant, member: &NodeName, observation: &Observation) -> bool {
-        let previous = self.last_degraded_at(member);
+        let previous_degraded_at = self.last_degraded_at(member);
         let has_departed = self.has_departed(member);
         let candidates = (self.entries.get_mut(member).into_iter().flatten().rev())
             .take_while(|entry| !entry.observation.is_membership_change())
@@ -330,7 +333,7 @@ impl Journal {
                 entry.last_at = now;
                 entry.count = entry.count.saturating_add(1);
                 self.memory_bytes = self.memory_bytes - old_bytes + entry.observation.heap_bytes();
-                self.update_degraded_time(member, previous);
+                self.update_degraded_time(member, previous_degraded_at);
                 return true;
             }
         }
@@ -338,7 +341,7 @@ impl Journal {
     }
 
     fn evict_oldest(&mut self, member: &NodeName) {
-        let previous = self.last_degraded_at(member);
+        let previous_degraded_at = self.last_degraded_at(member);
         let Some(entries) = self.entries.get_mut(member) else {
             return;
         };
@@ -347,21 +350,22 @@ impl Journal {
         if entries.is_empty() {
             self.entries.remove(member);
         }
-        self.update_degraded_time(member, previous);
+        self.update_degraded_time(member, previous_degraded_at);
     }
 
-    /// Updates `degraded_times` after a member's entries have changed.
-    fn update_degraded_time(&mut self, member: &str, previous: Option<Instant>) {
-        let current = self.last_degraded_at(member);
-        if previous == current {
+    /// Updates `degraded_times` after a member's entries have changed. `previous_degraded_at` is the member's time
+    /// from before the change.
+    fn update_degraded_time(&mut self, member: &str, previous_degraded_at: Option<Instant>) {
+        let degraded_at = self.last_degraded_at(member);
+        if previous_degraded_at == degraded_at {
             return;
         }
-        if let Some(at) = previous
+        if let Some(at) = previous_degraded_at
             && let Ok(index) = self.degraded_times.binary_search(&at)
         {
             self.degraded_times.remove(index);
         }
-        if let Some(at) = current {
+        if let Some(at) = degraded_at {
             let index = self.degraded_times.partition_point(|other| *other <= at);
             self.degraded_times.insert(index, at);
         }
@@ -387,6 +391,7 @@ impl Journal {
         })
     }
 
+    /// The time of a member's latest observation that matches `predicate`.
     fn last_at(&self, member: &str, predicate: fn(&Observation) -> bool) -> Option<Instant> {
         self.entries(member)
             .filter(|entry| predicate(&entry.observation))
@@ -407,10 +412,10 @@ impl Journal {
         let is_too_late = |other: &Instant| *other > at + CORRELATION_WINDOW;
         let start = self.degraded_times.partition_point(is_too_early);
         let end = (self.degraded_times).partition_point(|other| !is_too_late(other));
-        let is_counted = self
+        let includes_excluded_member = self
             .last_degraded_at(except)
             .is_some_and(|other| !is_too_early(&other) && !is_too_late(&other));
-        end - start - usize::from(is_counted)
+        end - start - usize::from(includes_excluded_member)
     }
 
     /// Memory usage in bytes.
@@ -432,7 +437,7 @@ mod tests {
         }))
     }
 
-    fn counts(journal: &Journal, member: &str) -> Vec<u32> {
+    fn repeat_counts(journal: &Journal, member: &str) -> Vec<u32> {
         journal.entries(member).map(|entry| entry.count).collect()
     }
 
@@ -447,7 +452,7 @@ mod tests {
             journal.add(now, &n2, true, degraded_probe(AckPath::None, bytes));
         }
         // Losses of large and small packets are recorded separately.
-        assert_eq!(counts(&journal, "n3"), [2, 3, 1]);
+        assert_eq!(repeat_counts(&journal, "n3"), [2, 3, 1]);
         let observations: Vec<_> = journal.entries("n3").map(|e| &e.observation).collect();
         let [small, large] = [80, 1200].map(|bytes| degraded_probe(AckPath::Relayed, bytes));
         assert_eq!(
@@ -465,8 +470,9 @@ mod tests {
         journal.add(now, &n3, true, Observation::DirectAck(1));
         now += 2 * COALESCE_WINDOW;
         journal.add(now, &n3, true, Observation::DirectAck(1));
-        assert_eq!(counts(&journal, "n3"), [2, 3, 1, 1, 1, 1]);
+        assert_eq!(repeat_counts(&journal, "n3"), [2, 3, 1, 1, 1, 1]);
         let entries = journal.entries.values().flatten();
+        // Only the length of the member name matters, and both names have two characters.
         let total: usize = entries.map(|entry| entry.memory_bytes("nX")).sum();
         assert_eq!(journal.memory_bytes(), total);
     }
@@ -482,12 +488,12 @@ mod tests {
             let source = SocketAddr::from(([10, 0, 0, 3], port));
             journal.add(now, &n3, true, Observation::HeardFrom(source));
         }
-        assert_eq!(counts(&journal, "n3"), [1, 1, 1000]);
+        assert_eq!(repeat_counts(&journal, "n3"), [1, 1, 1000]);
         journal.add(now, &n3, true, Observation::Recovered);
         journal.add(now, &n3, true, Observation::DirectAck(1));
         now += 2 * COALESCE_WINDOW;
         journal.add(now, &n3, true, Observation::DirectAck(1));
-        assert_eq!(counts(&journal, "n3"), [1, 1, 1000, 1, 1, 1]);
+        assert_eq!(repeat_counts(&journal, "n3"), [1, 1, 1000, 1, 1, 1]);
     }
 
     #[test]
@@ -497,18 +503,21 @@ mod tests {
         for _ in 0..10_000 {
             journal.add(now, &"flapping".into(), true, Observation::Recovered);
         }
-        assert_eq!(counts(&journal, "flapping").len(), ENTRIES_PER_MEMBER_MAX);
+        assert_eq!(
+            repeat_counts(&journal, "flapping").len(),
+            ENTRIES_PER_MEMBER_MAX
+        );
         for number in 0..10_000 {
             let spoofed = format!("x{number}").into();
             journal.add(now, &spoofed, false, Observation::Failed(None));
         }
-        assert_eq!(counts(&journal, "quiet"), [1]);
+        assert_eq!(repeat_counts(&journal, "quiet"), [1]);
         assert!((MEMORY_BYTES_MAX / 2..=MEMORY_BYTES_MAX).contains(&journal.memory_bytes()));
         for number in 0..10_000 {
             let verified = format!("r{number}").into();
             journal.add(now, &verified, true, Observation::Failed(None));
         }
-        assert_eq!(counts(&journal, "quiet"), [0; 0]);
+        assert_eq!(repeat_counts(&journal, "quiet"), [0; 0]);
         assert!(journal.memory_bytes() <= MEMORY_BYTES_MAX);
     }
 }

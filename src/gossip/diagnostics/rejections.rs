@@ -1,7 +1,7 @@
 //! Counts rejected packets and streams by source address and reason.
 //!
 //! Source addresses can be spoofed, so the table is bounded. A new entry evicts the entry with the lowest count, and that count
-//! is added to a remainder. Heavy hitters therefore stay visible.
+//! is added to a total of evicted counts. The most frequent sources therefore stay visible.
 
 use std::net::{IpAddr, SocketAddr};
 use std::time::Instant;
@@ -70,7 +70,7 @@ impl Reason {
 
     /// The inverse of [`name`](Self::name), for clients that read `stats`.
     pub fn from_name(name: &str) -> Option<Self> {
-        let all = [
+        let reasons = [
             Self::NotAllowed,
             Self::Label,
             Self::Decrypt,
@@ -80,7 +80,7 @@ impl Reason {
             Self::TooMany,
             Self::Unfinished,
         ];
-        all.into_iter().find(|reason| reason.name() == name)
+        reasons.into_iter().find(|reason| reason.name() == name)
     }
 
     /// Classifies a stream error.

@@ -36,8 +36,8 @@ const BACKLOG_DURATION_MAX: Duration = Duration::from_millis(50);
 /// Minimum capacity of the query backlog, in packets. Queries are rejected rather than delayed under overload, so a
 /// few dozen concurrent queries must fit even in a large cluster.
 const QUERY_BACKLOG_PACKETS: usize = 8;
-/// Maximum number of packets per event loop iteration. This is a count and not a time slice,
-/// because the system calls that take the time happen after the core returns.
+/// Maximum number of packets per event loop iteration. A time slice would not work here, because most of the time
+/// goes into the system calls, which the driver makes later.
 const PACKETS_PER_ITERATION_MAX: usize = 64;
 
 /// Minimum time between batches while a member may be a Serf agent. A busy agent reorders about
@@ -66,6 +66,7 @@ pub(super) struct DirectSend {
     bucket: TokenBucket,
     /// The next batch does not start before this time.
     next_batch_at: Instant,
+    /// When `transmit` has work to do; `None` while nothing is queued.
     deadline: Option<Instant>,
 }
 
@@ -118,9 +119,9 @@ impl DirectSend {
         let receiver_count = members.live_peer_count.clamp(1, RECEIVERS_MAX);
         let rate_per_receiver = cx.timing.broadcast_rate / receiver_count;
         // With Serf agents, only one packet is sent per batch interval, which lowers the limit.
-        let serf_backlog_max =
+        let serf_batch_count =
             BACKLOG_DURATION_MAX.as_millis() / SERF_BATCH_INTERVAL_MIN.as_millis();
-        let serf_backlog_max = serf_backlog_max as usize * cx.envelope.max_payload_len();
+        let serf_backlog_max = serf_batch_count as usize * cx.envelope.max_payload_len();
         backlog_bytes < rate_per_receiver / 1000 * BACKLOG_DURATION_MAX.as_millis() as usize
             && (backlog_bytes < serf_backlog_max || !members.nodes.may_have_serf_agents())
     }
@@ -209,14 +210,15 @@ impl DirectSend {
         }
     }
 
+    /// Recomputes when `transmit` has to run next.
     fn update_deadline(&mut self, now: Instant) {
         let ready_at = self.ready_at(now);
         if self.queue.is_empty() && self.batch.is_empty() {
             self.deadline = None;
             self.queue.shrink_to(PACKETS_PER_ITERATION_MAX);
         } else if ready_at <= now {
-            // Keep an overdue deadline, because the event loop serves incoming packets before timers that have only
-            // just expired.
+            // Do not move an overdue deadline forward. The event loop serves incoming packets before timers that have
+            // only just expired, so a deadline that always looked fresh could be starved.
             self.deadline.get_or_insert(now);
         } else {
             self.deadline = Some(ready_at);

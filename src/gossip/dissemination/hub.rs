@@ -39,6 +39,7 @@ impl HubDetector {
     pub(super) fn record_relayed_ack(&mut self, cx: &Context, members: &Members, id: NodeId) {
         let now = cx.now;
         self.buckets.retain(|_, bucket| bucket.empty_at > now);
+        // Each ping in a bucket postpones `empty_at` by this much.
         let leak_time = leak_interval(cx, members);
         let bucket = self.buckets.entry(id).or_insert(RelayBucket {
             empty_at: now,
@@ -99,12 +100,12 @@ mod tests {
     fn node_that_relays_to_two_members_in_every_interval_is_a_hub() {
         for peer_count in [5, 7, 20] {
             let (mut cx, members) = cluster_with_peers(peer_count);
-            let mut spokes = HubDetector::default();
+            let mut detector = HubDetector::default();
             let mut interval_count = 0;
-            while !spokes.is_hub(cx.now) {
+            while !detector.is_hub(cx.now) {
                 cx.now += cx.timing.probe_interval;
-                spokes.record_relayed_ack(&cx, &members, 1);
-                spokes.record_relayed_ack(&cx, &members, 2);
+                detector.record_relayed_ack(&cx, &members, 1);
+                detector.record_relayed_ack(&cx, &members, 2);
                 interval_count += 1;
                 assert!(interval_count < 8, "{peer_count} members");
             }
@@ -113,7 +114,7 @@ mod tests {
                 "{peer_count} members"
             );
             cx.now += cx.timing.probe_interval * LEAK_PROBE_INTERVALS_MAX * BUCKET_PINGS_MAX;
-            assert!(!spokes.is_hub(cx.now));
+            assert!(!detector.is_hub(cx.now));
         }
     }
 
@@ -124,7 +125,7 @@ mod tests {
         const SIMULATED_INTERVALS: usize = 20_000;
         for peer_count in [7, 20] {
             let (mut cx, members) = cluster_with_peers(peer_count);
-            let mut spokes = HubDetector::default();
+            let mut detector = HubDetector::default();
             let probability = 0.19 * 3.0 / f64::from(peer_count - 1);
             let mut intervals_as_hub = 0;
             for _ in 0..SIMULATED_INTERVALS {
@@ -132,9 +133,9 @@ mod tests {
                 let relayed_ids =
                     (1..=peer_count.into()).filter(|_| cx.rng.random_bool(probability));
                 for id in relayed_ids.collect::<Vec<_>>() {
-                    spokes.record_relayed_ack(&cx, &members, id);
+                    detector.record_relayed_ack(&cx, &members, id);
                 }
-                intervals_as_hub += usize::from(spokes.is_hub(cx.now));
+                intervals_as_hub += usize::from(detector.is_hub(cx.now));
             }
             assert!(
                 intervals_as_hub < SIMULATED_INTERVALS / 100,

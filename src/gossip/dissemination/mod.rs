@@ -42,6 +42,7 @@ pub(crate) struct Dissemination {
     direct: DirectSend,
     rumors: RumorMonger,
     hub_detector: HubDetector,
+    /// The sequence number for the next broadcast, which orders broadcasts across all queues.
     next_sequence: u64,
 }
 
@@ -78,7 +79,8 @@ impl Dissemination {
             // Members that join later are not sent this message anyway.
             return report_done(cx, &broadcast);
         }
-        // If this broadcast replaces one that was waiting for a direct send, it is sent directly as well.
+        // A broadcast is sent directly if the caller asks for that, if it replaces one that was waiting for a direct
+        // send, or if this node is a hub with spare capacity.
         let key = broadcast.key.as_ref();
         let replaced = key.and_then(|key| self.direct.remove(queue, key));
         let replaced = replaced.inspect(|replaced| report_done(cx, replaced));

@@ -33,7 +33,7 @@ struct Priority {
 #[derive(Debug, Clone, Copy)]
 pub(super) struct Transmission {
     pub(super) now: Instant,
-    /// The sequence number of the first broadcast after the receiver joined.
+    /// The sequence number of the first broadcast after the receiver joined. Older events and queries are skipped.
     pub(super) first_sequence: u64,
     /// The retransmit limit, or `None` if this transmission does not count toward it.
     pub(super) retransmit_limit: Option<usize>,
@@ -67,9 +67,9 @@ impl RumorQueue {
         self.remove_superseded(&rumor);
         let mut dropped_count = 0;
         while self.entries.len() >= capacity
-            && let Some((_, lowest_priority)) = self.entries.pop_last()
+            && let Some((_, evicted)) = self.entries.pop_last()
         {
-            self.finish(lowest_priority);
+            self.finish(evicted);
             dropped_count += 1;
         }
         self.insert(rumor, transmit_count);
@@ -156,16 +156,20 @@ impl RumorQueue {
         self.entries.insert(priority, rumor);
     }
 
+    /// Finishes the queued rumor that has the same key as `replacement`, if there is one.
     fn remove_superseded(&mut self, replacement: &Broadcast) {
-        let superseded = replacement
+        let superseded_priority = replacement
             .key
             .as_ref()
             .and_then(|key| self.priority_by_key.get(key));
-        if let Some(superseded) = superseded.and_then(|priority| self.entries.remove(priority)) {
+        if let Some(superseded) =
+            superseded_priority.and_then(|priority| self.entries.remove(priority))
+        {
             self.finish(superseded);
         }
     }
 
+    /// Releases the key of a rumor that has left the queue, and stores its token for `drain_finished`.
     fn finish(&mut self, rumor: Broadcast) {
         if let Some(key) = rumor.key {
             self.priority_by_key.remove(&key);

@@ -34,6 +34,8 @@ use crate::model::NodeName;
 /// Capacity of the event and query queues. A longer queue would not help, because Serf agents reject messages that
 /// are further behind than this.
 const TRANSIENT_QUEUE_MAX: usize = 512;
+/// The free space of a packet is divided by this value to get the part that is reserved for user messages.
+const USER_RESERVE_DIVISOR: usize = 4;
 /// Lifetime of an event or query rumor, in gossip intervals: 10 s with the LAN profile.
 const TRANSIENT_TTL_ROUNDS: u32 = 50;
 
@@ -181,6 +183,7 @@ impl RumorMonger {
     ) {
         let mut messages = vec![message.into()];
         if is_direct_path {
+            // Repeated packets to one member do not count, so a flood of pings cannot use up the retransmissions.
             let counts_toward_limit = !self.recent_targets.contains(&id);
             self.fill_packet(cx, members, id, counts_toward_limit, &mut messages);
         } else {
@@ -245,13 +248,16 @@ impl RumorMonger {
             first_sequence: node.first_broadcast_sequence,
             retransmit_limit: counts_toward_limit.then_some(limit),
         };
-        let queued = messages
+        let wire_lens = messages
             .iter()
-            .map(|queued| queued.len() + COMPOUND_ENTRY_BYTES);
-        let mut remaining_bytes = cx.envelope.max_payload_len().saturating_sub(queued.sum());
+            .map(|message| message.len() + COMPOUND_ENTRY_BYTES);
+        let mut remaining_bytes = cx
+            .envelope
+            .max_payload_len()
+            .saturating_sub(wire_lens.sum());
         let has_user_rumors = self.len() > self.queue_len(BroadcastKind::Membership);
         let reserved_bytes = if has_user_rumors {
-            remaining_bytes / 4
+            remaining_bytes / USER_RESERVE_DIVISOR
         } else {
             0
         };
@@ -277,6 +283,7 @@ impl RumorMonger {
         self.report_finished(cx);
     }
 
+    /// Emits `BroadcastDone` for each finished rumor that has a token.
     fn report_finished(&mut self, cx: &mut Context) {
         for token in self.queues.iter_mut().flat_map(RumorQueue::drain_finished) {
             cx.emit(GossipEvent::BroadcastDone(token));

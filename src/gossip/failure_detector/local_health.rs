@@ -1,7 +1,8 @@
 //! Lifeguard's local health multiplier: an unhealthy node waits longer before suspecting other members.
 //!
-//! The score rises when a failed probe lacks nacks, when this node has to refute a claim, and when the event loop lags. Each
-//! successful probe lowers the score. Source: hashicorp/memberlist, `awareness.go`.
+//! The score rises when the relays of a failed probe do not respond with a nack, when this node has to refute a
+//! claim, and when the event loop lags. Each successful probe lowers the score. Source: hashicorp/memberlist,
+//! `awareness.go`.
 
 use std::time::Duration;
 
@@ -15,7 +16,7 @@ pub(crate) struct Awareness {
 }
 
 impl Awareness {
-    /// Creates a healthy score with the exclusive upper bound `limit`.
+    /// Creates a healthy score with the exclusive upper bound `score_limit`.
     pub(crate) const fn new(score_limit: u32) -> Self {
         Self {
             score: 0,
@@ -46,17 +47,17 @@ mod tests {
 
     #[test]
     fn health_score_is_bounded_and_scales_timeouts() {
-        let mut awareness = Awareness::new(8);
-        awareness.improve();
-        assert_eq!(awareness.score, 0);
-        awareness.worsen(3);
+        let mut health = Awareness::new(8);
+        health.improve();
+        assert_eq!(health.score, 0);
+        health.worsen(3);
         assert_eq!(
-            awareness.scale_timeout(Duration::from_secs(1)),
+            health.scale_timeout(Duration::from_secs(1)),
             Duration::from_secs(4)
         );
-        awareness.worsen(u32::MAX);
-        assert_eq!(awareness.score, 7);
-        awareness.improve();
-        assert_eq!(awareness.score, 6);
+        health.worsen(u32::MAX);
+        assert_eq!(health.score, 7);
+        health.improve();
+        assert_eq!(health.score, 6);
     }
 }

@@ -53,14 +53,14 @@ impl PathTracker {
             UdpPath::Blocked => self.consecutive_tcp_only_acks.saturating_add(1),
             UdpPath::Direct | UdpPath::Indirect => 0,
         };
-        let modify = |path: &mut PathStatus| {
+        let apply_ack = |path: &mut PathStatus| {
             path.consecutive_indirect_acks = match udp {
                 UdpPath::Indirect => path.consecutive_indirect_acks.saturating_add(1),
                 UdpPath::Direct | UdpPath::Blocked => 0,
             };
             path.udp = udp;
         };
-        self.update(name, addr, modify);
+        self.update(name, addr, apply_ack);
     }
 
     /// Records whether a push/pull with a member succeeded or received no response.

@@ -31,11 +31,11 @@ use crate::util::timer_wheel::TimerKey;
 const TCP_PING_PROTOCOL_MIN: u8 = 3;
 /// First memberlist protocol version that sends nacks.
 const NACK_PROTOCOL_MIN: u8 = 4;
-/// Number of other unverified members that are challenged after a failed probe of an unverified member, since
-/// spoofed members come in bulk.
+/// Number of other unverified members that are pinged after a failed probe of an unverified member. Such a member has
+/// never acked a ping, so it may be one of many spoofed members.
 const SWEEP_COUNT_PER_PROBE: usize = 2;
 
-/// A probe, with the member as it was known when the probe began.
+/// A running probe. The member's details are those at the start of the probe.
 struct Probe {
     name: NodeName,
     addr: SocketAddr,
@@ -66,7 +66,7 @@ impl Probe {
     /// Records the result in the journal if the probe needed the fallback.
     fn record_in_journal(&self, cx: &mut Context, members: &Members, ack_path: AckPath) {
         if let Some(fallback) = &self.fallback {
-            let probe = DegradedProbe {
+            let degraded_probe = DegradedProbe {
                 ack: ack_path,
                 tcp: fallback.tcp_outcome,
                 relays: fallback.relays.clone(),
@@ -75,7 +75,7 @@ impl Probe {
             cx.record_in_journal(
                 members,
                 &self.name,
-                Observation::DegradedProbe(Box::new(probe)),
+                Observation::DegradedProbe(Box::new(degraded_probe)),
             );
         }
     }
@@ -149,7 +149,8 @@ impl Prober {
         self.isolation = None;
     }
 
-    /// Records that a ping has arrived. That does not end an isolation, because this node may be able to receive but not to send.
+    /// Records that a ping has arrived. That does not end an isolation, because this node may be able to receive but
+    /// not to send.
     pub(crate) const fn handle_ping(&mut self, cx: &Context) {
         self.last_pinged_at = Some(cx.now);
     }
@@ -189,6 +190,7 @@ impl Prober {
         }
     }
 
+    /// Pings the next member in the probe ring, and starts the probe's two timers.
     fn start_probe(&mut self, cx: &mut Context, members: &mut Members) {
         let retention = cx.timing.gossip_to_the_dead;
         let nodes = &mut members.nodes;
@@ -312,6 +314,7 @@ impl Prober {
         }
     }
 
+    /// Reports a successful probe, and starts the next one if it is overdue.
     fn complete_with_ack(
         &mut self,
         cx: &mut Context,
@@ -348,7 +351,8 @@ impl Prober {
         }
     }
 
-    /// Records the progress of the TCP ping. The probe continues even after a TCP ack, because a UDP ack is a better result.
+    /// Records the progress of the TCP ping. The probe continues even after a TCP ack, because a UDP ack is a better
+    /// result.
     pub(crate) fn handle_tcp_outcome(&mut self, cx: &Context, nonce: u32, outcome: TcpOutcome) {
         if reached_host(outcome) {
             self.handle_response(cx);
@@ -402,6 +406,7 @@ impl Prober {
             nacks_expected,
             nacks_received: 0,
             relays: relays.collect(),
+            // The TCP ping counts as a failed connection until its stream reports progress.
             tcp_outcome: stream.map_or(TcpOutcome::NotAttempted, |_| TcpOutcome::ConnectFailed),
             stream,
         });
@@ -534,20 +539,20 @@ mod tests {
     /// Sets up a node that is probing its only peer. Also returns the nonce of the ping.
     fn probing_fixture() -> (Context, Members, Prober, u32) {
         let (mut cx, mut members) = (Context::for_tests(), Members::with_peers(1));
-        let mut probes = Prober::default();
-        probes.handle_probe_timer(&mut cx, &mut members);
+        let mut prober = Prober::default();
+        prober.handle_probe_timer(&mut cx, &mut members);
         cx.drain_actions();
-        let nonce = probes.probe.as_ref().unwrap().nonce;
-        (cx, members, probes, nonce)
+        let nonce = prober.probe.as_ref().unwrap().nonce;
+        (cx, members, prober, nonce)
     }
 
     #[test]
     fn relayed_ack_marks_path_as_indirect() {
-        let (mut cx, mut members, mut probes, nonce) = probing_fixture();
-        probes.handle_timeout(&mut cx, &members, &PathTracker::default(), nonce);
+        let (mut cx, mut members, mut prober, nonce) = probing_fixture();
+        prober.handle_timeout(&mut cx, &members, &PathTracker::default(), nonce);
         assert!(matches!(cx.drain_actions()[..], [Action::OpenStream(..)]));
         let relay = ([10, 0, 0, 3], 7946).into();
-        probes.handle_ack(&mut cx, &mut members, relay, &Ack::new(nonce, &[]));
+        prober.handle_ack(&mut cx, &mut members, relay, &Ack::new(nonce, &[]));
         assert!(matches!(
             cx.drain_actions()[..],
             [
@@ -562,8 +567,8 @@ mod tests {
 
     #[test]
     fn unresponsive_member_is_suspected_at_its_incarnation() {
-        let (mut cx, mut members, mut probes, nonce) = probing_fixture();
-        probes.handle_probe_end(&mut cx, &mut members, nonce);
+        let (mut cx, mut members, mut prober, nonce) = probing_fixture();
+        prober.handle_probe_end(&mut cx, &mut members, nonce);
         let [Action::Suspect { incarnation, .. }] = cx.drain_actions()[..] else {
             panic!("expected a suspicion");
         };
@@ -573,19 +578,19 @@ mod tests {
 
     #[test]
     fn isolation_lasts_until_any_response() {
-        let (mut cx, mut members, mut probes, nonce) = probing_fixture();
+        let (mut cx, mut members, mut prober, nonce) = probing_fixture();
         let (sent_at, grace_period) = (cx.now, cx.timing.probe_timeout);
-        probes.handle_timeout(&mut cx, &members, &PathTracker::default(), nonce);
-        probes.handle_probe_end(&mut cx, &mut members, nonce);
-        assert_eq!(probes.isolation(sent_at, grace_period), None);
+        prober.handle_timeout(&mut cx, &members, &PathTracker::default(), nonce);
+        prober.handle_probe_end(&mut cx, &mut members, nonce);
+        assert_eq!(prober.isolation(sent_at, grace_period), None);
         cx.now += grace_period;
         assert_eq!(
-            probes.isolation(cx.now, grace_period),
+            prober.isolation(cx.now, grace_period),
             Some((sent_at, false))
         );
-        probes.handle_nack(&cx, nonce);
-        assert_eq!(probes.isolation(cx.now, grace_period), None);
-        assert!(probes.was_isolated_since(&cx, sent_at));
-        assert!(!probes.was_isolated_since(&cx, cx.now + grace_period));
+        prober.handle_nack(&cx, nonce);
+        assert_eq!(prober.isolation(cx.now, grace_period), None);
+        assert!(prober.was_isolated_since(&cx, sent_at));
+        assert!(!prober.was_isolated_since(&cx, cx.now + grace_period));
     }
 }

@@ -48,7 +48,7 @@ impl PingResponder {
         self.amplification_budget = AMPLIFICATION_FACTOR_MAX * packet_len;
     }
 
-    /// Sends the ack for a ping to `to`. `member` identifies the sender, if the sender is a member at that address.
+    /// Sends the ack for a ping to `to`. `member_id` identifies the sender, if the sender is a member at that address.
     pub(crate) fn handle_ping(
         &mut self,
         cx: &mut Context,
@@ -70,8 +70,8 @@ impl PingResponder {
             }
             ack.extensions = Extensions::new(&records);
         }
-        let ack = Message::Ack(ack).to_bytes();
-        self.send_and_charge(cx, to, member_id, ack);
+        let encoded_ack = Message::Ack(ack).to_bytes();
+        self.send_and_charge(cx, to, member_id, encoded_ack);
     }
 
     /// Pings a node on behalf of the sender of `request`.
@@ -90,8 +90,8 @@ impl PingResponder {
         let is_member = members
             .find_at(&request.source_node, requester_addr)
             .is_some();
-        // If neither node is known, the request was meant for the previous owner of this address. Serving it would introduce this
-        // node to another cluster.
+        // If neither the requester nor the target is known, the request was meant for the previous owner of this
+        // address. Serving it would introduce this node to another cluster.
         if self.amplification_budget == 0
             || !is_member && members.get_by_name(&request.node).is_none()
         {

@@ -118,7 +118,8 @@ impl SuspicionTable {
         true
     }
 
-    /// Cancels a suspicion because the member refuted, failed, left or was evicted. Returns whether the member was suspected.
+    /// Cancels a suspicion because the member refuted, failed, left or was evicted. Returns whether the member was
+    /// suspected.
     pub(crate) fn cancel(&mut self, cx: &mut Context, id: NodeId) -> bool {
         let suspicion = self.entries.remove(&id);
         if let Some(suspicion) = &suspicion {

@@ -8,8 +8,8 @@
 //! verifies that member and shows both sides which implementation the other runs. A lost greeting is not repeated:
 //! rumors and anti-entropy cover the loss.
 //!
-//! The same ping without the alive message [identifies](Greetings::identify) members that were learned in another
-//! way.
+//! The same ping without the alive message [identifies](Greeter::identify_members) the implementation of members that
+//! this node learns of later.
 //!
 //! A sliding window of unacked greetings paces the send, so the acks cannot overflow the socket buffer.
 
@@ -38,9 +38,10 @@ enum GreetingPhase {
     Greeted,
 }
 
-/// The members that are still to be greeted.
+/// Sends greetings in rounds, paced by a sliding window.
 #[derive(Debug, Default)]
 pub(crate) struct Greeter {
+    /// The members that have not been greeted yet in the current round.
     queue: Vec<NodeId>,
     /// Whether the current round carries this node's alive message.
     includes_alive: bool,
@@ -77,7 +78,8 @@ impl Greeter {
         }
     }
 
-    /// Pings the members whose implementation is unknown, unless a round is in progress or began less than a probe interval ago.
+    /// Pings the members whose implementation is unknown, unless a round is in progress or began less than a probe
+    /// interval ago.
     pub(crate) fn identify_members(&mut self, cx: &mut Context, members: &Members) {
         let is_allowed = self.next_round_at.is_none_or(|next| next <= cx.now);
         if is_allowed && cx.challenges.count(&ChallengeGoal::Greeting) == 0 {
@@ -122,6 +124,7 @@ fn pick_unidentified(cx: &mut Context, members: &Members) -> Vec<NodeId> {
     members.nodes.pick(&mut cx.rng, count, is_unidentified)
 }
 
+/// Pings a member, and appends this node's alive message if `includes_alive` is set.
 fn send_greeting(cx: &mut Context, members: &Members, node: &Node, includes_alive: bool) {
     let addr = node.info.socket_addr();
     let challenge = Challenge {

@@ -79,8 +79,9 @@ struct Join {
 }
 
 impl Join {
-    /// Records an address of the entry at `index`, and returns whether to dial it.
-    fn should_dial(&mut self, members: &Members, entry_index: usize, addr: SocketAddr) -> bool {
+    /// Records an address of the entry at `entry_index`, and returns whether to dial it. A reconnect skips addresses
+    /// at which a member is alive, and addresses outside a seed's allowlist.
+    fn admit_address(&mut self, members: &Members, entry_index: usize, addr: SocketAddr) -> bool {
         let Some(entry) = self.entries.get_mut(entry_index) else {
             return true;
         };
@@ -153,6 +154,7 @@ pub(crate) struct JoinTable {
     next_join_id: u64,
     next_attempt_id: u64,
     joins: BTreeMap<u64, Join>,
+    /// The attempts that have started, by attempt ID.
     running: HashMap<u64, JoinAttempt>,
     /// Attempts that are ready to dial or to finish.
     ready_attempts: VecDeque<u64>,
@@ -196,6 +198,7 @@ impl JoinTable {
     }
 }
 
+/// Starting, scheduling and finishing joins.
 impl JoinTable {
     /// Starts a join and returns its ID.
     pub(crate) fn start(
@@ -261,8 +264,8 @@ impl JoinTable {
         join_id
     }
 
-    /// Number of addresses of a new client join that fit into the memory budget. A few always fit, so no client can
-    /// lock out the others.
+    /// Number of addresses of a new client join that fit into the memory budget. The result is at least
+    /// `ATTEMPTS_PER_JOIN_MAX`, so one client's large join cannot block all others.
     fn client_capacity(&self, cx: &Context) -> usize {
         let joins = self.joins.values();
         let used_count: usize = joins
@@ -295,8 +298,8 @@ impl JoinTable {
     pub(crate) fn cancel_member_rejoins(&mut self, cx: &mut Context, members: &Members) {
         let joins = self.joins.iter();
         let joins = joins.filter(|(_, join)| join.rejoin_reason == Some(RejoinReason::Member));
-        for join in Vec::from_iter(joins.map(|(join_id, _)| *join_id)) {
-            self.cancel(cx, members, join);
+        for join_id in Vec::from_iter(joins.map(|(join_id, _)| *join_id)) {
+            self.cancel(cx, members, join_id);
         }
     }
 
@@ -305,8 +308,8 @@ impl JoinTable {
         !self.ready_attempts.is_empty()
     }
 
-    /// Starts attempts while there is capacity, and advances the ready ones. Yields when the time slice ends, because each step scans
-    /// all joins.
+    /// Starts attempts while there is capacity, and advances the ready ones. Yields when the time slice ends, because
+    /// each step scans all joins.
     pub(crate) fn resume(&mut self, cx: &mut Context, members: &Members) {
         let mut slice = cx.time_slice();
         loop {
@@ -387,16 +390,18 @@ impl JoinTable {
         result: Option<Result<Vec<IpAddr>, ResolveError>>,
     ) {
         let attempt = self.running.get_mut(&attempt_id);
-        let attempt = attempt.and_then(|attempt| Some((attempt.lookup_timer.take()?, attempt)));
-        if result.is_some() || attempt.is_none() {
+        let waiting = attempt.and_then(|attempt| Some((attempt.lookup_timer.take()?, attempt)));
+        // The slot is freed when the lookup returns, or when the timer fires with no attempt waiting, which abandons
+        // the lookup. After the first timeout, the lookup keeps its slot.
+        if result.is_some() || waiting.is_none() {
             self.lookups.remove(&attempt_id);
         } else {
             let abandon_at = cx.now + LOOKUP_ABANDON_TIMEOUT;
             cx.timers.insert(abandon_at, Timer::Resolve(attempt_id));
         }
-        if let Some((timer, attempt)) = attempt {
+        if let Some((timer, attempt)) = waiting {
             cx.timers.cancel(timer);
-            let join = attempt.join_id;
+            let join_id = attempt.join_id;
             let mut extra_attempts = Vec::new();
             match result.unwrap_or(Err(ResolveError::TimedOut)) {
                 Ok(ips) => {
@@ -406,7 +411,7 @@ impl JoinTable {
                 }
                 Err(error) => self.record_failure(attempt_id, &error),
             }
-            if let Some(join) = self.joins.get_mut(&join) {
+            if let Some(join) = self.joins.get_mut(&join_id) {
                 join.is_resolving = false;
                 for extra_attempt in extra_attempts.into_iter().rev() {
                     join.pending_attempts.push_front(extra_attempt);
@@ -434,7 +439,7 @@ impl JoinTable {
         };
         let to = SocketAddr::new(ip, attempt.address.port);
         attempt.dialed_addr = Some(to);
-        if join.is_some_and(|join| !join.should_dial(members, attempt.entry_index, to)) {
+        if join.is_some_and(|join| !join.admit_address(members, attempt.entry_index, to)) {
             return self.ready_attempts.push_back(attempt_id);
         }
         if let Err(error) = members.admission.check_ip(to.ip()) {

@@ -51,6 +51,7 @@ pub(crate) fn challenge_sender(
     cx.open_stream(addr, purpose);
 }
 
+/// Builds the stream purpose for a challenge: a ping for `name` with a fresh nonce.
 fn new_challenge(
     cx: &mut Context,
     members: &Members,

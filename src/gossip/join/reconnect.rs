@@ -1,16 +1,18 @@
-//! Reconnects to departed members and to [seeds](super::seed), which heals partitions and rejoins the cluster after a restart.
+//! Reconnects to departed members and to [seeds](super::seed), which heals partitions and rejoins the cluster after a
+//! restart.
 //!
-//! **Schedule.** Every target has its own [`RetrySchedule`]: exponential backoff with jitter, from `probe_interval` up to
-//! `reconnect_interval`. The schedule sets the rate for the whole cluster. As in Serf (`serf.go`, `reconnect`), each of `n` live
-//! nodes makes only one in `n` of the attempts.
+//! **Schedule.** Every target has its own [`RetrySchedule`]: exponential backoff with jitter, from `probe_interval`
+//! up to `reconnect_interval`. The schedule sets the rate for the whole cluster. As in Serf (`serf.go`, `reconnect`),
+//! each of `n` live nodes makes only one in `n` of the attempts.
 //!
-//! **Identity.** An address may have been reassigned to a node of another cluster, even one that has the same encryption key. A
-//! departed member is therefore pinged by name, which only a node of that name acknowledges, and joined only after the ack. Members
-//! may also have swapped addresses, so one attempt in four also pings an address that another member used before.
+//! **Identity.** An address may have been reassigned to a node of another cluster, even one that has the same
+//! encryption key. A departed member is therefore pinged by name, which only a node of that name acknowledges, and
+//! joined only after the ack. Members may also have swapped addresses, so one attempt in four also pings an address
+//! that another member used before.
 //!
-//! **Limits.** A node sends at most [`ATTEMPTS_PER_ROUND_MAX`] attempts per round, and starts one join per round, because a single
-//! push/pull reveals the rest of the cluster. The number of departed members that never acknowledged a ping is bounded, since they
-//! may be spoofed.
+//! **Limits.** A node sends at most [`ATTEMPTS_PER_ROUND_MAX`] attempts per round, and starts one join per round,
+//! because a single push/pull reveals the rest of the cluster. The number of departed members that never acknowledged
+//! a ping is bounded, since they may be spoofed.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::net::SocketAddr;
@@ -32,8 +34,8 @@ use crate::util::sort;
 
 /// Maximum number of departed members that a node pings in one round.
 const ATTEMPTS_PER_ROUND_MAX: usize = 8;
-/// A node's long-run budget of attempts per `reconnect_interval`. This is fewer packets than the single TCP connection attempt of a
-/// Serf agent, with its retransmissions.
+/// A node's long-run budget of attempts per `reconnect_interval`. This is fewer packets than the single TCP
+/// connection attempt of a Serf agent, with its retransmissions.
 const ATTEMPTS_PER_INTERVAL: f64 = 4.0;
 /// Fraction of the attempts that also try another member's former address.
 const ALTERNATE_ADDR_PROBABILITY: f64 = 0.25;
@@ -42,6 +44,9 @@ const VACATED_ADDRS_MAX: usize = 8;
 /// The limit on unverified departed members in a small cluster. A larger cluster keeps twice the number of its
 /// verified members.
 const UNVERIFIED_LIMIT_MIN: usize = 512;
+
+/// The limit on unverified members is divided by this value to get the number that is evicted at a time.
+const EVICTION_BATCH_DIVISOR: usize = 8;
 
 /// A member that failed or left, or a node from the snapshot that has not rejoined yet.
 #[derive(Debug)]
@@ -109,6 +114,7 @@ impl Reconnector {
         departed.filter_map(|(name, member)| member.retry.as_ref().map(|_| name))
     }
 
+    /// The departed member of this name, unless it left gracefully.
     fn target(&self, name: &str) -> Option<&DepartedMember> {
         let member = self.departed.get(name)?;
         member.retry.as_ref().map(|_| member)
@@ -173,7 +179,7 @@ impl Reconnector {
             .collect();
         sort::by(&mut oldest, Ord::cmp);
         // Evicting in batches amortizes the scan under a flood of spoofed members.
-        oldest.truncate(limit / 8);
+        oldest.truncate(limit / EVICTION_BATCH_DIVISOR);
         for (_, name) in oldest {
             self.remove(&name);
             cx.emit(GossipEvent::Evicted(name));
@@ -251,6 +257,7 @@ impl Reconnector {
         }
     }
 
+    /// Pings a random sample of the departed members whose attempt is due.
     fn ping_departed(&mut self, cx: &mut Context, members: &Members, live_count: usize) {
         let ceiling = self.departed_backoff_ceiling(cx, live_count);
         let mut ready_targets = Vec::new();
@@ -288,8 +295,9 @@ impl Reconnector {
     /// The longest delay between attempts for a departed member.
     ///
     /// This is `reconnect_interval`, stretched if there are so many targets that a node would exceed
-    /// [`ATTEMPTS_PER_INTERVAL`]. A node that is alone sends no probes, so it may also shorten the delay to spend
-    /// its whole budget, and reconnects sooner when its network comes back.
+    /// [`ATTEMPTS_PER_INTERVAL`]. A node that is alone sends no probes and can afford its whole budget. For such a
+    /// node the delay also shrinks if there are few targets, so the node reconnects sooner when its network comes
+    /// back.
     fn departed_backoff_ceiling(&self, cx: &Context, live_count: usize) -> Duration {
         let load = self.targets().count() as f64 / (live_count as f64 * ATTEMPTS_PER_INTERVAL);
         let scale = if live_count == 1 { load } else { load.max(1.0) };
@@ -319,7 +327,8 @@ impl Reconnector {
         name: &str,
         addr: SocketAddr,
     ) {
-        // Anyone can spoof a ping, so a ping must not redirect reconnects to a known name.
+        // Anyone can spoof a ping, so a ping in the name of a reconnect target must not redirect attempts to another
+        // address.
         let is_new = !name.is_empty() && self.target(name).is_none();
         if members.live_peer_count == 0
             && is_new
@@ -334,7 +343,8 @@ impl Reconnector {
 
 /// Handling acks and join results.
 impl Reconnector {
-    /// Joins a node that has acknowledged a ping by name. The other pings are canceled, because one join reveals the whole cluster.
+    /// Joins a node that has acknowledged a ping by name. The other pings are canceled, because one join reveals the
+    /// whole cluster.
     pub(crate) fn handle_ack(cx: &mut Context, name: &str, addr: SocketAddr) {
         cx.challenges
             .cancel(|goal, _| matches!(goal, ChallengeGoal::Reconnect));
@@ -342,8 +352,8 @@ impl Reconnector {
         cx.queue_action(Action::Join(RejoinReason::Member, addr.to_string()));
     }
 
-    /// Handles the result for one entry of a join that this node or its owner started. Returns whether the entry is a seed that
-    /// led to a new contact.
+    /// Handles the result for one entry of a join that the reconnector or the application started. Returns whether
+    /// the entry is a seed that led to a new contact.
     pub(crate) fn handle_joined(
         &mut self,
         cx: &mut Context,

@@ -1,9 +1,9 @@
 //! The reconnect schedule of one target: exponential backoff whose attempts are divided among the live members.
 //!
-//! All members notice the same departure and run the same schedule. Each step of the schedule gives a node `1 / n` of an attempt,
-//! where `n` is the current number of live members, and the node acts once it has collected a whole attempt. The initial fraction is
-//! random, so the members take turns. Serf draws a random number at each step instead; the average rate is the same, but a deficit
-//! counter also bounds the time to the next attempt.
+//! All members notice the same departure and run the same schedule. Each step of the schedule gives a node `1 / n` of
+//! an attempt, where `n` is the current number of live members, and the node acts once it has collected a whole
+//! attempt. The initial fraction is random, so the members take turns. Serf draws a random number at each step
+//! instead; the average rate is the same, but accumulating credit also bounds the time to the next attempt.
 
 use std::time::{Duration, Instant};
 
@@ -12,8 +12,8 @@ use rand::RngExt;
 use crate::gossip::context::Context;
 use crate::util::backoff::{Backoff, BackoffPolicy};
 
-/// With this multiplier, the delay is about a quarter of the time that the target has been unreachable. A short partition heals
-/// within seconds, and the LAN profile reaches its ceiling after two minutes.
+/// With this multiplier, the delay is about a quarter of the time that the target has been unreachable. A short
+/// partition heals within seconds, and the LAN profile reaches its ceiling after two minutes.
 const BACKOFF_POLICY: BackoffPolicy = BackoffPolicy {
     multiplier: 1.25,
     jitter: 0.2,
@@ -31,8 +31,8 @@ pub(super) struct RetrySchedule {
 impl RetrySchedule {
     /// Starts a schedule whose first step is due immediately.
     pub(super) fn new(cx: &mut Context) -> Self {
-        // In a partition, many schedules start at the same time. A random phase spreads their steps evenly, so the first attempt after
-        // the network heals comes sooner.
+        // In a partition, many schedules start at the same time. A random phase spreads their steps evenly, so the
+        // first attempt after the network heals comes sooner.
         let phase = cx.rng.random_range(1.0..BACKOFF_POLICY.multiplier);
         Self {
             backoff: Backoff::new(cx.timing.probe_interval.mul_f64(phase)),
@@ -41,7 +41,8 @@ impl RetrySchedule {
         }
     }
 
-    /// Starts a schedule whose first step is due after `delay`, and results in an attempt regardless of the cluster size.
+    /// Starts a schedule whose first step is due after `delay`, and results in an attempt regardless of the cluster
+    /// size.
     pub(super) fn with_initial_attempt(cx: &mut Context, delay: Duration) -> Self {
         let retry = Self::new(cx);
         Self {

@@ -47,6 +47,7 @@ pub(super) struct Seed {
     /// Whether the seed has led to a member, which may be this node. All nodes usually share one seed list, and the
     /// node that a host name points at must not follow that name to another cluster either.
     is_reached: bool,
+    /// The members that were found at the seed's addresses, oldest first.
     members: Vec<SeedMember>,
     /// Addresses that have never responded. Once the seed is reached, this list only shrinks.
     unreached_addrs: Vec<SocketAddr>,
@@ -78,6 +79,7 @@ impl Seed {
         self.members.iter().any(|member| member.name == *name)
     }
 
+    /// The members that were found at this seed and have since failed or left.
     fn departed_members<'a>(
         &'a self,
         members: &'a Members,
@@ -90,6 +92,7 @@ impl Seed {
     pub(super) fn start_attempt(&self, cx: &mut Context, members: &Members) {
         let has_departed = self.departed_members(members).next().is_some();
         let is_cluster_identified = cx.envelope.identifies_cluster();
+        // `None` joins all addresses. An empty list only resolves the seed, so that departed members can be pinged.
         let allowed_addrs = if !self.is_reached
             || members.live_peer_count == 0
             || is_cluster_identified && (has_departed || self.members.is_empty())
@@ -192,6 +195,7 @@ impl Seed {
         self.members.push(SeedMember { name, addr });
     }
 
+    /// Records that the seed has led to a member. The delegate is notified only if that member is not this node.
     fn mark_reached(&mut self, cx: &mut Context, led_to_another_node: bool) {
         self.is_reached = true;
         self.is_failure_reported = false;

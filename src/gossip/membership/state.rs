@@ -2,9 +2,9 @@
 //!
 //! [`Members::apply`] implements SWIM's precedence rules: a higher incarnation overrides a lower one; at the same
 //! incarnation, dead overrides suspect and suspect overrides alive. Only the node itself raises its incarnation, to
-//! refute that it is suspect or dead. This module has no timers, queues or logging: the owner receives the resulting
-//! [change](Change) and acts on it. Source: hashicorp/memberlist, `state.go` (`aliveNode`, `suspectNode`,
-//! `deadNode`, `refute`).
+//! refute that it is suspect or dead. This module has no timers, queues or logging: the caller receives a
+//! [`ClaimOutcome`] and acts on it. Source: hashicorp/memberlist, `state.go` (`aliveNode`, `suspectNode`, `deadNode`,
+//! `refute`).
 //!
 //! Differences from memberlist:
 //!
@@ -48,8 +48,8 @@ const NO_VERSIONS: Versions = {
 pub(crate) enum ClaimTrust {
     /// The claim came from an arbitrary node.
     ThirdParty,
-    /// The claim came from the node itself, over an outbound stream to the known address. Such a claim overrides any incarnation
-    /// and address.
+    /// The claim came from the node itself, over an outbound stream to the known address. Such a claim overrides any
+    /// incarnation and address.
     Authoritative,
     /// The claim came from an arbitrary node and has been validated by a challenge.
     Validated,
@@ -91,8 +91,8 @@ pub(crate) enum ClaimOutcome {
     SuspicionConfirmed(NodeId),
     /// A node has failed or left.
     Departed { id: NodeId, has_left: bool },
-    /// A dead node was declared dead again, with a higher incarnation. The node's refutation of the older claim is no longer
-    /// accepted, so the new claim must reach the node.
+    /// A dead node was declared dead again, with a higher incarnation. The node's refutation of the older claim is no
+    /// longer accepted, so the new claim must reach the node.
     DeclaredDeadAgain(NodeId),
 }
 
@@ -104,8 +104,9 @@ pub(crate) struct Members {
     pub(crate) name: NodeName,
     /// The address that this node advertises.
     pub(crate) advertise_addr: SocketAddr,
-    /// The previously advertised address, and the incarnation with which this node announces its leave there. That
-    /// incarnation is too low to override any claim about the current address.
+    /// The previously advertised address, and an incarnation reserved for claims about that address. Serf agents
+    /// accept a new address only after a leave at the old one. The reserved incarnation is lower than any used at the
+    /// current address, so that leave cannot override a current claim.
     former_addr: Option<(SocketAddr, u32)>,
     /// The gossip port assumed when a message omits the port.
     pub(crate) default_port: u16,
@@ -253,7 +254,7 @@ impl Members {
         }
     }
 
-    /// Marks a node as unverified.
+    /// Marks a remote node as unverified. Returns its ID, or `None` if there is no such remote node.
     pub(crate) fn mark_unverified(&mut self, name: &str) -> Option<NodeId> {
         let id = self.nodes.find(name).filter(|id| *id != LOCAL_ID)?;
         self.nodes.set_verified(id, false);
@@ -355,6 +356,7 @@ impl Members {
         let has_failed = node.state == NodeState::Dead;
         let is_meta_changed = *node.info.meta() != *meta;
         let versions = alive.versions.unwrap_or_else(|| node.versions());
+        // Admission control runs again if the description has changed or the node rejoins.
         let info = if has_moved || is_meta_changed || versions != node.versions() {
             Some(self.build_node_info(node.info.name.clone(), addr, meta, versions))
         } else {
@@ -585,11 +587,11 @@ impl Members {
     pub(crate) fn set_meta(&mut self, meta: &[u8]) -> bool {
         self.raise_incarnation(0);
         let node = self.nodes.local();
-        let changed = *node.info.meta() != *meta;
+        let is_changed = *node.info.meta() != *meta;
         let versions = node.versions();
         let info = self.build_node_info(self.name.clone(), self.advertise_addr, meta, versions);
         self.nodes.set_info(LOCAL_ID, info);
-        changed
+        is_changed
     }
 
     /// Marks this node as left: it no longer refutes. Returns its last incarnation.
@@ -631,11 +633,12 @@ fn check_incarnation(
 ) -> Result<(), ClaimOutcome> {
     let (known_incarnation, claimed_incarnation) = (node.incarnation, alive.incarnation);
     let is_implausible = known_incarnation.abs_diff(claimed_incarnation) > INCARNATION_DISTANCE_MAX;
-    // Accepting a jump cannot harm a departed node. If the claim is forged, genuine claims will be far below it and trigger a
-    // push/pull with the node.
-    let is_safe = trust == ClaimTrust::Authoritative
+    // A jump is accepted in two cases: the claim comes from the node itself, or it revives a departed node. If the
+    // revival is forged, the node's genuine claims will be implausibly low, which triggers a push/pull with the node
+    // and corrects the value.
+    let may_jump = trust == ClaimTrust::Authoritative
         || claimed_incarnation > known_incarnation && node.is_departed();
-    if is_implausible && !is_safe {
+    if is_implausible && !may_jump {
         Err(ClaimOutcome::Implausible {
             authority: Some(id),
         })
@@ -648,10 +651,10 @@ fn check_incarnation(
 
 /// Maximum accepted distance from the known incarnation.
 ///
-/// A node raises its incarnation by one for each refutation or metadata change, and honest nodes only relay what they received.
-/// A larger distance therefore means that either the claim or the known value is forged, and a push/pull with the node itself
-/// settles which. As a result, a forged claim cannot push an incarnation to its maximum, and a node that accepted a forgery
-/// recovers.
+/// A node raises its incarnation by one for each refutation or metadata change, and honest nodes only relay what they
+/// received. A larger distance therefore means that either the claim or the known value is forged, and a push/pull
+/// with the node itself settles which. As a result, a forged claim cannot push an incarnation to its maximum, and a
+/// node that accepted a forgery recovers.
 pub const INCARNATION_DISTANCE_MAX: u32 = 1024;
 /// Number of incarnations below `u32::MAX` that are kept free. A node that has just started accepts any incarnation
 /// from a previous run that leaves this much headroom.

@@ -26,7 +26,8 @@ use crate::gossip::codec::message::{Claim, ClaimExtensions, NodeState, Versions}
 use crate::model::NodeInfo;
 use crate::util::lossless;
 
-/// Approximate memory per node in bytes, across this table, the member list and the snapshot. Excludes the name and metadata.
+/// Approximate memory per node in bytes, across this table, the member list and the snapshot. Excludes the name and
+/// metadata.
 const NODE_OVERHEAD_BYTES: usize = 512;
 
 /// Index of a node in the table. The index of a removed node is reused.
@@ -88,8 +89,8 @@ pub(crate) struct Node {
     pub(crate) first_broadcast_sequence: u64,
     /// Whether other nodes have reported that this node returned from a failure, and it has not acked since.
     pub(crate) has_unconfirmed_return: bool,
-    /// Whether the node encodes its IPv4 address in 16 bytes, as Serf does by default. The encoding must be preserved, because
-    /// memberlist compares addresses bytewise and would detect a conflict with itself.
+    /// Whether the node encodes its IPv4 address in 16 bytes, as Serf does by default. The encoding must be
+    /// preserved, because memberlist compares addresses bytewise and would detect a conflict with itself.
     pub(crate) has_ipv4_mapped_addr: bool,
 }
 
@@ -170,7 +171,8 @@ impl Node {
         crc.update(&self.info.port.to_be_bytes());
         crc.update(&lossless::to_bytes(&self.info.name));
         crc.update(self.info.meta());
-        // CRC-32 is linear, so similar changes to several nodes could cancel in the sum. MurmurHash3's finalizer prevents that.
+        // CRC-32 is linear, so similar changes to several nodes could cancel in the sum. MurmurHash3's finalizer
+        // prevents that.
         let mut hash = crc.finalize();
         hash = (hash ^ (hash >> 16)).wrapping_mul(0x85eb_ca6b);
         hash = (hash ^ (hash >> 13)).wrapping_mul(0xc2b2_ae35);
@@ -271,7 +273,12 @@ pub(crate) const fn growth_increment(len: usize) -> usize {
     len / 8 + 16
 }
 
-/// The name index is not shrunk for excess capacity unless it could hold four times this many nodes.
+/// Candidates are shuffled rather than sampled if there are at most this many per requested node.
+const SHUFFLE_THRESHOLD_FACTOR: usize = 3;
+/// Number of random samples drawn per requested node, before a pick falls back to a scan.
+const SAMPLES_PER_PICK: usize = 4;
+/// The name index is shrunk once its capacity exceeds four times the node count. Smaller tables count as this many
+/// nodes, so that they are not shrunk repeatedly.
 const INDEX_CAPACITY_RETAINED: usize = 64;
 
 /// The slab key of a node; `None` for the local node.
@@ -296,7 +303,9 @@ pub(crate) struct NodeTable {
     /// Name index of the remote nodes.
     by_name: HashTable<NodeId>,
     hasher: RandomState,
+    /// All nodes, in the order in which they are probed.
     ring: Vec<NodeId>,
+    /// Position in `ring` of the next node to probe.
     ring_cursor: usize,
     /// The verified nodes, so that sampling them stays fast among many spoofed members.
     verified_ids: Vec<NodeId>,
@@ -450,6 +459,7 @@ impl NodeTable {
         })
     }
 
+    /// Mutable access to a node. Use the setters for fields that enter `NodeTotals`.
     pub(crate) fn get_mut(&mut self, id: NodeId) -> Option<&mut Node> {
         match slab_key(id) {
             Some(key) => self.remote_nodes.get_mut(key),
@@ -472,7 +482,8 @@ impl NodeTable {
         std::iter::once(&self.local).chain(remote_nodes)
     }
 
-    /// Reserves index capacity for `count` nodes in total. With thousands of nodes, each rehash takes up to a millisecond.
+    /// Reserves index capacity for `node_count` nodes in total. With thousands of nodes, each rehash takes up to a
+    /// millisecond.
     pub(crate) fn reserve_index(&mut self, node_count: usize) {
         let additional = node_count.saturating_sub(self.by_name.len());
         let (remote_nodes, hasher) = (&self.remote_nodes, &self.hasher);
@@ -507,7 +518,8 @@ impl NodeTable {
         id
     }
 
-    /// Returns the next live remote node to probe, or `None` if there is none.
+    /// Advances the ring to the next live remote node, and returns that node. At the end of a pass, also removes the
+    /// nodes that departed more than `retention` ago.
     pub(crate) fn next_to_probe(
         &mut self,
         now: Instant,
@@ -641,6 +653,7 @@ impl NodeTable {
         picked
     }
 
+    /// Picks up to `count` distinct random nodes among `ids` that satisfy `predicate`.
     fn pick_from(
         &self,
         ids: &[NodeId],
@@ -650,7 +663,7 @@ impl NodeTable {
     ) -> Vec<NodeId> {
         let mut is_eligible = |id: NodeId| self.get(id).is_some_and(|node| predicate(id, node));
         // Random sampling misses too many matches in a small set, so shuffle the whole set.
-        if ids.len() <= count * 3 {
+        if ids.len() <= count * SHUFFLE_THRESHOLD_FACTOR {
             let mut ids = ids.to_vec();
             ids.shuffle(rng);
             ids.retain(|&id| is_eligible(id));
@@ -658,7 +671,7 @@ impl NodeTable {
             return ids;
         }
         let mut picked = Vec::with_capacity(count);
-        let random_ids = (0..count * 4).map(|_| ids[rng.random_range(0..ids.len())]);
+        let random_ids = (0..count * SAMPLES_PER_PICK).map(|_| ids[rng.random_range(0..ids.len())]);
         let random_ids: Vec<_> = random_ids.collect();
         // Try the random samples first. If too few of them match, fall back to one scan from a random position.
         let (before, after) = ids.split_at(rng.random_range(0..ids.len()));

@@ -1,5 +1,5 @@
-//! Applies claims about nodes to the membership table, and propagates each change to the other components: suspicion timers,
-//! dissemination, the journal and the delegate. No other code reacts to a change of the table.
+//! Applies claims about nodes to the membership table, and propagates each change to the other components: suspicion
+//! timers, dissemination, the journal and the delegate. No other code reacts to a change of the table.
 
 use std::borrow::Cow;
 use std::net::SocketAddr;
@@ -43,7 +43,8 @@ impl Gossip {
         trust: ClaimTrust,
         rebroadcast: RebroadcastPolicy,
     ) {
-        // Flap damping: a member that failed without ever acking must pass a challenge before it is revived.
+        // Flap damping: a member that failed without acking since it was last reported alive must ack a ping before
+        // it is revived.
         if trust == ClaimTrust::ThirdParty
             && let Some(unconfirmed_addr) = self.reconnector.unresponsive_addr(&claim.node)
             && self.validator.defer_rejoin_until_ack(
@@ -157,13 +158,14 @@ impl Gossip {
         if *name == *self.members.name {
             self.greeter.handle_name_conflict();
         }
+        // A failed node has probably restarted at a new address, so no conflict is reported.
         if state == NodeState::Dead {
             // If the new address is unreachable, this is the only trace of the member's return.
             let observation = Observation::HeardFrom(conflicting);
             return self.cx.record_in_journal(&self.members, name, observation);
         }
-        let note = Observation::NameConflict(Box::new((existing, conflicting)));
-        self.cx.record_in_journal(&self.members, name, note);
+        let observation = Observation::NameConflict(Box::new((existing, conflicting)));
+        self.cx.record_in_journal(&self.members, name, observation);
         log::error!(
             "memberlist: Conflicting address for {name}. Mine: {existing} Theirs: {conflicting} Old state: {state:?}"
         );
@@ -190,8 +192,8 @@ impl Gossip {
     fn record_address_change(&mut self, name: &str, id: NodeId, old_addr: SocketAddr) {
         let new_addr = self.members.get(id).map(|node| node.info.socket_addr());
         let new_addr = new_addr.unwrap_or(old_addr);
-        let note = Observation::AddressChanged(Box::new((old_addr, new_addr)));
-        self.cx.record_in_journal(&self.members, name, note);
+        let observation = Observation::AddressChanged(Box::new((old_addr, new_addr)));
+        self.cx.record_in_journal(&self.members, name, observation);
         info!(
             "memberlist: Updating address for left or failed node {name} from {old_addr} to {new_addr}"
         );
@@ -278,8 +280,8 @@ impl Gossip {
 
     /// Declares a member failed because its suspicion has timed out.
     ///
-    /// If this node was isolated during the suspicion, the member had no chance to refute it. The verdict then stays local: once the
-    /// network is back, a rumor would make every node report a live member as failed.
+    /// If this node was isolated during the suspicion, the member had no chance to refute it. The verdict then stays
+    /// local: once the network is back, a rumor would make every node report a live member as failed.
     pub(crate) fn handle_suspicion_timeout(&mut self, id: NodeId) {
         let expired = self.suspicions.handle_timeout(&mut self.cx, id);
         let (Some((suspected_at, confirmation_count)), Some(node)) =
@@ -318,6 +320,7 @@ impl Gossip {
         }
     }
 
+    /// Merges nodes of one state until the pass is complete or this iteration's budget is exhausted.
     fn merge_slice(&mut self, mut merge: Merge) {
         let rebroadcast = if merge
             .should_rebroadcast_new_members(self.push_pulls.has_sent_state_at_most_once())
@@ -350,12 +353,12 @@ impl Gossip {
         self.cx.counters.push_pulls += 1;
         self.push_pulls.handle_merged(&kind);
         let is_join = state.is_join() || matches!(kind, PushPullKind::Join(_));
-        let state = state.into_user_state();
+        let user_state = state.into_user_state();
         let is_unsolicited = matches!(kind, PushPullKind::Incoming(_))
             && self.push_pulls.needs_nonce_challenge(&self.cx);
-        if !state.is_empty() {
+        if !user_state.is_empty() {
             self.cx.emit(GossipEvent::RemoteState {
-                state,
+                state: user_state,
                 join: is_join,
                 is_unsolicited,
             });
@@ -366,6 +369,7 @@ impl Gossip {
         }
     }
 
+    /// Applies one node of a received state to the membership table.
     fn merge_node(&mut self, remote: RemoteNode<'_>, rebroadcast: RebroadcastPolicy) {
         let local_name = self.members.name.clone();
         let mut claim = remote.claim;
@@ -394,21 +398,21 @@ impl Gossip {
 
 /// Claims about the local node.
 impl Gossip {
-    /// Sets this node's metadata and broadcasts it with `token`. Nothing is broadcast after a leave, because the alive message
-    /// would revive the node.
+    /// Sets this node's metadata and broadcasts it with `token`. Nothing is broadcast after a leave, because the
+    /// alive message would revive the node.
     pub fn set_meta(&mut self, now: Instant, meta: &[u8], token: BroadcastToken) {
         self.cx.now = now;
         if self.members.has_left {
             return self.cx.emit(GossipEvent::BroadcastDone(token));
         }
-        let changed = self.members.set_meta(meta);
+        let is_changed = self.members.set_meta(meta);
         let options = BroadcastOptions {
             token: Some(token),
             direct: true,
             ..BroadcastOptions::default()
         };
         self.broadcast_alive(LOCAL_ID, options);
-        if changed {
+        if is_changed {
             self.emit_node_event(LOCAL_ID, GossipEvent::Updated);
         }
         self.execute_actions();

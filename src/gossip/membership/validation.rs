@@ -26,7 +26,8 @@ use crate::gossip::membership::state::Members;
 use crate::gossip::membership::table::{Node, NodeId};
 use crate::model::NodeName;
 
-/// Maximum number of concurrent liveness challenges in a [sweep](Validator::sweep). The other slots remain for the delegate.
+/// Maximum number of concurrent liveness challenges in a [sweep](ClaimValidator::sweep_unverified). The other slots
+/// remain for the delegate.
 const SWEEP_CHALLENGES_MAX: usize = 64;
 
 /// Starts validations and acts on their results.
@@ -83,8 +84,9 @@ impl ClaimValidator {
 
     /// Checks `count` random unverified members, because an unverified member has just failed.
     ///
-    /// Spoofed members come in bulk. Each failure starts another check, so they are removed in minutes instead of at
-    /// the rate of one per probe. The sweep stops by itself once the checked members ack.
+    /// A member is unverified if it has never acked a ping, so the failed member may be one of many spoofed ones.
+    /// Regular probes would remove those at the rate of one per probe interval. In a sweep, each failed check starts
+    /// another, which removes them within minutes. The sweep stops by itself once the checked members ack.
     pub(crate) fn sweep_unverified(&self, cx: &mut Context, members: &Members, count: usize) {
         let count = count.min(
             SWEEP_CHALLENGES_MAX.saturating_sub(cx.challenges.count(&ChallengeGoal::Liveness)),
@@ -118,8 +120,8 @@ impl ClaimValidator {
         );
     }
 
-    /// Starts a push/pull with a member, which is the authority on its own incarnation and address. The rate is limited to one per
-    /// probe interval.
+    /// Pings a member and starts a push/pull once it acks, because the member is the authority on its own incarnation
+    /// and address. The rate is limited to one per probe interval.
     pub(crate) fn pull_from_member(&mut self, cx: &mut Context, members: &Members, id: NodeId) {
         let is_allowed = self.next_push_pull_at.is_none_or(|next| next <= cx.now);
         if let Some(node) = members.get(id).filter(|_| is_allowed) {
@@ -181,7 +183,8 @@ impl ClaimValidator {
         }
     }
 
-    /// Cancels all challenges except those of the failure detector, and starts no new ones, because this node is leaving.
+    /// Cancels all challenges except those of the failure detector, and starts no new ones, because this node is
+    /// leaving.
     pub(crate) fn stop(&mut self, cx: &mut Context) {
         self.is_stopped = true;
         cx.challenges
@@ -219,6 +222,7 @@ impl ClaimValidator {
                         name,
                         incarnation: node.incarnation,
                         tcp_outcome: TcpOutcome::NotAttempted,
+                        // Replace the failed check with a new one, which keeps the sweep going.
                         sweep_count: 1,
                     });
                 }
@@ -245,6 +249,7 @@ fn pending_claim(claim: &Claim<'_>, addr: SocketAddr) -> PendingClaim {
     }
 }
 
+/// Replaces the pending claim if the candidate has a higher incarnation.
 fn keep_newer(pending: &mut PendingClaim, candidate: PendingClaim) {
     if candidate.incarnation > pending.incarnation {
         *pending = candidate;

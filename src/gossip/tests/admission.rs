@@ -62,14 +62,14 @@ fn join_with_remote_state(fixture: &mut Fixture, nodes: &[Claim<'_>]) -> Vec<Str
 
 /// Drains the events, and returns the errors of the join that has completed.
 fn drain_join_failures(fixture: &mut Fixture) -> Vec<String> {
-    let completed = fixture
+    let failures = fixture
         .drain_events()
         .into_iter()
         .find_map(|event| match event {
             GossipEvent::Joined { failures, .. } => Some(failures),
             _ => None,
         });
-    completed.expect("the join should have completed")
+    failures.expect("the join should have completed")
 }
 
 #[test]
@@ -105,7 +105,7 @@ fn rejected_node_aborts_join_but_not_periodic_push_pull() {
     let mut fixture = fixture_with_delegate();
     assert_eq!(
         join_with_remote_state(&mut fixture, &[alive_node("n9", 9), rejected_node()]),
-        ["Failed to join 10.0.0.9: n8 is not one of us"]
+        ["Failed to join 10.0.0.9: n8 has the wrong metadata"]
     );
     assert_eq!(
         (member_names(&fixture), fixture.gossip.buffered_bytes()),

@@ -37,12 +37,12 @@ fn advance_and_collect_receivers(
     message: &[u8],
 ) -> HashSet<SocketAddr> {
     fixture.advance(duration);
-    let (packets, message) = (
+    let (sent_messages, message) = (
         fixture.drain_messages().into_iter(),
         Message::User(message).to_bytes(),
     );
-    let packets = packets.filter(|(_, sent)| *sent == message);
-    packets.map(|(to, _)| to).collect()
+    let matching = sent_messages.filter(|(_, sent)| *sent == message);
+    matching.map(|(to, _)| to).collect()
 }
 
 fn drain_packet_sizes(fixture: &mut Fixture) -> Vec<usize> {
@@ -250,11 +250,11 @@ fn membership_rumors_do_not_starve_user_messages() {
     }
     // A round has three packets, and the reserved quarter of each holds one of these messages.
     fixture.advance(Timing::LAN.gossip_interval);
-    let packets = fixture.drain_messages();
+    let sent_messages = fixture.drain_messages();
     for queue in queues {
         let message = Message::User(&[queue as u8; 250]).to_bytes();
         assert!(
-            packets.iter().any(|(_, sent)| *sent == message),
+            sent_messages.iter().any(|(_, sent)| *sent == message),
             "{queue:?}"
         );
     }

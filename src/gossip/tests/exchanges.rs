@@ -13,6 +13,10 @@ use crate::gossip::transport::streams::INBOUND_STREAMS_MAX;
 use crate::model::StreamId;
 use crate::util::time_slice::{Clock, slow_clock};
 
+/// The type byte of a push/pull. A stream that has sent only this byte is active, but incomplete.
+const PUSH_PULL_TYPE_BYTE: u8 = 6;
+
+/// An alive node at 10.0.0.`host`, as a peer lists it in a push/pull.
 pub(super) fn alive_node(name: &str, host: u8) -> Claim<'_> {
     Claim {
         node: name.into(),
@@ -39,10 +43,11 @@ pub(super) fn sealed_push_pull(
         ..alive_node("me", 1)
     });
     let nodes: Vec<_> = nodes.iter().cloned().chain(local_claim).collect();
-    seal_push_pull(fixture, sender, is_join, &nodes)
+    sealed_push_pull_with_exact_nodes(fixture, sender, is_join, &nodes)
 }
 
-fn seal_push_pull(
+/// Encodes a push/pull that lists exactly these nodes.
+fn sealed_push_pull_with_exact_nodes(
     fixture: &Fixture,
     sender: StreamEnd,
     is_join: bool,
@@ -58,6 +63,7 @@ pub(super) fn receive_bytes(fixture: &mut Fixture, stream: StreamId, bytes: &[u8
     fixture.handle_network(event);
 }
 
+/// Accepts the inbound stream with this index, from 10.0.0.50.
 pub(super) fn accept_stream(fixture: &mut Fixture, index: u64) -> StreamId {
     let stream = StreamId::inbound(index);
     let from = addr(50);
@@ -386,7 +392,7 @@ fn dead_node_in_push_pull_is_only_suspected() {
 fn stalled_stream_is_reset_and_invalid_stream_gets_error() {
     let mut fixture = Fixture::new();
     let stream = accept_stream(&mut fixture, 0);
-    receive_bytes(&mut fixture, stream, &[6]);
+    receive_bytes(&mut fixture, stream, &[PUSH_PULL_TYPE_BYTE]);
     fixture.advance(Duration::from_secs(11));
     assert_eq!(fixture.drain_commands(), [NetworkCommand::Reset { stream }]);
     assert_eq!(fixture.gossip.counters().streams_failed, 1);
@@ -428,21 +434,20 @@ fn stream_limit_evicts_idle_streams_first() {
         for index in 0..INBOUND_STREAMS_MAX as u64 {
             fixture.now += Duration::from_micros(1);
             let stream = accept_stream(&mut fixture, index);
-            // Byte 6 begins a push/pull, so these streams are active but incomplete.
             if index < active_count {
-                receive_bytes(&mut fixture, stream, &[6]);
+                receive_bytes(&mut fixture, stream, &[PUSH_PULL_TYPE_BYTE]);
             }
         }
         assert_eq!(fixture.drain_commands(), []);
-        let newcomer = accept_stream(&mut fixture, 1000);
+        let new_stream = accept_stream(&mut fixture, 1000);
         let stream = StreamId::inbound(evicted_index);
         assert_eq!(fixture.drain_commands(), [NetworkCommand::Reset { stream }]);
         assert_eq!(fixture.gossip.counters().streams_refused, 1);
         let bytes = sealed_push_pull(&fixture, StreamEnd::Initiator, false, &[]);
-        receive_bytes(&mut fixture, newcomer, &bytes);
+        receive_bytes(&mut fixture, new_stream, &bytes);
         assert_eq!(
             fixture.drain_events(),
-            [GossipEvent::LocalStateRequested(newcomer)]
+            [GossipEvent::LocalStateRequested(new_stream)]
         );
     }
 }
@@ -454,7 +459,7 @@ fn push_pull_that_omits_local_node_is_rejected() {
     for (is_join, is_rejected) in [(false, true), (true, false)] {
         let mut fixture = Fixture::with_peers(1);
         let stream = accept_stream(&mut fixture, 0);
-        let bytes = seal_push_pull(
+        let bytes = sealed_push_pull_with_exact_nodes(
             &fixture,
             StreamEnd::Initiator,
             is_join,
@@ -475,8 +480,8 @@ fn push_pull_that_omits_local_node_is_rejected() {
 /// Connects an outbound stream. Returns whether the node wants to send its state on the stream.
 pub(super) fn connect_and_check_state_requested(fixture: &mut Fixture, stream: StreamId) -> bool {
     fixture.handle_network(NetworkEvent::Connected { stream });
-    let wants_state = GossipEvent::LocalStateRequested(stream);
-    fixture.drain_events().contains(&wants_state)
+    let state_request = GossipEvent::LocalStateRequested(stream);
+    fixture.drain_events().contains(&state_request)
 }
 
 /// Advances the clock while the matching nodes ack pings. Returns the addresses with which the node starts a
@@ -642,7 +647,7 @@ fn encrypted_join_requires_nonce_challenge() {
             keyring: Some(Keyring::new(Key::new(&[5; 16]).unwrap())),
             ..EnvelopeConfig::default()
         });
-        let join = fixture.join(&["10.0.0.9"]);
+        let join_id = fixture.join(&["10.0.0.9"]);
         let push_pull_stream = ack_challenge(&mut fixture, StreamId::outbound(0), nonce_offset);
         if nonce_offset == 0 {
             let (id, payload) = (None, Some(b"now".to_vec()));
@@ -657,7 +662,7 @@ fn encrypted_join_requires_nonce_challenge() {
         } else {
             assert!(matches!(
                 fixture.drain_events()[..],
-                [GossipEvent::Joined { join: completed_id, joined_count: 0, .. }] if completed_id == join
+                [GossipEvent::Joined { join: completed_id, joined_count: 0, .. }] if completed_id == join_id
             ));
         }
     }

@@ -58,7 +58,7 @@ fn only_serfling_members_receive_ack_records() {
     for (source, extensions, has_extensions, record, expected_classification) in [
         ("n2", Extensions::EMPTY, true, Some(&[7][..]), (true, 0)),
         ("n2", Extensions::default(), false, None, (false, 1)),
-        ("outsider", Extensions::EMPTY, true, None, (false, 1)),
+        ("non-member", Extensions::EMPTY, true, None, (false, 1)),
     ] {
         let source = Ping {
             source_node: source.into(),
@@ -66,8 +66,8 @@ fn only_serfling_members_receive_ack_records() {
             ..Ping::default()
         };
         fixture.handle_packet_from(addr(2), &ping("me", source).to_bytes());
-        let packets = fixture.drain_messages();
-        let Ok(Message::Ack(ack)) = Message::decode(&packets[0].1) else {
+        let sent_messages = fixture.drain_messages();
+        let Ok(Message::Ack(ack)) = Message::decode(&sent_messages[0].1) else {
             panic!("expected an ack");
         };
         assert_eq!(ack.extensions.is_present(), has_extensions);

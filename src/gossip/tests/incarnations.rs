@@ -143,8 +143,8 @@ fn forged_maximum_incarnation_is_corrected() {
             node_status(&fixture, name),
             Some((NodeState::Alive, 3, addr(host)))
         );
-        let is_known = fixture.gossip.members.get_by_name(name);
-        assert_eq!(is_known.unwrap().info.meta(), b"theirs");
+        let node = fixture.gossip.members.get_by_name(name);
+        assert_eq!(node.unwrap().info.meta(), b"theirs");
         // From now on, the node is treated like any other node.
         fixture.receive(&suspect(name, 3));
         fixture.receive(&Message::Claim(alive(name, host, 4)));

@@ -57,7 +57,7 @@ fn large_join_does_not_delay_other_joins() {
     let dialed: Vec<SocketAddr> = fixture
         .ack_pings_and_drain_connects()
         .into_iter()
-        .map(|(_, dialed)| dialed)
+        .map(|(_, to)| to)
         .collect();
     assert_eq!(dialed, [addr(8)]);
     fixture
@@ -66,7 +66,7 @@ fn large_join_does_not_delay_other_joins() {
     let dialed: Vec<SocketAddr> = fixture
         .ack_pings_and_drain_connects()
         .into_iter()
-        .map(|(_, dialed)| dialed)
+        .map(|(_, to)| to)
         .collect();
     assert_eq!(dialed, [addr(9)]);
     // Canceling a join releases all of its resources.
@@ -92,9 +92,9 @@ fn hanging_lookups_block_only_other_client_lookups() {
             .map(|index| format!("n{index}.net{subnet}.example"))
             .collect()
     };
-    let mut joins = Vec::new();
+    let mut join_ids = Vec::new();
     for subnet in 1..=4 {
-        joins.push(
+        join_ids.push(
             fixture
                 .gossip
                 .join(fixture.now, JoinOrigin::Client, &host_names(subnet)),
@@ -121,7 +121,7 @@ fn hanging_lookups_block_only_other_client_lookups() {
         ([127, 0, 0, 1], 80).into()
     );
     // A lookup cannot be canceled, so it counts until it returns.
-    fixture.gossip.cancel_join(fixture.now, joins[0]);
+    fixture.gossip.cancel_join(fixture.now, join_ids[0]);
     assert_eq!(drain_lookups(&mut fixture), []);
     let result = Err(crate::model::ResolveError::TimedOut);
     let resolved = NetworkEvent::Resolved {
@@ -133,8 +133,8 @@ fn hanging_lookups_block_only_other_client_lookups() {
     assert_eq!(next_lookups.len(), 1);
     assert_eq!(next_lookups[0].1, "n0.net4.example");
     // A lookup that never returns is abandoned after 60 seconds, which frees its slot.
-    for join in &joins[1..3] {
-        fixture.gossip.cancel_join(fixture.now, *join);
+    for join_id in &join_ids[1..3] {
+        fixture.gossip.cancel_join(fixture.now, *join_id);
     }
     fixture.advance(Duration::from_secs(61));
     assert!(!drain_lookups(&mut fixture).is_empty());
@@ -174,6 +174,7 @@ struct JoinModel {
 }
 
 impl JoinModel {
+    /// Updates the model from the node's commands and events, and then checks the node against the model.
     fn check_invariants(&mut self) -> Result<(), TestCaseError> {
         for command in self.fixture.drain_commands() {
             match command {
@@ -209,11 +210,11 @@ impl JoinModel {
     fn apply(&mut self, step: ModelStep) {
         let now = self.fixture.now;
         match step {
-            ModelStep::Join(origin, ip_count, lookups) => {
-                let lookups = (0..lookups).map(|index| format!("n{index}.example"));
+            ModelStep::Join(origin, ip_count, name_count) => {
+                let host_names = (0..name_count).map(|index| format!("n{index}.example"));
                 let addresses: Vec<String> = unresponsive_addrs(1, ip_count)
                     .into_iter()
-                    .chain(lookups)
+                    .chain(host_names)
                     .collect();
                 let join = self.fixture.gossip.join(now, origin, &addresses);
                 self.joins.insert(join);

@@ -6,9 +6,9 @@ use crate::gossip::diagnostics::journal::{AckPath, Observation, TcpOutcome};
 
 /// The recorded UDP and TCP outcomes of the probes of a node.
 fn probe_outcomes(fixture: &Fixture, addr: SocketAddr) -> Vec<(AckPath, TcpOutcome)> {
-    let node = fixture.nodes().iter();
-    let mut node = node.filter(|node| node.info.socket_addr() == addr);
-    let name = node.next().unwrap().info.name.clone();
+    let nodes = fixture.nodes().iter();
+    let mut matching_nodes = nodes.filter(|node| node.info.socket_addr() == addr);
+    let name = matching_nodes.next().unwrap().info.name.clone();
     let entries = fixture.gossip.journal().entries(&name);
     let probes = entries.filter_map(|entry| match &entry.observation {
         Observation::DegradedProbe(probe) => Some((probe.ack, probe.tcp)),
@@ -17,6 +17,7 @@ fn probe_outcomes(fixture: &Fixture, addr: SocketAddr) -> Vec<(AckPath, TcpOutco
     probes.collect()
 }
 
+/// Frames `message` as a response from the peer that accepted the stream.
 fn seal_response(fixture: &Fixture, message: &[u8]) -> Vec<u8> {
     let sender = codec::stream::StreamEnd::Acceptor;
     fixture.envelope.seal_stream(sender, message, &mut rng())
@@ -56,7 +57,7 @@ fn journal_records_tcp_outcome_of_probe() {
             |fixture, stream| {
                 fixture.handle_network(NetworkEvent::Connected { stream });
                 let mut message = Vec::new();
-                let error = "go away".into();
+                let error = "request rejected".into();
                 codec::message::ErrorMessage { error }.encode(&mut message);
                 let bytes = &seal_response(fixture, &message);
                 fixture.handle_network(NetworkEvent::Received { stream, bytes });
@@ -65,6 +66,7 @@ fn journal_records_tcp_outcome_of_probe() {
         ),
     ];
     for (behavior, expected_outcome) in cases {
+        // The TCP ping starts when the UDP ping times out after 500 ms, and the probe ends 500 ms later.
         let mut fixture = Fixture::with_peers(1);
         let (target, _) = advance_to_next_probe(&mut fixture);
         fixture.advance(Duration::from_millis(500));
@@ -80,7 +82,8 @@ fn journal_records_tcp_outcome_of_probe() {
 #[test]
 fn journal_records_late_and_relayed_acks() {
     let mut fixture = Fixture::with_peers(6);
-    for (delay_millis, from, ack_path) in [
+    // Each case holds the ack's delay, the relay that forwards the ack (if any), and the expected journal entry.
+    for (delay_millis, relay, expected_path) in [
         (300, None, None),
         (600, None, Some(AckPath::Late)),
         (600, Some(addr(9)), Some(AckPath::Relayed)),
@@ -90,14 +93,14 @@ fn journal_records_late_and_relayed_acks() {
         let previous_count = probe_outcomes(&fixture, target).len();
         fixture.advance(Duration::from_millis(delay_millis));
         let payload = &Message::Ack(Ack::new(seq, b"")).to_bytes();
-        fixture.handle_packet_from(from.unwrap_or(target), payload);
+        fixture.handle_packet_from(relay.unwrap_or(target), payload);
         let latest_outcome = probe_outcomes(&fixture, target)
             .into_iter()
             .skip(previous_count)
             .last();
         assert_eq!(
             latest_outcome.map(|(ack_path, _)| ack_path),
-            ack_path,
+            expected_path,
             "{delay_millis} ms"
         );
         fixture.drain_messages();
@@ -106,7 +109,7 @@ fn journal_records_late_and_relayed_acks() {
 
 #[test]
 fn push_pull_with_target_requires_direct_ack() {
-    for (from, expects_push_pull) in [(None, true), (Some(addr(9)), false)] {
+    for (relay, expects_push_pull) in [(None, true), (Some(addr(9)), false)] {
         let mut fixture = Fixture::with_peers(6);
         let (target, seq) = advance_to_next_probe(&mut fixture);
         fixture.advance(Duration::from_millis(600));
@@ -116,7 +119,7 @@ fn push_pull_with_target_requires_direct_ack() {
             .push_pull_scheduler
             .handle_timeout(&mut gossip.cx, &gossip.members);
         let payload = &Message::Ack(Ack::new(seq, b"")).to_bytes();
-        fixture.handle_packet_from(from.unwrap_or(target), payload);
+        fixture.handle_packet_from(relay.unwrap_or(target), payload);
         let connects = fixture.ack_pings_and_drain_connects();
         assert_eq!(
             connects.iter().any(|(_, to)| *to == target),

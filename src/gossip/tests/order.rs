@@ -15,6 +15,7 @@ fn drain_user_messages_to(fixture: &mut Fixture, host: u8) -> Vec<String> {
                 .envelope
                 .open_packet(&payload, &mut scratch)
                 .unwrap();
+            // 0x08 is the type byte of a user message.
             let user_messages = messages
                 .in_processing_order()
                 .filter_map(|message| message.strip_prefix(b"\x08"));
@@ -42,7 +43,7 @@ fn batched_messages_are_processed_in_send_order() {
 #[test]
 fn newcomer_is_not_sent_events_or_queries_from_before_it_joined() {
     let mut fixture = Fixture::with_unprobed_peers(1);
-    fixture.send_direct(b"own");
+    fixture.send_direct(b"local");
     fixture.broadcast(BroadcastKind::Events, b"forwarded");
     fixture.broadcast(BroadcastKind::Queries, b"query");
     fixture.receive(&Message::Claim(alive("n3", 3, 1)));
@@ -70,15 +71,13 @@ fn incoming_messages_are_processed_in_memberlist_order() {
         .unwrap();
     fixture.handle_packet(&packets[0]);
     let events = fixture.drain_events().into_iter().map(|event| match event {
-        GossipEvent::Alive(node) => format!("{} lives", node.name),
+        GossipEvent::Alive(node) => format!("{} alive", node.name),
         GossipEvent::Message { message, .. } => String::from_utf8(message.to_vec()).unwrap(),
-        GossipEvent::Departed {
-            name,
-            has_left: left,
-            ..
-        } => format!("{name} is gone: {left}"),
+        GossipEvent::Departed { name, has_left, .. } => {
+            format!("{name} departed, has_left={has_left}")
+        }
         other => panic!("{other:?}"),
     });
     let events: Vec<_> = events.collect();
-    assert_eq!(events, ["n4 lives", "1", "2", "n2 is gone: true"]);
+    assert_eq!(events, ["n4 alive", "1", "2", "n2 departed, has_left=true"]);
 }

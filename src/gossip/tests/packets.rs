@@ -37,10 +37,10 @@ fn dead_nodes_receive_only_their_own_dead_message() {
     fixture.advance(Duration::from_secs(5));
     let sent = fixture.drain_messages();
     let event_count_to = |to| {
-        let received_count = |(receiver, message): &&(SocketAddr, Vec<u8>)| {
+        let is_event_to_receiver = |(receiver, message): &&(SocketAddr, Vec<u8>)| {
             *receiver == to && *message == b"\x08event"
         };
-        sent.iter().filter(received_count).count()
+        sent.iter().filter(is_event_to_receiver).count()
     };
     let received_count = event_count_to(addr(2)) + event_count_to(addr(5));
     assert_eq!(received_count as u32, Timing::LAN.retransmit_limit(5));
@@ -58,7 +58,7 @@ fn dead_nodes_receive_only_their_own_dead_message() {
                 (to, dead.node.to_string())
             }
             Ok(Message::Ack(_)) => (to, String::new()),
-            receiver => panic!("unexpected message to {to}: {receiver:?}"),
+            unexpected => panic!("unexpected message to {to}: {unexpected:?}"),
         })
         .collect();
     let expected = [(3, ""), (3, "n3"), (4, ""), (4, "n4"), (9, "")];
@@ -418,7 +418,7 @@ fn pings_cannot_exhaust_retransmit_budget() {
     }
 }
 
-/// Encodes a compound message.
+/// Encodes a compound message: the type byte 7, the number of parts, their lengths, and the parts.
 fn compound(parts: &[Vec<u8>]) -> Vec<u8> {
     let mut out = vec![7, parts.len() as u8];
     for part in parts {
@@ -496,9 +496,9 @@ fn timer_burst_spans_multiple_iterations() {
 #[test]
 fn spoofed_reply_address_gets_bounded_amplification() {
     let spoofed = ping_source("x", 66);
-    let mut pings = compound(&vec![ping("me", spoofed.clone()).to_bytes(); 50]);
-    pings = Envelope::new(EnvelopeConfig::default())
-        .compress_if_smaller(pings)
+    let mut compressed_pings = compound(&vec![ping("me", spoofed.clone()).to_bytes(); 50]);
+    compressed_pings = Envelope::new(EnvelopeConfig::default())
+        .compress_if_smaller(compressed_pings)
         .into_owned();
     let indirect_ping = Message::IndirectPing(Ping {
         target: Some(addr(66).ip()),
@@ -510,7 +510,7 @@ fn spoofed_reply_address_gets_bounded_amplification() {
     for peer_count in [1, 5] {
         for packet in [
             ping("me", spoofed.clone()).to_bytes(),
-            pings.clone(),
+            compressed_pings.clone(),
             indirect_ping.to_bytes(),
         ] {
             let mut fixture = Fixture::with_unprobed_peers(peer_count);

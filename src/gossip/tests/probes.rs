@@ -6,11 +6,11 @@ use crate::model::StreamId;
 
 /// Returns the receiver and sequence number of each ping among these messages.
 fn filter_pings(messages: &[(SocketAddr, Vec<u8>)]) -> Vec<(SocketAddr, u32)> {
-    let ping = |(to, message): &(SocketAddr, Vec<u8>)| match Message::decode(message) {
+    let as_ping = |(to, message): &(SocketAddr, Vec<u8>)| match Message::decode(message) {
         Ok(Message::Ping(ping)) => Some((*to, ping.seq)),
         _ => None,
     };
-    messages.iter().filter_map(ping).collect()
+    messages.iter().filter_map(as_ping).collect()
 }
 
 /// Advances to the next probe. Returns its receiver and sequence number.
@@ -33,6 +33,7 @@ fn node_state(fixture: &Fixture, host: u8) -> NodeState {
     fixture.gossip.members.get_by_name(&name).unwrap().state
 }
 
+/// The last octet of an address, which is also the number in the peer's name.
 fn host_of(addr: SocketAddr) -> u8 {
     match addr {
         SocketAddr::V4(addr) => addr.ip().octets()[3],
@@ -46,7 +47,7 @@ fn acked_probe_reports_round_trip_time() {
     let (to, seq) = advance_to_next_probe(&mut fixture);
     assert_eq!(to, addr(2));
     fixture.advance(Duration::from_millis(30));
-    receive_ack(&mut fixture, seq, b"where");
+    receive_ack(&mut fixture, seq, b"coordinate");
     let events = fixture.drain_events();
     let [
         GossipEvent::Acked {
@@ -59,7 +60,7 @@ fn acked_probe_reports_round_trip_time() {
     else {
         panic!("{events:?}");
     };
-    assert_eq!((&**name, &payload[..]), ("n2", &b"where"[..]));
+    assert_eq!((&**name, &payload[..]), ("n2", &b"coordinate"[..]));
     assert!(*round_trip >= Duration::from_millis(30) && *round_trip < Duration::from_millis(90));
     let counters = fixture.gossip.counters();
     let micros = u128::from(counters.probe_ack_micros);
@@ -242,7 +243,7 @@ fn local_stall_extends_suspicions() {
 #[test]
 fn ack_goes_to_reply_address() {
     let mut fixture = Fixture::with_peers(1);
-    fixture.gossip.set_ack_payload(b"here".to_vec());
+    fixture.gossip.set_ack_payload(b"payload".to_vec());
     fixture.receive(&Message::Claim(alive("n5", 5, 1)));
     fixture.drain_messages();
     let source = Ping {
@@ -260,7 +261,7 @@ fn ack_goes_to_reply_address() {
     for (target_name, source, to, payload) in [
         ("me", Ping::default(), Some(addr(1)), &b""[..]),
         ("", source.clone(), Some(other_port), b""),
-        ("", member_source, Some(addr(5)), b"here"),
+        ("", member_source, Some(addr(5)), b"payload"),
         ("other", source, None, b""),
     ] {
         fixture.receive(&ping(target_name, source));
@@ -383,7 +384,7 @@ fn probe_carries_source_and_pending_suspicion() {
                 Ok(Message::Ping(ping)) => {
                     sources.push((ping.source_node.to_string(), ping.source_addr));
                 }
-                Ok(Message::Claim(suspect)) => has_suspicion |= suspect.from == "me",
+                Ok(Message::Claim(claim)) => has_suspicion |= claim.from == "me",
                 _ => {}
             }
         }

@@ -79,8 +79,8 @@ fn packet_to_accused_node_includes_accusation() {
             ..Ping::default()
         };
         fixture.receive(&ping("me", source));
-        let packets = fixture.drain_messages();
-        let accusation = packets.iter().find_map(|(to, message)| {
+        let sent_messages = fixture.drain_messages();
+        let accusation = sent_messages.iter().find_map(|(to, message)| {
             let claim = match Message::decode(message) {
                 Ok(Message::Claim(claim)) if *to == addr(2) => claim,
                 _ => return None,
@@ -251,8 +251,8 @@ fn address_change_leaves_old_address_then_rejoins() {
     fixture.gossip.set_advertise_addr(fixture.now, addr(9));
     assert_eq!(fixture.drain_events().len(), 1);
     fixture.advance(Duration::from_secs(4));
-    let packets = fixture.drain_messages();
-    let mut claims: Vec<_> = packets
+    let sent_messages = fixture.drain_messages();
+    let mut claims: Vec<_> = sent_messages
         .iter()
         .filter_map(|(_, message)| match Message::decode(message) {
             // A leave has no address.

@@ -1,4 +1,4 @@
-//! Compression, offloaded encryption, deadlines and memory limits of streams.
+//! Tests of compression, offloaded encryption, deadlines and memory limits of streams.
 
 use super::exchanges::{
     accept_stream, alive_node, decode_stream, receive_bytes, sealed_push_pull, written_bytes,
@@ -138,8 +138,8 @@ fn unsent_responses_are_bounded() {
     assert!(advance_and_check_state_requested(&mut fixture, stream));
 }
 
-/// A small host with two keys, of which `key(1)` is the primary one.
-fn encrypted_host() -> Fixture {
+/// Creates a node with a small memory budget and two keys, of which `key(1)` is the primary one.
+fn encrypted_fixture() -> Fixture {
     Fixture::with_config(|config| {
         let mut keyring = Keyring::new(key(1));
         keyring.install(key(2)).unwrap();
@@ -153,7 +153,7 @@ fn key(byte: u8) -> Key {
     Key::new(&[byte; 16]).unwrap()
 }
 
-fn encrypted_join_request(key: Key, bytes: usize) -> Vec<u8> {
+fn encrypted_join_request(key: Key, user_state_len: usize) -> Vec<u8> {
     let envelope = Envelope::new(EnvelopeConfig {
         keyring: Some(Keyring::new(key)),
         compress: false,
@@ -161,13 +161,13 @@ fn encrypted_join_request(key: Key, bytes: usize) -> Vec<u8> {
     });
     envelope.seal_stream(
         StreamEnd::Initiator,
-        join_request(bytes),
+        join_request(user_state_len),
         &mut StdRng::seed_from_u64(1),
     )
 }
 
 /// Discards the queued commands, and returns the task among them.
-fn take_task(fixture: &mut Fixture) -> Option<Task> {
+fn drain_task(fixture: &mut Fixture) -> Option<Task> {
     let mut tasks = fixture
         .drain_commands()
         .into_iter()
@@ -182,17 +182,18 @@ fn take_task(fixture: &mut Fixture) -> Option<Task> {
 
 #[test]
 fn large_messages_are_decrypted_and_encrypted_by_the_driver() {
-    let mut fixture = encrypted_host();
+    let mut fixture = encrypted_fixture();
     let stream = accept_stream(&mut fixture, 0);
     receive_bytes(
         &mut fixture,
         stream,
         &encrypted_join_request(key(2), 200 * KIB),
     );
-    for _key in 0..2 {
+    // The primary key fails, so the decryption takes two tasks.
+    for _ in 0..2 {
         assert!(!advance_and_check_state_requested(&mut fixture, stream));
         assert!(fixture.gossip.poll_timeout() > Some(fixture.now));
-        let task = take_task(&mut fixture).unwrap();
+        let task = drain_task(&mut fixture).unwrap();
         fixture.handle_network(NetworkEvent::Computed(task.run()));
     }
     assert!(advance_and_check_state_requested(&mut fixture, stream));
@@ -211,14 +212,14 @@ fn large_messages_are_decrypted_and_encrypted_by_the_driver() {
 
 #[test]
 fn message_is_delivered_if_its_stream_ends_during_decryption() {
-    let mut fixture = encrypted_host();
+    let mut fixture = encrypted_fixture();
     let stream = accept_stream(&mut fixture, 0);
     receive_bytes(
         &mut fixture,
         stream,
         &encrypted_join_request(key(1), 200 * KIB),
     );
-    let task = take_task(&mut fixture).unwrap();
+    let task = drain_task(&mut fixture).unwrap();
     fixture.handle_network(NetworkEvent::Closed {
         stream,
         error: None,
@@ -229,7 +230,7 @@ fn message_is_delivered_if_its_stream_ends_during_decryption() {
 
 #[test]
 fn streams_that_await_decryption_count_against_the_budget() {
-    let mut fixture = encrypted_host();
+    let mut fixture = encrypted_fixture();
     let limit = fixture.gossip.memory().stream_bytes();
     let forged = encrypted_join_request(key(9), limit / 4);
     for index in 0..10 {
@@ -237,20 +238,20 @@ fn streams_that_await_decryption_count_against_the_budget() {
         receive_bytes(&mut fixture, stream, &forged);
     }
     assert_eq!(fixture.gossip.counters().streams_shed, 7);
-    let task = take_task(&mut fixture).unwrap();
+    let task = drain_task(&mut fixture).unwrap();
     // The running task keeps its buffer even after all streams have timed out.
     fixture.advance(Duration::from_secs(3600));
     assert_eq!(fixture.gossip.buffered_bytes(), forged.len());
     fixture.handle_network(NetworkEvent::Computed(task.run()));
     assert_eq!(
-        (fixture.gossip.buffered_bytes(), take_task(&mut fixture)),
+        (fixture.gossip.buffered_bytes(), drain_task(&mut fixture)),
         (0, None)
     );
 }
 
 #[test]
 fn stream_without_a_valid_key_yields_to_others_after_each_key() {
-    let mut fixture = encrypted_host();
+    let mut fixture = encrypted_fixture();
     let [forged, valid] = [0, 1].map(|index| accept_stream(&mut fixture, index));
     receive_bytes(
         &mut fixture,
@@ -263,12 +264,12 @@ fn stream_without_a_valid_key_yields_to_others_after_each_key() {
         &encrypted_join_request(key(1), 200 * KIB),
     );
     for _ in 0..2 {
-        let task = take_task(&mut fixture).unwrap();
+        let task = drain_task(&mut fixture).unwrap();
         fixture.handle_network(NetworkEvent::Computed(task.run()));
     }
     assert!(advance_and_check_state_requested(&mut fixture, valid));
     assert_eq!(fixture.gossip.counters().stream_decrypt_errors, 0);
-    let task = take_task(&mut fixture).unwrap();
+    let task = drain_task(&mut fixture).unwrap();
     fixture.handle_network(NetworkEvent::Computed(task.run()));
     assert_eq!(fixture.gossip.counters().stream_decrypt_errors, 1);
 }

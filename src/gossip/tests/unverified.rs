@@ -5,7 +5,7 @@ use super::*;
 use crate::gossip::codec::message::Ack;
 
 /// A number of spoofed members that regular probes can handle.
-const MANAGEABLE_COUNT: usize = 512;
+const PROBE_CAPACITY: usize = 512;
 
 fn fixture_with_limits(count: usize, bytes: usize) -> Fixture {
     let limits = UnverifiedLimits { count, bytes };
@@ -18,13 +18,14 @@ fn spoofed_addr(index: u32) -> SocketAddr {
     SocketAddr::from(([10, 77, high, low], 7946))
 }
 
+/// Receives an alive message for a spoofed member with each of these indices.
 fn inject_spoofed(
     fixture: &mut Fixture,
     indices: std::ops::Range<u32>,
-    name: impl Fn(u32) -> String,
+    name_for_index: impl Fn(u32) -> String,
 ) {
     for index in indices {
-        let name = name(index);
+        let name = name_for_index(index);
         let alive = Claim {
             addr: Some(spoofed_addr(index).ip()),
             ..alive(&name, 9, 1)
@@ -130,11 +131,11 @@ fn lone_node_removes_spoofed_members() {
     assert_resources_bounded(&fixture);
 }
 
-/// Advances the clock until at most twice [`MANAGEABLE_COUNT`] nodes are unverified, for up to ten minutes. Returns
+/// Advances the clock until at most twice [`PROBE_CAPACITY`] nodes are unverified, for up to ten minutes. Returns
 /// the elapsed seconds.
 fn wait_for_cleanup(fixture: &mut Fixture, is_responsive: impl Fn(SocketAddr) -> bool) -> u64 {
     let mut elapsed_secs = 0;
-    while fixture.gossip.unverified_count() > 2 * MANAGEABLE_COUNT && elapsed_secs < 600 {
+    while fixture.gossip.unverified_count() > 2 * PROBE_CAPACITY && elapsed_secs < 600 {
         advance_with_acks(fixture, Duration::from_secs(5), &is_responsive);
         for event in fixture.drain_events() {
             if let GossipEvent::Departed { name, has_left, .. } = event {
@@ -150,8 +151,8 @@ fn wait_for_cleanup(fixture: &mut Fixture, is_responsive: impl Fn(SocketAddr) ->
 
 fn assert_resources_bounded(fixture: &Fixture) {
     let gauges = fixture.gossip.gauges();
-    assert!(gauges.nodes < 2 * MANAGEABLE_COUNT + 10, "{gauges:?}");
-    assert!(gauges.timers < 2 * MANAGEABLE_COUNT, "{gauges:?}");
+    assert!(gauges.nodes < 2 * PROBE_CAPACITY + 10, "{gauges:?}");
+    assert!(gauges.timers < 2 * PROBE_CAPACITY, "{gauges:?}");
 }
 
 /// Unverified members are checked in bulk only after one of them fails. Otherwise, in a join storm, hundreds of
@@ -194,15 +195,15 @@ fn spoofed_members_do_not_dilute_gossip() {
             fixture.gossip.mark_verified(name);
         }
         for index in 0..spoofed_count {
-            let name = format!("invented{index}");
+            let name = format!("spoofed{index}");
             fixture.receive(&Message::Claim(alive(&name, 77, 1)));
         }
         fixture.drain_messages();
         fixture.drain_events();
-        let (now, event) = (fixture.now, BroadcastOptions::default());
+        let (now, options) = (fixture.now, BroadcastOptions::default());
         fixture
             .gossip
-            .broadcast(now, BroadcastKind::Events, b"event", event);
+            .broadcast(now, BroadcastKind::Events, b"event", options);
         fixture.advance(Duration::from_secs(2));
         let sent = fixture.drain_messages();
         for (name, host) in verified.into_iter().zip(2..) {

@@ -1,8 +1,8 @@
 //! Stream deadlines that measure progress.
 //!
-//! A fixed deadline makes a large state on a slow link time out and start over forever. A pure idle timeout lets a peer hold a
-//! stream open with one byte now and then (slowloris). This deadline combines an idle timeout with a minimum data rate, like
-//! Apache's `mod_reqtimeout`: every KiB transferred buys one more second.
+//! A fixed deadline makes a large state on a slow link time out and start over forever. A pure idle timeout lets a
+//! peer hold a stream open with one byte now and then (slowloris). This deadline combines an idle timeout with a
+//! minimum data rate, like Apache's `mod_reqtimeout`: every KiB transferred buys one more second.
 
 use std::time::{Duration, Instant};
 

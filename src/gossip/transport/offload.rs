@@ -1,21 +1,22 @@
-//! Schedules the encryption and decryption of large stream messages, which the driver runs off the event loop.
+//! Schedules the encryption and decryption of large stream messages, which are too slow for the event loop. The
+//! driver, which performs this node's I/O, runs them as tasks on a worker thread.
 //!
-//! One task runs at a time, and the others wait here in FIFO order. A waiting task's buffer stays with its stream, so closing the
-//! stream cancels the task and frees the memory. A decryption needs one task per key and rejoins the queue after each, so a peer
-//! without the key delays other streams by at most one pass over the bytes that the memory budget admits.
+//! One task runs at a time, and the others wait here in FIFO order. A waiting task's buffer stays with its stream, so
+//! closing the stream cancels the task and frees the memory. Each decryption task tries one key and then requeues, so
+//! an unauthenticated peer cannot monopolize the worker.
 
 use std::collections::VecDeque;
 
 use crate::model::{StreamId, Task};
 
-/// What a task does to its stream's message.
+/// Whether a task encrypts an outgoing message or decrypts an incoming one.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Operation {
     Encrypt,
     Decrypt,
 }
 
-/// The queue of streams that need a task.
+/// A FIFO queue of the streams that wait for an encryption or decryption task.
 #[derive(Default)]
 pub(super) struct Offload {
     waiting: VecDeque<(StreamId, Operation)>,
@@ -28,13 +29,16 @@ impl Offload {
     pub(super) fn push(&mut self, id: StreamId, operation: Operation) {
         let is_running = self
             .running
-            .is_some_and(|running| (running.0, running.1) == (id, operation));
+            .is_some_and(|(running_id, running_operation, _)| {
+                (running_id, running_operation) == (id, operation)
+            });
         if !is_running && !self.waiting.contains(&(id, operation)) {
             self.waiting.push_back((id, operation));
         }
     }
 
-    /// Returns the next task for the driver, unless one is running. `take_task` returns `None` for a stream that has closed.
+    /// Returns the next task for the driver, unless one is running. `take_task` returns `None` for a stream that has
+    /// closed.
     pub(super) fn start(
         &mut self,
         mut take_task: impl FnMut(StreamId, Operation) -> Option<Task>,
@@ -49,16 +53,18 @@ impl Offload {
         None
     }
 
-    /// Marks the running task as complete, and returns what it was for.
+    /// Marks the running task as complete, and returns its stream and operation.
     pub(super) fn complete(&mut self) -> Option<(StreamId, Operation)> {
         self.running
             .take()
             .map(|(id, operation, _)| (id, operation))
     }
 
-    /// Bytes that the running task holds, if it performs `operation`.
+    /// Size of the running task's buffer in bytes, or 0 unless that task performs `operation`.
     pub(super) fn held(&self, operation: Operation) -> usize {
-        let running = self.running.filter(|running| running.1 == operation);
+        let running = self
+            .running
+            .filter(|(_, running_operation, _)| *running_operation == operation);
         running.map_or(0, |(_, _, bytes)| bytes)
     }
 }

@@ -23,10 +23,13 @@ use crate::gossip::codec::stream::encode_user;
 use crate::gossip::context::Context;
 use crate::model::StreamId;
 
+/// Upper bound for the size of a user message's stream header, in bytes.
+const HEADER_BYTES_MAX: usize = 32;
 /// Approximate size of a queue entry, in bytes.
 const ENTRY_OVERHEAD_BYTES: usize = 64;
 /// Maximum number of streams that are open for user messages.
 const STREAMS_MAX: usize = 32;
+/// Maximum number of streams to one receiver, so that an unresponsive receiver cannot occupy all of them.
 const STREAMS_PER_RECEIVER_MAX: usize = STREAMS_MAX / 4;
 /// Number of attempts per message and receiver.
 const ATTEMPTS_MAX: u8 = 3;
@@ -40,11 +43,13 @@ struct PendingMessage {
     attempt_count: u8,
 }
 
+/// The messages for one receiver, oldest first.
 #[derive(Debug, Default)]
 struct ReceiverQueue {
     queue: VecDeque<PendingMessage>,
     /// Number of open streams.
     open_stream_count: usize,
+    /// Whether the receiver is listed in `ready_receivers`.
     is_ready: bool,
 }
 
@@ -54,6 +59,7 @@ pub(crate) struct ReliableSender {
     receivers: BTreeMap<SocketAddr, ReceiverQueue>,
     /// The receivers for which a stream can be opened, in the order in which they are served.
     ready_receivers: VecDeque<SocketAddr>,
+    /// The receiver and message of each stream that has not been written to yet.
     connecting: HashMap<StreamId, (SocketAddr, PendingMessage)>,
     /// Total size of all entries and messages.
     buffered_bytes: usize,
@@ -66,7 +72,7 @@ impl ReliableSender {
             return;
         }
         // Reserve capacity for the header, because reallocation would leave a copy of the message in freed memory.
-        let mut encoded = Zeroizing::new(Vec::with_capacity(message.len() + 32));
+        let mut encoded = Zeroizing::new(Vec::with_capacity(message.len() + HEADER_BYTES_MAX));
         encode_user(message, &mut encoded);
         let total_bytes = encoded.len() + targets.len() * ENTRY_OVERHEAD_BYTES;
         self.evict_to_fit(cx, total_bytes);
@@ -105,6 +111,7 @@ impl ReliableSender {
         self.finish_attempt(cx, stream, true);
     }
 
+    /// Frees a stream's slot. A failed message is requeued until it has used all of its attempts.
     fn finish_attempt(&mut self, cx: &mut Context, stream: StreamId, has_failed: bool) {
         let Some((to, entry)) = self.connecting.remove(&stream) else {
             return;
@@ -121,6 +128,7 @@ impl ReliableSender {
         self.open_streams(cx);
     }
 
+    /// Opens one stream per ready receiver in turn, until the stream limit is reached.
     fn open_streams(&mut self, cx: &mut Context) {
         while self.connecting.len() < STREAMS_MAX
             && let Some(to) = self.ready_receivers.pop_front()

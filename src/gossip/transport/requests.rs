@@ -13,8 +13,8 @@ use crate::gossip::event::{GossipEvent, RequestEvent};
 use crate::model::StreamId;
 
 impl Gossip {
-    /// Opens a stream for a request. Exactly one [`RequestEvent::Replied`] follows, after a [`RequestEvent::Connected`] if the
-    /// stream opens.
+    /// Opens a stream for a request. Exactly one [`RequestEvent::Replied`] follows, after a
+    /// [`RequestEvent::Connected`] if the stream opens.
     pub fn open_request(&mut self, now: Instant, to: SocketAddr) -> StreamId {
         self.cx.now = now;
         let stream = self.cx.open_stream(to, StreamPurpose::Request);

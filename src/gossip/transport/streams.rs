@@ -1,13 +1,14 @@
 //! TCP streams to and from other nodes: their purposes, deadlines and memory.
 //!
-//! An outbound stream sends one message and waits for the reply. An inbound stream is read until it has delivered one message, which
-//! is answered; then it is closed. Large messages are decoded and compressed incrementally, and their encryption is
-//! [offloaded](super::offload), so that no stream stalls the event loop.
+//! An outbound stream sends one message and waits for the reply. An inbound stream is read until it has delivered one
+//! message, and is closed after the response. Large messages are decoded and compressed incrementally, and their
+//! encryption is offloaded to a worker thread, so that no stream stalls the event loop.
 //!
 //! Three limits protect the node from untrusted peers:
 //! - Time: a stream must keep making [progress](super::deadline).
 //! - Number: a new inbound stream evicts the oldest one that has sent nothing, or else the oldest incomplete one.
-//! - Memory: when received bytes exceed their share of the memory budget, the largest incomplete inbound stream is closed.
+//! - Memory: when received bytes exceed their share of the memory budget, the largest incomplete inbound stream is
+//!   closed.
 //!
 //! Source: hashicorp/memberlist, `net.go` (`handleConn`, `sendAndReceiveState`, `sendPingAndWaitForAck`).
 
@@ -68,9 +69,9 @@ struct Stream {
     timer: TimerKey,
     progress: StreamProgress,
     /// Whether the message for this stream is still being compressed or encrypted. Closing the stream waits for it.
-    write_pending: bool,
-    /// The encryption of the message for this stream, until the driver can run it.
-    encryption: Option<Task>,
+    is_write_pending: bool,
+    /// The task that encrypts this stream's message, until the task is handed to the driver.
+    encryption_task: Option<Task>,
     /// Number of bytes written.
     written_bytes: usize,
     /// True until the first bytes arrive.
@@ -104,7 +105,8 @@ pub(crate) struct StreamTable {
     pending_reads: VecDeque<StreamId>,
     /// Large messages that are being compressed, each with the streams that it is for.
     compressing: VecDeque<(Compression, Vec<StreamId>)>,
-    offload: Offload,
+    /// The streams that wait for a large message to be encrypted or decrypted.
+    crypto_tasks: Offload,
     /// The delegate's payload for TCP acks, which are the responses to nonce challenges.
     pub(crate) challenge_payload: Vec<u8>,
 }
@@ -121,18 +123,17 @@ impl StreamTable {
             .streams
             .values()
             .map(|stream| stream.reader.buffered_bytes());
-        buffered.sum::<usize>() + self.offload.held(Operation::Decrypt)
+        buffered.sum::<usize>() + self.crypto_tasks.held(Operation::Decrypt)
     }
 
     /// Bytes written to open streams, including messages that are still being compressed or encrypted.
     pub(crate) fn written_bytes(&self) -> usize {
         let queued = self.compressing.iter();
         let queued = queued.map(|(compression, _)| compression.message_len());
-        let written_bytes = self
-            .streams
-            .values()
-            .map(|stream| stream.written_bytes + stream.encryption.as_ref().map_or(0, Task::size));
-        written_bytes.chain(queued).sum::<usize>() + self.offload.held(Operation::Encrypt)
+        let written_bytes = self.streams.values().map(|stream| {
+            stream.written_bytes + stream.encryption_task.as_ref().map_or(0, Task::size)
+        });
+        written_bytes.chain(queued).sum::<usize>() + self.crypto_tasks.held(Operation::Encrypt)
     }
 
     /// Whether a large message is being compressed.
@@ -194,8 +195,8 @@ impl StreamTable {
             tcp_outcome: None,
             timer: cx.timers.insert(deadline, Timer::Stream(id)),
             progress: StreamProgress::new(cx.now),
-            write_pending: false,
-            encryption: None,
+            is_write_pending: false,
+            encryption_task: None,
             written_bytes: 0,
             received_nothing: true,
             close_status: None,
@@ -203,7 +204,8 @@ impl StreamTable {
         self.streams.insert(id, stream);
     }
 
-    /// Accepts a stream from another node.
+    /// Accepts a stream from another node. At the stream limit, an incomplete inbound stream is evicted first; if
+    /// there is none, the new stream is reset.
     pub(crate) fn accept(
         &mut self,
         cx: &mut Context,
@@ -259,9 +261,10 @@ impl StreamTable {
         if stream.close_status.is_some() {
             return self.remove(cx, id).map(|stream| stream.state);
         }
-        if !stream.write_pending {
+        if !stream.is_write_pending {
             cx.queue_command(NetworkCommand::Close { stream: id });
         }
+        // Replace the reader to free its buffer. A closing stream reads nothing more.
         stream.reader = StreamReader::new(StreamEnd::Acceptor);
         Some(std::mem::replace(&mut stream.state, StreamState::Closing))
     }
@@ -289,7 +292,7 @@ impl StreamTable {
         }
         for id in ids {
             if let Some(stream) = self.streams.get_mut(id) {
-                stream.write_pending = true;
+                stream.is_write_pending = true;
             }
         }
         self.compressing.push_back((compression, ids.to_vec()));
@@ -319,8 +322,8 @@ impl StreamTable {
                 && stream.close_status.is_none()
                 && let Some(task) = cx.seal_stream_task(local_end(id), message)
             {
-                (stream.encryption, stream.write_pending) = (Some(task), true);
-                self.offload.push(id, Operation::Encrypt);
+                (stream.encryption_task, stream.is_write_pending) = (Some(task), true);
+                self.crypto_tasks.push(id, Operation::Encrypt);
             } else {
                 self.seal_and_write(cx, id, message);
                 self.complete_write(cx, id);
@@ -332,7 +335,7 @@ impl StreamTable {
     /// Closes a stream that only waited for its message to be written.
     fn complete_write(&mut self, cx: &mut Context, id: StreamId) {
         if let Some(stream) = self.streams.get_mut(&id)
-            && std::mem::take(&mut stream.write_pending)
+            && std::mem::take(&mut stream.is_write_pending)
             && matches!(stream.state, StreamState::Closing)
         {
             cx.queue_command(NetworkCommand::Close { stream: id });
@@ -341,10 +344,10 @@ impl StreamTable {
 
     /// Hands the next encryption or decryption to the driver, unless one is running.
     fn start_task(&mut self, cx: &mut Context) {
-        let task = self.offload.start(|id, operation| {
+        let task = self.crypto_tasks.start(|id, operation| {
             let stream = self.streams.get_mut(&id)?;
             match operation {
-                Operation::Encrypt => stream.encryption.take(),
+                Operation::Encrypt => stream.encryption_task.take(),
                 Operation::Decrypt => stream.reader.take_task(),
             }
         });
@@ -360,7 +363,7 @@ impl StreamTable {
         output: TaskOutput,
         push_pull_bytes: usize,
     ) {
-        if let Some((id, operation)) = self.offload.complete()
+        if let Some((id, operation)) = self.crypto_tasks.complete()
             && let Some(stream) = self.streams.get_mut(&id)
         {
             match operation {
@@ -379,6 +382,7 @@ impl StreamTable {
         self.start_task(cx);
     }
 
+    /// Frames and encrypts a message on the event loop and writes it, unless the connection has closed.
     fn seal_and_write(&mut self, cx: &mut Context, id: StreamId, message: &[u8]) {
         let stream = self.streams.get(&id);
         if stream.is_none_or(|stream| stream.close_status.is_some()) {
@@ -430,8 +434,8 @@ impl StreamTable {
             }
             StreamPurpose::UserMessage(message) => {
                 let message = message.clone();
-                // Bypass the compression queue. The message is no longer charged to the sender's memory limit, so it
-                // must not be buffered any longer.
+                // Bypass the compression queue. `RecordMessageSent` releases the message from the reliable sender's
+                // memory limit, so a queued copy would not be accounted for there.
                 self.seal_and_write(cx, id, &message);
                 self.close(cx, id);
                 cx.queue_action(Action::RecordMessageSent(id));
@@ -470,7 +474,7 @@ impl StreamTable {
                     self.pending_reads.push_back(id);
                 }
                 if stream.reader.awaits_task() {
-                    self.offload.push(id, Operation::Decrypt);
+                    self.crypto_tasks.push(id, Operation::Decrypt);
                 }
                 if stream.reader.buffered_bytes() > BUDGET_EXEMPT_BYTES_MAX {
                     self.shed_over_budget(cx, id, push_pull_bytes);
@@ -618,10 +622,11 @@ impl StreamTable {
         let Some(stream) = self.streams.get(&id) else {
             return;
         };
-        let is_read = !stream.reader.is_busy() && !stream.reader.awaits_task();
-        let Some(error) = stream.close_status.as_ref().filter(|_| is_read) else {
+        let is_drained = !stream.reader.is_busy() && !stream.reader.awaits_task();
+        let Some(error) = stream.close_status.as_ref().filter(|_| is_drained) else {
             return;
         };
+        // `None` means that the stream has ended normally.
         let error = match (&stream.state, error.as_deref()) {
             (StreamState::Responding, _) => return,
             // An accepted stream without any data is a port check, not an error.
@@ -720,6 +725,7 @@ const fn local_end(id: StreamId) -> StreamEnd {
     }
 }
 
+/// Counts a failed stream by reason, and records the rejection against the peer.
 fn count_failure(cx: &mut Context, id: StreamId, from: SocketAddr, reason: Reason) {
     let counters = &mut cx.counters;
     counters.streams_failed += 1;

@@ -151,13 +151,13 @@ fn large_list_is_chunked_and_shared_between_clients() {
         }
         assert_eq!(fixture.flush_and_check_closing(id), !keep_alive);
         let list: serde_json::Value = serde_json::from_str(&body).unwrap();
-        let name = |item: &serde_json::Value| {
+        let member_name = |item: &serde_json::Value| {
             let name = item
                 .get("Name")
                 .unwrap_or_else(|| &item["labels"]["__meta_serf_name"]);
             name.as_str().unwrap().to_owned()
         };
-        let listed_names: Vec<String> = list.as_array().unwrap().iter().map(name).collect();
+        let listed_names: Vec<String> = list.as_array().unwrap().iter().map(member_name).collect();
         assert_eq!(listed_names, expected_names);
     }
 }
@@ -176,13 +176,13 @@ fn query_responses_are_bounded_and_drops_counted() {
             .connections
             .accept(now, Peer::Unix(1), Service::Http);
         let mut replies = QueryReplies::new(is_streaming, false);
-        let response = crate::cluster::Output::QueryResponse {
+        let query_response = crate::cluster::Output::QueryResponse {
             query: crate::model::QueryId { ltime: 1, id: 1 },
             from: "n2".to_owned(),
             payload: vec![7; 1000],
         };
         for _ in 0..1000 {
-            replies.handle_output(&mut sessions.connections, id, &response);
+            replies.handle_output(&mut sessions.connections, id, &query_response);
         }
         let peak_bytes = memory_bytes(&sessions);
         assert!(
@@ -199,10 +199,18 @@ fn query_responses_are_bounded_and_drops_counted() {
             response.encode(&mut output, ResponseOptions::default());
         }
         let output = String::from_utf8(output).unwrap();
-        let (_, dropped) = output.rsplit_once("\"Dropped\":").unwrap();
-        let dropped: usize = dropped.split('}').next().unwrap().parse().unwrap();
-        assert!(dropped > 500, "{dropped}");
-        assert_eq!(output.matches("\"Node\":\"n2\"").count() + dropped, 1000);
+        let (_, after_dropped_key) = output.rsplit_once("\"Dropped\":").unwrap();
+        let dropped_count: usize = after_dropped_key
+            .split('}')
+            .next()
+            .unwrap()
+            .parse()
+            .unwrap();
+        assert!(dropped_count > 500, "{dropped_count}");
+        assert_eq!(
+            output.matches("\"Node\":\"n2\"").count() + dropped_count,
+            1000
+        );
     }
 }
 

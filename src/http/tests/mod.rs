@@ -167,7 +167,7 @@ impl<C: Cluster> Fixture<C> {
 fn format_request(request_line: &str, headers: &str, body: &str) -> String {
     let length_header = match body.len() {
         0 => String::new(),
-        length_header => format!("Content-Length: {length_header}\r\n"),
+        body_len => format!("Content-Length: {body_len}\r\n"),
     };
     format!("{request_line} HTTP/1.1\r\nHost: 127.0.0.1:7374\r\n{headers}{length_header}\r\n{body}")
 }

@@ -158,11 +158,8 @@ fn history_covers_time_since_startup() {
     let mut fixture = Fixture::new();
     fixture.advance(Duration::from_secs(60));
     let history = fixture.request("GET /v1/agent/history", "", "").json();
-    let members_column = history["Keys"].as_array().unwrap();
-    let members_column = members_column
-        .iter()
-        .position(|key| key == "members")
-        .unwrap();
+    let keys = history["Keys"].as_array().unwrap();
+    let members_column = keys.iter().position(|key| key == "members").unwrap();
     assert_eq!(history["Samples"][0][0], 0.0);
     assert_eq!(history["Now"][0], 60.0);
     assert_eq!(history["Now"][1][members_column], 1);
@@ -235,11 +232,11 @@ fn ui_redirect_honors_forwarded_prefix() {
         ("/", "/\\example.com", "ui/"),
         ("/", "serf", "ui/"),
     ] {
-        let prefix = format!("X-Forwarded-Prefix: {prefix}\r\n");
-        let redirect = fixture.request(&format!("GET {path}"), &prefix, "");
-        let location = format!("\r\nLocation: {location}\r\n");
+        let prefix_header = format!("X-Forwarded-Prefix: {prefix}\r\n");
+        let redirect = fixture.request(&format!("GET {path}"), &prefix_header, "");
+        let location_header = format!("\r\nLocation: {location}\r\n");
         assert!(
-            redirect.headers.contains(&location),
+            redirect.headers.contains(&location_header),
             "{path} {prefix}: {}",
             redirect.headers
         );

@@ -46,8 +46,8 @@ fn stream_resumes_from_last_event_id() {
     let id = fixture.start_request("GET /v1/event/stream?replay&event=user", "", "");
     assert_eq!(event_names(&fixture.drain_output(id)), ["a", "b", "c"]);
     // For an ID from another run, the number of missed events is unknown.
-    for last_id_header in ["8-1", "7", "x-y", ""] {
-        let last_id_header = format!("Last-Event-ID: {last_id_header}\r\n");
+    for foreign_id in ["8-1", "7", "x-y", ""] {
+        let last_id_header = format!("Last-Event-ID: {foreign_id}\r\n");
         let id = fixture.start_request("GET /v1/event/stream?event=user", &last_id_header, "");
         assert_eq!(
             event_names(&fixture.drain_output(id)),
@@ -92,7 +92,7 @@ fn stalled_stream_stays_small_and_reports_gap() {
     let names = event_names(&fixture.drain_output(id));
     let gaps: Vec<_> = names
         .iter()
-        .filter_map(|names| names.strip_prefix("gap "))
+        .filter_map(|name| name.strip_prefix("gap "))
         .collect();
     assert_eq!(gaps.len(), 1);
     let missed_count: usize = gaps[0].parse().unwrap();
@@ -152,12 +152,9 @@ fn streams_wake_once_per_iteration_for_matching_events() {
     }
     fixture.node.handle_deferred_requests(fixture.now);
     assert_eq!(ready_count(&fixture), 0);
-    for (rare_subscribers, all_subscribers) in rare_subscribers.into_iter().zip(all_subscribers) {
-        assert_eq!(
-            fixture.node.connections().sendable_bytes(rare_subscribers),
-            0
-        );
-        assert!(fixture.node.connections().sendable_bytes(all_subscribers) > 8 * 1024);
+    for (rare_id, all_id) in rare_subscribers.into_iter().zip(all_subscribers) {
+        assert_eq!(fixture.node.connections().sendable_bytes(rare_id), 0);
+        assert!(fixture.node.connections().sendable_bytes(all_id) > 8 * 1024);
     }
     // All streams share the same batch.
     fixture.node.handle_timeout(fixture.now);

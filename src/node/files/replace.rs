@@ -325,7 +325,7 @@ mod tests {
             assert!(fs::symlink_metadata(path).unwrap().is_symlink());
         }
         assert_eq!((entry_count(&volume), entry_count(dir.path())), (1, 3));
-        let cycle = dir.path().join("circle");
+        let cycle = dir.path().join("cycle");
         symlink(&cycle, &cycle).unwrap();
         assert!(replace(&cycle, b"", FileAccess::Secret).is_err());
     }
@@ -351,7 +351,7 @@ mod tests {
     #[test]
     fn replacing_non_regular_file_fails_without_leftovers() {
         let dir = tempfile::tempdir().unwrap();
-        let path = dir.path().join("folder");
+        let path = dir.path().join("directory");
         fs::create_dir(&path).unwrap();
         let error = replace(&path, b"new", FileAccess::Secret).unwrap_err();
         assert_eq!(error.to_string(), "it is a directory, not a regular file");

@@ -115,6 +115,8 @@ impl ResolvedPath {
                 if symlink_count > SYMLINKS_MAX {
                     return Err(io::Error::other("too many levels of symbolic links"));
                 }
+                // All untrusted links along the path must have the same owner, whom `check_owner` later compares
+                // with the owner of the file.
                 if !is_trusted_user(owner) {
                     let is_world_writable = dir.metadata()?.mode() & WORLD_WRITABLE != 0;
                     if is_world_writable
@@ -198,7 +200,7 @@ impl ResolvedPath {
     /// If the path led through an untrusted user's symlink, checks that the same user is the `owner` of the target.
     fn check_owner(&self, owner: u32) -> io::Result<()> {
         match self.untrusted_link_owner {
-            Some(untrusted_link_owner) if untrusted_link_owner != owner => Err(permission_denied(
+            Some(link_owner) if link_owner != owner => Err(permission_denied(
                 "the path contains a symbolic link owned by another user",
             )),
             _ => Ok(()),

@@ -104,7 +104,7 @@ fn join_event(name: &str) -> MemberEvent {
 
 /// Returns the names of the alive members that a restarted node would recover from the snapshot.
 fn recovered_names(path: &Path) -> Vec<String> {
-    let content = fs::read(path).expect("read");
+    let content = fs::read(path).expect("the snapshot should be readable");
     let snapshot = Snapshot::new(Instant::now(), &content, AfterLeave::StayAway);
     let alive = snapshot.recovered().alive.keys();
     alive.map(ToString::to_string).collect()
@@ -121,7 +121,7 @@ impl SnapshotFixture {
     fn new(path: &Path) -> Self {
         let now = Instant::now();
         let (file, snapshot) =
-            SnapshotFile::open(now, path, AfterLeave::StayAway).expect("the file opens");
+            SnapshotFile::open(now, path, AfterLeave::StayAway).expect("the snapshot should open");
         Self {
             now,
             file,
@@ -144,56 +144,65 @@ impl SnapshotFixture {
 
 #[test]
 fn appends_continue_after_snapshot_compaction() {
-    let dir = tempfile::tempdir().expect("a directory");
+    let dir = tempfile::tempdir().expect("a temporary directory should be created");
     let path = dir.path().join("snapshot");
     // The file is large enough to be compacted by the first write.
     let garbage = vec![b'x'; COMPACT_BYTES_MIN as usize];
-    fs::write(&path, garbage).expect("written");
+    fs::write(&path, garbage).expect("the write should succeed");
     let mut fixture = SnapshotFixture::new(&path);
     fixture.apply_event(&join_event("a"), FLUSH_INTERVAL);
-    assert!(fs::metadata(&path).expect("the snapshot exists").len() < 200);
+    assert!(
+        fs::metadata(&path)
+            .expect("the snapshot should exist")
+            .len()
+            < 200
+    );
     fixture.apply_event(&join_event("b"), FLUSH_INTERVAL);
     assert_eq!(recovered_names(&path), ["a", "b"]);
-    let entry_count = fs::read_dir(dir.path()).expect("listed").count();
+    let entry_count = fs::read_dir(dir.path())
+        .expect("the directory should be readable")
+        .count();
     assert_eq!(entry_count, 1);
 }
 
 #[test]
 fn failed_snapshot_replacement_is_retried() {
-    let dir = tempfile::tempdir().expect("a directory");
+    let dir = tempfile::tempdir().expect("a temporary directory should be created");
     let path = dir.path().join("snapshot");
     // A last line without a newline looks like an interrupted write, so the file must be replaced.
-    fs::write(&path, "torn").expect("written");
+    fs::write(&path, "torn").expect("the write should succeed");
     let mut fixture = SnapshotFixture::new(&path);
-    fs::remove_file(&path).expect("removed");
-    fs::create_dir(&path).expect("the directory is created");
+    fs::remove_file(&path).expect("the removal should succeed");
+    fs::create_dir(&path).expect("the directory should be created");
     fixture.apply_event(&join_event("a"), FLUSH_INTERVAL);
-    let entry_count = fs::read_dir(dir.path()).expect("listed").count();
+    let entry_count = fs::read_dir(dir.path())
+        .expect("the directory should be readable")
+        .count();
     assert_eq!((entry_count, path.is_dir()), (1, true));
-    fs::remove_dir(&path).expect("removed");
+    fs::remove_dir(&path).expect("the removal should succeed");
     fixture.apply_event(&join_event("b"), RETRY_INTERVAL);
     assert_eq!(recovered_names(&path), ["a", "b"]);
 }
 
 #[test]
 fn deleted_or_swapped_snapshot_is_recreated() {
-    let dir = tempfile::tempdir().expect("a directory");
+    let dir = tempfile::tempdir().expect("a temporary directory should be created");
     let path = dir.path().join("snapshot");
     let mut fixture = SnapshotFixture::new(&path);
     fixture.apply_event(&join_event("a"), FLUSH_INTERVAL);
-    fs::remove_file(&path).expect("removed");
+    fs::remove_file(&path).expect("the removal should succeed");
     fixture.apply_event(&join_event("b"), FLUSH_INTERVAL);
     assert_eq!(recovered_names(&path), ["a", "b"]);
     let replacement = dir.path().join("other");
-    fs::write(&replacement, "alive: x 127.0.0.1:1\n").expect("written");
-    fs::rename(&replacement, &path).expect("renamed");
+    fs::write(&replacement, "alive: x 127.0.0.1:1\n").expect("the write should succeed");
+    fs::rename(&replacement, &path).expect("the rename should succeed");
     fixture.apply_event(&join_event("c"), FLUSH_INTERVAL);
     assert_eq!(recovered_names(&path), ["a", "b", "c"]);
 }
 
 #[test]
 fn snapshot_lock_excludes_second_agent() {
-    let dir = tempfile::tempdir().expect("a directory");
+    let dir = tempfile::tempdir().expect("a temporary directory should be created");
     let path = dir.path().join("snapshot");
     let mut fixture = SnapshotFixture::new(&path);
     let open = || SnapshotFile::open(Instant::now(), &path, AfterLeave::StayAway).map(drop);
@@ -204,15 +213,24 @@ fn snapshot_lock_excludes_second_agent() {
         SnapshotCommand::Replace(b"clock: 2\n".to_vec()),
         SnapshotCommand::Append(b"clock: 3\n".to_vec()),
     ] {
-        fixture.file.execute(command).expect("written");
+        fixture
+            .file
+            .execute(command)
+            .expect("the write should succeed");
         assert!(is_locked());
     }
-    assert_eq!(fs::read(&path).expect("read"), b"clock: 2\nclock: 3\n");
+    assert_eq!(
+        fs::read(&path).expect("the snapshot should be readable"),
+        b"clock: 2\nclock: 3\n"
+    );
     // A file with two hard links is written in place.
-    fs::hard_link(&path, dir.path().join("second")).expect("linked");
+    fs::hard_link(&path, dir.path().join("second")).expect("the hard link should be created");
     let replace_command = SnapshotCommand::Replace(b"clock: 4\n".to_vec());
-    fixture.file.execute(replace_command).expect("written");
+    fixture
+        .file
+        .execute(replace_command)
+        .expect("the write should succeed");
     assert!(is_locked());
     drop(fixture);
-    open().expect("the lock is released");
+    open().expect("the lock should be released");
 }

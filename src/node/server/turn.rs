@@ -34,6 +34,9 @@ const TIMER_DELAY_MAX: Duration = Duration::from_millis(50);
 /// components keep triggering each other.
 const DISPATCH_ROUNDS_MAX: usize = 64;
 
+/// Number of client reads between checks of the time slice, which amortizes the cost of reading the clock.
+const READS_PER_CLOCK_CHECK: u32 = 4;
+
 impl<C: Cluster> Server<C> {
     /// Whether work is left over from the last iteration or has been requested since.
     pub(super) fn has_work(&self, now: Instant) -> bool {
@@ -133,8 +136,8 @@ impl<C: Cluster> Server<C> {
         }) {
             self.node.handle_timeout(now);
         }
-        // The cluster may have regained capacity for events. Queued jobs and paused clients take turns using that
-        // capacity first.
+        // If the cluster has regained capacity for events, queued jobs and paused clients compete for it. Running
+        // the jobs here, before the clients resume, gives the jobs priority every other time.
         if self.node.connections().awaits_cluster_capacity()
             && self.handle.has_runnable_job(self.node.cluster())
         {
@@ -362,7 +365,11 @@ impl<C: Cluster> Server<C> {
 
     /// Reads once from each readable client that is not paused, for at most one time slice.
     fn read_clients(&mut self, now: Instant) {
-        let mut slice = self.node.sessions().phase_slice().check_every(4);
+        let mut slice = self
+            .node
+            .sessions()
+            .phase_slice()
+            .check_every(READS_PER_CLOCK_CHECK);
         for _ in 0..self.client_sockets.begin_or_continue_read_pass() {
             match self
                 .client_sockets

@@ -160,14 +160,14 @@ fn consecutive_stats_requests_share_cached_response() {
     requests.extend(encode_request("stats", 3, NO_BODY));
     fixture.send(id, &requests);
     let responses = fixture.drain_values(id);
-    let requests = |index: usize| str_field(field(&responses[index], "rpc"), "requests");
+    let request_count_at = |index: usize| str_field(field(&responses[index], "rpc"), "requests");
     let event_count_at = |index: usize| str_field(field(&responses[index], "rpc"), "events");
     // Values 1, 3 and 6 are the three `stats` bodies. The `event` request invalidates the cache before the last one.
     assert_eq!(
         [event_count_at(1), event_count_at(3), event_count_at(6)],
         ["1", "1", "2"]
     );
-    assert_eq!(requests(1), requests(3));
+    assert_eq!(request_count_at(1), request_count_at(3));
     // The clock has advanced, so the cached response is not used.
     fixture.advance(Duration::from_millis(1));
     let (_, body) = fixture.round_trip(id, "stats", 4, NO_BODY);

@@ -226,11 +226,15 @@ fn encode_request(command: &str, seq: u64, body: Json) -> Vec<u8> {
 
 /// Returns the value of `key` in a MessagePack map.
 fn field<'a>(value: &'a Value, key: &str) -> &'a Value {
-    let pairs = value.as_map().unwrap_or_else(|| panic!("a map: {value:?}"));
+    let pairs = value
+        .as_map()
+        .unwrap_or_else(|| panic!("expected a map: {value:?}"));
     let entry = pairs
         .iter()
         .find(|(candidate, _)| candidate.as_str() == Some(key));
-    &entry.unwrap_or_else(|| panic!("{key} in {value:?}")).1
+    &entry
+        .unwrap_or_else(|| panic!("{key} is missing from {value:?}"))
+        .1
 }
 
 fn str_field(value: &Value, key: &str) -> String {

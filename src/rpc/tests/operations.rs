@@ -73,25 +73,28 @@ impl Cluster for FixedOutcomeCluster {
 
 #[test]
 fn response_shape_matches_command_for_every_outcome() {
-    let error = || ClusterError::Other("no".to_owned());
+    let error = || ClusterError::Other("backend error".to_owned());
     let keys_outcome = |error| OperationOutcome::Keys {
         report: Default::default(),
         error,
     };
     let join_outcome = |count| {
-        let failures = Some(JoinFailures(vec!["nobody there".to_owned()]));
+        let failures = Some(JoinFailures(vec!["connection refused".to_owned()]));
         OperationOutcome::Joined { count, failures }
     };
     for (outcome, expected_error) in [
         (OperationOutcome::Done(Ok(())), ""),
-        (OperationOutcome::Done(Err(error())), "no"),
+        (OperationOutcome::Done(Err(error())), "backend error"),
         (OperationOutcome::Left, ""),
         (OperationOutcome::LeftUnconfirmed { events: 3 }, ""),
         // A join that reaches at least one address is reported as a success.
         (join_outcome(1), ""),
-        (join_outcome(0), "1 error occurred:\n\t* nobody there\n\n"),
+        (
+            join_outcome(0),
+            "1 error occurred:\n\t* connection refused\n\n",
+        ),
         (keys_outcome(None), ""),
-        (keys_outcome(Some(error())), "no"),
+        (keys_outcome(Some(error())), "backend error"),
     ] {
         let fleet = Fleet::new("n1");
         let outcome = Some(outcome);

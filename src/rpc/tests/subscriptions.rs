@@ -309,10 +309,10 @@ fn query_ids_are_consecutive_per_client_across_streams() {
     );
     // Extracts `(Seq, ID)` from query events, which are the records with five fields.
     let query_ids = |records: Vec<(u64, Value)>| {
-        let query_ids = records
+        let query_events = records
             .iter()
             .filter(|(_, body)| body.as_map().unwrap().len() == 5);
-        query_ids
+        query_events
             .map(|(seq, body)| (*seq, u64_field(body, "ID")))
             .collect::<Vec<_>>()
     };

@@ -73,6 +73,7 @@ pub struct CoordinateClient {
     local: Coordinate,
     /// Boxed to keep the unused slots of the map small.
     peers: HashMap<Box<str>, Box<PeerState>>,
+    /// A ring buffer of recent differences between measured and predicted round-trip times, in seconds.
     residuals: [f64; ADJUSTMENT_WINDOW_LEN],
     next_residual_index: usize,
     reset_count: u64,
@@ -215,8 +216,8 @@ impl CoordinateClient {
         if let Some((unit, length)) = normalize(difference) {
             return (unit, length);
         }
-        let random_vector = self.local.vec.iter();
-        let random_vector = random_vector
+        let components = self.local.vec.iter();
+        let random_vector = components
             .map(|_| self.rng.random_range(-0.5..0.5))
             .collect();
         normalize(random_vector).map_or_else(|| (Vec::new(), 0.0), |(unit, _)| (unit, 0.0))
@@ -281,8 +282,8 @@ pub fn encode_payload(coordinate: &Coordinate) -> Vec<u8> {
 pub fn decode_payload(bytes: &[u8]) -> Result<Coordinate, ObservationError> {
     match bytes.split_first() {
         Some((&PAYLOAD_VERSION, map)) => Ok(msgpack::decode(map)?),
-        version => Err(ObservationError::UnsupportedVersion(
-            version.map_or(0, |(version, _)| *version),
+        unsupported => Err(ObservationError::UnsupportedVersion(
+            unsupported.map_or(0, |(version, _)| *version),
         )),
     }
 }

@@ -142,8 +142,8 @@ fn height_models_non_euclidean_latency() {
         let (average, largest) = network.relative_errors(&clients);
         (max_outer_height, (average, largest))
     });
-    let (max_outer_height, errors): (Vec<f64>, Vec<_>) = runs.unzip();
-    assert_quantiles_within(max_outer_height, 0.03 * RADIUS);
+    let (max_outer_heights, errors): (Vec<f64>, Vec<_>) = runs.unzip();
+    assert_quantiles_within(max_outer_heights, 0.03 * RADIUS);
     let (averages, largest): (Vec<_>, Vec<_>) = errors.into_iter().unzip();
     assert_quantiles_within(averages, 0.0028);
     assert_quantiles_within(largest, 0.064);
@@ -203,10 +203,10 @@ fn out_of_range_coordinates_are_rejected() {
     let rtt = Duration::from_millis(10);
     for invalid in [f64::NAN, f64::INFINITY, f64::NEG_INFINITY, 1.7e308, -1e4] {
         let corruptions: [fn(&mut Coordinate, f64); 4] = [
-            |c, invalid| c.vec[7] = invalid,
-            |c, invalid| c.error = invalid,
-            |c, invalid| c.adjustment = invalid,
-            |c, invalid| c.height = invalid,
+            |coordinate, invalid| coordinate.vec[7] = invalid,
+            |coordinate, invalid| coordinate.error = invalid,
+            |coordinate, invalid| coordinate.adjustment = invalid,
+            |coordinate, invalid| coordinate.height = invalid,
         ];
         for corrupt in corruptions {
             let (mut client, mut remote) = (new_client(), Coordinate::default());
@@ -308,7 +308,7 @@ fn first_observation_updates_error_like_serf() {
     let mut local = new_clients(1, 8).remove(0);
     let remote = local.local().clone();
     let rtt = Duration::from_millis(100);
-    local.observe("there", remote, rtt).unwrap();
+    local.observe("peer", remote, rtt).unwrap();
     // Both nodes start at the origin with a height of 10 µs, so their distance is 20 µs. Both have an error of 1.5,
     // so the observation's weight is `VIVALDI_CE` / 2 = 0.125.
     let relative_error = (0.1 - 0.000_02) / 0.1;

@@ -76,24 +76,24 @@ pub(super) fn build_response<'a>(
     let mut merge_heap = BinaryHeap::new();
     for (id, origin) in inbox.log.iter() {
         let peer_cursor = request.cursor(id);
-        let Some(last) = origin.cursor().filter(|last| Some(*last) > peer_cursor) else {
+        let Some(local_cursor) = origin.cursor().filter(|seq| Some(*seq) > peer_cursor) else {
             continue;
         };
         let first_retained = origin.first_retained();
-        let first = match peer_cursor {
+        let first_seq = match peer_cursor {
             Some(cursor) => first_retained.max(cursor + 1),
             None if has_reliable_times || inbox.local_origin == Some(id) => {
                 origin.first_seq_since(cutoff)
             }
             None => continue,
         };
-        let (base, base_time) = (first - 1, origin.sent_at_of(first - 1));
+        let (base, base_sent_at) = (first_seq - 1, origin.sent_at_of(first_seq - 1));
         response.offers.push(Offer {
             origin: id,
-            last,
+            last: local_cursor,
             first_retained,
             base,
-            base_age: age_of(now, base_time),
+            base_age: age_of(now, base_sent_at),
             name: if peer_cursor.is_none() {
                 &*origin.name
             } else {
@@ -101,12 +101,12 @@ pub(super) fn build_response<'a>(
             }
             .into(),
         });
-        // The requester cannot deliver events after a gap yet, so they sort last and do not displace the events of other
-        // origins.
+        // If this node has evicted the next event that the requester needs, the requester cannot deliver the offered
+        // events yet. Such events sort last, so that they do not displace deliverable events of other origins.
         let is_after_gap =
-            peer_cursor.map_or(base > 0 && base_time >= cutoff, |cursor| base > cursor);
-        if let Some(entry) = origin.retained(first) {
-            merge_heap.push(Reverse((is_after_gap, entry.ltime, id, first)));
+            peer_cursor.map_or(base > 0 && base_sent_at >= cutoff, |cursor| base > cursor);
+        if let Some(entry) = origin.retained(first_seq) {
+            merge_heap.push(Reverse((is_after_gap, entry.ltime, id, first_seq)));
         }
     }
     let bytes_max = BATCH_BYTES_MAX.min(cx.gossip.memory().unsent_stream_bytes());
@@ -141,10 +141,13 @@ pub(super) fn apply_response(
     response: &Response<'_>,
 ) -> bool {
     let now = now_millis(cx);
-    let mut evicted = BTreeMap::new();
-    // An offer is contiguous if it starts at this node's cursor. It is inconclusive if the response took longer than the margin,
-    // so that the event before the offer no longer looks stale; the next sync then uses a larger margin.
-    let (mut contiguous, mut inconclusive) = (BTreeSet::new(), BTreeSet::new());
+    let mut evictions = BTreeMap::new();
+    // Each offer falls into one of three cases:
+    // - Contiguous: it starts at or before this node's cursor, so its events can be delivered.
+    // - Evicted: the peer no longer has the events between this node's cursor and the offer.
+    // - Inconclusive: the peer omitted earlier events as stale, but the response took longer than the margin, so they
+    //   do not look stale here. The next sync uses a larger margin.
+    let (mut contiguous_origins, mut inconclusive_origins) = (BTreeSet::new(), BTreeSet::new());
     for offer in &response.offers {
         let (id, sent_at) = (offer.origin, time_from_age(now, offer.base_age));
         if !inbox.record_head(
@@ -163,12 +166,12 @@ pub(super) fn apply_response(
             inbox.log.entry(id).name = (*offer.name).into();
         }
         if inbox.log.cursor(id) >= Some(offer.base) {
-            contiguous.insert(id);
+            contiguous_origins.insert(id);
         } else if offer.first_retained > offer.base {
             let last_seq = offer.base;
-            evicted.insert(id, Eviction { last_seq, sent_at });
+            evictions.insert(id, Eviction { last_seq, sent_at });
         } else {
-            inconclusive.insert(id);
+            inconclusive_origins.insert(id);
         }
     }
     let mut has_progress = false;
@@ -181,12 +184,12 @@ pub(super) fn apply_response(
             cx.invalid_message_count += 1;
             continue;
         };
-        let is_contiguous = contiguous.contains(&id.origin);
+        let is_contiguous = contiguous_origins.contains(&id.origin);
         let is_offered = inbox
             .log
             .get(id.origin)
             .is_some_and(|origin| id.seq <= origin.head);
-        if is_offered && (is_contiguous || evicted.contains_key(&id.origin)) {
+        if is_offered && (is_contiguous || evictions.contains_key(&id.origin)) {
             let (sent_at, message) = (time_from_age(now, *age), (*message).into());
             let entry = Entry {
                 sent_at,
@@ -202,13 +205,14 @@ pub(super) fn apply_response(
     for offer in &response.offers {
         inbox.update_state(cx, offer.origin);
     }
-    // Without an offer, the response is a NACK only if the gap predates the request.
-    let nacked = inbox.gaps.iter().filter(|(id, gap)| {
-        let may_have_event = contiguous.contains(id) || inconclusive.contains(id);
-        evicted.contains_key(id) || !may_have_event && gap.opened_at <= requested_at
+    // A response without an offer for an origin is a NACK only if the gap was open when the request was sent.
+    // Otherwise the peer may have responded before the missing event existed.
+    let nacked_gaps = inbox.gaps.iter().filter(|(id, gap)| {
+        let may_have_event = contiguous_origins.contains(id) || inconclusive_origins.contains(id);
+        evictions.contains_key(id) || !may_have_event && gap.opened_at <= requested_at
     });
-    for id in nacked.map(|(id, _)| *id).collect::<Vec<_>>() {
-        record_nack(cx, inbox, id, peer, evicted.get(&id).copied());
+    for id in nacked_gaps.map(|(id, _)| *id).collect::<Vec<_>>() {
+        record_nack(cx, inbox, id, peer, evictions.get(&id).copied());
     }
     has_progress
 }
@@ -236,7 +240,7 @@ fn record_nack(
         && gap.nack_count() >= NACK_QUORUM.min(peer_count)
         && (gap.has_nack_from(sender) || !is_sender_alive)
     {
-        // The event may still be in transit.
+        // Wait at least one probe timeout from the start of the gap, because the event may still be in transit.
         gap.abandon_at = gap
             .abandon_at
             .min(gap.opened_at + gossip.timing().probe_timeout);

@@ -11,8 +11,8 @@ use crate::model::NodeName;
 
 /// Maximum time for which a missing event delays the later events of its sender.
 pub(super) const GAP_TIMEOUT: Duration = Duration::from_secs(30);
-/// The timeout on a node that has never had a peer, and so cannot sync. If any members still list the node, one of them probes
-/// it within this time.
+/// Replaces `GAP_TIMEOUT` on a node that has never had a peer, and so cannot sync. The wait is long enough for a
+/// cluster that still lists the node to probe it, which gives the node a peer.
 pub(super) const GAP_TIMEOUT_WITHOUT_PEER: Duration = Duration::from_secs(4);
 /// Maximum delay between two repair attempts.
 const BACKOFF_MAX: Duration = Duration::from_secs(2);
@@ -33,7 +33,9 @@ pub(super) struct Eviction {
 #[derive(Debug)]
 pub(super) struct Gap {
     pub(super) opened_at: Instant,
+    /// When the next repair attempt is due.
     pub(super) retry_at: Instant,
+    /// When to give up and skip the missing events.
     pub(super) abandon_at: Instant,
     /// Number of attempts without a response. Each failure rotates the choice to another peer.
     pub(super) failure_count: usize,

@@ -29,8 +29,10 @@ pub(super) fn age_of(now: Millis, time: Millis) -> u64 {
     now.saturating_sub(time).try_into().unwrap_or(0)
 }
 
+/// The cutoff between stale events and the events that this node must deliver.
 #[derive(Debug)]
 pub(super) struct Horizon {
+    /// Events that were sent before this time are stale.
     time: Millis,
     /// When the earliest of the joins in progress started. It overrides `time` until those joins complete.
     join_started_at: Option<Millis>,
@@ -69,11 +71,13 @@ impl Horizon {
         self.is_fixed
     }
 
-    /// Whether events from before the horizon are delivered too, if they are above the Lamport floor. Missing ones are not reported.
+    /// Whether events from before the horizon are delivered too, provided that they are above the Lamport floor. If
+    /// such an event is missing, it is not reported as lost.
     pub(super) const fn is_replaying(&self) -> bool {
         self.is_replaying
     }
 
+    /// Provisionally moves the horizon to the start of a join, unless the node has already had a peer.
     pub(super) fn handle_join_started(&mut self, now: Millis, replay: bool) {
         self.is_replaying |= replay;
         if !self.is_fixed {
@@ -92,10 +96,11 @@ impl Horizon {
         self.is_fixed = true;
     }
 
-    /// Advances the horizon past an event that was sent at `time`. The margin covers peers that estimate a later send time.
-    pub(super) fn advance_past(&mut self, now: Millis, time: Millis) {
-        let margin = TRANSIT_MARGIN + (now - time) / DRIFT_DIVISOR;
-        self.time = self.time.max((time + margin).min(now));
+    /// Advances the horizon past an event that was sent at `sent_at`. A margin is added, because transit delays and
+    /// clock drift can make peers estimate a later send time for the same event.
+    pub(super) fn advance_past(&mut self, now: Millis, sent_at: Millis) {
+        let margin = TRANSIT_MARGIN + (now - sent_at) / DRIFT_DIVISOR;
+        self.time = self.time.max((sent_at + margin).min(now));
         self.is_replaying = false;
     }
 }

@@ -1,8 +1,11 @@
 //! Delivers the events of each origin in order, exactly once, and reports those that it has to skip.
 //!
-//! Every origin is in one of three states. It is *current* if its cursor is at the highest known number. It is *ready* if the event
-//! after its cursor is pending, and only waits for a time slice. Otherwise it has a [`Gap`], which a sync has to repair. An origin
-//! without a cursor always has a gap, because only a sync can tell which of its events are newer than the horizon.
+//! Every origin is in one of three states:
+//!
+//! - *Current*: its cursor is at its *head*, the highest sequence number that this node has heard of.
+//! - *Ready*: the event after its cursor has arrived, and waits for the next delivery batch.
+//! - Otherwise it has a [`Gap`], which a sync has to repair. An origin without a cursor always has a gap, because
+//!   only a sync can tell which of its events are newer than the horizon.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::time::{Duration, Instant};
@@ -51,10 +54,11 @@ pub(super) struct Inbox {
 /// How long to wait for a reordered packet before repairing a gap: two mean round-trip times.
 pub(super) fn reorder_delay(cx: &Context) -> Duration {
     let counters = cx.gossip.counters();
-    let round_trip = counters.probe_ack_micros.checked_div(counters.probe_acks);
-    REORDER_DELAY_MIN.max(2 * Duration::from_micros(round_trip.unwrap_or(0)))
+    let mean_round_trip_micros = counters.probe_ack_micros.checked_div(counters.probe_acks);
+    REORDER_DELAY_MIN.max(2 * Duration::from_micros(mean_round_trip_micros.unwrap_or(0)))
 }
 
+/// The capacity of the origin table, which scales with the cluster size.
 fn origins_max(cx: &Context) -> usize {
     (2 * cx.gossip.live_count()).clamp(ORIGINS_MIN, ORIGINS_MAX)
 }
@@ -73,7 +77,7 @@ impl Inbox {
         }
     }
 
-    /// The ID of this node's next event.
+    /// Returns the ID of this node's next event. Generates an origin ID if the node has none.
     pub(super) fn next_id(&mut self, cx: &mut Context) -> EventId {
         let origin = *self
             .local_origin
@@ -111,8 +115,9 @@ impl Inbox {
         if cursor >= Some(id.seq) || !self.record_head(cx, id) {
             return false;
         }
-        // Without a cursor, only the Lamport window can distinguish a new event from a replay. The window never applies to an
-        // origin with a cursor, because a busy sender would push the events of all other senders out of it.
+        // Without a cursor, only the Lamport window (Serf's range of recent Lamport times) can distinguish a new
+        // event from a replayed packet. The window never applies to an origin with a cursor, because a busy sender
+        // would push the events of all other senders out of it.
         let is_fresh = cursor.is_some() || history.accepts_event_at(event.ltime);
         if id.seq == 1 && is_fresh {
             let name = decode_sender(event.extensions).unwrap_or_default();
@@ -131,8 +136,9 @@ impl Inbox {
         is_new && is_fresh
     }
 
-    /// Records that an event exists. Call [`update_state`](Self::update_state) afterward. Returns `false` if the origin is
-    /// unknown and the table is full.
+    /// Raises the origin's head to `id.seq`, because that event is known to exist. Call
+    /// [`update_state`](Self::update_state) afterward. Returns `false` if the origin is unknown and the table is
+    /// full.
     pub(super) fn record_head(&mut self, cx: &Context, id: EventId) -> bool {
         if self.gaps.len() >= origins_max(cx) && self.log.get(id.origin).is_none() {
             return false;
@@ -184,9 +190,11 @@ impl Inbox {
         self.record_progress(cx.now, id.origin);
     }
 
+    /// Closes an origin's gap after its cursor has advanced, and lists the origin first in summaries.
     fn record_progress(&mut self, now: Instant, id: OriginId) {
         self.gaps.remove(&id);
-        self.recently_advanced.retain(|(other, _)| *other != id);
+        self.recently_advanced
+            .retain(|(listed_id, _)| *listed_id != id);
         self.recently_advanced.truncate(HEADS_MAX - 1);
         self.recently_advanced.push_front((id, now));
     }
@@ -237,11 +245,11 @@ impl Inbox {
             if self
                 .log
                 .get(origin)
-                .is_some_and(|origin| origin.next_pending().is_some())
+                .is_some_and(|state| state.next_pending().is_some())
                 && let Some((seq, entry)) = self.log.pop_pending(origin)
             {
                 let message = entry.message.clone();
-                // Only events that have been decoded before are stored.
+                // Decoding cannot fail, because the event was decoded once before it was stored.
                 if let Ok(event) = UserEventMessage::decode(&message) {
                     self.deliver(cx, history, EventId { origin, seq }, &event, entry);
                 }
@@ -277,11 +285,11 @@ impl Inbox {
     /// Skips the missing events, up to the first pending event or the lowest eviction that a peer has reported.
     fn abandon_gap(&mut self, cx: &mut Context, id: OriginId, gap: &Gap) {
         let origin = self.log.entry(id);
-        let up_to_pending = origin.pending().next().map(|(seq, entry)| Eviction {
+        let before_first_pending = origin.pending().next().map(|(seq, entry)| Eviction {
             last_seq: seq - 1,
             sent_at: entry.sent_at,
         });
-        let Some(lost) = gap.evicted.into_iter().chain(up_to_pending).min() else {
+        let Some(last_lost) = gap.evicted.into_iter().chain(before_first_pending).min() else {
             // No event is pending, and no peer has confirmed the head. If the head is real, a later summary reveals it again.
             match origin.cursor() {
                 Some(cursor) => origin.head = cursor,
@@ -290,16 +298,16 @@ impl Inbox {
             return;
         };
         // Also abandon the later gaps of this origin that have timed out or were evicted, so that their timeouts do not add up.
-        let last_pending = origin.pending().next_back().map(|(seq, _)| seq);
-        let timed_out_through = last_pending.filter(|_| gap.opened_at + GAP_TIMEOUT <= cx.now);
-        let evicted = gap.evicted.map(|evicted| evicted.last_seq);
-        origin.abandoned_through = timed_out_through.max(evicted).unwrap_or(0);
+        let last_pending_seq = origin.pending().next_back().map(|(seq, _)| seq);
+        let timed_out_through = last_pending_seq.filter(|_| gap.opened_at + GAP_TIMEOUT <= cx.now);
+        let evicted_through = gap.evicted.map(|eviction| eviction.last_seq);
+        origin.abandoned_through = timed_out_through.max(evicted_through).unwrap_or(0);
         if origin.cursor().is_none() && !self.horizon.is_fixed() {
             // A node that has never had a peer cannot have lost any events.
-            self.open_cursor(id, lost.last_seq, lost.sent_at, "");
+            self.open_cursor(id, last_lost.last_seq, last_lost.sent_at, "");
         } else {
-            self.open_cursor(id, 0, lost.sent_at, "");
-            self.skip_events(cx, id, lost.last_seq, lost.sent_at);
+            self.open_cursor(id, 0, last_lost.sent_at, "");
+            self.skip_events(cx, id, last_lost.last_seq, last_lost.sent_at);
         }
     }
 
@@ -324,23 +332,23 @@ impl Inbox {
         if !std::mem::take(&mut self.needs_size_check) || self.log.len() <= origins_max(cx) {
             return Vec::new();
         }
-        let idle = self.log.iter();
-        let idle = idle.filter(|(id, origin)| {
+        let idle_origins = self.log.iter();
+        let idle_origins = idle_origins.filter(|(id, origin)| {
             origin.cursor() == Some(origin.head) && Some(*id) != self.local_origin
         });
-        let mut idle: Vec<_> = idle
+        let mut idle_origins: Vec<_> = idle_origins
             .map(|(id, origin)| (origin.last_sent_at(), id))
             .collect();
-        let excess = idle.len().saturating_sub(origins_max(cx));
-        if excess > 0 {
-            idle.select_nth_unstable(excess);
+        let excess_count = idle_origins.len().saturating_sub(origins_max(cx));
+        if excess_count > 0 {
+            idle_origins.select_nth_unstable(excess_count);
         }
-        idle.truncate(excess);
-        for (sent_at, id) in &idle {
+        idle_origins.truncate(excess_count);
+        for (sent_at, id) in &idle_origins {
             self.horizon.advance_past(now_millis(cx), *sent_at);
             self.log.remove(*id);
         }
-        idle.into_iter().map(|(_, id)| id).collect()
+        idle_origins.into_iter().map(|(_, id)| id).collect()
     }
 
     /// Summarizes the cursors for other nodes.

@@ -19,11 +19,14 @@ pub(super) type Millis = i64;
 
 /// Memory overhead of a stored event: its queue slot and the allocator's bookkeeping.
 pub(super) const ENTRY_BYTES: usize = 48;
-/// Pending events may take this many bytes even if the history is smaller, so that reordered packets never cause loss.
+/// Minimum memory limit for pending events, in bytes. It applies even if the log's capacity is smaller, so that
+/// reordered packets never cause loss.
 const PENDING_BYTES_MIN: usize = 64 * 1024;
-/// Events that a sync has fetched in order may exceed the limit of pending events by as much again, up to this many bytes.
+/// Maximum extra memory for pending events that a sync has fetched in order, in bytes. The extra memory is also at
+/// most the regular limit.
 const CATCH_UP_BYTES_MAX: usize = 1024 * 1024;
-/// Eviction frees this fraction of the capacity at once, which amortizes the search for the largest origin.
+/// One eviction pass frees up to the capacity divided by this number, which amortizes the search for the largest
+/// origin.
 const EVICTION_BATCH_DIVISOR: usize = 64;
 
 /// An encoded event.
@@ -44,12 +47,12 @@ impl Entry {
 
 /// Delivered events, oldest first.
 #[derive(Debug, Default)]
-struct Retained {
+struct RetainedEvents {
     entries: VecDeque<Entry>,
     bytes: usize,
 }
 
-impl Retained {
+impl RetainedEvents {
     fn push(&mut self, entry: Entry) {
         self.bytes += entry.bytes();
         self.entries.push_back(entry);
@@ -58,6 +61,7 @@ impl Retained {
     fn pop(&mut self) -> Option<Entry> {
         let entry = self.entries.pop_front()?;
         self.bytes -= entry.bytes();
+        // Release memory once the queue is less than a quarter full.
         if self.entries.len() * 4 < self.entries.capacity() {
             self.entries.shrink_to(self.entries.len() * 2);
         }
@@ -78,7 +82,7 @@ pub(super) struct Origin {
     pub(super) is_past_horizon: bool,
     /// The last event that was delivered or skipped. `None` until the node knows which event is the first after its horizon.
     cursor: Option<u64>,
-    retained: Retained,
+    retained: RetainedEvents,
     /// An upper bound on the send time of the last event that is no longer retained.
     evicted_sent_at: Millis,
     pending: BTreeMap<u64, Entry>,
@@ -91,17 +95,18 @@ impl Origin {
         self.cursor
     }
 
-    /// The number of the first retained event. It is one past the cursor if there is none.
+    /// The sequence number of the first retained event, or one past the cursor if no event is retained.
     pub(super) fn first_retained(&self) -> u64 {
         self.cursor.unwrap_or(0) + 1 - self.retained.entries.len() as u64
     }
 
-    /// The number of the first retained event that was sent at `time` or later.
+    /// The sequence number of the first retained event that was sent at `time` or later.
     pub(super) fn first_seq_since(&self, time: Millis) -> u64 {
         let entries = &self.retained.entries;
         self.first_retained() + entries.partition_point(|entry| entry.sent_at < time) as u64
     }
 
+    /// The event with this sequence number, if it is still retained.
     pub(super) fn retained(&self, seq: u64) -> Option<&Entry> {
         let index = seq.checked_sub(self.first_retained())?;
         self.retained.entries.get(usize::try_from(index).ok()?)
@@ -118,7 +123,7 @@ impl Origin {
         self.sent_at_of(self.cursor.unwrap_or(0))
     }
 
-    /// The pending events with their numbers, in order.
+    /// The pending events with their sequence numbers, in order.
     pub(super) fn pending(&self) -> impl DoubleEndedIterator<Item = (u64, &Entry)> {
         self.pending.iter().map(|(seq, entry)| (*seq, entry))
     }
@@ -128,7 +133,7 @@ impl Origin {
         self.pending.get(&(self.cursor? + 1))
     }
 
-    /// The origin's term of the digest.
+    /// This origin's contribution to the digest, which is a sum over all origins.
     fn digest(&self, id: OriginId) -> u64 {
         self.cursor.map_or(0, |cursor| mix(id ^ mix(cursor)))
     }
@@ -146,10 +151,11 @@ pub(super) const fn mix(mut value: u64) -> u64 {
 pub(super) struct EventLog {
     origins: BTreeMap<OriginId, Origin>,
     /// Events without an ID. They are kept only for push/pulls.
-    anonymous: Retained,
+    anonymous: RetainedEvents,
     capacity: usize,
     retained_bytes: usize,
     pending_bytes: usize,
+    /// The wrapping sum of the digests of all origins.
     digest: u64,
     /// Origins whose cursors have moved since [`pop_dirty`](Self::pop_dirty) last returned them.
     dirty: Vec<OriginId>,
@@ -208,6 +214,7 @@ impl EventLog {
         }
     }
 
+    /// Moves an origin's cursor, updates the digest, and marks the origin as dirty.
     fn set_cursor(&mut self, id: OriginId, cursor: u64) -> &mut Origin {
         let origin = self.origins.entry(id).or_default();
         self.digest = self.digest.wrapping_sub(origin.digest(id));
@@ -226,8 +233,8 @@ impl EventLog {
         let origin = self.set_cursor(id, seq);
         origin.evicted_sent_at = sent_at;
         let retained = std::mem::take(&mut origin.retained);
-        let later = origin.pending.split_off(&(seq + 1));
-        let skipped = std::mem::replace(&mut origin.pending, later);
+        let still_pending = origin.pending.split_off(&(seq + 1));
+        let skipped = std::mem::replace(&mut origin.pending, still_pending);
         self.retained_bytes -= retained.bytes;
         self.pending_bytes -= skipped.values().map(Entry::bytes).sum::<usize>();
     }
@@ -282,24 +289,24 @@ impl EventLog {
 
     /// Retains an anonymous event, and drops those that have fallen out of the Lamport window.
     pub(super) fn append_anonymous(&mut self, entry: Entry) {
-        let oldest = entry.ltime.saturating_sub(PUSH_PULL_WINDOW as u64);
+        let window_start = entry.ltime.saturating_sub(PUSH_PULL_WINDOW as u64);
         self.retained_bytes += entry.bytes();
         self.anonymous.push(entry);
         while let Some(first) = self.anonymous.entries.front()
-            && first.ltime < oldest
+            && first.ltime < window_start
         {
             self.retained_bytes -= self.anonymous.pop().map_or(0, |entry| entry.bytes());
         }
         self.evict();
     }
 
-    /// The retained events without an ID, from a Lamport time on.
+    /// The retained events without an ID whose Lamport time is at least `ltime`.
     pub(super) fn anonymous_since(&self, ltime: u64) -> impl Iterator<Item = &Entry> {
         let entries = self.anonymous.entries.iter();
         entries.filter(move |entry| entry.ltime >= ltime)
     }
 
-    /// The retained events of all origins, from a Lamport time on.
+    /// The retained events of all origins whose Lamport time is at least `ltime`.
     pub(super) fn identified_since(&self, ltime: u64) -> impl Iterator<Item = &Entry> {
         self.origins.values().flat_map(move |origin| {
             // A sender's Lamport times ascend, so at most `PUSH_PULL_WINDOW` of its events are in Serf's window.
@@ -330,8 +337,8 @@ impl EventLog {
             else {
                 return;
             };
-            let batch = (self.capacity / EVICTION_BATCH_DIVISOR).min(retained.bytes / 2);
-            let target_bytes = retained.bytes.saturating_sub(batch.max(1));
+            let batch_bytes = (self.capacity / EVICTION_BATCH_DIVISOR).min(retained.bytes / 2);
+            let target_bytes = retained.bytes.saturating_sub(batch_bytes.max(1));
             while retained.bytes > target_bytes
                 && let Some(entry) = retained.pop()
             {
@@ -350,9 +357,9 @@ mod tests {
 
     use super::*;
 
-    fn entry(time: Millis, length: usize) -> Entry {
+    fn entry(sent_at: Millis, length: usize) -> Entry {
         Entry {
-            sent_at: time,
+            sent_at,
             ltime: 1,
             message: vec![0; length].into(),
         }
@@ -361,6 +368,7 @@ mod tests {
     #[test]
     fn busy_origin_does_not_evict_a_quiet_one() {
         let mut log = EventLog::new(10_000);
+        // Each entry takes 100 bytes, including its overhead, so the log holds 100 entries.
         (1..=5).for_each(|seq| log.append(1, seq, entry(0, 52)));
         (1..=1000).for_each(|seq| log.append(2, seq, entry(seq as Millis, 52)));
         assert_eq!(log.get(1).unwrap().first_retained(), 1);

@@ -16,10 +16,12 @@ const LISTED_SENDERS_MAX: usize = 16;
 /// Numbers of lost events, by the name of their sender. The name is empty if it is unknown.
 type LossCounts = BTreeMap<NodeName, u64>;
 
+/// Counts skipped events, and reports them to the application and the log.
 #[derive(Debug, Default)]
 pub(super) struct LossReporter {
     /// Upper bound on the number of events that were skipped since the node started.
     total: u64,
+    /// The losses for the next log line.
     unlogged: LogBatch<LossCounts>,
 }
 
@@ -28,14 +30,15 @@ impl LossReporter {
         self.total
     }
 
+    /// Reports that up to `count` events from `sender` were skipped.
     pub(super) fn report(&mut self, cx: &mut Context, sender: NodeName, count: u64) {
         self.total = self.total.saturating_add(count);
-        let unlogged = self
+        let unlogged_count = self
             .unlogged
             .current(cx.now)
             .entry(sender.clone())
             .or_default();
-        *unlogged = unlogged.saturating_add(count);
+        *unlogged_count = unlogged_count.saturating_add(count);
         cx.outputs.push(Output::EventsLost { sender, count });
     }
 
@@ -74,9 +77,9 @@ fn format_losses(losses: &LossCounts) -> String {
             _ => format!("{name} ({count})"),
         }
     });
-    let unlisted = losses.len().saturating_sub(LISTED_SENDERS_MAX);
-    let unlisted = (unlisted > 0).then(|| format!("and {unlisted} more nodes"));
-    let senders: Vec<_> = listed.chain(unlisted).collect();
+    let unlisted_count = losses.len().saturating_sub(LISTED_SENDERS_MAX);
+    let suffix = (unlisted_count > 0).then(|| format!("and {unlisted_count} more nodes"));
+    let senders: Vec<_> = listed.chain(suffix).collect();
     format!("{total} user events from {}", senders.join(", "))
 }
 

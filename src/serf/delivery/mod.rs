@@ -45,7 +45,7 @@ use crate::gossip::codec::extension::Extensions;
 use crate::gossip::{BroadcastKind, RequestEvent};
 use crate::model::{ClusterError, Event, NodeName, StreamId};
 
-/// The summary in acks is encoded at most this often.
+/// Minimum time between two refreshes of the summary that probe acks carry.
 const SUMMARY_INTERVAL: Duration = Duration::from_millis(20);
 /// A node with peers wakes up at least once per probe interval, so this many intervals without any input mean that it was
 /// stalled.
@@ -62,11 +62,17 @@ fn random_id(cx: &mut Context) -> u64 {
 /// Counters and gauges for `stats`.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct DeliveryStats {
+    /// Memory used by the event log, in bytes.
     pub(super) history_bytes: usize,
+    /// Number of origins that the node tracks.
     pub(super) origins: usize,
+    /// Number of origins with missing events.
     pub(super) gaps: usize,
+    /// Upper bound on the number of events that were skipped since the node started.
     pub(super) lost: u64,
+    /// Number of sync connections that the node has opened.
     pub(super) syncs: u64,
+    /// Number of those connections that ended without a valid reply.
     pub(super) syncs_failed: u64,
 }
 
@@ -96,12 +102,13 @@ pub(super) struct Delivery {
     inbox: Inbox,
     syncs: SyncScheduler,
     /// The wall-clock time of this node's start, in milliseconds since the Unix epoch.
-    started_unix: Option<Millis>,
+    started_unix_millis: Option<Millis>,
     /// The total time for which the machine had been suspended when this node started.
     suspended_at_start: Duration,
-    /// The time of the last input, with and without the time for which the machine was suspended.
-    last_input: Millis,
-    last_instant: Option<Instant>,
+    /// The time of the last input, on the clock that keeps running during a suspend. Used to detect stalls.
+    last_input_millis: Millis,
+    /// The `Instant` of the last input. Used to recognize the first input of an event loop iteration.
+    last_input_at: Option<Instant>,
     summary_encoded_at: Option<Instant>,
     /// Set at shutdown. The cursors no longer advance, so the next run fetches any later events.
     is_stopped: bool,
@@ -115,12 +122,14 @@ impl Delivery {
     /// Restores the cursors and the horizon from the snapshot, if there is one. `has_peers` is set if the snapshot lists other
     /// nodes.
     pub(super) fn new(config: &SerfConfig, recovered: Option<&Recovered>, has_peers: bool) -> Self {
-        let started_unix = config
+        let started_unix_millis = config
             .wall_clock
             .and_then(|time| Millis::try_from(time.as_millis()).ok());
-        // A time in the future means that the wall clock was set back.
-        let from_unix = |unix: u64| {
-            Some(Millis::try_from(unix).ok()? - started_unix?).filter(|time| *time <= 0)
+        // Converts a saved Unix time to a time relative to this start. A time in the future is discarded, because it
+        // means that the wall clock was set back.
+        let from_unix = |unix_millis: u64| {
+            Some(Millis::try_from(unix_millis).ok()? - started_unix_millis?)
+                .filter(|time| *time <= 0)
         };
         let saved_horizon = recovered.and_then(|recovered| from_unix(recovered.horizon?));
         // A saved horizon shows that the node has had a peer, even if all its peers left before it stopped.
@@ -132,25 +141,29 @@ impl Delivery {
         };
         let mut log = EventLog::new(config.event_history_bytes_max);
         for (id, saved) in recovered.iter().flat_map(|recovered| &recovered.cursors) {
-            let time = from_unix(saved.unix_seconds.saturating_mul(1000));
+            let sent_at = from_unix(saved.unix_seconds.saturating_mul(1000));
             log.skip_to(
                 *id,
                 saved.seq.min(wire::SEQ_MAX),
-                time.unwrap_or(DISTANT_PAST),
+                sent_at.unwrap_or(DISTANT_PAST),
             );
             let origin = log.entry(*id);
             origin.name = saved.sender.clone();
-            // The previous run may have initialized the cursor from a lagging member, so stale events may still follow it.
-            origin.is_past_horizon = !is_rejoining || time >= saved_horizon;
+            // The previous run may have taken this cursor from a member that was lagging behind. If the event at the
+            // cursor precedes the horizon, the next events may be stale too.
+            origin.is_past_horizon = !is_rejoining || sent_at >= saved_horizon;
         }
+        // The restored cursors are already in the snapshot, so they need not be written again.
         while log.pop_dirty().is_some() {}
         Self {
             inbox: Inbox::new(log, horizon),
             syncs: SyncScheduler::new(),
-            started_unix,
-            suspended_at_start: config.suspended_time.map_or(Duration::ZERO, |time| time()),
-            last_input: 0,
-            last_instant: None,
+            started_unix_millis,
+            suspended_at_start: config
+                .suspended_time
+                .map_or(Duration::ZERO, |read_clock| read_clock()),
+            last_input_millis: 0,
+            last_input_at: None,
             summary_encoded_at: None,
             is_stopped: false,
             records: Vec::new(),
@@ -175,7 +188,8 @@ impl Delivery {
             while self.inbox.log.pop_dirty().is_some() {}
             return;
         };
-        let to_unix = |time: Millis| u64::try_from(self.started_unix?.saturating_add(time)).ok();
+        let to_unix =
+            |time: Millis| u64::try_from(self.started_unix_millis?.saturating_add(time)).ok();
         evicted_origins
             .into_iter()
             .for_each(|id| snapshot.forget_cursor(id));
@@ -206,9 +220,14 @@ impl Delivery {
     }
 }
 
-/// Events.
+/// Sending and receiving events.
 impl Delivery {
-    /// Sends a user event to all nodes, this one included. Returns the bytes that the event takes in the history.
+    /// Sends a user event to all nodes, including the local node. Returns the memory that the event occupies in the
+    /// event log, in bytes.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the event exceeds `user_event_bytes_max`, before or after encoding.
     pub(super) fn send(
         &mut self,
         cx: &mut Context,
@@ -224,7 +243,7 @@ impl Delivery {
         id.encode(&cx.config.name, &mut self.records);
         self.encoded.clear();
         event.encode(&mut self.encoded);
-        // The ID does not count, so that every event that Serf accepts is accepted here.
+        // Check the size before appending the ID, so that every event that Serf accepts is also accepted here.
         if self.encoded.len() > limit {
             return Err(ClusterError::EncodedEventTooLarge(limit));
         }
@@ -292,8 +311,8 @@ impl Delivery {
     /// An order-independent hash of the retained anonymous events with a Lamport time of at least `ltime`.
     pub(super) fn anonymous_digest(&self, ltime: u64) -> u32 {
         let hashes = self.events_since(ltime, false).map(|event| {
-            let content = [event.name.as_bytes(), event.payload].map(crc32fast::hash);
-            mix(mix(event.ltime) ^ u64::from(content[0]) << 32 ^ u64::from(content[1]))
+            let checksums = [event.name.as_bytes(), event.payload].map(crc32fast::hash);
+            mix(mix(event.ltime) ^ u64::from(checksums[0]) << 32 ^ u64::from(checksums[1]))
         });
         hashes.fold(0, u64::wrapping_add) as u32
     }
@@ -316,13 +335,13 @@ impl Delivery {
         self.syncs.has_met_serfling()
     }
 
-    /// How far other members have confirmed this node's events.
+    /// Reports how many of this node's events no other member has confirmed, and whether to wait for a confirmation.
     pub(super) fn handover(&self, cx: &Context, has_failed_members: bool) -> Handover {
-        let peers = cx.gossip.live_count() - 1;
+        let peer_count = cx.gossip.live_count() - 1;
         // Serf agents cannot confirm events, so for them it is enough that the events were sent.
-        let can_confirm = self.has_met_serfling() && peers > cx.gossip.serf_agent_count();
-        // Failed members may only be partitioned, and would have caught up from this node.
-        let is_isolated = self.has_met_serfling() && peers == 0 && has_failed_members;
+        let can_confirm = self.has_met_serfling() && peer_count > cx.gossip.serf_agent_count();
+        // The failed members may merely be partitioned from this node, in which case they still need its events.
+        let is_isolated = self.has_met_serfling() && peer_count == 0 && has_failed_members;
         let unconfirmed =
             if can_confirm || is_isolated || !cx.gossip.is_flushed(BroadcastKind::Events) {
                 self.syncs.unconfirmed_events(&self.inbox)
@@ -400,13 +419,14 @@ impl Delivery {
         }
     }
 
-    /// An upper bound on how long the current packet has waited in the socket buffer while this node was stalled.
+    /// An upper bound on how long the packet that is being handled waited in the socket buffer. Zero unless this node
+    /// has just resumed from a stall.
     pub(super) fn socket_delay(&self, cx: &Context) -> Duration {
         let stall = self.syncs.last_stall();
         let stall = stall.filter(|stall| now_millis(cx) <= stall.end() + SOCKET_BACKLOG_MILLIS);
-        let delay = stall.map_or(0, |stall| stall.end().abs_diff(*stall.start()));
-        // The node may have been merely idle for the first probe interval.
-        Duration::from_millis(delay).saturating_sub(cx.gossip.timing().probe_interval)
+        let stall_millis = stall.map_or(0, |stall| stall.end().abs_diff(*stall.start()));
+        // An idle node sleeps for up to one probe interval, so that part of the pause does not count as a delay.
+        Duration::from_millis(stall_millis).saturating_sub(cx.gossip.timing().probe_interval)
     }
 
     /// Detects stalls and refreshes the summary in acks. Call it before any input that needs the current time.
@@ -415,19 +435,19 @@ impl Delivery {
             .summary_encoded_at
             .is_none_or(|at| at + SUMMARY_INTERVAL <= cx.now);
         // All inputs of one event loop iteration have the same time, and share one reading of the clock.
-        if self.last_instant.replace(cx.now) != Some(cx.now)
+        if self.last_input_at.replace(cx.now) != Some(cx.now)
             && let Some(suspended_time) = cx.config.suspended_time
         {
             let suspended = suspended_time().saturating_sub(self.suspended_at_start);
             cx.suspended_duration = cx.suspended_duration.max(suspended);
         }
         let now = now_millis(cx);
-        let previous = std::mem::replace(&mut self.last_input, now);
+        let previous_input = std::mem::replace(&mut self.last_input_millis, now);
         let stall_threshold = STALL_PROBE_INTERVALS * cx.gossip.timing().probe_interval;
         if cx.gossip.live_count() > 1
-            && u128::from(now.abs_diff(previous)) > stall_threshold.as_millis()
+            && u128::from(now.abs_diff(previous_input)) > stall_threshold.as_millis()
         {
-            self.syncs.handle_stall(cx, previous);
+            self.syncs.handle_stall(cx, previous_input);
             self.inbox.restart_gaps(cx);
         }
         if is_summary_due {
@@ -440,6 +460,7 @@ impl Delivery {
         }
     }
 
+    /// Abandons expired gaps, delivers pending events, and opens a sync if one is due.
     pub(super) fn handle_timeout(&mut self, cx: &mut Context, history: &mut History) {
         if !self.is_stopped {
             self.inbox.handle_timeout(cx, history);

@@ -30,10 +30,11 @@ use crate::model::{NodeName, StreamId};
 use crate::serf::context::Context;
 use crate::serf::history::{FloorTrust, History};
 
-/// Maximum number of concurrent connections. A further connection is opened only if the latest is overdue (a hedged request).
-const ATTEMPTS_MAX: usize = 3;
+/// Maximum number of concurrent sync connections. A further connection is opened only if the latest attempt is
+/// overdue (a hedged request).
+const CONCURRENT_ATTEMPTS_MAX: usize = 3;
 /// Maximum number of outstanding requests.
-const NONCES_MAX: usize = 32;
+const OUTSTANDING_REQUESTS_MAX: usize = 32;
 /// The initial size limit for responses. It doubles after a fast sync and is halved after a slow sync, which adapts it to the
 /// link.
 const BATCH_BYTES_INITIAL: usize = 32 * 1024;
@@ -44,7 +45,7 @@ const BATCH_BYTES_MIN: usize = 4 * 1024;
 struct SyncAttempt {
     stream: StreamId,
     peer: NodeName,
-    started: Instant,
+    started_at: Instant,
     /// The peer's request, if the purpose of this connection is to respond to it.
     peer_request: Option<Request>,
     /// Whether a request in the reply may lead to another connection. This keeps two nodes from syncing back and forth without
@@ -59,28 +60,33 @@ struct SyncAttempt {
 pub(super) struct SyncScheduler {
     attempts: Vec<SyncAttempt>,
     /// The nonce and send time of each outstanding request.
-    nonces: VecDeque<(u64, Instant)>,
-    /// The author of the last summary, and the first choice for repairs: it was just reachable, and changes with every probe.
+    outstanding_nonces: VecDeque<(u64, Instant)>,
+    /// The member that sent the last summary. It is the first choice for repairs, because it was reachable a moment
+    /// ago. It also changes with every probe, which spreads the load.
     last_peer: Option<NodeName>,
     /// The member to sync with as soon as possible.
     next_peer: Option<NodeName>,
     /// When a differing summary last triggered a sync, and the backoff until the next time.
     digest_backoff: Option<(Instant, Duration)>,
+    /// The time from request to response in the last successful sync.
     last_round_trip: Duration,
+    /// The current size limit for responses, in bytes.
     batch_bytes: usize,
     /// Whether the last attempt has failed, and no response has arrived since.
     cannot_connect: bool,
     /// The last period during which this node did not run.
     stall: Option<RangeInclusive<Millis>>,
     /// The latest event of this node that another member is known to have received.
-    confirmed: Option<EventId>,
+    last_confirmed_event: Option<EventId>,
     /// The retry state of the handover sync while this node is leaving. It reuses the backoff and peer rotation of a gap.
     handover: Option<Gap>,
     /// Number of syncs that this node has opened.
     pub(super) opened_count: u64,
+    /// Number of those syncs that ended without a valid reply.
     pub(super) failed_count: u64,
 }
 
+/// The ID of the last event that this node has sent, if any.
 fn last_local_event(inbox: &Inbox) -> Option<EventId> {
     let origin = inbox.local_origin?;
     let seq = inbox.log.cursor(origin)?;
@@ -92,7 +98,7 @@ impl SyncScheduler {
     pub(super) const fn new() -> Self {
         Self {
             attempts: Vec::new(),
-            nonces: VecDeque::new(),
+            outstanding_nonces: VecDeque::new(),
             last_peer: None,
             next_peer: None,
             digest_backoff: None,
@@ -100,7 +106,7 @@ impl SyncScheduler {
             batch_bytes: BATCH_BYTES_INITIAL,
             cannot_connect: false,
             stall: None,
-            confirmed: None,
+            last_confirmed_event: None,
             handover: None,
             opened_count: 0,
             failed_count: 0,
@@ -136,20 +142,26 @@ impl SyncScheduler {
         }
         let timing = cx.gossip.timing();
         let listed_origins = summary.heads.iter().map(|head| head.origin);
-        let is_due = self
+        let is_backoff_expired = self
             .digest_backoff
             .is_none_or(|(at, backoff)| at + backoff <= cx.now);
         let is_digest_equal = inbox.log.digest(listed_origins) == summary.digest;
-        if let Some(last) = last_local_event(inbox) {
-            match summary.heads.iter().find(|head| head.origin == last.origin) {
-                Some(head) => self.confirm(*head),
-                None if is_digest_equal => self.confirm(last),
+        // The summary confirms local events in two ways: explicitly, by listing a head for the local origin, or
+        // implicitly, by a digest that shows that all unlisted cursors are equal.
+        if let Some(last_event) = last_local_event(inbox) {
+            match summary
+                .heads
+                .iter()
+                .find(|head| head.origin == last_event.origin)
+            {
+                Some(head) => self.record_confirmation(*head),
+                None if is_digest_equal => self.record_confirmation(last_event),
                 None => {}
             }
         }
         if is_digest_equal {
             self.digest_backoff = None;
-        } else if is_due || is_push_pull {
+        } else if is_backoff_expired || is_push_pull {
             let backoff = self
                 .digest_backoff
                 .map_or(timing.probe_interval, |(_, backoff)| 2 * backoff);
@@ -165,7 +177,7 @@ impl SyncScheduler {
     /// their responses are out of date.
     pub(super) fn handle_stall(&mut self, cx: &Context, started_at: Millis) {
         self.stall = Some(started_at..=now_millis(cx));
-        self.nonces.clear();
+        self.outstanding_nonces.clear();
         self.digest_backoff = None;
     }
 
@@ -183,35 +195,38 @@ impl SyncScheduler {
     /// Number of this node's last events that no other member is known to have.
     pub(super) fn unconfirmed_events(&self, inbox: &Inbox) -> u64 {
         last_local_event(inbox).map_or(0, |last| {
-            let confirmed = self.confirmed.filter(|id| id.origin == last.origin);
+            let confirmed = self
+                .last_confirmed_event
+                .filter(|id| id.origin == last.origin);
             last.seq.saturating_sub(confirmed.map_or(0, |id| id.seq))
         })
     }
 
     /// Records that another member's cursor has reached an event of this node.
-    fn confirm(&mut self, id: EventId) {
+    fn record_confirmation(&mut self, id: EventId) {
         if self
-            .confirmed
-            .is_none_or(|known| known.origin != id.origin || known.seq < id.seq)
+            .last_confirmed_event
+            .is_none_or(|confirmed| confirmed.origin != id.origin || confirmed.seq < id.seq)
         {
-            self.confirmed = Some(id);
+            self.last_confirmed_event = Some(id);
         }
     }
 
+    /// When the next sync is due. `None` if no sync is needed, or if the connection limit is reached.
     pub(super) fn poll_timeout(&self, cx: &Context, inbox: &Inbox) -> Option<Instant> {
-        let retries = inbox
+        let retry_times = inbox
             .gaps
             .values()
             .chain(&self.handover)
             .map(|gap| gap.retry_at);
-        let deadline = retries
+        let deadline = retry_times
             .chain(self.next_peer.as_ref().map(|_| cx.now))
             .min()?;
         let hedge_delay = 2 * (cx.gossip.timing().probe_interval + self.last_round_trip);
         match self.attempts.last() {
             None => Some(deadline),
-            Some(_) if self.attempts.len() >= ATTEMPTS_MAX => None,
-            Some(attempt) => Some(deadline.max(attempt.started + hedge_delay)),
+            Some(_) if self.attempts.len() >= CONCURRENT_ATTEMPTS_MAX => None,
+            Some(attempt) => Some(deadline.max(attempt.started_at + hedge_delay)),
         }
     }
 
@@ -233,7 +248,7 @@ impl SyncScheduler {
                 None => self.choose_peer(cx, self.handover.as_ref()?, None),
             }
         });
-        // Every sync covers all origins.
+        // A sync covers all origins, so it counts as a repair attempt for every gap.
         let delay = reorder_delay(cx);
         for gap in inbox.gaps.values_mut().chain(&mut self.handover) {
             gap.back_off(cx.now, delay);
@@ -255,20 +270,21 @@ impl SyncScheduler {
         let preferred = self.last_peer.iter().chain(sender);
         let preferred =
             preferred.filter(|name| ***name != *cx.config.name && cx.gossip.is_serfling(name));
-        let untried = preferred
+        let candidates = preferred
             .chain(random_peers.clone())
             .filter(|name| !gap.has_nack_from(name));
-        let untried: Vec<_> = untried.collect();
+        let candidates: Vec<_> = candidates.collect();
         let choice = gap
             .failure_count
-            .checked_rem(untried.len())
-            .and_then(|index| untried.get(index));
+            .checked_rem(candidates.len())
+            .and_then(|index| candidates.get(index));
         choice
             .copied()
             .or_else(|| random_peers.clone().next())
             .cloned()
     }
 
+    /// Opens a sync connection to a live member. If `peer_request` is set, the connection carries the response to it.
     fn open_connection(&mut self, cx: &mut Context, peer: NodeName, peer_request: Option<Request>) {
         let Some(node) = cx.gossip.live_member(&peer) else {
             return;
@@ -277,7 +293,7 @@ impl SyncScheduler {
         self.attempts.push(SyncAttempt {
             stream: cx.gossip.open_request(cx.now, node.socket_addr()),
             peer,
-            started: cx.now,
+            started_at: cx.now,
             peer_request,
             may_continue: true,
             last_local_event: None,
@@ -287,6 +303,7 @@ impl SyncScheduler {
 
 /// Exchanges.
 impl SyncScheduler {
+    /// Builds a request, and remembers its nonce so that the response is accepted.
     fn new_request(&mut self, cx: &mut Context, inbox: &Inbox) -> Request {
         let margin = reorder_delay(cx) + 2 * self.last_round_trip;
         // Leave most of the message size limit for offers and framing.
@@ -294,10 +311,10 @@ impl SyncScheduler {
             .batch_bytes
             .min(cx.gossip.memory().stream_message_bytes() / 4);
         let request = exchange::build_request(cx, inbox, margin, bytes_max);
-        if self.nonces.len() == NONCES_MAX {
-            self.nonces.pop_front();
+        if self.outstanding_nonces.len() == OUTSTANDING_REQUESTS_MAX {
+            self.outstanding_nonces.pop_front();
         }
-        self.nonces.push_back((request.nonce, cx.now));
+        self.outstanding_nonces.push_back((request.nonce, cx.now));
         request
     }
 
@@ -318,8 +335,8 @@ impl SyncScheduler {
         else {
             return;
         };
-        let response = attempt.peer_request.take();
-        let response = response.map(|request| {
+        let peer_request = attempt.peer_request.take();
+        let response = peer_request.map(|request| {
             exchange::build_response(cx, inbox, history, &request, self.stall.as_ref())
         });
         attempt.may_continue = response
@@ -366,12 +383,12 @@ impl SyncScheduler {
             .is_some_and(|request| exchange::is_behind(inbox, request));
         let request =
             (is_behind || self.wants_sync(cx, history)).then(|| self.new_request(cx, inbox));
-        let response = message.request.as_ref();
+        let peer_request = message.request.as_ref();
         let reply = SyncMessage {
             from: cx.config.name.as_str().into(),
             to: message.from,
             request,
-            response: response.map(|request| {
+            response: peer_request.map(|request| {
                 exchange::build_response(cx, inbox, history, request, self.stall.as_ref())
             }),
         };
@@ -413,21 +430,22 @@ impl SyncScheduler {
             self.next_peer = Some(attempt.peer.clone());
         }
         // A peer that sends no request of its own has all events of this node.
-        let peer_has_event = |last: &EventId| {
+        let peer_has_event = |last_event: &EventId| {
             let request = reply.request.as_ref();
-            request.is_none_or(|request| request.cursor(last.origin) >= Some(last.seq))
+            request.is_none_or(|request| request.cursor(last_event.origin) >= Some(last_event.seq))
         };
-        if let Some(last) = attempt.last_local_event.filter(peer_has_event) {
-            self.confirm(last);
+        if let Some(last_event) = attempt.last_local_event.filter(peer_has_event) {
+            self.record_confirmation(last_event);
         }
         if attempt.may_continue && reply.request.is_some() {
             self.open_connection(cx, attempt.peer, reply.request);
         }
     }
 
+    /// Whether the message contains a response to an outstanding request.
     fn has_expected_nonce(&self, message: &SyncMessage<'_>) -> bool {
         let nonce = message.response.as_ref().map(|response| response.nonce);
-        self.nonces
+        self.outstanding_nonces
             .iter()
             .any(|(expected, _)| Some(*expected) == nonce)
     }
@@ -444,10 +462,11 @@ impl SyncScheduler {
             return false;
         };
         let index = self
-            .nonces
+            .outstanding_nonces
             .iter()
             .position(|(nonce, _)| *nonce == response.nonce);
-        let Some((_, requested_at)) = index.and_then(|index| self.nonces.remove(index)) else {
+        let Some((_, requested_at)) = index.and_then(|index| self.outstanding_nonces.remove(index))
+        else {
             return false;
         };
         self.cannot_connect = false;

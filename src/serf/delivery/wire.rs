@@ -44,12 +44,14 @@ impl EventId {
         Self::from_value(records.get(RecordType::EventId)?)
     }
 
+    /// Decodes the value of an `EventId` or `Head` record.
     fn from_value(value: &[u8]) -> Option<Self> {
         let [origin, seq] = read_uints(value)?;
         (1..=SEQ_MAX).contains(&seq).then_some(Self { origin, seq })
     }
 }
 
+/// Appends a record with the name of the sending node.
 pub(in crate::serf) fn push_sender(records: &mut Vec<u8>, name: &str) {
     push_record(records, RecordType::Sender, &lossless::to_bytes(name));
 }
@@ -98,10 +100,11 @@ impl Summary {
 /// A request for the events beyond the requester's cursors.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub(super) struct Request {
+    /// A random value that the response must echo, which prevents replay attacks.
     pub(super) nonce: u64,
     /// The maximum age of events from origins without a cursor, in milliseconds.
     pub(super) max_age: u64,
-    /// The response stops adding events at this size.
+    /// The responder stops adding events once they total this many bytes.
     pub(super) bytes_max: u64,
     /// All cursors of the requester, sorted by origin.
     pub(super) cursors: Vec<(OriginId, u64)>,
@@ -123,7 +126,8 @@ pub(super) struct Offer<'a> {
     pub(super) last: u64,
     /// The first event that the responder retains.
     pub(super) first_retained: u64,
-    /// The sequence number before the first offered event. A requester without a cursor starts here if that event is stale.
+    /// The sequence number just before the first offered event. A requester without a cursor adopts `base` as its
+    /// cursor if event `base` is stale.
     pub(super) base: u64,
     /// A lower bound on the age of event `base`, in milliseconds.
     pub(super) base_age: u64,
@@ -134,7 +138,9 @@ pub(super) struct Offer<'a> {
 /// The response to a [`Request`].
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub(super) struct Response<'a> {
+    /// The nonce of the request.
     pub(super) nonce: u64,
+    /// The lowest Lamport times that the requester should accept if it has just started.
     pub(super) floors: LamportFloors,
     /// Whether some offered events did not fit.
     pub(super) is_truncated: bool,
@@ -169,6 +175,7 @@ mod item {
 /// string.
 struct ItemWriter {
     out: Vec<u8>,
+    /// Scratch buffer for the content of the current item.
     value: Vec<u8>,
 }
 
@@ -258,6 +265,8 @@ impl<'a> SyncMessage<'a> {
         None
     }
 
+    /// Adds one item to the message. Returns `None` if the item is malformed, or precedes the request or response
+    /// that it belongs to.
     fn decode_item(&mut self, kind: u8, value: &'a [u8]) -> Option<()> {
         match kind {
             item::FROM => self.from = decode_node_name(split_text(value)?.0)?,
@@ -326,7 +335,7 @@ mod tests {
 
     use super::*;
 
-    fn message() -> SyncMessage<'static> {
+    fn sample_message() -> SyncMessage<'static> {
         SyncMessage {
             from: "a".into(),
             to: "b".into(),
@@ -361,9 +370,13 @@ mod tests {
     fn sync_message_matches_its_test_vector() {
         let bytes = b"\x01\xa2\xa1a\x02\xa2\xa1b\x03\xa3\x01\x02\x03\x04\xa2\x04\x05\
             \x05\xa4\x06\x07\x08\x01\x08\xa2\x0f\x03\x06\xa7\x09\x0c\x0a\x0b\x0d\xa1c\x07\xa3\x0e\xa1e";
-        assert_eq!(message().encode(), bytes);
+        assert_eq!(sample_message().encode(), bytes);
+        // 0x63 is not an assigned item type.
         let with_unknown_item = [&b"\x63\xa1x"[..], bytes].concat();
-        assert_eq!(SyncMessage::decode(&with_unknown_item), Some(message()));
+        assert_eq!(
+            SyncMessage::decode(&with_unknown_item),
+            Some(sample_message())
+        );
     }
 
     #[test]
@@ -396,7 +409,7 @@ mod tests {
     proptest! {
         #[test]
         fn corrupted_message_never_panics(changes in proptest::collection::vec(any::<(usize, u8)>(), 1..8)) {
-            let mut bytes = message().encode();
+            let mut bytes = sample_message().encode();
             for (index, byte) in changes {
                 let index = index % bytes.len();
                 bytes[index] = byte;

@@ -1,3 +1,5 @@
+//! Tests of how the member list combines failure detection with join, leave and prune intents.
+
 use std::net::{IpAddr, Ipv4Addr};
 use std::sync::Arc;
 
@@ -57,7 +59,7 @@ impl Fixture {
     }
 
     /// Delivers the intent that Serf agents send both to join and to refute a leave or prune.
-    fn stay_intent(&mut self, name: &str, ltime: u64) -> IntentReaction {
+    fn join_or_refute_intent(&mut self, name: &str, ltime: u64) -> IntentReaction {
         self.members
             .handle_intent(self.now, name, ltime, Intent::Stay)
     }
@@ -116,24 +118,24 @@ fn leave_intent_distinguishes_leave_from_failure() {
 #[test]
 fn status_records_start_time_and_reporter() {
     let mut fixture = Fixture::new();
-    let since = |fixture: &Fixture| fixture.members.status_since("a");
+    let last_change = |fixture: &Fixture| fixture.members.status_since("a");
     let expected_status = |since, from| {
         let why = None;
         Some(StatusSince { since, from, why })
     };
     let alive_status = |since| expected_status(since, None);
-    assert_eq!(since(&fixture), None);
+    assert_eq!(last_change(&fixture), None);
     fixture.report_alive("a");
-    assert_eq!(since(&fixture), alive_status(fixture.now));
+    assert_eq!(last_change(&fixture), alive_status(fixture.now));
     fixture.advance(Duration::from_secs(1));
     let (failed_at, from) = (fixture.now, Some("b".into()));
     fixture
         .members
         .handle_departure(failed_at, "a", false, from.clone());
     fixture.advance(Duration::from_secs(1));
-    assert_eq!(since(&fixture), expected_status(failed_at, from));
+    assert_eq!(last_change(&fixture), expected_status(failed_at, from));
     fixture.report_alive("a");
-    assert_eq!(since(&fixture), alive_status(fixture.now));
+    assert_eq!(last_change(&fixture), alive_status(fixture.now));
 }
 
 #[test]
@@ -326,7 +328,7 @@ fn leaving_node_is_pruned_after_grace_period() {
     fixture.advance(Duration::from_secs(5));
     assert_eq!(fixture.member_status("b"), Some(Leaving));
     // A Serf agent refutes the prune, which does not prevent its removal.
-    assert_eq!(fixture.stay_intent("b", 7), Rebroadcast);
+    assert_eq!(fixture.join_or_refute_intent("b", 7), Rebroadcast);
     fixture.report_failed("a");
     fixture.advance(Duration::from_secs(1));
     assert_eq!(fixture.drain_events(), ["leave a", "reap a", "reap b"]);
@@ -346,16 +348,19 @@ fn node_pruned_while_running_returns_only_by_rejoining() {
     );
     // A Serf agent refutes the prune once, and repeats the refutation in every push/pull.
     assert_eq!(
-        (fixture.stay_intent("a", 6), fixture.stay_intent("a", 6)),
+        (
+            fixture.join_or_refute_intent("a", 6),
+            fixture.join_or_refute_intent("a", 6)
+        ),
         (Rebroadcast, Ignore)
     );
     fixture.advance(Duration::from_secs(60));
-    assert_eq!(fixture.stay_intent("a", 6), Ignore);
+    assert_eq!(fixture.join_or_refute_intent("a", 6), Ignore);
     assert!(
         !fixture.members.remove_tombstone("a"),
         "the node has been running since the prune"
     );
-    assert_eq!(fixture.stay_intent("a", 7), Rebroadcast);
+    assert_eq!(fixture.join_or_refute_intent("a", 7), Rebroadcast);
     fixture.report_alive("a");
     assert_eq!(fixture.drain_events(), ["join a"]);
     // Node `b` is shut down. As a non-member, it causes no failure event.
@@ -404,7 +409,10 @@ fn join_intent_right_after_prune_readmits_node() {
     // first.
     fixture.prune_intent("e", 5);
     assert_eq!(
-        (fixture.stay_intent("e", 7), fixture.join_intent("e", 4)),
+        (
+            fixture.join_or_refute_intent("e", 7),
+            fixture.join_intent("e", 4)
+        ),
         (Rebroadcast, Ignore)
     );
     assert_eq!(
@@ -482,8 +490,8 @@ proptest! {
         let mut fixture = Fixture::new();
         let names = ["me", "a", "b", "c"];
         let mut names_from_events = std::collections::BTreeSet::from(["me".to_owned()]);
-        for (action, name, ltime) in steps {
-            let name = names[name];
+        for (action, name_index, ltime) in steps {
+            let name = names[name_index];
             let version = fixture.members.version;
             match action {
                 0 | 1 if name != "me" => { fixture.report_alive(name); }

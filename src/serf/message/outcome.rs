@@ -14,6 +14,11 @@ const REASON_BYTES_MAX: usize = 128;
 /// The flag that marks truncated output, in the second byte of the outcome record.
 const FLAG_TRUNCATED: u8 = 1;
 
+// The status codes, in the first byte of the outcome record.
+const STATUS_OK: u8 = 0;
+const STATUS_FAILED: u8 = 1;
+const STATUS_NO_HANDLER: u8 = 2;
+
 /// Which outcomes the sender of a query wants to have reported.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum OutcomeReporting {
@@ -60,7 +65,7 @@ impl QueryResponseMessage<'_> {
     /// Appends the message in which the node `from` reports its outcome of a query. Long output and long reasons are
     /// truncated.
     ///
-    /// The wire format has three statuses: 0 for success, 1 for failure and 2 for no handler. Any other status,
+    /// The wire format has three statuses: success, failure and no handler. Any other status,
     /// which only the sender of a query can infer, is transmitted as a failure.
     pub fn encode_outcome(
         from: &str,
@@ -69,12 +74,12 @@ impl QueryResponseMessage<'_> {
         out: &mut Vec<u8>,
     ) {
         let status_byte = match outcome.status {
-            OutcomeStatus::Ok => 0,
-            OutcomeStatus::NoHandler => 2,
-            _ => 1,
+            OutcomeStatus::Ok => STATUS_OK,
+            OutcomeStatus::NoHandler => STATUS_NO_HANDLER,
+            _ => STATUS_FAILED,
         };
-        let output_start = outcome.output.len();
-        let output_start = output_start.saturating_sub(QueryOutcome::OUTPUT_BYTES_MAX);
+        let output_len = outcome.output.len();
+        let output_start = output_len.saturating_sub(QueryOutcome::OUTPUT_BYTES_MAX);
         let output = outcome.output.get(output_start..).unwrap_or_default();
         let truncated = outcome.truncated || output_start > 0;
         let flags = if truncated { FLAG_TRUNCATED } else { 0 };
@@ -97,10 +102,10 @@ impl QueryResponseMessage<'_> {
 
     /// The outcome that this message reports, if any. An unrecognized status is a failure.
     pub fn outcome(&self) -> Option<QueryOutcome> {
-        let &[status, flags] = self.extensions.get(RecordType::Outcome)?.first_chunk()?;
-        let status = match status {
-            0 => OutcomeStatus::Ok,
-            2 => OutcomeStatus::NoHandler,
+        let &[status_byte, flags] = self.extensions.get(RecordType::Outcome)?.first_chunk()?;
+        let status = match status_byte {
+            STATUS_OK => OutcomeStatus::Ok,
+            STATUS_NO_HANDLER => OutcomeStatus::NoHandler,
             _ => OutcomeStatus::Failed,
         };
         let reason = self.extensions.get(RecordType::OutcomeReason);

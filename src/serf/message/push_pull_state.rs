@@ -23,14 +23,17 @@ use crate::util::msgpack::frame::{Scanner, parse_item_header, split_text};
 
 /// Maximum number of events read from a state, which equals the number of events that a node remembers.
 const EVENTS_MAX: usize = 32 * 1024;
-/// Maximum number of names across all lists of a state. A cluster of 100,000 nodes lists 200,000 if half of the nodes have left.
+/// Maximum number of names across all lists of a state. A member that has left appears in two lists, so a cluster
+/// of 100,000 members needs at most 200,000.
 const NAMES_MAX: usize = 256 * 1024;
-/// Maximum size of a name, an event or an unknown value, in bytes. This is twice what any node sends, so that one oversized item
-/// does not invalidate the other items.
+/// Maximum size of a name, an event or an unknown value, in bytes. A larger value makes the whole state invalid.
+/// The limit is twice what any node sends, so that a moderately oversized item can be skipped on its own.
 const VALUE_BYTES_MAX: usize = 128 * 1024;
 
 /// MessagePack's nil.
 const NIL: u8 = 0xc0;
+/// Maximum number of fields in an event, which is the capacity of MessagePack's smallest map type.
+const EVENT_FIELDS_MAX: usize = 15;
 
 /// The three Lamport clocks of a node. Each holds the time of the node's next message of that kind.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
@@ -149,6 +152,15 @@ enum Container {
     Events,
 }
 
+/// The slot that the reader is scanning.
+#[derive(Debug, Default)]
+struct CurrentSlot {
+    /// The Lamport time of the slot's events, or 0 until it has been read.
+    ltime: u64,
+    /// The index in `StateReader::event_offsets` of the slot's first event.
+    first_event_index: usize,
+}
+
 /// A pull parser for a peer's state, which does a small, bounded amount of work per call.
 ///
 /// The list of left members must precede the statuses. Every agent satisfies this, because fields are sorted.
@@ -166,8 +178,7 @@ pub struct StateReader {
     /// The Lamport time and byte offset of each event. Events are decoded only after the whole state has been
     /// scanned, when this list is sorted in descending order and popped from the end.
     event_offsets: Vec<(u64, usize)>,
-    /// The Lamport time of the current slot, and the index of its first event.
-    current_slot: (u64, usize),
+    current_slot: CurrentSlot,
 }
 
 impl StateReader {
@@ -188,7 +199,7 @@ impl StateReader {
             name_count: 0,
             left_hashes: HashSet::new(),
             event_offsets: Vec::new(),
-            current_slot: (0, 0),
+            current_slot: CurrentSlot::default(),
         })
     }
 
@@ -225,7 +236,7 @@ impl StateReader {
             open_containers,
             times,
             name_count,
-            left_hashes: has_left,
+            left_hashes,
             event_offsets,
             current_slot,
         } = self;
@@ -243,12 +254,15 @@ impl StateReader {
         let Some(decremented) = remaining.checked_sub(1) else {
             open_containers.pop();
             if let Container::Slot = container {
-                for (ltime, _) in event_offsets.iter_mut().skip(current_slot.1) {
-                    *ltime = current_slot.0;
+                for (ltime, _) in event_offsets
+                    .iter_mut()
+                    .skip(current_slot.first_event_index)
+                {
+                    *ltime = current_slot.ltime;
                 }
             }
             if open_containers.is_empty() {
-                *has_left = HashSet::new();
+                *left_hashes = HashSet::new();
                 // Reverse before the stable sort, so that popping from the end returns events with equal times in
                 // their original order.
                 event_offsets.reverse();
@@ -261,13 +275,13 @@ impl StateReader {
         match container {
             Container::LeftMembers => {
                 let name = next_str(bytes, offset)?;
-                has_left.insert(has_left.hasher().hash_one(name));
+                left_hashes.insert(left_hashes.hasher().hash_one(name));
             }
             Container::Statuses => {
                 let name = next_str(bytes, offset)?;
                 let ltime = next_uint(bytes, offset)?;
-                let has_left =
-                    !has_left.is_empty() && has_left.contains(&has_left.hasher().hash_one(name));
+                let has_left = !left_hashes.is_empty()
+                    && left_hashes.contains(&left_hashes.hasher().hash_one(name));
                 let node = lossless::from_bytes(name);
                 return Ok(Some(StateItem::Status {
                     node,
@@ -276,16 +290,18 @@ impl StateReader {
                 }));
             }
             Container::Slots => {
-                *current_slot = (0, event_offsets.len());
+                *current_slot = CurrentSlot {
+                    ltime: 0,
+                    first_event_index: event_offsets.len(),
+                };
                 open_containers.push((Container::Slot, next_container_len(bytes, offset)? / 2));
             }
             Container::Events => {
-                // Only note the event's offset for now. An event is a small map, and 15 entries is the limit of a
-                // fixmap. Nil and empty maps take only one byte of input, so they are not stored, or a small state
-                // could exhaust memory.
+                // Record only the event's offset, and decode it after the scan. Empty events (nil or an empty map)
+                // are not recorded, because each would turn one byte of input into a much larger entry.
                 let start = *offset;
                 let entry_count = next_container_len(bytes, &mut start.clone())? / 2;
-                if entry_count > 15 {
+                if entry_count > EVENT_FIELDS_MAX {
                     return Err(DecodeError::MalformedState);
                 }
                 skip_value(bytes, offset)?;
@@ -312,7 +328,7 @@ impl StateReader {
                         *name_count = name_count.saturating_add(entry_count);
                         open_containers.push((Container::Statuses, entry_count));
                     }
-                    (_, b"LTime") => current_slot.0 = next_uint(bytes, offset)?,
+                    (_, b"LTime") => current_slot.ltime = next_uint(bytes, offset)?,
                     (Container::Slot, b"Events") => open_containers
                         .push((Container::Events, next_container_len(bytes, offset)?)),
                     _ => skip_value(bytes, offset)?,

@@ -1,3 +1,5 @@
+//! Tests that Serf's messages round-trip, match Serf's bytes, and are rejected when malformed.
+
 use std::net::{Ipv4Addr, SocketAddr};
 
 use proptest::prelude::*;

@@ -15,6 +15,8 @@ use crate::util::time_slice::TimeSlice;
 
 /// Maximum size of the queued queries, in bytes.
 const QUEUED_BYTES_MAX: usize = 256 * 1024;
+/// Number of sender queues whose capacity stays allocated after a flood.
+const RETAINED_SENDER_CAPACITY: usize = 16;
 
 /// An encoded query. Zeroized because it may contain an encryption key.
 type EncodedQuery = Zeroizing<Vec<u8>>;
@@ -57,13 +59,13 @@ impl DeferredQueries {
     /// Queues a query that expires at `deadline`.
     pub(in crate::serf) fn push(&mut self, from: IpAddr, message: &[u8], deadline: Instant) {
         self.queued_bytes += message.len();
-        let message = (Zeroizing::new(message.to_vec()), deadline);
+        let entry = (Zeroizing::new(message.to_vec()), deadline);
         let sender_entry = self.sender_queues.iter_mut().find(|(ip, _)| *ip == from);
         match sender_entry {
-            Some((_, queue)) => queue.push_back(message),
+            Some((_, queue)) => queue.push_back(entry),
             None => self
                 .sender_queues
-                .push_back((from, VecDeque::from([message]))),
+                .push_back((from, VecDeque::from([entry]))),
         }
         while self.queued_bytes > QUEUED_BYTES_MAX
             && let Some((_, longest_queue)) = self
@@ -93,7 +95,7 @@ impl DeferredQueries {
         self.queued_bytes -= message.len();
         if queue.is_empty() {
             // Release the capacity that a flood from many senders has left allocated.
-            self.sender_queues.shrink_to(16);
+            self.sender_queues.shrink_to(RETAINED_SENDER_CAPACITY);
         } else {
             self.sender_queues.push_back((from, queue));
         }

@@ -2,8 +2,9 @@
 //!
 //! A query is kept until its deadline, but at most for [`QUERY_LIFETIME_MAX`]. It belongs to three *quota groups*:
 //! the queries that name the same source node, the queries that arrived from the same address, and the whole table.
-//! When a group reaches its limit, its oldest query is evicted. Both of the first two quotas are needed, because a
-//! spoofed query can name any source, and a member's address also sends the queries that the member forwards.
+//! When a group reaches its limit, its oldest query is evicted. The quota per source node alone would not suffice,
+//! because a spoofed query can name any source. Neither would the quota per address, because a member also forwards
+//! the queries of other nodes.
 //! Internal queries, which include key rotation, have separate capacity, so that a flood of user queries cannot
 //! evict them.
 //!
@@ -132,6 +133,7 @@ impl IncomingQueries {
             // Queries from the same address, which belongs to the querying node or to a node that forwarded the
             // query.
             self.hasher.hash_one((1, is_internal, from)),
+            // The whole table, with one group for user queries and one for internal queries.
             u64::from(is_internal),
         ];
         self.evict_if_full(is_internal, groups, timers);
@@ -141,7 +143,7 @@ impl IncomingQueries {
             self.queries_by_group.insert((group, sequence), id);
             *self.group_sizes.entry(group).or_default() += 1;
         }
-        let query = IncomingQuery {
+        let entry = IncomingQuery {
             deadline,
             timer: timers.insert(deadline, Timer::IncomingQueryDeadline(id)),
             reply_to: ReplyTo {
@@ -157,7 +159,7 @@ impl IncomingQueries {
             sequence,
             quota_groups: groups,
         };
-        self.entries.insert(id, query);
+        self.entries.insert(id, entry);
     }
 
     pub(crate) fn remove(&mut self, id: QueryId, timers: &mut TimerWheel<Timer>) {
@@ -188,15 +190,15 @@ impl IncomingQueries {
         groups: [QuotaGroupId; 3],
         timers: &mut TimerWheel<Timer>,
     ) {
-        let limit = if is_internal {
+        let capacity = if is_internal {
             INTERNAL_QUERIES_MAX
         } else {
             self.capacity
         };
         let limits = [
-            limit / SOURCE_QUOTA_DIVISOR,
-            limit / SENDER_QUOTA_DIVISOR,
-            limit,
+            capacity / SOURCE_QUOTA_DIVISOR,
+            capacity / SENDER_QUOTA_DIVISOR,
+            capacity,
         ];
         let full_group = groups.into_iter().zip(limits).find(|(group, limit)| {
             let count = self.group_sizes.get(group).copied().unwrap_or_default();

@@ -2,7 +2,7 @@
 //!
 //! A node can send three kinds of replies: an ack, a response and an outcome. Relaying and retransmission cause
 //! duplicates, so each kind is counted once per node. Replies from non-members share a global limit, because an
-//! attacker can invent any number of names.
+//! attacker can spoof any number of names.
 
 use std::collections::HashMap;
 use std::hash::{BuildHasher, RandomState};
@@ -18,8 +18,10 @@ use crate::util::timer_wheel::TimerKey;
 
 /// Maximum number of concurrent client queries.
 const CLIENT_QUERIES_MAX: usize = 64 * 1024;
-/// Maximum number of responders per query in a small cluster. A larger cluster allows four times the number of members.
+/// Maximum number of responders per query in a small cluster.
 const RESPONDER_LIMIT_MIN: usize = 1024;
+/// In a large cluster, the limit on responders per query is this multiple of the member count.
+const RESPONDERS_PER_MEMBER_MAX: usize = 4;
 /// Maximum number of replies from non-members, across all queries.
 const NON_MEMBER_REPLIES_MAX: usize = 8 * 1024;
 
@@ -131,7 +133,8 @@ impl OutgoingQueries {
             || (kind == REPLY_KIND_ACK && !query.wants_acks)
             || reply.payload.len() > PACKET_BYTES_MAX
             || (seen_kinds == 0
-                && query.reply_kinds_by_node.len() >= RESPONDER_LIMIT_MIN.max(4 * member_count))
+                && query.reply_kinds_by_node.len()
+                    >= RESPONDER_LIMIT_MIN.max(RESPONDERS_PER_MEMBER_MAX * member_count))
             || (!is_member && self.non_member_reply_count >= NON_MEMBER_REPLIES_MAX)
         {
             self.ignored_count += 1;

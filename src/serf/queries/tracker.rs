@@ -199,10 +199,10 @@ impl OutcomeTracker {
     /// Encodes the retransmission and the poll, with the remaining timeout. Returns `None` after the deadline.
     fn encode_retransmission_and_poll(&self, age: Duration) -> Option<(Vec<u8>, Vec<u8>)> {
         let mut query = QueryMessage::decode(&self.encoded_query).ok()?;
-        let age = u64::try_from(age.as_nanos()).ok()?;
+        let age_nanos = u64::try_from(age.as_nanos()).ok()?;
         query.timeout = query
             .timeout
-            .checked_sub(age)
+            .checked_sub(age_nanos)
             .filter(|remaining| *remaining > 0)?;
         query.flags |= FLAG_NO_BROADCAST;
         query.extensions = QueryMessage::RETRANSMISSION;

@@ -35,7 +35,7 @@ use crate::why::LastRun;
 
 /// Longer lines are invalid: the longest name that fits into a gossip packet is far shorter.
 const LINE_BYTES_MAX: usize = 4096;
-/// The limit for a line with an event, which can be as large as a packet before it is encoded.
+/// Maximum length of a line with an event. The event can be as large as a packet, and base64 expands it further.
 const EVENT_LINE_BYTES_MAX: usize = 2 * PACKET_BYTES_MAX;
 /// The key of a line with an [`UnhandledEvent`].
 const UNHANDLED_KEY: &str = "#unhandled";
@@ -49,8 +49,8 @@ impl LastRun {
     /// agent.
     pub(super) fn from_markers(content: &[u8]) -> Self {
         let mut lines = content.rsplit(|byte| *byte == b'\n');
-        let mut last = lines.by_ref().skip_while(|line| line.is_empty());
-        if last.next() == Some(SHUTDOWN_MARKER.as_bytes()) {
+        let mut trailing_lines = lines.by_ref().skip_while(|line| line.is_empty());
+        if trailing_lines.next() == Some(SHUTDOWN_MARKER.as_bytes()) {
             return Self::Ended;
         }
         let markers = [START_MARKER.as_bytes(), SHUTDOWN_MARKER.as_bytes()];
@@ -123,14 +123,14 @@ impl UnhandledEvent {
     /// Appends the event's line.
     pub(super) fn write(&self, out: &mut String) {
         let event = &self.event;
-        let started: Vec<_> = self.started_handlers.iter().map(u32::to_string).collect();
+        let handler_ids: Vec<_> = self.started_handlers.iter().map(u32::to_string).collect();
         // Writing to a `String` cannot fail.
         let _ = writeln!(
             out,
             "{UNHANDLED_KEY}: {} {} {} {} {}",
             event.ltime,
             u8::from(event.coalesce),
-            started.join(","),
+            handler_ids.join(","),
             BASE64.encode(lossless::to_bytes(&event.name)),
             BASE64.encode(&event.payload),
         );
@@ -140,8 +140,10 @@ impl UnhandledEvent {
         let mut fields = value.split(' ');
         let ltime = fields.next()?.parse().ok()?;
         let coalesce = fields.next()? == "1";
-        let started = fields.next()?.split_terminator(',');
-        let started_handlers = started.map(|id| id.parse().ok()).collect::<Option<_>>()?;
+        let handler_ids = fields.next()?.split_terminator(',');
+        let started_handlers = handler_ids
+            .map(|id| id.parse().ok())
+            .collect::<Option<_>>()?;
         let name = BASE64.decode(fields.next()?).ok()?;
         let event = UserEvent {
             ltime,
@@ -171,7 +173,8 @@ pub struct Recovered {
     pub horizon: Option<u64>,
     /// The events that were queued for handlers at shutdown, oldest first.
     pub unhandled: Vec<UnhandledEvent>,
-    /// The event clock with which `cursors` are up to date.
+    /// The event clock at the time when the cursors were last written. If the file has a higher event clock, a Serf
+    /// agent has delivered events since, and the cursors are outdated.
     pub(super) cursor_clock: u64,
     /// Number of other nodes that were alive when this node left, unless this node has joined a cluster since.
     pub left_behind: usize,
@@ -181,7 +184,7 @@ impl Recovered {
     /// Parses a file. Also returns whether the file must be rewritten, because it has malformed or obsolete lines.
     pub(super) fn parse(content: &[u8], after_leave: AfterLeave) -> (Self, bool) {
         let mut state = Self::default();
-        let (mut malformed_count, mut saved_count) = (0, 0);
+        let (mut malformed_count, mut event_line_count) = (0, 0);
         for line in content.split_inclusive(|byte| *byte == b'\n') {
             // After a power failure, the file can contain megabytes of zeros.
             let zero_count = line.iter().take_while(|byte| **byte == 0).count();
@@ -197,9 +200,9 @@ impl Recovered {
                     .strip_suffix(b"\n")
                     .is_some_and(|line| state.apply_line(&lossless::from_bytes(line), after_leave));
             malformed_count += usize::from(!is_valid || zero_count > 0);
-            saved_count += usize::from(is_event);
+            event_line_count += usize::from(is_event);
         }
-        // One of the entries is the local node.
+        // The local node is always listed, so a second entry means that the node has joined a cluster since it left.
         if state.alive.len() > 1 {
             state.left_behind = 0;
         }
@@ -213,7 +216,7 @@ impl Recovered {
         if malformed_count > 0 {
             warn!("serf: Ignoring {malformed_count} malformed lines in the snapshot");
         }
-        let discarded_count = saved_count - state.unhandled.len();
+        let discarded_count = event_line_count - state.unhandled.len();
         if discarded_count > 0 {
             warn!(
                 "serf: Lost {discarded_count} events that the snapshot had saved for handlers: the node has left, a Serf agent has used the file, or the file is damaged"
@@ -247,8 +250,12 @@ impl Recovered {
                 self.failed.remove(value);
             }
             "leave" if after_leave == AfterLeave::StayAway => {
-                let others = self.alive.len().saturating_sub(1);
-                let left_behind = if others > 0 { others } else { self.left_behind };
+                let peer_count = self.alive.len().saturating_sub(1);
+                let left_behind = if peer_count > 0 {
+                    peer_count
+                } else {
+                    self.left_behind
+                };
                 *self = Self {
                     left_behind,
                     ..Self::default()
@@ -261,16 +268,17 @@ impl Recovered {
             }
             "#cursor" => return self.apply_cursor(value).is_some(),
             "#cursor-clock" => {
-                let clock = value
+                let result = value
                     .parse()
                     .map(|clock| self.cursor_clock = self.cursor_clock.max(clock));
-                return clock.is_ok();
+                return result.is_ok();
             }
             "#horizon" => return value.parse().map(|time| self.horizon = Some(time)).is_ok(),
             _ => {
                 let mut clocks = self.clocks.fields_by_key().into_iter();
                 return match clocks.find(|(name, _)| *name == key) {
-                    // Older lines can follow if the machine failed while the file was replaced in place.
+                    // Keep the maximum, because older lines can follow newer lines after a crash during an in-place
+                    // rewrite.
                     Some((_, time)) => value
                         .parse()
                         .map(|value: u64| *time = value.max(*time))
@@ -282,6 +290,8 @@ impl Recovered {
         true
     }
 
+    /// Applies the value of a `#cursor` line. A cursor never moves backward. Returns `None` if the value is
+    /// malformed.
     fn apply_cursor(&mut self, value: &str) -> Option<()> {
         let mut fields = value.splitn(4, ' ');
         let origin = u64::from_str_radix(fields.next()?, 16).ok()?;
@@ -300,20 +310,21 @@ impl Recovered {
         Some(())
     }
 
-    /// Splits at the last space, because names can contain spaces but addresses cannot.
+    /// Applies the `NAME IP:PORT` value of an `alive` or `#failed` line. Returns whether the value is valid.
     fn apply_node(&mut self, value: &str, is_alive: bool) -> bool {
+        // Split at the last space, because names can contain spaces but addresses cannot.
         let node = value.rsplit_once(' ');
         let node = node.filter(|(name, _)| !name.contains('\0'));
         let Some((name, Ok(addr))) = node.map(|(name, addr)| (name, addr.parse())) else {
             return false;
         };
-        let (to, from) = if is_alive {
+        let (new_list, old_list) = if is_alive {
             (&mut self.alive, &mut self.failed)
         } else {
             (&mut self.failed, &mut self.alive)
         };
-        from.remove(name);
-        to.insert(name.into(), addr);
+        old_list.remove(name);
+        new_list.insert(name.into(), addr);
         true
     }
 }

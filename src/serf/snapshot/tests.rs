@@ -1,3 +1,5 @@
+//! Tests of parsing, appending to and compacting the snapshot, with the file simulated in memory.
+
 use std::collections::BTreeMap;
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 
@@ -20,20 +22,22 @@ clock: 2\n\
 not-alive: c c\n\
 not-alive: b\n";
 
-fn replay(bytes: &[u8], after_leave: AfterLeave) -> Snapshot {
+fn parse_snapshot(bytes: &[u8], after_leave: AfterLeave) -> Snapshot {
     Snapshot::new(Instant::now(), bytes, after_leave)
 }
 
 fn recovered(bytes: &[u8]) -> Recovered {
-    replay(bytes, AfterLeave::StayAway).recovered().clone()
+    parse_snapshot(bytes, AfterLeave::StayAway)
+        .recovered()
+        .clone()
 }
 
 fn addr(port: u16) -> SocketAddr {
     SocketAddr::from((Ipv4Addr::LOCALHOST, port))
 }
 
-fn alive(names: &[(&str, u16)]) -> BTreeMap<NodeName, SocketAddr> {
-    names
+fn node_map(nodes: &[(&str, u16)]) -> BTreeMap<NodeName, SocketAddr> {
+    nodes
         .iter()
         .map(|(name, port)| ((*name).into(), addr(*port)))
         .collect()
@@ -49,28 +53,28 @@ struct Fixture {
     now: Instant,
     snapshot: Snapshot,
     file: Vec<u8>,
-    appends: usize,
-    replaces: usize,
-    syncs: usize,
+    append_count: usize,
+    replace_count: usize,
+    sync_count: usize,
 }
 
 impl Fixture {
     fn new(file: &[u8], after_leave: AfterLeave) -> Self {
-        let snapshot = replay(file, after_leave);
+        let snapshot = parse_snapshot(file, after_leave);
         let mut fixture = Self {
             now: Instant::now(),
             snapshot,
             file: file.to_vec(),
-            appends: 0,
-            replaces: 0,
-            syncs: 0,
+            append_count: 0,
+            replace_count: 0,
+            sync_count: 0,
         };
         fixture.advance(Duration::ZERO);
         fixture
     }
 
-    fn advance(&mut self, time: Duration) {
-        self.now += time;
+    fn advance(&mut self, duration: Duration) {
+        self.now += duration;
         self.snapshot.handle_timeout(self.now);
         self.execute_commands();
     }
@@ -80,13 +84,13 @@ impl Fixture {
             match command {
                 SnapshotCommand::Append(lines) => {
                     self.file.extend(lines);
-                    self.appends += 1;
+                    self.append_count += 1;
                 }
                 SnapshotCommand::Replace(lines) => {
                     self.file = lines;
-                    self.replaces += 1;
+                    self.replace_count += 1;
                 }
-                SnapshotCommand::Sync => self.syncs += 1,
+                SnapshotCommand::Sync => self.sync_count += 1,
             }
         }
     }
@@ -119,26 +123,27 @@ use MemberEventKind::{Failed, Join, Leave, Reap};
 #[test]
 fn markers_distinguish_a_crash_from_a_clean_shutdown() {
     let mut fixture = Fixture::new(b"", AfterLeave::StayAway);
-    let reload = |fixture: &Fixture| replay(&fixture.file, AfterLeave::StayAway).last_run();
-    assert_eq!(reload(&fixture), LastRun::Unknown);
+    let last_run =
+        |fixture: &Fixture| parse_snapshot(&fixture.file, AfterLeave::StayAway).last_run();
+    assert_eq!(last_run(&fixture), LastRun::Unknown);
     fixture.snapshot.start(fixture.now);
     fixture.record_members(&member_event(Join, "a", 1));
     fixture.snapshot.flush(fixture.now);
     fixture.execute_commands();
-    assert_eq!(reload(&fixture), LastRun::Killed);
+    assert_eq!(last_run(&fixture), LastRun::Killed);
     fixture.snapshot.end(fixture.now);
     fixture.execute_commands();
-    assert_eq!(reload(&fixture), LastRun::Ended);
+    assert_eq!(last_run(&fixture), LastRun::Ended);
     // Another agent has used the file since.
     fixture.file.extend(b"alive: b 127.0.0.1:2\n");
-    assert_eq!(reload(&fixture), LastRun::Unknown);
+    assert_eq!(last_run(&fixture), LastRun::Unknown);
 }
 
 #[test]
 fn snapshot_written_by_serf_is_recovered() {
-    let snapshot = replay(SERF_SNAPSHOT, AfterLeave::StayAway);
+    let snapshot = parse_snapshot(SERF_SNAPSHOT, AfterLeave::StayAway);
     let expected = Recovered {
-        alive: alive(&[("a", 26001)]),
+        alive: node_map(&[("a", 26001)]),
         clocks: Clocks {
             member: 2,
             event: 3,
@@ -154,8 +159,8 @@ fn snapshot_written_by_serf_is_recovered() {
 #[test]
 fn comments_and_coordinates_are_skipped() {
     let text = b"# hand-made\ncoordinate: {\"Vec\":[0]}\nalive: a 127.0.0.1:1\n";
-    let snapshot = replay(text, AfterLeave::StayAway);
-    assert_eq!(snapshot.recovered().alive, alive(&[("a", 1)]));
+    let snapshot = parse_snapshot(text, AfterLeave::StayAway);
+    assert_eq!(snapshot.recovered().alive, node_map(&[("a", 1)]));
     assert_eq!(snapshot.poll_timeout(), None);
 }
 
@@ -171,29 +176,32 @@ fn leave_voids_earlier_lines() {
         ),
         (0, 9, 0)
     );
-    let rejoins = replay(text, AfterLeave::Rejoin);
+    let rejoining = parse_snapshot(text, AfterLeave::Rejoin);
     let Recovered {
         alive: nodes,
         clocks,
         ..
-    } = rejoins.recovered();
+    } = rejoining.recovered();
     assert_eq!(
         (nodes, clocks.member, clocks.event),
-        (&alive(&[("a", 1)]), 9, 8)
+        (&node_map(&[("a", 1)]), 9, 8)
     );
 }
 
 #[test]
 fn left_behind_count_persists_until_rejoin() {
     let mut text = b"alive: me 127.0.0.1:1\nalive: a 127.0.0.1:2\nalive: b 127.0.0.1:3\n".to_vec();
-    let mut reload = |line: &str| {
+    let mut left_behind_after = |line: &str| {
         text.extend_from_slice(line.as_bytes());
         recovered(&text).left_behind
     };
-    assert_eq!(reload(""), 0);
-    assert_eq!(reload("leave\n"), 2);
-    assert_eq!(reload("alive: me 127.0.0.1:1\nleave\n"), 2);
-    assert_eq!(reload("alive: me 127.0.0.1:1\nalive: a 127.0.0.1:2\n"), 0);
+    assert_eq!(left_behind_after(""), 0);
+    assert_eq!(left_behind_after("leave\n"), 2);
+    assert_eq!(left_behind_after("alive: me 127.0.0.1:1\nleave\n"), 2);
+    assert_eq!(
+        left_behind_after("alive: me 127.0.0.1:1\nalive: a 127.0.0.1:2\n"),
+        0
+    );
 }
 
 #[test]
@@ -202,10 +210,13 @@ fn torn_last_line_is_ignored_and_triggers_a_rewrite() {
         b"alive: a 127.0.0.1:1\nalive: b 127.0.0",
         AfterLeave::Rejoin,
     );
-    assert_eq!(fixture.replaces, 1);
+    assert_eq!(fixture.replace_count, 1);
     fixture.record_members(&member_event(Join, "c", 3));
     fixture.advance(FLUSH_INTERVAL);
-    assert_eq!(recovered(&fixture.file).alive, alive(&[("a", 1), ("c", 3)]));
+    assert_eq!(
+        recovered(&fixture.file).alive,
+        node_map(&[("a", 1), ("c", 3)])
+    );
 }
 
 #[test]
@@ -215,12 +226,18 @@ fn zero_filled_regions_are_ignored() {
     text.extend(b"alive: b 127.0.0.1:2\nclock: 4\nalive: \0\0\0\0 127.0.0.1:3\n\0\0\0");
     let fixture = Fixture::new(&text, AfterLeave::StayAway);
     let state = fixture.snapshot.recovered();
-    assert_eq!(state.alive, alive(&[("a", 1), ("b", 2)]));
+    assert_eq!(state.alive, node_map(&[("a", 1), ("b", 2)]));
     assert_eq!(state.clocks.member, 4);
-    assert_eq!((fixture.replaces, fixture.file.contains(&0)), (1, false));
+    assert_eq!(
+        (fixture.replace_count, fixture.file.contains(&0)),
+        (1, false)
+    );
     // Zeros at the end alone are reason enough to replace the file.
     let fixture = Fixture::new(b"alive: a 127.0.0.1:1\n\0\0\0", AfterLeave::StayAway);
-    assert_eq!((fixture.replaces, fixture.file.contains(&0)), (1, false));
+    assert_eq!(
+        (fixture.replace_count, fixture.file.contains(&0)),
+        (1, false)
+    );
 }
 
 #[test]
@@ -236,7 +253,7 @@ fn malformed_snapshot_lines_are_ignored() {
         "",
     ] {
         let text = format!("alive: a 127.0.0.1:1\nclock: 5\n{malformed_line}\n");
-        let snapshot = replay(text.as_bytes(), AfterLeave::StayAway);
+        let snapshot = parse_snapshot(text.as_bytes(), AfterLeave::StayAway);
         assert_eq!(
             *snapshot.recovered(),
             recovered(b"alive: a 127.0.0.1:1\nclock: 5\n")
@@ -248,7 +265,7 @@ fn malformed_snapshot_lines_are_ignored() {
 #[test]
 fn lines_that_are_too_long_are_ignored() {
     let text = [&[b'x'; 5000][..], b"\nalive: a 127.0.0.1:1\n"].concat();
-    assert_eq!(recovered(&text).alive, alive(&[("a", 1)]));
+    assert_eq!(recovered(&text).alive, node_map(&[("a", 1)]));
 }
 
 #[test]
@@ -264,7 +281,7 @@ fn events_are_appended_together_with_the_last_clocks() {
     fixture.advance(Duration::from_millis(1));
     let expected =
         "alive: a 127.0.0.1:1\nalive: b b 127.0.0.1:2\nclock: 3\nevent-clock: 5\nquery-clock: 9\n";
-    assert_eq!((fixture.text(), fixture.appends), (expected, 1));
+    assert_eq!((fixture.text(), fixture.append_count), (expected, 1));
     assert_eq!(fixture.snapshot.poll_timeout(), None);
 }
 
@@ -278,7 +295,7 @@ fn long_flush_interval_defers_writes_but_not_the_shutdown() {
         fixture.record_clocks([1, ltime, 1, 0]);
         fixture.advance(Duration::from_secs(10));
     }
-    assert_eq!(fixture.appends, 1);
+    assert_eq!(fixture.append_count, 1);
     fixture.snapshot.end(fixture.now);
     fixture.advance(Duration::ZERO);
     assert_eq!(recovered(&fixture.file).clocks.event, 90);
@@ -318,7 +335,7 @@ fn unchanged_state_causes_no_write() {
     fixture.record_clocks([0, 4, 0, 0]);
     fixture.record_clocks([0; 4]);
     assert_eq!(fixture.snapshot.poll_timeout(), None);
-    assert_eq!(fixture.appends, 1);
+    assert_eq!(fixture.append_count, 1);
 }
 
 #[test]
@@ -342,8 +359,8 @@ fn failed_nodes_are_remembered_until_reaped() {
     fixture.record_members(&member_event(Reap, "c", 1));
     fixture.advance(FLUSH_INTERVAL);
     let state = recovered(&fixture.file);
-    assert_eq!(state.alive, alive(&[("b", 2)]));
-    assert_eq!(state.failed, alive(&[("a", 1)]));
+    assert_eq!(state.alive, node_map(&[("b", 2)]));
+    assert_eq!(state.failed, node_map(&[("a", 1)]));
     // Serf decodes the same, without failed nodes.
     let without_comments: Vec<&str> = fixture
         .text()
@@ -365,7 +382,7 @@ fn leave_is_flushed_and_ends_recording() {
     fixture.snapshot.handle_leave(fixture.now);
     fixture.execute_commands();
     assert!(fixture.text().contains("leave\n"));
-    assert_eq!(fixture.syncs, 1);
+    assert_eq!(fixture.sync_count, 1);
     fixture.record_members(&member_event(Join, "b", 1));
     fixture.record_clocks([9, 0, 0, 0]);
     fixture.advance(FLUSH_INTERVAL);
@@ -382,11 +399,15 @@ fn large_file_is_compacted() {
         fixture.advance(FLUSH_INTERVAL);
         assert!(fixture.file.len() as u64 <= COMPACT_BYTES_MIN);
     }
-    assert!((1..10).contains(&fixture.replaces), "{}", fixture.replaces);
-    assert_eq!(recovered(&fixture.file).alive, alive(&[("keep", 1)]));
+    assert!(
+        (1..10).contains(&fixture.replace_count),
+        "{}",
+        fixture.replace_count
+    );
+    assert_eq!(recovered(&fixture.file).alive, node_map(&[("keep", 1)]));
     assert_eq!(
         recovered(&fixture.file).failed,
-        alive(&[("flapping", 3999)])
+        node_map(&[("flapping", 3999)])
     );
 }
 
@@ -398,12 +419,12 @@ fn compaction_threshold_grows_with_the_cluster() {
         fixture.record_members(&member_event(Join, &format!("{long_name}{n}"), 1));
     }
     fixture.advance(FLUSH_INTERVAL);
-    let before = fixture.replaces;
+    let initial_replace_count = fixture.replace_count;
     for ltime in 1..100 {
         fixture.record_clocks([0, ltime, 0, 0]);
         fixture.advance(FLUSH_INTERVAL);
     }
-    assert_eq!(fixture.replaces, before);
+    assert_eq!(fixture.replace_count, initial_replace_count);
 }
 
 #[test]
@@ -414,10 +435,10 @@ fn failed_write_is_retried_as_a_rewrite() {
     fixture.snapshot.handle_timeout(fixture.now);
     // The append is torn, and the following rewrite fails too.
     fixture.file.extend(b"alive: a 127");
-    for replaces in [false, true] {
+    for expects_replace in [false, true] {
         let command = fixture.snapshot.poll_command();
         let is_replace = matches!(command, Some(SnapshotCommand::Replace(_)));
-        assert_eq!(is_replace, replaces);
+        assert_eq!(is_replace, expects_replace);
         fixture.snapshot.handle_write_error(fixture.now);
     }
     assert_eq!(fixture.snapshot.poll_command(), None);
@@ -425,10 +446,13 @@ fn failed_write_is_retried_as_a_rewrite() {
     fixture.advance(RETRY_INTERVAL - Duration::from_millis(1));
     assert_eq!(fixture.text(), "alive: a 127");
     fixture.advance(Duration::from_millis(1));
-    assert_eq!(recovered(&fixture.file).alive, alive(&[("a", 1), ("b", 2)]));
+    assert_eq!(
+        recovered(&fixture.file).alive,
+        node_map(&[("a", 1), ("b", 2)])
+    );
     fixture.record_members(&member_event(Join, "c", 3));
     fixture.advance(FLUSH_INTERVAL);
-    assert_eq!((fixture.replaces, fixture.appends), (1, 1));
+    assert_eq!((fixture.replace_count, fixture.append_count), (1, 1));
 }
 
 #[test]
@@ -444,7 +468,7 @@ fn changes_during_a_slow_write_are_written_together() {
     assert!(fixture.snapshot.has_command());
     fixture.execute_commands();
     assert!(!fixture.snapshot.has_command());
-    assert_eq!((fixture.appends, fixture.replaces), (1, 0));
+    assert_eq!((fixture.append_count, fixture.replace_count), (1, 0));
     assert_eq!(recovered(&fixture.file).alive.len(), 3);
     // Events after a delayed replacement are included in it.
     fixture.snapshot.handle_write_error(fixture.now);
@@ -454,27 +478,32 @@ fn changes_during_a_slow_write_are_written_together() {
     fixture.snapshot.flush(fixture.now);
     fixture.execute_commands();
     assert_eq!(
-        (fixture.appends, fixture.replaces, fixture.syncs),
+        (
+            fixture.append_count,
+            fixture.replace_count,
+            fixture.sync_count
+        ),
         (1, 1, 1)
     );
-    assert_eq!(recovered(&fixture.file).failed, alive(&[("n1", 1)]));
+    assert_eq!(recovered(&fixture.file).failed, node_map(&[("n1", 1)]));
 }
 
 #[test]
 fn changes_during_a_hanging_write_are_bounded() {
     let mut fixture = Fixture::new(b"", AfterLeave::StayAway);
-    for fails in [false, true] {
+    for has_failed_before in [false, true] {
         for round in 0..20_000_u16 {
             for kind in [Join, Failed] {
                 let event = member_event(kind, &format!("node {}", round % 100), round);
                 fixture.snapshot.handle_members(fixture.now, &event);
             }
-            // Most events come between two flushes, and all of them while a failed write is not retried.
+            // No command is polled in this loop, as if a write were hanging, so the changes accumulate across flush
+            // intervals.
             if round % 5000 == 0 {
                 fixture.now += FLUSH_INTERVAL;
                 fixture.snapshot.handle_timeout(fixture.now);
             }
-            let unwritten_bytes = fixture.snapshot.unwritten.len();
+            let unwritten_bytes = fixture.snapshot.unwritten_lines.len();
             assert!(
                 unwritten_bytes as u64 <= COMPACT_BYTES_MIN,
                 "{unwritten_bytes}"
@@ -482,7 +511,7 @@ fn changes_during_a_hanging_write_are_bounded() {
         }
         fixture.now += FLUSH_INTERVAL;
         fixture.snapshot.handle_timeout(fixture.now);
-        if !fails {
+        if !has_failed_before {
             let command = fixture.snapshot.poll_command();
             assert!(matches!(command, Some(SnapshotCommand::Replace(_))));
             fixture.snapshot.handle_write_error(fixture.now);
@@ -491,7 +520,7 @@ fn changes_during_a_hanging_write_are_bounded() {
     }
     fixture.advance(RETRY_INTERVAL);
     fixture.advance(FLUSH_INTERVAL);
-    assert_eq!((fixture.appends, fixture.replaces), (0, 1));
+    assert_eq!((fixture.append_count, fixture.replace_count), (0, 1));
     let state = recovered(&fixture.file);
     assert_eq!((state.alive.len(), state.failed.len()), (0, 100));
 }
@@ -499,13 +528,13 @@ fn changes_during_a_hanging_write_are_bounded() {
 #[test]
 fn flush_is_retried_after_write_error() {
     let mut fixture = Fixture::new(b"alive: a 127", AfterLeave::StayAway);
-    assert_eq!(fixture.replaces, 1);
+    assert_eq!(fixture.replace_count, 1);
     fixture.snapshot.handle_write_error(fixture.now);
     fixture
         .snapshot
         .handle_members(fixture.now, &member_event(Join, "a", 1));
-    let replaces = fixture.snapshot.poll_command();
-    assert_eq!(replaces, None);
+    let command = fixture.snapshot.poll_command();
+    assert_eq!(command, None);
     fixture.snapshot.flush(fixture.now);
     assert!(matches!(
         fixture.snapshot.poll_command(),
@@ -513,7 +542,7 @@ fn flush_is_retried_after_write_error() {
     ));
     fixture.snapshot.handle_write_error(fixture.now);
     fixture.execute_commands();
-    assert_eq!(recovered(&fixture.file).alive, alive(&[("a", 1)]));
+    assert_eq!(recovered(&fixture.file).alive, node_map(&[("a", 1)]));
 }
 
 #[test]
@@ -562,7 +591,7 @@ proptest! {
 }
 
 /// Records the delivery of event `seq` of origin 0xabc, with the Lamport time `seq`.
-fn deliver(fixture: &mut Fixture, seq: u64) {
+fn record_delivery(fixture: &mut Fixture, seq: u64) {
     let cursor = SavedCursor {
         seq,
         unix_seconds: 1_800_000_000,
@@ -577,7 +606,7 @@ fn deliver(fixture: &mut Fixture, seq: u64) {
 #[test]
 fn cursors_and_horizon_are_comments_that_survive_compaction() {
     let mut fixture = Fixture::new(b"", AfterLeave::StayAway);
-    deliver(&mut fixture, 7);
+    record_delivery(&mut fixture, 7);
     let lines = "#horizon: 5000\n#cursor: 0000000000000abc 7 1800000000 web 1\n#cursor-clock: 7\nevent-clock: 7\n";
     assert_eq!(String::from_utf8_lossy(&fixture.file), lines);
     assert_eq!(recovered(&fixture.file), *fixture.snapshot.recovered());
@@ -587,7 +616,7 @@ fn cursors_and_horizon_are_comments_that_survive_compaction() {
 #[test]
 fn cursors_are_void_after_serf_has_delivered_more_events() {
     let mut fixture = Fixture::new(b"", AfterLeave::StayAway);
-    deliver(&mut fixture, 7);
+    record_delivery(&mut fixture, 7);
     let file = [&fixture.file[..], b"event-clock: 9\n"].concat();
     let mut fixture = Fixture::new(&file, AfterLeave::StayAway);
     let state = fixture.snapshot.recovered();
@@ -603,12 +632,12 @@ fn cursors_are_void_after_serf_has_delivered_more_events() {
 fn leave_voids_the_cursors_unless_the_node_will_rejoin() {
     for (after_leave, seq) in [(AfterLeave::StayAway, None), (AfterLeave::Rejoin, Some(8))] {
         let mut fixture = Fixture::new(b"", after_leave);
-        deliver(&mut fixture, 7);
+        record_delivery(&mut fixture, 7);
         fixture.snapshot.handle_leave(fixture.now);
-        deliver(&mut fixture, 8);
-        let state = replay(&fixture.file, after_leave);
+        record_delivery(&mut fixture, 8);
+        let snapshot = parse_snapshot(&fixture.file, after_leave);
         assert_eq!(
-            state
+            snapshot
                 .recovered()
                 .cursors
                 .get(&0xabc)
@@ -635,10 +664,10 @@ fn unhandled_events() -> Vec<UnhandledEvent> {
 }
 
 /// The file of a node that has stopped with unhandled events.
-fn file_with_unhandled_events(leaves: bool) -> Vec<u8> {
+fn file_with_unhandled_events(has_left: bool) -> Vec<u8> {
     let mut fixture = Fixture::new(b"", AfterLeave::Rejoin);
     fixture.record_clocks([0, 2, 0, 0]);
-    if leaves {
+    if has_left {
         fixture.snapshot.handle_leave(fixture.now);
     }
     fixture
@@ -651,8 +680,8 @@ fn file_with_unhandled_events(leaves: bool) -> Vec<u8> {
 
 #[test]
 fn unhandled_events_are_returned_to_one_run_only() {
-    for leaves in [false, true] {
-        let mut fixture = Fixture::new(&file_with_unhandled_events(leaves), AfterLeave::Rejoin);
+    for has_left in [false, true] {
+        let mut fixture = Fixture::new(&file_with_unhandled_events(has_left), AfterLeave::Rejoin);
         assert_eq!(fixture.snapshot.last_run(), LastRun::Ended);
         assert_eq!(
             fixture.snapshot.take_unhandled(fixture.now),
@@ -665,12 +694,12 @@ fn unhandled_events_are_returned_to_one_run_only() {
 
 #[test]
 fn unhandled_events_are_void_after_a_leave_or_a_run_of_serf() {
-    let serf_has_run = [
+    let file_after_serf_run = [
         file_with_unhandled_events(false),
         b"event-clock: 3\n".into(),
     ]
     .concat();
-    for file in [file_with_unhandled_events(true), serf_has_run] {
+    for file in [file_with_unhandled_events(true), file_after_serf_run] {
         let fixture = Fixture::new(&file, AfterLeave::StayAway);
         assert_eq!(fixture.snapshot.recovered().unhandled, []);
         assert!(!fixture.text().contains("#unhandled"));

@@ -133,12 +133,12 @@ fn former_local_address_is_not_a_rival() {
     fixture.mark_verified("n2");
     let query = trigger_conflict(&mut fixture).expect("a vote starts");
     fixture.receive_from(addr(2), reply_encoder("n2", query, &encode_vote_for(66), 0));
-    let seq = (0..100).find_map(|_| {
+    let ping_seq = (0..100).find_map(|_| {
         fixture.advance(Duration::from_millis(100));
         drain_sent_pings(&mut fixture, addr(66)).pop()
     });
     fixture.receive_gossip(&Message::Ping(Ping {
-        seq: seq.expect("the winner is pinged"),
+        seq: ping_seq.expect("the winner is pinged"),
         node: "me".into(),
         source_node: "me".into(),
         ..Ping::default()
@@ -323,16 +323,16 @@ fn vote_waits_until_candidate_is_verified() {
     let mut fixture = Fixture::new();
     fixture.add_member("n3", 3);
     fixture.receive_query(&query_message("_serf_conflict", b"n3", 0));
-    let sent_votes = |fixture: &mut Fixture| {
+    let count_sent_votes = |fixture: &mut Fixture| {
         let sent = fixture.drain_sent_messages();
-        let sent_votes = sent.iter().map(|(_, message)| message);
-        sent_votes
+        let messages = sent.iter().map(|(_, message)| message);
+        messages
             .filter_map(|message| QueryResponseMessage::decode(message).ok())
             .count()
     };
-    assert_eq!(sent_votes(&mut fixture), 0);
+    assert_eq!(count_sent_votes(&mut fixture), 0);
     fixture.mark_verified("n3");
-    assert_eq!(sent_votes(&mut fixture), 1);
+    assert_eq!(count_sent_votes(&mut fixture), 1);
 }
 
 #[test]

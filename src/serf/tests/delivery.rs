@@ -41,7 +41,7 @@ fn drain_delivered_ltimes(fixture: &mut Fixture) -> Vec<u64> {
 fn send_event(fixture: &mut Fixture) -> [u64; 2] {
     fixture
         .serf
-        .user_event(fixture.now, "own", b"", false)
+        .user_event(fixture.now, "local", b"", false)
         .unwrap();
     let events = fixture.serf.delivery.events_since(0, true);
     let last_event = events.max_by_key(|event| event.ltime).unwrap();
@@ -60,7 +60,7 @@ fn state_for_a_serf_agent_has_events_without_ids_that_serfling_ignores() {
             events.push((event.name.into_owned(), event.extensions.is_present()));
         }
     }
-    assert_eq!(events, [("own".to_owned(), false)]);
+    assert_eq!(events, [("local".to_owned(), false)]);
 
     let mut receiver = Fixture::with_config(|config| config.name = "n3".into());
     receiver.receive_encoded_state(false, &state);
@@ -186,7 +186,7 @@ fn query_that_may_have_expired_during_a_stall_is_dropped() {
 #[test]
 fn horizon_and_event_times_count_a_suspend() {
     thread_local!(static SUSPENDED: Cell<Duration> = const { Cell::new(Duration::ZERO) });
-    for joins in [false, true] {
+    for is_joining in [false, true] {
         SUSPENDED.set(Duration::ZERO);
         let mut fixture = Fixture::isolated(|config| {
             config.snapshot = Some(Snapshot::new(Instant::now(), b"", AfterLeave::StayAway));
@@ -196,7 +196,7 @@ fn horizon_and_event_times_count_a_suspend() {
         fixture.serf.handle_timeout(fixture.now);
         SUSPENDED.set(Duration::from_secs(3600));
         fixture.now += Duration::from_millis(1);
-        let saved = |fixture: &Fixture| {
+        let saved_state = |fixture: &Fixture| {
             fixture
                 .serf
                 .files
@@ -206,14 +206,15 @@ fn horizon_and_event_times_count_a_suspend() {
                 .recovered()
                 .clone()
         };
-        if joins {
+        if is_joining {
             let (addresses, replay) = (vec!["10.0.0.9".to_owned()], false);
             fixture.start(Operation::Join { addresses, replay });
             fixture.receive_encoded_state(true, &empty_state());
-            assert_eq!(saved(&fixture).horizon, Some(4_600_001));
+            // The wall clock at startup (1000 s), plus the suspend (3600 s), plus 1 ms, in milliseconds.
+            assert_eq!(saved_state(&fixture).horizon, Some(4_600_001));
         } else {
             let [origin, _] = send_event(&mut fixture);
-            assert_eq!(saved(&fixture).cursors[&origin].unix_seconds, 4600);
+            assert_eq!(saved_state(&fixture).cursors[&origin].unix_seconds, 4600);
         }
     }
 }

@@ -4,16 +4,16 @@ use super::*;
 use crate::gossip::diagnostics::journal::{Observation, TcpOutcome};
 use crate::why::{AgentState, PING_QUERY, Report, Symptom, diagnose, encode_request};
 
-/// The node's response to a local client that asks about `subject`.
-fn request_payload(scene: &mut Fixture, subject: &str) -> Option<Vec<u8>> {
-    scene.drain_outputs();
+/// Sends the query that `serfling why` sends about `subject`, and returns the payload of the local node's response.
+fn request_encoded_report(fixture: &mut Fixture, subject: &str) -> Option<Vec<u8>> {
+    fixture.drain_outputs();
     let request = QueryRequest {
         name: PING_QUERY.to_owned(),
         payload: Some(encode_request(subject)),
         ..QueryRequest::default()
     };
-    scene.serf.query(scene.now, request).unwrap();
-    scene
+    fixture.serf.query(fixture.now, request).unwrap();
+    fixture
         .drain_outputs()
         .into_iter()
         .find_map(|output| match output {
@@ -22,8 +22,8 @@ fn request_payload(scene: &mut Fixture, subject: &str) -> Option<Vec<u8>> {
         })
 }
 
-fn request_report(scene: &mut Fixture, subject: &str) -> Option<Report> {
-    Report::decode("me", &request_payload(scene, subject)?)
+fn request_report(fixture: &mut Fixture, subject: &str) -> Option<Report> {
+    Report::decode("me", &request_encoded_report(fixture, subject)?)
 }
 
 fn latest_symptom(subject: &str, report: Report) -> Symptom {
@@ -35,14 +35,14 @@ fn latest_symptom(subject: &str, report: Report) -> Symptom {
 
 #[test]
 fn report_includes_membership_changes() {
-    let mut scene = Fixture::new();
-    scene.add_member("n2", 2);
-    scene.add_member("n9", 9);
-    assert_eq!(request_report(&mut scene, "n2").unwrap().records, []);
-    assert_eq!(request_report(&mut scene, "nobody"), None);
-    scene.receive_dead("n2");
-    scene.advance(Duration::from_secs(3));
-    let report = request_report(&mut scene, "n2").unwrap();
+    let mut fixture = Fixture::new();
+    fixture.add_member("n2", 2);
+    fixture.add_member("n9", 9);
+    assert_eq!(request_report(&mut fixture, "n2").unwrap().records, []);
+    assert_eq!(request_report(&mut fixture, "nobody"), None);
+    fixture.receive_dead("n2");
+    fixture.advance(Duration::from_secs(3));
+    let report = request_report(&mut fixture, "n2").unwrap();
     let [record] = &report.records[..] else {
         panic!("{report:?}");
     };
@@ -56,63 +56,63 @@ fn report_includes_membership_changes() {
         node: "n2".to_owned(),
         prune: false,
     };
-    scene.serf.start(scene.now, force_leave);
-    let report = request_report(&mut scene, "n2").unwrap();
+    fixture.serf.start(fixture.now, force_leave);
+    let report = request_report(&mut fixture, "n2").unwrap();
     let expected = Symptom::Removed(Some("me".to_owned()));
     assert_eq!(latest_symptom("n2", report), expected);
 }
 
 #[test]
 fn summary_covers_local_node_failed_members_and_recent_problems() {
-    let mut scene = Fixture::new();
+    let mut fixture = Fixture::new();
     for (name, octet) in [("healthy", 2), ("degraded", 3), ("failed", 4)] {
-        scene.add_member(name, octet);
+        fixture.add_member(name, octet);
     }
-    scene.receive_dead("failed");
-    let now = scene.now;
+    fixture.receive_dead("failed");
+    let now = fixture.now;
     let observation = Observation::PushPullFailed(TcpOutcome::ConnectFailed);
-    scene.gossip_mut().record(now, "degraded", observation);
-    let summary = Report::decode_summary("me", &request_payload(&mut scene, "").unwrap());
+    fixture.gossip_mut().record(now, "degraded", observation);
+    let summary = Report::decode_summary("me", &request_encoded_report(&mut fixture, "").unwrap());
     let subjects: Vec<&str> = summary.iter().map(|(subject, _)| &**subject).collect();
     assert_eq!(subjects, ["me", "failed", "degraded"]);
 }
 
 #[test]
 fn truncated_report_keeps_latest_record_of_each_kind() {
-    let mut scene = Fixture::new();
-    scene.add_member("n2", 2);
-    let now = scene.now;
+    let mut fixture = Fixture::new();
+    fixture.add_member("n2", 2);
+    let now = fixture.now;
     let refused = Observation::PushPullFailed(TcpOutcome::Refused);
     let suspicion = |number: u32| {
-        let accuser = format!("a-name-of-typical-length-{number}");
-        Observation::Suspected(accuser.into(), TcpOutcome::NotAttempted)
+        let reporter = format!("a-name-of-typical-length-{number}");
+        Observation::Suspected(reporter.into(), TcpOutcome::NotAttempted)
     };
-    scene.gossip_mut().record(now, "n2", refused.clone());
+    fixture.gossip_mut().record(now, "n2", refused.clone());
     for number in 0..40 {
-        scene.gossip_mut().record(now, "n2", suspicion(number));
+        fixture.gossip_mut().record(now, "n2", suspicion(number));
     }
-    let records = request_report(&mut scene, "n2").unwrap().records;
+    let records = request_report(&mut fixture, "n2").unwrap().records;
     assert!((10..40).contains(&records.len()), "{}", records.len());
     for expected in [refused, suspicion(39)] {
         assert!(records.iter().any(|record| record.observation == expected));
     }
 }
 
-/// The reply address can be spoofed, and the response is large.
+/// A report is much larger than its request, so sending it to a spoofed reply address would amplify traffic.
 #[test]
 fn reports_are_sent_only_to_members() {
     for (source, octet, gets_report) in [("n2", 2, true), ("n2", 66, false), ("x", 66, false)] {
-        let mut scene = Fixture::new();
-        scene.add_member("n2", 2);
-        scene.drain_sent_messages();
+        let mut fixture = Fixture::new();
+        fixture.add_member("n2", 2);
+        fixture.drain_sent_messages();
         let request = encode_request("n2");
-        scene.receive_query(&QueryMessage {
+        fixture.receive_query(&QueryMessage {
             source_node: source.into(),
             addr: addr(octet).ip(),
             relay_factor: 1,
             ..query_message(PING_QUERY, &request, FLAG_ACK)
         });
-        let sent = scene.drain_sent_messages();
+        let sent = fixture.drain_sent_messages();
         let replies = sent.iter().filter(|(to, message)| {
             *to == addr(octet) && QueryResponseMessage::decode(message).is_ok()
         });

@@ -116,7 +116,7 @@ fn backpressure_rejects_events_instead_of_dropping() {
             first.serf.user_event(first.now, &name, b"", false).unwrap();
             accepted.push(name);
         }
-        let result = first.serf.user_event(first.now, "no", b"", false);
+        let result = first.serf.user_event(first.now, "rejected", b"", false);
         assert_eq!(result, Err(ClusterError::TooManyEvents));
         delivered.extend(exchange_packets(&mut first, &mut second));
     }
@@ -125,7 +125,7 @@ fn backpressure_rejects_events_instead_of_dropping() {
         let batch = exchange_packets(&mut first, &mut second);
         assert!(
             !batch.is_empty(),
-            "{} are lost",
+            "{} accepted events were not delivered",
             accepted.len() - delivered.len()
         );
         delivered.extend(batch);
@@ -222,7 +222,7 @@ fn events_and_queries_survive_extreme_lamport_times() {
         fixture.receive_query(&extreme_query);
         fixture.drain_outputs();
         let now = fixture.now;
-        fixture.serf.user_event(now, "ours", b"", false).unwrap();
+        fixture.serf.user_event(now, "local", b"", false).unwrap();
         assert_eq!(fixture.drain_user_events().len(), 1, "{ltime}");
         let mut send_query = || fixture.serf.query(now, QueryRequest::default()).unwrap();
         let query_ids = [send_query(), send_query()];

@@ -179,17 +179,16 @@ fn queries_are_rebroadcast_immediately_but_processed_in_slices() {
     });
     let queries: Vec<_> = queries.collect();
     fixture.receive_compound(addr(99), &queries);
-    let new_deliveries = |fixture: &mut Fixture| {
+    let drain_delivery_count = |fixture: &mut Fixture| {
         let outputs = fixture.drain_outputs().into_iter();
-        let new_deliveries =
-            outputs.filter(|output| matches!(output, Output::Event(Event::Query(_))));
-        new_deliveries.count()
+        let deliveries = outputs.filter(|output| matches!(output, Output::Event(Event::Query(_))));
+        deliveries.count()
     };
-    assert_eq!(new_deliveries(&mut fixture), 1);
+    assert_eq!(drain_delivery_count(&mut fixture), 1);
     assert_eq!(read_stat(&fixture, "query_queue"), 3);
     // With the slow clock, a time slice covers one query. Another packet does not grant a new slice.
     fixture.add_member("n7", 7);
-    assert_eq!(new_deliveries(&mut fixture), 0);
+    assert_eq!(drain_delivery_count(&mut fixture), 0);
     for _ in 0..2 {
         assert_eq!(
             fixture.serf.poll_timeout(),
@@ -197,7 +196,7 @@ fn queries_are_rebroadcast_immediately_but_processed_in_slices() {
             "deferred queries remain"
         );
         fixture.serf.handle_timeout(fixture.now);
-        assert_eq!(new_deliveries(&mut fixture), 1);
+        assert_eq!(drain_delivery_count(&mut fixture), 1);
     }
     assert!(fixture.serf.poll_timeout() > Some(fixture.now));
 }

@@ -131,15 +131,15 @@ fn seed_failure_and_first_response_are_reported_once() {
         assert_eq!(config.advertise.to_string(), local_addr);
         config.gossip.seeds = vec![seed.to_owned(), local_addr.to_owned()];
     });
-    let new_seed_outputs = |fixture: &mut Fixture| {
+    let drain_seed_outputs = |fixture: &mut Fixture| {
         let outputs = fixture.drain_outputs().into_iter();
-        let new_seed_outputs = outputs.filter(|output| {
+        let seed_outputs = outputs.filter(|output| {
             matches!(
                 output,
                 Output::SeedAnswered { .. } | Output::SeedFailed { .. }
             )
         });
-        new_seed_outputs.collect::<Vec<_>>()
+        seed_outputs.collect::<Vec<_>>()
     };
     let mut reports = Vec::new();
     for _ in 0..10 {
@@ -149,7 +149,7 @@ fn seed_failure_and_first_response_are_reported_once() {
             let closed = NetworkEvent::Closed { stream, error };
             fixture.serf.handle_network(fixture.now, closed);
         }
-        reports.extend(new_seed_outputs(&mut fixture));
+        reports.extend(drain_seed_outputs(&mut fixture));
     }
     let [
         Output::SeedFailed {
@@ -166,5 +166,5 @@ fn seed_failure_and_first_response_are_reported_once() {
     fixture.add_member("n2", 2);
     fixture.advance(Duration::from_secs(5));
     let expected = Output::SeedAnswered { seed: seed.into() };
-    assert_eq!(new_seed_outputs(&mut fixture), [expected]);
+    assert_eq!(drain_seed_outputs(&mut fixture), [expected]);
 }

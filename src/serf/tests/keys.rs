@@ -267,14 +267,13 @@ fn concurrent_key_changes_are_batched() {
     ));
     fixture.drain_sent_messages();
     fixture.serf.handle_file_written(fixture.now, Ok(()));
-    let completed = fixture.drain_sent_messages();
-    let completed = completed
+    let sent = fixture.drain_sent_messages();
+    let replies = sent
         .iter()
         .filter_map(|(_, message)| QueryResponseMessage::decode(message).ok());
-    let completed =
-        completed.filter(|completed| NodeKeyResponse::decode(completed.payload).unwrap().result);
+    let successes = replies.filter(|reply| NodeKeyResponse::decode(reply.payload).unwrap().result);
     // The second write completes all 128 changes that were allowed to wait.
-    assert_eq!(completed.count(), 128);
+    assert_eq!(successes.count(), 128);
     assert_eq!(fixture.serf.poll_file(), None);
 }
 

@@ -166,7 +166,7 @@ fn live_member_listed_as_left_by_peer_stays_alive() {
     fixture.drain_sent_messages();
     fixture.receive_state(false, &state_listing_as_left("me", 9));
     fixture.advance(Duration::from_secs(1));
-    let is_local_join_intent = |(_, message): &(SocketAddr, Vec<u8>)| matches!(JoinMessage::decode(message), Ok(is_local_join_intent) if is_local_join_intent.node == "me");
+    let is_local_join_intent = |(_, message): &(SocketAddr, Vec<u8>)| matches!(JoinMessage::decode(message), Ok(join) if join.node == "me");
     assert!(
         fixture
             .drain_sent_messages()

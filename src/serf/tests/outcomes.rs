@@ -9,7 +9,7 @@ use crate::serf::message::FLAG_NO_BROADCAST;
 
 /// The minimum time between rounds of retransmissions, which is the default gossip interval.
 const ROUND_INTERVAL: Duration = Duration::from_millis(200);
-/// The ID of the message that [`query`] builds.
+/// The ID of the message that `query_message` builds.
 const RECEIVED_QUERY_ID: QueryId = QueryId { ltime: 9, id: 77 };
 
 /// Sends `deploy` to the given nodes and requests outcomes.

@@ -86,7 +86,7 @@ fn pruned_node_listed_by_peer_is_readmitted() {
     assert_eq!(
         fixture.member_status("n2"),
         None,
-        "it may have refuted its removal"
+        "the newer status may stem from a refutation"
     );
     ack_pings_for(&mut fixture, 10);
     fixture.receive_state(false, &state);

@@ -4,6 +4,7 @@
 use std::sync::LazyLock;
 
 use super::*;
+use crate::serf::message::FLAG_NO_BROADCAST;
 use crate::serf::queries::QUERY_LIFETIME_MAX;
 
 /// The longest timeout that can be encoded.
@@ -19,7 +20,7 @@ fn receive_query_flood(fixture: &mut Fixture, name: &str, source_name: impl Fn(u
             ltime: 20 + u64::from(id) / 500,
             timeout: TIMEOUT_NANOS_MAX,
             source_node: (&*source_name).into(),
-            flags: 2,
+            flags: FLAG_NO_BROADCAST,
             ..query_message(name, b"", 0)
         };
         let mut message = Vec::new();
@@ -39,7 +40,7 @@ fn frozen_now() -> Instant {
 
 fn drain_delivered_queries(fixture: &mut Fixture) -> Vec<QueryEvent> {
     let as_query_event = |output| match output {
-        Output::Event(Event::Query(as_query_event)) => Some(as_query_event),
+        Output::Event(Event::Query(event)) => Some(event),
         _ => None,
     };
     fixture
@@ -53,13 +54,13 @@ fn drain_delivered_queries(fixture: &mut Fixture) -> Vec<QueryEvent> {
 #[ignore = "slow"]
 fn query_flood_does_not_starve_other_senders() {
     // The flood either names one source node, or spoofs a new name for every query.
-    let source_namers: [fn(u32) -> String; 2] = [|_| "loud".to_owned(), |id| format!("x{id}")];
-    for source in source_namers {
+    let source_namers: [fn(u32) -> String; 2] = [|_| "flooder".to_owned(), |id| format!("x{id}")];
+    for source_namer in source_namers {
         let mut fixture = encrypted_fixture(false);
         fixture.serf.set_clock(Clock::Real(frozen_now));
         fixture.add_member("n2", 2);
-        receive_query_flood(&mut fixture, "load", source);
-        receive_query_flood(&mut fixture, "_serf_ping", source);
+        receive_query_flood(&mut fixture, "load", source_namer);
+        receive_query_flood(&mut fixture, "_serf_ping", source_namer);
         // The table holds at most 8192 user queries and 1024 internal queries.
         assert!(read_stat(&fixture, "queries_received") <= 9 * 1024);
         drain_delivered_queries(&mut fixture);

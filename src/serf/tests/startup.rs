@@ -33,9 +33,9 @@ fn only_local_messages_are_delivered_before_first_state() {
     fixture.receive(event_encoder(4));
     assert_eq!(receive_query_and_count(&mut fixture, 4), 0);
     let now = fixture.now;
-    fixture.serf.user_event(now, "own", b"", false).unwrap();
-    assert_eq!(fixture.drain_user_events(), [(1, "own".to_owned())]);
-    fixture.serf.query(now, query_request("own")).unwrap();
+    fixture.serf.user_event(now, "local", b"", false).unwrap();
+    assert_eq!(fixture.drain_user_events(), [(1, "local".to_owned())]);
+    fixture.serf.query(now, query_request("local")).unwrap();
     assert_eq!(fixture.drain_outputs().len(), 1);
     let state = PushPullMessage {
         event_ltime: 5,

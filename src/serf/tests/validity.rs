@@ -39,9 +39,15 @@ fn invalid_messages() -> Vec<(&'static str, Vec<u8>)> {
     // Key queries whose payload is not a key request (type byte 7, followed by a map).
     for name in ["_serf_install-key", "_serf_use-key", "_serf_remove-key"] {
         messages.push(("no payload", encode_query(name, b"", vec![])));
-        messages.push(("a type alone", encode_query(name, b"\x07", vec![])));
-        messages.push(("another type", encode_query(name, b"\x08\x80", vec![])));
-        messages.push(("no map", encode_query(name, b"\x07\xa1x", vec![])));
+        messages.push((
+            "type byte without a body",
+            encode_query(name, b"\x07", vec![]),
+        ));
+        messages.push(("wrong type byte", encode_query(name, b"\x08\x80", vec![])));
+        messages.push((
+            "body is not a map",
+            encode_query(name, b"\x07\xa1x", vec![]),
+        ));
     }
     // Filters that are empty, lack a body, have an unknown type, or have the wrong kind of body. Each follows a
     // valid filter for the node `me`.
@@ -54,13 +60,13 @@ fn invalid_messages() -> Vec<(&'static str, Vec<u8>)> {
         b"\x01\xa1x",
     ] {
         let filters = vec![&b"\x00\x91\xa2me"[..], filter];
-        messages.push(("a filter", encode_query("load", b"", filters)));
+        messages.push(("malformed filter", encode_query("load", b"", filters)));
     }
     let filters = vec![&b"\x00\x91\xa2me"[..]; FILTERS_MAX + 1];
     messages.push(("too many filters", encode_query("load", b"", filters)));
     let long_name = "x".repeat(1401);
     messages.push((
-        "a long name",
+        "overlong node name",
         encode_to_vec(|out| {
             JoinMessage {
                 ltime: 7,
@@ -70,8 +76,8 @@ fn invalid_messages() -> Vec<(&'static str, Vec<u8>)> {
             .encode(out);
         }),
     ));
-    messages.push(("half a query", b"\x04\x81\xa4Name".to_vec()));
-    messages.push(("no message", b"\x63".to_vec()));
+    messages.push(("truncated query", b"\x04\x81\xa4Name".to_vec()));
+    messages.push(("unknown message type", b"\x63".to_vec()));
     messages
 }
 

@@ -185,13 +185,13 @@ impl Connections {
         }
     }
 
-    /// Marks a client as queued. Returns `false` if it was already queued or has disconnected.
+    /// Marks a client as scheduled. Returns `false` if it was already in a scheduling queue or has disconnected.
     fn mark_scheduled(&mut self, id: SessionId) -> bool {
         let session = self.get_mut(id);
         session.is_some_and(|session| !std::mem::replace(&mut session.is_scheduled, true))
     }
 
-    /// Marks a client as dequeued. Returns whether it is still connected.
+    /// Marks a client as no longer in a scheduling queue. Returns whether it is still connected.
     fn mark_unscheduled(&mut self, id: SessionId) -> bool {
         let Some(session) = self.get_mut(id) else {
             return false;

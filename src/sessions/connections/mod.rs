@@ -111,8 +111,8 @@ pub struct Connections {
     /// Clients waiting for memory to continue a response. `memory_timer` ensures that they eventually get it.
     waiting_for_memory: VecDeque<SessionId>,
     memory_timer: Option<TimerKey>,
-    /// The interval in which no client can become stalled, according to the last scan of the table. It avoids
-    /// rescanning.
+    /// The time of the last scan for stalled clients, and the earliest time at which another scan is worthwhile.
+    /// Scans are skipped in between, because each one visits every client.
     stall_free_interval: Option<(Instant, Instant)>,
     /// Disconnected clients whose subscriptions and operations still need cleanup, each with its pause reason.
     pub(crate) disconnected: Vec<(SessionId, Option<PauseReason>)>,

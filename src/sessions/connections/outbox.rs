@@ -204,7 +204,7 @@ impl Queue {
     /// Consumes the first `count` bytes of a run, where `count` is less than the run's length. The remainder of a partially sent
     /// record is copied into the outbox's own buffer.
     fn consume_records(&mut self, mut run: RecordRun, mut count: usize, log: &mut RecordLog) {
-        let (first, mut tail) = (run.first_number, Vec::new());
+        let (start_number, mut tail) = (run.first_number, Vec::new());
         while count > 0 {
             let record_len = log.first_record_len(&run);
             if record_len > count {
@@ -214,7 +214,7 @@ impl Queue {
             count = count.saturating_sub(record_len);
             run.advance(record_len);
         }
-        log.release(first, (run.first_number - first) as u32);
+        log.release(start_number, (run.first_number - start_number) as u32);
         if run.count > 0 {
             self.push_front(QueueItem::Records(run));
         }
@@ -234,8 +234,8 @@ impl Queue {
                 return;
             }
             match item {
-                QueueItem::Owned(bytes) | QueueItem::RecordTail(bytes) => {
-                    let (item_bytes, following_bytes) = unsent.split_at(*bytes);
+                QueueItem::Owned(item_len) | QueueItem::RecordTail(item_len) => {
+                    let (item_bytes, following_bytes) = unsent.split_at(*item_len);
                     out.extend(item_bytes.iter().take(limit - out.len()));
                     unsent = following_bytes;
                 }
@@ -271,12 +271,14 @@ impl Outbox {
 
     /// Returns the outbox's memory usage, excluding shared records.
     pub(crate) fn memory(&self) -> MemoryUsage {
-        let memory = |queue: &Queue| MemoryUsage {
+        let queue_memory = |queue: &Queue| MemoryUsage {
             responses: queue.buffer.capacity(),
             references: size_of::<Queue>() + queue.items.capacity() * REFERENCE_BYTES,
             ..MemoryUsage::default()
         };
-        self.0.as_deref().map_or_else(MemoryUsage::default, memory)
+        self.0
+            .as_deref()
+            .map_or_else(MemoryUsage::default, queue_memory)
     }
 
     /// Applies `mutation` to the queue and updates the shared memory accounting. Also compacts the buffer, and
@@ -293,8 +295,9 @@ impl Outbox {
         result
     }
 
-    /// Releases what the queue no longer needs, and accounts for the difference from `before`. Kept out of the generic
-    /// [`modify`](Self::modify), which has dozens of instances.
+    /// Releases what the queue no longer needs, and updates the shared memory accounting, given the usage `before`
+    /// the change. This is separate from [`modify`](Self::modify) to reduce code size, because `modify` is
+    /// monomorphized dozens of times.
     #[inline(never)]
     fn finish_change(&mut self, shared: &mut SharedOutboxState, before: MemoryUsage) {
         let Some(queue) = &mut self.0 else { return };
@@ -314,9 +317,9 @@ impl Outbox {
             queue.last_write_len = 0;
             shared.recycle_queue(queue);
         }
-        let (after, taken) = (self.memory(), &mut shared.usage);
-        taken.responses = taken.responses + after.responses - before.responses;
-        taken.references = taken.references + after.references - before.references;
+        let (after, usage) = (self.memory(), &mut shared.usage);
+        usage.responses = usage.responses + after.responses - before.responses;
+        usage.references = usage.references + after.references - before.references;
     }
 
     /// Appends bytes to the outbox's own buffer.
@@ -334,7 +337,7 @@ impl Outbox {
             let added_len = queue.buffer.len() - old_len;
             queue.unsent_bytes += added_len;
             match queue.last_response_item() {
-                Some(QueueItem::Owned(bytes)) => *bytes += added_len,
+                Some(QueueItem::Owned(item_len)) => *item_len += added_len,
                 _ if added_len > 0 => queue.insert(QueueItem::Owned(added_len)),
                 _ => {}
             }
@@ -401,18 +404,18 @@ impl Outbox {
         let is_only_item = item_count == 1;
         let sole_run = match queue.items.front().filter(|_| item_count > 0) {
             None => return &[],
-            Some(QueueItem::Owned(bytes) | QueueItem::RecordTail(bytes))
-                if is_only_item || *bytes >= GATHER_BYTES_MAX =>
+            Some(QueueItem::Owned(item_len) | QueueItem::RecordTail(item_len))
+                if is_only_item || *item_len >= GATHER_BYTES_MAX =>
             {
                 let unsent = queue
                     .buffer
-                    .get(queue.sent_offset..queue.sent_offset + bytes);
+                    .get(queue.sent_offset..queue.sent_offset + item_len);
                 return unsent.unwrap_or_default();
             }
-            Some(QueueItem::SharedPart(part, sent))
-                if is_only_item || part.len() - sent >= BORROWED_BYTES_MIN =>
+            Some(QueueItem::SharedPart(part, sent_len))
+                if is_only_item || part.len() - sent_len >= BORROWED_BYTES_MIN =>
             {
-                return part.get(*sent..).unwrap_or_default();
+                return part.get(*sent_len..).unwrap_or_default();
             }
             Some(QueueItem::Records(run)) if is_only_item => Some(*run),
             _ => None,
@@ -458,14 +461,14 @@ impl Outbox {
                 let QueueItem::Records(run) = item else {
                     return true;
                 };
-                let (first, bytes_before) = (run.first_number, run.bytes);
+                let (start_number, bytes_before) = (run.first_number, run.bytes);
                 while run.count > 0 && run.first_number < cutoff {
                     run.advance(log.first_record_len(run));
                 }
-                let evicted_count = (run.first_number - first) as u32;
+                let evicted_count = (run.first_number - start_number) as u32;
                 if evicted_count > 0 {
                     *unsent_bytes -= bytes_before - run.bytes;
-                    log.release(first, evicted_count);
+                    log.release(start_number, evicted_count);
                     on_lost(run.fields.seq, evicted_count);
                 }
                 if let Some(gap) = gap {

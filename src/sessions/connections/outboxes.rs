@@ -275,8 +275,8 @@ impl Connections {
         }
     }
 
-    /// Updates a subscriber's pace after it has read `count` bytes.
-    fn update_subscriber_pace(&mut self, id: SessionId, count: usize) {
+    /// Updates a subscriber's pace after it has read `sent_len` bytes.
+    fn update_subscriber_pace(&mut self, id: SessionId, sent_len: usize) {
         let Some(session) = self.session_table.get_mut(id) else {
             return;
         };
@@ -285,7 +285,7 @@ impl Connections {
             let pace = std::mem::replace(&mut session.pace, SubscriberPace::CaughtUp);
             self.release_backpressure(pace);
         } else if let SubscriberPace::Lagging { sent_bytes, .. } = &mut session.pace {
-            *sent_bytes += count;
+            *sent_bytes += sent_len;
         }
         self.resume_publishers();
     }
@@ -424,10 +424,11 @@ impl Connections {
         } else {
             STALL_TIMEOUT
         };
-        // Never scan twice at the same instant. Otherwise, rely on the last scan unless memory is urgently needed.
-        let is_stall_free =
+        // Skip the scan if the last one ran at this same instant. Also skip it if the last one is recent, unless
+        // memory is urgently needed.
+        let can_skip_scan =
             |(since, until)| now == since || !is_urgent && (since..until).contains(&now);
-        if is_target_met(self.memory()) || self.stall_free_interval.is_some_and(is_stall_free) {
+        if is_target_met(self.memory()) || self.stall_free_interval.is_some_and(can_skip_scan) {
             return;
         }
         let candidates = self.session_table.iter().filter(|(_, session)| {
@@ -484,10 +485,10 @@ impl Connections {
             if excess_bytes == 0 || cutoff == self.outbox_state.log.oldest_number() {
                 return lost_counts;
             }
-            for (session, state) in self.session_table.iter_mut() {
-                let outbox = &mut state.outbox;
+            for (id, session) in self.session_table.iter_mut() {
+                let outbox = &mut session.outbox;
                 outbox.evict_records_before(&mut self.outbox_state, cutoff, |seq, count| {
-                    lost_counts.push((RequestId { session, seq }, count));
+                    lost_counts.push((RequestId { session: id, seq }, count));
                 });
             }
             self.outbox_state.clear_pools();

@@ -172,16 +172,14 @@ impl RecordLog {
         available_bytes: usize,
     ) -> RecordRun {
         let FreshBatch {
-            count,
-            body_bytes: bytes,
-            ..
+            count, body_bytes, ..
         } = self.fresh_batch;
         let start = self.records.len() - count as usize;
         let mut run = RecordRun {
             first_number: self.first_number + start as u64,
             count,
             fields,
-            bytes: count as usize * header_len(fields.seq) + bytes,
+            bytes: count as usize * header_len(fields.seq) + body_bytes,
         };
         // A query is never batched with other records, so at most one placeholder byte is replaced by an ID.
         run.bytes += fields.query_id.map_or(0, |id| uint_len(id) - 1);
@@ -192,13 +190,13 @@ impl RecordLog {
         // The whole batch does not fit, so reference individual records until the outbox is full.
         (run.count, run.bytes) = (0, 0);
         for record in self.records.range_mut(start..) {
-            let bytes = record.encoded_len(fields);
-            if run.bytes + bytes > available_bytes {
+            let record_len = record.encoded_len(fields);
+            if run.bytes + record_len > available_bytes {
                 break;
             }
             record.ref_count += 1;
             run.count += 1;
-            run.bytes += bytes;
+            run.bytes += record_len;
         }
         run
     }
@@ -227,10 +225,10 @@ impl RecordLog {
         (number - self.first_number) as usize
     }
 
-    /// Releases one reference to each of `count` consecutive records, starting at number `first`. Records without
+    /// Releases one reference to each of `count` consecutive records, starting at `first_number`. Records without
     /// references are dropped.
-    pub(super) fn release(&mut self, first: u64, count: u32) {
-        let start = self.index_of(first);
+    pub(super) fn release(&mut self, first_number: u64, count: u32) {
+        let start = self.index_of(first_number);
         for record in self.records.range_mut(start..start + count as usize) {
             record.ref_count -= 1;
             if record.ref_count == 0 {

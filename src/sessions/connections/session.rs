@@ -146,8 +146,9 @@ pub(super) enum SubscriberPace {
     CaughtUp,
     /// Lagging but still reading, so publishers are paused.
     Lagging {
+        /// Triggers the next check for a stall.
         timer: TimerKey,
-        /// Bytes sent since `timer`, the next check for a stall, was set.
+        /// Bytes sent to the subscriber since `timer` was set.
         sent_bytes: usize,
     },
     /// Lagging and not reading, so publishers are not paused.
@@ -176,7 +177,7 @@ pub(crate) struct Session {
     /// The reason the client's requests are paused, if they are.
     pub(crate) pause_reason: Option<PauseReason>,
     pub(super) lifecycle: Lifecycle,
-    /// The client has closed its sending side.
+    /// Whether the client has closed its sending side.
     pub(super) received_eof: bool,
     /// Number of failed authentication attempts.
     pub(crate) failed_auth_count: u8,
@@ -231,6 +232,7 @@ impl Session {
 #[derive(Debug, Default)]
 pub(super) struct SessionTable {
     sessions: Slab<Session>,
+    /// The generation of the most recently inserted session.
     generation: u32,
 }
 

@@ -23,6 +23,9 @@ const CACHE_TTL: Duration = Duration::from_secs(10);
 /// Maximum number of cached responses. At the limit, responses without active readers are evicted.
 const CACHE_ENTRIES_MAX: usize = 256;
 
+/// Number of members filtered between checks of the time slice, which amortizes the cost of reading the clock.
+const MEMBERS_PER_CLOCK_CHECK: u32 = 4;
+
 /// An in-progress filter pass over a member snapshot.
 pub(super) struct FilterPass {
     cache_key: Box<[u8]>,
@@ -38,13 +41,14 @@ pub(super) struct FilterPass {
 }
 
 impl FilterPass {
-    /// Filters members until the client's time slice expires. Returns whether the pass is complete.
+    /// Filters members until the client's time slice expires. Returns whether the pass is complete, and fails if the
+    /// filter exhausts its work budget.
     pub(super) fn advance(
         &mut self,
         cluster: &dyn Cluster,
         slice: &TimeSlice,
     ) -> Result<bool, FilterError> {
-        let mut slice = slice.check_every(4);
+        let mut slice = slice.check_every(MEMBERS_PER_CLOCK_CHECK);
         for member in self.snapshot.iter().skip(self.examined_count) {
             self.examined_count += 1;
             if self.filter.matches(cluster, member)? {

@@ -81,8 +81,8 @@ fn cached_list_is_reused_until_a_member_changes() {
         let (uncached_iterations, first_parts) = fixture.fetch_list(&cluster, &request);
         let first_parts = first_parts.unwrap();
         let (cached_iterations, cached_parts) = fixture.fetch_list(&cluster, &request);
-        for (first_parts, cached_parts) in first_parts.iter().zip(cached_parts.unwrap()) {
-            assert!(Arc::ptr_eq(first_parts, &cached_parts));
+        for (first_part, cached_part) in first_parts.iter().zip(cached_parts.unwrap()) {
+            assert!(Arc::ptr_eq(first_part, &cached_part));
         }
         assert!(
             5 * cached_iterations < uncached_iterations,
@@ -143,10 +143,10 @@ fn unused_cached_lists_expire_after_ttl() {
 fn expensive_filter_on_large_cluster_is_rejected() {
     let (mut fixture, cluster) = (Fixture::new(), cluster(2000));
     let expensive_pattern = "((a|b|[a-z0-9-]){0,20}){1,20}!";
-    let error = fixture
+    let result = fixture
         .fetch_list(&cluster, &request_by_name(expensive_pattern))
         .1;
-    let error = error.expect_err("should exceed the budget").to_string();
+    let error = result.expect_err("should exceed the budget").to_string();
     assert!(error.starts_with("Failed to filter members: "), "{error}");
     // Typical patterns are far below the limit.
     for pattern in [r"\w+-\d+", ".{1,128}", "node-0.*|.*7", r"(?i)NODE-[\d]{6}"] {

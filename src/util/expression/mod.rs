@@ -178,8 +178,8 @@ impl Expression {
         let config = NFA::config()
             .nfa_size_limit(Some(2 * budget.available_bytes()))
             .which_captures(WhichCaptures::None);
-        let nfa = Compiler::new().configure(config).build_from_hir(&hir);
-        let nfa = nfa.map_err(|_| {
+        let build_result = Compiler::new().configure(config).build_from_hir(&hir);
+        let nfa = build_result.map_err(|_| {
             budget.exhaust();
             ExpressionError::TooLarge
         })?;

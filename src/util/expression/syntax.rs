@@ -71,6 +71,7 @@ pub(super) fn translate(pattern: &str, budget: &mut Budget) -> Result<String, Ex
 
 /// A single-pass translator that consumes a Go pattern and builds the equivalent `regex` pattern in `out`.
 struct Translator<'s, 'b> {
+    /// The complete pattern, which syntax errors quote.
     pattern: &'s str,
     /// The remaining untranslated input.
     rest: &'s str,
@@ -106,6 +107,7 @@ impl<'s> Translator<'s, '_> {
         ExpressionError::syntax(reason, self.pattern)
     }
 
+    /// Deducts `steps` from the budget. An exhausted budget means that the pattern is too large.
     fn charge(&mut self, steps: usize) -> Result<(), ExpressionError> {
         let result = self.budget.charge_steps(steps);
         result.map_err(|_| ExpressionError::TooLarge)
@@ -171,7 +173,7 @@ impl<'s> Translator<'s, '_> {
         Ok(is_group)
     }
 
-    /// Parses an escape sequence outside a character class.
+    /// Translates an escape sequence outside a character class.
     fn translate_escape(&mut self) -> Result<(), ExpressionError> {
         for (assertion, translation) in [
             ("b", r"(?-u:\b)"),
@@ -197,7 +199,7 @@ impl<'s> Translator<'s, '_> {
         Ok(())
     }
 
-    /// Tries to parse a class escape such as `\d` or `\p{Greek}` after a backslash. Returns whether one was found.
+    /// Tries to translate a class escape such as `\d` or `\p{Greek}` after a backslash. Returns whether one was found.
     fn try_translate_class_escape(&mut self) -> Result<bool, ExpressionError> {
         for (letter, class) in [
             ("d", "[0-9]"),
@@ -233,8 +235,8 @@ impl<'s> Translator<'s, '_> {
             Some(name) => (!is_negated, name),
             None => (is_negated, &*name),
         };
-        let class = if is_negated { 'P' } else { 'p' };
-        let _ = write!(self.out, r"\{class}{{{name}}}");
+        let escape_letter = if is_negated { 'P' } else { 'p' };
+        let _ = write!(self.out, r"\{escape_letter}{{{name}}}");
         Ok(true)
     }
 
@@ -281,7 +283,8 @@ impl<'s> Translator<'s, '_> {
         digits
     }
 
-    /// Parses the character class after `[`. Only ranges, named classes and a leading `^` are special inside the brackets.
+    /// Translates the character class after `[`. Only ranges, named classes and a leading `^` are special inside
+    /// the brackets.
     fn translate_bracket_class(&mut self) -> Result<(), ExpressionError> {
         self.charge(CLASS_STEPS)?;
         let opening = if self.eat("^") { "[^" } else { "[" };
@@ -303,7 +306,7 @@ impl<'s> Translator<'s, '_> {
         Err(self.syntax_error("missing closing ]"))
     }
 
-    /// Tries to parse a POSIX class such as `[:alpha:]` after an inner `[`. Returns whether one was found.
+    /// Tries to translate a POSIX class such as `[:alpha:]` after an inner `[`. Returns whether one was found.
     fn try_translate_posix_class(&mut self) -> Result<bool, ExpressionError> {
         let end = self.rest.find(":]");
         // Charge for the search, which would otherwise be quadratic in a pattern with many `[:`.

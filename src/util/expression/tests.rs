@@ -1,3 +1,5 @@
+//! Tests of compatibility with Go's regular expressions, and of the limits on their size and cost.
+
 use super::*;
 
 fn compile(pattern: &str, anchors: Anchors) -> Result<Expression, ExpressionError> {
@@ -23,15 +25,15 @@ fn matches_agree_with_recorded_serf_results() {
     for row in &rows {
         match &row[..] {
             [pattern, anchored, unanchored] => {
-                let matched = |anchors| -> String {
+                let match_row = |anchors| -> String {
                     let inputs = inputs.iter();
-                    let matched = inputs.map(|input| is_match(pattern, anchors, input));
-                    matched
+                    let results = inputs.map(|input| is_match(pattern, anchors, input));
+                    results
                         .map(|matched| if matched { 'x' } else { '.' })
                         .collect()
                 };
-                assert_eq!(matched(Anchors::Both), *anchored, "{pattern}");
-                assert_eq!(matched(Anchors::None), *unanchored, "{pattern}");
+                assert_eq!(match_row(Anchors::Both), *anchored, "{pattern}");
+                assert_eq!(match_row(Anchors::None), *unanchored, "{pattern}");
             }
             [pattern, expected] => {
                 let error = compile(pattern, Anchors::None)
@@ -80,9 +82,17 @@ fn realistic_name_patterns_fit_the_budget() {
     let names: Vec<String> = (0..250)
         .map(|index| format!("web-{index}.east.example"))
         .collect();
-    let names = names.join("|");
-    assert!(is_match(&names, Anchors::Both, "web-249.east.example"));
-    assert!(!is_match(&names, Anchors::Both, "web-250.east.example"));
+    let alternation = names.join("|");
+    assert!(is_match(
+        &alternation,
+        Anchors::Both,
+        "web-249.east.example"
+    ));
+    assert!(!is_match(
+        &alternation,
+        Anchors::Both,
+        "web-250.east.example"
+    ));
 }
 
 /// Compiles a pattern with a fresh request budget. Returns the pattern's memory usage, and the budget after

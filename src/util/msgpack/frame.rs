@@ -75,9 +75,7 @@ pub fn parse_item_header(bytes: &[u8]) -> Option<ItemHeader> {
     // Length fields are big-endian and directly follow the marker.
     let read_length = |width: usize| {
         let length_field = bytes.get(1..=width)?.iter();
-        Some(length_field.fold(0usize, |read_length, &byte| {
-            read_length << 8 | usize::from(byte)
-        }))
+        Some(length_field.fold(0usize, |length, &byte| length << 8 | usize::from(byte)))
     };
     let length_prefixed = |width, extra_bytes: usize| {
         childless(read_length(width)?.saturating_add(1 + width + extra_bytes))

@@ -10,15 +10,19 @@ pub mod value;
 use serde::{Deserialize, Serialize};
 
 use self::frame::parse_item_header;
-use self::root::Root;
+use self::root::RootDeserializer;
 use crate::util::lossless;
+
+const NIL_MARKER: u8 = 0xc0;
+const FALSE_MARKER: u8 = 0xc2;
+const TRUE_MARKER: u8 = 0xc3;
 
 /// Decodes the object at the start of `bytes`, ignoring trailing data.
 ///
 /// Use this for all untrusted input. Unlike `rmp_serde::from_slice`, it limits nesting tightly enough to rule out a stack
 /// overflow.
 pub fn decode<'a, T: Deserialize<'a>>(bytes: &'a [u8]) -> Result<T, rmp_serde::decode::Error> {
-    T::deserialize(Root(bytes))
+    T::deserialize(RootDeserializer(bytes))
 }
 
 /// Appends a value in the RPC protocol's encoding. Structs become maps keyed by field name, and strings are converted back to
@@ -168,13 +172,13 @@ impl RawWriter<'_> {
 
     /// Writes a boolean.
     pub fn bool(&mut self, value: bool) -> &mut Self {
-        self.0.push(if value { 0xc3 } else { 0xc2 });
+        self.0.push(if value { TRUE_MARKER } else { FALSE_MARKER });
         self
     }
 
     /// Writes nil.
     pub fn nil(&mut self) -> &mut Self {
-        self.0.push(0xc0);
+        self.0.push(NIL_MARKER);
         self
     }
 }
@@ -199,15 +203,15 @@ mod tests {
             byte_strings in proptest::collection::vec(proptest::collection::vec(any::<u8>(), 0..60), 0..6),
             number in any::<f64>(),
         ) {
-            let text = |bytes: &Vec<u8>| lossless::from_bytes(bytes).into_owned();
+            let to_text = |bytes: &Vec<u8>| lossless::from_bytes(bytes).into_owned();
             let value: BTreeMap<String, (f64, String)> =
-                byte_strings.iter().map(|bytes| (text(bytes), (number, text(bytes)))).collect();
+                byte_strings.iter().map(|bytes| (to_text(bytes), (number, to_text(bytes)))).collect();
             let mut encoded = Vec::new();
             write(&mut encoded, &value).unwrap();
             let decoded: BTreeMap<value::Text<'_>, (f64, value::Text<'_>)> = decode(&encoded).unwrap();
             prop_assert_eq!(decoded.len(), value.len());
-            for (bytes, (key, (decoded, text))) in value.keys().zip(&decoded) {
-                prop_assert!(&*key.0 == bytes && text == key && decoded.to_bits() == number.to_bits());
+            for (original_key, (key, (decoded_number, decoded_text))) in value.keys().zip(&decoded) {
+                prop_assert!(&*key.0 == original_key && decoded_text == key && decoded_number.to_bits() == number.to_bits());
             }
             let is_verbatim = byte_strings.iter().all(|bytes| encoded.windows(bytes.len().max(1)).any(|window| window == bytes) || bytes.is_empty());
             prop_assert!(is_verbatim);

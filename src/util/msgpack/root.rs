@@ -1,8 +1,9 @@
 //! A deserializer for the outermost object of a message, which avoids generating the same code for every message type.
 //!
-//! `rmp_serde` instantiates its dispatch on the MessagePack marker twice for each struct: once for the struct and once for its field
-//! names. With some fifty message types, that is a large part of the binary. [`Root`] reads the struct's header and field names with
-//! shared, non-generic functions instead. Field values, and outermost objects that are not structs, go to `rmp_serde` unchanged.
+//! `rmp_serde` instantiates its dispatch on the MessagePack marker twice for each struct: once for the struct and
+//! once for its field names. With some fifty message types, that is a large part of the binary. [`RootDeserializer`]
+//! reads the struct's header and field names with shared, non-generic functions instead. Field values, and outermost
+//! objects that are not structs, go to `rmp_serde` unchanged.
 
 use std::fmt;
 
@@ -14,26 +15,28 @@ use serde::de::{self, DeserializeSeed, Deserializer, Expected, MapAccess, SeqAcc
 /// Maximum nesting depth. None of the supported protocols needs more than half of this.
 const DEPTH_MAX: usize = 16;
 
-type Inner<'de> = rmp_serde::Deserializer<ReadRefReader<'de, [u8]>>;
+type InnerDeserializer<'de> = rmp_serde::Deserializer<ReadRefReader<'de, [u8]>>;
 
-fn inner(bytes: &[u8], depth_max: usize) -> Inner<'_> {
+/// Creates an `rmp_serde` deserializer that rejects values nested deeper than `depth_max`.
+fn inner_deserializer(bytes: &[u8], depth_max: usize) -> InnerDeserializer<'_> {
     let mut deserializer = rmp_serde::Deserializer::from_read_ref(bytes);
     deserializer.set_max_depth(depth_max);
     deserializer
 }
 
 /// Deserializes the object at the start of a slice. A struct may be a map, or an array of its fields in order.
-pub(super) struct Root<'de>(pub(super) &'de [u8]);
+pub(super) struct RootDeserializer<'de>(pub(super) &'de [u8]);
 
+/// Implements the listed `Deserializer` methods by delegating to `rmp_serde`.
 macro_rules! forward_to_inner {
     ($($method:ident($($argument:ident: $type:ty),*))*) => {$(
         fn $method<V: Visitor<'de>>(self, $($argument: $type,)* visitor: V) -> Result<V::Value, Error> {
-            inner(self.0, DEPTH_MAX).$method($($argument,)* visitor)
+            inner_deserializer(self.0, DEPTH_MAX).$method($($argument,)* visitor)
         }
     )*};
 }
 
-impl<'de> Deserializer<'de> for Root<'de> {
+impl<'de> Deserializer<'de> for RootDeserializer<'de> {
     type Error = Error;
 
     fn deserialize_struct<V: Visitor<'de>>(
@@ -42,19 +45,22 @@ impl<'de> Deserializer<'de> for Root<'de> {
         _fields: &'static [&'static str],
         visitor: V,
     ) -> Result<V::Value, Error> {
-        let Some((layout, count, body)) = struct_header(self.0) else {
+        let Some((layout, field_count, body)) = read_struct_header(self.0) else {
             return Err(type_error(self.0, &visitor));
         };
-        let mut fields = Fields {
-            inner: inner(body, DEPTH_MAX - 1),
-            remaining: count,
+        let mut fields = StructFields {
+            inner: inner_deserializer(body, DEPTH_MAX - 1),
+            remaining: field_count,
         };
         let value = match layout {
-            Layout::Map => visitor.visit_map(&mut fields),
-            Layout::Array => visitor.visit_seq(&mut fields),
+            StructLayout::Map => visitor.visit_map(&mut fields),
+            StructLayout::Array => visitor.visit_seq(&mut fields),
         };
+        // Like `rmp_serde`, reject a struct that has more fields than the visitor consumed.
         match fields.remaining {
-            excess @ 1.. if value.is_ok() => Err(Error::LengthMismatch(count - excess)),
+            unread_count @ 1.. if value.is_ok() => {
+                Err(Error::LengthMismatch(field_count - unread_count))
+            }
             _ => value,
         }
     }
@@ -76,20 +82,20 @@ impl<'de> Deserializer<'de> for Root<'de> {
 }
 
 /// How a struct is encoded.
-enum Layout {
+enum StructLayout {
     Map,
     Array,
 }
 
 /// Reads the header of a map or array. Returns its layout, the number of fields, and the input after the header.
-fn struct_header(bytes: &[u8]) -> Option<(Layout, u32, &[u8])> {
+fn read_struct_header(bytes: &[u8]) -> Option<(StructLayout, u32, &[u8])> {
     let mut body = bytes;
     if let Ok(count) = read_map_len(&mut body) {
-        return Some((Layout::Map, count, body));
+        return Some((StructLayout::Map, count, body));
     }
     body = bytes;
     let count = read_array_len(&mut body).ok()?;
-    Some((Layout::Array, count, body))
+    Some((StructLayout::Array, count, body))
 }
 
 /// The error for input that does not start with a complete map or array header.
@@ -106,18 +112,18 @@ fn type_error(bytes: &[u8], expected: &dyn Expected) -> Error {
         }
     }
 
-    let Err(error) = inner(bytes, DEPTH_MAX).deserialize_any(Reject(expected));
+    let Err(error) = inner_deserializer(bytes, DEPTH_MAX).deserialize_any(Reject(expected));
     error
 }
 
 /// The fields of a struct that have not been read yet.
-struct Fields<'de> {
-    inner: Inner<'de>,
+struct StructFields<'de> {
+    inner: InnerDeserializer<'de>,
     remaining: u32,
 }
 
-impl Fields<'_> {
-    /// Starts the next field. Returns `false` if there is none.
+impl StructFields<'_> {
+    /// Counts one field as read. Returns `false` if no field was left.
     const fn advance(&mut self) -> bool {
         let has_next = self.remaining > 0;
         self.remaining = self.remaining.saturating_sub(1);
@@ -125,7 +131,7 @@ impl Fields<'_> {
     }
 }
 
-impl<'de> MapAccess<'de> for Fields<'de> {
+impl<'de> MapAccess<'de> for StructFields<'de> {
     type Error = Error;
 
     fn next_key_seed<K: DeserializeSeed<'de>>(
@@ -135,9 +141,9 @@ impl<'de> MapAccess<'de> for Fields<'de> {
         if !self.advance() {
             return Ok(None);
         }
-        match self.inner.deserialize_identifier(KeyVisitor)? {
-            Key::Name(name) => seed.deserialize(BytesDeserializer::new(name)),
-            Key::Index(index) => seed.deserialize(U64Deserializer::new(index)),
+        match self.inner.deserialize_identifier(FieldKeyVisitor)? {
+            FieldKey::Name(name) => seed.deserialize(BytesDeserializer::new(name)),
+            FieldKey::Index(index) => seed.deserialize(U64Deserializer::new(index)),
         }
         .map(Some)
     }
@@ -147,7 +153,7 @@ impl<'de> MapAccess<'de> for Fields<'de> {
     }
 }
 
-impl<'de> SeqAccess<'de> for Fields<'de> {
+impl<'de> SeqAccess<'de> for StructFields<'de> {
     type Error = Error;
 
     fn next_element_seed<T: DeserializeSeed<'de>>(
@@ -162,30 +168,30 @@ impl<'de> SeqAccess<'de> for Fields<'de> {
 }
 
 /// A map key, in the representations that serde's derived code accepts.
-enum Key<'de> {
+enum FieldKey<'de> {
     Name(&'de [u8]),
     Index(u64),
 }
 
-struct KeyVisitor;
+struct FieldKeyVisitor;
 
-impl<'de> Visitor<'de> for KeyVisitor {
-    type Value = Key<'de>;
+impl<'de> Visitor<'de> for FieldKeyVisitor {
+    type Value = FieldKey<'de>;
 
     fn expecting(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str("field identifier")
     }
 
-    fn visit_borrowed_str<E: de::Error>(self, name: &'de str) -> Result<Key<'de>, E> {
-        Ok(Key::Name(name.as_bytes()))
+    fn visit_borrowed_str<E: de::Error>(self, name: &'de str) -> Result<FieldKey<'de>, E> {
+        Ok(FieldKey::Name(name.as_bytes()))
     }
 
-    fn visit_borrowed_bytes<E: de::Error>(self, name: &'de [u8]) -> Result<Key<'de>, E> {
-        Ok(Key::Name(name))
+    fn visit_borrowed_bytes<E: de::Error>(self, name: &'de [u8]) -> Result<FieldKey<'de>, E> {
+        Ok(FieldKey::Name(name))
     }
 
-    fn visit_u64<E: de::Error>(self, index: u64) -> Result<Key<'de>, E> {
-        Ok(Key::Index(index))
+    fn visit_u64<E: de::Error>(self, index: u64) -> Result<FieldKey<'de>, E> {
+        Ok(FieldKey::Index(index))
     }
 }
 
@@ -204,7 +210,7 @@ mod tests {
         b: Option<Vec<u8>>,
     }
 
-    fn leaf() -> impl Strategy<Value = Value> {
+    fn arbitrary_leaf() -> impl Strategy<Value = Value> {
         prop_oneof![
             Just(Value::Nil),
             (-1..3).prop_map(Value::from),
@@ -212,31 +218,34 @@ mod tests {
         ]
     }
 
-    /// A leaf in arrays, up to and beyond the depth limit.
-    fn nested() -> impl Strategy<Value = Value> {
+    /// Generates a scalar wrapped in nested arrays. The depth is either small or close to the limit, on either side.
+    fn arbitrary_nested() -> impl Strategy<Value = Value> {
         let depth = prop_oneof![0..2_usize, DEPTH_MAX - 3..=DEPTH_MAX];
-        (leaf(), depth)
+        (arbitrary_leaf(), depth)
             .prop_map(|(leaf, depth)| (0..depth).fold(leaf, |value, _| vec![value].into()))
     }
 
-    fn root() -> impl Strategy<Value = Value> {
-        let key = prop_oneof![leaf(), "[abc]".prop_map(|key| key.into_bytes().into())];
+    fn arbitrary_root() -> impl Strategy<Value = Value> {
+        let key = prop_oneof![
+            arbitrary_leaf(),
+            "[abc]".prop_map(|key| key.into_bytes().into())
+        ];
         prop_oneof![
-            leaf(),
-            proptest::collection::vec(nested(), 0..4).prop_map(Value::Array),
-            proptest::collection::vec((key, nested()), 0..4).prop_map(Value::Map),
+            arbitrary_leaf(),
+            proptest::collection::vec(arbitrary_nested(), 0..4).prop_map(Value::Array),
+            proptest::collection::vec((key, arbitrary_nested()), 0..4).prop_map(Value::Map),
         ]
     }
 
     proptest! {
         #[test]
-        fn values_and_errors_match_rmp_serde(value in root()) {
+        fn values_and_errors_match_rmp_serde(value in arbitrary_root()) {
             let mut bytes = Vec::new();
             rmpv::encode::write_value(&mut bytes, &value).unwrap();
             for length in 0..=bytes.len() {
                 let input = &bytes[..length];
-                let actual = Message::deserialize(Root(input));
-                let expected = Message::deserialize(&mut inner(input, DEPTH_MAX));
+                let actual = Message::deserialize(RootDeserializer(input));
+                let expected = Message::deserialize(&mut inner_deserializer(input, DEPTH_MAX));
                 let [actual, expected] = [actual, expected].map(|result| result.map_err(|error| error.to_string()));
                 prop_assert_eq!(actual, expected);
             }

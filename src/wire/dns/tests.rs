@@ -1,11 +1,17 @@
+//! Tests of DNS name limits, compression pointers and message round trips.
+
 use simple_dns::Packet;
 
 use super::*;
 
+/// The type and class that follow the name in a question.
+const TYPE_A_CLASS_IN: [u8; 4] = [0, 1, 0, 1];
+
 /// Builds a message with a single question for the given wire-format name.
 fn query_message(name: &[u8]) -> Vec<u8> {
+    // ID 7, the recursion desired flag, one question and no records.
     let header = [0, 7, 1, 0, 0, 1, 0, 0, 0, 0, 0, 0];
-    [&header[..], name, &[0, 1, 0, 1]].concat()
+    [&header[..], name, &TYPE_A_CLASS_IN].concat()
 }
 
 fn parse_question(message: &[u8]) -> Option<Question> {
@@ -58,13 +64,14 @@ fn compression_pointers_must_point_backward() {
     let message_len = message.len() as u8;
     let mut parse_second_name = |name: &[u8]| {
         message.truncate(message_len.into());
-        message.extend([name, &[0, 1, 0, 1]].concat());
+        message.extend([name, &TYPE_A_CLASS_IN].concat());
         let (_, mut reader) = Reader::new(&message)?;
         reader.read_question()?;
         let name = reader.read_question()?.into_qname();
         assert_eq!(reader.0.remaining(), 0);
         Some(name)
     };
+    // 0xc0 starts a pointer. The first name is at offset 12, directly after the header.
     assert_eq!(parse_second_name(&[0xc0, 12]), name_from_text("web.serf"));
     assert_eq!(
         parse_second_name(b"\x02db\xc0\x10"),
@@ -103,7 +110,7 @@ fn compression_pointers_must_point_backward() {
         chain.extend((POINTER_MASK | target).to_be_bytes());
     }
     let name_at = |offset: usize| {
-        let message = [&chain[..offset + 2], &[0, 1, 0, 1]].concat();
+        let message = [&chain[..offset + 2], &TYPE_A_CLASS_IN].concat();
         let (_, mut reader) = Reader::new(&message)?;
         reader.0.seek(offset).unwrap();
         reader.read_question().map(Question::into_qname)
@@ -135,12 +142,12 @@ fn message_round_trips_and_parses_with_simple_dns() {
     message.push(&question).unwrap();
     let mut message = message.answer();
     for data in &records {
-        let before = message.as_slice().len();
+        let len_before = message.as_slice().len();
         message
             .push(CompressedRecord::new(12, ttl, data).unwrap())
             .unwrap();
         assert_eq!(
-            message.as_slice().len() - before,
+            message.as_slice().len() - len_before,
             CompressedRecord::wire_len(data)
         );
     }
@@ -163,6 +170,7 @@ fn message_round_trips_and_parses_with_simple_dns() {
 
     let packet = Packet::parse(&bytes).unwrap();
     let debug_output = format!("{:?}", packet.answers);
+    // The owner name, the SRV port (0x4142) and the TTL.
     for expected in ["_http", "16706", "70000"] {
         assert!(
             debug_output.contains(expected),
@@ -175,6 +183,7 @@ fn message_round_trips_and_parses_with_simple_dns() {
 #[test]
 fn size_limit_is_inclusive() {
     let question = Question::new_in(Name::root(), Rtype::A);
+    // The header takes 12 bytes, and a question for the root name takes 5.
     for (bytes_max, fits) in [(17, true), (16, false)] {
         let mut message = start_message(bytes_max);
         assert_eq!(message.push(&question).is_ok(), fits);

@@ -57,16 +57,16 @@ fn start_agent(
         kind.binary(),
         ports.0,
     );
-    let environment = LaunchOptions {
+    let launch_options = LaunchOptions {
         shell_prelude: &shell_setup,
         ..LaunchOptions::default()
     };
     let handlers = handlers
         .iter()
-        .map(|content| format!("-event-handler={content}"));
+        .map(|handler| format!("-event-handler={handler}"));
     let handlers: Vec<String> = handlers.collect();
     let handlers: Vec<&str> = handlers.iter().map(String::as_str).collect();
-    Agent::start_with_options(dir, kind, &handlers, environment, ports)
+    Agent::start_with_options(dir, kind, &handlers, launch_options, ports)
 }
 
 /// Sends a query and returns the first response, or `None` if the query times out without one.
@@ -165,7 +165,7 @@ const SCRIPT_CASES: &[ScriptCase] = &[
         expected_output: "run\nrun\n",
     },
     ScriptCase {
-        description: "a job in the background prints",
+        description: "a background job prints",
         files: &[],
         handlers: &[
             "user=(sleep 0.5; echo pulling; echo pulled >> out) & echo started",
@@ -237,7 +237,7 @@ const SCRIPT_CASES: &[ScriptCase] = &[
         expected_output: "ended\n",
     },
     ScriptCase {
-        description: "output is closed, killed, or much too long",
+        description: "a handler closes its output, is killed, or prints too much",
         files: &[],
         handlers: &[
             "query:closed=exec >&- 2>&-; sleep 0.2; echo closed >> out",

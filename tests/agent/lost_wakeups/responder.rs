@@ -24,8 +24,12 @@ impl MdnsResponder {
     pub(super) fn new(cluster: &str) -> Self {
         let socket =
             Socket::new(Domain::IPV4, Type::DGRAM, None).expect("failed to create a socket");
-        socket.set_reuse_address(true).expect("an option");
-        socket.set_reuse_port(true).expect("an option");
+        socket
+            .set_reuse_address(true)
+            .expect("failed to set SO_REUSEADDR");
+        socket
+            .set_reuse_port(true)
+            .expect("failed to set SO_REUSEPORT");
         socket
             .bind(&SocketAddr::from((MDNS_GROUP, MDNS_PORT)).into())
             .expect("failed to bind the mDNS port");

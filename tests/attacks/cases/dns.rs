@@ -18,7 +18,7 @@ const IDLE_DURATION: Duration = Duration::from_millis(300);
 
 pub(crate) const CASES: &[AttackCase] = &[
     AttackCase {
-        name: "20,000 DNS questions for everything",
+        name: "20,000 DNS ANY questions for all members",
         retained_mib_max: 0,
         attack: |cluster| cluster.send_dns_questions(ANY_QUESTION, 20_000),
     },
@@ -37,7 +37,7 @@ pub(crate) const CASES: &[AttackCase] = &[
         },
     },
     AttackCase {
-        name: "128 DNS clients that ask for everything and never read",
+        name: "128 DNS clients that request all members and never read",
         retained_mib_max: 0,
         attack: |cluster| {
             // Over TCP, each message is prefixed with its length.

@@ -7,7 +7,9 @@ use std::time::Duration;
 
 use crate::case::AttackCase;
 use crate::cluster::{AttackCluster, hold_open, unique_id};
-use crate::wire::{Query, alive, event, frame_for_stream, message, node_filter, push_pull};
+use crate::wire::{
+    KEY_REQUEST, Query, alive, event, frame_for_stream, message, node_filter, push_pull,
+};
 
 use super::plaintext;
 
@@ -15,7 +17,7 @@ const MIB: usize = 1024 * 1024;
 
 pub(crate) const CASES: &[AttackCase] = &[
     AttackCase {
-        name: "without the key: 20,000 packets",
+        name: "without the key: 20,000 malformed packets",
         retained_mib_max: 0,
         attack: plaintext::send_malformed_packets,
     },
@@ -37,7 +39,7 @@ pub(crate) const CASES: &[AttackCase] = &[
         },
     },
     AttackCase {
-        name: "without the key: 400 streams that say 20 MB and stop",
+        name: "without the key: 400 streams that declare 20 MB and stall",
         retained_mib_max: 0,
         attack: |cluster| {
             // Each stream declares 19 MiB of ciphertext, sends three bytes and stalls.
@@ -48,7 +50,7 @@ pub(crate) const CASES: &[AttackCase] = &[
     },
     AttackCase {
         // Valid messages in plaintext, which the agent must reject.
-        name: "without the key: what is not encrypted",
+        name: "without the key: plaintext messages",
         retained_mib_max: 0,
         attack: |cluster| {
             cluster.send_raw_packets((0..5000).map(|i| alive(&format!("plain{i}"), 9, 1, "web")));
@@ -59,12 +61,12 @@ pub(crate) const CASES: &[AttackCase] = &[
     },
     AttackCase {
         // Each filter is a regular expression that is expensive to compile.
-        name: "with the key: a query with 33 filters that are dear",
+        name: "with the key: queries with 33 expensive filters",
         retained_mib_max: 0,
         attack: plaintext::send_expensive_queries,
     },
     AttackCase {
-        name: "with the key: keys to use and remove that nobody has",
+        name: "with the key: use-key and remove-key for unknown keys",
         retained_mib_max: 0,
         attack: |cluster| {
             let key_request = |i: u32| {
@@ -112,7 +114,7 @@ pub(crate) const CASES: &[AttackCase] = &[
         },
     },
     AttackCase {
-        name: "with the key: a state of 7 MB, four at once",
+        name: "with the key: four concurrent push/pulls of 7 MB",
         retained_mib_max: 0,
         attack: |cluster| {
             let sealed_state = cluster.seal_stream(&push_pull(&[], &vec![0x80; 7 * MIB]));
@@ -123,18 +125,18 @@ pub(crate) const CASES: &[AttackCase] = &[
     },
     AttackCase {
         // Every event has a different name, and a hundred share each Lamport time.
-        name: "with the key: 20,000 events in names of their own",
+        name: "with the key: 20,000 events with unique names",
         retained_mib_max: 0,
         attack: |cluster| {
             let first_ltime = 1000 * unique_id();
-            let event = |i: u64| event(&format!("own{i}"), first_ltime + i / 100, b"x");
-            cluster.send_packets((0..20_000).map(event));
+            let make_event = |i: u64| event(&format!("own{i}"), first_ltime + i / 100, b"x");
+            cluster.send_packets((0..20_000).map(make_event));
             std::thread::sleep(Duration::from_millis(200));
         },
     },
     // Keep this case last, because it leaves the keyring full.
     AttackCase {
-        name: "with the key: 4000 keys to install",
+        name: "with the key: 4000 install-key queries",
         retained_mib_max: 0,
         attack: |cluster| {
             let install_query = |i: u32| {
@@ -164,8 +166,7 @@ fn unfiltered_query<'a>(cluster: &AttackCluster, name: &'a str) -> Query<'a> {
 
 /// An internal key management query that carries `key`.
 fn key_query(cluster: &AttackCluster, name: &str, key: &[u8]) -> Vec<u8> {
-    // Serf's message type 7 is a key request.
-    let payload = message(7, [("Key", key.into())]);
+    let payload = message(KEY_REQUEST, [("Key", key.into())]);
     let mut query = unfiltered_query(cluster, name);
     query.payload = &payload;
     // Target only the attacked agent, because the peers would otherwise keep all the keys.

@@ -15,7 +15,7 @@ const IDLE_DURATION: Duration = Duration::from_millis(300);
 
 pub(crate) const CASES: &[AttackCase] = &[
     AttackCase {
-        name: "128 HTTP clients whose bodies come in chunks of a byte",
+        name: "128 HTTP request bodies in one-byte chunks",
         retained_mib_max: 0,
         attack: |cluster| {
             let body = "1\r\nx\r\n".repeat(60_000);
@@ -37,7 +37,7 @@ pub(crate) const CASES: &[AttackCase] = &[
         },
     },
     AttackCase {
-        name: "128 HTTP clients with headers of a megabyte",
+        name: "128 HTTP clients with 1 MB of headers",
         retained_mib_max: 0,
         attack: |cluster| {
             let headers = format!("X: {}\r\n", "x".repeat(1000)).repeat(1000);
@@ -48,7 +48,7 @@ pub(crate) const CASES: &[AttackCase] = &[
         },
     },
     AttackCase {
-        name: "128 HTTP clients that ask for members and never read",
+        name: "128 HTTP clients that list members and never read",
         retained_mib_max: 0,
         attack: |cluster| {
             let clients = connect_clients(cluster, &http_get("/v1/agent/members").repeat(5000));
@@ -70,7 +70,7 @@ pub(crate) const CASES: &[AttackCase] = &[
     },
     AttackCase {
         // Each client starts a query and requests its responses as server-sent events.
-        name: "128 HTTP clients that ask for answers and never read",
+        name: "128 HTTP clients that start a query and never read",
         retained_mib_max: 0,
         attack: |cluster| {
             let query_request = format!(
@@ -84,7 +84,7 @@ pub(crate) const CASES: &[AttackCase] = &[
     },
     AttackCase {
         // The agent retains recent events for replay, which accounts for the extra memory allowance.
-        name: "256 streams of events over HTTP that never read",
+        name: "256 HTTP event subscribers that never read",
         retained_mib_max: 4,
         attack: |cluster| {
             let connect_subscribers = || connect_clients(cluster, &http_get("/v1/event/stream"));

@@ -14,20 +14,23 @@ use crate::cluster::{AttackCluster, unique_id};
 use crate::common::raw::{encode, map};
 use crate::malicious_member::{MaliciousMember, Misbehavior, ReceivedQuery};
 use crate::wire::{
-    ALIVE, DEAD, SUSPECT, alive, intent, list, message, node_state, push_pull, response,
-    suspect_or_dead,
+    ALIVE, DEAD, KEY_RESPONSE, STATE_DEAD, STATE_LEFT, SUSPECT, alive, intent, list, message,
+    node_state, push_pull, response, suspect_or_dead,
 };
+
+/// A port without a listener.
+const CLOSED_PORT: u16 = 9;
 
 pub(crate) const CASES: &[AttackCase] = &[
     AttackCase {
-        name: "each query answered 2000 times, in invented names",
+        name: "2000 spoofed replies to each query",
         retained_mib_max: 0,
         attack: |cluster| {
             let behavior = Misbehavior {
                 packet_responses: |query| {
                     let forged_response = |i: u32| {
                         response(
-                            &format!("voice{i}"),
+                            &format!("spoof{i}"),
                             query.id,
                             query.ltime,
                             i % 2,
@@ -39,12 +42,12 @@ pub(crate) const CASES: &[AttackCase] = &[
                 ..Misbehavior::NONE
             };
             let _attacker = MaliciousMember::join(cluster, behavior);
-            run_query(cluster, "what");
-            run_query(cluster, "when");
+            run_query(cluster, "first");
+            run_query(cluster, "second");
         },
     },
     AttackCase {
-        name: "58 answers of 64 KB to a list of keys",
+        name: "58 list-keys responses of 64 KB",
         retained_mib_max: 0,
         attack: |cluster| {
             let behavior = Misbehavior {
@@ -56,7 +59,7 @@ pub(crate) const CASES: &[AttackCase] = &[
         },
     },
     AttackCase {
-        name: "20,000 keys that nobody has, in answers",
+        name: "list-keys responses with 20,000 unknown keys",
         retained_mib_max: 0,
         attack: |cluster| {
             let behavior = Misbehavior {
@@ -68,7 +71,7 @@ pub(crate) const CASES: &[AttackCase] = &[
         },
     },
     AttackCase {
-        name: "coordinates that are no numbers, or none",
+        name: "non-finite and oversized coordinates",
         retained_mib_max: 0,
         attack: |cluster| {
             let behavior = Misbehavior {
@@ -88,7 +91,7 @@ pub(crate) const CASES: &[AttackCase] = &[
     },
     AttackCase {
         // Suspect and dead messages about all three honest nodes, with rising incarnation numbers.
-        name: "that all others are dead, again and again",
+        name: "repeated false failure claims about all nodes",
         retained_mib_max: 0,
         attack: |cluster| {
             let attacker = MaliciousMember::join(cluster, Misbehavior::NONE);
@@ -108,7 +111,7 @@ pub(crate) const CASES: &[AttackCase] = &[
         },
     },
     AttackCase {
-        name: "tags that change 3000 times",
+        name: "3000 tag updates",
         retained_mib_max: 0,
         attack: |cluster| {
             let attacker = MaliciousMember::join(cluster, Misbehavior::NONE);
@@ -124,7 +127,7 @@ pub(crate) const CASES: &[AttackCase] = &[
         },
     },
     AttackCase {
-        name: "tags that are none",
+        name: "malformed tag encodings",
         retained_mib_max: 0,
         attack: |cluster| {
             let attacker = MaliciousMember::join(cluster, Misbehavior::NONE);
@@ -152,7 +155,7 @@ pub(crate) const CASES: &[AttackCase] = &[
         },
     },
     AttackCase {
-        name: "intents of its own, back and forth",
+        name: "alternating join and leave intents",
         retained_mib_max: 0,
         attack: |cluster| {
             let attacker = MaliciousMember::join(cluster, Misbehavior::NONE);
@@ -162,7 +165,7 @@ pub(crate) const CASES: &[AttackCase] = &[
         },
     },
     AttackCase {
-        name: "joins by who never stops talking",
+        name: "join target that sends an endless stream",
         retained_mib_max: 0,
         attack: |cluster| {
             let behavior = Misbehavior {
@@ -179,7 +182,7 @@ pub(crate) const CASES: &[AttackCase] = &[
     },
     AttackCase {
         // The join target accepts the push/pull and never responds.
-        name: "joins by who never says anything",
+        name: "join target that never responds",
         retained_mib_max: 0,
         attack: |cluster| {
             let behavior = Misbehavior {
@@ -192,13 +195,14 @@ pub(crate) const CASES: &[AttackCase] = &[
         },
     },
     AttackCase {
-        // The join target responds with a huge state in which every node has left (state 3).
-        name: "joins by who knows 50,000 nodes that left",
+        // The join target responds with a huge state in which every node has left.
+        name: "join target that reports 50,000 left members",
         retained_mib_max: 0,
         attack: |cluster| {
             let behavior = Misbehavior {
                 serve_stream: |stream| {
-                    let nodes = (0..50_000).map(|i| node_state(&format!("ghost{i}"), 9, 1, 3));
+                    let nodes = (0..50_000)
+                        .map(|i| node_state(&format!("ghost{i}"), CLOSED_PORT, 1, STATE_LEFT));
                     respond_with_state(stream, &push_pull(&nodes.collect::<Vec<_>>(), b""));
                 },
                 ..Misbehavior::NONE
@@ -207,13 +211,14 @@ pub(crate) const CASES: &[AttackCase] = &[
         },
     },
     AttackCase {
-        // The join target reports all three honest nodes as dead (state 2).
-        name: "joins by who says that all are dead",
+        // The join target reports all three honest nodes as dead.
+        name: "join target that reports all nodes as dead",
         retained_mib_max: 0,
         attack: |cluster| {
             let behavior = Misbehavior {
                 serve_stream: |stream| {
-                    let dead_nodes = ["n1", "p1", "p2"].map(|node| node_state(node, 9, 3, 2));
+                    let dead_nodes =
+                        ["n1", "p1", "p2"].map(|node| node_state(node, CLOSED_PORT, 3, STATE_DEAD));
                     respond_with_state(stream, &push_pull(&dead_nodes, b""));
                 },
                 ..Misbehavior::NONE
@@ -223,13 +228,13 @@ pub(crate) const CASES: &[AttackCase] = &[
     },
     AttackCase {
         // A name conflict: alive messages for one name alternate between two addresses.
-        name: "a member of whom another has the name",
+        name: "name conflict between two addresses",
         retained_mib_max: 0,
         attack: |cluster| {
             let attacker = MaliciousMember::join(cluster, Misbehavior::NONE);
             for i in 0..200 {
                 cluster.send_packets([
-                    alive(&attacker.name, 9, 10 + 2 * i, "other"),
+                    alive(&attacker.name, CLOSED_PORT, 10 + 2 * i, "other"),
                     alive(&attacker.name, attacker.port, 11 + 2 * i, "liar"),
                 ]);
             }
@@ -297,7 +302,7 @@ fn forged_key_responses(query: &ReceivedQuery, count: u32, response_len: usize) 
             query.id,
             query.ltime,
             0,
-            &message(8, fields),
+            &message(KEY_RESPONSE, fields),
         )
     };
     (0..count).map(forged_response).collect()

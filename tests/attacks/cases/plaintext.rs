@@ -14,10 +14,11 @@ use crate::case::AttackCase;
 use crate::cluster::{AttackCluster, hold_open, unique_id};
 use crate::common::raw::{encode, map};
 use crate::wire::{
-    ACK, ALIVE, DEAD, INDIRECT_PING, JOIN, LEAVE, NACK, PING, QUERY, Query, SUSPECT, alive,
-    compound, compressed, event, frame_for_stream, intent, list, message, node_state, ping,
-    push_pull, relay, response, retained_event, serf_message, serf_state, suspect_or_dead,
-    tag_filter,
+    ACK, ALIVE, CONFLICT_RESPONSE, DEAD, INDIRECT_PING, JOIN, LEAVE, NACK, NODE_FILTER, PING,
+    QUERY, Query, STATE_ALIVE, STATE_DEAD, STATE_LEFT, SUSPECT, TAG_FILTER, TAGS_MAGIC_BYTE,
+    USER_EVENT, USER_MESSAGE, alive, compound, compressed, event, frame_for_stream, intent, list,
+    message, node_state, ping, push_pull, relay, response, retained_event, serf_message,
+    serf_state, suspect_or_dead, tag_filter,
 };
 
 /// A port without a listener.
@@ -26,23 +27,23 @@ const MIB: usize = 1024 * 1024;
 
 pub(crate) const CASES: &[AttackCase] = &[
     AttackCase {
-        name: "a query with 33 filters that are dear",
+        name: "queries with 33 expensive filters",
         retained_mib_max: 0,
         attack: send_expensive_queries,
     },
     AttackCase {
         // The pattern is too large to compile, so the agent must reject it cheaply.
-        name: "a packet with 692 queries that all have a filter to refuse",
+        name: "packet of 692 queries with an oversized regex",
         retained_mib_max: 0,
         attack: |cluster| cluster.send_packets([packet_of_queries("(.{99}){99}")]),
     },
     AttackCase {
-        name: "a packet with 692 queries that all have a filter to compile",
+        name: "packet of 692 queries with an expensive regex",
         retained_mib_max: 0,
         attack: |cluster| cluster.send_packets([packet_of_queries(r"\w{300}|")]),
     },
     AttackCase {
-        name: "2000 queries, each with a new filter",
+        name: "2000 queries with unique filters",
         retained_mib_max: 0,
         attack: |cluster| {
             let query = |i: u32| {
@@ -53,7 +54,7 @@ pub(crate) const CASES: &[AttackCase] = &[
         },
     },
     AttackCase {
-        name: "16,384 queries that last for centuries",
+        name: "16,384 queries with the maximum timeout",
         // Received queries are kept for an hour, so that clients can still respond.
         retained_mib_max: 8,
         attack: |cluster| {
@@ -68,7 +69,7 @@ pub(crate) const CASES: &[AttackCase] = &[
     AttackCase {
         // Dead messages about the victim with incarnation numbers near `u32::MAX`, which leave little or no room for
         // a refutation.
-        name: "deaths in the last incarnations",
+        name: "dead messages near the maximum incarnation",
         retained_mib_max: 0,
         attack: |cluster| {
             let dead_message = |offset| suspect_or_dead(DEAD, "n1", "x", u32::MAX - offset);
@@ -76,7 +77,7 @@ pub(crate) const CASES: &[AttackCase] = &[
         },
     },
     AttackCase {
-        name: "5000 suspicions and deaths of all",
+        name: "5000 suspect and dead messages about all nodes",
         retained_mib_max: 0,
         attack: |cluster| {
             let failure_claim = |i: u32| {
@@ -88,7 +89,7 @@ pub(crate) const CASES: &[AttackCase] = &[
         },
     },
     AttackCase {
-        name: "8 states of 7 MB of events",
+        name: "8 push/pulls with 7 MB of events",
         // Recent events are retained for joining nodes.
         retained_mib_max: 2,
         attack: |cluster| {
@@ -106,16 +107,17 @@ pub(crate) const CASES: &[AttackCase] = &[
         },
     },
     AttackCase {
-        name: "a state of 100,000 nodes",
+        name: "push/pull with 100,000 nodes",
         retained_mib_max: 0,
         attack: |cluster| {
-            let nodes = (0..100_000).map(|i| node_state(&format!("many{i}"), CLOSED_PORT, 1, 3));
+            let nodes =
+                (0..100_000).map(|i| node_state(&format!("many{i}"), CLOSED_PORT, 1, STATE_LEFT));
             cluster.send_stream(&push_pull(&nodes.collect::<Vec<_>>(), b""));
         },
     },
     AttackCase {
         // A push/pull whose Serf state refers only to unknown members.
-        name: "a state of 200,000 names that nobody has",
+        name: "push/pull with 200,000 unknown member names",
         retained_mib_max: 0,
         attack: |cluster| {
             let status_ltimes = (0..200_000).map(|i| (format!("name{i}").into(), 5.into()));
@@ -125,28 +127,28 @@ pub(crate) const CASES: &[AttackCase] = &[
         },
     },
     AttackCase {
-        name: "20 streams of 25 KB that unpack to nodes of 64 KB",
+        name: "20 streams of 25 KB that decompress to 64 KB nodes",
         retained_mib_max: 0,
         attack: |cluster| {
             let huge_node = map([("", Value::Array(vec![Value::Nil; 64_000]))]);
             let mut nodes = vec![huge_node; 128];
             // The state must list this agent, or it would be discarded.
-            nodes.push(node_state("n1", CLOSED_PORT, 0, 0));
-            let nodes = compressed(&push_pull(&nodes, b""));
+            nodes.push(node_state("n1", CLOSED_PORT, 0, STATE_ALIVE));
+            let state = compressed(&push_pull(&nodes, b""));
             for _ in 0..20 {
-                cluster.send_stream(&nodes);
+                cluster.send_stream(&state);
             }
         },
     },
     AttackCase {
-        name: "a state of 4.5 million names",
+        name: "push/pull with 4.5 million names",
         retained_mib_max: 0,
         attack: |cluster| {
             // Hand-encode a Serf state whose only field is an array or a map that declares 4.5 million entries,
             // followed by that many three-byte strings.
-            for list in [&b"\xabLeftMembers\xdd"[..], b"\xacStatusLTimes\xdf"] {
+            for field_header in [&b"\xabLeftMembers\xdd"[..], b"\xacStatusLTimes\xdf"] {
                 let count = 4_500_000_u32;
-                let mut state = [b"\x02\x81", list, &count.to_be_bytes()].concat();
+                let mut state = [b"\x02\x81", field_header, &count.to_be_bytes()].concat();
                 let name =
                     |index: u32| [0xa3, index as u8, (index >> 8) as u8, (index >> 16) as u8];
                 state.extend((0..count).flat_map(name));
@@ -160,7 +162,7 @@ pub(crate) const CASES: &[AttackCase] = &[
         retained_mib_max: 24,
         attack: |cluster| {
             let tags = (0..100).map(|index| (format!("{index:02}").into(), "".into()));
-            let tags = [&[255][..], &encode(&Value::Map(tags.collect()))].concat();
+            let tags = [&[TAGS_MAGIC_BYTE][..], &encode(&Value::Map(tags.collect()))].concat();
             let tagged_alive = |index: u32| {
                 let fields = [
                     ("Addr", Value::Binary(vec![127, 0, 0, 1])),
@@ -178,7 +180,7 @@ pub(crate) const CASES: &[AttackCase] = &[
         },
     },
     AttackCase {
-        name: "20 queries of a megabyte, with 340,000 filters",
+        name: "20 queries of 1 MB with 340,000 filters",
         retained_mib_max: 0,
         attack: |cluster| {
             let query = filtered_query(cluster, unique_id() as u32, vec![vec![0]; 340_000]);
@@ -188,11 +190,11 @@ pub(crate) const CASES: &[AttackCase] = &[
         },
     },
     AttackCase {
-        name: "200 queries for 12,000 nodes, or with expressions of 16 KB",
+        name: "200 queries with 12,000 node names or a 16 KB regex",
         retained_mib_max: 0,
         attack: |cluster| {
             let node_filter = [
-                &[0][..],
+                &[NODE_FILTER][..],
                 &encode(&list((0..12_000).map(|index| format!("{index:x}")))),
             ]
             .concat();
@@ -208,19 +210,26 @@ pub(crate) const CASES: &[AttackCase] = &[
         },
     },
     AttackCase {
-        name: "packets whose messages have 20,000 fields that nobody knows",
+        name: "messages with 20,000 unknown fields",
         retained_mib_max: 0,
         attack: |cluster| {
             let fields: Vec<(Value, Value)> =
                 (0..20_000).map(|_| ("".into(), Value::Nil)).collect();
             let fields = encode(&Value::Map(fields));
-            let type_prefixes: [&[u8]; 5] = [&[PING], &[ALIVE], &[ACK], &[SUSPECT], &[8, 3]];
-            let message = |index: usize| compressed(&[type_prefixes[index % 5], &fields].concat());
-            cluster.send_packets((0..1000).map(message));
+            let type_prefixes: [&[u8]; 5] = [
+                &[PING],
+                &[ALIVE],
+                &[ACK],
+                &[SUSPECT],
+                &[USER_MESSAGE, USER_EVENT],
+            ];
+            let make_message =
+                |index: usize| compressed(&[type_prefixes[index % 5], &fields].concat());
+            cluster.send_packets((0..1000).map(make_message));
         },
     },
     AttackCase {
-        name: "a state of a million nested nothings",
+        name: "push/pull with a million nil events",
         retained_mib_max: 0,
         attack: |cluster| {
             // A Serf state whose `Events` field is an array of a million nils.
@@ -231,9 +240,8 @@ pub(crate) const CASES: &[AttackCase] = &[
         },
     },
     AttackCase {
-        // Provokes a conflict over the victim's name, then votes against the victim with spoofed conflict responses
-        // (type 6).
-        name: "a name that two claim, with answers in invented names",
+        // Provokes a conflict over the victim's name, then votes against the victim with spoofed conflict responses.
+        name: "name conflict with spoofed votes",
         retained_mib_max: 0,
         attack: |cluster| {
             for i in 0..50 {
@@ -244,7 +252,7 @@ pub(crate) const CASES: &[AttackCase] = &[
                         ("Addr", Value::Binary(vec![127, 0, 0, 1])),
                         ("Port", CLOSED_PORT.into()),
                     ];
-                    let body = message(6, fields);
+                    let body = message(CONFLICT_RESPONSE, fields);
                     response(&format!("voter{voter}"), i, u64::from(i), 0, &body)
                 };
                 cluster.send_packets((0..200).map(vote));
@@ -252,23 +260,23 @@ pub(crate) const CASES: &[AttackCase] = &[
         },
     },
     AttackCase {
-        name: "20,000 packets that say nothing right",
+        name: "20,000 malformed packets",
         retained_mib_max: 0,
         attack: send_malformed_packets,
     },
     AttackCase {
-        name: "20,000 invented members",
+        name: "20,000 spoofed members",
         // Members are kept until they have failed and been reaped.
         retained_mib_max: 16,
         attack: |cluster| {
-            let spoofed_alive = |i| alive(&format!("invented{i}"), CLOSED_PORT, 1, "web");
+            let spoofed_alive = |i| alive(&format!("spoofed{i}"), CLOSED_PORT, 1, "web");
             cluster.send_packets((0..20_000).map(spoofed_alive));
             // The spoofed members are suspected and declared failed like any other member.
             std::thread::sleep(Duration::from_secs(1));
         },
     },
     AttackCase {
-        name: "a node that comes and goes 5000 times",
+        name: "member that flaps 5000 times",
         retained_mib_max: 0,
         attack: |cluster| {
             let state_change = |i: u32| {
@@ -282,7 +290,7 @@ pub(crate) const CASES: &[AttackCase] = &[
         },
     },
     AttackCase {
-        name: "2000 packets that unpack to a thousand times as much",
+        name: "2000 decompression bombs in packets",
         retained_mib_max: 0,
         attack: |cluster| {
             let bomb = compressed(&vec![0; 8 * MIB]);
@@ -292,7 +300,7 @@ pub(crate) const CASES: &[AttackCase] = &[
         },
     },
     AttackCase {
-        name: "4 streams that unpack to 31 MiB",
+        name: "4 streams that decompress to 31 MiB",
         retained_mib_max: 0,
         attack: |cluster| {
             let bomb = compressed(&push_pull(&[], &vec![0; 31 * MIB]));
@@ -302,7 +310,7 @@ pub(crate) const CASES: &[AttackCase] = &[
         },
     },
     AttackCase {
-        name: "100 streams that unpack to 31 MiB at once",
+        name: "100 concurrent streams that decompress to 31 MiB",
         retained_mib_max: 0,
         attack: |cluster| {
             let bomb = cluster.seal_stream(&compressed(&push_pull(&[], &vec![0; 31 * MIB])));
@@ -311,7 +319,7 @@ pub(crate) const CASES: &[AttackCase] = &[
     },
     AttackCase {
         // Deeply nested compound and compressed messages.
-        name: "packets within packets",
+        name: "deeply nested compound packets",
         retained_mib_max: 0,
         attack: |cluster| {
             let mut nested = ping(1, "n1");
@@ -325,7 +333,7 @@ pub(crate) const CASES: &[AttackCase] = &[
         },
     },
     AttackCase {
-        name: "20,000 pings on behalf of others",
+        name: "20,000 indirect ping requests",
         retained_mib_max: 0,
         attack: |cluster| {
             let indirect_ping = |i: u32| {
@@ -342,7 +350,7 @@ pub(crate) const CASES: &[AttackCase] = &[
         },
     },
     AttackCase {
-        name: "20,000 acks and nacks that nobody asked for",
+        name: "20,000 unsolicited acks and nacks",
         retained_mib_max: 0,
         attack: |cluster| {
             let reply = |i: u32| {
@@ -361,18 +369,18 @@ pub(crate) const CASES: &[AttackCase] = &[
         retained_mib_max: 0,
         attack: |cluster| {
             let first_ltime = 1000 * unique_id();
-            let event = |i: u64| event(&format!("flood{i}"), first_ltime + i, &[b'x'; 300]);
-            cluster.send_packets((0..10_000).map(event));
+            let make_event = |i: u64| event(&format!("flood{i}"), first_ltime + i, &[b'x'; 300]);
+            cluster.send_packets((0..10_000).map(make_event));
         },
     },
     AttackCase {
         // All events have the same Lamport time, so they land in one slot of the deduplication buffer.
-        name: "5000 events of one time",
+        name: "5000 events with the same Lamport time",
         retained_mib_max: 0,
         attack: |cluster| {
             let ltime = 1_000_000 + unique_id();
-            let event = |i: u64| event(&format!("same{i}-{ltime}"), ltime, b"");
-            cluster.send_packets((0..5000).map(event));
+            let make_event = |i: u64| event(&format!("same{i}-{ltime}"), ltime, b"");
+            cluster.send_packets((0..5000).map(make_event));
         },
     },
     AttackCase {
@@ -380,23 +388,23 @@ pub(crate) const CASES: &[AttackCase] = &[
         retained_mib_max: 0,
         attack: |cluster| {
             let first_ltime = 2_000_000 + 1000 * unique_id();
-            let event = |i: u64| event(&format!("huge{i}"), first_ltime + i, &[b'x'; 60_000]);
-            cluster.send_packets((0..1000).map(event));
+            let make_event = |i: u64| event(&format!("huge{i}"), first_ltime + i, &[b'x'; 60_000]);
+            cluster.send_packets((0..1000).map(make_event));
         },
     },
     AttackCase {
         // Lamport times near `u64::MAX`, which would make every honest message look too old.
-        name: "events and queries of times that never come",
+        name: "events and queries near the maximum Lamport time",
         retained_mib_max: 0,
         attack: |cluster| {
-            let far_future = |i: u64| event("far", u64::MAX - i, b"");
-            cluster.send_packets((0..500).map(far_future));
-            let far_future = |i: u32| {
+            let future_event = |i: u64| event("far", u64::MAX - i, b"");
+            cluster.send_packets((0..500).map(future_event));
+            let future_query = |i: u32| {
                 let mut query = unfiltered_query(cluster, i);
                 query.ltime = u64::MAX - u64::from(i);
                 query.encode()
             };
-            cluster.send_packets((0..500).map(far_future));
+            cluster.send_packets((0..500).map(future_query));
         },
     },
 ];
@@ -405,7 +413,7 @@ pub(crate) const CASES: &[AttackCase] = &[
 /// `CASES`.
 pub(crate) const FLOOD_CASES: &[AttackCase] = &[
     AttackCase {
-        name: "50,000 intents of nodes that nobody knows",
+        name: "50,000 intents for unknown nodes",
         retained_mib_max: 0,
         attack: |cluster| {
             let make_intent = |i: u64| {
@@ -420,7 +428,7 @@ pub(crate) const FLOOD_CASES: &[AttackCase] = &[
     },
     AttackCase {
         // Forged leave intents for all three nodes.
-        name: "that all mean to leave",
+        name: "forged leave intents for all nodes",
         retained_mib_max: 0,
         attack: |cluster| {
             let make_intent = |i: u64| intent(LEAVE, ["n1", "p1", "p2"][(i % 3) as usize], 100 + i);
@@ -428,16 +436,17 @@ pub(crate) const FLOOD_CASES: &[AttackCase] = &[
         },
     },
     AttackCase {
-        name: "10,000 messages to be passed on",
+        name: "10,000 relay messages",
         retained_mib_max: 0,
         attack: |cluster| {
+            // `[1..]` strips the user message type byte, which a relayed message does not have.
             let relayed_response = &response("x", 1, 1, 0, &[b'x'; 300])[1..];
             cluster.send_packets(vec![relay(CLOSED_PORT, "nobody", relayed_response); 10_000]);
         },
     },
     AttackCase {
         // Relay messages nested 200 deep, each addressed to the victim itself.
-        name: "messages to be passed on to oneself",
+        name: "nested relay messages addressed to the victim",
         retained_mib_max: 0,
         attack: |cluster| {
             let port = cluster.victim.gossip_port;
@@ -445,13 +454,13 @@ pub(crate) const FLOOD_CASES: &[AttackCase] = &[
             for _ in 0..200 {
                 nested = relay(port, "n1", &nested)[1..].to_vec();
             }
-            let mut packet = vec![8];
+            let mut packet = vec![USER_MESSAGE];
             packet.extend(nested);
             cluster.send_packets(vec![packet; 300]);
         },
     },
     AttackCase {
-        name: "20,000 answers to queries that nobody asked",
+        name: "20,000 replies to unknown queries",
         retained_mib_max: 0,
         attack: |cluster| {
             let reply = |i: u32| response(&format!("x{i}"), i, i.into(), i % 2, &[b'x'; 500]);
@@ -459,7 +468,7 @@ pub(crate) const FLOOD_CASES: &[AttackCase] = &[
         },
     },
     AttackCase {
-        name: "names of 60 KB in everything",
+        name: "60 KB names in eight message types",
         retained_mib_max: 0,
         attack: |cluster| {
             let name = "x".repeat(60_000);
@@ -477,7 +486,7 @@ pub(crate) const FLOOD_CASES: &[AttackCase] = &[
         },
     },
     AttackCase {
-        name: "44 joins in names of 7 MB",
+        name: "44 join intents with 7 MB names",
         retained_mib_max: 0,
         attack: |cluster| {
             for i in 0..44 {
@@ -487,7 +496,7 @@ pub(crate) const FLOOD_CASES: &[AttackCase] = &[
         },
     },
     AttackCase {
-        name: "44 states with names of 7 MB",
+        name: "44 push/pulls with 7 MB names",
         retained_mib_max: 0,
         attack: |cluster| {
             for i in 0..44 {
@@ -499,7 +508,7 @@ pub(crate) const FLOOD_CASES: &[AttackCase] = &[
         },
     },
     AttackCase {
-        name: "60 answers from a node with a name of 19 MB",
+        name: "60 query responses with a 19 MB sender name",
         retained_mib_max: 0,
         attack: |cluster| {
             let reply = frame_for_stream(&response(&"x".repeat(19 * MIB), 1, 1, 0, b""));
@@ -509,7 +518,7 @@ pub(crate) const FLOOD_CASES: &[AttackCase] = &[
         },
     },
     AttackCase {
-        name: "1200 streams that begin and go no further",
+        name: "1200 streams that stall in the header",
         retained_mib_max: 0,
         attack: |cluster| {
             // Truncated headers of an encrypted message, a compressed message and a push/pull, each declaring a
@@ -525,7 +534,7 @@ pub(crate) const FLOOD_CASES: &[AttackCase] = &[
         },
     },
     AttackCase {
-        name: "60 streams that hold 2 MB each",
+        name: "60 streams that stall after 2 MiB",
         retained_mib_max: 0,
         attack: |cluster| {
             // A user message that declares 16 MiB and stalls after 2 MiB.
@@ -538,34 +547,35 @@ pub(crate) const FLOOD_CASES: &[AttackCase] = &[
     },
     AttackCase {
         // Each push/pull makes the victim send its full state.
-        name: "300 comparisons of states",
+        name: "300 push/pulls",
         retained_mib_max: 0,
         attack: |cluster| {
-            let request = push_pull(&[node_state("n1", CLOSED_PORT, 0, 0)], b"");
+            let request = push_pull(&[node_state("n1", CLOSED_PORT, 0, STATE_ALIVE)], b"");
             for _ in 0..300 {
                 cluster.send_stream(&request);
             }
         },
     },
     AttackCase {
-        name: "states that say all are dead",
+        name: "push/pulls that report all nodes as dead",
         retained_mib_max: 0,
         attack: |cluster| {
             for i in 0..50 {
-                let dead_nodes = ["n1", "p1", "p2"].map(|node| node_state(node, CLOSED_PORT, i, 2));
+                let dead_nodes =
+                    ["n1", "p1", "p2"].map(|node| node_state(node, CLOSED_PORT, i, STATE_DEAD));
                 cluster.send_stream(&push_pull(&dead_nodes, b""));
             }
         },
     },
     AttackCase {
-        name: "pings to all the names that there are not",
+        name: "20,000 pings for unknown nodes",
         retained_mib_max: 0,
         attack: |cluster| {
             cluster.send_packets((0..20_000).map(|i| ping(i, &format!("nobody{i}"))));
         },
     },
     AttackCase {
-        name: "fields that are missing, too long and of other kinds",
+        name: "messages with missing and mistyped fields",
         retained_mib_max: 0,
         attack: |cluster| {
             let malformed_message = |i: u32| {
@@ -587,7 +597,8 @@ pub(crate) const FLOOD_CASES: &[AttackCase] = &[
                     ("SeqNo", value(5)),
                 ];
                 message(
-                    [PING, ALIVE, SUSPECT, DEAD, INDIRECT_PING, ACK, 8][(i % 7) as usize],
+                    [PING, ALIVE, SUSPECT, DEAD, INDIRECT_PING, ACK, USER_MESSAGE]
+                        [(i % 7) as usize],
                     fields,
                 )
             };
@@ -595,7 +606,7 @@ pub(crate) const FLOOD_CASES: &[AttackCase] = &[
         },
     },
     AttackCase {
-        name: "that a peer leaves at the time at which it joins",
+        name: "leave intent that ties with the peer's refutation",
         retained_mib_max: 0,
         attack: |cluster| {
             let ltime = 1000 * unique_id();
@@ -615,7 +626,7 @@ pub(crate) const FLOOD_CASES: &[AttackCase] = &[
 /// A query without a payload or filters, whose responses go to the attacker's socket.
 fn unfiltered_query<'a>(cluster: &AttackCluster, id: u32) -> Query<'a> {
     Query {
-        name: "asked",
+        name: "query",
         payload: b"",
         filters: Vec::new(),
         id,
@@ -635,7 +646,7 @@ fn filtered_query(cluster: &AttackCluster, id: u32, filters: Vec<Vec<u8>>) -> Ve
 /// A compressed compound packet with as many short queries as fit, 692, each with `pattern` as its tag filter.
 pub(crate) fn packet_of_queries(pattern: &str) -> Vec<u8> {
     let first_ltime = 1000 + unique_id();
-    let filter = message(1, [("Expr", pattern.into()), ("Tag", "".into())]);
+    let filter = message(TAG_FILTER, [("Expr", pattern.into()), ("Tag", "".into())]);
     let query = |index: u64| {
         let fields = [
             ("Addr", Value::Binary(vec![127, 0, 0, 1])),

@@ -17,18 +17,18 @@ use crate::wire::list;
 pub(crate) const CASES: &[AttackCase] = &[
     AttackCase {
         // Every `members-filtered` request has a unique pattern, so the agent must compile each.
-        name: "400 filters of members, all new",
+        name: "400 unique member filters",
         retained_mib_max: 0,
         attack: |cluster| {
-            let filter = |_| {
+            let filter_request = |_| {
                 let name = format!("n1|x{}\\w{{200}}", unique_id());
                 ("members-filtered", member_filter(&name, Vec::new()))
             };
-            cluster.pipeline_requests((0..400).map(filter));
+            cluster.pipeline_requests((0..400).map(filter_request));
         },
     },
     AttackCase {
-        name: "one filter of members with 600 tags",
+        name: "member filter with 600 tags",
         retained_mib_max: 0,
         attack: |cluster| {
             cluster.pipeline_requests([(
@@ -38,7 +38,7 @@ pub(crate) const CASES: &[AttackCase] = &[
         },
     },
     AttackCase {
-        name: "one filter of members with 3000 tags",
+        name: "member filter with 3000 tags",
         retained_mib_max: 0,
         attack: |cluster| {
             cluster.pipeline_requests([(
@@ -48,23 +48,23 @@ pub(crate) const CASES: &[AttackCase] = &[
         },
     },
     AttackCase {
-        name: "filters that are as long as they may be",
+        name: "50 member filters with 1500 alternatives",
         retained_mib_max: 0,
         attack: |cluster| {
             let alternatives: Vec<String> = (0..1500).map(|i| format!("a{i}.*b")).collect();
-            let filter = |_| {
+            let filter_request = |_| {
                 let name = format!("{}|{}", alternatives.join("|"), unique_id());
                 ("members-filtered", member_filter(&name, Vec::new()))
             };
-            cluster.pipeline_requests((0..50).map(filter));
+            cluster.pipeline_requests((0..50).map(filter_request));
         },
     },
     AttackCase {
-        name: "a stream with 80,000 filters",
+        name: "event stream with 80,000 filters",
         retained_mib_max: 0,
         attack: |cluster| {
-            let filter: Vec<String> = (0..80_000).map(|i| format!("user:x{i}")).collect();
-            cluster.pipeline_requests([stream_request(&filter.join(","))]);
+            let filters: Vec<String> = (0..80_000).map(|i| format!("user:x{i}")).collect();
+            cluster.pipeline_requests([stream_request(&filters.join(","))]);
         },
     },
     AttackCase {
@@ -79,7 +79,7 @@ pub(crate) const CASES: &[AttackCase] = &[
         },
     },
     AttackCase {
-        name: "tags that change 5 times",
+        name: "5 tag updates",
         retained_mib_max: 0,
         attack: |cluster| {
             let set_role = |i: u32| {
@@ -90,7 +90,7 @@ pub(crate) const CASES: &[AttackCase] = &[
         },
     },
     AttackCase {
-        name: "16,384 queries that last for centuries",
+        name: "16,384 queries with the maximum timeout",
         // Received queries are kept for an hour, so that clients can still respond.
         retained_mib_max: 8,
         attack: |cluster| {
@@ -99,7 +99,7 @@ pub(crate) const CASES: &[AttackCase] = &[
         },
     },
     AttackCase {
-        name: "a query with 30 filters of tags",
+        name: "queries with 30 tag filters",
         retained_mib_max: 0,
         attack: |cluster| {
             cluster.pipeline_requests(
@@ -108,7 +108,7 @@ pub(crate) const CASES: &[AttackCase] = &[
         },
     },
     AttackCase {
-        name: "a query for 50,000 nodes",
+        name: "queries for 50,000 nodes",
         retained_mib_max: 0,
         attack: |cluster| {
             let nodes: Vec<String> = (0..50_000).map(|i| format!("node{i}")).collect();
@@ -116,11 +116,11 @@ pub(crate) const CASES: &[AttackCase] = &[
         },
     },
     AttackCase {
-        name: "joins of 3000 addresses that accept and are silent",
+        name: "join of 3000 unresponsive addresses",
         retained_mib_max: 0,
         attack: |cluster| {
-            let silent = TcpListener::bind((Ipv4Addr::UNSPECIFIED, 0)).unwrap();
-            let port = silent.local_addr().unwrap().port();
+            let silent_listener = TcpListener::bind((Ipv4Addr::UNSPECIFIED, 0)).unwrap();
+            let port = silent_listener.local_addr().unwrap().port();
             let address = |i: u32| format!("127.{}.{}.1:{port}", 1 + i / 200, i % 200);
             let body = map([
                 ("Existing", list((0..3000).map(address))),
@@ -134,7 +134,7 @@ pub(crate) const CASES: &[AttackCase] = &[
         },
     },
     AttackCase {
-        name: "joins of 20,000 names that nobody has",
+        name: "join of 20,000 unresolvable hostnames",
         retained_mib_max: 0,
         attack: |cluster| {
             let names = list((0..20_000).map(|i| format!("no{i}.invalid:1")));
@@ -147,17 +147,17 @@ pub(crate) const CASES: &[AttackCase] = &[
         },
     },
     AttackCase {
-        name: "2000 connections that say nothing",
+        name: "2000 idle connections",
         retained_mib_max: 0,
         attack: |cluster| {
-            let silent: Vec<_> = (0..2000).map(|_| cluster.connect_rpc(b"")).collect();
-            // The silent connections must not lock out a client that sends requests.
+            let idle_connections: Vec<_> = (0..2000).map(|_| cluster.connect_rpc(b"")).collect();
+            // The idle connections must not lock out a client that sends requests.
             cluster.pipeline_requests([("members", Value::Nil)]);
-            drop(silent);
+            drop(idle_connections);
         },
     },
     AttackCase {
-        name: "1500 clients at once, of which nobody is turned away",
+        name: "1500 concurrent clients, none rejected",
         retained_mib_max: 0,
         attack: |cluster| {
             let mut clients: Vec<_> = (0..1500).map(|_| cluster.victim.raw_client()).collect();
@@ -167,7 +167,7 @@ pub(crate) const CASES: &[AttackCase] = &[
         },
     },
     AttackCase {
-        name: "5000 clients that come and go",
+        name: "5000 short-lived connections",
         retained_mib_max: 0,
         attack: |cluster| {
             for _ in 0..5000 {
@@ -176,7 +176,7 @@ pub(crate) const CASES: &[AttackCase] = &[
         },
     },
     AttackCase {
-        name: "100,000 streams of one client",
+        name: "100,000 event streams on one connection",
         retained_mib_max: 0,
         attack: |cluster| {
             cluster.pipeline_requests((0..100_000).map(|_| stream_request("user:x")));
@@ -197,7 +197,7 @@ pub(crate) const CASES: &[AttackCase] = &[
         },
     },
     AttackCase {
-        name: "64 clients that ask for members and never read",
+        name: "64 clients that list members and never read",
         retained_mib_max: 0,
         attack: |cluster| {
             let bytes = repeated_requests("members", 5000);
@@ -220,7 +220,7 @@ pub(crate) const CASES: &[AttackCase] = &[
         },
     },
     AttackCase {
-        name: "a request of a million arrays in one another",
+        name: "request with a million nested arrays",
         retained_mib_max: 0,
         attack: |cluster| {
             let mut bytes = encode_handshake();
@@ -231,7 +231,7 @@ pub(crate) const CASES: &[AttackCase] = &[
         },
     },
     AttackCase {
-        name: "lengths of 4 GiB in 500 requests",
+        name: "500 requests that declare a length of 4 GiB",
         retained_mib_max: 0,
         attack: |cluster| {
             // MessagePack headers of a map, an array, a string and a binary, each with the maximum length.
@@ -249,7 +249,7 @@ pub(crate) const CASES: &[AttackCase] = &[
         },
     },
     AttackCase {
-        name: "a header of 100,000 equal fields",
+        name: "header with 100,000 duplicate fields",
         retained_mib_max: 0,
         attack: |cluster| {
             let fields = (0..100_000).map(|i| ("Seq".into(), i.into()));
@@ -259,7 +259,7 @@ pub(crate) const CASES: &[AttackCase] = &[
         },
     },
     AttackCase {
-        name: "a body of 100,000 fields that mean nothing",
+        name: "body with 100,000 unknown fields",
         retained_mib_max: 0,
         attack: |cluster| {
             let fields = (0..100_000).map(|i| (format!("k{i}").into(), Value::Nil));
@@ -267,14 +267,14 @@ pub(crate) const CASES: &[AttackCase] = &[
         },
     },
     AttackCase {
-        name: "5000 times the stats",
+        name: "5000 stats requests",
         retained_mib_max: 0,
         attack: |cluster| {
             cluster.pipeline_requests((0..5000).map(|_| ("stats", Value::Nil)));
         },
     },
     AttackCase {
-        name: "50,000 answers to queries that nobody asked",
+        name: "50,000 responses to unknown queries",
         retained_mib_max: 0,
         attack: |cluster| {
             let respond_request = |id: u64| {
@@ -288,14 +288,14 @@ pub(crate) const CASES: &[AttackCase] = &[
         },
     },
     AttackCase {
-        name: "50,000 stops of streams that there are not",
+        name: "50,000 stop requests for unknown streams",
         retained_mib_max: 0,
         attack: |cluster| {
             cluster.pipeline_requests((0..50_000).map(|i| ("stop", map([("Stop", i.into())]))));
         },
     },
     AttackCase {
-        name: "5000 nodes that nobody knows are to leave",
+        name: "5000 force-leave requests for unknown nodes",
         retained_mib_max: 0,
         attack: |cluster| {
             let force_leave_request = |i: u32| {
@@ -315,7 +315,7 @@ pub(crate) const CASES: &[AttackCase] = &[
         },
     },
     AttackCase {
-        name: "50,000 coordinates of nobody",
+        name: "50,000 coordinate requests for unknown nodes",
         retained_mib_max: 0,
         attack: |cluster| {
             let get_coordinate = |i: u32| {
@@ -327,7 +327,7 @@ pub(crate) const CASES: &[AttackCase] = &[
     },
     AttackCase {
         // The keys are not valid encryption keys.
-        name: "5000 keys that are none",
+        name: "5000 invalid encryption keys",
         retained_mib_max: 0,
         attack: |cluster| {
             let install_key_request =
@@ -346,7 +346,7 @@ pub(crate) const CASES: &[AttackCase] = &[
         },
     },
     AttackCase {
-        name: "10,000 events as large as they may be",
+        name: "10,000 events near the size limit",
         retained_mib_max: 0,
         attack: |cluster| {
             cluster
@@ -354,14 +354,14 @@ pub(crate) const CASES: &[AttackCase] = &[
         },
     },
     AttackCase {
-        name: "10,000 events that are too large",
+        name: "10,000 oversized events",
         retained_mib_max: 0,
         attack: |cluster| {
             cluster.pipeline_requests((0..10_000).map(|_| event_request("large", 600)));
         },
     },
     AttackCase {
-        name: "bodies that are nil, of all commands",
+        name: "nil body for every command",
         retained_mib_max: 0,
         attack: |cluster| {
             let commands = serfling::wire::rpc::Command::ALL.iter();
@@ -379,7 +379,7 @@ pub(crate) const CASES: &[AttackCase] = &[
         },
     },
     AttackCase {
-        name: "500 clients that speak nonsense",
+        name: "500 clients that send garbage",
         retained_mib_max: 0,
         attack: |cluster| {
             for seed in 0..500_u32 {
@@ -407,7 +407,7 @@ pub(crate) const CASES: &[AttackCase] = &[
         },
     },
     AttackCase {
-        name: "200 clients that ask for keys at once",
+        name: "200 concurrent clients that list keys",
         retained_mib_max: 0,
         attack: |cluster| {
             let bytes = repeated_requests("list-keys", 3);
@@ -417,7 +417,7 @@ pub(crate) const CASES: &[AttackCase] = &[
         },
     },
     AttackCase {
-        name: "a query of each of 500 clients, none of which waits",
+        name: "500 clients that abandon a query",
         retained_mib_max: 0,
         attack: |cluster| {
             let bytes = [

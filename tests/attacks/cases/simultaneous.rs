@@ -22,7 +22,7 @@ const IDLE_DURATION: Duration = Duration::from_millis(500);
 pub(crate) const CASES: &[AttackCase] = &[
     AttackCase {
         // The pattern is too large to compile, so the agent rejects it.
-        name: "100 clients at once, each with a refused expression",
+        name: "100 concurrent clients with an oversized regex",
         retained_mib_max: 0,
         attack: |cluster| {
             let filter_body = |_| map([("Name", format!("(.{{99}}){{99}}{}", unique_id()).into())]);
@@ -30,7 +30,7 @@ pub(crate) const CASES: &[AttackCase] = &[
         },
     },
     AttackCase {
-        name: "100 clients at once, each with the largest expression",
+        name: "100 concurrent clients with the largest valid regex",
         retained_mib_max: 0,
         attack: |cluster| {
             let filter_body = |_| map([("Name", format!("\\w{{900}}|n1|{}", unique_id()).into())]);
@@ -38,18 +38,18 @@ pub(crate) const CASES: &[AttackCase] = &[
         },
     },
     AttackCase {
-        name: "100 clients at once, each with 5000 tags",
+        name: "100 concurrent clients that set 5000 tags",
         retained_mib_max: 0,
         attack: |cluster| {
-            let tags = |index| {
+            let tags_body = |index| {
                 let tags = (0..5000).map(|tag| (format!("k{index}-{tag}").into(), "".into()));
                 map([("Tags", Value::Map(tags.collect()))])
             };
-            send_rpc_from_all(cluster, "tags", tags, true);
+            send_rpc_from_all(cluster, "tags", tags_body, true);
         },
     },
     AttackCase {
-        name: "100 clients at once, each joins 3000 names",
+        name: "100 concurrent clients that join 3000 hostnames",
         retained_mib_max: 0,
         attack: |cluster| {
             let join_body = |index| {
@@ -60,7 +60,7 @@ pub(crate) const CASES: &[AttackCase] = &[
         },
     },
     AttackCase {
-        name: "100 HTTP clients at once, each queries with 30 expressions",
+        name: "100 concurrent HTTP queries with 30 regexes",
         retained_mib_max: 0,
         attack: |cluster| {
             // Each filter is the percent-encoded pattern `\w{200}<id>|`.
@@ -76,7 +76,7 @@ pub(crate) const CASES: &[AttackCase] = &[
         },
     },
     AttackCase {
-        name: "100 HTTP clients at once, each with 64 parameters",
+        name: "100 concurrent HTTP requests with 64 parameters",
         retained_mib_max: 0,
         attack: |cluster| {
             let make_request = |_| {
@@ -90,7 +90,7 @@ pub(crate) const CASES: &[AttackCase] = &[
     },
 ];
 
-/// Connects all clients, then sends `command` from each. `body` builds a client's request body from its index.
+/// Connects all clients, then sends `command` from each. `make_body` builds a client's request body from its index.
 fn send_rpc_from_all(
     cluster: &AttackCluster,
     command: &str,

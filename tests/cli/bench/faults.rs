@@ -29,6 +29,10 @@ enum EventBehavior {
     Ignore,
 }
 
+/// The exit code with which `serfling bench` reports that a threshold was not met or no rate was sustained.
+const THRESHOLD_EXIT_CODE: i32 = 99;
+
+/// The behavior of a correct agent.
 const NORMAL: EventBehavior = EventBehavior::Deliver(1);
 
 #[derive(Default)]
@@ -59,7 +63,7 @@ fn start_fake_agent(choose_behavior: fn(u64) -> EventBehavior) -> String {
 fn serve_connection(
     socket: &TcpStream,
     state: &Mutex<FakeAgentState>,
-    behavior: fn(u64) -> EventBehavior,
+    choose_behavior: fn(u64) -> EventBehavior,
 ) {
     socket.set_nodelay(true).unwrap();
     let mut reader = BufReader::new(socket);
@@ -70,7 +74,7 @@ fn serve_connection(
         match header["Command"].as_str().unwrap() {
             "stream" => (state.subscribers).push((socket.try_clone().unwrap(), seq.clone())),
             "event" => {
-                let behavior = behavior(state.event_count);
+                let behavior = choose_behavior(state.event_count);
                 state.event_count += 1;
                 let payload = body["Payload"].clone();
                 match behavior {
@@ -80,7 +84,7 @@ fn serve_connection(
                         std::thread::sleep(delay);
                         state.deliver(vec![payload]);
                     }
-                    EventBehavior::Reject => error = "out of luck",
+                    EventBehavior::Reject => error = "injected failure",
                     EventBehavior::Ignore => continue,
                 }
             }
@@ -115,14 +119,17 @@ fn send_response(mut socket: &TcpStream, seq: &Msgpack, error: &str, body: Optio
 
 /// Runs the benchmark with one client against a fake agent. Returns the exit code, the JSON report and standard
 /// error.
-fn run_against_fake(behavior: fn(u64) -> EventBehavior, arguments: &str) -> (i32, Value, String) {
+fn run_against_fake(
+    choose_behavior: fn(u64) -> EventBehavior,
+    arguments: &str,
+) -> (i32, Value, String) {
     let arguments = format!("-format=json -clients=1 {arguments}");
     let arguments: Vec<_> = arguments.split(' ').collect();
     let Output {
         status,
         stdout,
         stderr,
-    } = run_bench(&start_fake_agent(behavior), &arguments);
+    } = run_bench(&start_fake_agent(choose_behavior), &arguments);
     let stderr = String::from_utf8(stderr).unwrap();
     let report = serde_json::from_slice(&stdout).unwrap_or_else(|_| panic!("no report: {stderr}"));
     (status.code().unwrap(), report, stderr)
@@ -200,7 +207,7 @@ fn lost_duplicate_and_reordered_events_are_counted_separately() {
         ["delivered", "lost", "duplicates", "reordered"].map(|name| report_count(&report, name));
     // Of 100 events, 20 are lost, 20 duplicated and 10 reordered, for each of 3 subscribers.
     assert_eq!(counts, [240, 60, 60, 30], "{report}");
-    assert_eq!(exit_code, 99);
+    assert_eq!(exit_code, THRESHOLD_EXIT_CODE);
     let violation = "Threshold not met: lost==0 (lost was 60)";
     assert!(stderr.contains(violation), "{stderr}");
 }
@@ -216,7 +223,7 @@ fn rejected_request_is_reported_and_is_not_a_loss() {
     let counts =
         ["answered", "errors", "delivered", "lost"].map(|name| report_count(&report, name));
     assert_eq!((exit_code, counts), (1, [49, 1, 98, 0]), "{report}");
-    let message = "rejected 1 of 50 requests. The first error was: out of luck";
+    let message = "rejected 1 of 50 requests. The first error was: injected failure";
     assert!(stderr.contains(message), "{stderr}");
 }
 
@@ -247,12 +254,16 @@ fn sweep_stays_below_the_capacity_of_the_agent() {
         &format!("{load_flags} -plot={} event", plot_path.display()),
     );
     // At 10 ms per request, the agent completes at most 100 requests per second. On a starved machine, no rate may
-    // be sustained at all, which exits with 99.
+    // be sustained at all.
     let highest_rate = report["highest_sustained_rate"].as_u64();
     assert!(highest_rate.is_none_or(|rate| rate < 115), "{report}");
     assert_eq!(
         exit_code,
-        if highest_rate.is_some() { 0 } else { 99 },
+        if highest_rate.is_some() {
+            0
+        } else {
+            THRESHOLD_EXIT_CODE
+        },
         "{stderr}"
     );
     let steps = report["steps"].as_array().unwrap();

@@ -16,14 +16,14 @@ use crate::ledger::ProcessId;
 const RECOVERY_TIME_MAX: Duration = Duration::from_secs(900);
 /// Long enough for every query, suspicion and stream to time out.
 const DRAIN_TIME: Duration = Duration::from_secs(90);
-/// Number of timers that an idle node may hold: a probe with its two deadlines, push/pull, gossip, reap and
+/// Maximum number of timers that an idle node may hold: a probe with its two deadlines, push/pull, gossip, reap and
 /// reconnect.
 const IDLE_TIMERS_MAX: usize = 8;
 /// Maximum number of streams that a node uses to reconnect to absent members.
 const RECONNECT_STREAMS_MAX: usize = 16;
 
-/// More events than this at one instant indicate a burst or a catch-up.
-const RECORDS_PER_INSTANT_MAX: usize = 100;
+/// More events than this at one simulated instant indicate a burst or a catch-up, which may overflow a client's queue.
+const BURST_THRESHOLD: usize = 100;
 
 /// Invariants that are checked at every step.
 impl ChaosRun {
@@ -63,8 +63,7 @@ impl ChaosRun {
         let mut events = std::mem::take(&mut process.events);
         events.extend(process.take_events());
         let had_events = !events.is_empty();
-        if events.len() > RECORDS_PER_INSTANT_MAX && process.core.sessions().rpc_stats().dropped > 0
-        {
+        if events.len() > BURST_THRESHOLD && process.core.sessions().rpc_stats().dropped > 0 {
             // Simulated clients cannot read between the event loop iterations of one instant, so a long catch-up
             // overflows their queues.
             let clients = self.clients.values_mut();
@@ -85,7 +84,7 @@ impl ChaosRun {
         match event {
             NodeEvent::Output(Output::EventsLost { sender, count }) => {
                 self.trace(format_args!(
-                    "n{} has lost {count} events of {sender}",
+                    "n{} has lost {count} events from {sender}",
                     id.0
                 ));
                 // Packet loss alone must never lose events. Encrypted runs are exempt, because a failed key rotation
@@ -94,7 +93,7 @@ impl ChaosRun {
                     self.profile == FaultProfile::Lossy && self.key_operator.is_none();
                 assert!(
                     self.profile != FaultProfile::NoFaults && !is_only_lossy,
-                    "n{} has lost {count} events of {sender}, which a sync should have repaired",
+                    "n{} has lost {count} events from {sender}, which a sync should have repaired",
                     id.0
                 );
             }
@@ -103,7 +102,7 @@ impl ChaosRun {
                     self.assert_no_foreign_member(id.0, &event.members);
                     let names: Vec<_> = event.members.iter().map(|member| &*member.name).collect();
                     self.trace(format_args!(
-                        "n{} tells {} {names:?}",
+                        "n{} emits {} {names:?}",
                         id.0,
                         event.kind.as_str()
                     ));
@@ -113,7 +112,7 @@ impl ChaosRun {
                     && event.kind == MemberEventKind::Failed
                 {
                     let names: Vec<_> = event.members.iter().map(|member| &*member.name).collect();
-                    self.trace(format_args!("n{} takes {names:?} for failed", id.0));
+                    self.trace(format_args!("n{} reports {names:?} as failed", id.0));
                     // Only reports about live members count as false failures. A node that has left may be reported
                     // as failed by peers that missed the leave, and so may the old address of a node that has moved.
                     let is_live = |member: &Member| {
@@ -217,7 +216,7 @@ impl ChaosRun {
         let now = self.sim.now;
         let is_stop = |(_, action): &(_, DeferredAction)| matches!(action, DeferredAction::Stop(_));
         if self.deferred_actions.iter().any(is_stop) {
-            return Some("a node has left and still runs".to_owned());
+            return Some("a node has left but is still running".to_owned());
         }
         let client_problem = |client: &SimClient| {
             let process = self.sim.get(client.node);
@@ -246,8 +245,9 @@ impl ChaosRun {
                 return None;
             };
             let streamed_count = stream.next_index.unwrap_or(stream.start_range.1);
-            (streamed_count < delivered_count)
-                .then(|| format!("a stream shows {streamed_count} events of {delivered_count}"))
+            (streamed_count < delivered_count).then(|| {
+                format!("a stream has received {streamed_count} of {delivered_count} events")
+            })
         })
     }
 
@@ -258,7 +258,8 @@ impl ChaosRun {
             .into_iter()
             .for_each(|client_key| self.disconnect_client(client_key));
         self.advance(DRAIN_TIME);
-        // Wait for an instant at which no probe or push/pull is in flight.
+        // Wait for an instant at which no probe or push/pull is in flight. The polling step does not divide the
+        // probe interval, so the samples fall at different points of the probe cycle.
         let start = self.sim.now;
         while let Some(problem) = self.find_leaked_state() {
             assert!(
@@ -273,9 +274,9 @@ impl ChaosRun {
     fn find_leaked_state(&self) -> Option<String> {
         self.sim.running_nodes().find_map(|node| {
             let process = self.sim.get(node)?;
-            let gauges = process.core.sessions().gauges();
-            if gauges != RpcStats::default() {
-                return Some(format!("n{node} holds {gauges:?}"));
+            let rpc_gauges = process.core.sessions().gauges();
+            if rpc_gauges != RpcStats::default() {
+                return Some(format!("n{node} holds {rpc_gauges:?}"));
             }
             let gauges = process.core.cluster().gauges();
             // Nodes keep trying to reconnect to absent members, so allow for those streams and their timers.

@@ -1,7 +1,8 @@
-//! A soak test that simulates hours of normal operation: nodes join, leave, fail, restart and change their tags, with one or two
-//! faults per minute.
+//! A soak test that simulates hours of normal operation: nodes join, leave, fail, restart and change their tags,
+//! with one or two faults per minute.
 //!
-//! The churn pauses periodically. The cluster must then recover, and memory use must stay close to its level at the first pause.
+//! The churn pauses periodically. The cluster must then recover, and memory use must stay close to its level at the
+//! first pause.
 
 use std::time::Duration;
 
@@ -16,8 +17,11 @@ const CHURN_PERIOD: Duration = Duration::from_secs(45 * 60);
 const RETENTION: Duration = Duration::from_secs(5 * 60);
 /// Extra time after `RETENTION`, long enough for nodes to reap members and expire buffered intents.
 const REAP_TIME: Duration = Duration::from_secs(6 * 60);
-/// Allowed growth of resident memory, in bytes. Event buffers fill up, and the heap fragments.
+/// Allowed growth of resident memory, in bytes. Some growth is normal, because event buffers fill up and the heap
+/// fragments.
 const RSS_GROWTH_BYTES_MAX: usize = 16 * 1024 * 1024;
+/// The assumed size of a memory page, which is the unit of `/proc/self/statm`.
+const PAGE_BYTES: usize = 4096;
 
 /// Runs the churn simulation for one seed.
 pub(crate) fn run(options: ChaosOptions) -> ChaosSummary {
@@ -37,7 +41,7 @@ pub(crate) fn run(options: ChaosOptions) -> ChaosSummary {
         chaos.quiesce();
         let resident_bytes = chaos.resident_bytes();
         println!(
-            "{:4} min, seed {}: {} packets, {} faults, {} nodes ever, all well after {} s, {} KiB resident",
+            "{:4} min, seed {}: {} packets, {} faults, {} nodes created, recovered after {} s, {} KiB resident",
             (chaos.sim.now - start).as_secs() / 60,
             options.seed,
             chaos.sim.packets_sent,
@@ -49,7 +53,7 @@ pub(crate) fn run(options: ChaosOptions) -> ChaosSummary {
         let baseline_bytes = *baseline.get_or_insert(resident_bytes);
         assert!(
             resident_bytes <= baseline_bytes + RSS_GROWTH_BYTES_MAX,
-            "{resident_bytes} bytes are resident, {baseline_bytes} were at the first pause"
+            "{resident_bytes} bytes are resident, up from {baseline_bytes} at the first pause"
         );
     }
     chaos.record_traffic();
@@ -113,7 +117,8 @@ impl ChaosRun {
         }
     }
 
-    /// Pauses the churn: starts all permanent nodes, then waits until the cluster has recovered and reaped departed members.
+    /// Pauses the churn: starts all permanent nodes, then waits until the cluster has recovered and reaped departed
+    /// members.
     fn quiesce(&mut self) {
         for node in self.options.node_count..self.nodes_created {
             self.retired_nodes.insert(node);
@@ -144,9 +149,9 @@ impl ChaosRun {
     /// Describes a node that still holds state for departed members, if any.
     fn find_unreaped_state(&self) -> Option<String> {
         let running_count = self.sim.running_count();
-        let open_stream_ends = self.sim.streams();
-        let leaked_streams =
-            (open_stream_ends > 0).then(|| format!("{open_stream_ends} ends of streams are left"));
+        let open_stream_ends = self.sim.stream_end_count();
+        let leaked_streams = (open_stream_ends > 0)
+            .then(|| format!("{open_stream_ends} stream ends are still open"));
         let describe_unreaped = |node| {
             let serf = self.sim.serf(node);
             let gauges = serf.gauges();
@@ -154,7 +159,8 @@ impl ChaosRun {
                 == (running_count, running_count)
                 && gauges.buffered_intents == 0
                 && gauges.peer_coordinates < running_count;
-            (!is_reaped).then(|| format!("n{node} holds {gauges:?}, of {running_count} nodes"))
+            (!is_reaped)
+                .then(|| format!("n{node} holds {gauges:?} in a cluster of {running_count} nodes"))
         };
         leaked_streams.or_else(|| self.sim.running_nodes().find_map(describe_unreaped))
     }
@@ -162,12 +168,9 @@ impl ChaosRun {
     /// Returns the resident set size of the test process, excluding the nodes' simulated disks.
     fn resident_bytes(&self) -> usize {
         let statm = std::fs::read_to_string("/proc/self/statm").unwrap_or_default();
-        let resident_pages = statm
-            .split(' ')
-            .nth(1)
-            .and_then(|resident_pages| resident_pages.parse().ok());
-        let resident_pages: usize = resident_pages.expect("pages");
+        let resident_pages = statm.split(' ').nth(1).and_then(|field| field.parse().ok());
+        let resident_pages: usize = resident_pages.expect("failed to read /proc/self/statm");
         let disk_sizes = self.sim.disks.values().map(|disk| disk.snapshot_capacity());
-        (resident_pages * 4096).saturating_sub(disk_sizes.sum())
+        (resident_pages * PAGE_BYTES).saturating_sub(disk_sizes.sum())
     }
 }

@@ -94,7 +94,8 @@ impl ChaosRun {
         let len = self.rng.random_range(1..=pending_output.len());
         client.receive_bytes(&pending_output[..len]);
         process.core.connections_mut().handle_sent(session_id, len);
-        // Handle messages one at a time, because records that precede a `stop` response still belong to the stopped stream.
+        // Handle messages one at a time, because records that precede a `stop` response still belong to the stopped
+        // stream.
         while let Some(message) = self
             .clients
             .get_mut(&client_key)
@@ -129,10 +130,10 @@ impl ChaosRun {
                 body,
             } => {
                 self.summary.request_count += 1;
-                let delivered = self.ledger.record_mut(process_id).delivered_events.len();
+                let delivered_count = self.ledger.record_mut(process_id).delivered_events.len();
                 match (command, client.subscriptions.get_mut(&seq)) {
                     (Command::Stream, Some(Subscription::Events(stream))) => {
-                        stream.start_range.1 = delivered
+                        stream.start_range.1 = delivered_count
                     }
                     (Command::Query, Some(_)) => client.on_query_accepted(now, seq),
                     _ => {}
@@ -222,7 +223,7 @@ fn assert_stream_order(
         Some(next) => assert_eq!(index, next, "{event:?} is not the next event"),
         None => assert!(
             index >= stream.start_range.0 && (may_drop || index <= stream.start_range.1),
-            "{event:?} is number {index}, expected within {:?}",
+            "{event:?} has index {index}, expected within {:?}",
             stream.start_range
         ),
     }

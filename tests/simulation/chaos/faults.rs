@@ -61,7 +61,7 @@ impl ChaosRun {
         network.chunk_bytes_max = [usize::MAX, 1000, 100][self.rng.random_range(0..3)];
         self.summary.fault_count += 1;
         self.trace(format_args!(
-            "the network: loss {loss}, up to {delay_max_ms} ms"
+            "network degraded: loss rate {loss}, delay up to {delay_max_ms} ms"
         ));
         let duration = self.random_duration(2, 60);
         self.schedule(duration, DeferredAction::RestoreNetwork);
@@ -97,7 +97,7 @@ impl ChaosRun {
         self.is_partitioned = true;
         self.summary.fault_count += 1;
         self.trace(format_args!(
-            "divided, kind {partition_kind}, at {boundary}"
+            "network partitioned: kind {partition_kind}, boundary at n{boundary}"
         ));
         let duration = self.random_duration(2, 90);
         self.schedule(duration, DeferredAction::HealPartition);
@@ -180,7 +180,9 @@ impl ChaosRun {
             .filter(|node| self.is_responsive(*node))
             .collect();
         let crash_probability = [0.2, 0.5, 1.0][self.rng.random_range(0..3)];
-        self.trace(format_args!("{crash_probability} of all are struck"));
+        self.trace(format_args!(
+            "mass crash: each node crashes with probability {crash_probability}"
+        ));
         let downtime = self.random_duration(0, 60);
         for node in responsive_nodes {
             if self.chance(crash_probability) {

@@ -48,15 +48,15 @@ impl ChaosRun {
     /// Restarts a random foreign node at `addr`.
     pub(super) fn reuse_address(&mut self, addr: SocketAddr) {
         let node = self.sim.first_foreign_node + self.rng.random_range(0..FOREIGN_NODE_COUNT);
-        self.trace(format_args!("n{node}, a stranger, moves to {addr}"));
+        self.trace(format_args!("foreign node n{node} moves to {addr}"));
         self.sim.kill(node);
         self.sim.assign_address(node, addr);
         self.sim.spawn_from_disk(node);
         self.summary.reused_addrs += 1;
     }
 
-    /// Starts a clone with a member's name and files at a different address. The clone must be evicted, and the original must
-    /// stay.
+    /// Starts a clone with a member's name and files at a different address. The clone must be evicted, and the
+    /// original must stay.
     pub(super) fn assert_clone_is_evicted(&mut self) {
         // The clone uses an index after the foreign cluster, so that cluster must exist. A second member is needed
         // to tell the clone about the original.
@@ -93,7 +93,7 @@ impl ChaosRun {
             self.advance(SECOND / 10);
         }
         self.sim.kill(clone_node);
-        self.trace(format_args!("the clone of n{node} ends"));
+        self.trace(format_args!("the clone of n{node} is stopped"));
         self.wait_for_recovery();
         assert_eq!(
             self.process_id(node),
@@ -123,7 +123,7 @@ impl ChaosRun {
         let foreign_member = members.iter().find(|member| is_foreign(member));
         assert_eq!(
             foreign_member, None,
-            "n{node} lists a member of the second cluster"
+            "n{node} lists a member of the foreign cluster"
         );
     }
 

@@ -1,9 +1,9 @@
-//! Simulates an operator who rotates the encryption key: install the new key on every node, make it primary, then remove the old
-//! key.
+//! Simulates an operator who rotates the encryption key: install the new key on every node, make it primary, then
+//! remove the old key.
 //!
-//! A careful operator retries each step until every running node has applied it, and gives starting nodes the current keyring. A
-//! careless operator does neither, which leaves some nodes with outdated keys. Those nodes are isolated and reported as failed
-//! until the operator repairs their keyring files.
+//! A careful operator retries each step until every running node has applied it, and gives starting nodes the
+//! current keyring. A careless operator does neither, which leaves some nodes with outdated keys. Those nodes are
+//! isolated and reported as failed until the operator repairs their keyring files.
 
 use std::time::{Duration, Instant};
 
@@ -86,7 +86,7 @@ impl KeyOperator {
         });
     }
 
-    /// Moves on to the next step and applies that step to the operator's own keyring. Returns whether the rotation
+    /// Advances to the next step and applies that step to the operator's own keyring. Returns whether the rotation
     /// is complete.
     fn advance_step(&mut self) -> bool {
         let Some(rotation) = &mut self.rotation else {
@@ -143,7 +143,7 @@ impl ChaosRun {
             RotationStep::Remove => KeyOperation::Remove(rotation.old_key.to_base64()),
         };
         let step = rotation.step;
-        self.trace(format_args!("n{node}: {step:?} a key"));
+        self.trace(format_args!("n{node} starts key rotation step {step:?}"));
         let operation_id = self
             .sim
             .with_serf(node, |serf, now| serf.start(now, Operation::Key(operation)));
@@ -182,10 +182,13 @@ impl ChaosRun {
         if (succeeded || !operator.is_careful) && operator.advance_step() {
             self.summary.key_rotations += 1;
         }
-        self.trace(format_args!("that is done: {succeeded}: {report:?}"));
+        self.trace(format_args!(
+            "key rotation step finished, success: {succeeded}, {report:?}"
+        ));
     }
 
-    /// Updates a node's keyring file before it starts. A careless operator does this only at the end of the simulation.
+    /// Updates a node's keyring file before it starts. A careless operator does this only at the end of the
+    /// simulation.
     pub(super) fn provision_keyring(&mut self, node: usize) {
         let Some(operator) = &self.key_operator else {
             return;
@@ -214,7 +217,7 @@ impl ChaosRun {
         };
         let outdated_nodes: Vec<_> = self.sim.running_nodes().filter(is_outdated).collect();
         for node in outdated_nodes {
-            self.trace(format_args!("n{node} is given keys"));
+            self.trace(format_args!("n{node} restarts with a repaired keyring"));
             self.summary.keyring_repairs += 1;
             self.kill_node(node);
             self.sim.disks.entry(node).or_default().keyring = Some(keyring.to_json());

@@ -11,6 +11,7 @@ use serfling::rpc;
 use serfling::serf::SerfConfig;
 use serfling::serf::internals::{Coalescer, FLUSH_INTERVAL};
 
+use super::workload::CLIENTS_PER_NODE_MAX;
 use super::{ChaosRun, DeferredAction, FaultProfile, SECOND};
 use crate::ledger::ProcessId;
 use crate::simulator::AgentDriver;
@@ -37,7 +38,7 @@ impl ChaosRun {
         let mut rpc_config = rpc::Config::default();
         rpc_config.auth_key = self.auth_token.as_deref().map(Into::into);
         rpc_config.outbox_bytes_max = 128 * 1024;
-        rpc_config.clients_max = 8;
+        rpc_config.clients_max = CLIENTS_PER_NODE_MAX;
         let uses_retry_join = !rejoins_unaided && !is_passive_seed && self.chance(0.4);
         let agent_config = self.agent_config(node, uses_retry_join);
         let snapshot = config.snapshot.as_ref().expect("every node has a snapshot");
@@ -50,14 +51,14 @@ impl ChaosRun {
         self.history.record_start(id, now, &recovered);
         self.pump_and_check(node);
         if is_passive_seed {
-            self.trace(format_args!("n{node} is to be found"));
+            self.trace(format_args!("n{node} waits for its peers to reconnect"));
         } else if rejoins_unaided {
-            self.trace(format_args!("n{node} is to find the others by itself"));
+            self.trace(format_args!("n{node} rejoins from its snapshot"));
             self.rejoining_unaided.insert(id);
             self.summary.snapshot_rejoins += 1;
             self.schedule(120 * SECOND, DeferredAction::CheckRejoin(id));
         } else if uses_retry_join {
-            self.trace(format_args!("n{node} joins by itself"));
+            self.trace(format_args!("n{node} joins with retry_join"));
         } else {
             self.join_random_peer(id);
         }
@@ -68,7 +69,7 @@ impl ChaosRun {
         let mut config = AgentDriver::default_config();
         config.event_handlers = vec![EventScript {
             filters: vec![EventFilter::Query(None)],
-            script: "answer".into(),
+            script: "respond.sh".into(),
         }];
         if uses_retry_join {
             // At least one of nodes 0 to 3 will eventually be running, possibly at a new address.
@@ -180,7 +181,7 @@ impl ChaosRun {
         let Some(id) = self.process_id(node) else {
             return;
         };
-        self.trace(format_args!("n{node} dies"));
+        self.trace(format_args!("n{node} is killed"));
         let is_disk_reliable = !self.unreliable_disks.remove(&id) && self.is_responsive(node);
         self.sim.kill(node);
         self.ledger.processes.remove(&id);

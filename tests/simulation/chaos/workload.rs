@@ -18,6 +18,8 @@ pub(super) const COALESCED_EVENT_PREFIX: &str = "c";
 pub(super) const HANDLED_QUERY_PREFIX: &str = "h";
 /// A node's own handler must respond within this time, regardless of network faults.
 pub(super) const HANDLER_TIME_MAX: Duration = Duration::from_secs(5);
+/// Maximum number of RPC clients that each node is configured to accept.
+pub(super) const CLIENTS_PER_NODE_MAX: usize = 8;
 
 impl ChaosRun {
     /// Connects a new client to a random node. Half of the clients subscribe to events, and one in eight monitors
@@ -37,9 +39,9 @@ impl ChaosRun {
             .keys()
             .filter(|(client_node, _)| *client_node == node)
             .count()
-            >= 8
+            >= CLIENTS_PER_NODE_MAX
         {
-            // The node already has the 8 clients that its configuration allows, so this client is rejected.
+            // The node is at its client limit, so the new client is rejected.
             self.sim.node(node).core.handle_disconnect(now, session_id);
             return;
         }
@@ -188,8 +190,8 @@ impl ChaosRun {
                     ("Prune", prune.into()),
                 ]);
                 client.send_request(Command::ForceLeave, Some(body));
-                let prune_suffix = if prune { " for good" } else { "" };
-                self.trace(format_args!("n{node} is to remove n{target}{prune_suffix}"));
+                let prune_suffix = if prune { " with prune" } else { "" };
+                self.trace(format_args!("n{node} force-leaves n{target}{prune_suffix}"));
             }
             71..=75 => {
                 let delivered_count = self.ledger.record_mut(process_id).delivered_events.len();

@@ -1,27 +1,32 @@
-//! Guarantee 6: a node delivers no events from before its horizon, which is its start or its first join.
+//! Tests guarantee 6 of `docs/guarantees.md`: a node delivers no events from before its *horizon*, which is the time
+//! of its start or its first join.
 
 use super::*;
 
 #[test]
 #[cfg_attr(not(optimized), ignore = "slow")]
 fn new_node_delivers_no_old_events_whichever_node_it_meets_first() {
-    // It joins the cluster, itself, or another new node first.
-    for first in [0, 3, 4] {
+    // The new node 3 first joins a cluster member (0), itself (3), or another new node (4).
+    for first_target in [0, 3, 4] {
         let mut scenario = Scenario::new(15, 3);
         scenario.send_at_interval(&[0, 1], 5, 20 * MILLISECOND);
         scenario.run(5 * SECOND);
         scenario.start_node(3);
         scenario.start_node(4);
-        scenario.sim.join(3, first);
+        scenario.sim.join(3, first_target);
         scenario.run(SECOND);
         scenario.sim.join(
-            if first == 4 { 0 } else { 3 },
-            if first == 4 { 3 } else { 0 },
+            if first_target == 4 { 0 } else { 3 },
+            if first_target == 4 { 3 } else { 0 },
         );
         scenario.run(SECOND);
         scenario.send_event(0);
         scenario.assert_complete_after(60 * SECOND);
-        assert_eq!(scenario.history.delivered_count(3), 1, "first {first}");
+        assert_eq!(
+            scenario.history.delivered_count(3),
+            1,
+            "first joined node {first_target}"
+        );
     }
 }
 
@@ -56,17 +61,21 @@ fn node_that_joins_during_a_stream_gets_a_gapless_suffix() {
 #[test]
 #[cfg_attr(not(optimized), ignore = "slow")]
 fn restart_soon_after_a_join_delivers_no_old_events() {
-    for delay in [10, 100, 700] {
+    for delay_millis in [10, 100, 700] {
         let mut scenario = Scenario::new(17, 2);
         scenario.send_at_interval(&[0], 5, 4 * SECOND);
         scenario.start_node(2);
         scenario.sim.join(2, 0);
-        scenario.run(delay * MILLISECOND);
+        scenario.run(delay_millis * MILLISECOND);
         scenario.stop_node(2);
         scenario.start_node(2);
         scenario.sim.join(2, 0);
         scenario.assert_complete_after(60 * SECOND);
-        assert_eq!(scenario.history.delivered_count(2), 0, "after {delay} ms");
+        assert_eq!(
+            scenario.history.delivered_count(2),
+            0,
+            "after {delay_millis} ms"
+        );
     }
 }
 
@@ -123,7 +132,8 @@ fn quick_restart_without_a_snapshot_repeats_no_event_and_no_query() {
             |_| {}
         };
         let mut scenario = Scenario::with_config(seed, 5, configure);
-        // The first event of a sender opens a cursor, and later events do not.
+        // A sender's first event creates a cursor at each receiver, and later events only advance it. Seeds from 6
+        // on send an earlier event, so that both cases are covered.
         scenario.send_at_interval(&[1], seed as usize / 6, 5 * SECOND);
         scenario.send_event(1);
         scenario.send_query(1);
@@ -144,12 +154,12 @@ fn quick_restart_without_a_snapshot_repeats_no_event_and_no_query() {
 #[test]
 #[cfg_attr(not(optimized), ignore = "slow")]
 fn slow_first_sync_delivers_no_old_events() {
-    for start_of_delay in 0..30 {
+    for delay_start_millis in 0..30 {
         let mut scenario = Scenario::new(24, 1);
         scenario.send_at_interval(&[0], 5, 100 * MILLISECOND);
         scenario.start_node(1);
         scenario.sim.join(1, 0);
-        scenario.run(start_of_delay * MILLISECOND);
+        scenario.run(delay_start_millis * MILLISECOND);
         scenario.sim.delay_messages(1, scenario.sim.now + SECOND);
         scenario.run(5 * SECOND);
         scenario.send_event(0);
@@ -157,7 +167,7 @@ fn slow_first_sync_delivers_no_old_events() {
         assert_eq!(
             scenario.history.delivered_count(1),
             1,
-            "after {start_of_delay} ms"
+            "after {delay_start_millis} ms"
         );
     }
 }

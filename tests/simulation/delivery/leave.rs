@@ -1,4 +1,5 @@
-//! Guarantee 1: a graceful leave waits until another member has all accepted events, or reports those that may be lost.
+//! Tests guarantee 1 of `docs/guarantees.md`: a graceful leave waits until another member has all accepted events, or
+//! reports the events that may be lost.
 
 use super::*;
 
@@ -27,7 +28,8 @@ fn leaving_node_hands_over_events_that_no_packet_has_delivered() {
 fn leave_during_a_partition_reports_the_events_since_the_partition() {
     // The leaving node either still lists its peers as alive, and times out, or knows that it is isolated.
     for partitioned_for in [Duration::ZERO, 60 * SECOND] {
-        // After a short time, acks list the sender's cursor. After a long time, their digest covers it.
+        // Probe acks confirm the first five events in one of two ways: by listing the cursor of a recently active
+        // sender, or through a digest once the sender has been idle for long.
         for idle_for in [3 * SECOND, 30 * SECOND] {
             let mut scenario = Scenario::new(25, 3);
             scenario.send_at_interval(&[2], 5, MILLISECOND);

@@ -16,6 +16,8 @@ use crate::client::map;
 use crate::simulator::Simulation;
 
 const ATTACKER_NAME: &str = "liar";
+/// The query flag that requests an ack from every receiver.
+const QUERY_FLAG_ACK: u32 = 1;
 
 /// Forges gossip messages. The attacker knows the name and address of every node.
 pub(super) struct Attacker {
@@ -52,7 +54,7 @@ impl Attacker {
     /// Wraps a message in a packet, which is encrypted if the attacker has the key.
     pub(super) fn seal(&mut self, message: &[u8]) -> Vec<u8> {
         let mut sealed = Vec::new();
-        let store_packet = |store_packet| sealed = store_packet;
+        let store_packet = |packet| sealed = packet;
         let result =
             self.outgoing_envelope
                 .seal_packets(&[message], 0, &mut self.rng, store_packet);
@@ -103,7 +105,7 @@ impl Attacker {
         match rng.random_range(0..12) {
             0 => Message::Claim(Claim::dead(node.as_str(), incarnation, "x")).to_bytes(),
             1 => Message::Claim(Claim::suspect(node.as_str(), incarnation, "x")).to_bytes(),
-            2 | 3 => self.spoofed_alive_message(&format!("invented{id}"), 1, b""),
+            2 | 3 => self.spoofed_alive_message(&format!("spoofed-{id}"), 1, b""),
             // Claim a real member's name for the attacker's address, which causes a name conflict.
             4 => self.spoofed_alive_message(&node, incarnation, b""),
             5 => self.alive_message(1 + id % 800, &id.to_be_bytes()),
@@ -161,7 +163,7 @@ impl Attacker {
             } else {
                 Vec::new()
             },
-            flags: 1,
+            flags: QUERY_FLAG_ACK,
             id,
             ltime: rng.random_range(1..500),
             name: names[rng.random_range(0..names.len())].into(),
@@ -182,31 +184,31 @@ impl Attacker {
         let Ok(messages) = self.incoming_envelope.open_packet(packet, &mut scratch) else {
             return Vec::new();
         };
-        let mut responses = Vec::new();
+        let mut replies = Vec::new();
         for message in messages {
             match Message::decode(message) {
                 // Ack only the attacker's own name. Acking for other names would let it pose as many members.
                 Ok(Message::Ping(ping)) if ping.node == ATTACKER_NAME => {
                     let ack = Ack::new(ping.seq, &[1; 30]);
-                    responses.push(Message::Ack(ack).to_bytes());
+                    replies.push(Message::Ack(ack).to_bytes());
                 }
                 Ok(Message::User(body)) => {
                     if let Ok(query) = QueryMessage::decode(body) {
-                        responses.extend((0..5).map(|_| self.forge_response(rng, &query)));
+                        replies.extend((0..5).map(|_| self.forge_response(rng, &query)));
                     }
                 }
                 _ => {}
             }
         }
-        responses
+        replies
     }
 
     /// A query response, usually under a spoofed name. In a name conflict, it votes against the querying node.
     fn forge_response(&mut self, rng: &mut StdRng, query: &QueryMessage<'_>) -> Vec<u8> {
         let name = match rng.random_range(0..3) {
-            0 => format!("voice{}", self.next_id()),
+            0 => format!("voter{}", self.next_id()),
             1 => ATTACKER_NAME.to_owned(),
-            _ => format!("invented{}", rng.random_range(1..=self.last_id)),
+            _ => format!("spoofed-{}", rng.random_range(1..=self.last_id)),
         };
         let mut payload = Vec::new();
         if query.name == "_serf_conflict" {

@@ -328,19 +328,19 @@ fn owned_paths_must_be_distinct_files() {
     fs::hard_link(path_of("old"), path_of("second name")).unwrap();
     symlink("new", path_of("link")).unwrap();
     symlink(".", path_of("here")).unwrap();
-    fs::create_dir(path_of("folder")).unwrap();
+    fs::create_dir(path_of("subdir")).unwrap();
     let dir = dir.path().display();
     // `old` exists and has the hard link `second name`. `new` does not exist yet, `link` points to it, and `here`
     // points to the directory itself.
     for (first_path, second_path, is_same_file) in [
         ("old", "second name", true),
         ("old", "here/old", true),
-        ("new", "folder/../new", true),
+        ("new", "subdir/../new", true),
         ("new", "here/./here//new", true),
         ("new", "link", true),
         ("old", "other", false),
         ("new", "newer", false),
-        ("new", "folder/new", false),
+        ("new", "subdir/new", false),
         ("new", "old", false),
         ("missing/new", "missing/newer", false),
     ] {

@@ -11,8 +11,8 @@ use serde::de::Error as _;
 use serde::{Deserialize, Deserializer};
 
 use super::{
-    MESSAGE_BYTES_MAX, MessageType, NAME_BYTES_MAX, WireError, addr, begin_message, bytes,
-    decode_fields, length_error, name, parse_addr, write_addr,
+    MESSAGE_BYTES_MAX, MessageType, NAME_BYTES_MAX, WireError, begin_message, decode_fields,
+    deserialize_addr, deserialize_bytes, deserialize_name, length_error, parse_addr, write_addr,
 };
 use crate::gossip::codec::extension::{Extensions, RecordType};
 use crate::gossip::diagnostics::journal::TcpOutcome;
@@ -53,29 +53,29 @@ impl NodeState {
 #[serde(default, rename_all = "PascalCase")]
 pub struct Claim<'a> {
     /// The claimed state. Encoded only in push/pulls; elsewhere the message type implies the state.
-    #[serde(deserialize_with = "state")]
+    #[serde(deserialize_with = "deserialize_state")]
     pub state: NodeState,
     /// The node's incarnation number, a version counter that the node increments to refute a suspicion. An alive
     /// claim overrides claims with a lower incarnation.
     #[serde(deserialize_with = "or_zero")]
     pub incarnation: u32,
     /// Name of the node.
-    #[serde(borrow, alias = "Name", deserialize_with = "name")]
+    #[serde(borrow, alias = "Name", deserialize_with = "deserialize_name")]
     pub node: Cow<'a, str>,
     /// Name of the accusing node, which equals `node` for a graceful leave. Absent in push/pulls.
-    #[serde(borrow, deserialize_with = "name")]
+    #[serde(borrow, deserialize_with = "deserialize_name")]
     pub from: Cow<'a, str>,
     /// The node's address. This field, `port`, `meta` and `versions` appear only in push/pulls and alive messages.
-    #[serde(deserialize_with = "addr")]
+    #[serde(deserialize_with = "deserialize_addr")]
     pub addr: Option<IpAddr>,
     /// Gossip port of the node; 0 means the default port.
     #[serde(deserialize_with = "or_zero")]
     pub port: u16,
     /// The delegate's metadata. Serf stores the tags here.
-    #[serde(deserialize_with = "bytes")]
+    #[serde(deserialize_with = "deserialize_bytes")]
     pub meta: &'a [u8],
     /// Protocol versions of the node; `None` for very old nodes, which don't send them.
-    #[serde(rename = "Vsn", deserialize_with = "versions")]
+    #[serde(rename = "Vsn", deserialize_with = "deserialize_versions")]
     pub versions: Option<Versions>,
     /// The extension records.
     #[serde(rename = "X")]
@@ -186,6 +186,7 @@ impl<'a> Claim<'a> {
         Self::decode(MessageType::PushPull, bytes)
     }
 
+    /// Decodes a claim's map by the fast path if possible, and by the general decoder otherwise.
     fn decode(kind: MessageType, body: &'a [u8]) -> Result<Self, WireError> {
         match Self::decode_canonical(body) {
             Some((claim, _)) => Ok(claim),
@@ -193,11 +194,11 @@ impl<'a> Claim<'a> {
         }
     }
 
-    /// Fast path for the canonical encoding that agents produce: a small map with sorted keys and the usual value types. Returns
-    /// the claim and the remaining input.
+    /// Fast path for the canonical encoding that agents produce: a small map with sorted keys and the usual value
+    /// types. Returns the claim and the remaining input.
     ///
-    /// A state contains one claim per node, and most claims change nothing, so decoding speed matters. Any other encoding falls
-    /// back to [`decode_fields`], which also reports errors.
+    /// A push/pull contains one claim per node, and most claims change nothing, so decoding speed matters. Any other
+    /// encoding falls back to [`decode_fields`], which also reports errors.
     pub(in crate::gossip) fn decode_canonical(body: &'a [u8]) -> Option<(Self, &'a [u8])> {
         let (&marker, mut rest) = body.split_first()?;
         // A MessagePack fixmap marker is 0x80 plus the number of entries, up to 15.
@@ -329,8 +330,10 @@ impl Versions {
     }
 }
 
-fn versions<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Option<Versions>, D::Error> {
-    let bytes = bytes(deserializer)?;
+fn deserialize_versions<'de, D: Deserializer<'de>>(
+    deserializer: D,
+) -> Result<Option<Versions>, D::Error> {
+    let bytes = deserialize_bytes(deserializer)?;
     // Reject other lengths, because Serf agents read six bytes from any non-empty value.
     match Versions::from_bytes(bytes) {
         None if !bytes.is_empty() => Err(length_error("versions", bytes.len(), "none or 6")),
@@ -338,7 +341,7 @@ fn versions<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Option<Version
     }
 }
 
-fn state<'de, D: Deserializer<'de>>(deserializer: D) -> Result<NodeState, D::Error> {
+fn deserialize_state<'de, D: Deserializer<'de>>(deserializer: D) -> Result<NodeState, D::Error> {
     let number = or_zero(deserializer)?;
     let state = NodeState::from_number(number);
     state.ok_or_else(|| D::Error::custom(format_args!("State is {number}, expected 0 to 3")))

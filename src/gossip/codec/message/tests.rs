@@ -42,19 +42,22 @@ fn decode_errors_state_the_expected_value() {
 
 #[test]
 fn versions_must_be_six_bytes_or_empty() {
-    let decoded = |version_bytes: &[u8]| {
+    let decode_versions = |version_bytes: &[u8]| {
         let mut bytes = b"\x04\x81\xa3Vsn".to_vec();
         RawWriter(&mut bytes).bytes(version_bytes);
         match Message::decode(&bytes) {
-            Ok(Message::Claim(decoded)) => Ok(decoded.versions),
+            Ok(Message::Claim(claim)) => Ok(claim.versions),
             Ok(other) => panic!("{other:?}"),
             Err(error) => Err(error.to_string()),
         }
     };
-    assert_eq!(decoded(b""), Ok(None));
-    assert_eq!(decoded(&[1, 5, 2, 2, 5, 5]), Ok(Some(Versions::CURRENT)));
+    assert_eq!(decode_versions(b""), Ok(None));
+    assert_eq!(
+        decode_versions(&[1, 5, 2, 2, 5, 5]),
+        Ok(Some(Versions::CURRENT))
+    );
     for invalid in [&[1, 5, 2][..], &[1, 5, 2, 2, 5], &[1, 5, 2, 2, 5, 5, 9]] {
-        let error = decoded(invalid).unwrap_err();
+        let error = decode_versions(invalid).unwrap_err();
         assert!(error.contains("expected none or 6"), "{error}");
     }
 }

@@ -75,7 +75,9 @@ fn single_message_is_sent_without_compound() {
     let mut packets = Vec::new();
     let mut rng = StdRng::seed_from_u64(1);
     Envelope::new(plain_config())
-        .seal_packets(&[b"\x08hello"], 4, &mut rng, |packet| packets.push(packet))
+        .seal_packets(&[b"\x08hello"], PROTOCOL_MAX - 1, &mut rng, |packet| {
+            packets.push(packet)
+        })
         .unwrap();
     assert_eq!(packets, [b"\x08hello"]);
 }
@@ -109,10 +111,14 @@ fn compound_splits_after_255_messages() {
 fn message_above_udp_limit_is_rejected() {
     let message = vec![8; PACKET_BYTES_MAX + 1];
     let mut rng = StdRng::seed_from_u64(1);
-    let result =
-        Envelope::new(plain_config()).seal_packets(&[&b"\x08"[..], &message], 5, &mut rng, |_| {
+    let result = Envelope::new(plain_config()).seal_packets(
+        &[&b"\x08"[..], &message],
+        PROTOCOL_MAX,
+        &mut rng,
+        |_| {
             panic!("no packet should be sent");
-        });
+        },
+    );
     assert_eq!(result, Err(MessageTooLarge(65_508)));
 }
 
@@ -377,7 +383,7 @@ proptest! {
             messages.push(message);
         }
         let mut lengths = Vec::new();
-        envelope.seal_packets(&messages, 5, &mut rng, |packet| lengths.push(packet.len())).unwrap();
+        envelope.seal_packets(&messages, PROTOCOL_MAX, &mut rng, |packet| lengths.push(packet.len())).unwrap();
         prop_assert_eq!(lengths.len(), 1);
         prop_assert!(lengths[0] <= PACKET_BYTES_BUDGET);
     }

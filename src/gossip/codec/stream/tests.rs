@@ -242,7 +242,7 @@ fn declared_lengths_above_limits_are_rejected() {
         decode_inbound(encrypted_config(), b"\x0a\x01\x40\x00\x01"),
         Err(StreamError::TooLarge(STATE_BYTES_MAX))
     ));
-    let header = |nodes, user_state_len| {
+    let encode_header = |nodes, user_state_len| {
         let mut out = Vec::new();
         let header = PushPullHeader {
             nodes,
@@ -253,11 +253,14 @@ fn declared_lengths_above_limits_are_rejected() {
         out
     };
     assert!(matches!(
-        decode_inbound(plain_config(), &header(NODES_MAX + 1, 0)),
+        decode_inbound(plain_config(), &encode_header(NODES_MAX + 1, 0)),
         Err(StreamError::TooManyNodes(1_048_577))
     ));
     assert!(matches!(
-        decode_inbound(plain_config(), &header(0, STATE_BYTES_MAX as u64 + 1)),
+        decode_inbound(
+            plain_config(),
+            &encode_header(0, STATE_BYTES_MAX as u64 + 1)
+        ),
         Err(StreamError::TooLarge(STATE_BYTES_MAX))
     ));
     assert!(matches!(
@@ -415,19 +418,21 @@ fn each_key_is_tried_in_a_separate_call() {
         keyring: Some(keyring),
         ..plain_config()
     };
-    // A message just below the limit is decrypted directly, and a larger one by tasks, which take one more call to start.
-    for (bytes, expected) in [(DECODE_BYTES_PER_CALL - 200, 21), (500_000, 22)] {
+    // None of the 21 keys matches. A message just below the limit is decrypted directly, with one call per key. A
+    // larger message is decrypted by tasks, which take one more call to start.
+    for (user_state_len, expected_call_count) in [(DECODE_BYTES_PER_CALL - 200, 21), (500_000, 22)]
+    {
         let bytes = seal(
             encrypted_config(),
             StreamEnd::Initiator,
-            &encoded_push_pull(&[], &vec![0; bytes]),
+            &encoded_push_pull(&[], &vec![0; user_state_len]),
         );
-        let (read, calls) = decode_counting_calls(config.clone(), &bytes);
+        let (result, call_count) = decode_counting_calls(config.clone(), &bytes);
         assert!(matches!(
-            read,
+            result,
             Err(StreamError::Decrypt(DecryptError::NoMatchingKey))
         ));
-        assert_eq!(calls, expected);
+        assert_eq!(call_count, expected_call_count);
     }
 }
 

@@ -74,7 +74,7 @@ impl Fixture {
             members: Members::for_tests(),
             rng: StdRng::seed_from_u64(1),
         };
-        assert_eq!(fixture.apply(&alive("n2", 2, 5)), REJOINED);
+        assert_eq!(fixture.apply(&alive("n2", 2, 5)), JOINED_OR_REJOINED);
         fixture
     }
 
@@ -100,7 +100,7 @@ const STILL_ALIVE: ClaimOutcome = ClaimOutcome::Alive {
     is_meta_changed: false,
     moved_from: None,
 };
-const REJOINED: ClaimOutcome = ClaimOutcome::Alive {
+const JOINED_OR_REJOINED: ClaimOutcome = ClaimOutcome::Alive {
     id: N2_ID,
     is_new_or_rejoined: true,
     is_meta_changed: false,
@@ -167,7 +167,7 @@ fn claims_follow_swim_precedence() {
         (
             Some(dead("n2", "x", 5)),
             alive("n2", 2, 6),
-            REJOINED,
+            JOINED_OR_REJOINED,
             (Alive, 6),
         ),
         (
@@ -323,6 +323,7 @@ proptest! {
     fn claims_are_idempotent_and_keep_counts_consistent(
         claims in proptest::collection::vec((0u8..4, 2u8..6, 0u8..2, 0u32..8, 0u64..9), 1..80),
     ) {
+        // Indexed by `node`, which is also the last octet of a peer's address.
         let names = ["", "", "n2", "n3", "n4", "me"];
         let mut fixture = Fixture::new();
         for (kind, node, is_moved, incarnation, seconds) in claims {

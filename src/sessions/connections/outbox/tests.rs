@@ -22,12 +22,12 @@ const CLIENT_COUNT: usize = 4;
 enum Step {
     Respond {
         client: usize,
-        bytes: usize,
+        len: usize,
     },
     /// Sends a shared response part to the selected clients.
     SharePart {
         recipients: [bool; CLIENT_COUNT],
-        bytes: usize,
+        len: usize,
     },
     /// Marks the client's latest response as complete or incomplete.
     SetComplete {
@@ -66,8 +66,8 @@ fn arb_step() -> impl Strategy<Value = Step> {
     let arb_size = || prop_oneof![20 => 1..600usize, 1 => 60_000..70_000usize];
     prop_oneof![
         2 => (0..CLIENT_COUNT, prop_oneof![9 => 0..400usize, 1 => 0..200_000usize])
-            .prop_map(|(client, bytes)| Step::Respond { client, bytes }),
-        2 => (any::<[bool; CLIENT_COUNT]>(), arb_size()).prop_map(|(recipients, bytes)| Step::SharePart { recipients, bytes }),
+            .prop_map(|(client, len)| Step::Respond { client, len }),
+        2 => (any::<[bool; CLIENT_COUNT]>(), arb_size()).prop_map(|(recipients, len)| Step::SharePart { recipients, len }),
         2 => (0..CLIENT_COUNT, any::<bool>()).prop_map(|(client, is_complete)| Step::SetComplete { client, is_complete }),
         6 => (arb_size(), any::<bool>(), [arb_seq(), arb_seq(), arb_seq(), arb_seq()])
             .prop_map(|(body_len, is_query, recipients)| Step::Publish { body_len, is_query, recipients }),
@@ -161,16 +161,16 @@ impl Simulation {
 
     fn apply(&mut self, step: Step) {
         match step {
-            Step::Respond { client, bytes } => {
-                let bytes = self.generate_bytes(bytes);
+            Step::Respond { client, len } => {
+                let bytes = self.generate_bytes(len);
                 let client = &mut self.clients[client];
                 client
                     .outbox
                     .append(&mut self.shared, |out| out.extend_from_slice(&bytes));
                 client.enqueue(None, bytes);
             }
-            Step::SharePart { recipients, bytes } => {
-                let bytes = self.generate_bytes(bytes);
+            Step::SharePart { recipients, len } => {
+                let bytes = self.generate_bytes(len);
                 let part = AccountedSlice::new(bytes.clone(), 0, &self.shared.part_bytes);
                 let clients = self.clients.iter_mut().zip(recipients);
                 for (client, _) in clients.filter(|(_, is_recipient)| *is_recipient) {
@@ -208,7 +208,7 @@ impl Simulation {
             Step::Evict(fraction) => {
                 let cutoff = fraction.index(self.last_record_number as usize + 1) as u64;
                 for client in &mut self.clients {
-                    let mut lost = Vec::new();
+                    let mut lost_seqs = Vec::new();
                     let evicted_record = |entry: &ModelEntry| {
                         entry
                             .record
@@ -227,9 +227,9 @@ impl Simulation {
                     client
                         .outbox
                         .evict_records_before(shared, cutoff, |seq, count| {
-                            lost.extend((0..count).map(|_| seq));
+                            lost_seqs.extend((0..count).map(|_| seq));
                         });
-                    assert_eq!(lost, expected);
+                    assert_eq!(lost_seqs, expected);
                 }
             }
             Step::Reconnect { client } => {
@@ -265,14 +265,14 @@ impl Simulation {
         capacity: [usize; CLIENT_COUNT],
     ) {
         let id_offset = body_lens[0] / 2;
-        let mut encoded = Vec::new();
+        let mut bodies = Vec::new();
         for body_len in body_lens {
             let mut body = self.generate_bytes(*body_len);
             if is_query {
                 body[id_offset] = 0;
             }
             self.shared.log.append(&body, is_query.then_some(id_offset));
-            encoded.push(body);
+            bodies.push(body);
         }
         let mut first_number = None;
         for ((client, seq), capacity) in self.clients.iter_mut().zip(recipients).zip(capacity) {
@@ -283,7 +283,7 @@ impl Simulation {
                 // tested.
                 client.query_count + 120
             });
-            let encoded = encoded.iter().take(capacity).map(|body| {
+            let encoded = bodies.iter().take(capacity).map(|body| {
                 let mut copy = Vec::new();
                 push_header(&mut copy, seq);
                 match query_id {

@@ -10,7 +10,7 @@ use serfling::serf::Serf;
 
 /// Feeds a node's events to the agent's `AgentCore`, as the real event loop does, and keeps a copy of them.
 pub(crate) struct AgentDriver {
-    pub(crate) program: AgentCore,
+    pub(crate) agent: AgentCore,
     /// The events recorded since the last call to `take_events`. Child process events are not recorded.
     events: Vec<NodeEvent>,
 }
@@ -18,7 +18,7 @@ pub(crate) struct AgentDriver {
 impl AgentDriver {
     pub(crate) fn new(now: Instant, config: Config, node: &mut Node<Serf>) -> Self {
         Self {
-            program: AgentCore::new(now, config, node),
+            agent: AgentCore::new(now, config, node),
             events: Vec::new(),
         }
     }
@@ -48,8 +48,8 @@ impl AgentDriver {
             if !matches!(event, NodeEvent::Child(..)) {
                 self.events.push(event.clone());
             }
-            self.program.handle_event(now, event, node);
+            self.agent.handle_event(now, event, node);
         }
-        self.program.poll_command(now, node)
+        self.agent.poll_command(now, node)
     }
 }
