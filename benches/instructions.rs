@@ -37,7 +37,7 @@ use serfling::model::{NetworkCommand, NetworkEvent};
 use serfling::node::Node;
 use serfling::rpc::{Config, GatherBuffer, Sessions};
 use serfling::serf::Serf;
-use serfling::util::msgpack::frame::Scanner;
+use serfling::util::msgpack::frame::FrameScanner;
 use serfling::util::timer_wheel::TimerWheel;
 use serfling::wire::rpc::{self as message, CoordinateRequest, MembersFilteredRequest, Text};
 
@@ -142,10 +142,10 @@ fn measure_frame_scanner() {
     }
     measured(&mut || {
         for _ in 0..1000 {
-            black_box(Scanner::new(1 << 20).scan(black_box(request_header)))
+            black_box(FrameScanner::new(1 << 20).scan(black_box(request_header)))
                 .expect("the frame is within the limit");
         }
-        black_box(Scanner::new(1 << 20).scan(black_box(&large_array)))
+        black_box(FrameScanner::new(1 << 20).scan(black_box(&large_array)))
             .expect("the frame is within the limit");
     });
 }

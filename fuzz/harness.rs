@@ -12,7 +12,7 @@ use serfling::model::RpcStats;
 use serfling::node::Node;
 use serfling::rpc::{Config, GatherBuffer, Peer, Service, SessionId, Sessions};
 use serfling::serf::{Serf, SerfConfig};
-use serfling::util::msgpack::frame::Scanner;
+use serfling::util::msgpack::frame::FrameScanner;
 
 const HANDSHAKE_REQUEST: &[u8] = b"\x82\xa7Command\xa9handshake\xa3Seq\x00\x81\xa7Version\x01";
 const MEMBERS_REQUEST: &[u8] = b"\x82\xa7Command\xa7members\xa3Seq\x01";
@@ -27,8 +27,8 @@ pub(crate) fn frame(data: &[u8]) {
     let Some((&fragment_selector, bytes)) = data.split_first() else {
         return;
     };
-    let unfragmented = Scanner::new(4096).scan(bytes);
-    let mut scanner = Scanner::new(4096);
+    let unfragmented = FrameScanner::new(4096).scan(bytes);
+    let mut scanner = FrameScanner::new(4096);
     let mut fragmented = None;
     let fragment_len = usize::from(fragment_selector) + 1;
     for end in (0..=bytes.len()).step_by(fragment_len).chain([bytes.len()]) {

@@ -25,7 +25,7 @@ use std::time::{Duration, Instant};
 use crate::model::{
     ClusterError, Coordinate, Event, Histogram, Member, NetworkCommand, NetworkEvent, NodeName,
     Operation, OperationId, OperationOutcome, QueryId, QueryOutcome, QueryRequest, StatVisitor,
-    StatusSince,
+    StatusChange,
 };
 
 /// Callback that receives a histogram's metric name, description and data.
@@ -274,7 +274,7 @@ pub trait Cluster {
     }
 
     /// Returns when a member's status last changed, which member reported the change, and the cause of a failure, if known.
-    fn status_since(&self, node: &str) -> Option<StatusSince> {
+    fn status_since(&self, node: &str) -> Option<StatusChange> {
         None
     }
 

@@ -9,7 +9,7 @@ use serfling::log_ring::LogRing;
 use serfling::node::Server;
 use serfling::rpc::Config;
 
-use crate::common::lone::{standalone_config, standalone_node};
+use crate::common::standalone::{standalone_config, standalone_node};
 
 /// Number of events, which are published one at a time.
 const EVENT_COUNT: usize = 1000;

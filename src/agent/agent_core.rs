@@ -16,7 +16,7 @@ use super::StartError;
 use super::config::{Config, RPC_AUTH_ENV};
 #[cfg(feature = "mdns")]
 use super::discovery::Discovery;
-use super::handlers::{HandlerCommand, Handlers, child_spec};
+use super::handlers::{HandlerCommand, HandlerScheduler, build_child_spec};
 use super::log::{Logger, print_to_stderr};
 use super::metrics::{self, MetricsReporter};
 use super::startup_join::StartupJoins;
@@ -76,7 +76,7 @@ pub enum AgentCommand {
 #[derive(Default)]
 pub struct AgentCore {
     startup_joins: StartupJoins,
-    handlers: Handlers,
+    handlers: HandlerScheduler,
     config: Config,
     log: Option<&'static Logger>,
     /// Number of unfinished reloads, including the one in progress.
@@ -107,7 +107,7 @@ impl AgentCore {
         let (scripts, max_delay) = (&config.event_handlers, config.handler_max_delay);
         let mut agent_core = Self {
             startup_joins: node.with_cluster(now, |serf| StartupJoins::start(now, &config, serf)),
-            handlers: Handlers::new(scripts, max_delay, handler_timeout)
+            handlers: HandlerScheduler::new(scripts, max_delay, handler_timeout)
                 .with_memory_budget(config.memory_budget()),
             config,
             ..Self::default()
@@ -494,7 +494,7 @@ impl AgentCore {
                         script,
                         removed_env: PRIVATE_ENV_VARS,
                         separate_stderr: self.config.handler_stdout_only,
-                        ..child_spec(&event, node.cluster().local())
+                        ..build_child_spec(&event, node.cluster().local())
                     }));
                 }
                 HandlerCommand::Signal(job_id, signal) => {

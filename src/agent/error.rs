@@ -141,7 +141,7 @@ impl StartError {
     }
 
     /// If a listen address is already in use, returns the flag that sets that address, such as `rpc-addr`.
-    pub fn taken_flag(&self) -> Option<&'static str> {
+    pub fn address_in_use_flag(&self) -> Option<&'static str> {
         match self {
             Self::Listen { flag, .. } if self.io_kind() == Some(io::ErrorKind::AddrInUse) => {
                 Some(flag)
@@ -152,7 +152,7 @@ impl StartError {
 
     /// Whether the error depends on the current state of the host rather than on the configuration, and so may be
     /// transient.
-    pub fn may_change(&self) -> bool {
+    pub fn may_be_transient(&self) -> bool {
         match self {
             Self::Interface { .. } | Self::NoPrivateAddress { .. } | Self::DescriptorLimit(_) => {
                 true

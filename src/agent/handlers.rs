@@ -29,12 +29,12 @@ use std::time::{Duration, Instant};
 use log::{debug, error, warn};
 use signal_hook::consts::{SIGKILL, SIGTERM};
 
-pub(super) use self::invocation::child_spec;
+pub(super) use self::invocation::build_child_spec;
 pub(crate) use self::invocation::format_tags;
 pub use self::invocation::{EventScript, InvalidHandler};
-use self::job::{Job, OUTPUT_BYTES_MAX, OutputTail, Run, TimerAction, is_busy};
+use self::job::{Job, JobRun, OUTPUT_BYTES_MAX, OutputTail, TimerAction, is_busy};
 use self::outcomes::{PendingOutcomes, outcome_from_exit};
-use self::queue::{Candidate, Queue, matching_commands};
+use self::queue::{HandlerQueue, ReadyCommand, matching_commands};
 use crate::model::{Event, HandlerStats, Histogram, MemoryBudget, QueryId, QueryOutcome};
 use crate::reactor::{ChildError, ChildEvent};
 use crate::serf::UnhandledEvent;
@@ -87,7 +87,7 @@ pub enum HandlerCommand {
 
 /// The event handler scheduler.
 #[derive(Debug, Default)]
-pub struct Handlers {
+pub struct HandlerScheduler {
     /// Maximum time that other handlers wait for a running command.
     max_delay: Duration,
     /// Maximum run time of a command; `None` for no limit.
@@ -95,10 +95,10 @@ pub struct Handlers {
     /// The configured handlers, in configuration order.
     scripts: Vec<EventScript>,
     /// User and member events.
-    events: Queue,
-    queries: Queue,
+    events: HandlerQueue,
+    queries: HandlerQueue,
     /// Limits the bytes in both queues.
-    memory: MemoryBudget,
+    memory_budget: MemoryBudget,
     next_sequence: u64,
     /// The sequence number of the latest event whose handlers have started. A command for an earlier event is part of
     /// a slow handler's backlog, and does not block other handlers.
@@ -120,7 +120,7 @@ pub struct Handlers {
     commands: VecDeque<HandlerCommand>,
 }
 
-impl Handlers {
+impl HandlerScheduler {
     /// Creates the configured handlers. Other handlers wait at most `max_delay` for a running command, which is
     /// killed after `timeout`.
     pub fn new(scripts: &[EventScript], max_delay: Duration, timeout: Option<Duration>) -> Self {
@@ -134,8 +134,11 @@ impl Handlers {
 
     /// Limits the queue to its share of `memory`.
     #[must_use]
-    pub fn with_memory_budget(self, memory: MemoryBudget) -> Self {
-        Self { memory, ..self }
+    pub fn with_memory_budget(self, memory_budget: MemoryBudget) -> Self {
+        Self {
+            memory_budget,
+            ..self
+        }
     }
 
     /// Replaces the handlers. The new handlers also receive the queued events.
@@ -146,7 +149,7 @@ impl Handlers {
     /// The `handlers` section of `stats`.
     pub fn stats(&self) -> HandlerStats {
         HandlerStats {
-            queued: self.queued() as u64,
+            queued: self.queued_count() as u64,
             ..self.counters
         }
     }
@@ -183,7 +186,7 @@ impl Handlers {
     /// Logs the events whose handlers will never run, or may not finish, because the agent is exiting.
     pub(super) fn log_unhandled(&mut self) {
         self.unlogged_drops.take().into_iter().for_each(log_drops);
-        let (queued, running) = (self.queued(), self.counters.running);
+        let (queued, running) = (self.queued_count(), self.counters.running);
         if running > 0 && !self.is_drained() {
             warn!(
                 "agent: Exiting while {running} handlers are still running; they will not be repeated"
@@ -219,11 +222,14 @@ impl Handlers {
         }
         self.queue_for(&event)
             .push(sequence, event, commands, started_ids);
-        while self.queued() > QUEUE_MAX || self.queued_bytes() > self.memory.handler_queue_bytes() {
+        while self.queued_count() > QUEUE_MAX
+            || self.queued_bytes() > self.memory_budget.handler_queue_bytes()
+        {
             let queues = [&mut self.events, &mut self.queries].into_iter();
             let oldest_queue =
                 queues.min_by_key(|queue| queue.oldest_sequence().unwrap_or(u64::MAX));
-            if let Some(Event::Query(query)) = oldest_queue.and_then(Queue::drop_oldest).as_deref()
+            if let Some(Event::Query(query)) =
+                oldest_queue.and_then(HandlerQueue::drop_oldest).as_deref()
             {
                 let outcome = self.outcomes.discard(query.id);
                 self.commands
@@ -235,7 +241,7 @@ impl Handlers {
         self.start_ready(now);
     }
 
-    fn queued(&self) -> usize {
+    fn queued_count(&self) -> usize {
         self.events.len() + self.queries.len()
     }
 
@@ -243,7 +249,7 @@ impl Handlers {
         self.events.bytes() + self.queries.bytes()
     }
 
-    const fn queue_for(&mut self, event: &Event) -> &mut Queue {
+    const fn queue_for(&mut self, event: &Event) -> &mut HandlerQueue {
         match event {
             Event::Query(_) => &mut self.queries,
             Event::Member(_) | Event::User(_) => &mut self.events,
@@ -252,11 +258,11 @@ impl Handlers {
 
     /// Starts all commands that need not wait any longer.
     fn start_ready(&mut self, now: Instant) {
-        while self.queued() > 0 {
+        while self.queued_count() > 0 {
             self.expire_blocking_job(now);
             let jobs = &self.jobs;
             let is_command_busy = |command: &str, event: &Event| is_busy(jobs, command, event);
-            let query_candidate = self.queries.peek(&self.scripts, is_command_busy);
+            let query_candidate = self.queries.find_ready(&self.scripts, is_command_busy);
             if self.blocking_job.is_some() {
                 let Some(query) = query_candidate else { break };
                 let start_at = query_start_time(now, &query.event);
@@ -268,7 +274,7 @@ impl Handlers {
                 self.start(now, query);
                 continue;
             }
-            let event_candidate = self.events.peek(&self.scripts, is_command_busy);
+            let event_candidate = self.events.find_ready(&self.scripts, is_command_busy);
             let candidates = event_candidate.into_iter().chain(query_candidate);
             let Some(next) = candidates.min_by_key(|candidate| candidate.sequence) else {
                 break;
@@ -293,15 +299,15 @@ impl Handlers {
             warn!(
                 "agent: Script '{}' is still running after {:.1?}: other handlers no longer wait for it",
                 job.command,
-                now.saturating_duration_since(run.started)
+                now.saturating_duration_since(run.started_at)
             );
         }
     }
 
     /// Removes a command from its queue, creates its job and asks the owner to launch the process.
-    fn start(&mut self, now: Instant, candidate: Candidate) {
+    fn start(&mut self, now: Instant, candidate: ReadyCommand) {
         self.queue_for(&candidate.event).mark_started(&candidate);
-        let Candidate { command, event, .. } = candidate;
+        let ReadyCommand { command, event, .. } = candidate;
         if matches!(*event, Event::Query(_)) {
             self.query_start_at = None;
         }
@@ -313,14 +319,14 @@ impl Handlers {
             Some(timeout) if timeout <= SLOW_THRESHOLD => (now + timeout, TimerAction::Terminate),
             _ => (now + SLOW_THRESHOLD, TimerAction::WarnSlow),
         };
-        let run = Run {
+        let run = JobRun {
             event: Arc::clone(&event),
             output: OutputTail::default(),
             stderr: OutputTail::default(),
-            started: now,
+            started_at: now,
             result: None,
-            is_recorded: false,
-            is_terminated: false,
+            is_outcome_recorded: false,
+            is_timed_out: false,
             timer: Some(timer),
         };
         self.commands.push_back(HandlerCommand::Launch {
@@ -370,7 +376,7 @@ impl Handlers {
         };
         self.counters.running -= 1;
         self.counters.failed += u64::from(result.is_err());
-        let elapsed = now.saturating_duration_since(run.started);
+        let elapsed = now.saturating_duration_since(run.started_at);
         self.run_times.record(elapsed);
         let background_deadline = now + BACKGROUND_WAIT;
         run.timer = Some(match &*run.event {
@@ -468,7 +474,7 @@ impl Handlers {
         let (Event::Query(query), Some(result)) = (&*run.event, &run.result) else {
             return None;
         };
-        if std::mem::replace(&mut run.is_recorded, true) {
+        if std::mem::replace(&mut run.is_outcome_recorded, true) {
             return None;
         }
         let should_report_stderr = result.is_err() && !run.stderr.bytes.is_empty();
@@ -478,7 +484,7 @@ impl Handlers {
             &mut run.output
         };
         let outcome =
-            outcome_from_exit(result, run.is_terminated).with_output(tail.bytes.make_contiguous());
+            outcome_from_exit(result, run.is_timed_out).with_output(tail.bytes.make_contiguous());
         let combined = self.outcomes.record(query.id, outcome)?;
         Some(HandlerCommand::Outcome(query.id, combined))
     }
@@ -524,12 +530,12 @@ impl Handlers {
                 TimerAction::WarnSlow => {
                     warn!("agent: Script '{command}' slow, execution exceeding {SLOW_THRESHOLD:?}");
                     self.timeout
-                        .map(|timeout| (run.started + timeout, TimerAction::Terminate))
+                        .map(|timeout| (run.started_at + timeout, TimerAction::Terminate))
                 }
                 TimerAction::Terminate => {
                     error!("agent: Script '{command}' exceeded handler_timeout: terminating it");
                     self.counters.timeouts += 1;
-                    run.is_terminated = true;
+                    run.is_timed_out = true;
                     self.commands
                         .push_back(HandlerCommand::Signal(job_id, SIGTERM));
                     Some((now + KILL_GRACE_PERIOD, TimerAction::Kill))
@@ -549,7 +555,7 @@ impl Handlers {
 
     /// When to call [`handle_timeout`](Self::handle_timeout).
     pub fn poll_timeout(&self) -> Option<Instant> {
-        let blocking_job = self.blocking_job.filter(|_| self.queued() > 0);
+        let blocking_job = self.blocking_job.filter(|_| self.queued_count() > 0);
         let deadline = blocking_job.map(|(_, deadline)| deadline);
         let runs = self.jobs.values().filter_map(|job| job.run.as_ref());
         let timers = runs.filter_map(|run| Some(run.timer?.0));

@@ -8,7 +8,7 @@ use serde::Serialize;
 
 use super::plan::{Plan, STAMP_BYTES, Workload};
 use crate::client::{ClientError, Result, decode};
-use crate::util::msgpack::frame::Scanner;
+use crate::util::msgpack::frame::FrameScanner;
 use crate::util::sort;
 use crate::wire::encode::SUCCESS_HEADER_PREFIX;
 use crate::wire::rpc::{
@@ -263,7 +263,7 @@ fn split_canonical_event(bytes: &[u8]) -> Option<(&[u8], &[u8])> {
 
 /// The length of the MessagePack object at the start of `bytes`; `None` if it is incomplete.
 pub(super) fn object_length(bytes: &[u8]) -> Result<Option<usize>> {
-    let length = Scanner::new(MESSAGE_BYTES_MAX).scan(bytes);
+    let length = FrameScanner::new(MESSAGE_BYTES_MAX).scan(bytes);
     length.map_err(|error| ClientError::Protocol(error.to_string()))
 }
 

@@ -28,7 +28,7 @@ pub(super) struct SequenceTracker {
 
 impl SequenceTracker {
     /// Records the arrival of `seq` and classifies it.
-    pub(super) fn receive(&mut self, seq: u32) -> ArrivalOrder {
+    pub(super) fn record_arrival(&mut self, seq: u32) -> ArrivalOrder {
         let seq = u64::from(seq);
         if seq >= self.next_seq {
             if seq > self.next_seq {
@@ -86,7 +86,7 @@ mod tests {
     fn duplicates_and_late_arrivals_do_not_hide_losses() {
         use ArrivalOrder::{Duplicate, InOrder, Reordered};
         let mut tracker = SequenceTracker::default();
-        let arrivals = [0, 4, 4, 2, 2, 0, 9].map(|seq| tracker.receive(seq));
+        let arrivals = [0, 4, 4, 2, 2, 0, 9].map(|seq| tracker.record_arrival(seq));
         assert_eq!(
             arrivals,
             [

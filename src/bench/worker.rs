@@ -575,7 +575,7 @@ impl<'a> Worker<'a> {
             && let Some(tracker) = trackers.get_mut(stamp.client_index as usize)
             && let Some(workload_index) = self.stamped_workload_index
         {
-            let (arrival, recorder) = (tracker.receive(stamp.seq), &mut self.recorder);
+            let (arrival, recorder) = (tracker.record_arrival(stamp.seq), &mut self.recorder);
             recorder.totals.reordered += u64::from(arrival == ArrivalOrder::Reordered);
             if arrival == ArrivalOrder::Duplicate {
                 recorder.totals.duplicates += 1;

@@ -36,12 +36,12 @@ pub(super) fn run(arguments: &Arguments) -> Result {
     }
     match daemon::run(&config_paths, &flag_overrides, &arguments.warnings) {
         Ok(ExitReason::Graceful) => Ok(()),
-        Ok(ExitReason::Abrupt) => Err(CliError::Said),
+        Ok(ExitReason::Abrupt) => Err(CliError::AlreadyReported),
         Err(error) => {
             // Like Serf, the agent prints startup errors to standard output.
             let message = with_hint(&format!("==> {error}"), rpc_addr_in_use_hint(&error));
             print_fatal_error(&printable::escape_multiline(&message));
-            Err(CliError::Said)
+            Err(CliError::AlreadyReported)
         }
     }
 }
@@ -71,7 +71,7 @@ fn print_check_report(
     }
     let error_messages = report.errors.iter().map(|error| {
         let mut message = format!("==> {error}");
-        if error.may_change() {
+        if error.may_be_transient() {
             // The note goes on its own line, because the error may end with a command that the user will copy.
             message.push_str("\n    (this depends on the current state of the host)");
         }
@@ -84,12 +84,12 @@ fn print_check_report(
             .collect::<Vec<_>>()
             .join("\n"),
     );
-    Err(CliError::Said)
+    Err(CliError::AlreadyReported)
 }
 
 /// Returns a hint if the RPC address is in use.
 fn rpc_addr_in_use_hint(error: &StartError) -> Option<&'static str> {
-    (error.taken_flag() == Some("rpc-addr")).then_some(
+    (error.address_in_use_flag() == Some("rpc-addr")).then_some(
         "an agent may already be running (try `{program} info`), or another process is using the port. Use -rpc-addr to choose a different address, or -rpc-addr=off to disable RPC",
     )
 }

@@ -189,7 +189,7 @@ impl Arguments {
         };
         let value = value.to_string_lossy();
         if !self.spec.is_agent() {
-            return usage_error(UsageError::DetachedBoolean {
+            return usage_error(UsageError::SpaceSeparatedBoolean {
                 flag: name.to_owned(),
                 value: value.into_owned(),
             });

@@ -157,7 +157,7 @@ fn run_rounds(session: &BenchSession, arguments: &Arguments, plans: &[Plan]) -> 
     runs.iter().try_for_each(check_completed)?;
     match violations.is_empty() {
         true => Ok(()),
-        false => Err(CliError::Code(THRESHOLD_EXIT_CODE)),
+        false => Err(CliError::ExitCode(THRESHOLD_EXIT_CODE)),
     }
 }
 

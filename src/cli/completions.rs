@@ -69,7 +69,7 @@ pub(super) fn run(arguments: &Arguments) -> Result {
     };
     let Some(candidates) = find_candidates(&line) else {
         // A failure without output tells the shell script to complete a file name instead.
-        return Err(CliError::Said);
+        return Err(CliError::AlreadyReported);
     };
     let current_word = line.last().map_or("", |word| word);
     let candidates = candidates

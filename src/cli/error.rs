@@ -28,10 +28,10 @@ pub(super) enum CliError {
     Client(#[from] ClientError),
     /// The failure has already been printed.
     #[error("")]
-    Said,
+    AlreadyReported,
     /// The command succeeded, but reports its result to scripts through this exit code.
     #[error("")]
-    Code(u8),
+    ExitCode(u8),
 }
 
 /// Invalid arguments. Messages may contain the placeholder `{program}`.
@@ -57,7 +57,7 @@ pub(super) enum UsageError {
     #[error(
         "the boolean flag -{flag} requires \"=\" before its value: use -{flag}={value}, or -{flag} -- {value} to pass it as an argument"
     )]
-    DetachedBoolean { flag: String, value: String },
+    SpaceSeparatedBoolean { flag: String, value: String },
     #[error("`{command}` does not accept the argument {argument:?}: {advice}")]
     UnexpectedArgument {
         command: &'static str,
@@ -74,7 +74,7 @@ pub(super) enum UsageError {
     #[error(
         "Too many command line arguments. Only a name and payload must be specified. Quote a payload that contains spaces."
     )]
-    SeveralPayloads,
+    TooManyPayloads,
     #[error("At least one address to join must be specified.")]
     JoinArguments,
     #[error("A node name must be specified to force leave. Expected one name, got {0}.")]
@@ -103,7 +103,7 @@ pub(super) enum UsageError {
 #[derive(Debug, thiserror::Error)]
 pub(super) enum CommandError {
     #[error("Error connecting to Serf agent: invalid -rpc-addr or SERF_RPC_ADDR: {0}")]
-    RpcAddress(#[source] AddrError),
+    InvalidRpcAddress(#[source] AddrError),
     #[error("{context}: {}", .source.to_string().trim_end())]
     Rpc {
         context: String,
@@ -120,7 +120,7 @@ pub(super) enum CommandError {
     #[error("Encoding error: {0}")]
     Json(#[source] serde_json::Error),
     #[error("Encoding error: Invalid output format {}: use -format=text or -format=json", quote_like_go(.0))]
-    OutputFormat(String),
+    InvalidOutputFormat(String),
     #[error("Error: Invalid tag: '{0}': expected KEY=VALUE")]
     InvalidTag(String),
     #[error("Error checking as the serfling service: {0}")]
@@ -141,14 +141,14 @@ pub(super) enum CommandError {
     #[error("Could not find a coordinate for node {}", quote_like_go(.0))]
     NoCoordinate(String),
     #[error("The coordinates of {} and {} have different dimensions", quote_like_go(.0), quote_like_go(.1))]
-    CoordinateDimensions(String, String),
+    CoordinateDimensionMismatch(String, String),
 
     #[error("Invalid format: {0}: use -format=text or -format=json")]
-    QueryFormat(String),
+    InvalidQueryFormat(String),
     #[error("Relay factor must be between 0 and 255; it is {0}")]
-    RelayFactor(i64),
+    InvalidRelayFactor(i64),
     #[error("Error: {0}")]
-    QueryFilter(#[from] FilterProblem),
+    QueryFilter(#[from] OverbroadFilter),
     #[error("Error: no member is named {}", format_names(.0))]
     UnknownNodes(Vec<String>),
     #[error("Error: the agent sent more than {limit} bytes of answers: ask fewer nodes")]
@@ -163,7 +163,7 @@ pub(super) enum CommandError {
     MissingOutcomes(Vec<String>),
 
     #[error("Only one of -install, -use, -remove, or -list allowed")]
-    SeveralKeyOperations,
+    ConflictingKeyOperations,
     #[error("\n{context}: {message}")]
     KeyOperation {
         context: String,
@@ -210,7 +210,7 @@ pub(super) enum CommandError {
 
 /// A tag filter that selects more nodes than the user probably intends.
 #[derive(Debug, thiserror::Error)]
-pub(super) enum FilterProblem {
+pub(super) enum OverbroadFilter {
     #[error("the filter for tag '{}' is empty and matches every node; use ^$ to match nodes without the tag", escape_line(.0))]
     Empty(String),
     #[error("only the last filter for tag '{}' applies; combine them into one regular expression", escape_line(.0))]

@@ -9,7 +9,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use super::arguments::Arguments;
-use super::error::{CommandError, FilterProblem};
+use super::error::{CommandError, OverbroadFilter};
 use super::output::{
     Format, is_stdout_open, print, print_error, print_with_escape, summarize_names, to_json,
 };
@@ -38,7 +38,7 @@ pub(super) fn send_event(arguments: &Arguments) -> Result {
 pub(super) fn query(arguments: &Arguments) -> Result {
     let Ok(format) = Format::from_arguments(arguments) else {
         let format = arguments.value("format").unwrap_or_default();
-        return fail(CommandError::QueryFormat(format.to_owned()));
+        return fail(CommandError::InvalidQueryFormat(format.to_owned()));
     };
     let request = build_query_request(arguments)?;
     let mut client = connect(arguments)?;
@@ -140,7 +140,7 @@ fn build_query_request(arguments: &Arguments) -> Result<QueryRequest> {
     let (name, payload) = parse_name_and_payload(arguments, "A query")?;
     let relay_factor = arguments.integer("relay-factor").unwrap_or_default();
     let Ok(relay_factor) = u8::try_from(relay_factor) else {
-        return fail(CommandError::RelayFactor(relay_factor));
+        return fail(CommandError::InvalidRelayFactor(relay_factor));
     };
     let request_outcomes = arguments.is_enabled("outcomes");
     if let Some(problem) = find_overbroad_filter(&filter_tags) {
@@ -165,13 +165,13 @@ fn build_query_request(arguments: &Arguments) -> Result<QueryRequest> {
 
 /// Finds the first tag filter that matches more nodes than the user probably intends. That is either an empty
 /// regular expression, or a second filter for the same tag, which replaces the first.
-fn find_overbroad_filter(filters: &[(String, String)]) -> Option<FilterProblem> {
+fn find_overbroad_filter(filters: &[(String, String)]) -> Option<OverbroadFilter> {
     let mut seen_tags = BTreeSet::new();
     filters.iter().find_map(|(tag, regex)| {
         if regex.is_empty() {
-            Some(FilterProblem::Empty(tag.clone()))
+            Some(OverbroadFilter::Empty(tag.clone()))
         } else if !seen_tags.insert(tag) {
-            Some(FilterProblem::Repeated(tag.clone()))
+            Some(OverbroadFilter::Repeated(tag.clone()))
         } else {
             None
         }
@@ -193,7 +193,7 @@ pub(super) fn monitor(arguments: &Arguments) -> Result {
             print(
                 "\nRemote side ended the monitor! This usually means that the\nremote side has exited or crashed.",
             );
-            Err(CliError::Said)
+            Err(CliError::AlreadyReported)
         }
         result => Ok(result?),
     }

@@ -47,7 +47,10 @@ pub(super) fn rtt(arguments: &Arguments) -> Result {
     let source_coordinate = fetch_coordinate(&mut client, source)?;
     let target_coordinate = fetch_coordinate(&mut client, &target)?;
     let Some(estimated_rtt) = source_coordinate.distance_to(&target_coordinate) else {
-        return fail(CommandError::CoordinateDimensions(source.clone(), target));
+        return fail(CommandError::CoordinateDimensionMismatch(
+            source.clone(),
+            target,
+        ));
     };
     let (source, target, rtt_ms) = (
         escape_line(source),

@@ -49,7 +49,7 @@ pub(super) fn run(arguments: &Arguments) -> Result {
         [] => {
             return usage_error(UsageError::KeysArguments);
         }
-        _ => return fail(CommandError::SeveralKeyOperations),
+        _ => return fail(CommandError::ConflictingKeyOperations),
     };
     let mut client = connect(arguments)?;
     let members = client.members()?;

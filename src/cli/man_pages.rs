@@ -36,7 +36,10 @@ pub(super) fn render_all() -> Vec<(String, String)> {
 /// Renders the sections that come from a command's definition: synopsis, description, flags and titled lists.
 fn render_page(title: &str, command: &CommandSpec) -> String {
     let (name, uppercase_title) = (escape_roff(title), escape_roff(title).to_uppercase());
-    let (summary, usage) = (escape_roff(command.summary), escape_roff(&command.usage()));
+    let (summary, usage) = (
+        escape_roff(command.summary),
+        escape_roff(&command.synopsis()),
+    );
     let version = env!("CARGO_PKG_VERSION");
     // The synopsis prints the binary name separately, so strip it from the main page's usage line.
     let usage = usage

@@ -257,8 +257,8 @@ fn run_command(command: &'static CommandSpec, raw_args: &[OsString]) -> ExitCode
         }
         Err(CliError::Failed(failure)) => print_error(&failure.render()),
         Err(CliError::Client(error)) => print_error(&rpc::rpc_error(error_prefix)(error).render()),
-        Err(CliError::Said) => {}
-        Err(CliError::Code(code)) => return ExitCode::from(code),
+        Err(CliError::AlreadyReported) => {}
+        Err(CliError::ExitCode(code)) => return ExitCode::from(code),
     }
     ExitCode::FAILURE
 }

@@ -92,7 +92,7 @@ fn check_outcomes(replies: &QueryReplies) -> Result {
     if outcomes.all(|outcome| outcome.status == OutcomeStatus::Ok) {
         return Ok(());
     }
-    Err(CliError::Code(PARTIAL_FAILURE_EXIT_CODE))
+    Err(CliError::ExitCode(PARTIAL_FAILURE_EXIT_CODE))
 }
 
 /// Formats an outcome's reason and handler output. The result may span several lines.

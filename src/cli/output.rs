@@ -89,7 +89,7 @@ impl Format {
         match arguments.value("format") {
             None | Some("text") => Ok(Self::Text),
             Some("json") => Ok(Self::Json),
-            Some(other) => fail(CommandError::OutputFormat(other.to_owned())),
+            Some(other) => fail(CommandError::InvalidOutputFormat(other.to_owned())),
         }
     }
 }

@@ -118,6 +118,6 @@ pub(super) fn run(arguments: &Arguments) -> Result {
     if ack_count == live_count && !has_duplicates && replies.responses.is_empty() {
         Ok(())
     } else {
-        Err(CliError::Said)
+        Err(CliError::AlreadyReported)
     }
 }

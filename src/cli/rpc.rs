@@ -33,7 +33,7 @@ pub(super) fn client_options(arguments: &Arguments) -> Result<Options> {
     let auth_token = Secret::from(auth_token.unwrap_or_default());
     match address.parse() {
         Ok(address) => Ok(Options::new(address).auth_key(auth_token.as_str())),
-        Err(error) => fail(CommandError::RpcAddress(error)),
+        Err(error) => fail(CommandError::InvalidRpcAddress(error)),
     }
 }
 
@@ -78,7 +78,7 @@ pub(super) fn parse_name_and_payload(
         }
         [name, payload] => (name, Some(payload)),
         _ => {
-            return usage_error(UsageError::SeveralPayloads);
+            return usage_error(UsageError::TooManyPayloads);
         }
     };
     let name = lossless::from_bytes(name.as_bytes()).into_owned();

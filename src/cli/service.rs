@@ -153,7 +153,7 @@ impl TransientUnit {
         } else {
             stderr
         });
-        Err(CliError::Said)
+        Err(CliError::AlreadyReported)
     }
 }
 

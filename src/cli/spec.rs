@@ -199,7 +199,7 @@ impl CommandSpec {
     }
 
     /// Returns the usage line without the binary name, such as `event [flags] NAME [PAYLOAD]`.
-    pub fn usage(&self) -> String {
+    pub fn synopsis(&self) -> String {
         let has_flags = !self.flag_groups().is_empty();
         let flags = if has_flags { " [flags]" } else { "" };
         match self.positionals {
@@ -312,7 +312,7 @@ pub(super) fn render_overview() -> String {
 
 /// Renders a command's usage line.
 pub(super) fn usage(spec: &CommandSpec) -> String {
-    expand_binary_name(&format!("Usage: {{program}} {}", spec.usage()))
+    expand_binary_name(&format!("Usage: {{program}} {}", spec.synopsis()))
 }
 
 /// Renders a command's full help.

@@ -28,7 +28,7 @@ use crate::client::{Client, ClientError, QueryReply};
 use crate::gossip::diagnostics::journal::Observation;
 use crate::gossip::diagnostics::rejections::Reason;
 use crate::model::{Member, MemberStatus, QueryRequest};
-use crate::why::{self, Failures, PING_QUERY, Report};
+use crate::why::{self, FailureHistory, PING_QUERY, Report};
 
 /// The exit code if a diagnosed member is down. Exit code 1 means that the command itself failed.
 const MEMBER_DOWN_EXIT_CODE: u8 = 2;
@@ -52,7 +52,7 @@ pub(super) fn run(arguments: &Arguments) -> Result {
         _ => return usage_error(UsageError::WhyArguments),
     };
     if is_down {
-        return Err(CliError::Code(MEMBER_DOWN_EXIT_CODE));
+        return Err(CliError::ExitCode(MEMBER_DOWN_EXIT_CODE));
     }
     Ok(())
 }
@@ -134,7 +134,7 @@ fn diagnose_summaries(
             let report = report.aged(response.age);
             if subject == response.from {
                 no_problem_reports.push(Report {
-                    failures: Failures::default(),
+                    failures: FailureHistory::default(),
                     records: Vec::new(),
                     ..report.clone()
                 });

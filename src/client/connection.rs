@@ -15,7 +15,7 @@ use serde::Serialize;
 use super::socket::Socket;
 use super::{Client, ClientError, Options, Result, decode};
 use crate::model::AgentErrorKind;
-use crate::util::msgpack::frame::Scanner;
+use crate::util::msgpack::frame::FrameScanner;
 use crate::wire::rpc::{Command, ResponseHeader, push_request};
 
 /// Maximum message size, in bytes. This fits a list of several hundred thousand members.
@@ -97,7 +97,7 @@ impl Client {
             next_seq: 0,
             read_buffer: Vec::new(),
             read_offset: 0,
-            scanner: Scanner::new(MESSAGE_BYTES_MAX),
+            scanner: FrameScanner::new(MESSAGE_BYTES_MAX),
             pending_header: None,
             requests: HashMap::new(),
             buffered_bytes: 0,
@@ -247,7 +247,7 @@ impl Client {
         let Some(frame_len) = frame_len else {
             return Ok(None);
         };
-        self.scanner = Scanner::new(MESSAGE_BYTES_MAX);
+        self.scanner = FrameScanner::new(MESSAGE_BYTES_MAX);
         let frame = bytes.get(..frame_len).unwrap_or_default().to_vec();
         self.read_offset += frame.len();
         Ok(Some(frame))

@@ -56,7 +56,7 @@ mod socket;
 
 pub use reconnect::{ReconnectingStream, StreamUpdate};
 pub use record::{QueryReply, StreamEvent};
-pub use requests::{JoinOutcome, KeyReply, Left, Stats};
+pub use requests::{JoinOutcome, KeyReply, LeaveOutcome, Stats};
 
 use std::collections::HashMap;
 use std::time::{Duration, Instant};
@@ -70,7 +70,7 @@ use self::connection::{InFlightRequest, Message};
 pub(crate) use self::socket::Socket as AgentSocket;
 use self::socket::Socket;
 use crate::util::address::RpcAddr;
-use crate::util::msgpack::{self, frame::Scanner};
+use crate::util::msgpack::{self, frame::FrameScanner};
 use crate::util::secret::Secret;
 
 /// Default timeout for connecting and for responses, the same as in Serf's client.
@@ -172,7 +172,7 @@ pub struct Client {
     /// Offset of the first unconsumed byte in `read_buffer`.
     read_offset: usize,
     /// Finds the end of the MessagePack object that starts at `read_offset`.
-    scanner: Scanner,
+    scanner: FrameScanner,
     /// Sequence number and error of a header whose body has not arrived yet.
     pending_header: Option<(u64, Option<String>)>,
     /// In-flight requests and subscriptions, by sequence number.

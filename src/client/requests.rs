@@ -46,7 +46,7 @@ pub struct JoinOutcome {
 /// The result of a leave.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 #[non_exhaustive]
-pub struct Left {
+pub struct LeaveOutcome {
     /// Number of the agent's last user events that no other member has confirmed, and that may be lost. Serf agents report 0.
     pub unconfirmed_events: u64,
 }
@@ -247,11 +247,11 @@ impl Client {
     ///
     /// # Errors
     /// Returns a [`ClientError`] if the request fails.
-    pub fn leave(&mut self) -> Result<Left> {
+    pub fn leave(&mut self) -> Result<LeaveOutcome> {
         let pending = self.begin_call(Command::Leave, NO_BODY, |response| {
             let header: LeaveResponseHeader<'_> = response.error_for_status()?.decode_body()?;
             let unconfirmed_events = header.unconfirmed_events;
-            Ok(Left { unconfirmed_events })
+            Ok(LeaveOutcome { unconfirmed_events })
         })?;
         self.wait_for_response_within(&pending, self.timeout.saturating_add(LEAVE_TIME_MAX))
     }

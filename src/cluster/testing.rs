@@ -12,13 +12,13 @@ use crate::model::{
 const QUERY_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// A backend without a network, whose members are added directly by the test.
-pub(crate) struct Fleet {
+pub(crate) struct FakeCluster {
     members: MemberTable,
     /// Queries that await a response, with their deadlines.
     queries: Vec<(QueryId, Instant)>,
 }
 
-impl Fleet {
+impl FakeCluster {
     pub(crate) fn new(name: &str) -> Self {
         Self {
             members: MemberTable::new(Member::alive(name, [127, 0, 0, 1].into(), 0)),
@@ -32,7 +32,7 @@ impl Fleet {
     }
 }
 
-impl Cluster for Fleet {
+impl Cluster for FakeCluster {
     fn local(&self) -> &Member {
         self.members.local()
     }

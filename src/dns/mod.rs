@@ -41,7 +41,7 @@ use crate::cluster::Cluster;
 use crate::model::{InvalidField, Member, MemberStatus};
 use crate::sessions::{SessionId, Sessions};
 use crate::util::lossless;
-use crate::wire::dns::{CompressedRecord, Data, Name, labels, name_from_labels, name_from_text};
+use crate::wire::dns::{CompressedRecord, Name, Rdata, labels, name_from_labels, name_from_text};
 
 /// Maximum UDP payload size in either direction, in bytes. This avoids fragmentation on typical paths (DNS Flag Day 2020).
 pub const PACKET_BYTES_MAX: usize = 1232;
@@ -175,11 +175,11 @@ impl DnsServer {
         for (rdata, addr) in &lookup.records {
             if let Some(record) = CompressedRecord::new(QUESTION_OFFSET, self.ttl, rdata)
                 && response.push(record).is_ok()
-                && let Data::Srv(srv) = rdata
+                && let Rdata::Srv(srv) = rdata
             {
                 srv_targets.push((
                     response.as_slice().len() - srv.target().len(),
-                    Data::Address(*addr),
+                    Rdata::Address(*addr),
                 ));
             }
         }
@@ -281,7 +281,7 @@ impl DnsServer {
                 _ => {}
             }
             for rdata in member_records(request, query_name, member, &self.domain) {
-                if matches!(rdata, Data::Address(ip) if !seen_addresses.insert(ip)) {
+                if matches!(rdata, Rdata::Address(ip) if !seen_addresses.insert(ip)) {
                     continue;
                 }
                 let Some(remaining) =
@@ -346,7 +346,7 @@ struct LookupResult {
     /// Whether any member has a service-specific port tag. If so, members that have only the generic `port` tag are excluded.
     has_service_ports: bool,
     /// Records, each with the address of its member.
-    records: Vec<(Data, IpAddr)>,
+    records: Vec<(Rdata, IpAddr)>,
     /// Whether the records were truncated. The selection is deterministic, so that a load balancer that does not retry over TCP
     /// sees a stable set of servers.
     is_truncated: bool,
@@ -358,12 +358,12 @@ fn member_records(
     query_name: &QueryName,
     member: &Member,
     domain: &str,
-) -> Vec<Data> {
+) -> Vec<Rdata> {
     let host_name = || qualified_name(&name::member_dns_name(&member.name), domain);
     let mut records = Vec::new();
     if matches!(query_name.target, NameTarget::Address(_)) {
         let host_name = host_name().filter(|_| request.wants_type(Rtype::PTR));
-        records.extend(host_name.map(Data::Ptr));
+        records.extend(host_name.map(Rdata::Ptr));
         return records;
     }
     if request.wants_type(Rtype::SRV)
@@ -374,10 +374,10 @@ fn member_records(
             .and_then(name_from_text)
         && let Some(target) = alias.or_else(host_name)
     {
-        records.push(Data::Srv(Srv::new(SRV_PRIORITY, SRV_WEIGHT, port, target)));
+        records.push(Rdata::Srv(Srv::new(SRV_PRIORITY, SRV_WEIGHT, port, target)));
     }
     if query_name.service.is_none() {
-        let address = Data::Address(member.addr.to_canonical());
+        let address = Rdata::Address(member.addr.to_canonical());
         if request.wants_type(address.rtype()) {
             records.push(address);
         }
@@ -401,6 +401,6 @@ fn qualified_name(prefix: &str, domain: &str) -> Option<Name> {
 }
 
 /// Encodes a tag as a `KEY=VALUE` TXT record (RFC 1464).
-fn tag_txt_record(key: &str, value: &str) -> Data {
-    Data::text(&[&*lossless::to_bytes(key), b"=", &*lossless::to_bytes(value)].concat())
+fn tag_txt_record(key: &str, value: &str) -> Rdata {
+    Rdata::text(&[&*lossless::to_bytes(key), b"=", &*lossless::to_bytes(value)].concat())
 }

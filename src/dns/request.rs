@@ -6,7 +6,7 @@ use domain::base::message_builder::{AdditionalBuilder, AnswerBuilder};
 
 use super::{AMPLIFICATION_MAX, PACKET_BYTES_MAX, QuerySource};
 use crate::util::lossless;
-use crate::wire::dns::{Question, Reader, labels, start_message};
+use crate::wire::dns::{MessageReader, Question, labels, start_message};
 
 /// Maximum UDP response size for a client without EDNS, in bytes (RFC 1035, section 2.3.4).
 const NON_EDNS_RESPONSE_BYTES_MAX: usize = 512;
@@ -27,7 +27,7 @@ pub(super) struct Request {
 impl Request {
     /// Parses a query. Returns `None` for responses and malformed messages, which get no reply.
     pub(super) fn parse(message: &[u8]) -> Option<Self> {
-        let (section, mut reader) = Reader::new(message)?;
+        let (section, mut reader) = MessageReader::new(message)?;
         let header = *section.header();
         if header.qr() || section.counts().qdcount() != 1 {
             return None;

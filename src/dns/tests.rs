@@ -6,7 +6,7 @@ use simple_dns::rdata::{OPT, RData};
 use simple_dns::{CLASS, Name, Packet, PacketFlag, QTYPE, Question, RCODE, TYPE};
 
 use super::{DnsServer, QuerySource};
-use crate::cluster::testing::Fleet;
+use crate::cluster::testing::FakeCluster;
 use crate::model::{Member, MemberStatus, Tags};
 
 fn member(name: &str, addr: &str, tags: &[(&str, &str)]) -> Member {
@@ -17,13 +17,13 @@ fn member(name: &str, addr: &str, tags: &[(&str, &str)]) -> Member {
 }
 
 /// Returns a cluster of the local node `n1` and the given members.
-fn cluster(members: impl IntoIterator<Item = Member>) -> Fleet {
-    let mut cluster = Fleet::new("n1");
+fn cluster(members: impl IntoIterator<Item = Member>) -> FakeCluster {
+    let mut cluster = FakeCluster::new("n1");
     members.into_iter().for_each(|member| cluster.put(member));
     cluster
 }
 
-fn sample_cluster() -> Fleet {
+fn sample_cluster() -> FakeCluster {
     let web1_tags = [("role", "web"), ("port", "80"), ("port_admin", "8080")];
     let web2_tags = [("Role", "WEB"), ("port", "99999")];
     cluster([
@@ -49,7 +49,7 @@ fn query_packet(name: &str, record_type: QTYPE) -> Packet<'_> {
 }
 
 fn send_query(
-    members: &Fleet,
+    members: &FakeCluster,
     name: &str,
     record_type: TYPE,
     source: QuerySource,
@@ -71,7 +71,7 @@ fn send_query(
 
 /// Resolves a name over TCP, and checks the response's SOA record and authoritative flag. Returns the sorted record
 /// data, or the response code if there are no records.
-fn resolve(members: &Fleet, name: &str, record_type: TYPE) -> String {
+fn resolve(members: &FakeCluster, name: &str, record_type: TYPE) -> String {
     let response = send_query(members, name, record_type, QuerySource::Tcp);
     let is_refused = response.rcode() == RCODE::Refused;
     let has_soa = response
@@ -296,7 +296,7 @@ fn srv_lookup_returns_only_providers_of_the_service() {
         member("c", "10.0.0.3", &web_tags),
         member("d", "10.0.0.4", &portless_tags),
     ]);
-    let resolve_srv = |members: &Fleet, name: &str| resolve(members, name, TYPE::SRV);
+    let resolve_srv = |members: &FakeCluster, name: &str| resolve(members, name, TYPE::SRV);
     assert_eq!(
         resolve_srv(&members, "_etcd-server._tcp.all.serf"),
         "b.node.serf:2380"
@@ -448,7 +448,7 @@ fn truncated_response_has_stable_record_set() {
 fn name_index_tracks_membership_changes() {
     let mut members = cluster((0..2000).map(|index| member(&format!("M{index}"), "10.1.1.1", &[])));
     let mut dns = new_server();
-    let mut resolve_address = |members: &Fleet, name: &str| {
+    let mut resolve_address = |members: &FakeCluster, name: &str| {
         let message = query_packet(name, TYPE::A.into())
             .build_bytes_vec()
             .unwrap();

@@ -57,33 +57,33 @@ impl Gossip {
     pub fn broadcast(
         &mut self,
         now: Instant,
-        queue: BroadcastKind,
+        kind: BroadcastKind,
         message: &[u8],
         options: BroadcastOptions,
     ) {
         self.cx.now = now;
-        if options.direct && queue.is_transient() && self.unidentified_count() > 0 {
+        if options.direct && kind.is_transient() && self.unidentified_count() > 0 {
             // Unidentified members are treated as Serf agents, which lowers the send rate, so find out what they
             // run.
             self.greeter.identify_members(&mut self.cx, &self.members);
         }
         let message = SharedMessage::user(message);
         self.dissemination
-            .broadcast(&mut self.cx, &self.members, queue, message, options);
+            .broadcast(&mut self.cx, &self.members, kind, message, options);
         self.execute_actions();
     }
 
     /// Whether the direct send queue has capacity for another message of this kind.
     ///
     /// The queue never drops a message, so callers must apply backpressure or fail while this is false.
-    pub fn has_capacity(&self, queue: BroadcastKind) -> bool {
+    pub fn has_capacity(&self, kind: BroadcastKind) -> bool {
         self.dissemination
-            .has_capacity(&self.cx, &self.members, queue)
+            .has_capacity(&self.cx, &self.members, kind)
     }
 
     /// Whether every direct broadcast of this kind has been sent to all of its receivers.
-    pub fn is_flushed(&self, queue: BroadcastKind) -> bool {
-        self.dissemination.is_flushed(queue)
+    pub fn is_flushed(&self, kind: BroadcastKind) -> bool {
+        self.dissemination.is_flushed(kind)
     }
 
     /// Sends a user message to the node with this name and address.
@@ -96,7 +96,7 @@ impl Gossip {
         let needs_stream = is_oversized || self.paths.udp_path_to(to) != UdpPath::Direct;
         let use_stream = needs_stream && self.members.find_at(name, to).is_some();
         if use_stream {
-            self.streamed_messages.send(&mut self.cx, message, &[to]);
+            self.reliable_sender.send(&mut self.cx, message, &[to]);
         }
         // A message that fits is also sent over UDP, even if a stream is used. An oversized one falls back to UDP
         // only if no stream is allowed.
@@ -186,7 +186,12 @@ impl Gossip {
     }
 
     /// Adds an observation about a node to the journal.
-    pub(crate) fn record(&mut self, now: Instant, name: &str, observation: Observation) {
+    pub(crate) fn record_observation(
+        &mut self,
+        now: Instant,
+        name: &str,
+        observation: Observation,
+    ) {
         self.cx.now = now;
         self.cx.record_in_journal(&self.members, name, observation);
     }
@@ -363,7 +368,7 @@ impl Gossip {
 
     /// Lifeguard's health score: 0 if this node is healthy, at most 7.
     pub const fn health_score(&self) -> u32 {
-        self.cx.awareness.score
+        self.cx.local_health.score
     }
 
     /// Intervals, timeouts and multipliers.
@@ -392,8 +397,8 @@ impl Gossip {
     }
 
     /// Number of broadcasts in a queue.
-    pub fn queue_len(&self, queue: BroadcastKind) -> usize {
-        self.dissemination.queue_len(queue)
+    pub fn queue_len(&self, kind: BroadcastKind) -> usize {
+        self.dissemination.queue_len(kind)
     }
 
     /// The memory budget of this node.
@@ -403,7 +408,7 @@ impl Gossip {
 
     /// Bytes held for streams, and for push/pulls that are being merged.
     pub fn buffered_bytes(&self) -> usize {
-        self.streams.buffered_bytes() + self.push_pulls.buffered_bytes()
+        self.streams.buffered_bytes() + self.push_pull_server.buffered_bytes()
     }
 
     /// Upper bound for the bytes that wait to be sent: everything written to streams that are still open.
@@ -418,7 +423,7 @@ impl Gossip {
             timers: self.cx.timers.len(),
             streams: self.streams.len(),
             relays: self.cx.challenges.relay_count(),
-            merges: self.push_pulls.merges.len(),
+            merges: self.push_pull_server.merges.len(),
             joins: self.joins.len(),
             join_attempts: self.joins.running_count(),
             broadcasts: self.dissemination.len(),

@@ -11,8 +11,8 @@ use super::codec::packet::PACKET_BYTES_RANGE;
 use super::timing::Timing;
 use crate::model::agent_error::NETWORK_NOT_ALLOWED;
 use crate::model::{
-    Cidr, InvalidField, MemoryBudget, NodeInfo, NodeInfoInterner, check_address, check_name,
-    check_room, check_within,
+    Cidr, InvalidField, MemoryBudget, NodeInfo, NodeInfoInterner, check_address, check_capacity,
+    check_name, check_within,
 };
 
 /// Limits on unverified nodes, which have never acked a ping from this node.
@@ -76,8 +76,8 @@ impl GossipConfig {
         self.timing.validate()?;
         let packet_bytes = self.envelope.packet_bytes;
         check_within("envelope.packet_bytes", packet_bytes, PACKET_BYTES_RANGE)?;
-        check_room("unverified.count", self.unverified.count)?;
-        check_room("unverified.bytes", self.unverified.bytes)
+        check_capacity("unverified.count", self.unverified.count)?;
+        check_capacity("unverified.bytes", self.unverified.bytes)
     }
 }
 

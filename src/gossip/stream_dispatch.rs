@@ -57,9 +57,9 @@ impl Gossip {
                     .handle_tcp_outcome(cx, sequence, TcpOutcome::Acked);
             }
             (None, StreamMessage::PushPull(state)) => {
-                let push_pulls = &mut self.push_pulls;
+                let push_pull_server = &mut self.push_pull_server;
                 let unsent_bytes = self.streams.written_bytes();
-                push_pulls.handle_request(cx, members, (stream, from), state, unsent_bytes);
+                push_pull_server.handle_request(cx, members, (stream, from), state, unsent_bytes);
             }
             (None, StreamMessage::User(message)) => {
                 let message = message.into();
@@ -152,9 +152,7 @@ impl Gossip {
                 debug!("memberlist: Request to {to} failed: {error}");
                 cx.emit(GossipEvent::Request(stream, RequestEvent::Replied(None)));
             }
-            StreamPurpose::UserMessage(_) => {
-                self.streamed_messages.handle_failed(cx, stream, &error)
-            }
+            StreamPurpose::UserMessage(_) => self.reliable_sender.handle_failed(cx, stream, &error),
             StreamPurpose::NonceChallenge { subject, .. } => {
                 if let ChallengeSubject::Message(id) = subject {
                     let id = Some(id);
@@ -172,7 +170,7 @@ impl Gossip {
         dialed_addr: Option<SocketAddr>,
     ) {
         let buffered_bytes = self.buffered_bytes() + state.buffered_bytes();
-        let merges = &mut self.push_pulls.merges;
+        let merges = &mut self.push_pull_server.merges;
         if merges.is_full() || buffered_bytes > self.cx.memory.stream_bytes() {
             return self.handle_push_pull_failure(kind, "too many state merges are in progress");
         }
@@ -186,10 +184,10 @@ impl Gossip {
             PushPullKind::Join(attempt_id) => self
                 .joins
                 .handle_dial_failed(cx, members, attempt_id, &error),
-            PushPullKind::FirstContact { .. } => self.push_pulls.finish_first_contact(),
+            PushPullKind::FirstContact { .. } => self.push_pull_server.finish_first_contact(),
             PushPullKind::Periodic(name) => {
                 error!("memberlist: Push/Pull with {name} failed: {error}");
-                self.push_pulls.handle_failed_pull();
+                self.push_pull_server.handle_failed_pull();
             }
             PushPullKind::Incoming(from) => {
                 error!("memberlist: Failed push/pull merge: {error} from={from}");
@@ -242,14 +240,15 @@ impl Gossip {
         can_share: impl Fn(&[u8]) -> bool,
     ) {
         self.cx.now = now;
-        let request = self.push_pulls.request(stream);
+        let request = self.push_pull_server.request(stream);
         let is_serfling = request.is_some_and(|request| request.extensions().is_present());
-        let is_join_request = self.push_pulls.is_join(stream);
+        let is_join_request = self.push_pull_server.is_join(stream);
         let Some(is_join) = is_join_request.or_else(|| self.streams.is_join(stream)) else {
             return;
         };
         let encoded_state = encode_state(&self.members, is_join, user_state);
-        self.push_pulls.record_encoded_size(encoded_state.len());
+        self.push_pull_server
+            .record_encoded_size(encoded_state.len());
         let shared_bytes_max = SHARED_STATE_BYTES_MAX.min(self.cx.memory.unsent_stream_bytes());
         let can_share_encoding = |other_state: &RemoteState| {
             other_state.is_join() == is_join
@@ -257,14 +256,14 @@ impl Gossip {
                 && can_share(other_state.user_state())
         };
         let other_streams =
-            std::iter::from_fn(|| self.push_pulls.pop_waiting_if(can_share_encoding));
+            std::iter::from_fn(|| self.push_pull_server.pop_waiting_if(can_share_encoding));
         // Each stream gets its own copy of the encoding, so limit their total size.
         let other_streams = other_streams.take(shared_bytes_max / encoded_state.len());
         let streams: Vec<StreamId> = std::iter::once(stream).chain(other_streams).collect();
         self.streams
             .write_to_all(&mut self.cx, &streams, encoded_state);
         for stream in streams {
-            if let Some((from, remote_state)) = self.push_pulls.complete_request(stream) {
+            if let Some((from, remote_state)) = self.push_pull_server.complete_request(stream) {
                 self.streams.close(&mut self.cx, stream);
                 self.enqueue_merge(remote_state, PushPullKind::Incoming(from), None);
             }
@@ -275,7 +274,7 @@ impl Gossip {
     /// The peer that will receive the state for a [`GossipEvent::LocalStateRequested`].
     pub fn push_pull_peer(&self, stream: StreamId) -> PushPullPeer<'_> {
         match (
-            self.push_pulls.request(stream),
+            self.push_pull_server.request(stream),
             self.streams.peer_name(stream),
         ) {
             (Some(request), _) if request.extensions().is_present() => {
@@ -290,6 +289,6 @@ impl Gossip {
     /// Pauses or resumes the merging of push/pulls. The delegate pauses merging while it is busy with earlier
     /// states.
     pub const fn pause_merges(&mut self, paused: bool) {
-        self.push_pulls.merges.set_paused(paused);
+        self.push_pull_server.merges.set_paused(paused);
     }
 }

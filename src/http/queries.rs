@@ -79,7 +79,7 @@ impl QueryReplies {
             connections.append(id, |out| push_sse_event(out, event_type, &reply));
         } else if let Some(collection) = collection {
             collection.push(&reply);
-            connections.update_buffered_bytes(collected_bytes, self.buffered_bytes());
+            connections.account_external_bytes(collected_bytes, self.buffered_bytes());
         }
     }
 
@@ -92,7 +92,7 @@ impl QueryReplies {
 
     /// Returns the memory of the collected replies to the budget.
     pub(super) fn release_memory(&self, connections: &mut Connections) {
-        connections.update_buffered_bytes(self.buffered_bytes(), 0);
+        connections.account_external_bytes(self.buffered_bytes(), 0);
     }
 
     /// Completes the query. Returns the response, unless the replies were streamed.

@@ -13,7 +13,7 @@ use serde::{Serialize, Serializer};
 use serde_json::{Value, json};
 
 use super::response::{Response, media_type};
-use crate::model::{self, Histogram, StatusSince};
+use crate::model::{self, Histogram, StatusChange};
 use crate::sessions::{MetricKind, MetricValue, MetricsFormat};
 use crate::util::lossless;
 use crate::util::sort;
@@ -70,11 +70,11 @@ pub(super) struct MemberView<'a> {
 
 impl MemberView<'_> {
     /// Adds the time, reporter and cause of the member's last status change.
-    pub(super) fn with_status_since(mut self, now: Instant, status: Option<StatusSince>) -> Self {
-        if let Some(StatusSince {
-            since,
-            from: reporter,
-            why: cause,
+    pub(super) fn with_status_since(mut self, now: Instant, status: Option<StatusChange>) -> Self {
+        if let Some(StatusChange {
+            at: since,
+            reported_by: reporter,
+            reason: cause,
         }) = status
         {
             self.status_seconds = Some(now.saturating_duration_since(since).as_secs());

@@ -14,7 +14,7 @@ use domain::rdata::Srv;
 
 use super::{MdnsError, PACKET_BYTES_MAX};
 use crate::wire::dns::{
-    Data, LABEL_BYTES_MAX, NAME_BYTES_MAX, Name, Question, Reader, Record, labels,
+    LABEL_BYTES_MAX, MessageReader, NAME_BYTES_MAX, Name, Question, Rdata, Record, labels,
     name_from_labels, name_from_text, start_message,
 };
 
@@ -51,7 +51,7 @@ pub(super) struct Service {
     addr: SocketAddr,
     /// The PTR, SRV, address, TXT and service enumeration records. They are ordered so that each record is followed
     /// by the records that are usually requested next.
-    records: Vec<(Name, Data)>,
+    records: Vec<(Name, Rdata)>,
 }
 
 /// A received packet.
@@ -81,7 +81,7 @@ pub(super) struct RequestedRecords {
 /// Parses a packet, up to the limits on questions and records. Returns `None` if the packet is not valid multicast
 /// DNS.
 pub(super) fn parse(payload: &[u8]) -> Option<Packet> {
-    let (header_section, mut reader) = Reader::new(payload)?;
+    let (header_section, mut reader) = MessageReader::new(payload)?;
     let (header, counts) = (header_section.header(), header_section.counts());
     if header.opcode() != Opcode::QUERY || header.rcode() != Rcode::NOERROR {
         return None;
@@ -148,21 +148,21 @@ impl Service {
             name_from_text("_services._dns-sd._udp.local").ok_or_else(invalid_name_error)?;
         let description = format!("Serf '{cluster}' cluster");
         let mut records = vec![
-            (name.clone(), Data::Ptr(instance.clone())),
+            (name.clone(), Rdata::Ptr(instance.clone())),
             (
                 instance.clone(),
-                Data::Srv(Srv::new(
+                Rdata::Srv(Srv::new(
                     SRV_PRIORITY,
                     SRV_WEIGHT,
                     addr.port(),
                     instance.clone(),
                 )),
             ),
-            (instance.clone(), Data::Address(addr.ip())),
+            (instance.clone(), Rdata::Address(addr.ip())),
         ];
-        records.push((instance.clone(), Data::text(description.as_bytes())));
+        records.push((instance.clone(), Rdata::text(description.as_bytes())));
         // The record for DNS-SD service type enumeration.
-        records.push((enumeration_name, Data::Ptr(name.clone())));
+        records.push((enumeration_name, Rdata::Ptr(name.clone())));
         Ok(Self {
             name,
             instance,
@@ -268,7 +268,7 @@ impl Service {
         let is_preferred = |ip: IpAddr| ip.is_ipv4() == self.addr.is_ipv4();
         let mut ips_by_host = HashMap::new();
         for record in records {
-            if let Data::Address(ip) = *record.data()
+            if let Rdata::Address(ip) = *record.data()
                 && is_joinable(ip)
             {
                 let chosen_ip = ips_by_host.entry(record.owner()).or_insert(ip);
@@ -281,10 +281,10 @@ impl Service {
             *name != self.instance && *name != self.name && name.ends_with(&self.name)
         };
         let instances = records.iter().filter_map(|record| match record.data() {
-            Data::Ptr(instance) if *record.owner() == self.name && is_peer_instance(instance) => {
+            Rdata::Ptr(instance) if *record.owner() == self.name && is_peer_instance(instance) => {
                 Some((instance.clone(), None))
             }
-            Data::Srv(srv) if is_peer_instance(record.owner()) && srv.port() != 0 => {
+            Rdata::Srv(srv) if is_peer_instance(record.owner()) && srv.port() != 0 => {
                 let addr = ips_by_host.get(srv.target());
                 let addr = addr.map(|ip| SocketAddr::new(*ip, srv.port()));
                 Some((record.owner().clone(), addr))

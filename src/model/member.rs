@@ -178,13 +178,13 @@ pub struct Member {
 
 /// Details of a member's most recent status change.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct StatusSince {
+pub struct StatusChange {
     /// When this node observed the change. A failed member that is forced to leave keeps the time of its failure.
-    pub since: Instant,
+    pub at: Instant,
     /// The member that reported the failure or departure, if known.
-    pub from: Option<NodeName>,
+    pub reported_by: Option<NodeName>,
     /// A human-readable cause, if known, phrased as a clause that refers to the member as "it".
-    pub why: Option<String>,
+    pub reason: Option<String>,
 }
 
 impl Member {

@@ -26,7 +26,7 @@ pub use event::{
     QueryRequest, UserEvent,
 };
 pub use member::{
-    Coordinate, Member, MemberStatus, NodeInfo, NodeInfoInterner, NodeName, StatusSince,
+    Coordinate, Member, MemberStatus, NodeInfo, NodeInfoInterner, NodeName, StatusChange,
     VersionRange,
 };
 pub use memory::MemoryBudget;
@@ -48,10 +48,10 @@ pub use task::{Task, TaskOutput};
 #[cfg(any(feature = "reactor", feature = "serf"))]
 pub use validation::InvalidField;
 #[cfg(feature = "reactor")]
-pub(crate) use validation::check_auth_key;
+pub(crate) use validation::check_auth_token;
 #[cfg(feature = "serf")]
 pub(crate) use validation::{check_address, check_delay, check_name, check_within};
 #[cfg(any(feature = "reactor", feature = "serf"))]
-pub(crate) use validation::{check_duration, check_room};
+pub(crate) use validation::{check_capacity, check_duration};
 #[cfg(any(feature = "reactor", feature = "serf"))]
 pub(crate) use wrong_port::{HTTP_WRONG_PORT_RESPONSE, is_http_request, rpc_wrong_port_response};

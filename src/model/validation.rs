@@ -43,7 +43,7 @@ pub(crate) fn check_within<T: PartialOrd + Debug>(
 }
 
 /// Checks that a capacity is nonzero and at most `isize::MAX`.
-pub(crate) fn check_room(field: &'static str, value: usize) -> Result<(), InvalidField> {
+pub(crate) fn check_capacity(field: &'static str, value: usize) -> Result<(), InvalidField> {
     check_within(field, value, 1..=isize::MAX.unsigned_abs())
 }
 
@@ -91,7 +91,7 @@ pub(crate) fn check_address(field: &'static str, addr: SocketAddr) -> Result<(),
 
 /// Checks that an auth token, if set, is not empty.
 #[cfg(feature = "reactor")]
-pub(crate) fn check_auth_key(field: &'static str, key: Option<&str>) -> Result<(), InvalidField> {
+pub(crate) fn check_auth_token(field: &'static str, key: Option<&str>) -> Result<(), InvalidField> {
     if key.is_some_and(str::is_empty) {
         let reason = "must not be empty; use None to disable authentication";
         return Err(InvalidField::new(field, reason));

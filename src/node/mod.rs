@@ -709,14 +709,14 @@ fn log_and_clear_join_failures(output: &mut Output) {
 mod tests {
     use super::*;
     use crate::model::QueryId;
-    use crate::serf::testing::{lone_config, lone_node};
+    use crate::serf::testing::{standalone_config, standalone_node};
 
     #[test]
     fn unpolled_events_are_bounded_and_drops_are_reported() {
         const OVERFLOW_COUNT: u64 = 100;
         let now = Instant::now();
         let sessions = Sessions::new(now, Default::default(), Arc::default()).unwrap();
-        let mut node = Node::new(now, lone_node(now, lone_config("n1")), sessions);
+        let mut node = Node::new(now, standalone_node(now, standalone_config("n1")), sessions);
         let query_done = |ltime| {
             let query = QueryId { ltime, id: 1 };
             NodeEvent::Output(Output::QueryDone { query })

@@ -142,7 +142,7 @@ impl NetworkDriver {
     }
 
     /// Delivers completed name lookups and tasks to the cluster.
-    pub(crate) fn take_completed(&mut self, sink: NetworkSink<'_>) {
+    pub(crate) fn deliver_completed(&mut self, sink: NetworkSink<'_>) {
         while let Some((request, result)) = self.resolver.poll() {
             sink(NetworkEvent::Resolved { request, result });
         }

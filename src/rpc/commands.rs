@@ -90,7 +90,7 @@ impl RpcServer {
             return;
         }
         // The header has been consumed, so a deferred request is retried later as one with an empty body.
-        if self.must_defer_request(sessions, cluster, id, command, &[]) {
+        if self.defer_request_if_blocked(sessions, cluster, id, command, &[]) {
             if let Some(session) = sessions.connections.get_mut(id) {
                 session.expected_frame = ExpectedFrame::Body { command, seq };
             }

@@ -168,7 +168,7 @@ impl RpcServer {
                 .connections
                 .has_capacity(request.session, held_bytes, record_bytes)
         {
-            sessions.connections.update_buffered_bytes(0, record_bytes);
+            sessions.connections.account_external_bytes(0, record_bytes);
             self.pacer.hold(request, record);
         } else {
             self.record_drops(sessions, request, 1);
@@ -182,7 +182,7 @@ impl RpcServer {
             for record in burst {
                 sessions
                     .connections
-                    .update_buffered_bytes(record.memory_bytes(), 0);
+                    .account_external_bytes(record.memory_bytes(), 0);
                 let body = &record.body;
                 self.send_record(sessions, request, record.is_done, |out| {
                     out.extend_from_slice(body)
@@ -220,7 +220,7 @@ impl RpcServer {
     /// Drops the held-back records of a disconnected client.
     pub(super) fn drop_paced_records(&mut self, sessions: &mut Sessions, client: SessionId) {
         let held_bytes = self.pacer.remove_client(client);
-        sessions.connections.update_buffered_bytes(held_bytes, 0);
+        sessions.connections.account_external_bytes(held_bytes, 0);
     }
 }
 

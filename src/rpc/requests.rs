@@ -84,7 +84,7 @@ impl RpcServer {
                 sessions.connections.get_mut(id)?.expected_frame = ExpectedFrame::Header;
                 return Some(frame_len);
             }
-            if self.must_defer_request(sessions, cluster, id, command, frame)
+            if self.defer_request_if_blocked(sessions, cluster, id, command, frame)
                 || (command == Command::MembersFiltered || is_large_request(frame))
                     && sessions.defer_to_slow_queue(id)
             {
@@ -139,7 +139,7 @@ impl RpcServer {
 
     /// Defers a request that backpressure or the memory budget blocks, by pausing or rescheduling its client.
     /// Returns whether the request was deferred, in which case it is retried later.
-    pub(super) fn must_defer_request<C: Cluster>(
+    pub(super) fn defer_request_if_blocked<C: Cluster>(
         &mut self,
         sessions: &mut Sessions,
         cluster: &C,
@@ -152,7 +152,7 @@ impl RpcServer {
                 sessions
                     .connections
                     .set_cluster_has_capacity(cluster.has_event_capacity());
-                self.must_defer_event(sessions, id)
+                self.defer_event_if_blocked(sessions, id)
             }
             Command::Members | Command::MembersFiltered => {
                 let is_filtered = command == Command::MembersFiltered;

@@ -89,7 +89,7 @@ impl RpcServer {
 
     /// Pauses or reschedules a publisher if a subscriber is lagging, the cluster is at capacity, or this
     /// iteration's fan-out quota is used up. Returns whether the publisher's next event was deferred.
-    pub(super) fn must_defer_event(
+    pub(super) fn defer_event_if_blocked(
         &mut self,
         sessions: &mut Sessions,
         publisher: SessionId,

@@ -39,14 +39,14 @@ const RESPONSE_BYTES_ESTIMATE: usize = 200;
 
 /// The token buckets that limit the events and queries that originate at this node.
 #[derive(Debug)]
-pub(super) struct Admission {
+pub(super) struct AdmissionControl {
     history_bucket: TokenBucket,
     response_bucket: TokenBucket,
     serf_event_bucket: TokenBucket,
     serf_query_bucket: TokenBucket,
 }
 
-impl Admission {
+impl AdmissionControl {
     /// Creates the buckets from the size of the event history, in bytes, and the broadcast rate, in bytes per
     /// second.
     pub(super) fn new(now: Instant, history_bytes_max: usize, broadcast_rate: usize) -> Self {

@@ -90,7 +90,7 @@ enum VoteState {
 
 /// Resolves conflicts over the local node's name, and votes in the conflicts of other nodes.
 #[derive(Debug, Default)]
-pub(super) struct NameConflict {
+pub(super) struct NameConflictResolver {
     discovery: DiscoveryState,
     vote: VoteState,
     /// Number of voting rounds in the current conflict.
@@ -102,7 +102,7 @@ pub(super) struct NameConflict {
 }
 
 /// Cluster discovery.
-impl NameConflict {
+impl NameConflictResolver {
     /// Creates the initial state. `has_contacts` is set if the node has seeds, or members from a snapshot.
     pub(super) fn new(has_contacts: bool) -> Self {
         let discovery = if has_contacts {
@@ -174,7 +174,7 @@ impl NameConflict {
 }
 
 /// Conflicts over the local name.
-impl NameConflict {
+impl NameConflictResolver {
     /// Handles the gossip layer's report that two addresses claim `name`. Starts the resolution if the name is the
     /// local node's.
     pub(super) fn handle_conflict(
@@ -351,7 +351,7 @@ fn start_vote(cx: &mut Context) {
 }
 
 /// Votes on the names of other nodes.
-impl NameConflict {
+impl NameConflictResolver {
     /// Votes in another node's conflict, by responding with the member that this node knows under the queried name.
     /// The two rivals themselves do not vote. Returns whether a response is sent, now or later.
     pub(super) fn handle_conflict_query(

@@ -13,7 +13,8 @@ use crate::gossip::diagnostics::rejections::{Reason, Rejection};
 use crate::model::{Member, MemberEventKind, MemberStatus, NodeName, QueryId};
 use crate::util::lossless;
 use crate::why::{
-    self, AgentState, Failures, INCIDENT_WINDOW, Isolation, LONG_STALL, Record, Report,
+    self, AgentState, FailureHistory, INCIDENT_WINDOW_MILLIS, Isolation, LONG_STALL_MILLIS, Record,
+    Report,
 };
 
 /// A new member's join intent usually arrives within this time.
@@ -36,7 +37,9 @@ pub(super) fn record_member_event(
             Observation::Recovered
         }
         (MemberEventKind::Failed, _) => {
-            let reporter = members.status_since(name).and_then(|status| status.from);
+            let reporter = members
+                .status_since(name)
+                .and_then(|status| status.reported_by);
             Observation::Failed(reporter.map(|reporter| (&*reporter).into()))
         }
         (MemberEventKind::Leave, EventCause::Observed) => Observation::Left,
@@ -45,17 +48,17 @@ pub(super) fn record_member_event(
         }
         _ => return,
     };
-    cx.gossip.record(cx.now, name, observation);
+    cx.gossip.record_observation(cx.now, name, observation);
 }
 
 /// Records a join intent from a long-standing member, because the intent suggests that the member has restarted
 /// without being detected as failed.
 pub(super) fn record_join_intent(cx: &mut Context, members: &MemberList, name: &str) {
     let status = members.status_since(name);
-    let membership_age = status.map_or(0, |status| age_millis(cx.now, status.since));
+    let membership_age = status.map_or(0, |status| age_millis(cx.now, status.at));
     if membership_age >= to_millis(JOIN_INTENT_DELAY) && *name != *cx.config.name {
         let observation = Observation::JoinIntent(membership_age);
-        cx.gossip.record(cx.now, name, observation);
+        cx.gossip.record_observation(cx.now, name, observation);
     }
 }
 
@@ -109,7 +112,8 @@ fn encode_summary(cx: &Context, members: &MemberList, max_len: usize) -> Vec<u8>
 
     let has_recent_problem = |name: &NodeName| {
         cx.gossip.journal().entries(name).any(|entry| {
-            entry.observation.is_problem() && age_millis(cx.now, entry.last_at) <= INCIDENT_WINDOW
+            entry.observation.is_problem()
+                && age_millis(cx.now, entry.last_at) <= INCIDENT_WINDOW_MILLIS
         })
     };
     let alive = members.iter_with_status(MemberStatus::Alive);
@@ -183,7 +187,7 @@ fn agent_state(cx: &Context, members: &MemberList) -> AgentState {
         _ => 0,
     };
     let stall = cx.gossip.journal().entries(&cx.config.name).rfind(
-        |entry| matches!(entry.observation, Observation::Stalled(millis) if millis >= LONG_STALL),
+        |entry| matches!(entry.observation, Observation::Stalled(millis) if millis >= LONG_STALL_MILLIS),
     );
     // In a cluster of two, it is impossible to tell which node is isolated.
     let isolation = cx
@@ -242,8 +246,8 @@ fn summarize_undecryptable_traffic(
 }
 
 /// Counts the recorded failures, and finds the age of the earliest.
-fn count_failures(records: &[Record]) -> Failures {
-    let mut failures = Failures::default();
+fn count_failures(records: &[Record]) -> FailureHistory {
+    let mut failures = FailureHistory::default();
     for record in records {
         if matches!(record.observation, Observation::Failed(_)) {
             failures.count += 1;

@@ -33,7 +33,7 @@ pub(super) const TOO_MANY_PENDING_WRITES: &str = "too many disk writes are pendi
 
 /// Pending file writes, and the operations and queries that wait for them.
 #[derive(Debug, Default)]
-pub(super) struct Files {
+pub(super) struct FileWriteQueue {
     pub(super) snapshot: Option<Snapshot>,
     /// Responses to key queries, which are sent once the keyring has been written.
     pending_key_responses: Vec<(QueryId, NodeKeyResponse)>,
@@ -87,7 +87,7 @@ fn keyring_error_message(error: &str) -> String {
     format!("Failed to write keyring file: {error}")
 }
 
-impl Files {
+impl FileWriteQueue {
     pub(super) fn new(snapshot: Option<Snapshot>) -> Self {
         Self {
             snapshot,

@@ -18,7 +18,7 @@ use zeroize::Zeroizing;
 
 use super::challenge_payload::ChallengePayload;
 use super::context::{Action, Context, QueryOrigin};
-use super::files::Files;
+use super::files::FileWriteQueue;
 use super::member_list::MemberList;
 use super::members::format_name_list;
 use super::message::{
@@ -395,7 +395,7 @@ fn build_key_query(operation: KeyOperation) -> Result<QueryRequest, ClusterError
 /// Executes a local or remote key query. The response is sent immediately, or after the keyring file has been written.
 pub(super) fn execute_key_query(
     cx: &mut Context,
-    files: &mut Files,
+    files: &mut FileWriteQueue,
     (query_id, name): (QueryId, &str),
     payload: &[u8],
     supports_extensions: bool,

@@ -27,7 +27,7 @@ use std::net::{IpAddr, SocketAddr};
 use std::time::{Duration, Instant};
 
 use crate::gossip::MEMBER_EVENTS_PER_ITERATION_MAX;
-use crate::model::{Member, MemberEvent, MemberEventKind, MemberStatus, NodeName, StatusSince};
+use crate::model::{Member, MemberEvent, MemberEventKind, MemberStatus, NodeName, StatusChange};
 use crate::util::queue;
 
 use super::config::SerfConfig;
@@ -89,7 +89,7 @@ struct MemberState {
 /// Details of a member that is leaving, has left or has failed.
 #[derive(Debug)]
 struct Departure {
-    status: StatusSince,
+    status: StatusChange,
     /// When the member was pruned, if it was. A leaving member is removed only after a grace period from this time.
     pruned_at: Option<Instant>,
 }
@@ -101,10 +101,7 @@ impl MemberState {
 
     /// Time since the member started leaving, left or failed.
     fn time_since_departure(&self, now: Instant) -> Duration {
-        let since = self
-            .departure
-            .as_ref()
-            .map(|departure| departure.status.since);
+        let since = self.departure.as_ref().map(|departure| departure.status.at);
         since.map_or(Duration::ZERO, |since| now.saturating_duration_since(since))
     }
 
@@ -116,10 +113,10 @@ impl MemberState {
 
     /// Records that the member is leaving, has left or has failed, as reported by the node `from`.
     fn set_departure(&mut self, since: Instant, from: Option<NodeName>) {
-        let status = StatusSince {
-            since,
-            from,
-            why: None,
+        let status = StatusChange {
+            at: since,
+            reported_by: from,
+            reason: None,
         };
         let pruned_at = self.pruned_at();
         self.departure = Some(Box::new(Departure { status, pruned_at }));
@@ -426,13 +423,13 @@ impl MemberList {
 
     /// When a member entered its current status, and which node reported the change. The `reason` field is left for
     /// the caller to fill in.
-    pub fn status_since(&self, name: &str) -> Option<StatusSince> {
+    pub fn status_since(&self, name: &str) -> Option<StatusChange> {
         let state = self.members.get(name)?;
         let departure = state.departure.as_ref();
-        let alive_status = || StatusSince {
-            since: state.alive_since,
-            from: None,
-            why: None,
+        let alive_status = || StatusChange {
+            at: state.alive_since,
+            reported_by: None,
+            reason: None,
         };
         Some(departure.map_or_else(alive_status, |departure| departure.status.clone()))
     }
@@ -477,7 +474,7 @@ impl MemberList {
         let must_refute = is_local && intent == Intent::Leave && !self.is_leaving;
         // On a tie, a join beats a leave. A node's own leave is always later than its join, so a tied leave comes from another
         // node. Breaking ties by arrival order would make nodes disagree.
-        let is_join = matches!(intent, Intent::Join | Intent::Stay);
+        let is_join = matches!(intent, Intent::Join | Intent::JoinOrRefute);
         let wins_tie = must_refute || is_join && state.member.status == MemberStatus::Leaving;
         if ltime < state.status_ltime || ltime == state.status_ltime && !wins_tie {
             return IntentReaction::Ignore;
@@ -493,8 +490,8 @@ impl MemberList {
         }
         match (intent, state.member.status) {
             // A refutation does not cancel a pending prune; only a new join does.
-            (Intent::Stay, MemberStatus::Leaving) if state.pruned_at().is_some() => {}
-            (Intent::Join | Intent::Stay, MemberStatus::Leaving) => {
+            (Intent::JoinOrRefute, MemberStatus::Leaving) if state.pruned_at().is_some() => {}
+            (Intent::Join | Intent::JoinOrRefute, MemberStatus::Leaving) => {
                 state.set_alive(now);
                 self.version += 1;
             }
@@ -558,7 +555,7 @@ impl MemberList {
             // of the refutation would then clear it.
             let wins_tie = match intent {
                 Intent::Join => existing.kind != Intent::Join,
-                Intent::Stay => existing.kind == Intent::Leave,
+                Intent::JoinOrRefute => existing.kind == Intent::Leave,
                 Intent::Leave | Intent::Prune => false,
             };
             ltime < existing.ltime || ltime == existing.ltime && !wins_tie
@@ -568,7 +565,7 @@ impl MemberList {
         }
         // A refutation of the prune advances the tombstone's time, but does not readmit the node.
         let buffered = match (intent, existing) {
-            (Intent::Stay, Some(existing)) if existing.may_be_refuting_prune(now) => {
+            (Intent::JoinOrRefute, Some(existing)) if existing.may_be_refuting_prune(now) => {
                 BufferedIntent { ltime, ..*existing }
             }
             // A later leave or prune renews a tombstone instead of replacing it.
@@ -580,7 +577,7 @@ impl MemberList {
                     ..*existing
                 }
             }
-            (Intent::Join | Intent::Stay, _) => {
+            (Intent::Join | Intent::JoinOrRefute, _) => {
                 let existing_ltime = existing.map_or(0, |existing| existing.ltime);
                 BufferedIntent::new(now, Intent::Join, ltime.max(existing_ltime))
             }

@@ -185,7 +185,9 @@ impl Members {
     ) -> bool {
         match self.list.handle_intent(cx.now, node_name, ltime, intent) {
             IntentReaction::Ignore => return false,
-            IntentReaction::Rebroadcast if matches!(intent, Intent::Join | Intent::Stay) => {
+            IntentReaction::Rebroadcast
+                if matches!(intent, Intent::Join | Intent::JoinOrRefute) =>
+            {
                 self.readmit(cx, node_name);
                 diagnostics::record_join_intent(cx, &self.list, node_name);
             }

@@ -26,7 +26,7 @@ use crate::gossip::codec::extension::Extensions;
 use crate::gossip::codec::message::NAME_BYTES_MAX;
 use crate::model::{QueryId, UserEvent};
 use crate::util::lossless;
-use crate::util::msgpack::frame::{Scanner, parse_item_header, split_text};
+use crate::util::msgpack::frame::{FrameScanner, parse_item_header, split_text};
 use crate::util::msgpack::value::{Bytes, Payload, Text, or_zero};
 use crate::util::msgpack::{self, RawWriter};
 
@@ -271,7 +271,7 @@ impl JoinMessage<'_> {
         if self.is_new_join {
             Intent::Join
         } else {
-            Intent::Stay
+            Intent::JoinOrRefute
         }
     }
 }
@@ -282,7 +282,7 @@ pub enum Intent {
     /// Join the cluster. Only serfling nodes mark a join explicitly.
     Join,
     /// Remain a member: either a join or a refutation of a leave. Serf agents do not distinguish the two.
-    Stay,
+    JoinOrRefute,
     /// Leave the cluster.
     Leave,
     /// Leave and be removed from the member list, as requested by `force-leave -prune`. Also marks the tombstone of
@@ -713,7 +713,7 @@ impl<'a> RelayMessage<'a> {
     pub fn decode(bytes: &'a [u8]) -> Result<Self, DecodeError> {
         let body = message_body(bytes, Self::TYPE)?;
         // The header has no length prefix, so scan it to find where the inner message starts.
-        let Ok(Some(length)) = Scanner::new(body.len()).scan(body) else {
+        let Ok(Some(length)) = FrameScanner::new(body.len()).scan(body) else {
             return Err(DecodeError::MalformedRelayHeader);
         };
         let (header, message) = body.split_at_checked(length).ok_or(DecodeError::Empty)?;

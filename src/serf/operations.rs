@@ -15,7 +15,7 @@ use log::warn;
 use super::config::encode_meta;
 use super::context::{Context, Timer};
 use super::delivery::Handover;
-use super::files::{Files, TOO_MANY_PENDING_WRITES, reject_oversized_tags, tags_fit};
+use super::files::{FileWriteQueue, TOO_MANY_PENDING_WRITES, reject_oversized_tags, tags_fit};
 use super::member_list::LEAVE_PROPAGATE_DELAY;
 use super::members::Members;
 use super::message::LeaveMessage;
@@ -273,7 +273,7 @@ impl Operations {
             }
             PendingStep::Propagation(operation_id) | PendingStep::Handover(operation_id) => {
                 self.handover.warn_if_unconfirmed();
-                let outcome = match self.handover.unconfirmed {
+                let outcome = match self.handover.unconfirmed_count {
                     0 => OperationOutcome::Left,
                     events => OperationOutcome::LeftUnconfirmed { events },
                 };
@@ -292,7 +292,7 @@ impl Operations {
 
     /// Records how far other members have confirmed this node's last user events. Resumes a leave that was waiting in
     /// the `Handover` step, once there is nothing left to wait for.
-    pub(super) fn set_has_unconfirmed_events(
+    pub(super) fn update_handover(
         &mut self,
         cx: &mut Context,
         members: &mut Members,
@@ -309,7 +309,7 @@ impl Operations {
         &mut self,
         cx: &mut Context,
         members: &mut Members,
-        files: &mut Files,
+        files: &mut FileWriteQueue,
         operation_id: OperationId,
     ) {
         match self.leave_state {
@@ -401,7 +401,8 @@ impl Operations {
         if status == Some(MemberStatus::Alive) && node != cx.config.name && !prune {
             warn!("serf: force-leave of '{node}', which is alive and will refute it");
         }
-        cx.gossip.record(cx.now, node, Observation::RemovedLocally);
+        cx.gossip
+            .record_observation(cx.now, node, Observation::RemovedLocally);
         let step = PendingStep::Broadcast(vec![operation_id], ClusterError::RemovalTimedOut);
         self.broadcast_leave_intent(cx, members, node, prune, step);
     }
@@ -412,7 +413,7 @@ impl Operations {
         &mut self,
         cx: &mut Context,
         members: &mut Members,
-        files: &mut Files,
+        files: &mut FileWriteQueue,
         operation_id: OperationId,
         tags: Tags,
     ) {

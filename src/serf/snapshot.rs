@@ -133,7 +133,7 @@ impl Snapshot {
     }
 
     /// Removes a node that the snapshot lists, but that has not been a member during this run.
-    pub fn forget(&mut self, now: Instant, name: &str) {
+    pub fn remove_node(&mut self, now: Instant, name: &str) {
         self.modify_unless_leaving(now, |snapshot| {
             let state = &snapshot.state;
             if state.alive.contains_key(name) || state.failed.contains_key(name) {
@@ -167,7 +167,7 @@ impl Snapshot {
     }
 
     /// Removes an origin's cursor. The old line stays in the file until the next compaction.
-    pub fn forget_cursor(&mut self, origin: u64) {
+    pub fn remove_cursor(&mut self, origin: u64) {
         self.state.cursors.remove(&origin);
         self.dirty_cursors.remove(&origin);
     }

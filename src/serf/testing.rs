@@ -7,10 +7,10 @@ use rand::rngs::StdRng;
 
 use super::{Serf, SerfConfig};
 
-pub(crate) fn lone_config(name: &str) -> SerfConfig {
+pub(crate) fn standalone_config(name: &str) -> SerfConfig {
     SerfConfig::new(name, ([127, 0, 0, 1], 7946).into())
 }
 
-pub(crate) fn lone_node(now: Instant, config: SerfConfig) -> Serf {
+pub(crate) fn standalone_node(now: Instant, config: SerfConfig) -> Serf {
     Serf::new(now, config, StdRng::seed_from_u64(1)).expect("the configuration is valid")
 }

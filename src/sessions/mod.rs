@@ -45,7 +45,7 @@ pub(crate) use self::stats::STATS_SECTIONS;
 pub use self::stats::{OwnerStats, ProcessStatsFn};
 use self::subscriptions::QueryTable;
 pub(crate) use self::subscriptions::Subscriptions;
-use crate::model::{InvalidField, OperationId, check_auth_key, check_duration, check_room};
+use crate::model::{InvalidField, OperationId, check_auth_token, check_capacity, check_duration};
 use crate::util::log_ring::LogRing;
 use crate::util::secret::Secret;
 use crate::util::time_slice::Clock;
@@ -170,7 +170,7 @@ pub struct Config {
 
 impl Config {
     fn validate(&self) -> Result<(), InvalidField> {
-        check_auth_key("auth_key", self.auth_key.as_ref().map(Secret::as_str))?;
+        check_auth_token("auth_key", self.auth_key.as_ref().map(Secret::as_str))?;
         for (field, value) in [
             ("clients_max", self.clients_max),
             ("handshakes_max", self.handshakes_max),
@@ -180,7 +180,7 @@ impl Config {
             ("outbox_bytes_max", self.outbox_bytes_max),
             ("memory_bytes_max", self.memory_bytes_max),
         ] {
-            check_room(field, value)?;
+            check_capacity(field, value)?;
         }
         check_duration("handshake_timeout", self.handshake_timeout)
     }

@@ -182,9 +182,9 @@ fn visit_failed_members<C: Cluster>(now: Instant, cluster: &C, emit: &mut Sectio
             && let Some(status) = cluster.status_since(&member.name)
         {
             listed_count += 1;
-            let seconds = now.saturating_duration_since(status.since).as_secs();
-            let reporter = status.from.as_deref().unwrap_or_default();
-            let cause = status.why.map(|cause| format!(" why={cause}"));
+            let seconds = now.saturating_duration_since(status.at).as_secs();
+            let reporter = status.reported_by.as_deref().unwrap_or_default();
+            let cause = status.reason.map(|cause| format!(" why={cause}"));
             let cause = cause.unwrap_or_default();
             emit(
                 &member.name,

@@ -6,8 +6,8 @@
 
 use super::cause::Cause;
 use super::evidence::{
-    Evidence, INCIDENT_WINDOW, SETTLE_TIME, Span, is_ack, is_unacked_probe, latest_age,
-    reporter_names,
+    Evidence, INCIDENT_WINDOW_MILLIS, SETTLE_TIME_MILLIS, Span, is_ack, is_unacked_probe,
+    latest_age, reporter_names,
 };
 use super::report::Report;
 use crate::gossip::diagnostics::journal::{
@@ -15,7 +15,7 @@ use crate::gossip::diagnostics::journal::{
 };
 
 /// Fewer degraded probes than this are ordinary noise.
-pub(super) const SAMPLES_MIN: u32 = 3;
+pub(super) const DEGRADED_PROBES_MIN: u32 = 3;
 /// A pattern dominates if its samples outnumber the contradicting samples by more than this factor.
 const DOMINANCE_RATIO: u32 = 4;
 /// Number of TCP-only acks, from all members combined, that rules out random packet loss.
@@ -24,7 +24,7 @@ const CONCLUSIVE_TCP_ONLY_ACKS: u32 = 6;
 /// four in a row are not unusual.
 const CONCLUSIVE_RELAYED_ACKS: u32 = 8;
 /// An observation older than this no longer describes the present, in milliseconds.
-const RECENT_AGE_MAX: u32 = INCIDENT_WINDOW / 2;
+const RECENT_AGE_MAX: u32 = INCIDENT_WINDOW_MILLIS / 2;
 
 /// The unexplained probe and push/pull results of all members.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
@@ -76,7 +76,7 @@ impl ProbeStats {
                 && reception_flags.all(|receives| receives),
             ..Self::default()
         };
-        for (report, record) in evidence.entries() {
+        for (report, record) in evidence.unexplained_records() {
             let counter = match &record.observation {
                 Observation::DegradedProbe(probe) => {
                     stats.add_probes(probe, record.count);
@@ -136,7 +136,7 @@ impl ProbeStats {
     /// has been down for a while.
     pub(super) fn is_lossy(&self, evidence: &Evidence<'_>) -> bool {
         let last_ack_age = latest_age(evidence.reports, is_ack).unwrap_or(u32::MAX);
-        let is_mostly_acked = self.fallback_acks() >= self.unacked.max(SAMPLES_MIN);
+        let is_mostly_acked = self.fallback_acks() >= self.unacked.max(DEGRADED_PROBES_MIN);
         (self.is_intermittent || is_mostly_acked)
             && (!evidence.is_down || last_ack_age < RECENT_AGE_MAX)
     }
@@ -155,8 +155,9 @@ impl ProbeStats {
             report.degraded_peer_count == 0 && span.last_age < RECENT_AGE_MAX / 2
         });
         let inbound_failures = self.lost_small_pings.saturating_add(self.connect_failures);
-        let is_inbound_only =
-            subject_reaches_all && self.lost_small_pings > 0 && inbound_failures > SAMPLES_MIN;
+        let is_inbound_only = subject_reaches_all
+            && self.lost_small_pings > 0
+            && inbound_failures > DEGRADED_PROBES_MIN;
         // An MTU black hole drops large pings and stalls streams, but lets small packets through.
         let is_size_dependent = (self.largest_lost_bytes >= LARGE_PACKET_BYTES
             || self.stalled_streams > 0)
@@ -186,7 +187,7 @@ impl ProbeStats {
             (Cause::UdpBlocked,          is_tcp_only),
             (Cause::BrokenPath,          is_relayed_only),
             (Cause::LargePacketsDropped, is_size_dependent),
-            (Cause::TcpBlocked,          self.connect_failures > 0 && self.lost_small_pings < SAMPLES_MIN),
+            (Cause::TcpBlocked,          self.connect_failures > 0 && self.lost_small_pings < DEGRADED_PROBES_MIN),
             (Cause::HighLatency,         self.late > self.lost_small_pings),
             (Cause::Suspended,           is_mostly_unacked && mostly_connects),
             (link_fault.clone(),         is_link_suspect && is_all_or_nothing),
@@ -211,11 +212,11 @@ fn is_intermittent(evidence: &Evidence<'_>) -> bool {
         return false;
     };
     let mut acks = evidence
-        .entries()
+        .unexplained_records()
         .filter(|(_, record)| is_ack(&record.observation));
     acks.any(|(report, ack)| {
         // An ack counts only if a loss followed it. One member's probes are sequential, so any later loss at the
-        // same member qualifies. A loss at another member must be `SETTLE_TIME` later, because that probe may have
+        // same member qualifies. A loss at another member must be `SETTLE_TIME_MILLIS` later, because that probe may have
         // been in flight when a single outage ended.
         let local_losses = report
             .records
@@ -223,7 +224,7 @@ fn is_intermittent(evidence: &Evidence<'_>) -> bool {
             .filter(|record| is_unacked_probe(&record.observation));
         let last_loss_age = Span::covering(local_losses)
             .map_or(u32::MAX, |span| span.last_age)
-            .min(loss_span.last_age.saturating_add(SETTLE_TIME));
+            .min(loss_span.last_age.saturating_add(SETTLE_TIME_MILLIS));
         [ack.first_age, ack.last_age]
             .into_iter()
             .any(|age| loss_span.first_age > age && age > last_loss_age)

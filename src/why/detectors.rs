@@ -7,10 +7,10 @@
 //! fault.
 
 use super::cause::Cause;
-use super::connectivity::{ProbeStats, SAMPLES_MIN};
+use super::connectivity::{DEGRADED_PROBES_MIN, ProbeStats};
 use super::evidence::{
-    Evidence, INCIDENT_WINDOW, LONG_STALL, SETTLE_TIME, Span, is_ack, is_failed_attempt,
-    is_sign_of_life, latest_age, reporter_names,
+    Evidence, INCIDENT_WINDOW_MILLIS, LONG_STALL_MILLIS, SETTLE_TIME_MILLIS, Span, is_ack,
+    is_failed_attempt, is_sign_of_life, latest_age, reporter_names,
 };
 use super::finding::{Finding, Symptom};
 use super::report::{Record, Report};
@@ -81,7 +81,7 @@ pub(crate) fn diagnose(subject: &str, reports: &[Report]) -> Vec<Finding> {
     let ages = findings.iter().map(|finding| finding.span.last_age);
     let newest_age = ages.min().unwrap_or_default();
     sort::by_key(&mut findings, |finding| {
-        (finding.span.last_age - newest_age) / SETTLE_TIME
+        (finding.span.last_age - newest_age) / SETTLE_TIME_MILLIS
     });
     findings.truncate(FINDINGS_MAX);
     findings
@@ -139,11 +139,11 @@ fn detect_restart(evidence: &Evidence<'_>) -> Option<Finding> {
     if detect_name_conflict(evidence).is_some() {
         return None;
     }
-    let around_start =
-        agent.uptime.saturating_sub(INCIDENT_WINDOW)..=agent.uptime.saturating_add(SETTLE_TIME);
+    let around_start = agent.uptime.saturating_sub(INCIDENT_WINDOW_MILLIS)
+        ..=agent.uptime.saturating_add(SETTLE_TIME_MILLIS);
     let mut is_corroborated = false;
     let mut was_member = false;
-    for (report, record) in evidence.entries() {
+    for (report, record) in evidence.unexplained_records() {
         let is_near_start =
             around_start.contains(&record.first_age) || around_start.contains(&record.last_age);
         is_corroborated |= is_near_start && report.reporter != evidence.subject;
@@ -161,7 +161,8 @@ fn detect_restart(evidence: &Evidence<'_>) -> Option<Finding> {
     if !is_corroborated || onset_age.is_none() && !was_member {
         return None;
     }
-    let onset_age = onset_age.unwrap_or_else(|| agent.uptime.saturating_add(INCIDENT_WINDOW));
+    let onset_age =
+        onset_age.unwrap_or_else(|| agent.uptime.saturating_add(INCIDENT_WINDOW_MILLIS));
     let symptom = Symptom::Restarted {
         last_run: agent.last_run,
         rebooted: agent.host_uptime.is_some_and(|uptime| uptime < onset_age),
@@ -175,9 +176,9 @@ fn detect_departure(evidence: &Evidence<'_>) -> Option<Finding> {
         .latest(|observation| matches!(observation, Observation::Left | Observation::Removed))?;
     let span = Span::of(record);
     // To other members, the removal of a live member looks like a graceful leave.
-    let removal = evidence.entries().find(|(_, other)| {
+    let removal = evidence.unexplained_records().find(|(_, other)| {
         other.observation == Observation::RemovedLocally
-            && other.last_age.abs_diff(record.last_age) <= INCIDENT_WINDOW
+            && other.last_age.abs_diff(record.last_age) <= INCIDENT_WINDOW_MILLIS
     });
     let symptom = match (removal, &record.observation) {
         (None, Observation::Left) => Symptom::Left,
@@ -205,8 +206,9 @@ fn detect_name_conflict(evidence: &Evidence<'_>) -> Option<Finding> {
         return None;
     };
     // Every move begins as a conflict, and alive messages with the old address circulate for a while afterwards.
-    let is_move = detect_address_change(evidence)
-        .is_some_and(|moved| moved.span.last_age <= record.last_age.saturating_add(SETTLE_TIME));
+    let is_move = detect_address_change(evidence).is_some_and(|moved| {
+        moved.span.last_age <= record.last_age.saturating_add(SETTLE_TIME_MILLIS)
+    });
     let symptom = Symptom::NameConflict(addrs.0, addrs.1);
     (!is_move).then(|| Finding::new(symptom, Span::of(record), []))
 }
@@ -214,7 +216,7 @@ fn detect_name_conflict(evidence: &Evidence<'_>) -> Option<Finding> {
 /// Detects that pings for the subject arrive at another member.
 fn detect_address_in_use(evidence: &Evidence<'_>) -> Option<Finding> {
     let (report, record) = evidence
-        .entries()
+        .unexplained_records()
         .find(|(_, record)| record.observation == Observation::MisdirectedPing)?;
     let mut candidates = vec![Cause::DuplicateAddress];
     // A subject that sent a report still has its address.
@@ -240,7 +242,7 @@ fn detect_subject_stall(evidence: &Evidence<'_>) -> Option<Finding> {
 /// case, a healthy subject saw most of its peers fail.
 fn detect_peer_stalls(evidence: &Evidence<'_>) -> Option<Finding> {
     let latest_problem_age = latest_age(evidence.reports, Observation::is_problem);
-    let horizon = latest_problem_age.map_or(INCIDENT_WINDOW, |_| evidence.horizon);
+    let horizon = latest_problem_age.map_or(INCIDENT_WINDOW_MILLIS, |_| evidence.horizon);
     let has_stalled = |report: &Report| {
         let stall = report.agent.stall.as_ref();
         stall.is_some_and(|stall| stall.last_age <= horizon)
@@ -278,7 +280,7 @@ fn stall_finding<'a>(
         millis: longest_millis,
     };
     Some(Finding {
-        is_tentative: total_millis < LONG_STALL,
+        is_tentative: total_millis < LONG_STALL_MILLIS,
         ..Finding::new(symptom, span, [Cause::Suspended, Cause::Overloaded])
     })
 }
@@ -321,7 +323,7 @@ fn detect_one_way_path(evidence: &Evidence<'_>) -> Option<Finding> {
         });
     let span = Span::covering(pings.clone())?;
     let last_seen_age = latest_age(evidence.reports, is_sign_of_life).unwrap_or(u32::MAX);
-    let is_sustained = span.first_age.saturating_sub(span.last_age) >= SETTLE_TIME / 2;
+    let is_sustained = span.first_age.saturating_sub(span.last_age) >= SETTLE_TIME_MILLIS / 2;
     let is_last_traffic = evidence.is_unresponsive
         && span.first_age >= ROUND_TRIP_MAX
         && last_seen_age > span.last_age.saturating_add(ROUND_TRIP_MAX);
@@ -413,7 +415,7 @@ fn peers_failing(observers: Vec<String>, is_group: bool, span: Span) -> Finding 
 fn detect_outage(evidence: &Evidence<'_>) -> Option<Finding> {
     let stats = ProbeStats::new(evidence);
     let has_failed = evidence.latest(Observation::is_departure).is_some();
-    let is_confirmed = evidence.is_down || has_failed || stats.unacked >= SAMPLES_MIN;
+    let is_confirmed = evidence.is_down || has_failed || stats.unacked >= DEGRADED_PROBES_MIN;
     if !is_confirmed || stats.is_lossy(evidence) {
         return None;
     }
@@ -478,11 +480,11 @@ fn detect_degraded_connectivity(evidence: &Evidence<'_>) -> Option<Finding> {
     let may_have_exited = evidence.self_report().is_none()
         && evidence
             .latest(|observation| *observation == Observation::PushPullFailed(TcpOutcome::Refused))
-            .is_some_and(|record| record.first_age < SETTLE_TIME);
+            .is_some_and(|record| record.first_age < SETTLE_TIME_MILLIS);
     let mut candidates = stats.candidates(evidence, span);
     candidates.extend(may_have_exited.then_some(Cause::AgentStopped));
     Some(Finding {
-        is_tentative: degraded_probe_count < SAMPLES_MIN
+        is_tentative: degraded_probe_count < DEGRADED_PROBES_MIN
             && (failed_stream_count == 0 || may_have_exited),
         ..Finding::new(Symptom::Degraded(stats), span, candidates)
     })
@@ -496,14 +498,15 @@ fn detect_no_peers(evidence: &Evidence<'_>) -> Option<Finding> {
 
 /// The fallback if no other detector matches: the subject was suspected or is down, but no record shows why.
 fn detect_unconfirmed_failure(evidence: &Evidence<'_>) -> Option<Finding> {
-    let accusation = evidence
-        .entries()
-        .find_map(|(_, record)| match &record.observation {
-            Observation::Suspected(accuser, _) | Observation::Failed(Some(accuser)) => {
-                Some((accuser.to_string(), Span::of(record)))
-            }
-            _ => None,
-        });
+    let accusation =
+        evidence
+            .unexplained_records()
+            .find_map(|(_, record)| match &record.observation {
+                Observation::Suspected(accuser, _) | Observation::Failed(Some(accuser)) => {
+                    Some((accuser.to_string(), Span::of(record)))
+                }
+                _ => None,
+            });
     let (accuser, span) = accusation.unzip();
     (accuser.is_some() || evidence.is_down).then(|| Finding {
         is_tentative: accuser.is_none(),

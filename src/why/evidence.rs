@@ -9,12 +9,12 @@ use crate::gossip::diagnostics::journal::{AckPath, Observation, TcpOutcome};
 use crate::model::MemberStatus;
 
 /// Records up to this long before the latest problem belong to the same incident, in milliseconds.
-pub(crate) const INCIDENT_WINDOW: u32 = 60_000;
+pub(crate) const INCIDENT_WINDOW_MILLIS: u32 = 60_000;
 /// Maximum time between an event and the last record of its side effects, in milliseconds. It covers probes in flight, the
 /// suspicion timeout of a small cluster, and gossip.
-pub(crate) const SETTLE_TIME: u32 = 10_000;
+pub(crate) const SETTLE_TIME_MILLIS: u32 = 10_000;
 /// The total stall time from which probes start to fail, in milliseconds.
-pub(crate) const LONG_STALL: u32 = 2000;
+pub(crate) const LONG_STALL_MILLIS: u32 = 2000;
 
 /// A time interval, as ages in milliseconds. `first_age` is the older and therefore larger one.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -63,10 +63,10 @@ impl Span {
         }
     }
 
-    /// Whether `record` lies within this span, with a margin of `SETTLE_TIME` at both ends.
+    /// Whether `record` lies within this span, with a margin of `SETTLE_TIME_MILLIS` at both ends.
     const fn contains(self, record: &Record) -> bool {
-        record.first_age <= self.first_age.saturating_add(SETTLE_TIME)
-            && record.last_age.saturating_add(SETTLE_TIME) >= self.last_age
+        record.first_age <= self.first_age.saturating_add(SETTLE_TIME_MILLIS)
+            && record.last_age.saturating_add(SETTLE_TIME_MILLIS) >= self.last_age
     }
 }
 
@@ -120,7 +120,9 @@ impl<'a> Evidence<'a> {
     }
 
     /// The unexplained records of the incident, each with the report that contains it.
-    pub(super) fn entries(&self) -> impl Iterator<Item = (&'a Report, &'a Record)> + Clone {
+    pub(super) fn unexplained_records(
+        &self,
+    ) -> impl Iterator<Item = (&'a Report, &'a Record)> + Clone {
         self.unexplained.iter().copied()
     }
 
@@ -129,7 +131,7 @@ impl<'a> Evidence<'a> {
         &self,
         predicate: impl Fn(&Observation) -> bool + Clone,
     ) -> impl Iterator<Item = &'a Record> + Clone {
-        self.entries()
+        self.unexplained_records()
             .map(|(_, record)| record)
             .filter(move |record| predicate(&record.observation))
     }
@@ -143,7 +145,7 @@ impl<'a> Evidence<'a> {
     /// The *observers*: members with an unexplained degraded probe or failed push/pull.
     pub(super) fn observers(&self) -> Vec<&'a Report> {
         let mut observers: Vec<&Report> = self
-            .entries()
+            .unexplained_records()
             .filter(|(_, record)| is_failed_attempt(&record.observation))
             .map(|(report, _)| report)
             .collect();
@@ -201,7 +203,7 @@ pub(crate) fn is_unresponsive(subject: &str, reports: &[Report]) -> bool {
         matches!(observation, Observation::AddressChanged(_))
     });
     let last_seen_age = move_age.map_or(last_seen_age, |age| {
-        last_seen_age.min(age.saturating_sub(SETTLE_TIME))
+        last_seen_age.min(age.saturating_sub(SETTLE_TIME_MILLIS))
     });
     // Ages count backward, so a smaller age is more recent.
     let is_silent = latest_age(reports, is_unacked_probe).is_some_and(|age| age < last_seen_age);
@@ -218,7 +220,7 @@ fn incident_horizon(reports: &[Report], is_down: bool) -> u32 {
     if is_down {
         return departure_age
             .unwrap_or_default()
-            .saturating_add(INCIDENT_WINDOW);
+            .saturating_add(INCIDENT_WINDOW_MILLIS);
     }
     let problem_age = latest_age(reports, Observation::is_problem).unwrap_or(u32::MAX);
     let recovery_age = latest_age(reports, |observation| {
@@ -226,12 +228,14 @@ fn incident_horizon(reports: &[Report], is_down: bool) -> u32 {
     });
     // Members that are down are not probed, so the evidence of a long outage lies at its beginning.
     let start_age = match (departure_age, recovery_age) {
-        (Some(departure_age), Some(age)) if age <= problem_age.saturating_add(INCIDENT_WINDOW) => {
+        (Some(departure_age), Some(age))
+            if age <= problem_age.saturating_add(INCIDENT_WINDOW_MILLIS) =>
+        {
             departure_age
         }
         _ => problem_age,
     };
-    start_age.saturating_add(INCIDENT_WINDOW)
+    start_age.saturating_add(INCIDENT_WINDOW_MILLIS)
 }
 
 /// The age of the latest matching record in any report, whether explained or not.

@@ -67,10 +67,10 @@ impl fmt::Display for Symptom {
             }
             Self::Restarted { last_run, rebooted } => f.write_str(match (rebooted, last_run) {
                 (false, LastRun::Unknown) => "the agent restarted while its host stayed up",
-                (false, LastRun::Ended) => "the agent restarted after a clean shutdown",
+                (false, LastRun::CleanShutdown) => "the agent restarted after a clean shutdown",
                 (false, LastRun::Killed) => "the agent restarted after it crashed or was killed",
                 (true, LastRun::Unknown) => "the host rebooted",
-                (true, LastRun::Ended) => "the host rebooted after a clean shutdown",
+                (true, LastRun::CleanShutdown) => "the host rebooted after a clean shutdown",
                 (true, LastRun::Killed) => {
                     "the host rebooted without a clean shutdown: it lost power, crashed or was reset"
                 }

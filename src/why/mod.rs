@@ -37,12 +37,12 @@ mod tests;
 #[cfg(any(test, feature = "cli"))]
 pub(crate) use self::cause::Cause;
 pub(crate) use self::detectors::diagnose;
-pub(crate) use self::evidence::{INCIDENT_WINDOW, LONG_STALL};
+pub(crate) use self::evidence::{INCIDENT_WINDOW_MILLIS, LONG_STALL_MILLIS};
 #[cfg(feature = "cli")]
-pub(crate) use self::evidence::{SETTLE_TIME, Span, is_down, is_unresponsive, latest_age};
+pub(crate) use self::evidence::{SETTLE_TIME_MILLIS, Span, is_down, is_unresponsive, latest_age};
 #[cfg(any(test, feature = "cli"))]
 pub(crate) use self::finding::{Finding, Symptom};
-pub(crate) use self::report::{AgentState, Failures, Isolation, LastRun, Record, Report};
+pub(crate) use self::report::{AgentState, FailureHistory, Isolation, LastRun, Record, Report};
 use crate::gossip::codec::extension::{Extensions, RecordType};
 
 /// The internal query that carries a request for reports.

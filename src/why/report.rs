@@ -37,7 +37,7 @@ pub(crate) struct Report {
     /// Whether packets from the subject arrive. `None` unless packets to the subject are being lost.
     pub receives_from_subject: Option<bool>,
     /// The subject's failures. They are counted separately, because `records` may be truncated.
-    pub failures: Failures,
+    pub failures: FailureHistory,
     pub agent: AgentState,
     /// The reporter's journal entries about the subject. The latest record of each kind comes first, so that
     /// truncation drops only repetitions.
@@ -46,7 +46,7 @@ pub(crate) struct Report {
 
 /// How often the subject has failed.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) struct Failures {
+pub(crate) struct FailureHistory {
     pub count: u32,
     /// Age of the earliest failure, in milliseconds.
     pub first_age: u32,
@@ -88,7 +88,7 @@ pub(crate) enum LastRun {
     Unknown,
     /// The agent shut down cleanly.
     #[serde(rename = "e")]
-    Ended,
+    CleanShutdown,
     /// The agent crashed or was killed.
     #[serde(rename = "k")]
     Killed,

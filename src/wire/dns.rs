@@ -1,7 +1,7 @@
 //! The DNS message types that member lookups and multicast DNS share. The `domain` crate implements the wire format (RFC 1035).
 //!
 //! Messages are untrusted, so the cost of a message must be linear in its size. `domain` limits the length and the number of
-//! compression pointers of each name, and the [`Reader`] parses only as many entries as its caller requests, regardless of the
+//! compression pointers of each name, and the [`MessageReader`] parses only as many entries as its caller requests, regardless of the
 //! counts in the header. Responses are built without a search for names to compress: callers that know where a name is written
 //! use a [`CompressedRecord`].
 
@@ -28,7 +28,7 @@ pub type Name = domain::base::Name<Vec<u8>>;
 /// A question that owns its name.
 pub type Question = domain::base::Question<Name>;
 /// A resource record that owns its name and data.
-pub type Record = domain::base::Record<Name, Data>;
+pub type Record = domain::base::Record<Name, Rdata>;
 
 /// Maximum length of an uncompressed name in wire format, in bytes.
 pub const NAME_BYTES_MAX: usize = 255;
@@ -64,7 +64,7 @@ pub fn labels(name: &Name) -> impl Iterator<Item = &[u8]> {
 
 /// The data (RDATA) of a resource record. `domain`'s own enums have a variant for every record type, and would link them all.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub enum Data {
+pub enum Rdata {
     /// A or AAAA.
     Address(IpAddr),
     /// A pointer to another name, such as a DNS-SD instance.
@@ -75,7 +75,7 @@ pub enum Data {
     Other(Rtype, Vec<u8>),
 }
 
-impl Data {
+impl Rdata {
     /// Creates TXT data. A text longer than 255 bytes is split into several strings, which clients concatenate.
     pub fn text(text: &[u8]) -> Self {
         let mut data = Vec::new();
@@ -116,7 +116,7 @@ impl Data {
     }
 }
 
-impl RecordData for Data {
+impl RecordData for Rdata {
     fn rtype(&self) -> Rtype {
         match self {
             Self::Address(IpAddr::V4(_)) => Rtype::A,
@@ -129,7 +129,7 @@ impl RecordData for Data {
 }
 
 /// Names in record data are never compressed.
-impl ComposeRecordData for Data {
+impl ComposeRecordData for Rdata {
     fn rdlen(&self, _compress: bool) -> Option<u16> {
         match self {
             Self::Address(IpAddr::V4(ip)) => A::new(*ip).rdlen(false),
@@ -164,9 +164,9 @@ impl ComposeRecordData for Data {
 
 /// A sequential message parser. Once a method returns `None`, the rest of the message cannot be parsed.
 #[derive(Debug)]
-pub struct Reader<'a>(Parser<'a, [u8]>);
+pub struct MessageReader<'a>(Parser<'a, [u8]>);
 
-impl<'a> Reader<'a> {
+impl<'a> MessageReader<'a> {
     /// Parses the header, and returns a reader for the entries after it.
     pub fn new(message: &'a [u8]) -> Option<(HeaderSection, Self)> {
         let header = Message::from_slice(message).ok()?.header_section();
@@ -188,7 +188,7 @@ impl<'a> Reader<'a> {
     /// Parses the next entry as a record.
     pub fn read_record(&mut self) -> Option<Record> {
         let record = ParsedRecord::parse(&mut self.0).ok()?;
-        let data = Data::parse(&record)?;
+        let data = Rdata::parse(&record)?;
         Some(Record::new(
             record.owner().to_name(),
             record.class(),
@@ -211,12 +211,12 @@ pub fn start_message(bytes_max: usize) -> QuestionBuilder<Vec<u8>> {
 pub struct CompressedRecord<'a> {
     pointer: u16,
     ttl: Ttl,
-    data: &'a Data,
+    data: &'a Rdata,
 }
 
 impl<'a> CompressedRecord<'a> {
     /// Creates a record for the name at `owner_offset`. Returns `None` if a pointer cannot reach that far.
-    pub fn new(owner_offset: usize, ttl: Ttl, data: &'a Data) -> Option<Self> {
+    pub fn new(owner_offset: usize, ttl: Ttl, data: &'a Rdata) -> Option<Self> {
         let offset = u16::try_from(owner_offset)
             .ok()
             .filter(|offset| offset & POINTER_MASK == 0)?;
@@ -228,7 +228,7 @@ impl<'a> CompressedRecord<'a> {
     }
 
     /// Length of a record with this data in wire format, in bytes.
-    pub fn wire_len(data: &Data) -> usize {
+    pub fn wire_len(data: &Rdata) -> usize {
         // The pointer, type, class, TTL and data length.
         const FIXED_BYTES: usize = 12;
         FIXED_BYTES + usize::from(data.rdlen(false).unwrap_or(u16::MAX))

@@ -16,9 +16,9 @@ mod handlers;
 mod log_lines;
 mod lost_wakeups;
 mod observability;
-mod places;
 mod security;
 #[cfg(feature = "dns")]
 mod service_discovery;
 mod signals;
 mod start_scripts;
+mod state_files;

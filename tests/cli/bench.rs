@@ -10,7 +10,7 @@ use std::net::TcpListener;
 use std::process::{Command, Output, Stdio};
 
 use crate::common::agent::{Agent, AgentKind, free_port, signal};
-use crate::common::lone::{standalone_config, standalone_node};
+use crate::common::standalone::{standalone_config, standalone_node};
 use crate::common::wait_for;
 use rustix::process::Signal;
 use serde_json::Value;

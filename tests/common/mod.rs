@@ -10,7 +10,6 @@ pub mod agent;
 pub mod cgroup;
 pub mod cli;
 pub mod fifo;
-pub mod lone;
 pub mod mock_server;
 pub mod mounts;
 pub mod namespace;
@@ -18,6 +17,7 @@ pub mod ports;
 pub mod prerequisites;
 pub mod raw;
 pub mod sockets;
+pub mod standalone;
 pub mod terminal;
 pub mod veth;
 

@@ -25,7 +25,7 @@ use serfling::node::{
 };
 use serfling::serf::{Serf, SerfConfig};
 
-use super::apart::ExampleProcess;
+use super::example_process::ExampleProcess;
 use super::examples::embed_mio::fleet::Fleet;
 use crate::common::agent::{Agent, AgentKind, free_port};
 use crate::common::{TEST_TIMEOUT, collect_query_replies, wait_for};

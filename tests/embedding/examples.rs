@@ -50,7 +50,7 @@ use std::net::TcpStream;
 
 use rustix::process::Signal;
 
-use super::apart::ExampleProcess;
+use super::example_process::ExampleProcess;
 use crate::common::TEST_TIMEOUT;
 use crate::common::ports::free_port;
 use serfling::client::{Client, Options, QueryReply, StreamEvent};

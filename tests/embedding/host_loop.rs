@@ -19,8 +19,8 @@ use serfling::node::{ExitReason, Handle, HandleError, NodeEvent, Server};
 use serfling::rpc::Config;
 use serfling::serf::Serf;
 
-use crate::common::lone::{standalone_config, standalone_node};
 use crate::common::raw::{RawClient, encode_request, map};
+use crate::common::standalone::{standalone_config, standalone_node};
 
 /// Timeout for any wait, generous enough for a busy machine.
 const TEST_TIMEOUT: Duration = Duration::from_secs(20);

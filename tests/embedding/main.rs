@@ -9,10 +9,10 @@
     reason = "a test fails by panicking, and examples share files"
 )]
 
-mod apart;
 mod applications;
 #[path = "../common/mod.rs"]
 mod common;
+mod example_process;
 mod examples;
 mod host_loop;
 mod serf_commands;

@@ -4,7 +4,7 @@
 use std::io::{BufRead, BufReader};
 use std::process::{Command, Output, Stdio};
 
-use super::apart::ExampleProcess;
+use super::example_process::ExampleProcess;
 use crate::common::{ChildGuard, prerequisites, wait_for};
 
 /// Number of members in the `embed_sensors` example, including its gateway.

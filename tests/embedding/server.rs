@@ -14,7 +14,7 @@ use serfling::reactor::system_random;
 use serfling::rpc::Config;
 use serfling::serf::{Coalescer, Serf, SerfConfig};
 
-use crate::common::lone::{standalone_config, standalone_node};
+use crate::common::standalone::{standalone_config, standalone_node};
 
 fn bind_server(config: Config) -> (Server<Serf>, String) {
     let cluster = standalone_node(Instant::now(), standalone_config("host"));

@@ -19,7 +19,7 @@ use serfling::serf::{Serf, SerfConfig};
 
 use super::examples::embed_mio::fleet::Fleet;
 use crate::common::TEST_TIMEOUT;
-use crate::common::lone::standalone_config;
+use crate::common::standalone::standalone_config;
 
 fn host_config() -> SerfConfig {
     SerfConfig::new("host", "127.0.0.1:0".parse().unwrap())

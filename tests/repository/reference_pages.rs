@@ -98,7 +98,7 @@ fn cli_page_is_current() {
     }
     let program = cli::root_command().unwrap();
     page.push_str("\n## General usage\n");
-    page.push_str(&command_section(program, &program.usage()));
+    page.push_str(&command_section(program, &program.synopsis()));
     page.push_str("\nAll commands that connect to an agent also accept these flags:\n");
     let mut groups = cli::commands().flat_map(CommandSpec::flag_groups);
     let (title, flags) = groups
@@ -108,7 +108,7 @@ fn cli_page_is_current() {
     page.push_str(&render_table(title, rows));
     for command in cli::commands() {
         page.push_str(&format!("\n## {}\n", command.name));
-        let usage = format!("serfling {}", command.usage());
+        let usage = format!("serfling {}", command.synopsis());
         page.push_str(&command_section(command, &usage));
     }
     assert_current("cli.md", &page);

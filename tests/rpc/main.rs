@@ -13,8 +13,8 @@ mod differential;
 mod expressions;
 #[cfg(feature = "http")]
 mod http;
-#[cfg(all(feature = "dns", feature = "http"))]
-mod other_programs;
 mod python_clients;
 mod reference_page;
 mod server;
+#[cfg(all(feature = "dns", feature = "http"))]
+mod third_party;

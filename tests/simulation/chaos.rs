@@ -139,7 +139,7 @@ pub(crate) struct ChaosRun {
     rejoining_unaided: BTreeSet<ProcessId>,
     /// Processes whose files may be incomplete, because their disk is slow or was full, they were paused, or they
     /// are leaving.
-    unreliable_disks: BTreeSet<ProcessId>,
+    disrupted_processes: BTreeSet<ProcessId>,
     auth_token: Option<String>,
     /// Nodes that have left permanently.
     retired_nodes: BTreeSet<usize>,
@@ -206,7 +206,7 @@ impl ChaosRun {
             pending_events: BTreeMap::new(),
             key_operator: is_encrypted.then(|| KeyOperator::new(&mut rng, profile)),
             rejoining_unaided: BTreeSet::new(),
-            unreliable_disks: BTreeSet::new(),
+            disrupted_processes: BTreeSet::new(),
             auth_token,
             retired_nodes: BTreeSet::new(),
             nodes_created: options.node_count,

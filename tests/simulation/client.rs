@@ -8,7 +8,7 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::time::{Duration, Instant};
 
 use rmpv::Value;
-use serfling::util::msgpack::frame::Scanner;
+use serfling::util::msgpack::frame::FrameScanner;
 use serfling::wire::rpc::{Command, ResponseHeader};
 
 /// Maximum size of a single MessagePack object from the server, in bytes.
@@ -256,7 +256,7 @@ impl SimClient {
     /// incomplete.
     fn frame_len(&self, offset: usize) -> Option<usize> {
         let unread = &self.read_buffer[offset..];
-        let len = Scanner::new(FRAME_BYTES_MAX).scan(unread);
+        let len = FrameScanner::new(FRAME_BYTES_MAX).scan(unread);
         len.unwrap_or_else(|error| panic!("the server sent invalid MessagePack: {error}"))
     }
 

@@ -32,7 +32,7 @@ fn failure_cause_is_reported_by_all_members_for_hours() {
             for node in (0..NODE_COUNT).filter(|node| *node != FAILED_NODE) {
                 let status_change = sim.serf(node).status_since(&format!("n{FAILED_NODE}"));
                 let cause = status_change
-                    .and_then(|change| change.why)
+                    .and_then(|change| change.reason)
                     .unwrap_or_default();
                 assert!(
                     cause.contains(expected),

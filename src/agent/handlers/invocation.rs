@@ -61,7 +61,7 @@ pub(super) const fn event_type(event: &Event) -> &'static str {
 }
 
 /// Builds the environment and standard input for a handler of `event`. `local` is the current state of the local node.
-pub(in crate::agent) fn child_spec(event: &Event, local: &Member) -> ChildSpec {
+pub(in crate::agent) fn build_child_spec(event: &Event, local: &Member) -> ChildSpec {
     let stdin = match event {
         Event::Member(event) => format_members(event),
         Event::User(event) => with_trailing_newline(&event.payload),
@@ -162,7 +162,7 @@ mod tests {
             payload: b"v1".to_vec(),
             coalesce: false,
         });
-        let spec = child_spec(&event, &local());
+        let spec = build_child_spec(&event, &local());
         let environment: Vec<(&str, &str)> = spec
             .environment
             .iter()
@@ -194,7 +194,7 @@ mod tests {
             kind: MemberEventKind::Join,
             members: vec![local(), with_separators],
         });
-        let spec = child_spec(&event, &local());
+        let spec = build_child_spec(&event, &local());
         let expected = "me\t10.0.0.1\tweb\tdata-centre.1=é\0x,role=web\n\
                         a\\tb\\n\t10.0.0.2\tdb\trole=db,x=1\\n2\n";
         assert_eq!(String::from_utf8(spec.stdin).unwrap(), expected);

@@ -17,23 +17,23 @@ pub(super) const OUTPUT_BYTES_MAX: usize = 8 * 1024;
 pub(super) struct Job {
     pub(super) command: Arc<str>,
     /// `None` once the result has been reported. Further output is discarded.
-    pub(super) run: Option<Run>,
+    pub(super) run: Option<JobRun>,
 }
 
 /// One execution of a command, until its result has been reported.
 #[derive(Debug)]
-pub(super) struct Run {
+pub(super) struct JobRun {
     pub(super) event: Arc<Event>,
     pub(super) output: OutputTail,
     /// Standard error, if it is captured separately.
     pub(super) stderr: OutputTail,
-    pub(super) started: Instant,
+    pub(super) started_at: Instant,
     /// `None` while the process is running.
     pub(super) result: Option<Result<(), ChildError>>,
     /// Whether the result has been added to the outcome of its query.
-    pub(super) is_recorded: bool,
+    pub(super) is_outcome_recorded: bool,
     /// Whether the command was signaled because it exceeded the timeout.
-    pub(super) is_terminated: bool,
+    pub(super) is_timed_out: bool,
     pub(super) timer: Option<(Instant, TimerAction)>,
 }
 
@@ -71,7 +71,7 @@ pub(super) enum TimerAction {
 
 impl Job {
     /// The run, while the command's process is alive.
-    pub(super) fn running(&self) -> Option<&Run> {
+    pub(super) fn running(&self) -> Option<&JobRun> {
         self.run.as_ref().filter(|run| run.result.is_none())
     }
 }

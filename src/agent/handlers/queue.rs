@@ -44,7 +44,7 @@ impl QueuedEvent {
 
 /// A command that could start now. It is valid until the queue changes.
 #[derive(Debug)]
-pub(super) struct Candidate {
+pub(super) struct ReadyCommand {
     pub(super) sequence: u64,
     pub(super) event: Arc<Event>,
     pub(super) command: Arc<str>,
@@ -54,14 +54,14 @@ pub(super) struct Candidate {
 
 /// Events in order of arrival.
 #[derive(Debug, Default)]
-pub(super) struct Queue {
+pub(super) struct HandlerQueue {
     entries: VecDeque<QueuedEvent>,
     bytes: usize,
     /// Number of events at the front that wait only for busy handlers.
     skipped_count: usize,
 }
 
-impl Queue {
+impl HandlerQueue {
     pub(super) fn len(&self) -> usize {
         self.entries.len()
     }
@@ -128,11 +128,11 @@ impl Queue {
     ///
     /// As a side effect, this advances the cursor past events that wait only for busy handlers, and removes events
     /// that have no commands left.
-    pub(super) fn peek(
+    pub(super) fn find_ready(
         &mut self,
         scripts: &[EventScript],
         is_busy: impl Fn(&str, &Event) -> bool,
-    ) -> Option<Candidate> {
+    ) -> Option<ReadyCommand> {
         while let Some(queued) = self.entries.get_mut(self.skipped_count) {
             let (sequence, event) = (queued.sequence, Arc::clone(&queued.event));
             let commands = queued.remaining_commands(scripts);
@@ -140,7 +140,7 @@ impl Queue {
                 .iter()
                 .position(|command| !is_busy(command, &event))
             {
-                return Some(Candidate {
+                return Some(ReadyCommand {
                     sequence,
                     event,
                     command: Arc::clone(&commands[index]),
@@ -157,7 +157,7 @@ impl Queue {
     }
 
     /// Removes the command that [`find_ready`](Self::find_ready) has just returned.
-    pub(super) fn mark_started(&mut self, candidate: &Candidate) {
+    pub(super) fn mark_started(&mut self, candidate: &ReadyCommand) {
         if let Some(queued) = self.entries.get_mut(self.skipped_count)
             && let Some(commands) = &mut queued.commands
         {

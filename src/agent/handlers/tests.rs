@@ -14,7 +14,7 @@ fn scripts(definitions: &[&str]) -> Vec<EventScript> {
 /// A handler scheduler with a simulated clock.
 struct Fixture {
     now: Instant,
-    handlers: Handlers,
+    handlers: HandlerScheduler,
 }
 
 impl Fixture {
@@ -24,7 +24,7 @@ impl Fixture {
 
     fn with_timeout(definitions: &[&str], timeout: Option<Duration>) -> Self {
         let now = Instant::now();
-        let handlers = Handlers::new(&scripts(definitions), MAX_DELAY, timeout);
+        let handlers = HandlerScheduler::new(&scripts(definitions), MAX_DELAY, timeout);
         Self { now, handlers }
     }
 
@@ -196,7 +196,8 @@ fn backlog_of_a_hung_handler_does_not_block_others() {
 #[test]
 fn query_starts_beside_a_slow_handler_before_its_deadline() {
     let now = Instant::now();
-    let handlers = Handlers::new(&scripts(&["router", "user:b=other"]), 6 * MAX_DELAY, None);
+    let handlers =
+        HandlerScheduler::new(&scripts(&["router", "user:b=other"]), 6 * MAX_DELAY, None);
     let mut fixture = Fixture { now, handlers };
     fixture.receive_user_event("a");
     fixture.receive_user_event("b");

@@ -86,7 +86,7 @@ pub(super) fn run(
     runs.try_for_each(check_not_aborted)?;
     match curves[0].highest_sustained_rate {
         Some(_) => Ok(()),
-        None => Err(CliError::Code(THRESHOLD_EXIT_CODE)),
+        None => Err(CliError::ExitCode(THRESHOLD_EXIT_CODE)),
     }
 }
 

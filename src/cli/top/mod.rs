@@ -23,7 +23,7 @@ use ratatui::crossterm::event::{self, Event, KeyCode, KeyModifiers};
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
 use signal_hook::consts::{SIGHUP, SIGINT, SIGQUIT, SIGTERM};
 
-use self::state::State;
+use self::state::DashboardState;
 use super::arguments::Arguments;
 use super::error::CommandError;
 use super::rpc::{client_options, register_signal_flag};
@@ -57,7 +57,7 @@ pub(super) fn run(arguments: &Arguments) -> Result {
         connect_timeout: Duration::from_secs(3),
         ..options
     };
-    let mut state = State::new(Instant::now(), &options.address.to_string());
+    let mut state = DashboardState::new(Instant::now(), &options.address.to_string());
     // Connect before switching to the alternate screen, so that an error stays visible.
     let past_events = backlog::fetch_past_events(&mut Client::connect(&options)?)?;
     let wall_clock_now = ZonedDateTime::now().datetime();
@@ -82,7 +82,7 @@ pub(super) fn run(arguments: &Arguments) -> Result {
 /// Draws frames and handles keys until the user quits or the terminal closes.
 fn run_render_loop(
     terminal: &mut ratatui::DefaultTerminal,
-    state: &Mutex<State>,
+    state: &Mutex<DashboardState>,
     wakeups: &Receiver<Wakeup>,
     should_quit: &AtomicBool,
 ) -> io::Result<()> {
@@ -143,7 +143,11 @@ fn run_input_loop(wakeups: &Sender<Wakeup>, should_quit: &AtomicBool) {
 
 /// Keeps `state` up to date for the lifetime of the process. Events arrive on a stream, and everything else is
 /// polled once per `REFRESH_INTERVAL`.
-fn run_agent_loop(options: &Options, state: &Mutex<State>, wakeups: &Sender<Wakeup>) -> Infallible {
+fn run_agent_loop(
+    options: &Options,
+    state: &Mutex<DashboardState>,
+    wakeups: &Sender<Wakeup>,
+) -> Infallible {
     let mut stream = ReconnectingStream::new(options, "*");
     let (mut next_round_at, mut round, mut coordinate_cursor) = (Instant::now(), 0, None);
     loop {
@@ -192,7 +196,7 @@ fn run_agent_loop(options: &Options, state: &Mutex<State>, wakeups: &Sender<Wake
 /// `coordinate_cursor` is the last peer of the previous batch, so that successive rounds cycle through all peers.
 fn poll_agent(
     client: &mut Client,
-    state: &Mutex<State>,
+    state: &Mutex<DashboardState>,
     round: u32,
     coordinate_cursor: &mut Option<NodeName>,
 ) -> Result<(), ClientError> {

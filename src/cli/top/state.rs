@@ -1,6 +1,6 @@
 //! Dashboard state: the cluster as reported by the agent, the user's display settings, and the connection status.
 //!
-//! The state changes only through data from the agent ([`State::live`]) and key presses ([`State::handle_key`]).
+//! The state changes only through data from the agent ([`DashboardState::live`]) and key presses ([`DashboardState::handle_key`]).
 //! Callers pass in the current time, which keeps the state deterministic in tests. While the dashboard is paused, it
 //! shows a snapshot, and the live data keeps updating in the background.
 
@@ -51,7 +51,7 @@ fn status_rank(row: &MemberRow) -> usize {
 
 /// Everything needed to render a frame.
 #[derive(Default)]
-pub(super) struct State {
+pub(super) struct DashboardState {
     /// The agent's RPC address, for display.
     pub(super) agent_address: String,
     /// The error that closed the connection to the agent, or `None` while connected.
@@ -76,7 +76,7 @@ pub(super) struct State {
     selected_log_seq: Option<u64>,
 }
 
-impl State {
+impl DashboardState {
     pub(super) fn new(now: Instant, agent_address: &str) -> Self {
         Self {
             agent_address: agent_address.to_owned(),

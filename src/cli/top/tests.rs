@@ -8,7 +8,7 @@ use ratatui::Terminal;
 use ratatui::backend::TestBackend;
 use ratatui::crossterm::event::KeyCode;
 
-use super::state::{ClusterView, State};
+use super::state::{ClusterView, DashboardState};
 use super::view;
 use crate::client::{Stats, StreamEvent};
 use crate::model::{Coordinate, Member, MemberEvent, MemberEventKind, MemberStatus, UserEvent};
@@ -88,9 +88,9 @@ const SERFLING_STATS: [(&str, &str, &str); 8] = [
 
 /// Returns a dashboard with four members (`n1` is local and `n3` has failed) and three log lines, and the current
 /// time, which is one second after `start`.
-fn sample_state(start: Instant) -> (State, Instant) {
+fn sample_state(start: Instant) -> (DashboardState, Instant) {
     let now = start + Duration::from_secs(1);
-    let mut state = State::new(start, "127.0.0.1:7373");
+    let mut state = DashboardState::new(start, "127.0.0.1:7373");
     state.live.apply_stats(start, stats(&SERF_STATS));
     state.live.apply_members(vec![
         member("n1", MemberStatus::Alive, &[]),
@@ -117,7 +117,7 @@ fn sample_state(start: Instant) -> (State, Instant) {
 }
 
 /// Renders a frame of the given size and returns its lines.
-fn render(state: &mut State, now: Instant, width: u16, height: u16) -> Vec<String> {
+fn render(state: &mut DashboardState, now: Instant, width: u16, height: u16) -> Vec<String> {
     let mut terminal = Terminal::new(TestBackend::new(width, height)).unwrap();
     terminal
         .draw(|frame| view::draw(frame, state, now))
@@ -129,7 +129,7 @@ fn render(state: &mut State, now: Instant, width: u16, height: u16) -> Vec<Strin
 
 /// Sends each character as a key press; `^` and `v` stand for Page Up and Page Down. Returns `false` if the last key
 /// quits.
-fn press_keys(state: &mut State, keys: &str) -> bool {
+fn press_keys(state: &mut DashboardState, keys: &str) -> bool {
     let mut is_running = true;
     for key in keys.chars() {
         let code = match key {
@@ -146,7 +146,7 @@ fn press_keys(state: &mut State, keys: &str) -> bool {
     is_running
 }
 
-fn displayed_names(state: &State) -> Vec<String> {
+fn displayed_names(state: &DashboardState) -> Vec<String> {
     let (members, _) = state.members();
     members
         .iter()
@@ -631,7 +631,7 @@ proptest! {
     #[test]
     fn state_matches_model_for_arbitrary_steps(steps in proptest::collection::vec(arbitrary_step(), 0..100)) {
         let start = Instant::now();
-        let mut state = State::new(start, "127.0.0.1:7373");
+        let mut state = DashboardState::new(start, "127.0.0.1:7373");
         let mut expected_names = std::collections::BTreeSet::new();
         for (tick, step) in steps.into_iter().enumerate() {
             let now = start + Duration::from_millis(100 * tick as u64);

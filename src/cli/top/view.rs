@@ -8,7 +8,7 @@ use ratatui::style::{Color, Modifier, Style};
 use ratatui::text::{Line, Span, Text};
 use ratatui::widgets::{Block, Borders, Clear, Paragraph, Wrap};
 
-use super::state::{ClusterView, LogLine, MemberRow, State, slowest_client};
+use super::state::{ClusterView, DashboardState, LogLine, MemberRow, slowest_client};
 use crate::agent::config::format_duration;
 use crate::agent::handlers::format_tags;
 use crate::cli::members::FailureInfo;
@@ -57,7 +57,7 @@ pub(super) fn remove_colors(frame: &mut Frame<'_>) {
 }
 
 /// Renders one frame.
-pub(super) fn draw(frame: &mut Frame<'_>, state: &State, now: Instant) {
+pub(super) fn draw(frame: &mut Frame<'_>, state: &DashboardState, now: Instant) {
     let area = frame.area();
     // The full header has four lines, plus one for the latest diagnosed failure.
     let (header_height, footer_height) = match area.height {
@@ -115,7 +115,7 @@ fn visible_window<T>(lines: &[T], selected: usize, height: u16) -> (usize, &[T])
 
 /// Grays out the screen and shows the age of the data in the first line, so that stale data is not mistaken for
 /// current.
-fn draw_stale_banner(frame: &mut Frame<'_>, state: &State, data_age: Duration) {
+fn draw_stale_banner(frame: &mut Frame<'_>, state: &DashboardState, data_age: Duration) {
     let area = frame.area();
     let gray = Style::from(Color::DarkGray)
         .add_modifier(Modifier::DIM)
@@ -146,7 +146,7 @@ fn member_count_spans(cluster: &ClusterView) -> [Span<'static>; 2] {
 }
 
 /// Describes the most recent failure whose cause the agent knows.
-fn describe_latest_failure(state: &State) -> Option<String> {
+fn describe_latest_failure(state: &DashboardState) -> Option<String> {
     let failures = FailureInfo::parse_all(&state.displayed_view().stats);
     let diagnosed = failures.iter().filter_map(|(name, failure)| {
         Some((failure.failed_seconds, name, failure.failed_why.as_ref()?))
@@ -156,7 +156,7 @@ fn describe_latest_failure(state: &State) -> Option<String> {
 }
 
 /// Builds the header. With a height of one line, it has only the member counts and the node name.
-fn header_lines(state: &State, height: u16) -> Vec<Line<'static>> {
+fn header_lines(state: &DashboardState, height: u16) -> Vec<Line<'static>> {
     let cluster = state.displayed_view();
     let [failed, other_counts] = member_count_spans(cluster);
     let name = sanitize(cluster.local_name().unwrap_or(UNKNOWN));
@@ -228,7 +228,7 @@ fn header_lines(state: &State, height: u16) -> Vec<Line<'static>> {
 /// Renders one column of a member's row.
 type CellRenderer<'a> = &'a dyn Fn(&MemberRow) -> Span<'static>;
 
-fn draw_members(frame: &mut Frame<'_>, state: &State, area: Rect) {
+fn draw_members(frame: &mut Frame<'_>, state: &DashboardState, area: Rect) {
     let (rows, selected) = state.members();
     // The pane title and the column headers take two lines.
     let (start, visible_rows) = visible_window(&rows, selected, area.height.saturating_sub(2));
@@ -314,7 +314,7 @@ fn format_millis(rtt: Duration) -> String {
 }
 
 /// Renders the selected member's details, followed by the member's most recent events.
-fn draw_details(frame: &mut Frame<'_>, state: &State, area: Rect, now: Instant) {
+fn draw_details(frame: &mut Frame<'_>, state: &DashboardState, area: Rect, now: Instant) {
     let (rows, selected) = state.members();
     let Some(MemberRow { member, rtt }) = rows.get(selected) else {
         return;
@@ -361,7 +361,7 @@ fn draw_details(frame: &mut Frame<'_>, state: &State, area: Rect, now: Instant) 
     frame.render_widget(paragraph.block(block), area);
 }
 
-fn draw_log(frame: &mut Frame<'_>, state: &State, area: Rect, now: Instant) {
+fn draw_log(frame: &mut Frame<'_>, state: &DashboardState, area: Rect, now: Instant) {
     let (lines, selected) = state.log();
     let (start, visible_lines) = visible_window(&lines, selected, area.height.saturating_sub(1));
     let title = format!(
@@ -404,7 +404,7 @@ fn format_log_line(line: &LogLine, now: Instant) -> Line<'static> {
 }
 
 /// Builds the footer: a connection error, the filter that is being typed, or the status flags and shortcuts.
-fn footer_line(state: &State) -> Line<'static> {
+fn footer_line(state: &DashboardState) -> Line<'static> {
     if let Some(error) = &state.connection_error {
         let text = format!("Connection lost, retrying: {}", sanitize(error));
         return Line::styled(text, Style::from(Color::Red).add_modifier(Modifier::BOLD));

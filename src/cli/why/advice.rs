@@ -79,7 +79,7 @@ pub(super) const fn finding_advice(finding: &Finding) -> Option<&'static str> {
             rebooted: false, ..
         } => "the agent's log, and the system log for an out-of-memory kill",
         Symptom::Restarted {
-            last_run: LastRun::Ended,
+            last_run: LastRun::CleanShutdown,
             ..
         } => "who rebooted the host and why (`last -x`)",
         Symptom::Restarted { .. } => {

@@ -9,7 +9,7 @@ use serde::Serialize;
 
 use super::advice::{cause_advice, cause_id, finding_advice, finding_id};
 use super::port_check::PortState;
-use super::timeline::{TimelineEntry, format_time, timeline};
+use super::timeline::{TimelineEntry, build_timeline, format_time};
 use crate::agent::config::format_duration;
 use crate::cli::messages::expand_binary_name;
 use crate::cli::output::summarize_names;
@@ -17,7 +17,9 @@ use crate::gossip::diagnostics::journal::Observation;
 use crate::model::{Member, MemberStatus};
 use crate::util::printable;
 use crate::why::messages::truncate_name;
-use crate::why::{self, Failures, Finding, INCIDENT_WINDOW, Report, Symptom, latest_age};
+use crate::why::{
+    self, FailureHistory, Finding, INCIDENT_WINDOW_MILLIS, Report, Symptom, latest_age,
+};
 
 /// A member that has failed at least this many times is reported as flapping.
 const FLAPPING_FAILURES_MIN: u32 = 3;
@@ -130,14 +132,16 @@ impl Diagnosis {
                 Symptom::PeersFailing(_) | Symptom::Unconfirmed(_) => true,
                 _ => false,
             };
-            !points_elsewhere && !finding.is_tentative && finding.span.last_age <= INCIDENT_WINDOW
+            !points_elsewhere
+                && !finding.is_tentative
+                && finding.span.last_age <= INCIDENT_WINDOW_MILLIS
         })
     }
 
     /// Formats the state, the findings and the timeline, and lists the members that sent no report.
     pub(super) fn to_text(&self, now: &ZonedDateTime) -> String {
         let mut lines = format_findings(&self.findings, &self.describe_state(now), now);
-        let entries = timeline(&self.reports, self.port_check, now);
+        let entries = build_timeline(&self.reports, self.port_check, now);
         lines.extend((!entries.is_empty()).then(String::new));
         lines.extend(
             entries
@@ -172,7 +176,7 @@ impl Diagnosis {
                 .map(|finding| FindingJson::new(finding, now))
                 .collect(),
             failures: self.failures().count,
-            evidence: timeline(&self.reports, self.port_check, now),
+            evidence: build_timeline(&self.reports, self.port_check, now),
             reported_by: (self.reports.iter())
                 .map(|report| report.reporter.clone())
                 .collect(),
@@ -181,7 +185,7 @@ impl Diagnosis {
     }
 
     /// The highest failure count that any member has recorded.
-    fn failures(&self) -> Failures {
+    fn failures(&self) -> FailureHistory {
         let failures_per_reporter = self.reports.iter().map(|report| report.failures);
         failures_per_reporter
             .max_by_key(|failures| failures.count)
@@ -206,7 +210,7 @@ impl Diagnosis {
                 text.push_str(&format!(" The agent has been running since {since}."));
             }
         }
-        let Failures { count, first_age } = self.failures();
+        let FailureHistory { count, first_age } = self.failures();
         if count >= FLAPPING_FAILURES_MIN {
             let period = format_age(first_age);
             text.push_str(&format!(" It failed {count} times within {period}."));
@@ -254,7 +258,7 @@ impl Diagnosis {
                 format!("{name} {verb} at {at} and returned at {returned_at}.")
             }
             _ => match latest_age(reports, Observation::is_problem) {
-                Some(age) if age > INCIDENT_WINDOW => {
+                Some(age) if age > INCIDENT_WINDOW_MILLIS => {
                     let (at, ago) = (format_time(now, age), format_age(age));
                     format!("{name} is alive. The most recent problem was at {at} ({ago} ago).")
                 }

@@ -12,7 +12,7 @@ use super::port_check::PortState;
 use crate::gossip::diagnostics::journal::{AckPath, DegradedProbe, Observation, TcpOutcome};
 use crate::util::sort;
 use crate::why::messages::format_names;
-use crate::why::{Record, Report, SETTLE_TIME};
+use crate::why::{Record, Report, SETTLE_TIME_MILLIS};
 
 /// Maximum number of lines. The oldest are dropped.
 const LINES_MAX: usize = 40;
@@ -84,7 +84,7 @@ impl MergedRecord {
     fn try_merge(&mut self, other: &Self) -> bool {
         let is_equivalent = self.action == other.action
             && self.tcp == other.tcp
-            && self.first_age.abs_diff(other.first_age) <= SETTLE_TIME;
+            && self.first_age.abs_diff(other.first_age) <= SETTLE_TIME_MILLIS;
         if is_equivalent {
             self.actors.extend(other.actors.iter().cloned());
             self.relays.extend(other.relays.iter().cloned());
@@ -125,7 +125,7 @@ impl MergedRecord {
 }
 
 /// Returns the timeline, oldest line first.
-pub(super) fn timeline(
+pub(super) fn build_timeline(
     reports: &[Report],
     port_check: Option<(SocketAddr, PortState)>,
     now: &ZonedDateTime,
@@ -164,11 +164,11 @@ pub(super) fn timeline(
         .collect()
 }
 
-/// Whether any member recorded a problem within `SETTLE_TIME` of the moment `age` milliseconds ago.
+/// Whether any member recorded a problem within `SETTLE_TIME_MILLIS` of the moment `age` milliseconds ago.
 fn has_problem_near(reports: &[Report], age: u32) -> bool {
     let mut records = reports.iter().flat_map(|report| &report.records);
     records.any(|record| {
-        record.observation.is_problem() && record.last_age.abs_diff(age) <= SETTLE_TIME
+        record.observation.is_problem() && record.last_age.abs_diff(age) <= SETTLE_TIME_MILLIS
     })
 }
 

@@ -87,7 +87,7 @@ pub(crate) enum MergeStep<'a> {
 /// Why a merge stops for this iteration.
 pub(crate) enum StopReason {
     /// The time slice has expired, or too many events are pending.
-    SliceExpired,
+    BudgetExhausted,
     /// The merge delegate rejected a node for this reason, so nothing is merged.
     Rejected(AdmissionError),
     /// The pass is complete.
@@ -228,7 +228,7 @@ impl Merge {
     /// Examines the next node of the state.
     pub(crate) fn step(&mut self, cx: &mut Context, members: &Members) -> MergeStep<'_> {
         if self.slice.is_expired() || cx.pending_event_count() >= self.pending_events_max {
-            return MergeStep::Stop(StopReason::SliceExpired);
+            return MergeStep::Stop(StopReason::BudgetExhausted);
         }
         let implementation = Implementation::from_extensions(self.state.extensions());
         // A serfling node lists itself first in its state.

@@ -164,7 +164,7 @@ impl PushPullServer {
     }
 
     /// Requests the delegate's state for the latest waiting push/pull, once the cooldown has expired.
-    pub(crate) fn request_local_state(&mut self, cx: &mut Context) {
+    pub(crate) fn serve_next_request(&mut self, cx: &mut Context) {
         if self.cooldown_iterations == 0
             && !self.is_pulling()
             && let Some(stream) = self.waiting_streams.pop_back()
@@ -228,7 +228,7 @@ impl PushPullServer {
         self.requests.insert(stream, PendingRequest { from, state });
         self.waiting_streams.push_back(stream);
         if !is_large {
-            self.request_local_state(cx);
+            self.serve_next_request(cx);
         }
     }
 

@@ -78,7 +78,7 @@ impl PushPullScheduler {
     /// start one, because this call has consumed either the pending periodic push/pull or a repair token.
     ///
     /// `may_skip` is false if the cluster depends on periodic push/pulls for state that the digest does not cover.
-    pub(crate) fn should_start(
+    pub(crate) fn try_start(
         &mut self,
         local: Digest,
         remote: Option<Digest>,
@@ -147,7 +147,7 @@ mod tests {
         for remote in [digest(80, 9, 1), digest(80, 1, 9)] {
             let mut scheduler = PushPullScheduler::default();
             let started = [digest(80, 2, 2), LOCAL_DIGEST, LOCAL_DIGEST]
-                .map(|local| scheduler.should_start(local, Some(remote), true));
+                .map(|local| scheduler.try_start(local, Some(remote), true));
             assert_eq!(started, [false, false, true]);
         }
     }
@@ -156,7 +156,7 @@ mod tests {
     fn changing_delegate_state_does_not_hide_a_member_mismatch() {
         let mut scheduler = PushPullScheduler::default();
         let started = [digest(80, 1, 2), digest(80, 1, 3)]
-            .map(|local| scheduler.should_start(local, Some(digest(80, 9, 9)), true));
+            .map(|local| scheduler.try_start(local, Some(digest(80, 9, 9)), true));
         assert_eq!(started, [false, true]);
     }
 
@@ -164,7 +164,7 @@ mod tests {
     fn large_count_difference_is_repaired_immediately() {
         for (count, expected) in [(70, false), (69, true), (91, false), (92, true)] {
             let remote = Some(digest(count, 9, 1));
-            let started = PushPullScheduler::default().should_start(LOCAL_DIGEST, remote, true);
+            let started = PushPullScheduler::default().try_start(LOCAL_DIGEST, remote, true);
             assert_eq!(started, expected, "{count}");
         }
     }
@@ -174,7 +174,7 @@ mod tests {
         let mut scheduler = PushPullScheduler::default();
         let count_starts = |scheduler: &mut PushPullScheduler| {
             let remote = Some(digest(1, 9, 9));
-            let started = (0..30).filter(|_| scheduler.should_start(LOCAL_DIGEST, remote, true));
+            let started = (0..30).filter(|_| scheduler.try_start(LOCAL_DIGEST, remote, true));
             started.count()
         };
         assert_eq!(count_starts(&mut scheduler), 4);
@@ -192,7 +192,7 @@ mod tests {
             let mut scheduler = PushPullScheduler::default();
             let started = (0..20).filter(|_| {
                 fire_periodic_timer(&mut scheduler);
-                scheduler.should_start(LOCAL_DIGEST, remote, may_skip)
+                scheduler.try_start(LOCAL_DIGEST, remote, may_skip)
             });
             assert_eq!(started.count(), expected);
         }
@@ -203,8 +203,8 @@ mod tests {
         for (remote, expected) in [(None, true), (Some(LOCAL_DIGEST), false)] {
             let mut scheduler = PushPullScheduler::default();
             scheduler.handle_dropped_update();
-            assert_eq!(scheduler.should_start(LOCAL_DIGEST, remote, true), expected);
-            assert!(!scheduler.should_start(LOCAL_DIGEST, None, true));
+            assert_eq!(scheduler.try_start(LOCAL_DIGEST, remote, true), expected);
+            assert!(!scheduler.try_start(LOCAL_DIGEST, None, true));
         }
     }
 }

@@ -36,7 +36,7 @@ pub enum EncryptionVersion {
     Padded = 0,
     /// The plaintext is not padded.
     #[default]
-    Plain = 1,
+    Unpadded = 1,
 }
 
 impl EncryptionVersion {
@@ -45,7 +45,7 @@ impl EncryptionVersion {
         let unpadded_len = VERSION_BYTES + NONCE_BYTES + TAG_BYTES + plaintext_len;
         match self {
             Self::Padded => unpadded_len + padding_len(plaintext_len),
-            Self::Plain => unpadded_len,
+            Self::Unpadded => unpadded_len,
         }
     }
 
@@ -95,7 +95,7 @@ impl PayloadLayout {
         let (&version, rest) = payload.split_first().ok_or(DecryptError::Empty)?;
         let version = match version {
             0 => EncryptionVersion::Padded,
-            1 => EncryptionVersion::Plain,
+            1 => EncryptionVersion::Unpadded,
             other => return Err(DecryptError::Version(other)),
         };
         let too_small = DecryptError::TooSmall(payload.len());
@@ -117,7 +117,7 @@ impl PayloadLayout {
 
     /// Length of the plaintext without its padding.
     fn unpadded_len(&self, plaintext: &[u8]) -> Result<usize, DecryptError> {
-        if self.version == EncryptionVersion::Plain {
+        if self.version == EncryptionVersion::Unpadded {
             return Ok(plaintext.len());
         }
         let pad_len = plaintext.last().map_or(0, |&last| usize::from(last));
@@ -336,7 +336,7 @@ impl Decryption {
 
     /// Records the result of an attempt. Returns the position of the plaintext in `buffer`, or `None` if there is
     /// another key to try.
-    pub(in crate::gossip) fn conclude(
+    pub(in crate::gossip) fn record_attempt(
         &mut self,
         is_authentic: bool,
         buffer: &[u8],
@@ -397,7 +397,7 @@ mod tests {
         loop {
             let output = decryption.task(buffer).run();
             buffer = output.bytes;
-            if let Some(plaintext) = decryption.conclude(output.succeeded, &buffer)? {
+            if let Some(plaintext) = decryption.record_attempt(output.succeeded, &buffer)? {
                 return Ok(buffer[plaintext].to_vec());
             }
         }
@@ -417,7 +417,7 @@ mod tests {
             let mut keys: Vec<Key> = (2..5).map(|byte| key(32, byte)).collect();
             let unrelated_ciphers = ciphers(&keys);
             keys.insert(key_position, matching_key.clone());
-            let version = if padded { EncryptionVersion::Padded } else { EncryptionVersion::Plain };
+            let version = if padded { EncryptionVersion::Padded } else { EncryptionVersion::Unpadded };
             let mut payload = encrypt_with(matching_key.clone(), version, &aad, &plaintext);
             let mut rng = StdRng::seed_from_u64(1);
             let task = ciphers(&[matching_key]).encryption_task(version, aad.clone(), &plaintext, &mut rng, b"before".to_vec());
@@ -471,7 +471,7 @@ mod tests {
         ] {
             let payload = encrypt_with(
                 keys[matching_index].clone(),
-                EncryptionVersion::Plain,
+                EncryptionVersion::Unpadded,
                 b"",
                 b"text",
             );
@@ -486,7 +486,8 @@ mod tests {
         for last in [0, 17, 255] {
             let mut plaintext = [7; 16];
             plaintext[15] = last;
-            let mut payload = encrypt_with(key(16, 1), EncryptionVersion::Plain, b"", &plaintext);
+            let mut payload =
+                encrypt_with(key(16, 1), EncryptionVersion::Unpadded, b"", &plaintext);
             // The tag does not cover the version byte, so changing it makes the last plaintext byte the padding
             // length.
             payload[0] = 0;

@@ -26,7 +26,7 @@ use super::message::{
 use super::packet::PACKET_BYTES_MAX;
 use crate::model::{Task, TaskOutput};
 use crate::util::lossless;
-use crate::util::msgpack::frame::{FrameTooLong, Scanner};
+use crate::util::msgpack::frame::{FrameScanner, FrameTooLong};
 
 /// Maximum number of bytes buffered for a stream, before or after decompression.
 pub const STREAM_BYTES_MAX: usize = 32 * 1024 * 1024;
@@ -171,13 +171,13 @@ enum DecodeStage {
     /// Reads the type byte that may indicate compression.
     DetectCompression,
     /// Reads a compressed message until it is complete.
-    Compressed(Scanner),
+    Compressed(FrameScanner),
     /// Decompresses a complete compressed message, one chunk per call.
     Decompress(Box<Decompression>),
     /// Reads the first object of a message until it is complete.
-    Header(Scanner),
+    Header(FrameScanner),
     /// Reads the nodes of a push/pull. Holds the number of nodes remaining.
-    Nodes(RemoteState, u64, Scanner),
+    Nodes(RemoteState, u64, FrameScanner),
     /// Reads the delegate's state, which ends at this offset.
     UserState(RemoteState, usize),
     /// Reads the user message or request between these two offsets.
@@ -352,7 +352,8 @@ impl StreamReader {
                         payload_bytes + KEY_ATTEMPT_COST_BYTES,
                     ),
                 };
-                let Some(plaintext_range) = decryption.conclude(is_authentic, &self.bytes)? else {
+                let Some(plaintext_range) = decryption.record_attempt(is_authentic, &self.bytes)?
+                else {
                     return Ok(DecodeStep::Repeat(cost));
                 };
                 self.bytes.truncate(plaintext_range.end);
@@ -361,7 +362,7 @@ impl StreamReader {
                 Ok(DecodeStep::Next(DecodeStage::DetectCompression))
             }
             DecodeStage::DetectCompression if kind == MessageType::Compress as u8 => Ok(
-                DecodeStep::Next(DecodeStage::Compressed(Scanner::new(self.bytes_max))),
+                DecodeStep::Next(DecodeStage::Compressed(FrameScanner::new(self.bytes_max))),
             ),
             DecodeStage::DetectCompression => begin_message(kind),
             DecodeStage::Compressed(_) | DecodeStage::Decompress(_) => self.decompress(kind),
@@ -444,7 +445,7 @@ impl StreamReader {
                     // Until the last node has been scanned, `user_state_start` is the end of the nodes so far.
                     state.user_state_start = end;
                     *remaining -= 1;
-                    *scanner = Scanner::new(NODE_BYTES_MAX);
+                    *scanner = FrameScanner::new(NODE_BYTES_MAX);
                 }
                 let bytes_max = self.bytes_max.min(STATE_BYTES_MAX);
                 let end =
@@ -495,7 +496,7 @@ impl StreamReader {
                 DecodeStep::Next(DecodeStage::Nodes(
                     state,
                     header.nodes,
-                    Scanner::new(NODE_BYTES_MAX),
+                    FrameScanner::new(NODE_BYTES_MAX),
                 ))
             }
             Some(kind @ MessageType::User) => {
@@ -534,7 +535,7 @@ impl StreamReader {
 fn scan_object(
     bytes: &[u8],
     range: Range<usize>,
-    scanner: &mut Scanner,
+    scanner: &mut FrameScanner,
 ) -> Result<Option<usize>, FrameTooLong> {
     let start = range.start;
     let object_len = scanner.scan(bytes.get(range).unwrap_or_default())?;
@@ -551,7 +552,7 @@ fn begin_message(kind: u8) -> Result<DecodeStep, StreamError> {
             | MessageType::Ping
             | MessageType::Ack
             | MessageType::Error,
-        ) => Ok(DecodeStep::Next(DecodeStage::Header(Scanner::new(
+        ) => Ok(DecodeStep::Next(DecodeStage::Header(FrameScanner::new(
             NODE_BYTES_MAX,
         )))),
         _ => Err(WireError::UnexpectedType(kind).into()),
@@ -687,7 +688,7 @@ fn decode_node_at(
     if let Some((claim, rest)) = bytes.get(range.clone()).and_then(Claim::decode_canonical) {
         return Some((Ok(claim), end - rest.len()));
     }
-    let end = scan_object(bytes, range, &mut Scanner::new(NODE_BYTES_MAX));
+    let end = scan_object(bytes, range, &mut FrameScanner::new(NODE_BYTES_MAX));
     let end = end.ok().flatten()?;
     Some((Claim::decode_push_pull_node(bytes.get(start..end)?), end))
 }

@@ -50,7 +50,7 @@ impl BroadcastKind {
 /// A queued broadcast.
 #[derive(Debug, Clone)]
 pub(super) struct Broadcast {
-    pub(super) queue: BroadcastKind,
+    pub(super) kind: BroadcastKind,
     /// A counter that orders the broadcasts of all kinds by the time they were queued.
     pub(super) sequence: u64,
     pub(super) message: SharedMessage,
@@ -75,14 +75,14 @@ impl Broadcast {
     /// A joining Serf agent treats every event and query as new until it has merged a member's state, so it must not
     /// be sent any from before it joined.
     pub(super) fn should_send(&self, now: Instant, first_sequence: u64) -> bool {
-        !self.is_expired(now) && (!self.queue.is_transient() || self.sequence >= first_sequence)
+        !self.is_expired(now) && (!self.kind.is_transient() || self.sequence >= first_sequence)
     }
 
     /// An event without a key, token or deadline.
     #[cfg(test)]
     pub(super) fn for_tests(sequence: u64, message: &[u8]) -> Self {
         Self {
-            queue: BroadcastKind::Events,
+            kind: BroadcastKind::Events,
             sequence,
             message: message.into(),
             key: None,

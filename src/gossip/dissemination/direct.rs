@@ -86,8 +86,8 @@ impl DirectSend {
     }
 
     /// Number of queued broadcasts of one kind.
-    pub(super) const fn queue_len(&self, queue: BroadcastKind) -> usize {
-        self.backlogs[queue as usize].message_count
+    pub(super) const fn queue_len(&self, kind: BroadcastKind) -> usize {
+        self.backlogs[kind as usize].message_count
     }
 
     /// Number of queued broadcasts.
@@ -96,8 +96,8 @@ impl DirectSend {
     }
 
     /// Whether every broadcast of this kind has been sent to all of its receivers.
-    pub(super) fn is_flushed(&self, queue: BroadcastKind) -> bool {
-        self.queue_len(queue) == 0 && self.batch.iter().all(|broadcast| broadcast.queue != queue)
+    pub(super) fn is_flushed(&self, kind: BroadcastKind) -> bool {
+        self.queue_len(kind) == 0 && self.batch.iter().all(|broadcast| broadcast.kind != kind)
     }
 
     /// Whether the backlog of this kind is below its limit: as much as can be sent to every receiver in
@@ -106,10 +106,10 @@ impl DirectSend {
         &self,
         cx: &Context,
         members: &Members,
-        queue: BroadcastKind,
+        kind: BroadcastKind,
     ) -> bool {
-        let backlog_bytes = self.backlogs[queue as usize].bytes;
-        let packets_min = match queue {
+        let backlog_bytes = self.backlogs[kind as usize].bytes;
+        let packets_min = match kind {
             BroadcastKind::Queries => QUERY_BACKLOG_PACKETS,
             _ => 1,
         };
@@ -128,7 +128,7 @@ impl DirectSend {
 
     /// Appends a broadcast.
     pub(super) fn push(&mut self, now: Instant, broadcast: Broadcast) {
-        let backlog = &mut self.backlogs[broadcast.queue as usize];
+        let backlog = &mut self.backlogs[broadcast.kind as usize];
         backlog.message_count += 1;
         backlog.bytes += broadcast.wire_len();
         self.keyed_count += usize::from(broadcast.key.is_some());
@@ -139,27 +139,27 @@ impl DirectSend {
     }
 
     /// Whether a broadcast with this key is queued.
-    pub(super) fn contains(&self, queue: BroadcastKind, key: &str) -> bool {
-        self.position(queue, key).is_some()
+    pub(super) fn contains(&self, kind: BroadcastKind, key: &str) -> bool {
+        self.position(kind, key).is_some()
     }
 
     /// Removes the queued broadcast with this key.
-    pub(super) fn remove(&mut self, queue: BroadcastKind, key: &str) -> Option<Broadcast> {
-        self.remove_at(self.position(queue, key)?)
+    pub(super) fn remove(&mut self, kind: BroadcastKind, key: &str) -> Option<Broadcast> {
+        self.remove_at(self.position(kind, key)?)
     }
 
-    fn position(&self, queue: BroadcastKind, key: &str) -> Option<usize> {
+    fn position(&self, kind: BroadcastKind, key: &str) -> Option<usize> {
         if self.keyed_count == 0 {
             return None;
         }
         let mut entries = self.queue.iter();
         entries
-            .position(|broadcast| broadcast.queue == queue && broadcast.key.as_deref() == Some(key))
+            .position(|broadcast| broadcast.kind == kind && broadcast.key.as_deref() == Some(key))
     }
 
     fn remove_at(&mut self, index: usize) -> Option<Broadcast> {
         let broadcast = self.queue.remove(index)?;
-        let backlog = &mut self.backlogs[broadcast.queue as usize];
+        let backlog = &mut self.backlogs[broadcast.kind as usize];
         backlog.message_count -= 1;
         backlog.bytes -= broadcast.wire_len();
         self.keyed_count -= usize::from(broadcast.key.is_some());

@@ -61,12 +61,12 @@ impl Dissemination {
         &mut self,
         cx: &mut Context,
         members: &Members,
-        queue: BroadcastKind,
+        kind: BroadcastKind,
         message: SharedMessage,
         options: BroadcastOptions,
     ) {
         let broadcast = Broadcast {
-            queue,
+            kind,
             sequence: self.next_sequence,
             message,
             key: options.key,
@@ -75,18 +75,18 @@ impl Dissemination {
         };
         self.next_sequence += 1;
         let is_alone = members.live_peer_count == 0;
-        if is_alone && queue.is_transient() {
+        if is_alone && kind.is_transient() {
             // Members that join later are not sent this message anyway.
             return report_done(cx, &broadcast);
         }
         // A broadcast is sent directly if the caller asks for that, if it replaces one that was waiting for a direct
         // send, or if this node is a hub with spare capacity.
         let key = broadcast.key.as_ref();
-        let replaced = key.and_then(|key| self.direct.remove(queue, key));
+        let replaced = key.and_then(|key| self.direct.remove(kind, key));
         let replaced = replaced.inspect(|replaced| report_done(cx, replaced));
         let is_direct = options.direct
             || replaced.is_some()
-            || self.hub_detector.is_hub(cx.now) && self.has_capacity(cx, members, queue);
+            || self.hub_detector.is_hub(cx.now) && self.has_capacity(cx, members, kind);
         if is_direct && !is_alone {
             return self.direct.push(cx.now, broadcast);
         }
@@ -155,14 +155,14 @@ impl Dissemination {
         &self,
         cx: &Context,
         members: &Members,
-        queue: BroadcastKind,
+        kind: BroadcastKind,
     ) -> bool {
-        self.direct.has_capacity(cx, members, queue)
+        self.direct.has_capacity(cx, members, kind)
     }
 
     /// Whether all direct sends of this kind are complete.
-    pub(crate) fn is_flushed(&self, queue: BroadcastKind) -> bool {
-        self.direct.is_flushed(queue)
+    pub(crate) fn is_flushed(&self, kind: BroadcastKind) -> bool {
+        self.direct.is_flushed(kind)
     }
 
     /// Number of queued broadcasts.
@@ -171,14 +171,14 @@ impl Dissemination {
     }
 
     /// Number of queued broadcasts of one kind.
-    pub(crate) fn queue_len(&self, queue: BroadcastKind) -> usize {
-        self.direct.queue_len(queue) + self.rumors.queue_len(queue)
+    pub(crate) fn queue_len(&self, kind: BroadcastKind) -> usize {
+        self.direct.queue_len(kind) + self.rumors.queue_len(kind)
     }
 
     /// Whether a membership update about this node is queued.
     pub(crate) fn has_queued_update(&self, name: &NodeName) -> bool {
-        let queue = BroadcastKind::Membership;
-        self.rumors.contains(queue, name) || self.direct.contains(queue, name)
+        let kind = BroadcastKind::Membership;
+        self.rumors.contains(kind, name) || self.direct.contains(kind, name)
     }
 }
 

@@ -73,13 +73,13 @@ impl RumorMonger {
     }
 
     /// Number of queued rumors of one kind.
-    pub(super) fn queue_len(&self, queue: BroadcastKind) -> usize {
-        self.queues[queue as usize].len()
+    pub(super) fn queue_len(&self, kind: BroadcastKind) -> usize {
+        self.queues[kind as usize].len()
     }
 
     /// Whether a rumor with this key is queued.
-    pub(super) fn contains(&self, queue: BroadcastKind, key: &NodeName) -> bool {
-        self.queues[queue as usize].contains(key)
+    pub(super) fn contains(&self, kind: BroadcastKind, key: &NodeName) -> bool {
+        self.queues[kind as usize].contains(key)
     }
 
     /// Queues a rumor that has already been sent to `transmit_count` verified members.
@@ -90,8 +90,8 @@ impl RumorMonger {
         mut rumor: Broadcast,
         transmit_count: usize,
     ) {
-        let queue = rumor.queue;
-        let capacity = if queue.is_transient() {
+        let kind = rumor.kind;
+        let capacity = if kind.is_transient() {
             let expiry = cx.now + cx.timing.gossip_interval * TRANSIENT_TTL_ROUNDS;
             rumor.deadline = Some(
                 rumor
@@ -102,7 +102,7 @@ impl RumorMonger {
         } else {
             cx.memory.queued_broadcasts().max(2 * members.nodes.len())
         };
-        let rumor_queue = &mut self.queues[queue as usize];
+        let rumor_queue = &mut self.queues[kind as usize];
         if transmit_count >= retransmit_limit(cx, members)
             || rumor.wire_len() > cx.envelope.max_payload_len()
         {
@@ -111,7 +111,7 @@ impl RumorMonger {
             let dropped_count = rumor_queue.push(rumor, transmit_count, capacity);
             // Dropping event and query rumors is routine under load, and their origin has already sent them
             // directly.
-            if !queue.is_transient() {
+            if !kind.is_transient() {
                 cx.counters.queue_drops += dropped_count;
             }
         }
@@ -141,8 +141,8 @@ impl RumorMonger {
         {
             return;
         }
-        for queue in [BroadcastKind::Queries, BroadcastKind::Events] {
-            self.queues[queue as usize].expire(cx.now);
+        for kind in [BroadcastKind::Queries, BroadcastKind::Events] {
+            self.queues[kind as usize].expire(cx.now);
         }
         self.report_finished(cx);
         if self.len() == 0 {
@@ -266,9 +266,9 @@ impl RumorMonger {
         remaining_bytes -=
             membership_queue.take(transmission, remaining_bytes - reserved_bytes, &mut taken);
         let first_user_index = taken.len();
-        for queue in self.user_queue_order {
+        for kind in self.user_queue_order {
             remaining_bytes -=
-                self.queues[queue as usize].take(transmission, remaining_bytes, &mut taken);
+                self.queues[kind as usize].take(transmission, remaining_bytes, &mut taken);
         }
         self.user_queue_order.rotate_left(1);
         // memberlist handles the last message of a packet first, so the newest goes in front.

@@ -8,14 +8,14 @@ use std::time::Duration;
 
 /// The local health score, which memberlist calls "awareness".
 #[derive(Debug, Clone)]
-pub(crate) struct Awareness {
+pub(crate) struct LocalHealth {
     /// Zero for a healthy node. Higher values indicate more local problems.
     pub(crate) score: u32,
     /// Exclusive upper bound of the score.
     score_limit: u32,
 }
 
-impl Awareness {
+impl LocalHealth {
     /// Creates a healthy score with the exclusive upper bound `score_limit`.
     pub(crate) const fn new(score_limit: u32) -> Self {
         Self {
@@ -47,7 +47,7 @@ mod tests {
 
     #[test]
     fn health_score_is_bounded_and_scales_timeouts() {
-        let mut health = Awareness::new(8);
+        let mut health = LocalHealth::new(8);
         health.improve();
         assert_eq!(health.score, 0);
         health.worsen(3);

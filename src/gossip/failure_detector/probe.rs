@@ -199,7 +199,7 @@ impl Prober {
             return;
         };
         let (name, addr) = (node.info.name.clone(), node.info.socket_addr());
-        let probe_duration = cx.awareness.scale_timeout(cx.timing.probe_interval);
+        let probe_duration = cx.local_health.scale_timeout(cx.timing.probe_interval);
         let challenge = Challenge {
             goal: ChallengeGoal::Probe,
             name: name.clone(),
@@ -272,7 +272,7 @@ impl Prober {
             }
             return;
         };
-        cx.awareness.improve();
+        cx.local_health.improve();
         let is_direct = probe.fallback.is_none() || from == probe.addr;
         if probe.fallback.is_some() {
             // A late or relayed ack is not a valid sample of the round-trip time.
@@ -429,7 +429,7 @@ impl Prober {
             warn!(
                 "memberlist: Was able to connect to {name} over TCP but UDP probes failed, network may be misconfigured"
             );
-            cx.awareness.improve();
+            cx.local_health.improve();
             cx.queue_action(Action::CompareDigest(name.clone(), probe.addr, None));
             return self.complete_with_ack(cx, members, probe, UdpPath::Blocked);
         }
@@ -457,7 +457,7 @@ impl Prober {
         }
         cx.counters.probes_failed += 1;
         probe.record_in_journal(cx, members, AckPath::None);
-        cx.awareness.worsen(penalty);
+        cx.local_health.worsen(penalty);
         info!("memberlist: Suspect {name} has failed, no acks received");
         let is_verified = members.is_verified(name);
         cx.queue_action(Action::Suspect {
@@ -573,7 +573,7 @@ mod tests {
             panic!("expected a suspicion");
         };
         assert_eq!(incarnation, members.get_by_name("n2").unwrap().incarnation);
-        assert_eq!(cx.awareness.score, 1);
+        assert_eq!(cx.local_health.score, 1);
     }
 
     #[test]

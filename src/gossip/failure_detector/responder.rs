@@ -38,7 +38,7 @@ impl PingResponder {
     pub(crate) fn digest(&self, members: &Members) -> Digest {
         Digest {
             member_count: u16::try_from(members.live_peer_count + 1).unwrap_or(u16::MAX),
-            members_hash: members.nodes.hash(),
+            members_hash: members.nodes.members_hash(),
             delegate_hash: self.delegate_digest,
         }
     }

@@ -123,7 +123,7 @@ pub(crate) struct Members {
     /// Whether this node has left the cluster. It then no longer refutes claims about itself.
     pub(crate) has_left: bool,
     /// The cached result of [`has_member_with_ip`](Self::has_member_with_ip).
-    host_cache: Cell<Option<(IpAddr, bool)>>,
+    member_ip_cache: Cell<Option<(IpAddr, bool)>>,
 }
 
 impl Members {
@@ -149,7 +149,7 @@ impl Members {
             live_peer_count: 0,
             allows_incarnation_jump: true,
             has_left: false,
-            host_cache: Cell::new(None),
+            member_ip_cache: Cell::new(None),
         }
     }
 
@@ -174,20 +174,20 @@ impl Members {
     /// Whether a live member has this IP address. The result is cached, so the linear scan runs at most once per
     /// packet.
     pub(crate) fn has_member_with_ip(&self, ip: IpAddr) -> bool {
-        if let Some((cached_ip, is_member_host)) = self.host_cache.get()
+        if let Some((cached_ip, is_member_host)) = self.member_ip_cache.get()
             && cached_ip == ip
         {
             return is_member_host;
         }
         let mut nodes = self.nodes.iter();
         let is_member_host = nodes.any(|node| !node.is_departed() && node.info.addr == ip);
-        self.host_cache.set(Some((ip, is_member_host)));
+        self.member_ip_cache.set(Some((ip, is_member_host)));
         is_member_host
     }
 
     /// Clears the cache of [`has_member_with_ip`](Self::has_member_with_ip) before a new packet.
-    pub(crate) fn clear_host_cache(&self) {
-        self.host_cache.set(None);
+    pub(crate) fn clear_member_ip_cache(&self) {
+        self.member_ip_cache.set(None);
     }
 
     /// Finds the member with this name, provided that its address is `addr`.

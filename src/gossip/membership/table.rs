@@ -357,7 +357,7 @@ impl NodeTable {
     }
 
     /// The membership hash of the [digest](crate::gossip::anti_entropy::digest).
-    pub(crate) const fn hash(&self) -> u32 {
+    pub(crate) const fn members_hash(&self) -> u32 {
         self.totals.hash
     }
 

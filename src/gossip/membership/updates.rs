@@ -133,7 +133,7 @@ impl Gossip {
                 self.suspicions.cancel(&mut self.cx, id);
                 if let Some(node) = self.members.get(id) {
                     self.paths.remove(node.info.socket_addr());
-                    self.streamed_messages
+                    self.reliable_sender
                         .remove_receiver(node.info.socket_addr());
                 }
                 if rebroadcast != RebroadcastPolicy::ExceptFailures {
@@ -253,7 +253,7 @@ impl Gossip {
             }
         }
         // The accusation may be caused by a problem at this node.
-        self.cx.awareness.worsen(1);
+        self.cx.local_health.worsen(1);
         self.broadcast_alive(LOCAL_ID, BroadcastOptions::default());
     }
 
@@ -311,7 +311,7 @@ impl Gossip {
     pub(crate) fn merge_pending_states(&mut self) {
         let mut merged_bytes = 0;
         loop {
-            let merges = &mut self.push_pulls.merges;
+            let merges = &mut self.push_pull_server.merges;
             let Some(merge) = merges.take_next(&self.cx, &mut self.members, &mut merged_bytes)
             else {
                 return;
@@ -323,7 +323,7 @@ impl Gossip {
     /// Merges nodes of one state until the pass is complete or this iteration's budget is exhausted.
     fn merge_slice(&mut self, mut merge: Merge) {
         let rebroadcast = if merge
-            .should_rebroadcast_new_members(self.push_pulls.has_sent_state_at_most_once())
+            .should_rebroadcast_new_members(self.push_pull_server.has_sent_state_at_most_once())
         {
             RebroadcastPolicy::All
         } else {
@@ -337,13 +337,13 @@ impl Gossip {
             }
         };
         match stop_reason {
-            StopReason::SliceExpired => return self.push_pulls.merges.requeue(merge),
+            StopReason::BudgetExhausted => return self.push_pull_server.merges.requeue(merge),
             StopReason::Rejected(error) => {
                 return self.handle_push_pull_failure(merge.into_kind(), &error.to_string());
             }
             StopReason::PassComplete => {}
         }
-        if let Some((kind, state)) = self.push_pulls.merges.finish_pass(merge) {
+        if let Some((kind, state)) = self.push_pull_server.merges.finish_pass(merge) {
             self.finish_merge(kind, state);
         }
     }
@@ -351,11 +351,11 @@ impl Gossip {
     /// Passes the user state of a merged push/pull to the delegate, and completes the join attempt, if any.
     fn finish_merge(&mut self, kind: PushPullKind, state: RemoteState) {
         self.cx.counters.push_pulls += 1;
-        self.push_pulls.handle_merged(&kind);
+        self.push_pull_server.handle_merged(&kind);
         let is_join = state.is_join() || matches!(kind, PushPullKind::Join(_));
         let user_state = state.into_user_state();
         let is_unsolicited = matches!(kind, PushPullKind::Incoming(_))
-            && self.push_pulls.needs_nonce_challenge(&self.cx);
+            && self.push_pull_server.needs_nonce_challenge(&self.cx);
         if !user_state.is_empty() {
             self.cx.emit(GossipEvent::RemoteState {
                 state: user_state,
@@ -526,9 +526,9 @@ impl Gossip {
             return;
         };
         options.key = Some(node.info.name.clone());
-        let (queue, message) = (BroadcastKind::Membership, message.as_slice().into());
+        let (kind, message) = (BroadcastKind::Membership, message.as_slice().into());
         self.dissemination
-            .broadcast(&mut self.cx, &self.members, queue, message, options);
+            .broadcast(&mut self.cx, &self.members, kind, message, options);
     }
 
     fn emit_node_event(

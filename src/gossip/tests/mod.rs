@@ -58,7 +58,7 @@ impl Fixture {
     fn with_config(configure: impl FnOnce(&mut GossipConfig)) -> Self {
         let mut fixture = Self::freshly_started(configure, StdRng::seed_from_u64(1));
         // Skip the first contact, the state pull that a freshly started node makes before it serves a push/pull.
-        fixture.gossip.push_pulls.finish_first_contact();
+        fixture.gossip.push_pull_server.finish_first_contact();
         fixture
     }
 

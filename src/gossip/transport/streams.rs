@@ -18,8 +18,8 @@ use std::time::Instant;
 
 use log::{debug, error};
 
+use super::crypto_tasks::{CryptoOperation, CryptoTaskQueue};
 use super::deadline::StreamProgress;
-use super::offload::{Offload, Operation};
 use crate::gossip::action::{Action, FailedStream, PushPullKind, ReceivedMessage, StreamPurpose};
 use crate::gossip::codec::envelope::Compression;
 use crate::gossip::codec::extension::Extensions;
@@ -106,7 +106,7 @@ pub(crate) struct StreamTable {
     /// Large messages that are being compressed, each with the streams that it is for.
     compressing: VecDeque<(Compression, Vec<StreamId>)>,
     /// The streams that wait for a large message to be encrypted or decrypted.
-    crypto_tasks: Offload,
+    crypto_tasks: CryptoTaskQueue,
     /// The delegate's payload for TCP acks, which are the responses to nonce challenges.
     pub(crate) challenge_payload: Vec<u8>,
 }
@@ -123,7 +123,10 @@ impl StreamTable {
             .streams
             .values()
             .map(|stream| stream.reader.buffered_bytes());
-        buffered.sum::<usize>() + self.crypto_tasks.held(Operation::Decrypt)
+        buffered.sum::<usize>()
+            + self
+                .crypto_tasks
+                .running_task_bytes(CryptoOperation::Decrypt)
     }
 
     /// Bytes written to open streams, including messages that are still being compressed or encrypted.
@@ -133,7 +136,10 @@ impl StreamTable {
         let written_bytes = self.streams.values().map(|stream| {
             stream.written_bytes + stream.encryption_task.as_ref().map_or(0, Task::size)
         });
-        written_bytes.chain(queued).sum::<usize>() + self.crypto_tasks.held(Operation::Encrypt)
+        written_bytes.chain(queued).sum::<usize>()
+            + self
+                .crypto_tasks
+                .running_task_bytes(CryptoOperation::Encrypt)
     }
 
     /// Whether a large message is being compressed.
@@ -323,7 +329,7 @@ impl StreamTable {
                 && let Some(task) = cx.seal_stream_task(local_end(id), message)
             {
                 (stream.encryption_task, stream.is_write_pending) = (Some(task), true);
-                self.crypto_tasks.push(id, Operation::Encrypt);
+                self.crypto_tasks.push(id, CryptoOperation::Encrypt);
             } else {
                 self.seal_and_write(cx, id, message);
                 self.complete_write(cx, id);
@@ -347,8 +353,8 @@ impl StreamTable {
         let task = self.crypto_tasks.start(|id, operation| {
             let stream = self.streams.get_mut(&id)?;
             match operation {
-                Operation::Encrypt => stream.encryption_task.take(),
-                Operation::Decrypt => stream.reader.take_task(),
+                CryptoOperation::Encrypt => stream.encryption_task.take(),
+                CryptoOperation::Decrypt => stream.reader.take_task(),
             }
         });
         if let Some(task) = task {
@@ -367,12 +373,12 @@ impl StreamTable {
             && let Some(stream) = self.streams.get_mut(&id)
         {
             match operation {
-                Operation::Encrypt if stream.close_status.is_some() => {}
-                Operation::Encrypt => {
+                CryptoOperation::Encrypt if stream.close_status.is_some() => {}
+                CryptoOperation::Encrypt => {
                     self.write_bytes(cx, id, output.bytes);
                     self.complete_write(cx, id);
                 }
-                Operation::Decrypt => {
+                CryptoOperation::Decrypt => {
                     stream.reader.handle_task_output(output);
                     self.handle_received(cx, id, &[], push_pull_bytes);
                     self.finish_if_drained(cx, id);
@@ -474,7 +480,7 @@ impl StreamTable {
                     self.pending_reads.push_back(id);
                 }
                 if stream.reader.awaits_task() {
-                    self.crypto_tasks.push(id, Operation::Decrypt);
+                    self.crypto_tasks.push(id, CryptoOperation::Decrypt);
                 }
                 if stream.reader.buffered_bytes() > BUDGET_EXEMPT_BYTES_MAX {
                     self.shed_over_budget(cx, id, push_pull_bytes);

@@ -1,7 +1,7 @@
 //! Tests for client limits, timeouts and disconnects.
 
 use super::*;
-use crate::cluster::testing::Fleet;
+use crate::cluster::testing::FakeCluster;
 use crate::http::queries::QueryReplies;
 use crate::http::response::ResponseOptions;
 use crate::model::{Member, RpcStats};
@@ -106,7 +106,7 @@ fn total_buffered_output_is_bounded() {
 
 #[test]
 fn large_list_is_chunked_and_shared_between_clients() {
-    let mut cluster = Fleet::new("n1");
+    let mut cluster = FakeCluster::new("n1");
     for index in 0..3000 {
         cluster.put(Member::alive(format!("m{index}"), [10, 0, 0, 1].into(), 1));
     }

@@ -14,7 +14,7 @@ use crate::cluster::Cluster;
 use crate::node::Node;
 use crate::rpc::{self, Sessions};
 use crate::serf::Serf;
-use crate::serf::testing::{lone_config, lone_node};
+use crate::serf::testing::{standalone_config, standalone_node};
 use crate::sessions::{FlushAction, GatherBuffer, Peer, Service, SessionId};
 use crate::util::log_ring::LogRing;
 
@@ -51,7 +51,10 @@ impl Fixture {
     }
 
     fn with_config(config: rpc::Config) -> Self {
-        Self::with_cluster(config, lone_node(Instant::now(), lone_config("n1")))
+        Self::with_cluster(
+            config,
+            standalone_node(Instant::now(), standalone_config("n1")),
+        )
     }
 }
 

@@ -167,10 +167,12 @@ fn history_covers_time_since_startup() {
 
 #[test]
 fn keyring_shows_only_key_prefixes() {
-    let mut config = lone_config("n1");
+    let mut config = standalone_config("n1");
     config.gossip.envelope.keyring = Some(Keyring::new(Key::new(&[7; 16]).unwrap()));
-    let mut fixture =
-        Fixture::with_cluster(rpc::Config::default(), lone_node(Instant::now(), config));
+    let mut fixture = Fixture::with_cluster(
+        rpc::Config::default(),
+        standalone_node(Instant::now(), config),
+    );
     let id = fixture.start_request("GET /v1/operator/keyring", "", "");
     fixture.advance(Duration::from_secs(60));
     let keyring = parse_responses(&fixture.drain_output(id))[0].json();

@@ -278,7 +278,7 @@ impl<C: Cluster> Server<C> {
                 token => self.network.handle_readiness(token, event),
             }
         }
-        self.network.take_completed(&mut network_sink(node, now));
+        self.network.deliver_completed(&mut network_sink(node, now));
         #[cfg(unix)]
         self.children.collect_spawned(self.poll.registry());
     }

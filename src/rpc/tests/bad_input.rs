@@ -71,7 +71,7 @@ fn oversized_request_is_rejected_by_declared_length() {
         request_bytes_max: 100_000,
         ..Config::default()
     };
-    let mut fixture = Fixture::with_config(config, lone_config("n1"));
+    let mut fixture = Fixture::with_config(config, standalone_config("n1"));
     let id = fixture.connect_and_handshake();
     fixture.send(id, &encode_request("event", 1, NO_BODY));
     // The start of a body whose `Name` declares a length of 100,000 bytes.

@@ -7,7 +7,7 @@ use crate::reactor::system_random;
 use crate::serf::{Serf, SerfConfig};
 
 fn put_member(
-    fixture: &mut Fixture<Fleet>,
+    fixture: &mut Fixture<FakeCluster>,
     name: &str,
     status: MemberStatus,
     tags: &[(&str, &str)],
@@ -30,7 +30,11 @@ fn member_names(body: &Value) -> Vec<String> {
         .collect()
 }
 
-fn fetch_filtered_names(fixture: &mut Fixture<Fleet>, id: SessionId, body: Json) -> Vec<String> {
+fn fetch_filtered_names(
+    fixture: &mut Fixture<FakeCluster>,
+    id: SessionId,
+    body: Json,
+) -> Vec<String> {
     let (header, body) = fixture.round_trip(id, "members-filtered", 9, body);
     assert_eq!(str_field(&header, "Error"), "");
     member_names(&body.unwrap())

@@ -12,7 +12,7 @@ fn fixture_with_outbox_limit(outbox_bytes_max: usize, overflow: OverflowPolicy) 
         overflow,
         ..Config::default()
     };
-    Fixture::with_config(config, lone_config("n1"))
+    Fixture::with_config(config, standalone_config("n1"))
 }
 
 fn connect_subscriber(fixture: &mut Fixture) -> SessionId {
@@ -252,7 +252,7 @@ fn fixture_with_memory_budget(memory_bytes_max: usize) -> Fixture {
         memory_bytes_max,
         ..Config::default()
     };
-    Fixture::with_config(config, lone_config("n1"))
+    Fixture::with_config(config, standalone_config("n1"))
 }
 
 #[test]

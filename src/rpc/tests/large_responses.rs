@@ -11,7 +11,7 @@ fn updated_member(index: usize) -> crate::model::Member {
     member(index).with_tags([("changed", "yes")].into())
 }
 
-fn new_fixture(member_count: usize, memory_bytes_max: usize) -> Fixture<Fleet> {
+fn new_fixture(member_count: usize, memory_bytes_max: usize) -> Fixture<FakeCluster> {
     let config = Config {
         memory_bytes_max,
         ..Config::default()
@@ -20,7 +20,7 @@ fn new_fixture(member_count: usize, memory_bytes_max: usize) -> Fixture<Fleet> {
 }
 
 /// Reads until the server has nothing more to send.
-fn read_all(fixture: &mut Fixture<Fleet>, id: SessionId) -> Vec<Value> {
+fn read_all(fixture: &mut Fixture<FakeCluster>, id: SessionId) -> Vec<Value> {
     let mut bytes = Vec::new();
     loop {
         let chunk = fixture.drain_bytes(id);

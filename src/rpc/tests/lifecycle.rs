@@ -73,7 +73,7 @@ fn client_over_limit_receives_error() {
         clients_max: 2,
         ..Config::default()
     };
-    let mut fixture = Fixture::with_config(config, lone_config("n1"));
+    let mut fixture = Fixture::with_config(config, standalone_config("n1"));
     let first = fixture.connect_and_handshake();
     fixture.connect_and_handshake();
     let third = fixture.connect();
@@ -94,7 +94,7 @@ fn idle_connections_do_not_lock_out_clients() {
         handshakes_max: 3,
         ..Config::default()
     };
-    let mut fixture = Fixture::with_config(config, lone_config("n1"));
+    let mut fixture = Fixture::with_config(config, standalone_config("n1"));
     let silent_clients: Vec<_> = (0..100).map(|_| fixture.connect()).collect();
     // All but the newest three connections are closed.
     let closed: Vec<_> =
@@ -124,7 +124,7 @@ fn filters_per_client_are_limited() {
         filters_max: 100,
         ..Config::default()
     };
-    let mut fixture = Fixture::with_config(config, lone_config("n1"));
+    let mut fixture = Fixture::with_config(config, standalone_config("n1"));
     let id = fixture.connect_and_handshake();
     let stream_body = |count: usize| {
         let names: Vec<_> = (0..count).map(|number| format!("user:e{number}")).collect();
@@ -157,7 +157,7 @@ fn queries_per_client_are_limited() {
         queries_max: 3,
         ..Config::default()
     };
-    let mut fixture = Fixture::with_config(config, lone_config("n1"));
+    let mut fixture = Fixture::with_config(config, standalone_config("n1"));
     let (limited_client, other_client) = (
         fixture.connect_and_handshake(),
         fixture.connect_and_handshake(),

@@ -22,9 +22,9 @@ use serde_json::{Value as Json, json};
 
 use super::{Config, FlushAction, GatherBuffer, Peer, Service, SessionId, Sessions};
 use crate::cluster::Cluster;
-use crate::cluster::testing::Fleet;
+use crate::cluster::testing::FakeCluster;
 use crate::node::Node;
-use crate::serf::testing::{lone_config, lone_node};
+use crate::serf::testing::{standalone_config, standalone_node};
 use crate::serf::{Serf, SerfConfig};
 use crate::util::log_ring::LogRing;
 
@@ -44,7 +44,7 @@ type Response = (Value, Option<Value>);
 
 impl Fixture {
     fn new() -> Self {
-        Self::with_config(Config::default(), lone_config("n1"))
+        Self::with_config(Config::default(), standalone_config("n1"))
     }
 
     fn with_auth_token(token: &str) -> Self {
@@ -52,19 +52,19 @@ impl Fixture {
             auth_key: Some(token.into()),
             ..Config::default()
         };
-        Self::with_config(config, lone_config("n1"))
+        Self::with_config(config, standalone_config("n1"))
     }
 
     fn with_config(config: Config, serf_config: SerfConfig) -> Self {
         let now = Instant::now();
-        Self::with_cluster(now, config, lone_node(now, serf_config))
+        Self::with_cluster(now, config, standalone_node(now, serf_config))
     }
 }
 
-impl Fixture<Fleet> {
+impl Fixture<FakeCluster> {
     /// Creates a server in front of a cluster to which other members can be added.
     fn with_fleet(config: Config) -> Self {
-        Self::with_cluster(Instant::now(), config, Fleet::new("n1"))
+        Self::with_cluster(Instant::now(), config, FakeCluster::new("n1"))
     }
 }
 

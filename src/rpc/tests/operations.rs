@@ -11,7 +11,7 @@ use crate::wire::rpc::Command;
 
 /// A cluster that completes every operation with the same outcome. Without an outcome, it never completes operations or queries.
 struct FixedOutcomeCluster {
-    fleet: Fleet,
+    fleet: FakeCluster,
     outcome: Option<OperationOutcome>,
 }
 
@@ -96,7 +96,7 @@ fn response_shape_matches_command_for_every_outcome() {
         (keys_outcome(None), ""),
         (keys_outcome(Some(error())), "backend error"),
     ] {
-        let fleet = Fleet::new("n1");
+        let fleet = FakeCluster::new("n1");
         let outcome = Some(outcome);
         let cluster = FixedOutcomeCluster { fleet, outcome };
         let mut fixture = Fixture::with_cluster(Instant::now(), Config::default(), cluster);
@@ -127,7 +127,7 @@ fn response_shape_matches_command_for_every_outcome() {
 
 /// Returns a server whose cluster never completes anything, and a connected client.
 fn unresponsive_fixture() -> (Fixture<FixedOutcomeCluster>, SessionId) {
-    let fleet = Fleet::new("n1");
+    let fleet = FakeCluster::new("n1");
     let outcome = None;
     let cluster = FixedOutcomeCluster { fleet, outcome };
     let mut fixture = Fixture::with_cluster(Instant::now(), Config::default(), cluster);

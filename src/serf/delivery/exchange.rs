@@ -13,8 +13,8 @@ use std::time::{Duration, Instant};
 use super::gap::{Eviction, NACK_QUORUM};
 use super::horizon::{age_of, now_millis, time_from_age};
 use super::inbox::Inbox;
-use super::log::{Entry, Millis, OriginId};
-use super::wire::{EVENTS_MAX, EventId, Offer, Request, Response};
+use super::log::{Millis, OriginId, StoredEvent};
+use super::wire::{EventId, Offer, RESPONSE_EVENTS_MAX, SyncRequest, SyncResponse};
 use crate::serf::context::Context;
 use crate::serf::history::History;
 use crate::serf::message::UserEventMessage;
@@ -29,14 +29,14 @@ pub(super) fn build_request(
     inbox: &Inbox,
     margin: Duration,
     bytes_max: usize,
-) -> Request {
+) -> SyncRequest {
     let cursors = inbox
         .log
         .iter()
         .filter_map(|(id, origin)| Some((id, origin.cursor()?)));
     let margin = u64::try_from(margin.as_millis()).unwrap_or(u64::MAX);
     let max_age = age_of(now_millis(cx), inbox.horizon.time()).saturating_add(margin);
-    Request {
+    SyncRequest {
         nonce: super::random_id(cx),
         max_age: if inbox.horizon.is_replaying() {
             u64::MAX
@@ -49,7 +49,7 @@ pub(super) fn build_request(
 }
 
 /// Whether any cursor in the request is ahead of this node's cursor.
-pub(super) fn is_behind(inbox: &Inbox, request: &Request) -> bool {
+pub(super) fn is_behind(inbox: &Inbox, request: &SyncRequest) -> bool {
     let mut cursors = request.cursors.iter();
     cursors.any(|(id, seq)| inbox.log.cursor(*id) < Some(*seq))
 }
@@ -60,18 +60,18 @@ pub(super) fn build_response<'a>(
     cx: &Context,
     inbox: &'a Inbox,
     history: &History,
-    request: &Request,
+    request: &SyncRequest,
     stall: Option<&RangeInclusive<Millis>>,
-) -> Response<'a> {
+) -> SyncResponse<'a> {
     let now = now_millis(cx);
     let cutoff = time_from_age(now, request.max_age);
     // Events that waited in the socket buffer were sent at unknown times during the stall. If the requester's horizon falls
     // within the stall, this node cannot tell which of them are stale.
     let has_reliable_times = stall.is_none_or(|stall| !stall.contains(&cutoff));
-    let mut response = Response {
+    let mut response = SyncResponse {
         nonce: request.nonce,
         floors: history.recommended_floors(cx.now),
-        ..Response::default()
+        ..SyncResponse::default()
     };
     let mut merge_heap = BinaryHeap::new();
     for (id, origin) in inbox.log.iter() {
@@ -90,7 +90,7 @@ pub(super) fn build_response<'a>(
         let (base, base_sent_at) = (first_seq - 1, origin.sent_at_of(first_seq - 1));
         response.offers.push(Offer {
             origin: id,
-            last: local_cursor,
+            last_seq: local_cursor,
             first_retained,
             base,
             base_age: age_of(now, base_sent_at),
@@ -112,7 +112,7 @@ pub(super) fn build_response<'a>(
     let bytes_max = BATCH_BYTES_MAX.min(cx.gossip.memory().unsent_stream_bytes());
     let mut remaining_bytes = request.bytes_max.min(bytes_max as u64);
     while remaining_bytes > 0
-        && response.events.len() < EVENTS_MAX
+        && response.events.len() < RESPONSE_EVENTS_MAX
         && let Some(Reverse((is_after_gap, _, id, seq))) = merge_heap.pop()
         && let Some(origin) = inbox.log.get(id)
         && let Some(entry) = origin.retained(seq)
@@ -138,7 +138,7 @@ pub(super) fn apply_response(
     inbox: &mut Inbox,
     history: &mut History,
     (peer, requested_at): (&str, Instant),
-    response: &Response<'_>,
+    response: &SyncResponse<'_>,
 ) -> bool {
     let now = now_millis(cx);
     let mut evictions = BTreeMap::new();
@@ -154,7 +154,7 @@ pub(super) fn apply_response(
             cx,
             EventId {
                 origin: id,
-                seq: offer.last,
+                seq: offer.last_seq,
             },
         ) {
             continue;
@@ -191,7 +191,7 @@ pub(super) fn apply_response(
             .is_some_and(|origin| id.seq <= origin.head);
         if is_offered && (is_contiguous || evictions.contains_key(&id.origin)) {
             let (sent_at, message) = (time_from_age(now, *age), (*message).into());
-            let entry = Entry {
+            let entry = StoredEvent {
                 sent_at,
                 ltime,
                 message,

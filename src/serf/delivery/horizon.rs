@@ -86,7 +86,7 @@ impl Horizon {
     }
 
     /// Reverts to the previous horizon if all joins have completed without reaching a peer.
-    pub(super) const fn handle_joins_ended(&mut self) {
+    pub(super) const fn handle_joins_finished(&mut self) {
         self.join_started_at = None;
     }
 

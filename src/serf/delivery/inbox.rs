@@ -15,9 +15,9 @@ use rand::RngExt as _;
 
 use super::gap::{Eviction, GAP_TIMEOUT, GAP_TIMEOUT_WITHOUT_PEER, Gap};
 use super::horizon::{Horizon, now_millis};
-use super::log::{Entry, EventLog, Millis, OriginId};
+use super::log::{EventLog, Millis, OriginId, StoredEvent};
 use super::loss::LossReporter;
-use super::wire::{EventId, HEADS_MAX, ORIGINS_MAX, Summary, decode_sender};
+use super::wire::{CursorSummary, EventId, HEADS_MAX, ORIGINS_MAX, decode_sender};
 use crate::model::Event;
 use crate::serf::context::Context;
 use crate::serf::history::History;
@@ -177,7 +177,7 @@ impl Inbox {
         history: &mut History,
         id: EventId,
         event: &UserEventMessage<'_>,
-        entry: Entry,
+        entry: StoredEvent,
     ) {
         let origin = self.log.entry(id.origin);
         origin.is_past_horizon |= entry.sent_at >= self.horizon.time();
@@ -352,7 +352,7 @@ impl Inbox {
     }
 
     /// Summarizes the cursors for other nodes.
-    pub(super) fn summary(&self, cx: &Context, wants_sync: bool) -> Summary {
+    pub(super) fn summary(&self, cx: &Context, wants_sync: bool) -> CursorSummary {
         let lifetime = HEAD_LIFETIME_PROBE_INTERVALS * cx.gossip.timing().probe_interval;
         let recent = self
             .recently_advanced
@@ -363,7 +363,7 @@ impl Inbox {
             Some(EventId { origin, seq })
         });
         let heads: Vec<_> = heads.collect();
-        Summary {
+        CursorSummary {
             digest: self.log.digest(heads.iter().map(|head| head.origin)),
             heads,
             wants_sync,
@@ -386,8 +386,8 @@ impl Inbox {
     }
 }
 
-fn new_entry(cx: &Context, event: &UserEventMessage<'_>, message: &[u8]) -> Entry {
-    Entry {
+fn new_entry(cx: &Context, event: &UserEventMessage<'_>, message: &[u8]) -> StoredEvent {
+    StoredEvent {
         sent_at: now_millis(cx),
         ltime: event.ltime,
         message: message.into(),

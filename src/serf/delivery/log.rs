@@ -18,7 +18,7 @@ pub(super) type OriginId = u64;
 pub(super) type Millis = i64;
 
 /// Memory overhead of a stored event: its queue slot and the allocator's bookkeeping.
-pub(super) const ENTRY_BYTES: usize = 48;
+pub(super) const ENTRY_OVERHEAD_BYTES: usize = 48;
 /// Minimum memory limit for pending events, in bytes. It applies even if the log's capacity is smaller, so that
 /// reordered packets never cause loss.
 const PENDING_BYTES_MIN: usize = 64 * 1024;
@@ -31,7 +31,7 @@ const EVICTION_BATCH_DIVISOR: usize = 64;
 
 /// An encoded event.
 #[derive(Debug)]
-pub(super) struct Entry {
+pub(super) struct StoredEvent {
     /// The estimated send time. The estimate is late by the time that the event spent in transit.
     pub(super) sent_at: Millis,
     pub(super) ltime: u64,
@@ -39,26 +39,26 @@ pub(super) struct Entry {
     pub(super) message: Box<[u8]>,
 }
 
-impl Entry {
+impl StoredEvent {
     const fn bytes(&self) -> usize {
-        ENTRY_BYTES + self.message.len()
+        ENTRY_OVERHEAD_BYTES + self.message.len()
     }
 }
 
 /// Delivered events, oldest first.
 #[derive(Debug, Default)]
 struct RetainedEvents {
-    entries: VecDeque<Entry>,
+    entries: VecDeque<StoredEvent>,
     bytes: usize,
 }
 
 impl RetainedEvents {
-    fn push(&mut self, entry: Entry) {
+    fn push(&mut self, entry: StoredEvent) {
         self.bytes += entry.bytes();
         self.entries.push_back(entry);
     }
 
-    fn pop(&mut self) -> Option<Entry> {
+    fn pop(&mut self) -> Option<StoredEvent> {
         let entry = self.entries.pop_front()?;
         self.bytes -= entry.bytes();
         // Release memory once the queue is less than a quarter full.
@@ -85,7 +85,7 @@ pub(super) struct Origin {
     retained: RetainedEvents,
     /// An upper bound on the send time of the last event that is no longer retained.
     evicted_sent_at: Millis,
-    pending: BTreeMap<u64, Entry>,
+    pending: BTreeMap<u64, StoredEvent>,
     /// Whether the origin is listed in [`EventLog::dirty`].
     is_dirty: bool,
 }
@@ -107,7 +107,7 @@ impl Origin {
     }
 
     /// The event with this sequence number, if it is still retained.
-    pub(super) fn retained(&self, seq: u64) -> Option<&Entry> {
+    pub(super) fn retained(&self, seq: u64) -> Option<&StoredEvent> {
         let index = seq.checked_sub(self.first_retained())?;
         self.retained.entries.get(usize::try_from(index).ok()?)
     }
@@ -124,23 +124,24 @@ impl Origin {
     }
 
     /// The pending events with their sequence numbers, in order.
-    pub(super) fn pending(&self) -> impl DoubleEndedIterator<Item = (u64, &Entry)> {
+    pub(super) fn pending(&self) -> impl DoubleEndedIterator<Item = (u64, &StoredEvent)> {
         self.pending.iter().map(|(seq, entry)| (*seq, entry))
     }
 
     /// The pending event that follows the cursor.
-    pub(super) fn next_pending(&self) -> Option<&Entry> {
+    pub(super) fn next_pending(&self) -> Option<&StoredEvent> {
         self.pending.get(&(self.cursor? + 1))
     }
 
     /// This origin's contribution to the digest, which is a sum over all origins.
     fn digest(&self, id: OriginId) -> u64 {
-        self.cursor.map_or(0, |cursor| mix(id ^ mix(cursor)))
+        self.cursor
+            .map_or(0, |cursor| mix_bits(id ^ mix_bits(cursor)))
     }
 }
 
 /// The finalizer of SplitMix64. Digests are sums of its results, so that they can be updated incrementally.
-pub(super) const fn mix(mut value: u64) -> u64 {
+pub(super) const fn mix_bits(mut value: u64) -> u64 {
     value = (value ^ (value >> 30)).wrapping_mul(0xbf58_476d_1ce4_e5b9);
     value = (value ^ (value >> 27)).wrapping_mul(0x94d0_49bb_1331_11eb);
     value ^ (value >> 31)
@@ -236,11 +237,11 @@ impl EventLog {
         let still_pending = origin.pending.split_off(&(seq + 1));
         let skipped = std::mem::replace(&mut origin.pending, still_pending);
         self.retained_bytes -= retained.bytes;
-        self.pending_bytes -= skipped.values().map(Entry::bytes).sum::<usize>();
+        self.pending_bytes -= skipped.values().map(StoredEvent::bytes).sum::<usize>();
     }
 
     /// Moves the cursor to the next event, which is `seq`, and retains the event.
-    pub(super) fn append(&mut self, id: OriginId, seq: u64, mut entry: Entry) {
+    pub(super) fn append(&mut self, id: OriginId, seq: u64, mut entry: StoredEvent) {
         self.retained_bytes += entry.bytes();
         let origin = self.set_cursor(id, seq);
         // Transit times vary, but `first_seq_since` needs sorted send times for its binary search.
@@ -259,7 +260,7 @@ impl EventLog {
         &mut self,
         id: OriginId,
         seq: u64,
-        entry: Entry,
+        entry: StoredEvent,
         is_catch_up: bool,
     ) -> bool {
         let mut limit = self.capacity.max(PENDING_BYTES_MIN);
@@ -281,14 +282,14 @@ impl EventLog {
     }
 
     /// Removes the first pending event of an origin.
-    pub(super) fn pop_pending(&mut self, id: OriginId) -> Option<(u64, Entry)> {
+    pub(super) fn pop_pending(&mut self, id: OriginId) -> Option<(u64, StoredEvent)> {
         let (seq, entry) = self.origins.get_mut(&id)?.pending.pop_first()?;
         self.pending_bytes -= entry.bytes();
         Some((seq, entry))
     }
 
     /// Retains an anonymous event, and drops those that have fallen out of the Lamport window.
-    pub(super) fn append_anonymous(&mut self, entry: Entry) {
+    pub(super) fn append_anonymous(&mut self, entry: StoredEvent) {
         let window_start = entry.ltime.saturating_sub(PUSH_PULL_WINDOW as u64);
         self.retained_bytes += entry.bytes();
         self.anonymous.push(entry);
@@ -301,13 +302,13 @@ impl EventLog {
     }
 
     /// The retained events without an ID whose Lamport time is at least `ltime`.
-    pub(super) fn anonymous_since(&self, ltime: u64) -> impl Iterator<Item = &Entry> {
+    pub(super) fn anonymous_since(&self, ltime: u64) -> impl Iterator<Item = &StoredEvent> {
         let entries = self.anonymous.entries.iter();
         entries.filter(move |entry| entry.ltime >= ltime)
     }
 
     /// The retained events of all origins whose Lamport time is at least `ltime`.
-    pub(super) fn identified_since(&self, ltime: u64) -> impl Iterator<Item = &Entry> {
+    pub(super) fn identified_since(&self, ltime: u64) -> impl Iterator<Item = &StoredEvent> {
         self.origins.values().flat_map(move |origin| {
             // A sender's Lamport times ascend, so at most `PUSH_PULL_WINDOW` of its events are in Serf's window.
             let newest_first = origin.retained.entries.iter().rev().take(PUSH_PULL_WINDOW);
@@ -320,7 +321,11 @@ impl EventLog {
         if let Some(origin) = self.origins.remove(&id) {
             self.digest = self.digest.wrapping_sub(origin.digest(id));
             self.retained_bytes -= origin.retained.bytes;
-            self.pending_bytes -= origin.pending.values().map(Entry::bytes).sum::<usize>();
+            self.pending_bytes -= origin
+                .pending
+                .values()
+                .map(StoredEvent::bytes)
+                .sum::<usize>();
         }
     }
 
@@ -357,8 +362,8 @@ mod tests {
 
     use super::*;
 
-    fn entry(sent_at: Millis, length: usize) -> Entry {
-        Entry {
+    fn entry(sent_at: Millis, length: usize) -> StoredEvent {
+        StoredEvent {
             sent_at,
             ltime: 1,
             message: vec![0; length].into(),
@@ -408,9 +413,9 @@ mod tests {
                     _ => log.remove(id),
                 }
                 let retained = log.iter().flat_map(|(_, origin)| &origin.retained.entries);
-                let retained: usize = retained.chain(&log.anonymous.entries).map(Entry::bytes).sum();
+                let retained: usize = retained.chain(&log.anonymous.entries).map(StoredEvent::bytes).sum();
                 let pending = log.iter().flat_map(|(_, origin)| origin.pending.values());
-                let pending: usize = pending.map(Entry::bytes).sum();
+                let pending: usize = pending.map(StoredEvent::bytes).sum();
                 prop_assert_eq!((retained, pending), (log.retained_bytes, log.pending_bytes));
                 prop_assert!(retained == 0 || log.bytes() <= capacity);
                 for (_, origin) in log.iter() {

@@ -32,10 +32,10 @@ use std::time::{Duration, Instant};
 
 use self::horizon::{DISTANT_PAST, Horizon, now_millis};
 use self::inbox::Inbox;
-use self::log::{ENTRY_BYTES, Entry, EventLog, Millis, mix};
+use self::log::{ENTRY_OVERHEAD_BYTES, EventLog, Millis, StoredEvent, mix_bits};
 use self::sync::SyncScheduler;
 pub(super) use self::wire::push_sender;
-use self::wire::{EventId, Summary, decode_sender};
+use self::wire::{CursorSummary, EventId, decode_sender};
 use super::config::SerfConfig;
 use super::context::Context;
 use super::history::History;
@@ -65,29 +65,29 @@ pub(super) struct DeliveryStats {
     /// Memory used by the event log, in bytes.
     pub(super) history_bytes: usize,
     /// Number of origins that the node tracks.
-    pub(super) origins: usize,
+    pub(super) origin_count: usize,
     /// Number of origins with missing events.
-    pub(super) gaps: usize,
+    pub(super) gap_count: usize,
     /// Upper bound on the number of events that were skipped since the node started.
-    pub(super) lost: u64,
+    pub(super) lost_event_count: u64,
     /// Number of sync connections that the node has opened.
-    pub(super) syncs: u64,
+    pub(super) sync_count: u64,
     /// Number of those connections that ended without a valid reply.
-    pub(super) syncs_failed: u64,
+    pub(super) failed_sync_count: u64,
 }
 
 /// The state of handing this node's last events over to other members before it leaves.
 #[derive(Debug, Clone, Copy, Default)]
 pub(super) struct Handover {
     /// Number of events that would be lost if the node stopped now, as far as it can tell.
-    pub(super) unconfirmed: u64,
+    pub(super) unconfirmed_count: u64,
     /// Whether a live member may still confirm those events, which makes it worth waiting.
     pub(super) is_in_progress: bool,
 }
 
 impl Handover {
     pub(super) fn warn_if_unconfirmed(self) {
-        let count = self.unconfirmed;
+        let count = self.unconfirmed_count;
         if count > 0 {
             ::log::warn!(
                 "serf: No other member has confirmed the last {count} user events from this node, so they may be lost"
@@ -192,7 +192,7 @@ impl Delivery {
             |time: Millis| u64::try_from(self.started_unix_millis?.saturating_add(time)).ok();
         evicted_origins
             .into_iter()
-            .for_each(|id| snapshot.forget_cursor(id));
+            .for_each(|id| snapshot.remove_cursor(id));
         while let Some((id, origin)) = self.inbox.log.pop_dirty() {
             let cursor = SavedCursor {
                 seq: origin.cursor().unwrap_or(0),
@@ -211,11 +211,11 @@ impl Delivery {
     pub(super) fn stats(&self) -> DeliveryStats {
         DeliveryStats {
             history_bytes: self.inbox.log.bytes(),
-            origins: self.inbox.log.len(),
-            gaps: self.inbox.gaps.len(),
-            lost: self.inbox.losses.total(),
-            syncs: self.syncs.opened_count,
-            syncs_failed: self.syncs.failed_count,
+            origin_count: self.inbox.log.len(),
+            gap_count: self.inbox.gaps.len(),
+            lost_event_count: self.inbox.losses.total(),
+            sync_count: self.syncs.opened_count,
+            failed_sync_count: self.syncs.failed_count,
         }
     }
 }
@@ -251,7 +251,7 @@ impl Delivery {
         self.inbox
             .deliver_local(cx, history, id, event, &self.encoded);
         cx.broadcast_direct(BroadcastKind::Events, &self.encoded);
-        Ok(ENTRY_BYTES + self.encoded.len())
+        Ok(ENTRY_OVERHEAD_BYTES + self.encoded.len())
     }
 
     /// Whether an event has a valid ID. Any other event is anonymous.
@@ -284,7 +284,7 @@ impl Delivery {
         let is_new = history.record_anonymous(event);
         if is_new {
             cx.emit(Event::User(event.into()));
-            self.inbox.log.append_anonymous(Entry {
+            self.inbox.log.append_anonymous(StoredEvent {
                 sent_at: now_millis(cx),
                 ltime: event.ltime,
                 message: message.into(),
@@ -312,7 +312,9 @@ impl Delivery {
     pub(super) fn anonymous_digest(&self, ltime: u64) -> u32 {
         let hashes = self.events_since(ltime, false).map(|event| {
             let checksums = [event.name.as_bytes(), event.payload].map(crc32fast::hash);
-            mix(mix(event.ltime) ^ u64::from(checksums[0]) << 32 ^ u64::from(checksums[1]))
+            mix_bits(
+                mix_bits(event.ltime) ^ u64::from(checksums[0]) << 32 ^ u64::from(checksums[1]),
+            )
         });
         hashes.fold(0, u64::wrapping_add) as u32
     }
@@ -326,8 +328,8 @@ impl Delivery {
             .handle_join_started(now_millis(cx), replay);
     }
 
-    pub(super) const fn handle_joins_ended(&mut self) {
-        self.inbox.horizon.handle_joins_ended();
+    pub(super) const fn handle_joins_finished(&mut self) {
+        self.inbox.horizon.handle_joins_finished();
     }
 
     /// Whether this node has ever had a serfling peer.
@@ -344,12 +346,12 @@ impl Delivery {
         let is_isolated = self.has_met_serfling() && peer_count == 0 && has_failed_members;
         let unconfirmed =
             if can_confirm || is_isolated || !cx.gossip.is_flushed(BroadcastKind::Events) {
-                self.syncs.unconfirmed_events(&self.inbox)
+                self.syncs.unconfirmed_event_count(&self.inbox)
             } else {
                 0
             };
         Handover {
-            unconfirmed,
+            unconfirmed_count: unconfirmed,
             is_in_progress: can_confirm && unconfirmed > 0,
         }
     }
@@ -378,7 +380,7 @@ impl Delivery {
         records: Extensions<'_>,
     ) {
         if cx.gossip.is_serfling(peer) {
-            let summary = Summary::decode(records);
+            let summary = CursorSummary::decode(records);
             self.syncs
                 .handle_summary(cx, &mut self.inbox, peer, &summary, false);
         }
@@ -388,7 +390,7 @@ impl Delivery {
     pub(super) fn handle_state(&mut self, cx: &mut Context, records: Extensions<'_>) {
         self.inbox.handle_contact(cx);
         if let Some(peer) = decode_sender(records) {
-            let (peer, summary) = ((*peer).into(), Summary::decode(records));
+            let (peer, summary) = ((*peer).into(), CursorSummary::decode(records));
             self.syncs
                 .handle_summary(cx, &mut self.inbox, &peer, &summary, true);
         }

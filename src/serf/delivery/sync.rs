@@ -25,7 +25,7 @@ use super::gap::{GAP_TIMEOUT, Gap, NACK_QUORUM};
 use super::horizon::now_millis;
 use super::inbox::{Inbox, reorder_delay};
 use super::log::Millis;
-use super::wire::{EventId, Request, Summary, SyncMessage};
+use super::wire::{CursorSummary, EventId, SyncMessage, SyncRequest};
 use crate::model::{NodeName, StreamId};
 use crate::serf::context::Context;
 use crate::serf::history::{FloorTrust, History};
@@ -47,7 +47,7 @@ struct SyncAttempt {
     peer: NodeName,
     started_at: Instant,
     /// The peer's request, if the purpose of this connection is to respond to it.
-    peer_request: Option<Request>,
+    peer_request: Option<SyncRequest>,
     /// Whether a request in the reply may lead to another connection. This keeps two nodes from syncing back and forth without
     /// progress.
     may_continue: bool,
@@ -131,7 +131,7 @@ impl SyncScheduler {
         cx: &mut Context,
         inbox: &mut Inbox,
         peer: &NodeName,
-        summary: &Summary,
+        summary: &CursorSummary,
         is_push_pull: bool,
     ) {
         self.last_peer = Some(peer.clone());
@@ -193,7 +193,7 @@ impl SyncScheduler {
     }
 
     /// Number of this node's last events that no other member is known to have.
-    pub(super) fn unconfirmed_events(&self, inbox: &Inbox) -> u64 {
+    pub(super) fn unconfirmed_event_count(&self, inbox: &Inbox) -> u64 {
         last_local_event(inbox).map_or(0, |last| {
             let confirmed = self
                 .last_confirmed_event
@@ -285,7 +285,12 @@ impl SyncScheduler {
     }
 
     /// Opens a sync connection to a live member. If `peer_request` is set, the connection carries the response to it.
-    fn open_connection(&mut self, cx: &mut Context, peer: NodeName, peer_request: Option<Request>) {
+    fn open_connection(
+        &mut self,
+        cx: &mut Context,
+        peer: NodeName,
+        peer_request: Option<SyncRequest>,
+    ) {
         let Some(node) = cx.gossip.live_member(&peer) else {
             return;
         };
@@ -304,7 +309,7 @@ impl SyncScheduler {
 /// Exchanges.
 impl SyncScheduler {
     /// Builds a request, and remembers its nonce so that the response is accepted.
-    fn new_request(&mut self, cx: &mut Context, inbox: &Inbox) -> Request {
+    fn new_request(&mut self, cx: &mut Context, inbox: &Inbox) -> SyncRequest {
         let margin = reorder_delay(cx) + 2 * self.last_round_trip;
         // Leave most of the message size limit for offers and framing.
         let bytes_max = self

@@ -20,9 +20,9 @@ pub(super) const HEADS_MAX: usize = 8;
 /// Maximum number of origins that a node tracks, regardless of the cluster size.
 pub(super) const ORIGINS_MAX: usize = 8192;
 /// Maximum number of events in a response.
-pub(super) const EVENTS_MAX: usize = 2048;
+pub(super) const RESPONSE_EVENTS_MAX: usize = 2048;
 /// Maximum number of items in a sync message: cursors, offers, events and headers.
-const ITEMS_MAX: usize = 2 * ORIGINS_MAX + EVENTS_MAX + 64;
+const ITEMS_MAX: usize = 2 * ORIGINS_MAX + RESPONSE_EVENTS_MAX + 64;
 
 /// Identifies an event: its origin, and its position among the origin's events, counted from 1.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -63,7 +63,7 @@ pub(in crate::serf) fn decode_sender(records: Extensions<'_>) -> Option<Cow<'_, 
 
 /// A summary of a node's cursors, which acks and push/pull states carry. It only ever triggers a sync, and moves no cursor.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub(super) struct Summary {
+pub(super) struct CursorSummary {
     /// The cursors that have moved most recently.
     pub(super) heads: Vec<EventId>,
     /// A hash of all other cursors; 0 if there are none.
@@ -72,7 +72,7 @@ pub(super) struct Summary {
     pub(super) wants_sync: bool,
 }
 
-impl Summary {
+impl CursorSummary {
     /// Appends the records. A node that has never seen an event adds none.
     pub(super) fn encode(&self, records: &mut Vec<u8>) {
         for head in &self.heads {
@@ -99,7 +99,7 @@ impl Summary {
 
 /// A request for the events beyond the requester's cursors.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub(super) struct Request {
+pub(super) struct SyncRequest {
     /// A random value that the response must echo, which prevents replay attacks.
     pub(super) nonce: u64,
     /// The maximum age of events from origins without a cursor, in milliseconds.
@@ -110,7 +110,7 @@ pub(super) struct Request {
     pub(super) cursors: Vec<(OriginId, u64)>,
 }
 
-impl Request {
+impl SyncRequest {
     pub(super) fn cursor(&self, origin: OriginId) -> Option<u64> {
         let index = self.cursors.binary_search_by_key(&origin, |(id, _)| *id);
         Some(self.cursors.get(index.ok()?)?.1)
@@ -123,7 +123,7 @@ impl Request {
 pub(super) struct Offer<'a> {
     pub(super) origin: OriginId,
     /// The responder's cursor.
-    pub(super) last: u64,
+    pub(super) last_seq: u64,
     /// The first event that the responder retains.
     pub(super) first_retained: u64,
     /// The sequence number just before the first offered event. A requester without a cursor adopts `base` as its
@@ -135,9 +135,9 @@ pub(super) struct Offer<'a> {
     pub(super) name: Cow<'a, str>,
 }
 
-/// The response to a [`Request`].
+/// The response to a [`SyncRequest`].
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub(super) struct Response<'a> {
+pub(super) struct SyncResponse<'a> {
     /// The nonce of the request.
     pub(super) nonce: u64,
     /// The lowest Lamport times that the requester should accept if it has just started.
@@ -155,8 +155,8 @@ pub(super) struct SyncMessage<'a> {
     pub(super) from: Cow<'a, str>,
     /// The intended receiver. Another node may have taken over its address.
     pub(super) to: Cow<'a, str>,
-    pub(super) request: Option<Request>,
-    pub(super) response: Option<Response<'a>>,
+    pub(super) request: Option<SyncRequest>,
+    pub(super) response: Option<SyncResponse<'a>>,
 }
 
 /// The types of the items in a sync message.
@@ -230,7 +230,7 @@ impl<'a> SyncMessage<'a> {
             for offer in &response.offers {
                 let numbers = [
                     offer.origin,
-                    offer.last,
+                    offer.last_seq,
                     offer.first_retained,
                     offer.base,
                     offer.base_age,
@@ -273,7 +273,7 @@ impl<'a> SyncMessage<'a> {
             item::TO => self.to = decode_node_name(split_text(value)?.0)?,
             item::REQUEST => {
                 let [nonce, max_age, bytes_max] = read_uints(value)?;
-                self.request = Some(Request {
+                self.request = Some(SyncRequest {
                     nonce,
                     max_age,
                     bytes_max,
@@ -286,7 +286,7 @@ impl<'a> SyncMessage<'a> {
             }
             item::RESPONSE => {
                 let [nonce, event, query, is_truncated] = read_uints(value)?;
-                self.response = Some(Response {
+                self.response = Some(SyncResponse {
                     nonce,
                     floors: LamportFloors {
                         event,
@@ -294,7 +294,7 @@ impl<'a> SyncMessage<'a> {
                         ..LamportFloors::default()
                     },
                     is_truncated: is_truncated != 0,
-                    ..Response::default()
+                    ..SyncResponse::default()
                 });
             }
             item::RECENT_QUERY => {
@@ -310,7 +310,7 @@ impl<'a> SyncMessage<'a> {
                 let is_valid = base <= last && last <= SEQ_MAX && first_retained <= base + 1;
                 let offer = Offer {
                     origin,
-                    last,
+                    last_seq: last,
                     first_retained,
                     base,
                     base_age,
@@ -321,7 +321,7 @@ impl<'a> SyncMessage<'a> {
             item::EVENT => {
                 let ([age], event) = read_numbers_and_string(value)?;
                 let events = &mut self.response.as_mut()?.events;
-                (events.len() < EVENTS_MAX).then(|| events.push((age, event)))?;
+                (events.len() < RESPONSE_EVENTS_MAX).then(|| events.push((age, event)))?;
             }
             _ => {}
         }
@@ -339,13 +339,13 @@ mod tests {
         SyncMessage {
             from: "a".into(),
             to: "b".into(),
-            request: Some(Request {
+            request: Some(SyncRequest {
                 nonce: 1,
                 max_age: 2,
                 bytes_max: 3,
                 cursors: vec![(4, 5)],
             }),
-            response: Some(Response {
+            response: Some(SyncResponse {
                 nonce: 6,
                 floors: LamportFloors {
                     event: 7,
@@ -355,7 +355,7 @@ mod tests {
                 is_truncated: true,
                 offers: vec![Offer {
                     origin: 9,
-                    last: 12,
+                    last_seq: 12,
                     first_retained: 10,
                     base: 11,
                     base_age: 13,
@@ -390,7 +390,7 @@ mod tests {
         assert_eq!(records, b"\x10\x04\xcd\x01\x2c\x01\x11\x02n1");
         assert_eq!(EventId::decode(Extensions::new(&records)), Some(id));
 
-        let summary = Summary {
+        let summary = CursorSummary {
             heads: vec![id],
             digest: 5,
             wants_sync: true,
@@ -398,7 +398,7 @@ mod tests {
         records.clear();
         summary.encode(&mut records);
         assert_eq!(records, b"\x14\x04\xcd\x01\x2c\x01\x15\x01\x05\x16\x00");
-        assert_eq!(Summary::decode(Extensions::new(&records)), summary);
+        assert_eq!(CursorSummary::decode(Extensions::new(&records)), summary);
     }
 
     #[test]

@@ -61,7 +61,7 @@ impl Fixture {
     /// Delivers the intent that Serf agents send both to join and to refute a leave or prune.
     fn join_or_refute_intent(&mut self, name: &str, ltime: u64) -> IntentReaction {
         self.members
-            .handle_intent(self.now, name, ltime, Intent::Stay)
+            .handle_intent(self.now, name, ltime, Intent::JoinOrRefute)
     }
 
     fn leave_intent(&mut self, name: &str, ltime: u64) -> IntentReaction {
@@ -121,7 +121,11 @@ fn status_records_start_time_and_reporter() {
     let last_change = |fixture: &Fixture| fixture.members.status_since("a");
     let expected_status = |since, from| {
         let why = None;
-        Some(StatusSince { since, from, why })
+        Some(StatusChange {
+            at: since,
+            reported_by: from,
+            reason: why,
+        })
     };
     let alive_status = |since| expected_status(since, None);
     assert_eq!(last_change(&fixture), None);

@@ -19,7 +19,7 @@ use crate::gossip::codec::extension::Extensions;
 use crate::util::lossless;
 use crate::util::msgpack;
 use crate::util::msgpack::RawWriter;
-use crate::util::msgpack::frame::{Scanner, parse_item_header, split_text};
+use crate::util::msgpack::frame::{FrameScanner, parse_item_header, split_text};
 
 /// Maximum number of events read from a state, which equals the number of events that a node remembers.
 const EVENTS_MAX: usize = 32 * 1024;
@@ -389,7 +389,7 @@ fn next_value<'a, T: Deserialize<'a>>(
 /// Skips a value without decoding it.
 fn skip_value(bytes: &[u8], offset: &mut usize) -> Result<(), DecodeError> {
     let rest = bytes.get(*offset..).unwrap_or_default();
-    let Ok(Some(length)) = Scanner::new(VALUE_BYTES_MAX).scan(rest) else {
+    let Ok(Some(length)) = FrameScanner::new(VALUE_BYTES_MAX).scan(rest) else {
         return Err(DecodeError::MalformedState);
     };
     *offset += length;

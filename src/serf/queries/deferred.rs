@@ -41,7 +41,7 @@ impl DeferredQueries {
     }
 
     /// Whether a query may be processed now. The first call after `begin_slice` starts the slice's clock.
-    pub(in crate::serf) fn has_time_left(&mut self) -> bool {
+    pub(in crate::serf) fn try_start_processing(&mut self) -> bool {
         self.slice = self.slice.map(TimeSlice::started);
         self.slice.is_some()
     }
@@ -87,7 +87,7 @@ impl DeferredQueries {
     }
 
     fn pop_round_robin(&mut self) -> Option<(IpAddr, EncodedQuery, Instant)> {
-        if self.sender_queues.is_empty() || !self.has_time_left() {
+        if self.sender_queues.is_empty() || !self.try_start_processing() {
             return None;
         }
         let (from, mut queue) = self.sender_queues.pop_front()?;
@@ -141,9 +141,9 @@ mod tests {
         let slice = Clock::Simulated.slice(Duration::from_micros(4));
         deferred.begin_slice(slice, false);
         deferred.record_processed();
-        assert!(deferred.has_time_left());
+        assert!(deferred.try_start_processing());
         deferred.record_processed();
-        assert!(!deferred.has_time_left());
+        assert!(!deferred.try_start_processing());
         deferred.push(host(1), b"a", now);
         // A second packet arrives in the same iteration.
         deferred.begin_slice(slice, false);

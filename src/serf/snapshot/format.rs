@@ -51,7 +51,7 @@ impl LastRun {
         let mut lines = content.rsplit(|byte| *byte == b'\n');
         let mut trailing_lines = lines.by_ref().skip_while(|line| line.is_empty());
         if trailing_lines.next() == Some(SHUTDOWN_MARKER.as_bytes()) {
-            return Self::Ended;
+            return Self::CleanShutdown;
         }
         let markers = [START_MARKER.as_bytes(), SHUTDOWN_MARKER.as_bytes()];
         let mut lines = content.rsplit(|byte| *byte == b'\n');
@@ -234,10 +234,12 @@ impl Recovered {
     }
 
     /// All nodes except `name`, with alive nodes first.
-    pub(in crate::serf) fn others(&self, name: &str) -> Vec<(NodeName, SocketAddr)> {
+    pub(in crate::serf) fn nodes_except(&self, name: &str) -> Vec<(NodeName, SocketAddr)> {
         let nodes = self.alive.iter().chain(&self.failed);
-        let others = nodes.filter(|(other, _)| ***other != *name);
-        others.map(|(name, addr)| (name.clone(), *addr)).collect()
+        let other_nodes = nodes.filter(|(other, _)| ***other != *name);
+        other_nodes
+            .map(|(name, addr)| (name.clone(), *addr))
+            .collect()
     }
 
     /// Applies a line of a file. Returns whether it is valid.

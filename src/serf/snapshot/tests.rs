@@ -133,7 +133,7 @@ fn markers_distinguish_a_crash_from_a_clean_shutdown() {
     assert_eq!(last_run(&fixture), LastRun::Killed);
     fixture.snapshot.end(fixture.now);
     fixture.execute_commands();
-    assert_eq!(last_run(&fixture), LastRun::Ended);
+    assert_eq!(last_run(&fixture), LastRun::CleanShutdown);
     // Another agent has used the file since.
     fixture.file.extend(b"alive: b 127.0.0.1:2\n");
     assert_eq!(last_run(&fixture), LastRun::Unknown);
@@ -682,7 +682,7 @@ fn file_with_unhandled_events(has_left: bool) -> Vec<u8> {
 fn unhandled_events_are_returned_to_one_run_only() {
     for has_left in [false, true] {
         let mut fixture = Fixture::new(&file_with_unhandled_events(has_left), AfterLeave::Rejoin);
-        assert_eq!(fixture.snapshot.last_run(), LastRun::Ended);
+        assert_eq!(fixture.snapshot.last_run(), LastRun::CleanShutdown);
         assert_eq!(
             fixture.snapshot.take_unhandled(fixture.now),
             unhandled_events()

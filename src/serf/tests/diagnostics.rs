@@ -71,7 +71,9 @@ fn summary_covers_local_node_failed_members_and_recent_problems() {
     fixture.receive_dead("failed");
     let now = fixture.now;
     let observation = Observation::PushPullFailed(TcpOutcome::ConnectFailed);
-    fixture.gossip_mut().record(now, "degraded", observation);
+    fixture
+        .gossip_mut()
+        .record_observation(now, "degraded", observation);
     let summary = Report::decode_summary("me", &request_encoded_report(&mut fixture, "").unwrap());
     let subjects: Vec<&str> = summary.iter().map(|(subject, _)| &**subject).collect();
     assert_eq!(subjects, ["me", "failed", "degraded"]);
@@ -87,9 +89,13 @@ fn truncated_report_keeps_latest_record_of_each_kind() {
         let reporter = format!("a-name-of-typical-length-{number}");
         Observation::Suspected(reporter.into(), TcpOutcome::NotAttempted)
     };
-    fixture.gossip_mut().record(now, "n2", refused.clone());
+    fixture
+        .gossip_mut()
+        .record_observation(now, "n2", refused.clone());
     for number in 0..40 {
-        fixture.gossip_mut().record(now, "n2", suspicion(number));
+        fixture
+            .gossip_mut()
+            .record_observation(now, "n2", suspicion(number));
     }
     let records = request_report(&mut fixture, "n2").unwrap().records;
     assert!((10..40).contains(&records.len()), "{}", records.len());

@@ -7,7 +7,7 @@ use std::borrow::Cow;
 use std::time::Instant;
 
 use super::{AuthState, Connections, OUTBOX_HIGH_WATER_BYTES, PauseReason, Session, SessionId};
-use crate::util::msgpack::frame::{FrameTooLong, Scanner};
+use crate::util::msgpack::frame::{FrameScanner, FrameTooLong};
 
 /// Maximum bytes of pipelined requests buffered while a client is paused.
 const INBOX_BYTES_MAX: usize = 64 * 1024;
@@ -122,7 +122,7 @@ impl Connections {
         let mut scanner = session
             .scanner
             .take()
-            .unwrap_or_else(|| Scanner::new(limit));
+            .unwrap_or_else(|| FrameScanner::new(limit));
         let frame_len = scanner.scan(input)?;
         session.scanner = frame_len.is_none().then_some(scanner);
         Ok(frame_len)

@@ -113,7 +113,7 @@ pub struct Connections {
     memory_timer: Option<TimerKey>,
     /// The time of the last scan for stalled clients, and the earliest time at which another scan is worthwhile.
     /// Scans are skipped in between, because each one visits every client.
-    stall_free_interval: Option<(Instant, Instant)>,
+    stall_scan_cooldown: Option<(Instant, Instant)>,
     /// Disconnected clients whose subscriptions and operations still need cleanup, each with its pause reason.
     pub(crate) disconnected: Vec<(SessionId, Option<PauseReason>)>,
     /// Client counters, which the protocol modules also update.
@@ -141,7 +141,7 @@ impl Connections {
             close_queue: Vec::new(),
             waiting_for_memory: VecDeque::new(),
             memory_timer: None,
-            stall_free_interval: None,
+            stall_scan_cooldown: None,
             disconnected: Vec::new(),
             counters: RpcStats::default(),
         }

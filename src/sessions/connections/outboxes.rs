@@ -332,7 +332,7 @@ impl Connections {
 
     /// Accounts for data buffered outside a client's outbox, whose size has changed from `old_len` to `new_len`
     /// bytes.
-    pub(crate) const fn update_buffered_bytes(&mut self, old_len: usize, new_len: usize) {
+    pub(crate) const fn account_external_bytes(&mut self, old_len: usize, new_len: usize) {
         let usage = &mut self.outbox_state.usage;
         usage.responses = usage.responses + new_len - old_len;
     }
@@ -428,7 +428,7 @@ impl Connections {
         // memory is urgently needed.
         let can_skip_scan =
             |(since, until)| now == since || !is_urgent && (since..until).contains(&now);
-        if is_target_met(self.memory()) || self.stall_free_interval.is_some_and(can_skip_scan) {
+        if is_target_met(self.memory()) || self.stall_scan_cooldown.is_some_and(can_skip_scan) {
             return;
         }
         let candidates = self.session_table.iter().filter(|(_, session)| {
@@ -462,7 +462,7 @@ impl Connections {
                 self.close_queue.push(id);
             }
         }
-        self.stall_free_interval = Some((now, next_scan));
+        self.stall_scan_cooldown = Some((now, next_scan));
     }
 
     /// Evicts the oldest records until total usage is at most `total_bytes_max`, or until records and their

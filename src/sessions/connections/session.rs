@@ -8,7 +8,7 @@ use slab::Slab;
 
 use super::outbox::Outbox;
 use crate::model::OperationId;
-use crate::util::msgpack::frame::Scanner;
+use crate::util::msgpack::frame::FrameScanner;
 use crate::util::timer_wheel::TimerKey;
 use crate::wire::rpc::Command;
 
@@ -207,7 +207,7 @@ pub(crate) struct Session {
     /// Unprocessed input, which always starts at a frame boundary.
     pub(super) inbox: Vec<u8>,
     /// The progress of the MessagePack frame scanner, if the first frame in `inbox` is incomplete.
-    pub(crate) scanner: Option<Scanner>,
+    pub(crate) scanner: Option<FrameScanner>,
     pub(crate) outbox: Outbox,
 }
 

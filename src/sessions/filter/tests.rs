@@ -1,7 +1,7 @@
 use std::net::Ipv4Addr;
 
 use super::*;
-use crate::cluster::testing::Fleet;
+use crate::cluster::testing::FakeCluster;
 use crate::wire::rpc::{Text, TextMap};
 
 /// Whether `request` selects a member named `web-1` with the tag `role=webserver`.
@@ -9,7 +9,7 @@ fn matches_web_member(request: &MembersFilteredRequest<'_>) -> bool {
     let member = Member::alive("web-1", Ipv4Addr::LOCALHOST.into(), 7946)
         .with_tags([("role", "webserver")].into_iter().collect());
     let mut filter = MemberFilter::compile(request).unwrap();
-    filter.matches(&Fleet::new("n1"), &member).unwrap()
+    filter.matches(&FakeCluster::new("n1"), &member).unwrap()
 }
 
 fn request_by_role(pattern: &str) -> MembersFilteredRequest<'_> {

@@ -3,14 +3,14 @@ use std::net::Ipv4Addr;
 use std::sync::Arc;
 
 use super::*;
-use crate::cluster::testing::Fleet;
+use crate::cluster::testing::FakeCluster;
 use crate::rpc::members::encode_list_part;
 use crate::sessions::{Peer, Service};
 use crate::wire::rpc::{MembersFilteredRequest, MembersResponse, Text, push_value};
 
 /// Returns a cluster of `n1` and `peer_count` other nodes.
-pub(crate) fn cluster(peer_count: usize) -> Fleet {
-    let mut cluster = Fleet::new("n1");
+pub(crate) fn cluster(peer_count: usize) -> FakeCluster {
+    let mut cluster = FakeCluster::new("n1");
     for index in 0..peer_count {
         cluster.put(member(index));
     }
@@ -38,7 +38,7 @@ impl Fixture {
     /// Connects a new client and starts its list.
     fn begin_list(
         &mut self,
-        cluster: &Fleet,
+        cluster: &FakeCluster,
         cache_key: &[u8],
         filter: Option<MemberFilter>,
     ) -> SessionId {
@@ -52,7 +52,7 @@ impl Fixture {
     /// Returns the number of event loop iterations that a request took, and the parts of its response.
     fn fetch_list(
         &mut self,
-        cluster: &Fleet,
+        cluster: &FakeCluster,
         request: &MembersFilteredRequest<'_>,
     ) -> (usize, Result<Vec<SharedResponsePart>, FilterError>) {
         let mut cache_key = Vec::new();

@@ -1,6 +1,6 @@
 //! Incremental MessagePack framing: finds the end of an object without decoding it.
 //!
-//! Serf's protocols send objects back to back without delimiters, so an object's end must be found before decoding. [`Scanner`]
+//! Serf's protocols send objects back to back without delimiters, so an object's end must be found before decoding. [`FrameScanner`]
 //! accepts input split at arbitrary points. It reads each header byte once, skips string and binary contents, and resumes where
 //! it left off. The scanner never allocates, so an oversized declared length can only cause an error. Nesting needs no extra
 //! state here; [`decode`](super::decode) limits the depth.
@@ -14,7 +14,7 @@ pub struct FrameTooLong(pub usize);
 
 /// A resumable scanner that finds the end of one MessagePack object.
 #[derive(Debug, Clone, Copy)]
-pub struct Scanner {
+pub struct FrameScanner {
     /// Maximum object length, in bytes.
     bytes_max: usize,
     /// Offset of the next item from the start of the object.
@@ -31,7 +31,7 @@ pub struct ItemHeader {
     pub child_count: usize,
 }
 
-impl Scanner {
+impl FrameScanner {
     /// Creates a scanner for an object of at most `bytes_max` bytes.
     pub const fn new(bytes_max: usize) -> Self {
         Self {
@@ -148,7 +148,7 @@ mod tests {
     use super::*;
 
     fn scan(bytes: &[u8]) -> Result<Option<usize>, FrameTooLong> {
-        Scanner::new(4096).scan(bytes)
+        FrameScanner::new(4096).scan(bytes)
     }
 
     #[test]
@@ -237,7 +237,7 @@ mod tests {
             bytes.extend_from_slice(b"\xc0\x01next");
             let mut split_points: Vec<usize> = split_points.iter().map(|split_point| split_point.index(object_len)).collect();
             split_points.sort_unstable();
-            let mut scanner = Scanner::new(1 << 20);
+            let mut scanner = FrameScanner::new(1 << 20);
             for split_point in split_points {
                 prop_assert_eq!(scanner.scan(&bytes[..split_point]), Ok(None));
             }

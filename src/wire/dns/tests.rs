@@ -15,7 +15,7 @@ fn query_message(name: &[u8]) -> Vec<u8> {
 }
 
 fn parse_question(message: &[u8]) -> Option<Question> {
-    Reader::new(message)?.1.read_question()
+    MessageReader::new(message)?.1.read_question()
 }
 
 #[test]
@@ -65,7 +65,7 @@ fn compression_pointers_must_point_backward() {
     let mut parse_second_name = |name: &[u8]| {
         message.truncate(message_len.into());
         message.extend([name, &TYPE_A_CLASS_IN].concat());
-        let (_, mut reader) = Reader::new(&message)?;
+        let (_, mut reader) = MessageReader::new(&message)?;
         reader.read_question()?;
         let name = reader.read_question()?.into_qname();
         assert_eq!(reader.0.remaining(), 0);
@@ -111,7 +111,7 @@ fn compression_pointers_must_point_backward() {
     }
     let name_at = |offset: usize| {
         let message = [&chain[..offset + 2], &TYPE_A_CLASS_IN].concat();
-        let (_, mut reader) = Reader::new(&message)?;
+        let (_, mut reader) = MessageReader::new(&message)?;
         reader.0.seek(offset).unwrap();
         reader.read_question().map(Question::into_qname)
     };
@@ -132,11 +132,11 @@ fn message_round_trips_and_parses_with_simple_dns() {
     let question = Question::new_in(name("_http._tcp.Web.serf"), Rtype::ANY);
     let ttl = Ttl::from_secs(70_000);
     let records = [
-        Data::Srv(Srv::new(1, 2, 0x4142, name("n1.node.serf"))),
-        Data::Address("10.1.2.3".parse().unwrap()),
-        Data::Address("fd00::7".parse().unwrap()),
-        Data::Ptr(name("n1.serf")),
-        Data::text(&[b'a'; 300]),
+        Rdata::Srv(Srv::new(1, 2, 0x4142, name("n1.node.serf"))),
+        Rdata::Address("10.1.2.3".parse().unwrap()),
+        Rdata::Address("fd00::7".parse().unwrap()),
+        Rdata::Ptr(name("n1.serf")),
+        Rdata::text(&[b'a'; 300]),
     ];
     let mut message = start_message(512);
     message.push(&question).unwrap();
@@ -153,7 +153,7 @@ fn message_round_trips_and_parses_with_simple_dns() {
     }
     let bytes = message.finish();
 
-    let (header, mut reader) = Reader::new(&bytes).unwrap();
+    let (header, mut reader) = MessageReader::new(&bytes).unwrap();
     assert_eq!(
         (header.counts().qdcount(), header.counts().ancount()),
         (1, 5)
@@ -193,7 +193,7 @@ fn size_limit_is_inclusive() {
 
 #[test]
 fn pointer_reaches_only_the_first_16_kib() {
-    let data = Data::text(b"a");
+    let data = Rdata::text(b"a");
     assert!(CompressedRecord::new(0x3fff, Ttl::ZERO, &data).is_some());
     assert!(CompressedRecord::new(0x4000, Ttl::ZERO, &data).is_none());
 }

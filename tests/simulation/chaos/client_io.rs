@@ -188,7 +188,7 @@ impl ChaosRun {
                 if name.starts_with(HANDLED_QUERY_PREFIX)
                     && timeout >= HANDLER_TIME_MAX
                     && !client.was_stalled
-                    && !self.unreliable_disks.contains(&process_id)
+                    && !self.disrupted_processes.contains(&process_id)
                 {
                     assert!(
                         !responses.is_empty(),

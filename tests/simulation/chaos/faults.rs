@@ -119,7 +119,7 @@ impl ChaosRun {
         self.history.record_pause(now..now + duration);
         self.summary.fault_count += 1;
         let id = self.process_id(node).expect("the node is running");
-        self.unreliable_disks.insert(id);
+        self.disrupted_processes.insert(id);
         self.schedule(duration, DeferredAction::Resume(id));
     }
 
@@ -130,7 +130,7 @@ impl ChaosRun {
         };
         self.trace(format_args!("the disk of n{node} is full"));
         self.sim.disks.entry(node).or_default().is_full = true;
-        self.unreliable_disks.extend(self.process_id(node));
+        self.disrupted_processes.extend(self.process_id(node));
         self.summary.fault_count += 1;
         let duration = self.random_duration(5, 60);
         self.schedule(duration, DeferredAction::FreeDiskSpace(node));

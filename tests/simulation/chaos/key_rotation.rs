@@ -239,7 +239,7 @@ impl ChaosRun {
         for node in self.sim.running_nodes() {
             if self
                 .process_id(node)
-                .is_some_and(|id| self.unreliable_disks.contains(&id))
+                .is_some_and(|id| self.disrupted_processes.contains(&id))
             {
                 continue;
             }

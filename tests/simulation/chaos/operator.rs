@@ -89,7 +89,7 @@ impl ChaosRun {
         };
         self.sim.disks.entry(id.0).or_default().latency_max = latency_max;
         if !latency_max.is_zero() {
-            self.unreliable_disks.insert(id);
+            self.disrupted_processes.insert(id);
         }
     }
 
@@ -168,7 +168,7 @@ impl ChaosRun {
             return;
         };
         self.trace(format_args!("n{node} leaves"));
-        self.unreliable_disks.insert(id);
+        self.disrupted_processes.insert(id);
         let operation_id = self
             .sim
             .with_serf(node, |serf, now| serf.start(now, Operation::Leave));
@@ -182,7 +182,7 @@ impl ChaosRun {
             return;
         };
         self.trace(format_args!("n{node} is killed"));
-        let is_disk_reliable = !self.unreliable_disks.remove(&id) && self.is_responsive(node);
+        let is_disk_reliable = !self.disrupted_processes.remove(&id) && self.is_responsive(node);
         self.sim.kill(node);
         self.ledger.processes.remove(&id);
         // With a reliable disk, everything older than the snapshot's flush interval, plus a margin, has been

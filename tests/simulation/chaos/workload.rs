@@ -212,7 +212,7 @@ impl ChaosRun {
             }
             93 if self.sim.running_count() > self.options.node_count * 2 / 3 => {
                 client.send_request(Command::Leave, None);
-                self.unreliable_disks.insert(process_id);
+                self.disrupted_processes.insert(process_id);
             }
             _ => {}
         }

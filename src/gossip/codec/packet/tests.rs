@@ -334,7 +334,7 @@ fn any_config() -> impl Strategy<Value = EnvelopeConfig> {
                 encryption: if padded {
                     EncryptionVersion::Padded
                 } else {
-                    EncryptionVersion::Plain
+                    EncryptionVersion::Unpadded
                 },
                 compress,
                 packet_bytes: PACKET_BYTES_BUDGET,

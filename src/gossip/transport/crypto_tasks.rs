@@ -11,22 +11,22 @@ use crate::model::{StreamId, Task};
 
 /// Whether a task encrypts an outgoing message or decrypts an incoming one.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum Operation {
+pub(super) enum CryptoOperation {
     Encrypt,
     Decrypt,
 }
 
 /// A FIFO queue of the streams that wait for an encryption or decryption task.
 #[derive(Default)]
-pub(super) struct Offload {
-    waiting: VecDeque<(StreamId, Operation)>,
+pub(super) struct CryptoTaskQueue {
+    waiting: VecDeque<(StreamId, CryptoOperation)>,
     /// The task that the driver is running, and the size of its buffer. The stream may have closed since.
-    running: Option<(StreamId, Operation, usize)>,
+    running: Option<(StreamId, CryptoOperation, usize)>,
 }
 
-impl Offload {
+impl CryptoTaskQueue {
     /// Queues an operation, unless it is already queued or running.
-    pub(super) fn push(&mut self, id: StreamId, operation: Operation) {
+    pub(super) fn push(&mut self, id: StreamId, operation: CryptoOperation) {
         let is_running = self
             .running
             .is_some_and(|(running_id, running_operation, _)| {
@@ -41,7 +41,7 @@ impl Offload {
     /// closed.
     pub(super) fn start(
         &mut self,
-        mut take_task: impl FnMut(StreamId, Operation) -> Option<Task>,
+        mut take_task: impl FnMut(StreamId, CryptoOperation) -> Option<Task>,
     ) -> Option<Task> {
         while self.running.is_none() {
             let (id, operation) = self.waiting.pop_front()?;
@@ -54,14 +54,14 @@ impl Offload {
     }
 
     /// Marks the running task as complete, and returns its stream and operation.
-    pub(super) fn complete(&mut self) -> Option<(StreamId, Operation)> {
+    pub(super) fn complete(&mut self) -> Option<(StreamId, CryptoOperation)> {
         self.running
             .take()
             .map(|(id, operation, _)| (id, operation))
     }
 
     /// Size of the running task's buffer in bytes, or 0 unless that task performs `operation`.
-    pub(super) fn held(&self, operation: Operation) -> usize {
+    pub(super) fn running_task_bytes(&self, operation: CryptoOperation) -> usize {
         let running = self
             .running
             .filter(|(_, running_operation, _)| *running_operation == operation);
