@@ -432,10 +432,11 @@ impl Settings {
         let values: Vec<Secret> = values.into_iter().map(Into::into).collect();
         let is_unset = match (&values[..], option.kind) {
             (values, ValueKind::List | ValueKind::Map) => values.is_empty(),
-            ([text], _) => match text.as_str() {
-                "" => true,
-                "0" | "0s" => !option.keeps_zero,
-                text => text == "false" && option.default != "true",
+            ([text], kind) => match (text.as_str(), kind) {
+                ("", _) => true,
+                ("0" | "0s", ValueKind::Number | ValueKind::Duration) => !option.keeps_zero,
+                ("false", ValueKind::Boolean) => option.default != "true",
+                _ => false,
             },
             _ => true,
         };

@@ -302,6 +302,16 @@ fn empty_zero_and_false_do_not_override_earlier_values() {
 }
 
 #[test]
+fn zero_and_false_are_ordinary_values_of_string_options() {
+    for text in ["0", "0s", "false"] {
+        let config = load_valid(&format!(r#"{{"node_name": "{text}"}}"#));
+        assert_eq!(config.node_name, text);
+        let settings = parse_settings(&format!(r#"{{"rpc_auth": "{text}"}}"#));
+        assert_eq!(settings.text("rpc_auth"), Some(text));
+    }
+}
+
+#[test]
 fn directory_is_read_in_name_order_without_recursion() {
     let directory = TempDir::new().unwrap();
     let write = |name: &str, text: &str| fs::write(directory.path().join(name), text).unwrap();
