@@ -117,7 +117,7 @@ impl ReconnectingStream {
         let before = user_event.ltime;
         let is_first_on_connection = std::mem::take(&mut self.awaits_first_user_event);
         match self.last_ltime.replace(before) {
-            Some(after) if is_first_on_connection && before > after + 1 => {
+            Some(after) if is_first_on_connection && before > after.saturating_add(1) => {
                 self.deferred_event = Some(event);
                 StreamUpdate::Missed { after, before }
             }

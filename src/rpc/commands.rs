@@ -251,7 +251,9 @@ impl RpcServer {
         let Some(session) = sessions.connections.get_mut(requester.session) else {
             return;
         };
-        session.supports_extensions = request.extended;
+        if session.auth_state == AuthState::AwaitingHandshake {
+            session.supports_extensions = request.extended;
+        }
         if request.version != PROTOCOL_VERSION {
             Self::respond_result(sessions, requester, Err("Unsupported IPC version"));
         } else if session.auth_state != AuthState::AwaitingHandshake {
