@@ -34,13 +34,17 @@ fn new_serf(now: Instant) -> Serf {
     .expect("the configuration is valid")
 }
 
-/// Discards the node's output and returns the number of bytes that it sent.
-fn drain_output(serf: &mut Serf) -> usize {
+/// Runs the node's offloaded tasks and discards its output. Returns the number of bytes that it sent.
+fn drain_output(serf: &mut Serf, now: Instant) -> usize {
     let mut sent_bytes = 0;
     while let Some(command) = serf.poll_network() {
         sent_bytes += match command {
             NetworkCommand::SendPacket { payload, .. } => payload.len(),
             NetworkCommand::Write { bytes, .. } => bytes.len(),
+            NetworkCommand::Compute(task) => {
+                serf.handle_network(now, NetworkEvent::Computed(task.run()));
+                0
+            }
             _ => 0,
         };
     }
@@ -55,7 +59,7 @@ fn advance_time(serf: &mut Serf, now: &mut Instant, duration: Duration) {
     while let Some(deadline) = serf.poll_timeout().filter(|deadline| *deadline <= end) {
         *now = deadline.max(*now);
         serf.handle_timeout(*now);
-        drain_output(serf);
+        drain_output(serf, *now);
         iterations += 1;
         assert!(iterations < 100_000, "timers never stop firing");
     }
@@ -106,7 +110,7 @@ pub(crate) fn gossip(data: &[u8]) {
                 Duration::from_millis(data_len as u64 * 4),
             ),
         }
-        assert!(drain_output(&mut serf) <= SENT_BYTES_MAX);
+        assert!(drain_output(&mut serf, now) <= SENT_BYTES_MAX);
         assert_eq!(serf.local().name.as_ref(), "front");
     }
     // Let any stream that is still open time out.

@@ -151,7 +151,7 @@ pub(super) enum CommandError {
     QueryFilter(#[from] OverbroadFilter),
     #[error("Error: no member is named {}", format_names(.0))]
     UnknownNodes(Vec<String>),
-    #[error("Error: the agent sent more than {limit} bytes of answers: ask fewer nodes")]
+    #[error("Error: the agent sent more than {limit} bytes of responses; query fewer nodes")]
     RepliesTooLarge { limit: usize },
     #[error(
         "Error: -outcomes requires a serfling agent, but this is a Serf agent. The query was not sent."

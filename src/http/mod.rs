@@ -129,8 +129,8 @@ impl HttpServer {
     /// Returns the offending field if the configuration is invalid.
     pub fn new(now: Instant, config: Config) -> Result<Self, InvalidField> {
         for (field, names) in [
-            ("host_names", &config.local_host_names),
-            ("allowed_names", &config.proxy_host_names),
+            ("local_host_names", &config.local_host_names),
+            ("proxy_host_names", &config.proxy_host_names),
         ] {
             if names.iter().any(String::is_empty) {
                 return Err(InvalidField::new(field, "names must not be empty"));

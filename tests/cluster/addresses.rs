@@ -343,7 +343,7 @@ const KIND_PAIRS: [[AgentKind; 2]; 3] = [
 ];
 
 #[test]
-#[ignore = "needs namespaces"]
+#[ignore = "needs namespaces, serf"]
 fn nodes_join_without_default_route() {
     for kinds in KIND_PAIRS {
         let ip_commands: [&[&str]; 2] = [
@@ -355,7 +355,7 @@ fn nodes_join_without_default_route() {
 }
 
 #[test]
-#[ignore = "needs namespaces"]
+#[ignore = "needs namespaces, serf"]
 fn nodes_join_on_ipv6_only_network() {
     for kinds in KIND_PAIRS {
         let ip_commands: [&[&str]; 2] = [
@@ -367,7 +367,7 @@ fn nodes_join_on_ipv6_only_network() {
 }
 
 #[test]
-#[ignore = "needs namespaces"]
+#[ignore = "needs namespaces, serf"]
 fn ipv4_and_ipv6_nodes_join_each_other() {
     for kinds in KIND_PAIRS {
         // Both nodes are dual-stack, but one advertises IPv4 and the other IPv6.

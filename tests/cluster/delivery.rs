@@ -384,8 +384,9 @@ fn embedded_server_returns_the_unconfirmed_events_of_its_leave() {
     );
 }
 
-/// Serf promises no order: it handles waiting messages last in, first out, so a stall of the Serf agent reverses a few packets.
-/// A burst that is retried until it arrives in order shows that serfling's packets do not cause any reordering themselves.
+/// Serf promises no order: it handles waiting messages last in, first out, so a stall of the Serf agent reverses a few
+/// packets. The test therefore requires every burst to be complete, but only one of several to be in order. The order
+/// of messages within a packet is covered by a unit test of the gossip layer.
 #[test]
 #[ignore = "needs serf"]
 fn burst_reaches_a_serf_agent_completely_and_in_order() {

@@ -309,7 +309,7 @@ fn invalid_server_config_is_rejected_with_field_name() {
         let cluster = standalone_node(Instant::now(), standalone_config("host"));
         Server::new(config, cluster, Arc::new(LogRing::new())).map(drop)
     });
-    let rows: &[(&str, ConfigMutation<http::Config>)] = &[("host_names", |config| {
+    let rows: &[(&str, ConfigMutation<http::Config>)] = &[("local_host_names", |config| {
         config.local_host_names.push(String::new())
     })];
     assert_rejected(rows, http::Config::default, |config| {
