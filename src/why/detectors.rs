@@ -315,11 +315,16 @@ fn detect_one_way_path(evidence: &Evidence<'_>) -> Option<Finding> {
     if ProbeStats::new(evidence).is_lossy(evidence) {
         return None;
     }
-    let last_ack_age = latest_age(evidence.reports, is_ack).filter(|_| evidence.is_unresponsive);
+    // An agent that crashes repeatedly sends pings at each start, and may never live long enough to ack a probe. If
+    // its host refuses connections, a recovery therefore accounts for the earlier pings, as an ack does.
+    let is_refused = tcp_span(evidence, TcpOutcome::Refused).is_some();
+    let accounts_for_pings = if is_refused { is_sign_of_life } else { is_ack };
+    let last_contact_age =
+        latest_age(evidence.reports, accounts_for_pings).filter(|_| evidence.is_unresponsive);
     let pings = evidence
         .matching(|observation| matches!(observation, Observation::HeardFrom(_)))
         .filter(|ping| {
-            last_ack_age.is_none_or(|age| ping.last_age.saturating_add(ROUND_TRIP_MAX) < age)
+            last_contact_age.is_none_or(|age| ping.last_age.saturating_add(ROUND_TRIP_MAX) < age)
         });
     let span = Span::covering(pings.clone())?;
     let last_seen_age = latest_age(evidence.reports, is_sign_of_life).unwrap_or(u32::MAX);

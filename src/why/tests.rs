@@ -324,6 +324,17 @@ fn pings_from_failed_member_reveal_one_way_path() {
 }
 
 #[test]
+fn pings_at_each_start_of_crashing_agent_are_not_a_one_way_path() {
+    let records = [
+        repeated(3, 16, 5, unacked(Refused)),
+        repeated(3, 12, 0, failed()),
+        repeated(2, 11, 6, HeardFrom(addr(4))),
+        repeated(2, 11, 6, Recovered),
+    ];
+    assert_findings([down("n1", records)], REFUSED);
+}
+
+#[test]
 fn fault_after_kill_gets_its_own_finding() {
     let killed_then = |observation| {
         let records = [
