@@ -153,7 +153,7 @@ fn protocol_cores_are_sans_io() {
         "rpc",
         "serf",
         "sessions",
-        "agent/program",
+        "agent/agent_core",
         // Only this file: the rest of `node` is the event loop.
         "node/mod",
     ];

@@ -20,7 +20,7 @@ impl MergeDelegate for RejectByMeta {
         node: &NodeInfo,
     ) -> Result<(), Box<dyn std::error::Error + Send + Sync>> {
         match node.meta() {
-            b"wrong" => Err(format!("{} is not one of us", node.name).into()),
+            b"wrong" => Err(format!("{} has the wrong metadata", node.name).into()),
             _ => Ok(()),
         }
     }
