@@ -39,7 +39,7 @@ use serfling::rpc::{Config, GatherBuffer, Sessions};
 use serfling::serf::Serf;
 use serfling::util::msgpack::frame::FrameScanner;
 use serfling::util::timer_wheel::TimerWheel;
-use serfling::wire::rpc::{self as message, CoordinateRequest, MembersFilteredRequest, Text};
+use serfling::wire::rpc::{Command, CoordinateRequest, MembersFilteredRequest, Text};
 
 /// Largest relative increase over the baseline that still passes.
 const TOLERANCE: f64 = 0.05;
@@ -47,16 +47,17 @@ const BASELINE_PATH: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/benches/instru
 /// Number of requests per pipelined batch.
 const PIPELINE_DEPTH: usize = 16;
 /// Number of pipelined batches per RPC workload.
-const ROUND_COUNT: usize = 64;
+const BATCH_COUNT: usize = 64;
 
-/// The workloads. Each runs its setup and then the measured part.
+/// The workloads, by their names in the baseline. `session-*` workloads use a backend without gossip, so they count
+/// only the RPC layer. `serf-*` workloads use a real gossiping node.
 const WORKLOADS: [(&str, fn()); 14] = [
     ("frame-scanner", measure_frame_scanner),
     ("session-members", || {
-        measure_command(1, message::Command::Members)
+        measure_command(1, Command::Members)
     }),
     ("session-members-of-1000", || {
-        measure_command(1000, message::Command::Members)
+        measure_command(1000, Command::Members)
     }),
     ("serf-stats", measure_stats),
     ("session-get-coordinate", measure_get_coordinate),
@@ -104,6 +105,7 @@ fn main() -> ExitCode {
     compare_with_baseline(&counts)
 }
 
+/// Prints each workload's change from the baseline. Fails if a workload has regressed or has no baseline.
 fn compare_with_baseline(counts: &BTreeMap<&str, u64>) -> ExitCode {
     let baseline = std::fs::read_to_string(BASELINE_PATH).unwrap_or_default();
     let baseline: BTreeMap<&str, u64> = baseline
@@ -150,21 +152,21 @@ fn measure_frame_scanner() {
     });
 }
 
-/// Measures a client that sends `request` in `ROUND_COUNT` batches of `PIPELINE_DEPTH`.
+/// Measures a client that sends `request` in `BATCH_COUNT` batches of `PIPELINE_DEPTH`.
 fn measure_pipelined(member_count: usize, request: &[u8]) {
-    measure_rounds(
+    measure_batches(
         member_count,
-        &vec![request.repeat(PIPELINE_DEPTH); ROUND_COUNT],
+        &vec![request.repeat(PIPELINE_DEPTH); BATCH_COUNT],
     );
 }
 
-/// Measures a client that sends each entry of `rounds` as one pipelined batch and drains the responses.
-fn measure_rounds(member_count: usize, rounds: &[Vec<u8>]) {
+/// Measures a client that sends each entry of `batches` as one pipelined batch and drains the responses.
+fn measure_batches(member_count: usize, batches: &[Vec<u8>]) {
     let (mut node, now) = node::fleet_node(member_count);
     let id = node::connect_client(&mut node, now);
     let (mut sent_bytes, mut gather_buffer) = (0, GatherBuffer::default());
     measured(&mut || {
-        for requests in rounds {
+        for requests in batches {
             node.handle_client_bytes(now, id, requests);
             sent_bytes += node::drain_output(&mut node, id, &mut gather_buffer);
             while node.handle_deferred_requests(now) {
@@ -173,12 +175,12 @@ fn measure_rounds(member_count: usize, rounds: &[Vec<u8>]) {
         }
     });
     assert!(
-        sent_bytes > ROUND_COUNT * PIPELINE_DEPTH,
+        sent_bytes > BATCH_COUNT * PIPELINE_DEPTH,
         "every request gets a response"
     );
 }
 
-fn measure_command(member_count: usize, command: message::Command) {
+fn measure_command(member_count: usize, command: Command) {
     measure_pipelined(member_count, &node::encode_request::<()>(command, None));
 }
 
@@ -187,10 +189,10 @@ fn measure_command(member_count: usize, command: message::Command) {
 fn measure_stats() {
     let (mut node, start) = serf_node();
     let id = node::connect_client(&mut node, start);
-    let request = node::encode_request::<()>(message::Command::Stats, None);
+    let request = node::encode_request::<()>(Command::Stats, None);
     let (mut sent_bytes, mut gather_buffer) = (0, GatherBuffer::default());
     measured(&mut || {
-        for round in 0..ROUND_COUNT {
+        for round in 0..BATCH_COUNT {
             let now = start + Duration::from_micros(round as u64);
             node.handle_client_bytes(now, id, &request);
             node.handle_deferred_requests(now);
@@ -198,7 +200,8 @@ fn measure_stats() {
         }
     });
     assert!(
-        sent_bytes > ROUND_COUNT * 1000,
+        // Each `stats` response is longer than 1,000 bytes.
+        sent_bytes > BATCH_COUNT * 1000,
         "every request gets a response"
     );
 }
@@ -209,7 +212,7 @@ fn measure_get_coordinate() {
     };
     measure_pipelined(
         1,
-        &node::encode_request(message::Command::GetCoordinate, Some(&body)),
+        &node::encode_request(Command::GetCoordinate, Some(&body)),
     );
 }
 
@@ -220,7 +223,7 @@ fn measure_members_filtered() {
     };
     measure_pipelined(
         100,
-        &node::encode_request(message::Command::MembersFiltered, Some(&body)),
+        &node::encode_request(Command::MembersFiltered, Some(&body)),
     );
 }
 
@@ -232,14 +235,14 @@ fn measure_members_filtered_cold() {
             name: Text::new(&name),
             ..MembersFilteredRequest::default()
         };
-        node::encode_request(message::Command::MembersFiltered, Some(&body))
+        node::encode_request(Command::MembersFiltered, Some(&body))
     };
-    let encode_round =
-        |round| (0..PIPELINE_DEPTH).flat_map(move |i| encode_request(round * PIPELINE_DEPTH + i));
-    let rounds: Vec<Vec<u8>> = (0..ROUND_COUNT)
-        .map(|i| encode_round(i).collect())
+    let encode_batch =
+        |batch| (0..PIPELINE_DEPTH).flat_map(move |i| encode_request(batch * PIPELINE_DEPTH + i));
+    let batches: Vec<Vec<u8>> = (0..BATCH_COUNT)
+        .map(|i| encode_batch(i).collect())
         .collect();
-    measure_rounds(100, &rounds);
+    measure_batches(100, &batches);
 }
 
 /// Creates an RPC server backed by a gossiping node, as in an agent.
@@ -262,7 +265,7 @@ fn measure_events<C: Cluster>((mut node, now): (Node<C>, Instant), subscriber_co
     let batch = node::encode_event_request("deploy").repeat(PIPELINE_DEPTH);
     let (mut sent_bytes, mut gather_buffer) = (0, GatherBuffer::default());
     measured(&mut || {
-        for _ in 0..ROUND_COUNT {
+        for _ in 0..BATCH_COUNT {
             node.handle_client_bytes(now, publisher, &batch);
             node.handle_deferred_requests(now);
             sent_bytes += node::drain_output(&mut node, publisher, &mut gather_buffer);
@@ -272,7 +275,7 @@ fn measure_events<C: Cluster>((mut node, now): (Node<C>, Instant), subscriber_co
         }
     });
     assert!(
-        sent_bytes > ROUND_COUNT * PIPELINE_DEPTH * (1 + subscribers.len()),
+        sent_bytes > BATCH_COUNT * PIPELINE_DEPTH * (1 + subscribers.len()),
         "every subscriber receives every event"
     );
 }
@@ -282,6 +285,7 @@ fn measure_events<C: Cluster>((mut node, now): (Node<C>, Instant), subscriber_co
 fn measure_timer_wheel() {
     let start = Instant::now();
     let mut wheel = TimerWheel::new(start);
+    // 37 is coprime to 60,000, so all deadlines are distinct.
     let deadline = |number: u64| start + Duration::from_millis(number * 37 % 60_000);
     for number in 0..10_000 {
         wheel.insert(deadline(number), number);

@@ -45,7 +45,7 @@ fn main() {
     // With arguments, this is a child process that measures a single row.
     if let Some(direction) = args.next().filter(|arg| JOIN_DIRECTIONS.contains(&&**arg)) {
         let member_count = args.next().and_then(|arg| arg.parse().ok());
-        measure(
+        measure_and_print_row(
             &direction,
             member_count.expect("the second argument is a member count"),
         );
@@ -69,10 +69,10 @@ fn main() {
 }
 
 /// Merges `member_count` members, waits until all broadcasts have been sent, and prints a row.
-fn measure(direction: &str, member_count: u32) {
+fn measure_and_print_row(direction: &str, member_count: u32) {
     let mut config = SerfConfig::new("me", ([10, 0, 0, 0], 7946).into());
-    // Disable regular probes, which could mark the simulated members as failed. Only the pings that verify new
-    // members are sent, and the limits on unverified members are lifted.
+    // Disable regular probes, which could mark the simulated members as failed. The node still pings each new member
+    // once to verify that it exists. Lift the limits on members that await this check, so that all are admitted.
     config.gossip.timing.probe_interval = Duration::from_secs(24 * 60 * 60);
     config.gossip.unverified.count = usize::MAX / 2;
     config.gossip.unverified.bytes = usize::MAX / 2;
@@ -102,13 +102,13 @@ fn measure(direction: &str, member_count: u32) {
         while serf.poll_output().is_some() {}
     }
     assert_eq!(serf.member_count(), member_count as usize + 1);
-    let per_member =
+    let overhead_per_member =
         |bytes: usize| (bytes / member_count as usize).saturating_sub(NAME_AND_TAGS_BYTES);
     println!(
         "| {direction} | {member_count} | {} | {} | {} |",
-        per_member(ALLOCATOR.current_usage() - allocated_before),
-        per_member(ALLOCATOR.peak_usage() - allocated_before),
-        per_member(resident_bytes().saturating_sub(resident_before)),
+        overhead_per_member(ALLOCATOR.current_usage() - allocated_before),
+        overhead_per_member(ALLOCATOR.peak_usage() - allocated_before),
+        overhead_per_member(resident_bytes().saturating_sub(resident_before)),
     );
 }
 

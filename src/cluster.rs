@@ -78,8 +78,8 @@ pub enum Output {
     },
     /// The outcome of a query on one node.
     ///
-    /// If the query requests outcomes, this is reported exactly once for each target, and for any other node that replies.
-    /// Otherwise only failures are reported, on a best-effort basis.
+    /// If the query requests outcomes, this is reported exactly once for each target, and for any other node that
+    /// replies. Otherwise only failures are reported, on a best-effort basis.
     QueryOutcome {
         /// The ID that [`Cluster::query`] returned.
         query: QueryId,
@@ -88,13 +88,13 @@ pub enum Output {
         /// Whether the node's handler succeeded, with its output or the reason for the failure.
         outcome: Box<QueryOutcome>,
     },
-    /// The query has reached its deadline, or all requested outcomes are known. This is the last output of every query that
-    /// this node sent.
+    /// The query has reached its deadline, or all requested outcomes are known. This is the last output of every
+    /// query that this node sent.
     QueryDone {
         /// The ID that [`Cluster::query`] returned.
         query: QueryId,
     },
-    /// The node has found its cluster: it knows the members, and no other node claims its name.
+    /// The node has found its cluster: it knows the members, and no other node uses its name.
     ///
     /// This is reported once by a node that has seeds (configured addresses to join) or knows other nodes from its
     /// snapshot. If there is a name conflict, it is reported after the members have voted, and never on the node
@@ -103,8 +103,8 @@ pub enum Output {
         /// The seed as configured, or the name of a member that was in the snapshot or contacted this node first.
         seed: NodeName,
     },
-    /// A seed is not responding, and the node will keep retrying. This is reported once per seed, and again only if the seed has
-    /// responded in the meantime.
+    /// A seed is not responding, and the node will keep retrying. This is reported once per seed, and again only if
+    /// the seed has responded in the meantime.
     SeedFailed {
         /// The seed as configured.
         seed: NodeName,
@@ -116,8 +116,8 @@ pub enum Output {
         /// A human-readable reason.
         reason: String,
     },
-    /// An operation has completed. This is reported once for every [`Cluster::start`], unless [`Cluster::cancel`] aborted the
-    /// operation.
+    /// An operation has completed. This is reported once for every [`Cluster::start`], unless [`Cluster::cancel`]
+    /// aborted the operation.
     Completed {
         /// The value that [`Cluster::start`] returned.
         operation_id: OperationId,
@@ -133,8 +133,8 @@ pub enum Output {
 ///
 /// A panic in any method terminates the server's thread, after which calls through a `Handle` return errors.
 ///
-/// The provided methods only need to be overridden by backends that have timers, a network, coordinates or counters.
-/// `examples/embed/fleet.rs` overrides few of them.
+/// Override the provided methods only if the backend has timers, a network, coordinates or counters. See
+/// `examples/embed/fleet.rs` for a minimal backend.
 #[expect(
     unused_variables,
     reason = "the provided methods ignore their arguments"
@@ -186,8 +186,8 @@ pub trait Cluster {
     /// Whether another user event can be submitted now. While this is false, RPC clients and `Handle::user_event`
     /// wait (backpressure).
     ///
-    /// If capacity returns only with the passage of time, [`poll_timeout`](Self::poll_timeout) must return that
-    /// time.
+    /// If the limit is a rate limit, [`poll_timeout`](Self::poll_timeout) must return the time at which the next
+    /// event is allowed, so that the waiting callers are woken up.
     fn has_event_capacity(&self) -> bool {
         true
     }
@@ -222,15 +222,17 @@ pub trait Cluster {
     fn respond(&mut self, now: Instant, query: QueryId, payload: &[u8])
     -> Result<(), ClusterError>;
 
-    /// Whether [`query`](Self::query) honors [`QueryRequest::request_outcomes`]. If not, the server rejects such queries.
+    /// Whether [`query`](Self::query) honors [`QueryRequest::request_outcomes`]. If not, the server rejects such
+    /// queries.
     fn supports_outcomes(&self) -> bool {
         false
     }
 
-    /// Reports this node's outcome of a query that arrived as an [`Event::Query`]: a failure, a missing handler, or a success
-    /// without a response. [`respond`](Self::respond) reports success implicitly.
+    /// Reports this node's outcome of a query that arrived as an [`Event::Query`]: a failure, a missing handler, or a
+    /// success without a response. [`respond`](Self::respond) reports success implicitly.
     ///
-    /// Only the first outcome counts. The call does nothing if the query has expired or its sender does not want the outcome.
+    /// Only the first outcome counts. The call does nothing if the query has expired or its sender does not want the
+    /// outcome.
     fn report_outcome(&mut self, now: Instant, query: QueryId, outcome: &QueryOutcome) {}
 
     /// Stops retransmitting a query whose outcomes are no longer needed, so that the query does not start on further
@@ -240,14 +242,14 @@ pub trait Cluster {
     /// Starts an asynchronous operation. Its result is reported as [`Output::Completed`].
     fn start(&mut self, now: Instant, operation: Operation) -> OperationId;
 
-    /// Starts an operation on the node's own behalf, such as a configured join. Operations [started](Self::start) for clients do
-    /// not delay it.
+    /// Starts an operation that the node itself needs, such as a join from its configuration. Unlike an operation
+    /// from [`start`](Self::start), it does not queue behind the operations of clients.
     fn start_internal(&mut self, now: Instant, operation: Operation) -> OperationId {
         self.start(now, operation)
     }
 
-    /// Starts setting or removing one of this node's tags, leaving the other tags unchanged. Wait for the operation to complete
-    /// before changing the same tag again.
+    /// Starts setting or removing one of this node's tags, leaving the other tags unchanged. Wait for the operation
+    /// to complete before changing the same tag again.
     fn set_tag(&mut self, now: Instant, tag: &str, value: Option<&str>) -> OperationId {
         let removed_tag = value.is_none().then_some(tag);
         let new_entry = value.map(|value| (tag, value));
@@ -257,23 +259,25 @@ pub trait Cluster {
 
     /// Notifies the cluster that no client is waiting for the operation anymore.
     ///
-    /// The cluster aborts joins, as well as key operations that have not started, and reports no [`Output::Completed`] for them.
-    /// Other operations continue and are reported as usual.
+    /// The cluster aborts joins, as well as key operations that have not started, and reports no
+    /// [`Output::Completed`] for them. Other operations continue and are reported as usual.
     fn cancel(&mut self, now: Instant, operation_id: OperationId) {}
 
     /// Notifies the cluster that the server is stopping. The cluster should emit any events that it has buffered.
-    /// It should not mark events that arrive later as delivered, so that it can still receive them after a restart.
+    /// Events that arrive after this call should not be marked as delivered, so that the node receives them again
+    /// after a restart.
     fn shutdown(&mut self, now: Instant) {}
 
-    /// Returns how long a client waits for an operation, or for a query without a timeout. After that, the server reports a
-    /// timeout to the client and [cancels](Self::cancel) the operation.
+    /// Returns how long a client waits for an operation, or for a query without a timeout. After that, the server
+    /// reports a timeout to the client and [cancels](Self::cancel) the operation.
     ///
     /// Return `None` only if the backend always completes every operation and query itself.
     fn operation_timeout(&self) -> Option<Duration> {
         Some(Duration::from_secs(30))
     }
 
-    /// Returns when a member's status last changed, which member reported the change, and the cause of a failure, if known.
+    /// Returns when a member's status last changed, which member reported the change, and the cause of a failure, if
+    /// known.
     fn status_since(&self, node: &str) -> Option<StatusChange> {
         None
     }

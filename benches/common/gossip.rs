@@ -23,8 +23,8 @@ use serfling::serf::{Serf, SerfConfig};
 /// Returns the address of the simulated node with this index. It is a loopback address, so that nothing can leave
 /// the machine.
 pub(crate) fn node_addr(index: u32) -> SocketAddr {
-    let [_, a, b, c] = index.to_be_bytes();
-    SocketAddr::from(([127, a + 1, b, c], 7946))
+    let [_, high, middle, low] = index.to_be_bytes();
+    SocketAddr::from(([127, high + 1, middle, low], 7946))
 }
 
 /// Returns a frozen time, so that no timer fires during a measurement, however busy the machine is.
@@ -46,6 +46,7 @@ pub(crate) fn joined_serf(envelope: EnvelopeConfig) -> Serf {
     let mut serf = new_serf(envelope.clone());
     merge_push_pull(
         &mut serf,
+        // A stream ID that the callers' own streams do not use.
         u64::from(u32::MAX),
         &sealed_push_pull(envelope, 0),
     );
@@ -79,14 +80,13 @@ pub(crate) fn typical_packets(envelope_kind: EnvelopeKind, packet_count: u32) ->
     let mut rng = StdRng::seed_from_u64(1);
     let mut packets = Vec::new();
     for index in 0..packet_count {
-        let ping_template = Ping::default();
         let seq = index;
         let node = "me";
         let mut messages = vec![
             Message::Ping(Ping {
                 seq,
                 node: node.into(),
-                ..ping_template
+                ..Ping::default()
             })
             .to_bytes(),
         ];
@@ -181,6 +181,7 @@ pub(crate) fn merge_push_pull(serf: &mut Serf, stream_id: u64, bytes: &[u8]) {
     let now = frozen_now();
     let stream = StreamId::inbound(stream_id);
     let from = node_addr(9);
+    // Returns whether the node has deferred more work to the next iteration.
     let run_iteration = |serf: &mut Serf| {
         drain_network(serf, now);
         while let Some(output) = serf.poll_output() {
@@ -225,7 +226,8 @@ pub(crate) fn receive_packets(serf: &mut Serf, packets: &[Vec<u8>]) {
     }
 }
 
-/// Encodes a MessagePack map 32 with `field_count` entries of `"?": nil`, a field that no message has.
+/// Encodes a MessagePack map (marker 0xdf, with a 32-bit length) that repeats the entry `"?": nil` `field_count`
+/// times. No message has such a field, so a decoder must skip them all.
 pub(crate) fn encode_unknown_fields(field_count: usize) -> Vec<u8> {
     let mut map = vec![0xdf];
     map.extend((field_count as u32).to_be_bytes());

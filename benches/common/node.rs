@@ -15,8 +15,8 @@ use serfling::wire::rpc::{Command, EventRequest, StreamRequest, Text, push_reque
 
 use fleet::Fleet;
 
-/// Creates an RPC server with `member_count` members, and returns it with its start time. The backend is the `Fleet`
-/// example, so measurements exclude the cost of gossip.
+/// Creates an RPC server with `member_count` members, and returns it with its start time. The backend is `Fleet`, the
+/// embedding example's cluster without a network, so measurements exclude the cost of gossip.
 pub(crate) fn fleet_node(member_count: usize) -> (Node<Fleet>, Instant) {
     let now = Instant::now();
     let mut cluster = Fleet::new("n1");

@@ -21,6 +21,10 @@ const TYPE_A: u8 = 1;
 const TYPE_PTR: u8 = 12;
 /// The DNS type code of SRV records.
 const TYPE_SRV: u8 = 33;
+/// The high byte of the header's flags in a query.
+const QUERY_FLAGS: u8 = 0;
+/// The high byte of the header's flags in a response, with the QR bit set.
+const RESPONSE_FLAGS: u8 = 0x80;
 /// A compression pointer to the name in the first question, which follows the 12-byte header.
 const FIRST_NAME_POINTER: &[u8] = &[0xc0, 12];
 
@@ -28,35 +32,36 @@ pub(crate) const CASES: &[Case] = &[
     ("dns-labels", 60, |n| {
         measure_lookup(
             1,
-            &encode_message(0, &[encode_question(&b"\x01a".repeat(n), TYPE_PTR)], &[]),
+            &encode_message(QUERY_FLAGS, &[encode_question(&b"\x01a".repeat(n), TYPE_PTR)], &[]),
         );
     }),
     // Overlong names are invalid and must cost no more than their first 255 bytes.
     ("dns-overlong-name", 16_000, |n| {
         measure_lookup(
             1,
-            &encode_message(0, &[encode_question(&b"\x01a".repeat(n), TYPE_PTR)], &[]),
+            &encode_message(QUERY_FLAGS, &[encode_question(&b"\x01a".repeat(n), TYPE_PTR)], &[]),
         );
     }),
     ("dns-members", 800, |n| {
         let name = b"\x03web\x04role\x03tag\x04serf";
         measure_lookup(
             n,
-            &encode_message(0, &[encode_question(name, TYPE_SRV)], &[]),
+            &encode_message(QUERY_FLAGS, &[encode_question(name, TYPE_SRV)], &[]),
         );
     }),
+    // More members than fit in one response.
     ("dns-members-truncated", 8000, |n| {
         let name = b"\x03web\x04role\x03tag\x04serf";
         measure_lookup(
             n,
-            &encode_message(0, &[encode_question(name, TYPE_SRV)], &[]),
+            &encode_message(QUERY_FLAGS, &[encode_question(name, TYPE_SRV)], &[]),
         );
     }),
     ("dns-single-member", 8000, |n| {
         measure_lookup(
             n,
             &encode_message(
-                0,
+                QUERY_FLAGS,
                 &[encode_question(b"\x02n7\x04node\x04serf", TYPE_A)],
                 &[],
             ),
@@ -71,18 +76,18 @@ pub(crate) const CASES: &[Case] = &[
     }),
     ("mdns-questions-pointers", 16, |n| {
         let compressed_question = [FIRST_NAME_POINTER, &[0, TYPE_PTR, 0, 1]].concat();
-        let first = encode_question(&b"\x01a".repeat(120), TYPE_PTR);
-        measure_mdns(&[vec![first], vec![compressed_question; n]].concat(), &[]);
+        let first_question = encode_question(&b"\x01a".repeat(120), TYPE_PTR);
+        measure_mdns(&[vec![first_question], vec![compressed_question; n]].concat(), &[]);
     }),
     ("mdns-records", 32, |n| {
         let service = b"\x08_serf_zz\x04_tcp\x05local";
         // The SRV data is priority 0, weight 0, port 7946 and a target name. The record adds class IN, a TTL of 9
         // and the data length of 8.
-        let target = [&[0, 0, 0, 0, 31, 10], FIRST_NAME_POINTER].concat();
+        let srv_data = [&[0, 0, 0, 0, 31, 10], FIRST_NAME_POINTER].concat();
         let record = [
             FIRST_NAME_POINTER,
             &[0, TYPE_SRV, 0, 1, 0, 0, 0, 9, 0, 8],
-            &target,
+            &srv_data,
         ]
         .concat();
         measure_mdns(&[encode_question(service, TYPE_PTR)], &vec![record; n]);
@@ -95,8 +100,9 @@ fn encode_question(labels: &[u8], record_type: u8) -> Vec<u8> {
 }
 
 /// Encodes a message with ID 7 whose `records` form the answer section. `flags` is the high byte of the header's
-/// flags, where 0x80 marks a response.
+/// flags.
 fn encode_message(flags: u8, questions: &[Vec<u8>], records: &[Vec<u8>]) -> Vec<u8> {
+    // The four 16-bit section counts, except for the leading zero byte, which is written with the ID and flags.
     let counts = [questions.len() as u8, 0, records.len() as u8, 0, 0, 0, 0];
     [
         &[0, 7, flags, 0, 0],
@@ -128,12 +134,14 @@ fn measure_mdns(questions: &[Vec<u8>], records: &[Vec<u8>]) {
     let now = Instant::now();
     let mut mdns =
         Mdns::new(now, "zz", "me", ([10, 0, 0, 1], 7946).into(), [1; 32]).expect("a valid name");
+    // Start a discovery round, because responses are ignored outside one.
     mdns.handle_timeout(now);
-    let packets = [0, 0x80].map(|flags| encode_message(flags, questions, records));
+    let packets = [QUERY_FLAGS, RESPONSE_FLAGS].map(|flags| encode_message(flags, questions, records));
     measured(&mut || {
         for packet in &packets {
             mdns.handle_packet(now, SocketKind::Group, ([10, 0, 0, 2], 4000).into(), packet);
         }
+        // Advance past the middle of the discovery round, when the follow-up query is built.
         mdns.handle_timeout(now + Duration::from_millis(600));
     });
 }

@@ -31,7 +31,7 @@ pub(crate) const CASES: &[Case] = &[
     ("snapshot-clocks", 5000, |n| {
         measure_snapshot_replay(n, |lines, i| writeln!(lines, "clock: {i}"));
     }),
-    // One node repeatedly joins and fails.
+    // One node repeatedly join_addresses and fails.
     ("snapshot-flapping-member", 5000, |n| {
         measure_snapshot_replay(n, |lines, i| match i % 2 {
             0 => writeln!(lines, "alive: n 10.0.0.1:7946"),
@@ -42,13 +42,13 @@ pub(crate) const CASES: &[Case] = &[
         measure_snapshot_replay(1, |lines, _| writeln!(lines, "alive: {}", "x".repeat(n)));
     }),
     ("keyring-file", 50, |n| {
-        let key = |number: u32| {
+        let base64_key = |number: u32| {
             Key::new(&[number.to_be_bytes(); 4].concat())
                 .unwrap()
                 .to_base64()
         };
         let keys: Vec<String> = (0..n as u32)
-            .map(|number| format!("\"{}\"", key(number)))
+            .map(|number| format!("\"{}\"", base64_key(number)))
             .collect();
         let text = format!("[{}]", keys.join(","));
         measured(&mut || {
@@ -66,10 +66,10 @@ pub(crate) const CASES: &[Case] = &[
         measure_config_parse(&format!("{{\"event_handlers\": [{}]}}", handlers.join(",")));
     }),
     ("configuration-joins", 1000, |n| {
-        let joins: Vec<String> = (0..n).map(|i| format!("\"10.0.0.1:{i}\"")).collect();
+        let join_addresses: Vec<String> = (0..n).map(|i| format!("\"10.0.0.1:{i}\"")).collect();
         measure_config_parse(&format!(
             "{{\"start_join\": [{}], \"retry_join\": [{0}]}}",
-            joins.join(",")
+            join_addresses.join(",")
         ));
     }),
     // A configuration file that consists of unknown options.
@@ -122,6 +122,7 @@ fn measure_snapshot_replay(
     });
 }
 
+/// Measures parsing `json` as an agent configuration file. The file does not have to be valid.
 fn measure_config_parse(json: &str) {
     measured(&mut || {
         let mut report = ConfigReport::default();
@@ -130,6 +131,7 @@ fn measure_config_parse(json: &str) {
     });
 }
 
+/// Measures compiling `pattern` under the resource budget of a single client request.
 fn measure_regex_compile(pattern: &str) {
     measured(&mut || {
         let mut budget = Budget::for_request();

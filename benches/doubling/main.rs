@@ -32,7 +32,8 @@ use std::process::ExitCode;
 
 use serfling::serf::Serf;
 
-/// Maximum growth of the cost when the input size doubles.
+/// Maximum growth of the cost when the input size doubles. Linear cost gives 2 and quadratic cost gives 4. The
+/// margin above 2 allows for logarithmic factors.
 const GROWTH_FACTOR_MAX: f64 = 2.3;
 
 /// Counts the instructions that `work` executes on a node.
@@ -66,10 +67,10 @@ fn main() -> ExitCode {
     // sizes.
     if let Some(("--work", names)) = args.split_first().map(|(first, rest)| (&**first, rest)) {
         for name in names {
-            let (_, size, workload) = all_cases()
+            let (_, base_size, workload) = all_cases()
                 .find(|case| case.0 == name)
                 .expect("the case exists");
-            for size in [*size, 2 * size] {
+            for size in [*base_size, 2 * base_size] {
                 workload(size);
             }
         }
@@ -84,7 +85,7 @@ fn main() -> ExitCode {
     let all_linear = std::thread::scope(|scope| {
         // Interleave the cases, so that each CPU gets a similar mix.
         let batches =
-            (0..thread_count).map(|first| selected_cases.iter().skip(first).step_by(thread_count));
+            (0..thread_count).map(|thread_index| selected_cases.iter().skip(thread_index).step_by(thread_count));
         let workers =
             batches.map(|batch| scope.spawn(move || check_linear_growth(batch.copied().collect())));
         let workers: Vec<_> = workers.collect();

@@ -20,7 +20,14 @@ use serfling::serf::internals::{
 
 use crate::{Case, gossip, measure_serf};
 
+/// Number of messages that are combined into one compound packet.
 const MESSAGES_PER_PACKET: usize = 20;
+/// memberlist's type byte for an alive message.
+const ALIVE_TYPE: u8 = 4;
+/// memberlist's type byte for a user message, which carries a Serf message.
+const USER_TYPE: u8 = 8;
+/// A type byte that no message uses.
+const INVALID_TYPE: u8 = 99;
 
 pub(crate) const CASES: &[Case] = &[
     ("pings", 400, |n| {
@@ -221,6 +228,7 @@ pub(crate) const CASES: &[Case] = &[
             })
         });
     }),
+    // Query responses that this node is asked to forward to another node.
     ("relays", 500, |n| {
         measure_messages(n, |i| {
             let from = &*format!("n{i}");
@@ -245,14 +253,13 @@ pub(crate) const CASES: &[Case] = &[
             })
         });
     }),
-    // 99 is not a valid message type.
     ("invalid-message-types", 2000, |n| {
-        measure_messages(n, |_| vec![99])
+        measure_messages(n, |_| vec![INVALID_TYPE])
     }),
-    // Alive messages (type 4) that consist only of unknown fields.
+    // Alive messages that consist only of unknown fields.
     ("alive-unknown-fields", 5000, |n| {
         measure_messages(5, |_| {
-            [&[4][..], &gossip::encode_unknown_fields(n)].concat()
+            [&[ALIVE_TYPE][..], &gossip::encode_unknown_fields(n)].concat()
         });
     }),
     ("alive-tag-count", 50, |n| {
@@ -263,18 +270,18 @@ pub(crate) const CASES: &[Case] = &[
             .for_each(|i| meta.extend([0xa2, b'a' + (i / 26) as u8, b'a' + (i % 26) as u8, 0xa0]));
         measure_messages(200, |i| {
             let node = &*format!("node-{i:05}");
-            let tagged = Claim {
+            let tagged_update = Claim {
                 meta: &meta,
-                ..alive_claim(node, i, 1)
+                ..alive_update(node, i, 1)
             };
-            Message::Claim(tagged).to_bytes()
+            Message::Claim(tagged_update).to_bytes()
         });
     }),
     // A response to `list-keys` that contains `n` encryption keys.
     ("list-keys-response", 600, |n| {
         let mut serf = serf_with_members(1);
-        let list = Operation::Key(KeyOperation::List);
-        serf.start(gossip::frozen_now(), list);
+        let list_keys = Operation::Key(KeyOperation::List);
+        serf.start(gossip::frozen_now(), list_keys);
         let (id, ltime) = gossip::poll_sent_query(&mut serf);
         let mut payload = Vec::new();
         let keys = (0..n).map(|i| format!("{i:044}")).collect();
@@ -304,6 +311,7 @@ pub(crate) const CASES: &[Case] = &[
             gossip::receive_packets(serf, &packets)
         });
     }),
+    // Varied bytes that compress poorly, followed by zeros, which expand the most when decompressed.
     ("compressed-bytes", 15_000, |n| {
         measure_decompression(n, |i| (i * i % 251) as u8)
     }),
@@ -328,7 +336,7 @@ pub(crate) const CASES: &[Case] = &[
         };
         let mut serf = gossip::new_serf(envelope_config(build_keyring(1, n as u32)));
         let foreign_envelope = Envelope::new(envelope_config(build_keyring(1 << 20, 1)));
-        let packets = seal_packets(&foreign_envelope, &[vec![8; 1000]]);
+        let packets = seal_packets(&foreign_envelope, &[vec![USER_TYPE; 1000]]);
         measure_serf(&mut serf, &mut |serf| {
             for _ in 0..20 {
                 gossip::receive_packets(serf, &packets);
@@ -337,7 +345,8 @@ pub(crate) const CASES: &[Case] = &[
     }),
 ];
 
-fn alive_claim(node: &str, index: usize, incarnation: u32) -> Claim<'_> {
+/// Builds an alive update for `node` with the tag `role=web`. `index` selects its address.
+fn alive_update(node: &str, index: usize, incarnation: u32) -> Claim<'_> {
     Claim {
         incarnation,
         node: node.into(),
@@ -350,7 +359,7 @@ fn alive_claim(node: &str, index: usize, incarnation: u32) -> Claim<'_> {
 }
 
 fn encode_alive(node: &str, index: usize, incarnation: u32) -> Vec<u8> {
-    Message::Claim(alive_claim(node, index, incarnation)).to_bytes()
+    Message::Claim(alive_update(node, index, incarnation)).to_bytes()
 }
 
 /// Wraps the Serf message that `encode` writes in a memberlist user message.
@@ -381,6 +390,7 @@ fn encode_query(index: usize, filters: &[&[u8]]) -> Vec<u8> {
     })
 }
 
+/// Combines `messages` into packets, applying the envelope's compression and encryption.
 fn seal_packets(envelope: &Envelope, messages: &[Vec<u8>]) -> Vec<Vec<u8>> {
     let mut rng = StdRng::seed_from_u64(1);
     let mut packets = Vec::new();
@@ -427,10 +437,10 @@ fn measure_messages_per_member(peer_count: usize, make_message: impl Fn(usize) -
     });
 }
 
-/// Measures receiving a compressed user message (type 8) of `len` bytes ten times.
+/// Measures receiving a compressed user message of `len` bytes ten times.
 fn measure_decompression(len: usize, byte_at: impl Fn(usize) -> u8) {
     let mut serf = gossip::new_serf(EnvelopeConfig::default());
-    let message = [vec![8], (0..len).map(byte_at).collect()].concat();
+    let message = [vec![USER_TYPE], (0..len).map(byte_at).collect()].concat();
     let packets = seal_packets(&Envelope::new(EnvelopeConfig::default()), &[message]);
     measure_serf(&mut serf, &mut |serf| {
         for _ in 0..10 {

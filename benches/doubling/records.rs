@@ -39,6 +39,7 @@ fn connect_http_client(node: &mut Node<Serf>, now: Instant, path: &str) -> Sessi
 }
 
 pub(crate) const CASES: &[Case] = &[
+    // All `n` subscribers receive every event.
     ("event-records-fan-out", 100, |n| {
         let (mut node, now) = serf_node(1);
         for _ in 0..n {
@@ -100,6 +101,7 @@ pub(crate) const CASES: &[Case] = &[
             }
         });
     }),
+    // One subscriber receives the member events that `n` gossip packets cause.
     ("member-records", 500, |n| {
         let (mut node, now) = serf_node(1);
         node::connect_subscriber(&mut node, now, "*");
@@ -166,6 +168,7 @@ pub(crate) const CASES: &[Case] = &[
             node::drain_output(&mut node, id, &mut GatherBuffer::default());
         });
     }),
+    // One subscriber receives `n` queries from another client.
     ("query-records", 300, |n| {
         let (mut node, now) = serf_node(1);
         node::connect_subscriber(&mut node, now, "query");

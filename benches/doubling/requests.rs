@@ -19,6 +19,9 @@ use serfling::serf::Serf;
 use crate::counting::measured;
 use crate::{Case, gossip, node};
 
+/// The size of the server's read buffer, and thus of the largest chunk that a node receives.
+const SOCKET_READ_BYTES: usize = 64 * 1024;
+
 pub(crate) const CASES: &[Case] = &[
     ("handshake-unknown-fields", 2000, |n| {
         let fields = (0..n).map(|i| (Value::from(format!("x{i}")), 1.into()));
@@ -55,17 +58,18 @@ pub(crate) const CASES: &[Case] = &[
         );
     }),
     ("query-payload", 500_000, |n| {
-        measure_query("Payload", binary_value(n))
+        measure_query_request("Payload", binary_value(n))
     }),
     ("query-filter-nodes", 5000, |n| {
-        measure_query("FilterNodes", string_array(n))
+        measure_query_request("FilterNodes", string_array(n))
     }),
     ("query-filter-tags", 2000, |n| {
-        measure_query("FilterTags", string_map(n, "v"))
+        measure_query_request("FilterTags", string_map(n, "v"))
     }),
+    // A tag filter whose regular expression is `n` bytes long.
     ("query-expression", 2000, |n| {
         let tag = (Value::from("role"), string_value(n));
-        measure_query("FilterTags", Value::Map(vec![tag]));
+        measure_query_request("FilterTags", Value::Map(vec![tag]));
     }),
     ("queries", 500, |n| {
         let body = map_value(&[("Name", "q".into())]);
@@ -285,6 +289,8 @@ pub(crate) const CASES: &[Case] = &[
         let value = Value::Array(vec![Value::Array(vec![Value::Array(vec![])]); n]);
         measure_requests(1, &[encode_request("event", map_value(&[("x", value)]))]);
     }),
+    // This case and the next deliver one request a few bytes at a time, which is quadratic if each fragment restarts
+    // the parser.
     ("fragmented-payload", 20_000, |n| {
         let (mut node, now) = serf_node(1);
         let id = node::connect_client(&mut node, now);
@@ -351,6 +357,7 @@ pub(crate) const CASES: &[Case] = &[
             }
         });
     }),
+    // `n` clients connect and never send a handshake.
     ("connections-before-handshake", 8000, |n| {
         let (mut node, now) = serf_node(1);
         measured(&mut || {
@@ -364,6 +371,7 @@ pub(crate) const CASES: &[Case] = &[
     }),
 ];
 
+/// Builds a MessagePack map with string keys.
 pub(crate) fn map_value(fields: &[(&str, Value)]) -> Value {
     let fields = fields.iter();
     Value::Map(
@@ -402,6 +410,7 @@ pub(crate) fn encode_request_with_seq(command: &str, seq: usize, body: Option<Va
     out
 }
 
+/// Encodes a request with a body and an arbitrary sequence number.
 pub(crate) fn encode_request(command: &str, body: Value) -> Vec<u8> {
     encode_request_with_seq(command, 7, Some(body))
 }
@@ -472,12 +481,13 @@ pub(crate) fn receive_from_client(
     id: SessionId,
     bytes: &[u8],
 ) {
-    for chunk in bytes.chunks(64 * 1024) {
+    for chunk in bytes.chunks(SOCKET_READ_BYTES) {
         node.handle_client_bytes(now, id, chunk);
         run_until_idle(node, now);
     }
 }
 
+/// Delivers a gossip packet, and runs the node until it is idle.
 pub(crate) fn receive_packet(node: &mut Node<Serf>, now: Instant, payload: &[u8]) {
     let from = gossip::node_addr(0);
     node.handle_network(now, NetworkEvent::Packet { from, payload });
@@ -497,7 +507,7 @@ fn measure_members_filtered(member_count: usize, body: Value) {
 }
 
 /// Measures a query request whose `field` is set to `value`.
-fn measure_query(field: &str, value: Value) {
+fn measure_query_request(field: &str, value: Value) {
     let body = map_value(&[("Name", "q".into()), (field, value)]);
     measure_requests(1, &[encode_request("query", body)]);
 }

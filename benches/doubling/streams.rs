@@ -21,6 +21,11 @@ use serfling::serf::internals::{
 use crate::gossip::EnvelopeKind;
 use crate::{Case, gossip, measure_serf};
 
+/// memberlist's type byte for a push/pull.
+const PUSH_PULL_TYPE: u8 = 6;
+/// Serf's type byte for the user state inside a push/pull.
+const SERF_PUSH_PULL_TYPE: u8 = 2;
+
 pub(crate) const CASES: &[Case] = &[
     ("push-pull-members", 1000, |n| {
         measure_merge(EnvelopeKind::Plain, n)
@@ -44,14 +49,14 @@ pub(crate) const CASES: &[Case] = &[
     }),
     // A node with `n` members sends its own state in response to small push/pulls.
     ("push-pull-response", 1000, |n| {
-        let plain_envelope = EnvelopeKind::Plain.envelope();
-        let mut serf = gossip::new_serf(plain_envelope.clone());
+        let plain_config = EnvelopeKind::Plain.envelope();
+        let mut serf = gossip::new_serf(plain_config.clone());
         gossip::merge_push_pull(
             &mut serf,
             0,
-            &gossip::sealed_push_pull(plain_envelope.clone(), n as u32),
+            &gossip::sealed_push_pull(plain_config.clone(), n as u32),
         );
-        let small_push_pull = gossip::sealed_push_pull(plain_envelope, 1);
+        let small_push_pull = gossip::sealed_push_pull(plain_config, 1);
         measure_serf(&mut serf, &mut |serf| {
             for stream_id in 1..5 {
                 gossip::merge_push_pull(serf, stream_id, &small_push_pull);
@@ -93,15 +98,15 @@ pub(crate) const CASES: &[Case] = &[
         });
     }),
     ("push-pull-unknown-serf-field", 5000, |n| {
-        // A Serf push/pull (type 2) whose only field is unknown and holds an array of `n` nils.
-        let mut user_state = vec![2, 0x81, 0xa1, b'x', 0xdc];
+        // A Serf push/pull whose only field is unknown and holds an array of `n` nils.
+        let mut user_state = vec![SERF_PUSH_PULL_TYPE, 0x81, 0xa1, b'x', 0xdc];
         user_state.extend_from_slice(&(n as u16).to_be_bytes());
         user_state.extend(std::iter::repeat_n(0xc0, n));
         measure_user_state(&user_state);
     }),
     ("push-pull-unknown-node-fields", 5000, |n| {
-        // A memberlist push/pull (type 6) of 100 (0x64) nodes, each with `n` unknown fields.
-        let mut message = vec![6, 0x83];
+        // A memberlist push/pull of 100 (0x64) nodes, each with `n` unknown fields.
+        let mut message = vec![PUSH_PULL_TYPE, 0x83];
         message.extend(b"\xa4Join\xc2\xa5Nodes\x64\xacUserStateLen\x00");
         message.extend(gossip::encode_unknown_fields(n).repeat(100));
         measure_stream(&message);
@@ -144,6 +149,7 @@ pub(crate) const CASES: &[Case] = &[
         encode_user(&event, &mut message);
         measure_stream(&message);
     }),
+    // `n` inbound streams are open at the same time.
     ("streams", 200, |n| {
         let mut serf = gossip::new_serf(EnvelopeKind::Plain.envelope());
         let now = gossip::frozen_now();
@@ -153,7 +159,7 @@ pub(crate) const CASES: &[Case] = &[
                 let stream = StreamId::inbound(stream_id);
                 serf.handle_network(now, NetworkEvent::Accepted { stream, from });
                 // Send only the type byte of a push/pull, so that the stream stays open.
-                let bytes = &[6];
+                let bytes = &[PUSH_PULL_TYPE];
                 serf.handle_network(now, NetworkEvent::Received { stream, bytes });
                 while serf.poll_network().is_some() {}
             }
@@ -206,6 +212,7 @@ fn measure_user_state(user_state: &[u8]) {
     measure_stream(&message);
 }
 
+/// Measures a push/pull that has no nodes and carries Serf's `state` as its user state.
 fn measure_serf_state(state: &PushPullMessage<'_>) {
     let mut user_state = Vec::new();
     state.encode(&mut user_state);

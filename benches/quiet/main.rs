@@ -80,6 +80,7 @@ type Samples = Vec<Vec<f64>>;
 
 /// Runs all rounds of a benchmark for both implementations, and prints one table row per metric.
 fn run_benchmark(benchmark: &Benchmark) {
+    // Each scenario is paired with the index of its implementation: 0 for serfling and 1 for Serf.
     let mut scenarios: Vec<(usize, Box<dyn Scenario>)> = (0..benchmark.instance_count)
         .flat_map(|_| {
             [AgentKind::Serfling, AgentKind::GoSerf]
@@ -90,7 +91,7 @@ fn run_benchmark(benchmark: &Benchmark) {
             (implementation_index, (benchmark.create_scenario)(kind))
         })
         .collect();
-    let mut all_samples: [Samples; 2] =
+    let mut samples_by_implementation: [Samples; 2] =
         std::array::from_fn(|_| vec![Vec::new(); benchmark.metric_labels.len()]);
     for _ in 0..benchmark.round_count {
         for (_, scenario) in &mut scenarios {
@@ -107,7 +108,7 @@ fn run_benchmark(benchmark: &Benchmark) {
                 "{}",
                 benchmark.name
             );
-            for (samples, timing) in all_samples[*implementation_index].iter_mut().zip(timings) {
+            for (samples, timing) in samples_by_implementation[*implementation_index].iter_mut().zip(timings) {
                 samples.push(timing.as_secs_f64() * 1e3);
             }
         }
@@ -115,7 +116,7 @@ fn run_benchmark(benchmark: &Benchmark) {
             scenario.clean_up();
         }
     }
-    let [serfling_samples, go_serf_samples] = all_samples;
+    let [serfling_samples, go_serf_samples] = samples_by_implementation;
     for ((label, serfling_samples), go_serf_samples) in benchmark
         .metric_labels
         .iter()
@@ -127,9 +128,9 @@ fn run_benchmark(benchmark: &Benchmark) {
             (*label).to_owned(),
             serfling_samples.len().to_string(),
             format_number(median(&serfling_samples)),
-            format_number(max(&serfling_samples)),
+            format_number(max_sample(&serfling_samples)),
             format_number(median(&go_serf_samples)),
-            format_number(max(&go_serf_samples)),
+            format_number(max_sample(&go_serf_samples)),
             format!(
                 "{} ({})",
                 format_number(difference),
@@ -151,6 +152,6 @@ fn median(samples: &[f64]) -> f64 {
     sorted[sorted.len() / 2]
 }
 
-fn max(samples: &[f64]) -> f64 {
+fn max_sample(samples: &[f64]) -> f64 {
     samples.iter().copied().fold(0.0, f64::max)
 }

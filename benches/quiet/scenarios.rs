@@ -160,12 +160,14 @@ fn connect(agent: &Agent) -> Client {
     try_connect(agent.rpc_port).expect("failed to connect to the agent")
 }
 
+/// Connects an RPC client, or returns `None` if the agent is not listening yet.
 fn try_connect(rpc_port: u16) -> Option<Client> {
     let mut options = Options::new(format!("127.0.0.1:{rpc_port}").parse().unwrap());
     options.request_timeout = WAIT_TIMEOUT;
     Client::connect(&options).ok()
 }
 
+/// Waits for the agent's process to exit. Polls every 100 µs, which limits the error in the measured time.
 fn wait_for_exit(agent: &mut Agent) -> ExitStatus {
     let deadline = Instant::now() + WAIT_TIMEOUT;
     loop {

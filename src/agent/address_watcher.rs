@@ -30,8 +30,10 @@ use crate::serf::Serf;
 const DEBOUNCE_DELAY: Duration = Duration::from_secs(1);
 /// Maximum debounce delay while changes keep arriving.
 const DEBOUNCE_DELAY_MAX: Duration = Duration::from_secs(5);
-/// The polling interval on systems without change notifications, and the retry delay after a failure.
+/// The polling interval on systems without change notifications.
 const POLL_INTERVAL: Duration = Duration::from_secs(30);
+/// How long to wait before checking again after a failed check.
+const RETRY_DELAY: Duration = Duration::from_secs(30);
 /// Interval between lookups of the host name in `-advertise`, which matches the typical TTL of dynamic DNS records.
 const RESOLVE_INTERVAL: Duration = Duration::from_secs(60);
 
@@ -50,7 +52,7 @@ pub(super) struct AddressWatcher {
     /// Whether gossip is bound to the chosen address (`-iface`), and must be rebound when that address changes.
     is_bound_to_interface: bool,
     /// Whether the node advertises the chosen address rather than a configured address.
-    is_auto_advertised: bool,
+    advertises_chosen_address: bool,
     advertised_hostname: Option<AdvertisedHostname>,
     /// The gossip bind address.
     bind_addr: Option<SocketAddr>,
@@ -58,6 +60,7 @@ pub(super) struct AddressWatcher {
     has_notifications: bool,
     /// The time of the first change notification since the last check, which bounds the debounce delay.
     first_change_at: Option<Instant>,
+    /// When to check the host's addresses next, or `None` while waiting for a change notification.
     next_check_at: Option<Instant>,
 }
 
@@ -66,13 +69,13 @@ impl AddressWatcher {
     pub(super) fn new(config: &Config, bind_addr: SocketAddr, server: &mut Server<Serf>) -> Self {
         let advertise = config.advertise.as_ref();
         let is_bound_to_interface = config.interface.is_some() && config.bind.is_wildcard();
-        let is_auto_advertised = match advertise {
+        let advertises_chosen_address = match advertise {
             Some(advertise) => advertise.is_wildcard(),
             None => is_bound_to_interface || config.bind.is_wildcard(),
         };
         let hostname = advertise.filter(|advertise| advertise.is_hostname());
         if !is_bound_to_interface
-            && !is_auto_advertised
+            && !advertises_chosen_address
             && hostname.is_none()
             && config.discover.is_none()
         {
@@ -82,7 +85,7 @@ impl AddressWatcher {
         let has_notifications = server.watch_addresses().is_ok();
         let host_addresses = HostAddresses::query()
             .ok()
-            .filter(|_| is_bound_to_interface || is_auto_advertised);
+            .filter(|_| is_bound_to_interface || advertises_chosen_address);
         let history = host_addresses.map(|host_addresses| match &config.interface {
             Some(interface) if is_bound_to_interface => {
                 let scope = AddressScope::Interface(interface.clone());
@@ -96,7 +99,7 @@ impl AddressWatcher {
         Self {
             history,
             is_bound_to_interface,
-            is_auto_advertised,
+            advertises_chosen_address,
             advertised_hostname: hostname.map(|hostname| AdvertisedHostname {
                 host: hostname.host.clone(),
                 resolver: Resolver::new_resolver(server.waker()),
@@ -147,7 +150,7 @@ impl AddressWatcher {
             self.next_check_at = (!self.has_notifications).then(|| now + POLL_INTERVAL);
             if let Err(error) = self.reselect_address(now, server) {
                 warn!("agent: Failed to watch for address changes: {error}");
-                self.next_check_at = Some(now + POLL_INTERVAL);
+                self.next_check_at = Some(now + RETRY_DELAY);
             }
             #[cfg(feature = "mdns")]
             if let Some(bind_addr) = self.bind_addr
@@ -165,7 +168,7 @@ impl AddressWatcher {
         if let Some(ip) = self
             .advertised_hostname
             .as_mut()
-            .and_then(|hostname| hostname.poll_new_address(now, server))
+            .and_then(|hostname| hostname.poll_changed_ip(now, server))
         {
             set_advertise_ip(now, server, ip);
         }
@@ -192,7 +195,7 @@ impl AddressWatcher {
                 );
                 *bind_addr = new_bind_addr;
             }
-            if self.is_auto_advertised {
+            if self.advertises_chosen_address {
                 set_advertise_ip(now, server, ip);
             }
         }
@@ -204,7 +207,7 @@ impl AddressWatcher {
 impl AdvertisedHostname {
     /// Resolves the host name when due. Returns a new address if a lookup has completed and its result does not
     /// include the advertised address.
-    fn poll_new_address(&mut self, now: Instant, server: &Server<Serf>) -> Option<IpAddr> {
+    fn poll_changed_ip(&mut self, now: Instant, server: &Server<Serf>) -> Option<IpAddr> {
         if self.next_resolve_at <= now {
             self.next_resolve_at = now + RESOLVE_INTERVAL;
             if !self.resolver.is_busy() {

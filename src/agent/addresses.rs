@@ -47,7 +47,7 @@ const HISTORY_LEN_MAX: usize = 8;
 pub(super) fn bind_ip_on_interface(name: &str, bind_ip: IpAddr) -> Result<IpAddr, StartError> {
     let addresses = interface_addresses(name)?;
     let mut candidates = addresses.iter();
-    let (found, error) = if bind_ip.is_unspecified() {
+    let (selected, error_if_missing) = if bind_ip.is_unspecified() {
         let usable = candidates.find(|interface| !interface.is_link_local());
         let usable =
             usable.or_else(|| addresses.iter().find(|address| is_ipv4_link_local(address)));
@@ -56,10 +56,10 @@ pub(super) fn bind_ip_on_interface(name: &str, bind_ip: IpAddr) -> Result<IpAddr
         let exact = candidates.find(|interface| interface.ip() == bind_ip);
         (exact, InterfaceError::AddressNotAssigned(bind_ip))
     };
-    let ip = found.map(Interface::ip);
+    let ip = selected.map(Interface::ip);
     ip.ok_or_else(|| StartError::Interface {
         name: name.to_owned(),
-        error,
+        error: error_if_missing,
     })
 }
 
@@ -140,7 +140,7 @@ impl HistoryEntry {
     }
 
     /// Whether `address` is on the same interface and subnet as this entry, as it would be after a new DHCP lease.
-    fn is_same_subnet(&self, address: &Interface) -> bool {
+    fn shares_subnet_with(&self, address: &Interface) -> bool {
         let network = self.network.as_ref();
         self.interface == interface_base_name(address)
             && network.is_some_and(|network| network.contains(address.ip()))
@@ -202,17 +202,17 @@ impl AdvertiseHistory {
             }
         };
         candidates.retain(|address| !has_routable_address || !is_ipv4_link_local(address));
-        let find_match = |entry: &HistoryEntry| {
+        let find_current_address = |entry: &HistoryEntry| {
             let exact = candidates.iter().find(|address| address.ip() == entry.ip);
             exact.or_else(|| {
                 candidates
                     .iter()
-                    .find(|address| entry.is_same_subnet(address))
+                    .find(|address| entry.shares_subnet_with(address))
             })
         };
         let entries = self.previous.iter().chain([&self.current]).enumerate();
         let mut history_matches =
-            entries.filter_map(|(index, entry)| Some((index, find_match(entry)?)));
+            entries.filter_map(|(index, entry)| Some((index, find_current_address(entry)?)));
         let fallback = || {
             let best = candidates.iter().min_by_key(|address| {
                 let is_other_interface = self.current.interface != interface_base_name(address);

@@ -30,14 +30,16 @@ use crate::reactor::MulticastPort;
 use crate::serf::Serf;
 use crate::util::log_ring::{Level, level_name};
 
-/// How long a graceful leave may take after a signal (Serf's `gracefulTimeout`), and how long queued handlers may run
-/// at shutdown.
-const GRACEFUL_SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(3);
+/// How long a graceful leave may take after a signal (Serf's `gracefulTimeout`).
+const GRACEFUL_LEAVE_TIMEOUT: Duration = Duration::from_secs(3);
+/// How long queued event handlers may keep running once shutdown has begun.
+const HANDLER_DRAIN_TIMEOUT: Duration = Duration::from_secs(3);
 /// Time from the start of a shutdown until the user events that are still queued are saved in the snapshot. The
-/// remainder of [`GRACEFUL_SHUTDOWN_TIMEOUT`] lets the last handlers finish, because a service manager kills them
-/// when the agent exits.
+/// remainder of [`HANDLER_DRAIN_TIMEOUT`] lets the last handlers finish, because a service manager kills them when
+/// the agent exits.
 const SAVE_UNHANDLED_DELAY: Duration = Duration::from_secs(1);
-/// One reload in progress and one queued. The queued reload reads the latest files, so it covers any further SIGHUPs.
+/// Maximum number of unfinished configuration reloads: one in progress and one queued. The queued reload reads the
+/// latest files, so it covers any further SIGHUPs.
 const PENDING_RELOADS_MAX: u8 = 2;
 
 /// The options that take effect on a reload. Changing any other option requires a restart.
@@ -118,7 +120,7 @@ impl AgentCore {
             info!("agent: Restored {count} events that were waiting for handlers at shutdown");
         }
         agent_core.handlers.restore(now, unhandled);
-        agent_core.publish_configuration(node);
+        agent_core.sync_config_to_node(node);
         agent_core
     }
 
@@ -179,12 +181,12 @@ impl AgentCore {
     /// Whether the agent leaves the cluster first depends on the configuration. A second signal cuts a graceful
     /// leave short.
     fn handle_signal(&mut self, now: Instant, signal: i32, serf: &mut Serf) {
-        let (name, is_graceful) = match signal {
+        let (signal_name, should_leave) = match signal {
             SIGHUP => ("hangup", false),
             SIGINT => ("interrupt", !self.config.skip_leave_on_interrupt),
             _ => ("terminated", self.config.leave_on_terminate),
         };
-        self.print_status(&format!("==> Caught signal: {name}"));
+        self.print_status(&format!("==> Caught signal: {signal_name}"));
         if signal == SIGHUP {
             self.print_status("==> Reloading configuration...");
             if self.pending_reload_count == 0 {
@@ -196,10 +198,10 @@ impl AgentCore {
         if self.is_stopping {
             // A signal during shutdown skips the handlers' grace period.
             (self.drain_deadline, self.save_unhandled_at) = (None, None);
-        } else if is_graceful && self.leave_deadline.is_none() {
+        } else if should_leave && self.leave_deadline.is_none() {
             self.print_status("==> Gracefully shutting down agent...");
             info!("agent: requesting graceful leave from Serf");
-            self.leave_deadline = Some(now + GRACEFUL_SHUTDOWN_TIMEOUT);
+            self.leave_deadline = Some(now + GRACEFUL_LEAVE_TIMEOUT);
             serf.start(now, Operation::Leave);
         } else {
             self.stop_abruptly();
@@ -209,7 +211,7 @@ impl AgentCore {
     /// Starts draining the handler queue at shutdown.
     pub(super) fn start_draining(&mut self, now: Instant) {
         if !std::mem::replace(&mut self.is_stopping, true) {
-            self.drain_deadline = Some(now + GRACEFUL_SHUTDOWN_TIMEOUT);
+            self.drain_deadline = Some(now + HANDLER_DRAIN_TIMEOUT);
             self.save_unhandled_at = Some(now + SAVE_UNHANDLED_DELAY);
             self.handlers.start_draining();
         }
@@ -265,7 +267,7 @@ impl AgentCore {
         node.with_cluster(now, |serf| {
             self.apply_reloaded_config(now, load_result, serf)
         });
-        self.publish_configuration(node);
+        self.sync_config_to_node(node);
     }
 
     /// Applies the reloadable options of a new configuration.
@@ -301,19 +303,19 @@ impl AgentCore {
         } else if new_tags.is_none() {
             info!("agent: Reloaded the configuration; no reloadable setting changed");
         }
-        let mut restart_required = self.config.settings.differing_options(&new_config.settings);
-        restart_required.retain(|option| !RELOADABLE_OPTIONS.contains(option));
-        if !restart_required.is_empty() {
+        let mut options_requiring_restart = self.config.settings.differing_options(&new_config.settings);
+        options_requiring_restart.retain(|option| !RELOADABLE_OPTIONS.contains(option));
+        if !options_requiring_restart.is_empty() {
             warn!(
                 "agent: Changes to {} require a restart; only the log level, event handlers and tags are reloaded",
-                restart_required.join(", ")
+                options_requiring_restart.join(", ")
             );
         }
         if let Some(log) = &self.log {
             log.set_level(level);
         }
         self.handlers.set_scripts(&new_config.event_handlers);
-        // This option is read whenever a handler starts, but is not reloadable, so keep its old value.
+        // `handler_stdout_only` is read whenever a handler starts, but is not reloadable, so keep its old value.
         new_config.handler_stdout_only = self.config.handler_stdout_only;
         let previous_tags = std::mem::replace(&mut self.config, new_config).tags;
         if let Some(new_tags) = new_tags {
@@ -341,11 +343,11 @@ impl AgentCore {
         warn!("agent: Failed to reload tags; keeping the old ones: {error}");
     }
 
-    /// Propagates the current configuration to the node.
+    /// Updates the parts of the node that depend on the agent's configuration.
     ///
     /// This enables event delivery if handlers or collectors need it, and updates the event handlers listed in
     /// `stats`. If HTTP is enabled, it also stores the effective configuration as JSON.
-    fn publish_configuration(&self, node: &mut Node<Serf>) {
+    fn sync_config_to_node(&self, node: &mut Node<Serf>) {
         let handlers = &self.config.event_handlers;
         if !handlers.is_empty() || !self.config.collectors.is_empty() {
             node.enable_events();

@@ -1,9 +1,9 @@
 //! `agent -check`: a dry run of startup that collects all errors instead of stopping at the first.
 //!
 //! The check binds all ports at the same time, as the agent does, and then releases them. It opens the files that the
-//! agent writes, or creates and removes a temporary file next to them. It is stricter than startup in two ways,
-//! because Serf tolerates both: it rejects [options that can never work](Report::tolerated_errors) and event handlers
-//! that cannot be run.
+//! agent writes, or creates and removes a temporary file next to them. The check also rejects two things that startup
+//! tolerates for compatibility with Serf: [options that can never work](ConfigReport::tolerated_errors) and event
+//! handlers that cannot be run.
 //!
 //! Many errors depend on the current state of the host and may be gone by the next start; see
 //! [`StartError::may_be_transient`].
@@ -34,15 +34,17 @@ use crate::util::address::{DEFAULT_GOSSIP_PORT, HostPort, RpcAddr};
 use crate::util::keepalive::connect_to_first;
 use crate::util::secret::Secret;
 
-/// Timeout for connecting to another agent and for its response.
+/// Timeout for connecting to another agent.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(3);
+/// Timeout for the response of a running agent to an RPC request.
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// Checks whether an agent would start with this configuration, and returns all errors and warnings.
 pub fn check_config(config_paths: &[PathBuf], flags: &Settings) -> ConfigReport {
     let (config, mut report) =
         Config::load_with_report(flags.clone(), config_paths, PipePolicy::Read);
-    // Invalid options fall back to their defaults. After an error, an address that equals its default may therefore
-    // not be the intended one, so it is not bound.
+    // An invalid option falls back to its default. If loading reported errors, a default address may therefore stand
+    // in for the address that the user intended. Binding it could cause a misleading error, so it is skipped.
     let (has_errors, defaults) = (!report.errors.is_empty(), Settings::defaults());
     let should_check_address =
         |option: &str| !has_errors || config.settings.text(option) != defaults.text(option);
@@ -209,12 +211,12 @@ impl ConfigReport {
     ///
     /// This only opens a TCP connection, so it cannot detect mismatched encryption keys.
     fn check_join_addresses(&mut self, config: &Config) {
-        if let Some((failures, source)) = describe_if_all_unreachable(&config.start_join, config) {
+        if let Some((failures, source)) = failures_if_all_unreachable(&config.start_join, config) {
             self.errors
                 .push(StartError::JoinUnreachable { failures, source });
         }
         if let Some(retries_max) = config.retry_max_attempts
-            && let Some((failures, _)) = describe_if_all_unreachable(&config.retry_join, config)
+            && let Some((failures, _)) = failures_if_all_unreachable(&config.retry_join, config)
         {
             let attempts = retries_max.saturating_add(1);
             self.warnings.push(format!(
@@ -240,7 +242,7 @@ impl ConfigReport {
         };
         let options = Options {
             connect_timeout: CONNECT_TIMEOUT,
-            request_timeout: CONNECT_TIMEOUT,
+            request_timeout: REQUEST_TIMEOUT,
             ..Options::new(rpc_addr.clone())
         };
         let auth_token = daemon::rpc_config(config).auth_key;
@@ -290,7 +292,7 @@ fn check_command_runnable(command: &str) -> io::Result<()> {
 /// Tries to connect to each address. If all attempts fail, returns a description of the failures and the last error.
 ///
 /// Returns `None` if any address is reachable or there are no valid addresses.
-fn describe_if_all_unreachable(
+fn failures_if_all_unreachable(
     addresses: &[String],
     config: &Config,
 ) -> Option<(String, io::Error)> {

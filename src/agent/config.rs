@@ -5,8 +5,8 @@
 //! line, or the option. Settings that are unusual but work produce warnings, which the caller prints.
 //!
 //! Loading does not use the network: host names are resolved later ([`HostPort::resolve`]). Network interfaces and
-//! files are checked when they are used. The exception is that no two paths that the agent writes to may refer to
-//! the same file.
+//! files are checked when they are used. The only file check at load time is that no two paths that the agent writes
+//! to refer to the same file.
 //!
 //! The behavior follows hashicorp/serf (`cmd/serf/command/agent/config.go`, `command.go` and
 //! `docs/agent/options.html.markdown`) and the output of a running Serf agent.
@@ -56,7 +56,7 @@ pub const CLIENT_AUTH_ENV: &str = "SERF_RPC_AUTH";
 const NODE_NAME_BYTES_MAX: usize = 128;
 /// The lower bound for `retry_interval` and `broadcast_timeout`. Faster retries only add traffic, and a leave needs
 /// this long to reach other nodes.
-const CLAMPED_DURATION_MIN: Duration = Duration::from_secs(1);
+const RETRY_AND_BROADCAST_DURATION_MIN: Duration = Duration::from_secs(1);
 /// The shortest positive duration. It is substituted for negative durations, which Serf accepts.
 const DURATION_MIN: Duration = Duration::from_nanos(1);
 
@@ -111,7 +111,7 @@ impl ConfigReport {
     }
 
     /// Records an error in the value of an option that does not prevent startup.
-    fn add_tolerated_error(&mut self, option: &str, error: impl Into<OptionError>) {
+    fn record_tolerated_error(&mut self, option: &str, error: impl Into<OptionError>) {
         let (option, error) = (option.to_owned(), error.into());
         self.tolerated_errors
             .push(StartError::InvalidOption { option, error });
@@ -167,7 +167,7 @@ impl Config {
         let mut merged = defaults.clone();
         merged.set_scalar("node_name", host_name());
         merged.merge(explicit_settings);
-        clamp_values(&mut merged, &mut report);
+        clamp_unusable_values(&mut merged, &mut report);
         let mut config = Self::from_settings(merged, &defaults, &mut report);
         config.derive_fields(&mut report);
         config.validate(&mut report);
@@ -179,7 +179,7 @@ impl Config {
     /// Returns the protocol timing: the profile's values, overridden by the individual timing options.
     pub fn timing(&self) -> Timing {
         let profile_timing = self.profile.timing();
-        // Serf accepts any value for this option, so it is clamped instead of rejected.
+        // Serf accepts any value for `reconnect_interval`, so it is clamped instead of rejected.
         let reconnect_interval = if self.reconnect_interval.is_zero() {
             profile_timing.reconnect_interval
         } else {
@@ -213,6 +213,7 @@ impl Config {
     fn check_timing(&mut self, report: &mut ConfigReport) {
         let timing = self.timing();
         if let Err(mut error) = timing.validate() {
+            // Report the name of the option, which lacks the `timing.` prefix of the library's field.
             error.field = error.field.trim_start_matches("timing.");
             report.errors.push(error.into());
             let profile_timing = self.profile.timing();
@@ -268,7 +269,7 @@ impl Config {
                 Ok(address) => self
                     .collectors
                     .extend(address.map(|address| (protocol, address))),
-                Err(error) => report.add_tolerated_error(protocol.option_name(), error),
+                Err(error) => report.record_tolerated_error(protocol.option_name(), error),
             }
         }
         let has_no_command = |handler: &mut EventScript| handler.script.is_empty();
@@ -310,6 +311,7 @@ impl Config {
         if self.tags_file.is_some() || self.tags == new_config.tags {
             return None;
         }
+        // A tag that is no longer configured is removed only if no client has changed its value since.
         let is_removed = |name, value| {
             new_config.tags.get(name).is_none() && current_tags.get(name) == Some(value)
         };
@@ -384,7 +386,7 @@ impl Config {
         ] {
             for address in addresses {
                 if let Err(error) = JoinAddress::parse(address, DEFAULT_GOSSIP_PORT) {
-                    report.add_tolerated_error(option, error.reason().clone());
+                    report.record_tolerated_error(option, error.reason().clone());
                 }
             }
         }
@@ -409,7 +411,7 @@ impl Config {
 
 /// Clamps values that Serf accepts but that cannot work, with a warning: size limits above the largest UDP packet,
 /// and durations that are too short.
-fn clamp_values(settings: &mut Settings, report: &mut ConfigReport) {
+fn clamp_unusable_values(settings: &mut Settings, report: &mut ConfigReport) {
     for option in [
         "query_response_size_limit",
         "query_size_limit",
@@ -421,8 +423,8 @@ fn clamp_values(settings: &mut Settings, report: &mut ConfigReport) {
             .parse::<usize>()
             .is_ok_and(|bytes| bytes > PACKET_BYTES_MAX);
         let (reason, clamped) = match parse_duration(text) {
-            Ok(duration) if duration < CLAMPED_DURATION_MIN => {
-                ("is too low", format_duration(CLAMPED_DURATION_MIN))
+            Ok(duration) if duration < RETRY_AND_BROADCAST_DURATION_MIN => {
+                ("is too low", format_duration(RETRY_AND_BROADCAST_DURATION_MIN))
             }
             _ if is_too_large => (
                 "bytes does not fit in a UDP packet",

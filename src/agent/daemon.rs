@@ -92,12 +92,12 @@ pub fn run(
     } else {
         AfterLeave::StayAway
     };
-    let (rpc_settings, log_ring) = (rpc_config(&config), Arc::clone(&log.ring));
+    let (rpc_server_config, log_ring) = (rpc_config(&config), Arc::clone(&log.ring));
     let server = Server::serf_with_port(
         gossip_port,
         node_config,
         after_leave,
-        rpc_settings,
+        rpc_server_config,
         log_ring,
     );
     let mut server = server?;
@@ -207,6 +207,7 @@ pub(super) fn rpc_config(config: &Config) -> rpc::Config {
         handshakes_max: config.rpc_max_handshakes,
         filters_max: config.rpc_filters_max,
         queries_max: defaults.queries_max.min(budget.connections()),
+        // A single request may use a quarter of the memory that is reserved for all clients.
         request_bytes_max: defaults.request_bytes_max.min(budget.client_bytes() / 4),
         socket_buffer_bytes: budget.socket_buffer_bytes(),
     }
@@ -232,6 +233,7 @@ pub(super) fn listen_addresses(
         .filter_map(|(service, flag, address)| Some((service, flag, address?)))
 }
 
+/// Builds the HTTP server's settings, including the host names under which clients may address this agent.
 #[cfg(feature = "http")]
 fn http_config(config: &Config) -> crate::http::Config {
     use rand::RngExt;
@@ -245,14 +247,15 @@ fn http_config(config: &Config) -> crate::http::Config {
     // An address that consists of only a port has no host name.
     host_names.retain(|name| !name.is_empty());
     let run_id = crate::reactor::system_random().random();
-    let allowed_names = config.http_allowed_names.clone();
+    let configured_proxy_names = config.http_allowed_names.clone();
     crate::http::Config {
         local_host_names: host_names,
-        proxy_host_names: allowed_names,
+        proxy_host_names: configured_proxy_names,
         run_id,
     }
 }
 
+/// Prints the summary of the agent's settings that appears at startup, in Serf's layout.
 fn print_banner(
     log: &Logger,
     config: &Config,
@@ -363,7 +366,7 @@ impl Daemon {
         if server.is_stopping() {
             agent_core.start_draining(now);
         }
-        // Handle events before timers, because a timer may be waiting for one of the events.
+        // Handle events before timers, so that a timeout does not fire for something that has already happened.
         while let Some(event) = server.poll_event() {
             match event {
                 NodeEvent::AddressesChanged => self.address_watcher.handle_address_change(now),
@@ -417,13 +420,13 @@ impl Daemon {
 /// Makes the process survive signals that it does not use. The signals are caught rather than ignored, because child
 /// processes would inherit an ignored disposition.
 pub(super) fn catch_unused_signals() -> io::Result<()> {
-    let unused_flag = Arc::new(AtomicBool::new(false));
+    let ignored_flag = Arc::new(AtomicBool::new(false));
     for signal in DISCARDED_SIGNALS {
-        signal_hook::flag::register(signal, Arc::clone(&unused_flag))?;
+        signal_hook::flag::register(signal, Arc::clone(&ignored_flag))?;
     }
     #[cfg(target_os = "linux")]
     for signal in [SIGPWR].into_iter().chain(REAL_TIME_SIGNALS) {
-        match signal_hook::flag::register(signal, Arc::clone(&unused_flag)) {
+        match signal_hook::flag::register(signal, Arc::clone(&ignored_flag)) {
             // Valgrind and QEMU reserve the last real-time signals.
             Err(error) if error.kind() == io::ErrorKind::InvalidInput => {}
             result => drop(result?),

@@ -48,13 +48,13 @@ pub enum MulticastError {
 }
 
 /// The interface that discovery uses, and the address that it advertises.
-type InterfaceBinding = (MulticastInterface, SocketAddr);
+type InterfaceAndAddress = (MulticastInterface, SocketAddr);
 
 /// The agent's discovery state. The owner passes timeouts and received packets directly to the `mdns` field.
 pub(super) struct Discovery {
     pub(super) mdns: Mdns,
     /// The interface and address in use, or `None` while no usable interface exists.
-    binding: Option<InterfaceBinding>,
+    binding: Option<InterfaceAndAddress>,
     /// Whether joins replay past user events (`-replay`).
     replay: bool,
     /// The joins in progress, with their addresses.
@@ -123,8 +123,8 @@ impl Discovery {
         config: &Config,
         bind_ip: &IpAddr,
         advertise_addr: SocketAddr,
-        previous_binding: Option<&InterfaceBinding>,
-    ) -> Result<(InterfaceBinding, MulticastPort), StartError> {
+        previous_binding: Option<&InterfaceAndAddress>,
+    ) -> Result<(InterfaceAndAddress, MulticastPort), StartError> {
         let binding = (
             select_interface(config, bind_ip, advertise_addr)?,
             advertise_addr,
@@ -159,7 +159,8 @@ impl Discovery {
         let candidates = discovered
             .into_iter()
             .filter(|addr| !known_addrs.contains(addr));
-        // Sample at random, because an attacker could otherwise fill all slots by spoofing the earliest responses.
+        // Sample at random, because an attacker could otherwise crowd out the real nodes by sending spoofed responses
+        // first.
         let sample = candidates.sample(&mut system_random(), JOINS_PER_ROUND_MAX);
         if sample.is_empty() {
             return;
@@ -219,7 +220,7 @@ fn infer_interface_name(
     bind_ip: &IpAddr,
     advertise_addr: SocketAddr,
 ) -> Result<String, StartError> {
-    let addr = if bind_ip.is_unspecified() || bind_ip.is_loopback() {
+    let interface_ip = if bind_ip.is_unspecified() || bind_ip.is_loopback() {
         multicast_source_ip().unwrap_or_else(|_| advertise_addr.ip())
     } else {
         *bind_ip
@@ -228,9 +229,9 @@ fn infer_interface_name(
         .map_err(|error| StartError::Multicast(MulticastError::ListInterfaces(error)))?;
     interfaces
         .into_iter()
-        .find(|interface| interface.ip() == addr)
+        .find(|interface| interface.ip() == interface_ip)
         .map(|interface| interface.name)
-        .ok_or(StartError::Multicast(MulticastError::NoInterface(addr)))
+        .ok_or(StartError::Multicast(MulticastError::NoInterface(interface_ip)))
 }
 
 /// The source address that the system uses for the mDNS multicast groups.
@@ -240,7 +241,8 @@ fn multicast_source_ip() -> io::Result<IpAddr> {
     v4.or_else(|error| v6().map_err(|_| error))
 }
 
-/// The index and addresses of the configured or inferred interface.
+/// Selects the interface for mDNS (`-mdns-iface`, else `-iface`, else an inferred one) and looks up its index and
+/// addresses. Fails if the interface has no address of an enabled IP version.
 fn select_interface(
     config: &Config,
     bind_ip: &IpAddr,

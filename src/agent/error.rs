@@ -60,7 +60,7 @@ pub enum StartError {
     #[error("event_handlers: cannot run {command}: {}", bind::os_error_message(.source))]
     HandlerNotExecutable { command: String, source: io::Error },
 
-    #[error("cannot resolve the {role} address {address}: {source}{}", interface_advice(.address, *.is_interface))]
+    #[error("cannot resolve the {role} address {address}: {source}{}", iface_flag_advice(.address, *.is_interface))]
     Resolve {
         role: &'static str,
         address: HostPort,
@@ -174,7 +174,7 @@ impl From<ServerError> for StartError {
 }
 
 /// Suggests `-iface` if the name of a network interface was given as a host.
-fn interface_advice(address: &HostPort, is_interface: bool) -> String {
+fn iface_flag_advice(address: &HostPort, is_interface: bool) -> String {
     let name = &address.host;
     if is_interface {
         format!("; {name} is a network interface; use -iface={name}")

@@ -25,7 +25,7 @@ pub(super) fn allocated_bytes() -> u32 {
         // mallinfo2 has wider counters, but Debian 11 does not have it.
         // SAFETY: mallinfo(3) has no preconditions, and locks each arena while it reads the arena's counters.
         let info = unsafe { libc::mallinfo() };
-        // Blocks that were allocated with `mmap`, and blocks on the heap.
+        // `hblkhd` counts the bytes allocated with `mmap`, and `uordblks` the bytes in use on the heap.
         info.hblkhd.wrapping_add(info.uordblks) as u32
     }
     #[cfg(not(all(target_os = "linux", target_env = "gnu")))]

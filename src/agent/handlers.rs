@@ -9,8 +9,8 @@
 //! - A query handler starts shortly before the query's deadline, even if another command is still running.
 //!
 //! Invariants: a command never runs concurrently with itself for user and member events, and receives those events in
-//! order. The same holds for all handlers of queries with one name. Streams receive an event before the handlers do,
-//! and never wait for handlers.
+//! order. Queries with the same name are likewise handled one at a time and in order. RPC clients that stream events
+//! receive each event before the handlers do, and never wait for handlers.
 //!
 //! [`HandlerScheduler::poll_command`] returns the processes to start and signal, and the owner passes in their output and
 //! exit status. The output of a successful query handler is the query's response.
@@ -42,21 +42,21 @@ use crate::util::log_batch::LogBatch;
 
 /// A command that runs longer than this is logged as slow (Serf's `warnSlow`).
 const SLOW_THRESHOLD: Duration = Duration::from_secs(1);
-/// How long the next command waits for a command's output to close after its exit. Most background jobs finish by
-/// then, so handlers see no difference from Serf.
+/// How long the next command waits for a command's output to close after its exit. Serf waits indefinitely, but most
+/// background jobs finish within this time.
 const BACKGROUND_WAIT: Duration = Duration::from_millis(1500);
-/// How long before its deadline a query stops waiting for other commands. The margin is capped at half of the
-/// remaining time.
+/// A query's handler starts this long before the query's deadline, even if another command is still running. The
+/// margin is capped at half of the remaining time.
 const QUERY_START_MARGIN: Duration = Duration::from_secs(2);
-/// How long before a query's deadline the response is sent if background jobs still keep the output open. The margin
-/// is capped at a quarter of the remaining time.
+/// If background jobs keep a handler's output open, the output so far is sent as the response this long before the
+/// query's deadline. The margin is capped at a quarter of the remaining time.
 const RESPONSE_MARGIN: Duration = Duration::from_millis(500);
 /// This many bytes of a failed command's output are logged with the failure.
 const LOGGED_OUTPUT_BYTES_MAX: usize = 512;
 /// Time between SIGTERM and SIGKILL.
 const KILL_GRACE_PERIOD: Duration = Duration::from_secs(5);
 /// Maximum number of queued events and queries. Beyond this limit, the oldest are dropped.
-const QUEUE_MAX: usize = 16_384;
+const QUEUED_EVENTS_MAX: usize = 16_384;
 
 /// An operation for the owner to perform.
 #[derive(Debug, Clone, PartialEq)]
@@ -105,13 +105,14 @@ pub struct HandlerScheduler {
     latest_started_sequence: u64,
     /// The ID of the job that the next command waits for, and the deadline of that wait.
     blocking_job: Option<(u64, Instant)>,
-    /// When the next query stops waiting for the blocking job.
-    query_start_at: Option<Instant>,
+    /// When the next query's handler starts even if the blocking job is still running, to meet the query's deadline.
+    forced_query_start_at: Option<Instant>,
+    /// The jobs whose output is still open, by job ID.
     jobs: BTreeMap<u64, Job>,
     outcomes: PendingOutcomes,
     next_job_id: u64,
     /// The lowest job ID that shutdown waits for. `None` until shutdown begins.
-    first_draining_job: Option<u64>,
+    first_awaited_job_id: Option<u64>,
     counters: HandlerStats,
     /// Number of events that the full queue has dropped since the last log line.
     unlogged_drops: LogBatch<u64>,
@@ -121,7 +122,7 @@ pub struct HandlerScheduler {
 }
 
 impl HandlerScheduler {
-    /// Creates the configured handlers. Other handlers wait at most `max_delay` for a running command, which is
+    /// Creates a scheduler for `scripts`. Other handlers wait at most `max_delay` for a running command, which is
     /// killed after `timeout`.
     pub fn new(scripts: &[EventScript], max_delay: Duration, timeout: Option<Duration>) -> Self {
         Self {
@@ -132,7 +133,7 @@ impl HandlerScheduler {
         }
     }
 
-    /// Limits the queue to its share of `memory`.
+    /// Limits the size of the queued events to the handlers' share of `memory_budget`.
     #[must_use]
     pub fn with_memory_budget(self, memory_budget: MemoryBudget) -> Self {
         Self {
@@ -156,13 +157,13 @@ impl HandlerScheduler {
 
     /// Records that the agent has begun to shut down.
     pub(super) const fn start_draining(&mut self) {
-        self.first_draining_job = Some(self.next_job_id);
+        self.first_awaited_job_id = Some(self.next_job_id);
     }
 
     /// Whether no event is queued, and the commands that were started during shutdown have exited. Earlier commands
     /// may outlive the agent, as in Serf.
     pub(super) fn is_drained(&self) -> bool {
-        let mut jobs = self.jobs.range(self.first_draining_job.unwrap_or(0)..);
+        let mut jobs = self.jobs.range(self.first_awaited_job_id.unwrap_or(0)..);
         self.stats().queued == 0 && !jobs.any(|(_, job)| job.running().is_some())
     }
 
@@ -171,7 +172,7 @@ impl HandlerScheduler {
     pub(super) fn take_unhandled(&mut self) -> Vec<UnhandledEvent> {
         let events = self.events.take_user_events();
         if !events.is_empty() {
-            self.first_draining_job = Some(0);
+            self.first_awaited_job_id = Some(0);
         }
         events
     }
@@ -185,7 +186,7 @@ impl HandlerScheduler {
 
     /// Logs the events whose handlers will never run, or may not finish, because the agent is exiting.
     pub(super) fn log_unhandled(&mut self) {
-        self.unlogged_drops.take().into_iter().for_each(log_drops);
+        self.unlogged_drops.take().into_iter().for_each(log_dropped_events);
         let (queued, running) = (self.queued_count(), self.counters.running);
         if running > 0 && !self.is_drained() {
             warn!(
@@ -222,7 +223,8 @@ impl HandlerScheduler {
         }
         self.queue_for(&event)
             .push(sequence, event, commands, started_ids);
-        while self.queued_count() > QUEUE_MAX
+        // Drop the oldest events until the queues fit their limits. A dropped query is reported as failed.
+        while self.queued_count() > QUEUED_EVENTS_MAX
             || self.queued_bytes() > self.memory_budget.handler_queue_bytes()
         {
             let queues = [&mut self.events, &mut self.queries].into_iter();
@@ -238,7 +240,7 @@ impl HandlerScheduler {
             self.counters.dropped += 1;
             *self.unlogged_drops.current(now) += 1;
         }
-        self.start_ready(now);
+        self.start_ready_commands(now);
     }
 
     fn queued_count(&self) -> usize {
@@ -257,7 +259,7 @@ impl HandlerScheduler {
     }
 
     /// Starts all commands that need not wait any longer.
-    fn start_ready(&mut self, now: Instant) {
+    fn start_ready_commands(&mut self, now: Instant) {
         while self.queued_count() > 0 {
             self.expire_blocking_job(now);
             let jobs = &self.jobs;
@@ -265,10 +267,10 @@ impl HandlerScheduler {
             let query_candidate = self.queries.find_ready(&self.scripts, is_command_busy);
             if self.blocking_job.is_some() {
                 let Some(query) = query_candidate else { break };
-                let start_at = query_start_time(now, &query.event);
-                let start_at = self.query_start_at.map_or(start_at, |at| at.min(start_at));
+                let start_at = forced_query_start_time(now, &query.event);
+                let start_at = self.forced_query_start_at.map_or(start_at, |at| at.min(start_at));
                 if now < start_at {
-                    self.query_start_at = Some(start_at);
+                    self.forced_query_start_at = Some(start_at);
                     return;
                 }
                 self.start(now, query);
@@ -287,7 +289,7 @@ impl HandlerScheduler {
             }
             self.start(now, next);
         }
-        self.query_start_at = None;
+        self.forced_query_start_at = None;
     }
 
     /// Stops waiting for the blocking job once its deadline has passed.
@@ -309,7 +311,7 @@ impl HandlerScheduler {
         self.queue_for(&candidate.event).mark_started(&candidate);
         let ReadyCommand { command, event, .. } = candidate;
         if matches!(*event, Event::Query(_)) {
-            self.query_start_at = None;
+            self.forced_query_start_at = None;
         }
         let job_id = self.next_job_id;
         self.next_job_id += 1;
@@ -379,6 +381,8 @@ impl HandlerScheduler {
         let elapsed = now.saturating_duration_since(run.started_at);
         self.run_times.record(elapsed);
         let background_deadline = now + BACKGROUND_WAIT;
+        // Bound the wait for the output to close. A successful query handler may take until shortly before the
+        // query's deadline, because the output is the response, but its outcome is reported sooner.
         run.timer = Some(match &*run.event {
             Event::Query(query) if result.is_ok() => {
                 let remaining = query.deadline.saturating_duration_since(now);
@@ -407,7 +411,7 @@ impl HandlerScheduler {
         if blocking_job.is_none() || matches!(*event, Event::Query(_)) {
             self.queue_for(&event).reset_scan();
         }
-        self.start_ready(now);
+        self.start_ready_commands(now);
     }
 
     /// Handles the final event of a job: the command has exited, and all of its background jobs have closed the output.
@@ -415,7 +419,7 @@ impl HandlerScheduler {
         self.finish_run(job_id);
         self.jobs.remove(&job_id);
         self.blocking_job.take_if(|(id, _)| *id == job_id);
-        self.start_ready(now);
+        self.start_ready_commands(now);
     }
 
     /// Finishes a run: logs its errors and output, and emits the response and the outcome if the event is a query.
@@ -505,7 +509,7 @@ impl HandlerScheduler {
         self.unlogged_drops
             .take_due(now)
             .into_iter()
-            .for_each(log_drops);
+            .for_each(log_dropped_events);
         let expired_timer = |(job_id, job): (&u64, &Job)| {
             let (_, action) = job.run.as_ref()?.timer.filter(|(at, _)| *at <= now)?;
             Some((*job_id, action))
@@ -550,7 +554,7 @@ impl HandlerScheduler {
                 }
             };
         }
-        self.start_ready(now);
+        self.start_ready_commands(now);
     }
 
     /// When to call [`handle_timeout`](Self::handle_timeout).
@@ -562,7 +566,7 @@ impl HandlerScheduler {
         let log_at = self.unlogged_drops.poll_timeout();
         timers
             .chain(deadline)
-            .chain(self.query_start_at)
+            .chain(self.forced_query_start_at)
             .chain(log_at)
             .min()
     }
@@ -573,8 +577,8 @@ impl HandlerScheduler {
     }
 }
 
-/// When a query that reaches the head of the queue at `now` stops waiting for other commands.
-fn query_start_time(now: Instant, event: &Event) -> Instant {
+/// Returns the latest time to start the handler of a query that reaches the head of the queue at `now`.
+fn forced_query_start_time(now: Instant, event: &Event) -> Instant {
     let Event::Query(query) = event else {
         return now;
     };
@@ -582,7 +586,7 @@ fn query_start_time(now: Instant, event: &Event) -> Instant {
     now + (remaining - QUERY_START_MARGIN.min(remaining / 2))
 }
 
-fn log_drops(count: u64) {
+fn log_dropped_events(count: u64) {
     error!("agent: Event handlers are too slow: dropped the {count} oldest events");
 }
 

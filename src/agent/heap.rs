@@ -15,7 +15,7 @@ use crate::reactor::resident_bytes;
 /// Minimum interval between checks.
 const CHECK_INTERVAL: Duration = Duration::from_secs(5);
 /// How far the overhead must exceed its baseline before the heap is trimmed, in bytes.
-const TRIM_BYTES_MIN: usize = 1024 * 1024;
+const TRIM_THRESHOLD_BYTES: usize = 1024 * 1024;
 
 /// Decides when to trim the heap, based on how much resident memory is not allocated.
 #[derive(Debug)]
@@ -39,11 +39,12 @@ impl HeapTrimmer {
     pub(super) fn trim_if_due(&mut self, now: Instant) {
         if now >= self.next_check_at {
             self.next_check_at = now + CHECK_INTERVAL;
-            self.trim_if_needed(unallocated_resident_bytes, trim_heap);
+            self.trim_if_overhead_grew(unallocated_resident_bytes, trim_heap);
         }
     }
 
-    fn trim_if_needed(
+    /// Calls `trim` if the overhead exceeds the baseline by the threshold, and updates the baseline.
+    fn trim_if_overhead_grew(
         &mut self,
         measure_overhead: impl Fn() -> Option<usize>,
         trim: impl FnOnce(),
@@ -51,7 +52,7 @@ impl HeapTrimmer {
         let Some(overhead) = measure_overhead() else {
             return;
         };
-        if overhead < self.baseline_overhead_bytes + TRIM_BYTES_MIN {
+        if overhead < self.baseline_overhead_bytes + TRIM_THRESHOLD_BYTES {
             self.baseline_overhead_bytes = self.baseline_overhead_bytes.min(overhead);
             return;
         }
@@ -102,7 +103,7 @@ mod tests {
                 resident.set((allocated_mib + 2) * MIB);
                 trimmed.set(true);
             };
-            trimmer.trim_if_needed(|| Some(resident.get() - allocated_mib * MIB), trim);
+            trimmer.trim_if_overhead_grew(|| Some(resident.get() - allocated_mib * MIB), trim);
             assert_eq!(
                 trimmed.get(),
                 should_trim,

@@ -61,8 +61,8 @@ fn unused_keyring_warning(config: &Config) -> Option<String> {
     })
 }
 
-/// Combines the saved keyring with the configured `key`, and reports whether the key replaced the saved keys or was
-/// ignored.
+/// Combines the saved keyring with the configured `key`, and tells the user if the key has replaced the saved keys or
+/// is ignored.
 fn reconcile_with_encrypt_key(
     keyring: Keyring,
     key: Key,
@@ -85,8 +85,8 @@ fn reconcile_with_encrypt_key(
     Ok(keyring)
 }
 
-/// Saves the keyring if `encrypt_key` has created or changed it. If this were skipped, reverting `encrypt_key` would
-/// bring back the old keys.
+/// Saves the keyring if `encrypt_key` has created or changed it. Otherwise the file would still hold the replaced
+/// keys, and reverting `encrypt_key` would bring them back.
 ///
 /// Returns the path to which later key changes should be saved, or `None` if there is no such path or it cannot be
 /// written.

@@ -63,7 +63,7 @@ enum OutputMode {
 /// The process-wide logger. Besides implementing `log::Log`, it prints status lines and controls buffering and the
 /// log level.
 pub struct Logger {
-    /// The most recent lines, for `monitor` clients. It also applies the rate limit.
+    /// The most recent lines, for `monitor` clients. The ring also rate-limits repeated messages.
     pub(super) ring: Arc<LogRing>,
     /// The least severe level that is printed, as a `Level` discriminant.
     level: AtomicU8,
@@ -271,11 +271,12 @@ impl ::log::Log for Logger {
         }
         let level = record.level();
         let is_printed = level as u8 <= self.level.load(Ordering::Relaxed);
-        // Debug lines that the user asked to print bypass rate limiting. For other lines, `admit` returns `None` to
-        // suppress the line, or a note about earlier suppressed lines to append.
-        let rate_limit_bypass = (is_printed && level > Level::Info).then(String::new);
-        let Some(suppressed_note) =
-            rate_limit_bypass.or_else(|| self.ring.admit(Instant::now(), record))
+        // Debug and trace lines bypass rate limiting if the user asked to print them. Every other line goes through
+        // the ring's rate limiter, which returns `None` to suppress the line, or else a suffix (possibly empty) that
+        // reports earlier suppressed lines.
+        let bypass_suffix = (is_printed && level > Level::Info).then(String::new);
+        let Some(suppression_suffix) =
+            bypass_suffix.or_else(|| self.ring.admit(Instant::now(), record))
         else {
             return;
         };
@@ -285,7 +286,7 @@ impl ::log::Log for Logger {
         let line = format_line(
             &now,
             level,
-            &format_args!("{}{suppressed_note}", record.args()),
+            &format_args!("{}{suppression_suffix}", record.args()),
         );
         self.ring.push(level, client_id, &line);
         if is_printed {
@@ -294,6 +295,7 @@ impl ::log::Log for Logger {
             }
             let line = format_for_stdout(self.is_json, &now, level, client_id, &line);
             let event_loop_thread = self.event_loop_thread.get();
+            // `Level` orders more verbose levels higher, so this excludes warnings and errors.
             let can_batch = level > Level::Warn
                 && event_loop_thread.is_some_and(|id| *id == thread::current().id());
             match writer.mode {

@@ -42,8 +42,10 @@ const REPORT_INTERVAL: Duration = Duration::from_secs(1);
 const EVENT_NAMES_MAX: usize = 256;
 /// The maximum size of a statsd datagram in bytes, chosen to fit in an Ethernet frame.
 const DATAGRAM_BYTES_MAX: usize = 1400;
-/// Timeout for connecting and writing to a collector, and the delay between attempts.
+/// Timeout for connecting and writing to a collector.
 const COLLECTOR_TIMEOUT: Duration = Duration::from_secs(5);
+/// How long to wait after a failed delivery before trying the collector again.
+const COLLECTOR_RETRY_DELAY: Duration = Duration::from_secs(5);
 /// Minimum interval between warnings about an unreachable collector.
 const UNREACHABLE_WARNING_INTERVAL: Duration = Duration::from_secs(60 * 60);
 
@@ -151,7 +153,7 @@ impl ProcessStartTime {
 
     /// Returns the start time according to the current wall clock. Small clock adjustments are ignored, which keeps
     /// the value stable.
-    fn unix_seconds(&self, now_secs: i64, uptime: Duration) -> u64 {
+    fn start_unix_secs(&self, now_secs: i64, uptime: Duration) -> u64 {
         let age_secs = uptime.saturating_sub(self.uptime_at_start).as_secs();
         let start_secs = now_secs.saturating_sub_unsigned(age_secs);
         if start_secs.abs_diff(self.last_reported_secs.get()) > CLOCK_ADJUSTMENT_TOLERANCE_SECS {
@@ -180,7 +182,7 @@ impl ProcessSample {
             taken_at: Instant::now(),
             cpu_time: cpu_time(),
             descriptor_limit: descriptor_limit(),
-            start_time: start.unix_seconds(local_time().timestamp().as_second(), system_uptime()),
+            start_time: start.start_unix_secs(local_time().timestamp().as_second(), system_uptime()),
         }
     }
 }
@@ -244,7 +246,7 @@ impl MetricsReporter {
         let spawn_collector = |(protocol, address): &(CollectorProtocol, HostPort)| {
             let (sender, reports) = sync_channel(1);
             let (protocol, address) = (*protocol, address.clone());
-            thread::Builder::new().spawn(move || run_collector(protocol, &address, &reports))?;
+            thread::Builder::new().spawn(move || run_report_sender(protocol, &address, &reports))?;
             Ok(sender)
         };
         Ok(Self {
@@ -317,7 +319,7 @@ impl MetricsReporter {
 }
 
 /// Delivers reports to a collector until the channel is closed. Persistent failures are logged once an hour.
-fn run_collector(
+fn run_report_sender(
     protocol: CollectorProtocol,
     address: &HostPort,
     reports: &Receiver<Arc<[String]>>,
@@ -337,7 +339,7 @@ fn run_collector(
                         "agent: {option} {address}: unreachable: {error}; dropping metrics until it recovers"
                     );
                 }
-                thread::sleep(COLLECTOR_TIMEOUT);
+                thread::sleep(COLLECTOR_RETRY_DELAY);
             }
         }
     }
@@ -377,19 +379,19 @@ fn send_lines(
     mut connection: CollectorConnection,
     lines: &[String],
 ) -> io::Result<CollectorConnection> {
-    let mut write = |text: &str| match &mut connection {
+    let mut send_batch = |text: &str| match &mut connection {
         CollectorConnection::Statsd(socket) => socket.send(text.as_bytes()).map(drop),
         CollectorConnection::Statsite(stream) => stream.write_all(text.as_bytes()),
     };
     let mut batch = String::new();
     for line in lines {
         if batch.len() + line.len() > DATAGRAM_BYTES_MAX {
-            write(&batch)?;
+            send_batch(&batch)?;
             batch.clear();
         }
         batch.push_str(line);
     }
-    write(&batch)?;
+    send_batch(&batch)?;
     Ok(connection)
 }
 
@@ -422,7 +424,7 @@ mod tests {
             (NOW + 1000, 1027, NOW as u64 - 20),
         ] {
             assert_eq!(
-                start.unix_seconds(now, secs(uptime_secs)),
+                start.start_unix_secs(now, secs(uptime_secs)),
                 expected,
                 "{now}"
             );

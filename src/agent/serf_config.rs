@@ -57,6 +57,7 @@ pub(super) fn prepare_node(
         serf_config.advertise.set_ip(advertise_ip_for(bind_ip)?);
         let (ip, name) = (serf_config.advertise.ip(), &advertise.host);
         info!("agent: {name} resolves to a loopback address; advertising {ip} instead");
+        // Replace the host name, so that the address watcher does not resolve it again.
         advertise.host = bind_ip.to_string();
     }
     serf_config.snapshot_path.clone_from(&config.snapshot_path);
@@ -143,11 +144,11 @@ pub(super) fn advertised_address(
         Some(advertise) => resolve_address("advertise", advertise)?,
         None => local_addr,
     };
-    let port = match advertise.port() {
+    let advertise_port = match advertise.port() {
         0 => local_addr.port(),
         port => port,
     };
-    Ok(SocketAddr::new(advertise_ip_for(advertise.ip())?, port))
+    Ok(SocketAddr::new(advertise_ip_for(advertise.ip())?, advertise_port))
 }
 
 /// The IP address to advertise for a bind address. For a wildcard, chooses an address that other nodes can probably
@@ -200,13 +201,13 @@ pub enum TagsFileError {
 
 /// Reads a tags file. As in Serf, a missing file or a JSON `null` means no tags.
 fn read_tags_file(path: &Path) -> Result<Tags, TagsFileError> {
-    let bytes = match regular_file::read(path) {
-        Ok(bytes) => bytes,
+    let contents = match regular_file::read(path) {
+        Ok(contents) => contents,
         Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(Tags::new()),
         Err(error) => return Err(TagsFileError::Read(error)),
     };
     let tags: Option<BTreeMap<String, Option<String>>> =
-        serde_json::from_str(&decode_utf8_lossy(&bytes)).map_err(TagsFileError::Parse)?;
+        serde_json::from_str(&decode_utf8_lossy(&contents)).map_err(TagsFileError::Parse)?;
     let tags = tags.unwrap_or_default().into_iter();
     Ok(tags
         .map(|(key, value)| (key, value.unwrap_or_default()))

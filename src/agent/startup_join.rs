@@ -1,9 +1,9 @@
 //! The agent's startup joins: `-join`, which is tried once, and `-retry-join`, which is repeated until it succeeds.
 //!
-//! Scripts rely on Serf's observable behavior, so this module reproduces it: one attempt every `retry_interval`
-//! until the first success, the same log lines, and an exit after `retry_max_attempts`. Independently,
-//! `gossip::join::reconnect` retries the same addresses with backoff. It takes the results of these joins into
-//! account and never duplicates a running attempt.
+//! Scripts rely on Serf's observable behavior, so this module reproduces it: one attempt every `retry_interval` until
+//! the first success, the same log lines, and an exit after `retry_max_attempts`. Independently,
+//! `gossip::join::reconnect` retries the same addresses with backoff. That module sees the results of these joins,
+//! and does not dial an address while a join to it is in progress.
 //!
 //! Serf completes `-join` before it serves clients, whereas this agent serves clients from the start. The output is
 //! still the same, because the log is held back until the result of the join has been printed as part of the startup
@@ -28,16 +28,18 @@ const SELF_JOIN_WARNING: &str =
 /// The state of an agent's startup joins.
 #[derive(Debug, Default)]
 pub(super) struct StartupJoins {
+    /// Whether the joins replay past user events (`-replay`).
     replay: bool,
     /// The `-join` operation while it is in progress. If it fails, the agent exits.
-    start_join_id: Option<OperationId>,
+    initial_join_id: Option<OperationId>,
     retry_addresses: Vec<String>,
     /// The `-retry-join` operation while an attempt is in progress.
     retry_join_id: Option<OperationId>,
     /// When the next `-retry-join` attempt is due. Call [`handle_timeout`](Self::handle_timeout) at that time.
     pub(super) next_retry_at: Option<Instant>,
     failed_attempts: usize,
-    attempts_max: Option<usize>,
+    /// How often `-retry-join` is repeated after the first failure before the agent exits; `None` for no limit.
+    retries_max: Option<usize>,
     retry_interval: Duration,
 }
 
@@ -48,13 +50,13 @@ impl StartupJoins {
             replay: config.replay_on_join,
             retry_addresses: config.retry_join.clone(),
             next_retry_at: (!config.retry_join.is_empty()).then_some(now),
-            attempts_max: config.retry_max_attempts,
+            retries_max: config.retry_max_attempts,
             retry_interval: config.retry_interval,
             ..Self::default()
         };
         if !config.start_join.is_empty() {
             let operation = joins.new_join_operation(&config.start_join);
-            joins.start_join_id = Some(cluster.start_internal(now, operation));
+            joins.initial_join_id = Some(cluster.start_internal(now, operation));
         }
         joins.handle_timeout(now, cluster);
         joins
@@ -63,7 +65,7 @@ impl StartupJoins {
     /// Prints the end of the startup banner and the buffered log. If `-join` is still in progress, both are
     /// postponed until it completes.
     pub(super) fn finish_banner(&self, log: &Logger) {
-        match self.start_join_id {
+        match self.initial_join_id {
             Some(_) => {
                 log.flush_warnings();
                 log.print_status(&format!("==> Joining cluster...(replay: {})", self.replay));
@@ -110,7 +112,7 @@ impl StartupJoins {
             return false;
         };
         let is_this_operation = |id: &mut OperationId| *id == operation_id;
-        if self.start_join_id.take_if(is_this_operation).is_some() {
+        if self.initial_join_id.take_if(is_this_operation).is_some() {
             log_join_result(*count, failures.as_ref());
             match (log, failures) {
                 (Some(log), Some(failures)) => log.print_final_error(&format!("==> {failures}")),
@@ -138,7 +140,7 @@ impl StartupJoins {
         };
         self.failed_attempts += 1;
         if self
-            .attempts_max
+            .retries_max
             .is_some_and(|max| self.failed_attempts > max)
         {
             error!("agent: maximum retry join attempts made, exiting");
@@ -174,6 +176,7 @@ fn completion_message(joined_count: usize) -> String {
     format!("Join completed. Synced with {joined_count} initial agents")
 }
 
+/// Ends the startup banner and prints the log lines that were buffered behind it.
 fn start_log_streaming(log: &Logger) {
     log.print_status("\n==> Log data will now stream in as it occurs:\n");
     log.flush_startup_buffer();

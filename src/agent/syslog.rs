@@ -81,7 +81,7 @@ impl Syslog {
 
     fn connect_to(socket_paths: Vec<PathBuf>, facility: Facility) -> io::Result<Self> {
         Ok(Self {
-            socket: connect_socket(&socket_paths)?,
+            socket: connect_to_first_listening(&socket_paths)?,
             socket_paths,
             facility,
             unreported_drop_count: 0,
@@ -105,9 +105,9 @@ impl Syslog {
 
     /// Sends a datagram, reconnecting once on failure. Returns whether syslog accepted the datagram.
     fn send_datagram(&mut self, now: &ZonedDateTime, level: Level, message: &str) -> bool {
-        // Map the levels to Serf's severities (`levelPriority`), from 3 for errors to 7 for traces.
+        // `Level` counts from 1 (error) to 5 (trace). Serf's `levelPriority` maps these to the severities 3 to 7.
         let severity = level as u8 + 2;
-        // RFC 3164, section 4.1.1.
+        // The priority value packs the facility above the three bits of the severity (RFC 3164, section 4.1.1).
         let priority = self.facility.0 * 8 + severity;
         let pid = std::process::id();
         let timestamp = now.strftime("%b %e %H:%M:%S");
@@ -116,7 +116,7 @@ impl Syslog {
             Ok(_) => true,
             // The daemon is listening, but its buffer is full.
             Err(error) if error.kind() == io::ErrorKind::WouldBlock => false,
-            Err(_) => connect_socket(&self.socket_paths).is_ok_and(|socket| {
+            Err(_) => connect_to_first_listening(&self.socket_paths).is_ok_and(|socket| {
                 self.socket = socket;
                 self.socket.send(datagram.as_bytes()).is_ok()
             }),
@@ -125,7 +125,7 @@ impl Syslog {
 }
 
 /// Connects to the first of these paths on which a process listens.
-fn connect_socket(paths: &[PathBuf]) -> io::Result<UnixDatagram> {
+fn connect_to_first_listening(paths: &[PathBuf]) -> io::Result<UnixDatagram> {
     let socket = UnixDatagram::unbound()?;
     socket.set_nonblocking(true)?;
     let mut result = Err(io::ErrorKind::NotFound.into());

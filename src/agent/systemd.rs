@@ -16,15 +16,15 @@ use log::warn;
 pub(super) const NOTIFY_SOCKET_ENV: &str = "NOTIFY_SOCKET";
 
 /// Sends a state change such as `READY=1` to the service manager, if there is one. A failure is only logged.
-pub(super) fn notify_service_manager(line: &str) {
+pub(super) fn notify_service_manager(state: &str) {
     if let Some(socket_path) = std::env::var_os(NOTIFY_SOCKET_ENV)
-        && let Err(error) = send_notification(&socket_path, line)
+        && let Err(error) = send_notification(&socket_path, state)
     {
         warn!("agent: Failed to notify the service manager: {error}");
     }
 }
 
-fn send_notification(socket_path: &OsStr, line: &str) -> io::Result<()> {
+fn send_notification(socket_path: &OsStr, state: &str) -> io::Result<()> {
     let address = match socket_path.as_bytes().split_first() {
         // A leading `@` denotes a socket in the abstract namespace, which exists only on Linux.
         #[cfg(target_os = "linux")]
@@ -33,7 +33,7 @@ fn send_notification(socket_path: &OsStr, line: &str) -> io::Result<()> {
     };
     let socket = UnixDatagram::unbound()?;
     socket.set_nonblocking(true)?;
-    socket.send_to_addr(line.as_bytes(), &address)?;
+    socket.send_to_addr(state.as_bytes(), &address)?;
     Ok(())
 }
 
@@ -42,7 +42,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn notify_supports_path_and_abstract_sockets() {
+    fn notification_reaches_path_and_abstract_sockets_but_not_missing_ones() {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("notify");
         let path_socket = UnixDatagram::bind(&path).unwrap();

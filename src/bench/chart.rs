@@ -30,13 +30,13 @@ pub struct Series {
 /// A chart of latency against throughput. `Display` writes it as an SVG document.
 #[derive(Debug, Clone)]
 pub struct Chart {
-    /// The heading.
+    /// The heading above the plot area.
     pub title: String,
     /// The label of the horizontal axis.
     pub throughput_label: String,
     /// The label of the vertical axis.
     pub latency_label: String,
-    /// The curves.
+    /// The curves, in the order in which the legend lists them.
     pub series: Vec<Series>,
 }
 
@@ -84,7 +84,7 @@ impl Series {
 }
 
 /// Formats `value` in the largest unit in which it is at least 1. Each unit is 1,000 times the previous one.
-fn format_with_unit(value: f64, units: [&str; 3]) -> String {
+fn format_tick_label(value: f64, units: [&str; 3]) -> String {
     // The bounds are just below a power of 1,000, because computed tick values can be slightly too small.
     match value {
         ..999.5 => format!("{}{}", value as f32, units[0]),
@@ -126,7 +126,7 @@ impl fmt::Display for Chart {
                 f,
                 r##"<path d="M{x:.1} {PLOT_TOP}V{PLOT_BOTTOM}" stroke="#ddd"/>"##
             )?;
-            let label = format_with_unit(tick, ["", "k", "M"]);
+            let label = format_tick_label(tick, ["", "k", "M"]);
             write_text(f, x, PLOT_BOTTOM + 18.0, CENTERED, &label)?;
         }
         for tick in y_axis.ticks() {
@@ -135,7 +135,7 @@ impl fmt::Display for Chart {
                 f,
                 r##"<path d="M{PLOT_LEFT} {y:.1}H{PLOT_RIGHT}" stroke="#ddd"/>"##
             )?;
-            let label = format_with_unit(tick, [" µs", " ms", " s"]);
+            let label = format_tick_label(tick, [" µs", " ms", " s"]);
             write_text(f, PLOT_LEFT - 6.0, y + 4.0, r#"text-anchor="end""#, &label)?;
         }
         let (center_x, center_y) = (

@@ -19,7 +19,9 @@ const FIRST_SEQ: u32 = 65_536;
 #[derive(Debug, Clone, Copy)]
 pub(super) struct InFlightRequest {
     pub(super) seq: u32,
+    /// When the schedule called for the request. Response time is measured from here.
     pub(super) due_at: u64,
+    /// When the request was actually sent. Service time is measured from here.
     pub(super) sent_at: u64,
     /// Index into the workload mix.
     pub(super) workload_index: usize,
@@ -41,7 +43,7 @@ pub(super) struct ClientState {
     pub(super) next_seq: u32,
     /// The requests awaiting a response, oldest first, which is the order in which the agent responds.
     pub(super) in_flight: VecDeque<InFlightRequest>,
-    /// Open queries, keyed by `Seq`.
+    /// The queries that are still collecting responses, keyed by their request's sequence number.
     pub(super) open_queries: HashMap<u64, OpenQuery>,
     pub(super) sent_events: SentEvents,
 }

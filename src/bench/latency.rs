@@ -8,7 +8,7 @@ use serde::Serialize;
 /// Each power of two is divided into 2^10 buckets, which bounds the relative error to about 0.1%.
 const PRECISION_BITS: u8 = 10;
 /// Latencies are capped at 2^40 nanoseconds, which is 18 minutes.
-const LATENCY_BITS_MAX: u8 = 40;
+const LATENCY_RANGE_BITS: u8 = 40;
 
 /// A summary of latencies, in microseconds. All values are zero if there are no samples.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Serialize)]
@@ -37,7 +37,7 @@ pub struct LatencyHistogram {
 impl Default for LatencyHistogram {
     fn default() -> Self {
         #[allow(clippy::expect_used, reason = "both arguments are constants")]
-        let buckets = Histogram::new(PRECISION_BITS, LATENCY_BITS_MAX).expect("valid parameters");
+        let buckets = Histogram::new(PRECISION_BITS, LATENCY_RANGE_BITS).expect("valid parameters");
         Self {
             buckets,
             count: 0,
@@ -51,7 +51,7 @@ impl Default for LatencyHistogram {
 impl LatencyHistogram {
     /// Adds `count` samples of the same latency.
     pub fn record(&mut self, nanos: u64, count: u64) {
-        let nanos = nanos.min((1 << LATENCY_BITS_MAX) - 1);
+        let nanos = nanos.min((1 << LATENCY_RANGE_BITS) - 1);
         if count > 0 && self.buckets.add(nanos, count).is_ok() {
             self.count += count;
             self.sum_nanos += u128::from(nanos) * u128::from(count);
@@ -120,7 +120,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn merged_quantiles_are_accurate_to_three_digits() {
+    fn merged_histogram_has_accurate_quantiles_and_counts() {
         let (mut merged, mut outliers) = (LatencyHistogram::default(), LatencyHistogram::default());
         assert_eq!(merged.summary(), LatencySummary::default());
         for micros in 1..=1000 {
@@ -133,7 +133,7 @@ mod tests {
             (summary.min, 1.0),
             (summary.p50, 501.0),
             (summary.p99, 991.0),
-            (summary.max, (1_u64 << LATENCY_BITS_MAX) as f64 / 1e3),
+            (summary.max, (1_u64 << LATENCY_RANGE_BITS) as f64 / 1e3),
         ] {
             assert!((actual / expected - 1.0).abs() < 1e-3, "{summary:?}");
         }

@@ -23,10 +23,10 @@ pub(super) const BENCH_NAME: &str = "serfling-bench";
 const MESSAGE_BYTES_MAX: usize = 256 * 1024 * 1024;
 /// The MessagePack encoding of a benchmark event record up to its Lamport time: a map of five entries, starting with
 /// `Coalesce: false`, `Event: "user"` and the key `LTime`.
-const EVENT_PREFIX: &[u8] = b"\x85\xa8Coalesce\xc2\xa5Event\xa4user\xa5LTime";
+const EVENT_BYTES_BEFORE_LTIME: &[u8] = b"\x85\xa8Coalesce\xc2\xa5Event\xa4user\xa5LTime";
 /// The MessagePack encoding between the Lamport time and the payload: `Name: "serfling-bench"` and the key
 /// `Payload`.
-const EVENT_INFIX: &[u8] = b"\xa4Name\xaeserfling-bench\xa7Payload";
+const EVENT_BYTES_AFTER_LTIME: &[u8] = b"\xa4Name\xaeserfling-bench\xa7Payload";
 
 /// A pre-encoded request whose sequence number (`Seq`) is overwritten for each use.
 #[derive(Debug, Clone)]
@@ -254,9 +254,9 @@ pub(super) fn parse_event(bytes: &[u8]) -> Result<Option<(usize, Option<EventSta
 /// The fast path for an event record that is encoded exactly as Serf encodes it. Returns the payload and the bytes
 /// after the record, or `None` for any other input.
 fn split_canonical_event(bytes: &[u8]) -> Option<(&[u8], &[u8])> {
-    let mut rest = bytes.strip_prefix(EVENT_PREFIX)?;
+    let mut rest = bytes.strip_prefix(EVENT_BYTES_BEFORE_LTIME)?;
     rmp::decode::read_int::<u64, _>(&mut rest).ok()?;
-    rest = rest.strip_prefix(EVENT_INFIX)?;
+    rest = rest.strip_prefix(EVENT_BYTES_AFTER_LTIME)?;
     let length = rmp::decode::read_bin_len(&mut rest).ok()?;
     rest.split_at_checked(length as usize)
 }

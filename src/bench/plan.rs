@@ -17,9 +17,11 @@ const CONNECTIONS_MAX: usize = 100_000;
 /// The maximum number of client-subscriber pairs. Every subscriber tracks the sequence numbers of every client,
 /// which takes 32 bytes per pair.
 const TRACKER_PAIRS_MAX: usize = 4_000_000;
+/// The maximum number of requests in flight per client.
 const DEPTH_MAX: usize = 65_536;
 const PAYLOAD_BYTES_MAX: usize = 65_536;
 const THREADS_MAX: usize = 256;
+/// The shortest reporting interval.
 const INTERVAL_MIN: Duration = Duration::from_millis(50);
 
 /// Why a plan is invalid.
@@ -255,13 +257,13 @@ impl Plan {
         let subscriber_count = plan.total_subscriber_count();
         let counts_by_role = [plan.clients, subscriber_count, plan.monitors, plan.idle];
         let connection_count = counts_by_role.into_iter().fold(0, usize::saturating_add);
-        let is_exclusive =
+        let has_exclusive_workload =
             plan.has_workload(Workload::Connect) || plan.has_workload(Workload::Idle);
         let uses_listeners = has_subscribers || plan.has_workload(Workload::Query);
-        // Each entry pairs a violation with its error. The first violation is reported.
+        // Each entry pairs a condition that makes the plan invalid with the error to report. The first match wins.
         let checks = [
             (
-                is_exclusive && plan.mix.len() > 1,
+                has_exclusive_workload && plan.mix.len() > 1,
                 PlanError::ExclusiveWorkload,
             ),
             (

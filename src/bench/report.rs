@@ -18,9 +18,9 @@ use super::plan::Plan;
 /// second.
 const ACHIEVED_RATE_RATIO_MIN: f64 = 0.95;
 /// A worker that is busy for at least this fraction of the time is reported as a bottleneck.
-const SATURATION_THRESHOLD: f64 = 0.9;
-/// The fraction of the run that a worker may oversleep before a warning. At 1%, the 99th percentile latency reflects
-/// the generator's scheduling delays instead of the agent.
+const SATURATED_UTILIZATION_MIN: f64 = 0.9;
+/// A warning is reported if a worker's late wakeups add up to this fraction of the run. From 1% on, the 99th
+/// percentile latency reflects the generator's scheduling delays instead of the agent's performance.
 const OVERSLEEP_FRACTION_MAX: f64 = 0.01;
 
 /// What happened to a request or an event.
@@ -117,7 +117,7 @@ pub(super) struct Recorder {
     pub(super) ended_at: u64,
     /// The fraction of the time in which the busiest worker was not waiting.
     pub(super) utilization: f64,
-    /// The highest fraction of the time for which a worker overslept.
+    /// The fraction of the run that was lost because the operating system woke a worker late, for the worst worker.
     pub(super) oversleep_fraction: f64,
 }
 
@@ -228,7 +228,7 @@ impl Recorder {
                 });
             }
         }
-        if self.utilization >= SATURATION_THRESHOLD {
+        if self.utilization >= SATURATED_UTILIZATION_MIN {
             warnings.push(RunWarning::GeneratorSaturated(self.utilization));
         }
         if self.oversleep_fraction >= OVERSLEEP_FRACTION_MAX {
@@ -376,7 +376,7 @@ pub struct Report {
     /// Why the run ended early, if it did. The report covers the time until then.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub ended: Option<String>,
-    /// The distribution behind `total.response`.
+    /// The distribution behind `overall.response`.
     #[serde(skip)]
     pub latencies: LatencyHistogram,
 }

@@ -18,9 +18,9 @@ use super::worker::{RunContext, Worker, WorkerStatus, WorkerUpdate, as_nanos_sat
 use crate::client::{Client, ClientError, Options, Result};
 use crate::reactor::raise_descriptor_limit;
 
-/// Time between calls of the observer.
+/// The minimum time between two calls of the progress observer.
 const PROGRESS_INTERVAL: Duration = Duration::from_millis(200);
-/// How long to wait for outstanding responses and deliveries after an interrupt, at most.
+/// The longest time to wait for outstanding responses and deliveries after the user interrupts the run.
 const INTERRUPT_DRAIN_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// The state of a run, for a progress display.
@@ -98,11 +98,11 @@ impl<'a> Coordinator<'a, '_> {
     fn create_worker(&mut self, index: usize) -> Result<Worker<'a>, BenchError> {
         let plan = &self.context.plan;
         // Splits `0..count` evenly across the workers and returns this worker's range.
-        let partition =
+        let worker_range =
             |count: usize| count * index / plan.threads..count * (index + 1) / plan.threads;
         let listeners = plan.listening_agents();
         let mut connections = Vec::new();
-        let client_range = partition(plan.clients);
+        let client_range = worker_range(plan.clients);
         for client_index in client_range.clone() {
             connections.push(if plan.has_workload(Workload::Connect) {
                 Connection::new(ConnectionRole::client(client_index))
@@ -120,21 +120,21 @@ impl<'a> Coordinator<'a, '_> {
                 )?
             });
         }
-        for subscriber_index in partition(plan.total_subscriber_count()) {
+        for subscriber_index in worker_range(plan.total_subscriber_count()) {
             let role = ConnectionRole::Subscriber(vec![SequenceTracker::default(); plan.clients]);
             let agent = &listeners[subscriber_index % listeners.len()];
             connections.push(self.connect(agent, role, Some(&format!("user:{BENCH_NAME}")))?);
         }
         if plan.has_workload(Workload::Query) {
-            for agent in &listeners[partition(listeners.len())] {
+            for agent in &listeners[worker_range(listeners.len())] {
                 let filter = format!("query:{BENCH_NAME}");
                 connections.push(self.connect(agent, ConnectionRole::Responder, Some(&filter))?);
             }
         }
-        for _ in partition(plan.monitors) {
+        for _ in worker_range(plan.monitors) {
             connections.push(self.connect(&plan.agent, ConnectionRole::Monitor, None)?);
         }
-        for idle_index in partition(plan.idle) {
+        for idle_index in worker_range(plan.idle) {
             let filter = (idle_index < plan.idle_streams).then_some("user:serfling-bench-nothing");
             connections.push(self.connect(&plan.agent, ConnectionRole::Idle, filter)?);
         }

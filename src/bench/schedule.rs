@@ -25,7 +25,7 @@ pub(super) struct Schedule {
     next_due_at: f64,
     /// The number of requests left in this worker's part of the plan's request limit.
     remaining_requests: u64,
-    /// No request is due from this time on.
+    /// The end of the load. Only requests that are due before this time are sent.
     end: u64,
 }
 
@@ -33,8 +33,8 @@ impl Schedule {
     /// Creates the schedule for the worker that owns `client_count` clients, starting at index `first_client`. The
     /// worker gets a proportional part of the rate and of the request limit.
     pub(super) fn new(plan: &Plan, first_client: usize, client_count: usize) -> Self {
-        // The quota of all clients before the given one. Subtracting two such values splits the total across workers
-        // without rounding losses.
+        // Returns the part of `total` that belongs to the clients with an index below `client`. A worker's quota is
+        // the difference between two such values, so the quotas add up to exactly `total` despite rounding.
         let cumulative_quota = |total: u64, client: usize| {
             (u128::from(total) * client as u128 / plan.clients as u128) as u64
         };
@@ -43,11 +43,11 @@ impl Schedule {
             - cumulative_quota(total, first_client);
         let duration = u64::try_from(plan.duration.as_nanos()).unwrap_or(u64::MAX);
         let overall_gap = plan.rate.map(|rate| 1e9 / rate as f64);
-        let gap_scale = plan.clients as f64 / client_count.max(1) as f64;
+        let worker_gap_multiplier = plan.clients as f64 / client_count.max(1) as f64;
         // Offset each worker's first request, so that the workers do not all send at the same instant.
         let phase = first_client as f64 / client_count.max(1) as f64;
         Self {
-            mean_gap_nanos: overall_gap.map(|gap| gap * gap_scale),
+            mean_gap_nanos: overall_gap.map(|gap| gap * worker_gap_multiplier),
             poisson_rng: plan
                 .poisson
                 .then(|| StdRng::seed_from_u64(first_client as u64)),
@@ -72,9 +72,9 @@ impl Schedule {
         }
         // Poisson arrivals have exponentially distributed gaps (inverse transform sampling). The random number is
         // below 1, so the logarithm is finite.
-        let gap_factor =
+        let poisson_factor =
             (self.poisson_rng.as_mut()).map_or(1.0, |rng| -libm::log(1.0 - rng.random::<f64>()));
-        self.next_due_at += gap_factor * self.mean_gap_nanos.unwrap_or_default();
+        self.next_due_at += poisson_factor * self.mean_gap_nanos.unwrap_or_default();
         Some(due_at)
     }
 

@@ -67,7 +67,7 @@ impl SequenceTracker {
     }
 }
 
-/// The events of one client, which are numbered from zero.
+/// The events that one client has sent, and the agent's responses to them. Events are numbered from zero.
 #[derive(Debug, Clone, Default)]
 pub(super) struct SentEvents {
     /// The number of events sent.

@@ -54,7 +54,7 @@ impl RateSearch {
         }
     }
 
-    /// The highest rate that has passed.
+    /// Returns the highest rate that has passed so far, or `None` if no run has passed.
     pub const fn highest_passing_rate(&self) -> Option<u64> {
         self.highest_passing_rate
     }

@@ -40,7 +40,7 @@ const STATUS_INTERVAL_NANOS: u64 = 20_000_000;
 /// from the measured latency.
 const TIMER_SLACK_NANOS: u64 = 1_000_000;
 /// If the agent rejects this many requests before it accepts any, the plan is at fault and the run is aborted.
-const INITIAL_ERRORS_MAX: u64 = 100;
+const ERRORS_BEFORE_SUCCESS_MAX: u64 = 100;
 /// The `Seq` of every `respond` request, which lets a responder tell the results of these requests from incoming
 /// queries.
 const RESPOND_SEQ: u32 = 0;
@@ -97,16 +97,19 @@ pub(super) struct Worker<'a> {
     schedule: Schedule,
     /// The free request slots. Each entry is the token of a client connection that may send one more request.
     free_slots: VecDeque<usize>,
+    /// The total number of request slots: `depth` for each of this worker's clients.
     slot_count: usize,
     /// Connections with new bytes in their write buffer.
     unflushed_tokens: Vec<usize>,
-    /// When the worker last woke from a sleep with a request waiting to be sent. Latency is not measured from
-    /// earlier than this, which excludes the timer slack.
+    /// When the worker last woke up to send a request, capped at the sleep's deadline plus `TIMER_SLACK_NANOS`. A
+    /// request that fell due during the sleep is timed from here, so that normal timer inaccuracy is not counted as
+    /// the agent's latency.
     woke_at: u64,
     /// The total time spent sleeping, from which the worker's utilization is computed.
     idle_nanos: u64,
     /// The total time by which sleeps exceeded their deadline plus the timer slack.
     overslept_nanos: u64,
+    /// The number of stamped events that the agent accepted, each of which every subscriber should receive.
     accepted_event_count: u64,
     /// The index of the interval that is being recorded.
     pub(super) interval_index: usize,
@@ -178,12 +181,13 @@ impl<'a> Worker<'a> {
         result
     }
 
+    /// Alternates between sending due requests and handling responses until the run is stopped.
     fn event_loop(&mut self, updates: &Sender<WorkerUpdate>) -> Result<()> {
         let mut events = Events::with_capacity(POLL_EVENTS_MAX);
         let mut scratch = vec![0; READ_BUFFER_BYTES];
         // Process any messages that were already buffered while the connections were being set up.
         for token in 0..self.connections.len() {
-            self.handle_bytes(token, &[])?;
+            self.handle_received_bytes(token, &[])?;
         }
         let mut next_status_at = 0;
         while !self.context.stopped.load(Ordering::Relaxed) {
@@ -246,7 +250,7 @@ impl<'a> Worker<'a> {
     ///
     /// After the schedule ends, overdue requests are sent only during the first half of the timeout, so that they
     /// still have time to complete.
-    fn can_send(&self, now: u64) -> bool {
+    fn can_send_request(&self, now: u64) -> bool {
         let grace_nanos = as_nanos_saturating(self.context.plan.timeout) / 2;
         !self.free_slots.is_empty() && now < self.schedule.end().saturating_add(grace_nanos)
     }
@@ -257,7 +261,7 @@ impl<'a> Worker<'a> {
         let next_due = self
             .schedule
             .peek(sleep_start)
-            .filter(|_| self.can_send(sleep_start));
+            .filter(|_| self.can_send_request(sleep_start));
         let deadlines = [next_due, self.interval_end()].into_iter().flatten();
         let deadline = deadlines.fold(deadline, u64::min);
         if deadline <= sleep_start {
@@ -283,7 +287,7 @@ impl<'a> Worker<'a> {
 
     /// Sends the requests that are due, as long as there are free slots, and flushes the connections.
     fn send_due_requests(&mut self, now: u64) -> Result<()> {
-        while self.can_send(now)
+        while self.can_send_request(now)
             && let Some(due_at) = self.schedule.pop_due(now)
             && let Some(token) = self.free_slots.pop_front()
         {
@@ -355,10 +359,11 @@ impl<'a> Worker<'a> {
                 result => result?,
             };
             self.recorder.totals.received_bytes += bytes_read as u64;
-            let now = self.handle_bytes(token, &scratch[..bytes_read])?;
+            let now = self.handle_received_bytes(token, &scratch[..bytes_read])?;
             self.send_due_requests(now)?;
             self.connections[token].flush()?;
-            // A short read means that the socket is empty, which saves a read that would block.
+            // A short read means that the socket is drained. Stopping here saves a system call that would return
+            // `WouldBlock`.
             if bytes_read < scratch.len() {
                 return Ok(());
             }
@@ -367,7 +372,7 @@ impl<'a> Worker<'a> {
 
     /// Handles all complete messages and buffers an incomplete remainder. Returns the time at which the bytes
     /// arrived.
-    fn handle_bytes(&mut self, token: usize, bytes: &[u8]) -> Result<u64> {
+    fn handle_received_bytes(&mut self, token: usize, bytes: &[u8]) -> Result<u64> {
         let now = self.now();
         let mut buffered = std::mem::take(&mut self.connections[token].read_buffer);
         if buffered.is_empty() {
@@ -454,7 +459,7 @@ impl<'a> Worker<'a> {
             let _ = set_socket_linger(&socket, Some(Duration::ZERO));
         }
         if let Some(error) = error {
-            self.handle_error(token, error)?;
+            self.handle_rejection(token, error)?;
         } else if codec.workload == Workload::Query {
             let responders = Vec::new();
             let query = OpenQuery {
@@ -474,13 +479,13 @@ impl<'a> Worker<'a> {
         Ok(Some(length))
     }
 
-    /// Counts a rejected request and frees its slot. Fails the run if the agent has rejected `INITIAL_ERRORS_MAX`
+    /// Counts a rejected request and frees its slot. Fails the run if the agent has rejected `ERRORS_BEFORE_SUCCESS_MAX`
     /// requests without accepting any.
-    fn handle_error(&mut self, token: usize, error: String) -> Result<()> {
+    fn handle_rejection(&mut self, token: usize, error: String) -> Result<()> {
         let recorder = &mut self.recorder;
         recorder.totals.errors += 1;
         let first_error = recorder.first_error.get_or_insert(error);
-        if recorder.all_samples.completed_count == 0 && recorder.totals.errors >= INITIAL_ERRORS_MAX
+        if recorder.all_samples.completed_count == 0 && recorder.totals.errors >= ERRORS_BEFORE_SUCCESS_MAX
         {
             return Err(ClientError::Agent(first_error.clone()));
         }

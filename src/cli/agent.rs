@@ -56,7 +56,8 @@ fn config_sources(
     (config_paths, settings_from_flags(arguments, flag_errors))
 }
 
-/// Prints the result of `-check`, including errors for invalid flags.
+/// Prints the warnings and errors that `-check` found, including those for invalid flags. Fails if there is any
+/// error.
 fn print_check_report(
     arguments: &Arguments,
     flag_errors: &[CliError],
@@ -87,7 +88,7 @@ fn print_check_report(
     Err(CliError::AlreadyReported)
 }
 
-/// Returns a hint if the RPC address is in use.
+/// Returns a hint if the agent failed to start because another process has bound its RPC address.
 fn rpc_addr_in_use_hint(error: &StartError) -> Option<&'static str> {
     (error.address_in_use_flag() == Some("rpc-addr")).then_some(
         "an agent may already be running (try `{program} info`), or another process is using the port. Use -rpc-addr to choose a different address, or -rpc-addr=off to disable RPC",
@@ -99,10 +100,10 @@ fn settings_from_flags(arguments: &Arguments, flag_errors: &mut Vec<CliError>) -
     let mut settings = Settings::default();
     for option in all_options().filter(|option| !option.flag.is_empty()) {
         // A boolean flag inverts its option's default: if the option defaults to true, the flag disables it.
-        let (flag, value_if_present) = (option.flag, option.default != "true");
+        let (flag, enabled_value) = (option.flag, option.default != "true");
         let values = match option.kind {
             ValueKind::Boolean if arguments.is_enabled(flag) => {
-                Ok(vec![value_if_present.to_string()])
+                Ok(vec![enabled_value.to_string()])
             }
             ValueKind::Boolean => Ok(Vec::new()),
             // Serf treats a negative number as unset, which is represented as zero here.

@@ -69,23 +69,23 @@ pub(super) fn parse(spec: &'static CommandSpec, args: &[OsString]) -> Result<Par
         has_separator: false,
         warnings: Vec::new(),
     };
-    let mut remaining = args.iter();
+    let mut remaining_args = args.iter();
     if spec.positionals != Positionals::Ignored {
-        while let Some(flag) = remaining
+        while let Some(flag) = remaining_args
             .as_slice()
             .first()
             .and_then(|arg| strip_flag_dash(arg))
         {
-            remaining.next();
+            remaining_args.next();
             // The first dash has been stripped, so this is the `--` separator.
             if flag == "-" {
                 arguments.has_separator = true;
                 break;
             }
-            arguments.parse_flag(&decode_lossless(flag), &mut remaining)?;
+            arguments.parse_flag(&decode_lossless(flag), &mut remaining_args)?;
         }
     }
-    arguments.set_positionals(remaining.as_slice())?;
+    arguments.set_positionals(remaining_args.as_slice())?;
     Ok(ParseOutcome::Arguments(arguments))
 }
 
@@ -95,6 +95,7 @@ fn strip_flag_dash(argument: &OsStr) -> Option<&OsStr> {
     (!stripped.is_empty()).then(|| OsStr::from_bytes(stripped))
 }
 
+/// Whether `-h`, `-help` or `--help` appears anywhere before the `--` separator.
 fn contains_help_flag(args: &[OsString]) -> bool {
     let mut before_separator = args.iter().take_while(|argument| *argument != "--");
     before_separator.any(|argument| argument == "-h" || argument == "-help" || argument == "--help")
@@ -112,7 +113,7 @@ impl Arguments {
     }
 
     /// Parses a flag whose first dash has been stripped, consuming the next argument if the flag needs a value.
-    fn parse_flag(&mut self, flag: &str, remaining: &mut std::slice::Iter<'_, OsString>) -> Result {
+    fn parse_flag(&mut self, flag: &str, remaining_args: &mut std::slice::Iter<'_, OsString>) -> Result {
         let undashed = flag.strip_prefix('-').unwrap_or(flag);
         if undashed.is_empty() || undashed.starts_with(['-', '=']) {
             return usage_error(UsageError::FlagSyntax(flag.to_owned()));
@@ -139,10 +140,10 @@ impl Arguments {
         let value = match value {
             Some(value) => value,
             None if spec.is_boolean() => {
-                self.check_space_separated_boolean(spec.name, remaining.as_slice().first())?;
+                self.check_space_separated_boolean(spec.name, remaining_args.as_slice().first())?;
                 "true".to_owned()
             }
-            None => match remaining.next() {
+            None => match remaining_args.next() {
                 Some(value) => decode_lossless(value).into_owned(),
                 None => {
                     return usage_error(UsageError::MissingValue {
@@ -154,7 +155,8 @@ impl Arguments {
         let value = if spec.allows_non_utf8 {
             value
         } else {
-            // Undo the lossless encoding, so that the value is used exactly as typed. It may be a path.
+            // The value may be a file path, which must reach the operating system exactly as typed. Undo the escaping
+            // that `decode_lossless` applied.
             let utf8_value = lossless::to_text(&value).map(Cow::into_owned);
             utf8_value.ok_or(UsageError::NotUtf8 { flag: spec.name })?
         };
@@ -208,8 +210,8 @@ impl Arguments {
             let quoted: Vec<String> = positionals.iter().map(|arg| format!("{arg:?}")).collect();
             quoted.join(" ")
         };
-        // The first positional argument is the one that ended flag parsing, so only later ones can be misplaced
-        // flags.
+        // Flag parsing stopped at the first positional argument, so a misplaced flag can only come after that
+        // argument.
         let misplaced_flags = positionals
             .iter()
             .skip(1)
@@ -464,7 +466,7 @@ Flags
     }
 
     #[test]
-    fn malformed_flags_are_rejected_with_advice() {
+    fn malformed_flags_are_rejected_but_boolean_positionals_are_not() {
         for (line, expected_message) in [
             (
                 "-coalesce false deploy",
@@ -552,7 +554,7 @@ Flags
     }
 
     #[test]
-    fn non_utf8_is_accepted_only_in_positionals_and_marked_flags() {
+    fn non_utf8_is_accepted_only_in_positionals_and_flags_that_allow_it() {
         let non_utf8_arg = || OsString::from(OsStr::from_bytes(b"caf\xe9"));
         let Ok(ParseOutcome::Arguments(arguments)) =
             parse(&SPEC_WITH_POSITIONALS, &["name".into(), non_utf8_arg()])

@@ -113,7 +113,7 @@ fn check_flag_conflicts(arguments: &Arguments) -> Result {
 
 /// Runs every plan once per round, for `-repeat` rounds, then prints the results and checks the thresholds.
 ///
-/// Comparisons default to three rounds, and single plans to one.
+/// Without `-repeat`, a comparison runs `DEFAULT_COMPARISON_ROUNDS` rounds and a single plan runs once.
 fn run_rounds(session: &BenchSession, arguments: &Arguments, plans: &[Plan]) -> Result {
     let round_count = unsigned_flag(arguments, "repeat")?.unwrap_or(if plans.len() > 1 {
         DEFAULT_COMPARISON_ROUNDS
@@ -154,7 +154,7 @@ fn run_rounds(session: &BenchSession, arguments: &Arguments, plans: &[Plan]) -> 
     for violation in &violations {
         print_error(&format!("Threshold not met: {violation}"));
     }
-    runs.iter().try_for_each(check_completed)?;
+    runs.iter().try_for_each(check_all_requests_succeeded)?;
     match violations.is_empty() {
         true => Ok(()),
         false => Err(CliError::ExitCode(THRESHOLD_EXIT_CODE)),
@@ -162,7 +162,7 @@ fn run_rounds(session: &BenchSession, arguments: &Arguments, plans: &[Plan]) -> 
 }
 
 /// Fails if the run ended early, or if the agent rejected or ignored requests.
-fn check_completed(run: &Report) -> Result {
+fn check_all_requests_succeeded(run: &Report) -> Result {
     check_not_aborted(run)?;
     let totals = &run.totals;
     if let Some(first_error) = &run.first_error {
@@ -180,6 +180,7 @@ fn check_completed(run: &Report) -> Result {
     Ok(())
 }
 
+/// Fails if the run ended early because a connection to an agent failed.
 fn check_not_aborted(run: &Report) -> Result {
     match &run.ended {
         Some(cause) => fail(BenchFailure::EndedEarly(cause.clone())),
@@ -286,13 +287,13 @@ fn agents_from_flag(
 ) -> Result<Vec<Options>> {
     let values = arguments.values(&[flag]);
     let agent_addresses = values.iter().flat_map(|list| list.split(','));
-    let parse_agent = |address: &str| {
+    let options_for_address = |address: &str| {
         Ok(Options {
             address: address.parse().map_err(invalid_flag_value(flag))?,
             ..main_agent.clone()
         })
     };
-    agent_addresses.map(parse_agent).collect()
+    agent_addresses.map(options_for_address).collect()
 }
 
 /// Builds the load test plan for `agent`. `-listen` and `-sweep` change some defaults, and explicit flags override

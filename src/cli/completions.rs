@@ -271,8 +271,8 @@ fn placeholder_candidates(
 /// Whether a name can be inserted into a command line without quoting. Member names are untrusted input, so a name
 /// that fails this check is never offered as a completion.
 fn is_shell_safe(name: &str) -> bool {
-    let is_plain = |char: char| char.is_alphanumeric() || matches!(char, '-' | '_' | '.' | ':');
-    !name.starts_with('-') && name.chars().all(is_plain)
+    let is_safe_char = |char: char| char.is_alphanumeric() || matches!(char, '-' | '_' | '.' | ':');
+    !name.starts_with('-') && name.chars().all(is_safe_char)
 }
 
 /// Fetches the member list. Returns an empty list on error or after `FETCH_MEMBERS_TIMEOUT`.
@@ -281,7 +281,8 @@ fn fetch_members(arguments: &Arguments) -> Vec<Member> {
         return Vec::new();
     };
     let (sender, receiver) = mpsc::channel();
-    // Use a thread, because name resolution has no timeout.
+    // Connect on a separate thread that can be abandoned, because resolving the agent's hostname may block
+    // indefinitely.
     std::thread::spawn(move || {
         let members = Client::connect(&options).and_then(|mut client| client.members());
         let _ = sender.send(members.unwrap_or_default());

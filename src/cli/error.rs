@@ -1,4 +1,5 @@
-//! The ways in which a command can fail, with their messages and hints. Messages that Serf's CLI also prints match Serf's.
+//! The errors of all commands, with their messages and hints. Where Serf's CLI reports the same error, the message
+//! uses Serf's wording, because scripts may match on it.
 
 use std::error::Error;
 use std::ffi::OsString;
@@ -17,7 +18,7 @@ use crate::util::printable::{escape_line, quote_like_go};
 /// A command failure. The exit code is 1 unless the variant specifies another.
 #[derive(Debug, thiserror::Error)]
 pub(super) enum CliError {
-    /// The command's usage line is printed before the message.
+    /// The arguments were invalid. The command's usage line is printed before the message.
     #[error(transparent)]
     Usage(#[from] UsageError),
     /// The arguments were valid, but the command could not complete.
@@ -34,7 +35,7 @@ pub(super) enum CliError {
     ExitCode(u8),
 }
 
-/// Invalid arguments. Messages may contain the placeholder `{program}`.
+/// An invalid command line. Messages may contain `{program}`, which is replaced with the binary name when printed.
 #[derive(Debug, thiserror::Error)]
 pub(super) enum UsageError {
     #[error("bad flag syntax: -{0}")]
@@ -64,7 +65,7 @@ pub(super) enum UsageError {
         argument: OsString,
         advice: &'static str,
     },
-    /// Holds the start of the sentence: "An event" or "A query".
+    /// The event or query has no name. The field is the start of the message: "An event" or "A query".
     #[error("{0} name must be specified.")]
     MissingName(&'static str),
     #[error(
@@ -223,7 +224,7 @@ impl CommandError {
         with_hint(&self.to_string(), self.hint().as_deref())
     }
 
-    /// What the user can do next, unless the message already says so.
+    /// Returns advice on what to do next, or `None` if there is nothing to add to the message.
     fn hint(&self) -> Option<String> {
         let hint = match self {
             Self::Rpc { source, .. } => hints::client_error_hint(source)?,

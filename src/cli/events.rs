@@ -86,9 +86,9 @@ pub(super) fn query(arguments: &Arguments) -> Result {
     }
     // On a terminal, list the nodes that acked without responding. This is skipped if no node responded at all,
     // which just means that the query has no handler.
-    let has_only_acked =
+    let has_acked_without_response =
         |name: &&String| !responses.contains_key(*name) && !replies.outcomes.contains_key(*name);
-    let ack_only_nodes = acks.keys().filter(has_only_acked).map(String::as_str);
+    let ack_only_nodes = acks.keys().filter(has_acked_without_response).map(String::as_str);
     let ack_only_nodes: Vec<&str> = ack_only_nodes.collect();
     if !responses.is_empty() && !ack_only_nodes.is_empty() && std::io::stderr().is_terminal() {
         let names = summarize_names(ack_only_nodes.into_iter());
@@ -112,10 +112,10 @@ fn are_all_targets_unknown(client: &mut Client, request: &QueryRequest) -> Resul
     Ok(targets.iter().all(is_unknown))
 }
 
-/// Handles a query that received no acks or responses.
+/// Checks that at least one member acked or responded to the query.
 ///
-/// This is an error if `-node` named only unknown members. Otherwise the command succeeds, with a warning if acks
-/// were requested and standard error is a terminal.
+/// A query without any reply is an error if `-node` named only unknown members. Otherwise the command succeeds, with
+/// a warning if acks were requested and standard error is a terminal.
 fn check_query_delivered(
     request: &QueryRequest,
     replies: &QueryReplies,
@@ -143,7 +143,7 @@ fn build_query_request(arguments: &Arguments) -> Result<QueryRequest> {
         return fail(CommandError::InvalidRelayFactor(relay_factor));
     };
     let request_outcomes = arguments.is_enabled("outcomes");
-    if let Some(problem) = find_overbroad_filter(&filter_tags) {
+    if let Some(problem) = find_overbroad_tag_filter(&filter_tags) {
         // Serf accepts such filters and existing scripts must keep working, so this is an error only with
         // `-outcomes`, which Serf lacks.
         if request_outcomes {
@@ -165,7 +165,7 @@ fn build_query_request(arguments: &Arguments) -> Result<QueryRequest> {
 
 /// Finds the first tag filter that matches more nodes than the user probably intends. That is either an empty
 /// regular expression, or a second filter for the same tag, which replaces the first.
-fn find_overbroad_filter(filters: &[(String, String)]) -> Option<OverbroadFilter> {
+fn find_overbroad_tag_filter(filters: &[(String, String)]) -> Option<OverbroadFilter> {
     let mut seen_tags = BTreeSet::new();
     filters.iter().find_map(|(tag, regex)| {
         if regex.is_empty() {

@@ -10,7 +10,8 @@ use crate::client::ClientError;
 use crate::model::AgentErrorKind;
 use crate::util::address::RpcAddr;
 
-/// Returns the hint for an error message that an agent sent.
+/// Returns the hint for an error message from an agent, or `None` if the message is not recognized or the user cannot
+/// act on it.
 pub(super) fn agent_error_hint(message: &str) -> Option<&'static str> {
     Some(match AgentErrorKind::parse(message)? {
         AgentErrorKind::HandshakeRequired => return None,

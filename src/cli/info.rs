@@ -122,17 +122,17 @@ pub(super) fn resolve(arguments: &Arguments) -> Result {
         .iter()
         .filter(|member| query_name.matches(member) == Some(true));
     let matching_members: Vec<&Member> = matching_members.collect();
-    // DNS names are case-insensitive, so one node name can match several members. Their hex-encoded names are
-    // unique.
+    // DNS names are case-insensitive, so one DNS name can match several members, such as `web` and `WEB`. In that
+    // case, print each member's hex-encoded DNS name, which is unique.
     let is_ambiguous =
         matching_members.len() > 1 && matches!(query_name.target, NameTarget::Node(_));
-    let format_host = if is_ambiguous {
+    let dns_name_of = if is_ambiguous {
         name::hex_member_dns_name
     } else {
         name::member_dns_name
     };
     for member in &matching_members {
-        let (host, addr, status) = (format_host(&member.name), member.addr, member.status);
+        let (host, addr, status) = (dns_name_of(&member.name), member.addr, member.status);
         let port_label = query_name
             .port(member)
             .map(|(port, _)| format!("port {port}, "));

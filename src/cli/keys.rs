@@ -53,14 +53,14 @@ pub(super) fn run(arguments: &Arguments) -> Result {
     };
     let mut client = connect(arguments)?;
     let members = client.members()?;
-    let count_and_list_members = |statuses: &[MemberStatus]| {
+    let summarize_members = |statuses: &[MemberStatus]| {
         let members = members
             .iter()
             .filter(|member| statuses.contains(&member.status));
         let names: Vec<&str> = members.map(|member| &*member.name).collect();
         (names.len(), summarize_names(names.into_iter()))
     };
-    let (failed_count, failed_names) = count_and_list_members(&[MemberStatus::Failed]);
+    let (failed_count, failed_names) = summarize_members(&[MemberStatus::Failed]);
     let Some(operation) = operation else {
         if failed_count > 0 {
             return fail(CommandError::RotationWithFailedMembers {
@@ -68,10 +68,10 @@ pub(super) fn run(arguments: &Arguments) -> Result {
             });
         }
         rotate_keys(&mut client)?;
-        // Members that have left may return, because an agent that runs as a service also leaves when its host
-        // reboots. Such members have missed the rotation.
+        // Members that have left missed the rotation. Warn about them, because they may return: an agent that runs as
+        // a service leaves the cluster whenever its host reboots.
         let (left_count, left_names) =
-            count_and_list_members(&[MemberStatus::Leaving, MemberStatus::Left]);
+            summarize_members(&[MemberStatus::Leaving, MemberStatus::Left]);
         if left_count > 0 {
             print_error(&format!(
                 "Warning: these members have left and need the new key as their encrypt_key to rejoin: {left_names}"
@@ -87,7 +87,7 @@ pub(super) fn run(arguments: &Arguments) -> Result {
     let report = execute_operation(&mut client, operation)?;
     if let Some(keys) = &report.keys {
         let rows = keys.iter().map(|(key, installed_count)| {
-            let primary_note = match primary_key_count(&report, key) {
+            let usage_label = match primary_key_count(&report, key) {
                 0 => String::new(),
                 primary_count if primary_count == report.responses => "in use".to_owned(),
                 primary_count => format!("in use by {primary_count}"),
@@ -95,7 +95,7 @@ pub(super) fn run(arguments: &Arguments) -> Result {
             vec![
                 key.clone(),
                 format!("[{installed_count}/{}]", report.nodes),
-                primary_note,
+                usage_label,
             ]
         });
         print(&format!("\n{}", format_columns(&rows.collect::<Vec<_>>())));
@@ -144,7 +144,7 @@ fn execute_operation(client: &mut Client, operation: &KeyOperation) -> Result<Ke
     })
 }
 
-/// Warns about members that lose key changes when they restart.
+/// Warns about members without a keyring file, which lose key changes when they restart.
 fn warn_if_not_persisted(report: &KeyReport) {
     let (names, count) = (&report.not_persisted, report.not_persisted.len());
     if count > 0 {
@@ -179,7 +179,7 @@ fn rotate_keys(client: &mut Client) -> Result {
     for operation in activation_steps.into_iter().chain(removals) {
         let expect_primary = !matches!(operation, KeyOperation::Install(_));
         let step_result = execute_operation(client, &operation)
-            .and_then(|_| verify_key_coverage(client, &new_key, expect_primary));
+            .and_then(|_| verify_key_on_all_members(client, &new_key, expect_primary));
         report = match step_result {
             Err(CliError::Failed(cause)) => {
                 return fail(CommandError::RotationStopped {
@@ -209,7 +209,7 @@ fn rotate_keys(client: &mut Client) -> Result {
 
 /// Verifies that all members, including any that joined in the meantime, have `key` installed or, with
 /// `expect_primary`, use it as their primary key.
-fn verify_key_coverage(client: &mut Client, key: &str, expect_primary: bool) -> Result<KeyReport> {
+fn verify_key_on_all_members(client: &mut Client, key: &str, expect_primary: bool) -> Result<KeyReport> {
     let report = execute_operation(client, &KeyOperation::List)?;
     // Serf agents do not report primary keys. With such an agent, only the key's installation can be verified.
     let (count, verb) = if expect_primary && !report.primary_keys.is_empty() {

@@ -66,7 +66,7 @@ fn render_page(title: &str, command: &CommandSpec) -> String {
         let options = OPTION_GROUPS.iter().flat_map(|group| group.options);
         let options = options.map(|option| match option.flag {
             "" => (option.path, format!("{}.", describe_option(option))),
-            // The option is described under its flag.
+            // The option's flag is already described on this page, so only refer to it.
             flag => (option.path, format!("See -{flag}.")),
         });
         page.push_str(&render_section("Configuration file options", options));

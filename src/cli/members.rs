@@ -42,10 +42,11 @@ const MEMBER_EVENT_FILTER: &str =
 /// When and why a member failed, as reported in the agent's stats. The field names appear in the JSON output.
 #[derive(Debug, Clone, Serialize)]
 pub(super) struct FailureInfo {
+    /// The number of seconds since the member failed.
     pub(super) failed_seconds: u64,
     /// The member that reported the failure; empty if unknown.
     failed_from: String,
-    /// The cause, if the agent has diagnosed one.
+    /// The likely cause of the failure, if the agent has diagnosed it.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(super) failed_why: Option<String>,
 }
@@ -276,7 +277,8 @@ fn missing_members_hint(client: &mut Client, min_count: usize) -> String {
 
 /// Prints the list whenever it changes, until the agent exits or standard output is closed.
 fn watch(arguments: &Arguments, options: &ListOptions<'_>) -> Result {
-    // Use a separate connection for events, so that none need to be buffered while waiting for the list.
+    // Receive events on a separate connection. On a shared connection, the client would have to buffer every event
+    // that arrives while it waits for the member list.
     let (mut client, mut event_client) = (connect(arguments)?, connect(arguments)?);
     let subscription = event_client.stream(MEMBER_EVENT_FILTER)?;
     let mut last_output = None;

@@ -64,8 +64,9 @@ pub(super) fn force_leave(arguments: &Arguments) -> Result {
     };
     let (mut client, quoted_name) = (connect(arguments)?, quote_like_go(node));
     let previous_status = fetch_member_status(&mut client, node)?;
-    // A node that has not rejoined since the agent restarted is not listed as a member, but is a valid target.
-    let is_unrejoined =
+    // After a restart, the agent remembers its former peers from the snapshot. A peer that has not rejoined is
+    // missing from the member list, but can still be forced to leave.
+    let is_awaiting_rejoin =
         previous_status.is_none() && fetch_unrejoined_nodes(&mut client)?.contains(node.as_str());
     let prune = arguments.is_enabled("prune");
     client.force_leave(node, prune)?;
@@ -77,7 +78,7 @@ pub(super) fn force_leave(arguments: &Arguments) -> Result {
         Some(MemberStatus::Alive) if !prune => print_error(&format!(
             "Warning: {quoted_name} was listed as alive and stays a member if it is still running; to stop it, run `{binary} leave` on its host"
         )),
-        None if !is_unrejoined => print_error(&format!(
+        None if !is_awaiting_rejoin => print_error(&format!(
             "Warning: there is no member named {quoted_name}; run `{binary} members` to list all members"
         )),
         _ => {}

@@ -13,6 +13,7 @@ pub(super) fn binary_name() -> &'static str {
     binary_name_from_argv0(&std::env::args_os().next().unwrap_or_default())
 }
 
+/// Returns `serf` if the file name in `argv0` is exactly that, and `serfling` for any other name.
 fn binary_name_from_argv0(argv0: &OsStr) -> &'static str {
     if Path::new(argv0).file_name() == Some(OsStr::new("serf")) {
         "serf"

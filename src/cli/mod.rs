@@ -238,7 +238,7 @@ fn run_command(command: &'static CommandSpec, raw_args: &[OsString]) -> ExitCode
             return ExitCode::SUCCESS;
         }
         Ok(ParseOutcome::Arguments(arguments)) => {
-            // The agent is skipped here because it writes these warnings to its log.
+            // Print the parser's warnings, except for the `agent` command, which writes them to its log.
             for warning in arguments.warnings.iter().filter(|_| !command.is_agent()) {
                 print_error(&format!("Warning: {warning}"));
             }

@@ -3,8 +3,8 @@
 //! An outcome reports how a query ended on one node, for example that the handler succeeded or failed, or that the
 //! node was unreachable.
 //!
-//! Each row starts in the first column with the node's name and status, and continuation lines are indented. Scripts
-//! can therefore select rows with `awk`, and handler output cannot forge a row.
+//! Each row starts with the node's name and status. If the handler's output spans several lines, the additional lines
+//! are indented. Scripts can therefore select rows with `awk`, and handler output cannot pass for another node's row.
 
 use std::ops::ControlFlow;
 
@@ -80,13 +80,13 @@ fn check_outcomes(replies: &QueryReplies) -> Result {
         return fail(CommandError::MissingTargets);
     }
     // Outcomes can be missing because the agent drops records when a client reads too slowly.
-    let unreported = replies.targets.iter();
-    let unreported: Vec<String> = unreported
+    let unreported_nodes = replies.targets.iter();
+    let unreported_nodes: Vec<String> = unreported_nodes
         .filter(|node| !replies.outcomes.contains_key(*node))
         .cloned()
         .collect();
-    if !unreported.is_empty() {
-        return fail(CommandError::MissingOutcomes(unreported));
+    if !unreported_nodes.is_empty() {
+        return fail(CommandError::MissingOutcomes(unreported_nodes));
     }
     let mut outcomes = replies.outcomes.values();
     if outcomes.all(|outcome| outcome.status == OutcomeStatus::Ok) {

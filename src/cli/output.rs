@@ -97,14 +97,14 @@ impl Format {
 /// Serializes `value` as JSON with Go's indentation and escapes.
 pub(super) fn to_json(value: &impl Serialize) -> Result<String> {
     let json = serde_json::to_string_pretty(value);
-    json.map(|json| escape_json(&json))
+    json.map(|json| escape_json_like_go(&json))
         .map_err(|error| CommandError::Json(error).into())
 }
 
 /// Serializes `value` as single-line JSON with Go's escapes.
 pub(super) fn to_json_line(value: &impl Serialize) -> Result<String> {
     let json = serde_json::to_string(value);
-    json.map(|json| escape_json(&json))
+    json.map(|json| escape_json_like_go(&json))
         .map_err(|error| CommandError::Json(error).into())
 }
 
@@ -112,7 +112,7 @@ pub(super) fn to_json_line(value: &impl Serialize) -> Result<String> {
 /// that JSON permits unescaped. Bytes that are not valid UTF-8 become U+FFFD.
 ///
 /// These characters occur only inside string literals, so the JSON does not need to be parsed.
-fn escape_json(json: &str) -> String {
+fn escape_json_like_go(json: &str) -> String {
     let mut escaped = String::with_capacity(json.len());
     for chunk in lossless::to_bytes(json).utf8_chunks() {
         for char in chunk.valid().chars() {
@@ -183,7 +183,7 @@ const CLEAR_LINE: &str = "\r\x1b[K";
 /// erased on drop.
 pub(super) struct Progress {
     started_at: Instant,
-    /// The line is drawn only if standard error is a terminal.
+    /// Whether standard error is a terminal. If it is not, nothing is drawn.
     is_visible: bool,
 }
 

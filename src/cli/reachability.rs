@@ -85,27 +85,28 @@ pub(super) fn run(arguments: &Arguments) -> Result {
         print("Several nodes have the same name. Give each node a unique name (-node).");
     }
     let acked_names: BTreeSet<&str> = replies.acks.keys().map(String::as_str).collect();
-    let print_difference = |names: &BTreeSet<&str>, excluded: &BTreeSet<&str>| {
+    let print_names_not_in = |names: &BTreeSet<&str>, excluded: &BTreeSet<&str>| {
         names
             .difference(excluded)
             .for_each(|name| print(&format!("\t{}", escape_line(name))));
     };
     if ack_count > live_count {
         print("Received more acks than live nodes! Acks from non-live nodes:");
-        print_difference(&acked_names, &live_names);
+        print_names_not_in(&acked_names, &live_names);
         print(&format!(
             "Some members responded even though they are marked as failed. This can be caused by misconfiguration or packet loss.\n{TROUBLESHOOTING_TIPS}"
         ));
     } else if ack_count < live_count {
         print("Received less acks than live nodes! Missing acks from:");
-        print_difference(&live_names, &acked_names);
+        print_names_not_in(&live_names, &acked_names);
         print(&format!(
             "Either the query did not reach these members, or their acks were lost.\n{TROUBLESHOOTING_TIPS}"
         ));
     } else {
         print("Successfully contacted all live nodes");
     }
-    // Nodes normally only ack the ping. A node also sends a response if it has a path on which UDP or TCP is blocked.
+    // Nodes normally only ack the ping. As an extension, a serfling node also sends a response if it can reach some
+    // peer over only UDP or only TCP. The payload describes the affected paths as text.
     if !replies.responses.is_empty() {
         print(
             "Some nodes can communicate over only UDP or only TCP. Check firewalls and routers on these paths:",

@@ -43,7 +43,7 @@ pub(super) fn connect(arguments: &Arguments) -> Result<Client> {
     Ok(client.map_err(rpc_error("Error connecting to Serf agent"))?)
 }
 
-/// Returns the nodes that were members before the agent restarted and have not rejoined.
+/// Returns the nodes that the agent remembers from before its restart, and that have not rejoined the cluster since.
 pub(super) fn fetch_unrejoined_nodes(client: &mut Client) -> Result<BTreeSet<String>> {
     let mut stats = client.stats().map_err(rpc_error("Error querying agent"))?;
     let unrejoined_nodes = stats.remove("missing").into_iter().flatten();
@@ -85,7 +85,8 @@ pub(super) fn parse_name_and_payload(
     Ok((name, payload.cloned().map(OsString::into_vec)))
 }
 
-/// Whether an argument looks like `-node`, `-tag` or `-outcomes`, in the singular or the plural.
+/// Whether an argument looks like `-node`, `-tag` or `-outcomes`. Near misses such as `-nodes` or `-Tag` match too,
+/// because the user clearly meant a flag.
 fn is_targeting_flag(arg: &OsStr) -> bool {
     let arg = arg.to_string_lossy().to_ascii_lowercase();
     let name = arg.split('=').next().unwrap_or_default();

@@ -19,7 +19,7 @@ use super::{CliError, Result};
 const RUNTIME_UNIT_DIR: &str = "/run/systemd/system";
 /// An environment variable that is set in the temporary unit, so that the check running there does not start yet
 /// another unit.
-const RECURSION_GUARD_ENV: &str = "SERFLING_CHECKED_AS_SERVICE";
+const RECURSION_GUARD_ENV_VAR: &str = "SERFLING_CHECKED_AS_SERVICE";
 /// Settings that turn the service into a one-shot check. An empty assignment clears earlier values.
 const UNIT_OVERRIDES: &str = "
 Type=oneshot
@@ -49,7 +49,7 @@ pub(super) fn check_as_service<S: PartialEq>(
 ) -> Option<Result> {
     let is_root = rustix::process::geteuid().is_root();
     if !is_root
-        || std::env::var_os(RECURSION_GUARD_ENV).is_some()
+        || std::env::var_os(RECURSION_GUARD_ENV_VAR).is_some()
         || !Path::new(RUNTIME_UNIT_DIR).exists()
     {
         return None;
@@ -111,6 +111,7 @@ struct TransientUnit {
 }
 
 impl TransientUnit {
+    /// Chooses the unit's name and file paths. No file is created until the unit is run.
     fn new() -> Self {
         let name = format!("serfling-check-{}", std::process::id());
         Self {
@@ -125,7 +126,7 @@ impl TransientUnit {
     fn run(&self, settings: &str) -> Result {
         let [stdout_path, stderr_path] = &self.output_paths;
         let unit_text = format!(
-            "{settings}StandardOutput=file:{}\nStandardError=file:{}\nEnvironment={RECURSION_GUARD_ENV}=1\n",
+            "{settings}StandardOutput=file:{}\nStandardError=file:{}\nEnvironment={RECURSION_GUARD_ENV_VAR}=1\n",
             stdout_path.display(),
             stderr_path.display()
         );

@@ -93,8 +93,9 @@ pub struct FlagSpec {
     pub placeholder: &'static str,
     /// The value type. If the flag is repeated, lists and maps accumulate; otherwise the last value wins.
     pub kind: ValueKind,
-    /// Whether the value may be invalid UTF-8, encoded with [`lossless`](crate::util::lossless). This applies to node names,
-    /// tags and regular expressions for them, which the agent validates.
+    /// Whether the value may contain invalid UTF-8, which the [`lossless`](crate::util::lossless) encoding preserves.
+    /// This is set for node names and tags, which Serf treats as arbitrary bytes, and for the regular expressions
+    /// that match them.
     pub(super) allows_non_utf8: bool,
     /// The help text, without a final period. It describes the flag as [`syntax`](Self::syntax) shows it, so for
     /// `-coalesce=false` it describes turning coalescing off.
@@ -216,6 +217,7 @@ fn parse_list(block: &'static str) -> Option<(&'static str, ListItems)> {
     Some((title, items.collect::<Option<_>>()?))
 }
 
+/// Whether a titled list defines flags, which is the case if every term starts with a dash.
 fn is_flag_list((_, items): &(&str, ListItems)) -> bool {
     items.iter().all(|(term, _)| term.starts_with('-'))
 }
@@ -256,8 +258,8 @@ impl FlagSpec {
     /// value need not be valid UTF-8.
     fn parse((syntax, help): (&'static str, &'static str)) -> Option<Self> {
         let syntax = syntax.strip_prefix('-')?;
-        let without_marker = syntax.strip_suffix(" in any bytes");
-        let syntax = without_marker.unwrap_or(syntax);
+        let non_utf8_syntax = syntax.strip_suffix(" in any bytes");
+        let syntax = non_utf8_syntax.unwrap_or(syntax);
         let (name, placeholder) = syntax.split_once('=').unwrap_or((syntax, ""));
         // The placeholder determines the type; see the top of `commands.txt`.
         let kind = match placeholder {
@@ -272,7 +274,7 @@ impl FlagSpec {
             name,
             placeholder,
             kind,
-            allows_non_utf8: without_marker.is_some(),
+            allows_non_utf8: non_utf8_syntax.is_some(),
             help: help.to_owned(),
         })
     }
@@ -384,7 +386,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn help_fits_width_and_lists_all_flags() {
+    fn help_is_complete_and_well_formatted() {
         for spec in COMMANDS.iter() {
             let help = render_help(spec);
             for line in help.lines() {

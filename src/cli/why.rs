@@ -1,8 +1,9 @@
 //! `why`: diagnoses why a member failed, left or is unhealthy. Without a name, it diagnoses every member that is down or has had
 //! a recent problem.
 //!
-//! The command queries all members for their [`Report`]s, passes the reports to [`why::diagnose`], and checks the gossip port of
-//! members that are down. Reports contain ages instead of timestamps, so times are shown in the local clock.
+//! The command queries all members for their [`Report`]s, passes the reports to [`why::diagnose`], and checks the
+//! gossip port of members that are down. Reports state how long ago something happened instead of a timestamp, so all
+//! times are displayed according to the local clock and clock skew does not matter.
 
 mod advice;
 mod diagnosis;
@@ -74,11 +75,11 @@ fn diagnose_member(
     remove_non_members(&mut reports, members);
     let is_member = members.iter().any(|member| *member.name == *name);
     if !is_member && reports.iter().all(Report::is_empty) {
-        return unknown_member_error(client, name, members).map(|()| false);
+        return fail_with_unknown_member(client, name, members).map(|()| false);
     }
     let now = ZonedDateTime::now();
     let mut diagnosis = Diagnosis::new(name, reports, members);
-    add_port_checks(
+    run_port_checks(
         std::slice::from_mut(&mut diagnosis),
         members,
         is_agent_local,
@@ -105,7 +106,7 @@ fn diagnose_cluster(
     let responses = query_members(client, "", members)?;
     let now = ZonedDateTime::now();
     let mut diagnoses = diagnose_summaries(&responses, members, &down_names);
-    add_port_checks(&mut diagnoses, members, is_agent_local);
+    run_port_checks(&mut diagnoses, members, is_agent_local);
     match format {
         Format::Text => print(&format_summary(&diagnoses, &down_names, &now)),
         Format::Json => {
@@ -127,13 +128,14 @@ fn diagnose_summaries(
     down_names: &BTreeSet<String>,
 ) -> Vec<Diagnosis> {
     let mut reports_by_subject: BTreeMap<String, Vec<Report>> = BTreeMap::new();
-    // One report per responder without any records, which stands in for the subjects that its summary omits.
-    let mut no_problem_reports = Vec::new();
+    // A summary lists only the members with which the responder has had a problem. For each responder, keep a report
+    // without any records, which represents that responder's view of every member that it did not list.
+    let mut baseline_reports = Vec::new();
     for response in responses {
         for (subject, report) in Report::decode_summary(&response.from, &response.payload) {
             let report = report.aged(response.age);
             if subject == response.from {
-                no_problem_reports.push(Report {
+                baseline_reports.push(Report {
                     failures: FailureHistory::default(),
                     records: Vec::new(),
                     ..report.clone()
@@ -147,12 +149,13 @@ fn diagnose_summaries(
     for (subject, mut reports) in reports_by_subject {
         let is_down = down_names.contains(&subject);
         if !is_down {
-            // A summary omits members without problems, so a responder that omits the subject can reach it.
+            // A responder that did not list the subject has had no problem with it. Add that responder's baseline
+            // report as evidence that the subject is reachable.
             let reporters: HashSet<String> = reports
                 .iter()
                 .map(|report| report.reporter.clone())
                 .collect();
-            let implied_reports = no_problem_reports
+            let implied_reports = baseline_reports
                 .iter()
                 .filter(|report| !reporters.contains(&report.reporter));
             reports.extend(implied_reports.cloned());
@@ -176,7 +179,7 @@ fn diagnose_summaries(
 ///
 /// An unreachable port counts as evidence only if this command runs on the agent's host. Other hosts may have no route
 /// to the gossip network at all.
-fn add_port_checks(diagnoses: &mut [Diagnosis], members: &[Member], is_agent_local: bool) {
+fn run_port_checks(diagnoses: &mut [Diagnosis], members: &[Member], is_agent_local: bool) {
     let targets: Vec<_> = diagnoses
         .iter_mut()
         .filter_map(|diagnosis| Some((diagnosis.port_check_addr(members)?, diagnosis)))
@@ -227,7 +230,8 @@ struct MemberResponse {
     age: Duration,
 }
 
-/// Queries all members for their report about `subject`, or for a summary if `subject` is empty.
+/// Queries all members for their report about `subject`, the member being diagnosed. If `subject` is empty, each
+/// member instead sends a summary, which has one report for every member with which it has had a problem.
 fn query_members(
     client: &mut Client,
     subject: &str,
@@ -299,8 +303,9 @@ fn is_from_isolated_member(reply: &QueryReply) -> bool {
         .any(|report| report.agent.isolation.is_some())
 }
 
-/// Always fails, with the error that no member knows `name`. If the agent is rejecting gossip, the hint lists the rejected sources.
-fn unknown_member_error(client: &mut Client, name: &str, members: &[Member]) -> Result {
+/// Fails with the error that no member has a record of `name`. If the agent is rejecting gossip from some addresses,
+/// the hint lists them, because the node may be among them. Otherwise the hint suggests similar names.
+fn fail_with_unknown_member(client: &mut Client, name: &str, members: &[Member]) -> Result {
     let stats = client.stats()?;
     let rejections = stats.get("refused").into_iter().flatten();
     let sources: BTreeSet<String> = rejections

@@ -18,9 +18,10 @@ use crate::model::AgentErrorKind;
 use crate::util::msgpack::frame::FrameScanner;
 use crate::wire::rpc::{Command, ResponseHeader, push_request};
 
-/// Maximum message size, in bytes. This fits a list of several hundred thousand members.
-const MESSAGE_BYTES_MAX: usize = 64 * 1024 * 1024;
-/// Maximum total size of buffered responses and records, in bytes. Reading stops beyond this limit.
+/// Maximum size of one header or body, in bytes. This fits a list of several hundred thousand members.
+const FRAME_BYTES_MAX: usize = 64 * 1024 * 1024;
+/// Maximum total size of buffered responses and records, in bytes. Beyond this limit, reading fails until the caller
+/// has consumed some of them.
 const BUFFERED_BYTES_MAX: usize = 64 * 1024 * 1024;
 /// Memory overhead of a buffered message, in bytes.
 const MESSAGE_OVERHEAD_BYTES: usize = 64;
@@ -33,7 +34,8 @@ const READ_TIMEOUT_MIN: Duration = Duration::from_millis(1);
 /// How long a call may keep reading after its deadline, to drain data that has already arrived.
 const READ_GRACE_PERIOD: Duration = Duration::from_secs(1);
 
-/// Whether the response with this error never has a body, regardless of the command.
+/// Whether a response with this error has no body, even if the command's response normally has one. The agent reports
+/// these errors before it dispatches the command.
 pub(crate) fn is_error_without_body(error: &str) -> bool {
     use AgentErrorKind::{AuthRequired, HandshakeRequired, UnsupportedCommand};
     matches!(
@@ -97,7 +99,7 @@ impl Client {
             next_seq: 0,
             read_buffer: Vec::new(),
             read_offset: 0,
-            scanner: FrameScanner::new(MESSAGE_BYTES_MAX),
+            scanner: FrameScanner::new(FRAME_BYTES_MAX),
             pending_header: None,
             requests: HashMap::new(),
             buffered_bytes: 0,
@@ -247,7 +249,7 @@ impl Client {
         let Some(frame_len) = frame_len else {
             return Ok(None);
         };
-        self.scanner = FrameScanner::new(MESSAGE_BYTES_MAX);
+        self.scanner = FrameScanner::new(FRAME_BYTES_MAX);
         let frame = bytes.get(..frame_len).unwrap_or_default().to_vec();
         self.read_offset += frame.len();
         Ok(Some(frame))

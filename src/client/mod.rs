@@ -150,8 +150,9 @@ pub enum ClientError {
 #[derive(Debug)]
 pub struct Pending<T> {
     seq: u64,
+    /// Decodes each response or record that arrives for the request.
     decoder: fn(&Message) -> Result<T>,
-    /// Whether a decoded message completes the request.
+    /// Returns whether a decoded message is the last that the agent sends for this request.
     is_last: fn(&T) -> bool,
     /// Whether a decoded message is spurious and must not be returned to the caller.
     should_skip: fn(&T) -> bool,

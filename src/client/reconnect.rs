@@ -17,12 +17,12 @@ pub enum StreamUpdate {
     Connected,
     /// The connection was lost. Subsequent calls try to reconnect.
     Disconnected(ClientError),
-    /// User events may have been missed while disconnected. This affects events that match the filter and have a Lamport time
-    /// between `after` and `before`.
+    /// User events may have been missed while disconnected. Any missed event has a Lamport time strictly between
+    /// `after` and `before`. The gap may also consist only of events that the filter excludes.
     Missed {
         /// Lamport time of the last user event before the disconnect.
         after: u64,
-        /// Lamport time of the next user event.
+        /// Lamport time of the first user event after reconnecting.
         before: u64,
     },
     /// An event from the stream.

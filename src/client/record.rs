@@ -29,8 +29,8 @@ pub enum StreamEvent {
         /// Payload of the query.
         payload: Vec<u8>,
     },
-    /// The agent skipped user events because no reachable member still retained them. Serf agents do not report
-    /// this.
+    /// The agent missed some user events and could not recover them, because no reachable member still had a copy.
+    /// Serf agents do not report this.
     Lost {
         /// The node that sent the events; empty if it is unknown.
         sender: String,

@@ -19,10 +19,12 @@ use crate::wire::rpc::{
     StopRequest, StreamRequest, TagsRequest, Text, TextMap,
 };
 
-/// Maximum size of a response other than a member list, in bytes. This fits a key listing for several hundred thousand nodes.
+/// Maximum size of a response body, in bytes. Member lists are exempt, because they can be much larger. The limit
+/// fits a key listing for several hundred thousand nodes.
 const RESPONSE_BODY_BYTES_MAX: usize = 8 * 1024 * 1024;
-/// Longest time that an agent with default settings takes to leave a cluster of hundreds of members.
-const LEAVE_TIME_MAX: Duration = Duration::from_secs(60);
+/// Added to the request timeout for `leave`. An agent with default settings needs up to this long to leave a cluster
+/// of hundreds of members.
+const LEAVE_EXTRA_TIMEOUT: Duration = Duration::from_secs(60);
 /// The body argument for commands without a body. A bare `None` would not compile, because its type cannot be
 /// inferred.
 const NO_BODY: Option<&()> = None;
@@ -47,7 +49,8 @@ pub struct JoinOutcome {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct LeaveOutcome {
-    /// Number of the agent's last user events that no other member has confirmed, and that may be lost. Serf agents report 0.
+    /// The number of user events that the agent sent shortly before leaving, and whose receipt no other member
+    /// confirmed. These events may be lost. Serf agents report 0.
     pub unconfirmed_events: u64,
 }
 
@@ -253,7 +256,7 @@ impl Client {
             let unconfirmed_events = header.unconfirmed_events;
             Ok(LeaveOutcome { unconfirmed_events })
         })?;
-        self.wait_for_response_within(&pending, self.timeout.saturating_add(LEAVE_TIME_MAX))
+        self.wait_for_response_within(&pending, self.timeout.saturating_add(LEAVE_EXTRA_TIMEOUT))
     }
 
     /// Subscribes to events. `filter` is a comma-separated list of event filters, or empty for all events.

@@ -8,8 +8,8 @@ use crate::util::expression::{Anchors, Budget, Expression, ExpressionError, Matc
 
 /// Determines which members a query applies to.
 ///
-/// If the query lists node names, the member must be one of them. In addition, each tag pattern must match a substring of the
-/// corresponding tag's value. A missing tag is treated as empty.
+/// If the query lists node names, the member must be one of them. In addition, each tag pattern must match a
+/// substring of the corresponding tag's value. A missing tag is treated as empty.
 ///
 /// ```
 /// use serfling::cluster::QueryFilter;

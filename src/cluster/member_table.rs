@@ -8,10 +8,11 @@ use crate::model::{
     OperationOutcome, QueryId, QueryRequest, UserEvent,
 };
 
-/// A member list and output queue that provides the boilerplate for a custom [`Cluster`](super::Cluster) implementation.
+/// A member list and output queue that provides the boilerplate for a custom [`Cluster`](super::Cluster)
+/// implementation.
 ///
-/// Every change both increments the version and emits the matching event. The table also assigns IDs to events, queries and
-/// operations, and queues their outputs for [`poll_output`](Self::poll_output).
+/// Every change both increments the version and emits the matching event. The table also assigns IDs to events,
+/// queries and operations, and queues their outputs for [`poll_output`](Self::poll_output).
 ///
 /// ```
 /// use serfling::cluster::{MemberTable, Output};
@@ -77,13 +78,14 @@ impl MemberTable {
         1 + self.peers.len()
     }
 
-    /// Number of changes, for [`Cluster::members_version`](super::Cluster::members_version).
+    /// A counter that increases with every change to the members, for
+    /// [`Cluster::members_version`](super::Cluster::members_version).
     pub const fn version(&self) -> u64 {
         self.version
     }
 
-    /// Adds or updates a member, which may be the local node, and emits the corresponding event. Does nothing if the member is
-    /// unchanged.
+    /// Adds or updates a member, which may be the local node, and emits the corresponding event. Does nothing if the
+    /// member is unchanged.
     pub fn put(&mut self, member: Member) {
         let existing = self.get(&member.name);
         if existing == Some(&member) {
@@ -178,13 +180,13 @@ impl MemberTable {
             .push_back(Output::QueryDone { query: query_id });
     }
 
-    /// Allocates an ID for [`Cluster::start`](super::Cluster::start). [Complete](Self::end_operation) the operation immediately
-    /// or later.
+    /// Allocates an ID for [`Cluster::start`](super::Cluster::start). [Complete](Self::end_operation) the operation
+    /// immediately or later.
     pub fn begin_operation(&mut self) -> OperationId {
         OperationId(self.next_id())
     }
 
-    /// Completes an operation.
+    /// Completes an operation by queuing an `Output::Completed` with its outcome.
     pub fn end_operation(&mut self, operation_id: OperationId, outcome: OperationOutcome) {
         self.outputs.push_back(Output::Completed {
             operation_id,
@@ -216,22 +218,22 @@ mod tests {
     fn put_and_list_comparison_classify_every_transition_alike() {
         use MemberStatus::{Alive, Failed, Leaving, Left};
         for existing in [None, Some(Alive), Some(Leaving), Some(Left), Some(Failed)] {
-            for after in [Alive, Leaving, Left, Failed] {
+            for new_status in [Alive, Leaving, Left, Failed] {
                 let mut table =
                     MemberTable::new(Member::alive("gateway", [10, 0, 0, 1].into(), 4000));
-                let mut lists = MemberDiffer::default();
+                let mut differ = MemberDiffer::default();
                 let mut apply = |status| {
                     table.put(sensor_with_status(status));
                     let emitted = table.poll_output().map(|output| match output {
                         Output::Event(Event::Member(event)) => event.kind,
                         output => panic!("{output:?}"),
                     });
-                    let compared = lists.compare(vec![sensor_with_status(status)]).pop();
+                    let compared = differ.compare(vec![sensor_with_status(status)]).pop();
                     (emitted, compared.map(|(kind, _)| kind))
                 };
                 existing.map(&mut apply);
-                let (emitted, compared) = apply(after);
-                assert_eq!(emitted, compared, "{existing:?} to {after:?}");
+                let (emitted, compared) = apply(new_status);
+                assert_eq!(emitted, compared, "{existing:?} to {new_status:?}");
             }
         }
     }

@@ -47,10 +47,11 @@ impl NameIndex {
         if self.names_by_hash.is_empty() {
             self.rebuild(cluster);
         }
-        // `None` means that no member has this hash, and `Some(None)` that several members share the hash.
-        let indexed_member = self.names_by_hash.get(&self.hash(name)).map(|name| {
-            let name = name.as_ref()?;
-            cluster.member(name)
+        // `None` means that no member has this hash. `Some(None)` means that several members share the hash, so that
+        // a scan is needed.
+        let indexed_member = self.names_by_hash.get(&self.hash_ignoring_case(name)).map(|entry| {
+            let unique_name = entry.as_ref()?;
+            cluster.member(unique_name)
         });
         // A name without a live member still exists in DNS if it is the parent of a live member's name, as `b` is of
         // `a.b`. Only a full scan can establish that.
@@ -74,15 +75,15 @@ impl NameIndex {
         self.has_dotted_names = false;
         cluster.visit_members(&mut |member| {
             self.has_dotted_names |= member.name.contains('.');
-            let hash = self.hash(&member.name);
+            let hash = self.hash_ignoring_case(&member.name);
             self.names_by_hash
                 .entry(hash)
-                .and_modify(|name| *name = None)
+                .and_modify(|entry| *entry = None)
                 .or_insert_with(|| Some(member.name.clone()));
         });
     }
 
-    fn hash(&self, name: &str) -> u64 {
+    fn hash_ignoring_case(&self, name: &str) -> u64 {
         self.hasher.hash_one(name.to_ascii_lowercase())
     }
 }

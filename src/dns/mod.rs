@@ -50,14 +50,14 @@ pub const AMPLIFICATION_MAX: usize = 8;
 /// Maximum length of the domain, in bytes. The rest of a name's 255 bytes is left for the member's name.
 const DOMAIN_BYTES_MAX: usize = 100;
 /// The SOA refresh, retry and expire times. They only matter to secondary servers, and this zone has none.
-const SOA_TIMER: Ttl = Ttl::HOUR;
+const SOA_SECONDARY_INTERVAL: Ttl = Ttl::HOUR;
 /// The priority of every SRV record. No member is preferred over another (RFC 2782).
 const SRV_PRIORITY: u16 = 1;
 
 /// The weight of every SRV record. Equal weights make clients spread their load evenly.
 const SRV_WEIGHT: u16 = 1;
 
-/// Offset of the question's name in a message.
+/// Offset of the question's name in a message. Answer records point there instead of repeating the name.
 const QUESTION_OFFSET: usize = size_of::<HeaderSection>();
 
 /// The transport and origin of a query, which determine the maximum response size.
@@ -149,21 +149,22 @@ impl DnsServer {
         let name = request.lowercase_name();
         let query_name =
             QueryName::parse(&name, &self.domain, &cluster.local().name).ok_or(Rcode::REFUSED);
-        let lookup = request
+        let resolution = request
             .check_supported()
             .and(query_name)
             .and_then(|query_name| {
                 let lookup = self.lookup(request, &query_name, available_bytes, cluster)?;
                 Ok((query_name, lookup))
             });
-        let (query_name, lookup) = match lookup {
-            Ok(lookup) => lookup,
+        let (query_name, lookup) = match resolution {
+            Ok(resolved) => resolved,
             Err(rcode) => {
                 response.header_mut().set_rcode(rcode);
                 return request.finish_response(response.additional());
             }
         };
         let header = response.header_mut();
+        // AA marks the answer as authoritative, and TC as truncated.
         header.set_aa(true);
         header.set_tc(lookup.is_truncated);
         if !lookup.name_exists {
@@ -267,7 +268,8 @@ impl DnsServer {
             if name_match == Some(false) {
                 return;
             }
-            // Service-specific ports take precedence. The first one discards the records collected so far.
+            // Members with a port for this service take precedence over members with only the generic `port` tag. The
+            // first such member therefore discards the records collected so far.
             match query_name.port(member) {
                 Some((_, true)) if !lookup.has_service_ports => {
                     (
@@ -333,7 +335,7 @@ impl DnsServer {
         let mailbox = qualified_name("hostmaster.", &self.domain)?;
         let serial = Serial(cluster.members_version() as u32);
         Some(Soa::new(
-            server, mailbox, serial, SOA_TIMER, SOA_TIMER, SOA_TIMER, self.ttl,
+            server, mailbox, serial, SOA_SECONDARY_INTERVAL, SOA_SECONDARY_INTERVAL, SOA_SECONDARY_INTERVAL, self.ttl,
         ))
     }
 }

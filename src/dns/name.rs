@@ -16,7 +16,7 @@ const HEX_PREFIX: &str = "0x";
 /// Separates a member's name from a group name: `db1.node.db.role.tag.serf` is an alias for `db1.node.serf`. Some clients accept
 /// only SRV targets within the domain that they queried.
 const ALIAS_SEPARATOR: &str = ".node.";
-/// Number of bytes per label in a hex-encoded name.
+/// Number of bytes per label in a hex-encoded name. Their 60 digits and the `0x` prefix fit the 63-byte label limit.
 const HEX_BYTES_PER_LABEL: usize = 30;
 
 /// A parsed query name.
@@ -40,6 +40,7 @@ pub(crate) enum NameTarget {
     Node(NamePattern),
     /// A tag name, and the tag's value if the query includes one.
     Tag(NamePattern, Option<NamePattern>),
+    /// A complete reverse lookup name, such as `4.3.2.1.in-addr.arpa`.
     Address(IpAddr),
     /// A partial reverse lookup name, represented by the network's first address.
     Network(IpAddr),
@@ -70,11 +71,10 @@ impl QueryName {
             Some(target) => target,
             None => NameTarget::parse(name.strip_suffix(domain)?, local_name)?,
         };
-        let name = name.to_owned();
         Some(Self {
             service,
             target,
-            name_without_service: name,
+            name_without_service: name.to_owned(),
         })
     }
 
@@ -173,6 +173,7 @@ impl NameTarget {
 }
 
 impl NamePattern {
+    /// Parses a pattern from DNS labels, decoding them if they are in hex form.
     fn new(text: &str) -> Self {
         let without_dots = text.replace('.', "");
         match without_dots
@@ -270,15 +271,16 @@ pub(crate) fn is_private_address(ip: IpAddr) -> bool {
     match ip {
         IpAddr::V4(ip) => {
             let [first_octet, second_octet, ..] = ip.octets();
-            // The last range is 100.64.0.0/10, the shared address space used by carrier-grade NAT and VPNs (RFC
-            // 6598).
+            // 100.64.0.0/10 is the shared address space used by carrier-grade NAT and VPNs (RFC 6598).
+            let is_shared = first_octet == 100 && second_octet & 0xc0 == 64;
             ip.is_private()
                 || ip.is_loopback()
                 || ip.is_link_local()
                 || ip.is_documentation()
-                || first_octet == 100 && second_octet & 0xc0 == 64
+                || is_shared
         }
         IpAddr::V6(ip) => {
+            // 2001:db8::/32 is reserved for documentation (RFC 3849).
             let is_documentation = ip.segments()[..2] == [0x2001, 0xdb8];
             ip.is_unique_local()
                 || ip.is_loopback()

@@ -27,9 +27,10 @@ pub(super) struct Request {
 impl Request {
     /// Parses a query. Returns `None` for responses and malformed messages, which get no reply.
     pub(super) fn parse(message: &[u8]) -> Option<Self> {
-        let (section, mut reader) = MessageReader::new(message)?;
-        let header = *section.header();
-        if header.qr() || section.counts().qdcount() != 1 {
+        let (header_section, mut reader) = MessageReader::new(message)?;
+        let header = *header_section.header();
+        // The QR bit marks a response, and QDCOUNT is the number of questions.
+        if header.qr() || header_section.counts().qdcount() != 1 {
             return None;
         }
         let question = reader.read_question()?;
@@ -96,7 +97,8 @@ impl Request {
         header.set_qr(true);
         header.set_opcode(self.header.opcode());
         header.set_rd(self.header.rd());
-        // The question is omitted if it does not fit, which only compression pointers in the query can cause.
+        // The question is omitted if it does not fit. That can happen only if the query used compression pointers,
+        // which make the name longer when it is expanded.
         let _ = response.push(&self.question);
         let available_bytes = bytes_max.saturating_sub(response.as_slice().len());
         (response.answer(), available_bytes)

@@ -1,3 +1,5 @@
+//! Tests for the DNS server. Queries are built and responses parsed with `simple_dns`, an independent implementation.
+
 use std::net::IpAddr;
 
 use rand::SeedableRng;
@@ -23,6 +25,8 @@ fn cluster(members: impl IntoIterator<Item = Member>) -> FakeCluster {
     cluster
 }
 
+/// Returns a cluster that covers mixed case, dotted and non-hostname names, IPv6, an invalid port and a failed
+/// member.
 fn sample_cluster() -> FakeCluster {
     let web1_tags = [("role", "web"), ("port", "80"), ("port_admin", "8080")];
     let web2_tags = [("Role", "WEB"), ("port", "99999")];
@@ -48,6 +52,7 @@ fn query_packet(name: &str, record_type: QTYPE) -> Packet<'_> {
     packet
 }
 
+/// Queries a new server, checks that the response echoes the ID and question, and returns the response.
 fn send_query(
     members: &FakeCluster,
     name: &str,
@@ -125,6 +130,7 @@ fn names_resolve_to_live_members() {
         ("WEB1.Node.SERF", TYPE::A, "10.0.0.1"),
         ("web2.EXAMPLE.com.node.serf", TYPE::A, "10.0.0.2"),
         ("six.node.serf", TYPE::AAAA, "fd00::6"),
+        // `my node` in hex, first as one label and then split across two.
         ("0x6d79206e6f6465.node.serf", TYPE::A, "10.0.0.4"),
         ("0x6d7920.6e6f6465.node.serf", TYPE::A, "10.0.0.4"),
         ("my node.node.serf", TYPE::A, "10.0.0.4"),
@@ -406,7 +412,7 @@ fn truncated_response_has_stable_record_set() {
         member(&format!("web{index}"), &format!("10.0.0.{index}"), &tags)
     };
     let members = cluster((0..60).map(web_member));
-    let mut dns = new_server();
+    let mut server = new_server();
     let mut query_srv = |edns_size| {
         let mut packet = query_packet("_http._tcp.web.role.tag.serf", TYPE::SRV.into());
         *packet.opt_mut() = Some(OPT {
@@ -415,7 +421,7 @@ fn truncated_response_has_stable_record_set() {
             version: 0,
         });
         let message = packet.build_bytes_vec().unwrap();
-        let response = dns
+        let response = server
             .respond(&message, QuerySource::LocalUdp, &members)
             .unwrap();
         // The OPT record (11 bytes, starting with the root name and type 41) must be last, because HAProxy ignores
@@ -432,10 +438,11 @@ fn truncated_response_has_stable_record_set() {
         (servers, response_order, response.additional_records.len())
     };
     for (edns_size, expected_count) in [(8192, 60), (1232, 24)] {
-        let (first, second) = (query_srv(edns_size), query_srv(edns_size));
-        assert_eq!(first.0.len(), expected_count);
-        assert_eq!(first.0, second.0);
-        assert_ne!(first.1, second.1, "records should be shuffled");
+        let (first_servers, first_order, _) = query_srv(edns_size);
+        let (second_servers, second_order, _) = query_srv(edns_size);
+        assert_eq!(first_servers.len(), expected_count);
+        assert_eq!(first_servers, second_servers);
+        assert_ne!(first_order, second_order, "records should be shuffled");
     }
     assert_eq!(
         query_srv(8192).2,
@@ -447,19 +454,19 @@ fn truncated_response_has_stable_record_set() {
 #[test]
 fn name_index_tracks_membership_changes() {
     let mut members = cluster((0..2000).map(|index| member(&format!("M{index}"), "10.1.1.1", &[])));
-    let mut dns = new_server();
+    let mut server = new_server();
     let mut resolve_address = |members: &FakeCluster, name: &str| {
         let message = query_packet(name, TYPE::A.into())
             .build_bytes_vec()
             .unwrap();
-        let response = dns.respond(&message, QuerySource::Tcp, members).unwrap();
+        let response = server.respond(&message, QuerySource::Tcp, members).unwrap();
         let response = Packet::parse(&response).unwrap();
         let answer = response.answers.first();
         let answer = answer.map_or_else(
             || format!("{:?}", response.rcode()),
             |record| format_rdata(&record.rdata),
         );
-        (answer, dns.name_index.is_built())
+        (answer, server.name_index.is_built())
     };
     // The first query scans all members, and the second builds the index.
     for round in 0..4 {
@@ -510,7 +517,7 @@ fn overlong_query_name_is_ignored() {
 }
 
 #[test]
-fn sparse_record_types_are_found_in_large_cluster() {
+fn rare_record_types_are_found_in_large_cluster() {
     let mut members = sample_cluster();
     for index in 0..9000 {
         members.put(member(&format!("m{index}"), "10.1.1.1", &[]));
@@ -522,7 +529,7 @@ fn sparse_record_types_are_found_in_large_cluster() {
 }
 
 #[test]
-fn unsupported_dns_requests_are_rejected() {
+fn unsupported_queries_and_invalid_domains_are_rejected() {
     let members = sample_cluster();
     let rcode_for = |mutate: &dyn Fn(&mut Vec<u8>)| {
         let mut message = query_packet("all.serf", TYPE::A.into())
@@ -563,7 +570,7 @@ fn unsupported_dns_requests_are_rejected() {
     assert_eq!(
         rcode_for(&|message| message[12] = 0xc0),
         None,
-        "a compression pointer in the question is ignored"
+        "a query with a bad compression pointer gets no reply"
     );
     for domain in ["", ".", "a..b", "sérf", &"a".repeat(64), &"a.".repeat(60)] {
         assert!(

@@ -63,8 +63,8 @@ impl Gossip {
     ) {
         self.cx.now = now;
         if options.direct && kind.is_transient() && self.unidentified_count() > 0 {
-            // Unidentified members are treated as Serf agents, which lowers the send rate, so find out what they
-            // run.
+            // Direct sends are slowed down while any member may be a Serf agent. Ping the members whose
+            // implementation is unknown, because their acks show whether they run Serf or serfling.
             self.greeter.identify_members(&mut self.cx, &self.members);
         }
         let message = SharedMessage::user(message);
@@ -156,13 +156,13 @@ impl Gossip {
         }
     }
 
-    /// Stops reconnecting and validating claims, because this node is leaving.
+    /// Stops reconnecting to departed members and validating membership updates, because this node is leaving.
     pub fn stop_discovery(&mut self) {
         self.validator.stop(&mut self.cx);
         self.reconnector.stop();
     }
 
-    /// Marks a member as unverified and challenges it, regardless of what other nodes claim. The first ping is sent
+    /// Marks a member as unverified and challenges it, even if other nodes report it as alive. The first ping is sent
     /// at `start`. [`GossipEvent::Verified`] follows if the member acks.
     pub fn verify_member(&mut self, start: Instant, name: &str) {
         if let Some(id) = self.members.mark_unverified(name) {
@@ -240,8 +240,9 @@ impl Gossip {
         self.responder.ack_payload = payload;
     }
 
-    /// Sets the delegate's extension records, encoded, for acks to serfling members. The prober receives them in
-    /// [`GossipEvent::Acked`]. They share a packet with the ack, so they should stay below 512 bytes.
+    /// Sets the encoded extension records (serfling-only fields) that the delegate adds to acks for serfling members.
+    /// The prober receives them in [`GossipEvent::Acked`]. They share a packet with the ack, so they should stay
+    /// below 512 bytes.
     pub fn set_ack_records(&mut self, records: &[u8]) {
         records.clone_into(&mut self.responder.ack_records);
     }
@@ -252,7 +253,7 @@ impl Gossip {
         self.responder.delegate_digest = digest;
     }
 
-    /// Picks up to `count` random live members that are known to run serfling, verified ones first.
+    /// Picks up to `count` random live members that are known to run serfling. Verified members are preferred.
     pub fn pick_serfling_members(&mut self, count: usize) -> Vec<Arc<NodeInfo>> {
         let nodes = &self.members.nodes;
         let is_eligible =
@@ -310,7 +311,7 @@ impl Gossip {
         self.members.nodes.unidentified_count()
     }
 
-    /// The member with this name, unless it has failed or left.
+    /// Returns the member with this name, unless it has failed or left.
     pub fn live_member(&self, name: &str) -> Option<Arc<NodeInfo>> {
         let node = self.members.live_member(name)?;
         Some(Arc::clone(&node.info))
@@ -334,7 +335,7 @@ impl Gossip {
         })
     }
 
-    /// Human-readable descriptions of the partially broken paths from this node.
+    /// Describes each live member that this node cannot reach over direct UDP or over TCP, as in `no TCP to web-1`.
     pub fn broken_paths(&self) -> impl Iterator<Item = String> + '_ {
         self.paths.describe_broken()
     }
@@ -356,7 +357,8 @@ impl Gossip {
         self.paths.is_indirect_only(addr)
     }
 
-    /// Whether packets from this address arrive; `None` unless packets to the address are being lost.
+    /// For an address to which direct UDP fails, returns whether packets arrive in the opposite direction. Returns
+    /// `None` if direct UDP works.
     pub(crate) fn receives_packets_from(&self, addr: SocketAddr) -> Option<bool> {
         self.paths.receives_packets_from(addr)
     }
@@ -391,7 +393,7 @@ impl Gossip {
         &self.cx.rejections
     }
 
-    /// Whether any live member is a Serf agent or has not been identified yet.
+    /// Whether any live member is known to be a Serf agent, or cannot be ruled out as one yet.
     pub const fn may_have_serf_agents(&self) -> bool {
         self.members.nodes.may_have_serf_agents()
     }

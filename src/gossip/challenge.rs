@@ -35,24 +35,25 @@ const INDIRECT_ATTEMPT: u32 = 3;
 /// Number of pings that a retried challenge sends per `probe_timeout`.
 const ATTEMPTS_PER_TIMEOUT: u32 = 3;
 
-/// What a challenge is meant to find out. The goal determines which component handles the result.
+/// The question that a challenge answers. The goal determines which component handles the result.
 #[derive(Debug)]
 pub(crate) enum ChallengeGoal {
     /// Whether a member is alive, for the [failure detector](super::failure_detector::probe).
     Probe,
     /// Whether a member is alive, on behalf of another node (an indirect probe).
     Relay(RelayRequester),
-    /// Which implementation a member runs. The ping carries a [greeting](super::join::greeting).
+    /// Whether a member runs Serf or serfling. The ping may be part of a [join
+    /// announcement](super::join::announcement).
     Greeting,
     /// Whether a departed member can be [joined again](super::join::reconnect).
     Reconnect,
-    /// Whether a member is alive, regardless of what other nodes claim.
+    /// Whether a member that other nodes report as alive really exists.
     Liveness,
-    /// Whether a member that failed without ever acking has really rejoined, as an alive message claims.
+    /// Whether a member that failed without ever acking has really rejoined, as an alive message reports.
     Rejoin(PendingClaim),
-    /// Whether a member that is claimed to have moved still acks at its known address.
+    /// Whether a member that has reportedly moved still acks at its known address.
     OldAddress(PendingClaim),
-    /// Whether a member that is unresponsive at its known address acks at the claimed address.
+    /// Whether a member that is unresponsive at its known address acks at the reported new address.
     NewAddress(PendingClaim),
     /// Whether a member is still at its address, before a push/pull with that member.
     PushPull,
@@ -134,8 +135,8 @@ pub(crate) struct ChallengeTable {
 }
 
 impl ChallengeTable {
-    /// Adds a challenge under `nonce_hint`, or under the next free nonce. Returns the nonce, or `None` if the goal
-    /// has no free slot.
+    /// Adds a challenge under `nonce_hint` or, if that nonce is in use, under the next free value. Returns the nonce,
+    /// or `None` if the goal has no free slot.
     pub(crate) fn insert(
         &mut self,
         nonce_hint: u32,

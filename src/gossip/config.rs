@@ -50,9 +50,9 @@ pub struct GossipConfig {
     pub seeds: Vec<String>,
     /// Limits on nodes that have never acked a ping from this node.
     pub unverified: UnverifiedLimits,
-    /// The memory budget from which the limits of streams, queues and tables are derived. Limits that have their own
-    /// field, such as `unverified`, are not derived automatically; [`MemoryBudget`] has a method that suggests a
-    /// value for each.
+    /// The memory budget from which the limits of streams, queues and tables are derived. The budget does not change
+    /// limits that have their own field, such as `unverified`. Set those from the corresponding methods of
+    /// [`MemoryBudget`].
     pub memory: MemoryBudget,
     /// Allowlist of networks (memberlist's `CIDRsAllowed`); empty allows all. Nodes outside these networks cannot
     /// become members, and their traffic is rejected.
@@ -110,9 +110,9 @@ pub(crate) enum AdmissionError {
 
 /// Admission control: a member must be in an allowed network and be accepted by the merge delegate.
 ///
-/// Claims about any other node are ignored, regardless of the sender. Packets and streams from other networks are
-/// rejected too, and no streams are opened to those networks; memberlist accepts such traffic, except for alive
-/// messages in packets.
+/// Membership updates about a node that fails either check are ignored, regardless of the sender. Packets and streams
+/// from other networks are rejected too, and no streams are opened to those networks; memberlist accepts such
+/// traffic, except for alive messages in packets.
 ///
 /// Source: hashicorp/memberlist, `config.go` (`IPAllowed`), `state.go` (`aliveNode`), `net.go` (`mergeRemoteState`);
 /// hashicorp/serf, `serf/merge_delegate.go`.

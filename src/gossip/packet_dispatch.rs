@@ -35,16 +35,16 @@ struct PacketSender {
     /// Whether the packet contains a ping that names this node.
     has_pinged_by_name: bool,
     /// The name, address and implementation of the ping's source, if that node is not a member yet. A later message
-    /// in the packet may add the node, as in a greeting; its implementation is then recorded.
+    /// in the packet may add the node, as in a join announcement; its implementation is then recorded.
     unknown_source: Option<(NodeName, SocketAddr, Implementation)>,
 }
 
 impl PacketSender {
-    /// Whether a claim from this sender is plausibly about this node's cluster.
-    fn is_plausible_claim(&self, members: &Members, claim: &Claim<'_>) -> bool {
-        claim.state != NodeState::Alive
+    /// Whether an update from this sender is plausibly about this node's cluster.
+    fn is_plausible_update(&self, members: &Members, update: &Claim<'_>) -> bool {
+        update.state != NodeState::Alive
             || self.has_pinged_by_name
-            || members.get_by_name(&claim.node).is_some()
+            || members.get_by_name(&update.node).is_some()
             || members.has_member_with_ip(self.addr.ip())
     }
 }
@@ -155,10 +155,10 @@ impl Gossip {
             }
             Ok(Message::Ack(ack)) => self.handle_ack(from, &ack),
             Ok(Message::Nack(nonce)) => self.prober.handle_nack(cx, nonce),
-            Ok(Message::Claim(claim)) if sender.is_plausible_claim(members, &claim) => {
-                self.handle_claim(&claim, ClaimTrust::ThirdParty, RebroadcastPolicy::All);
+            Ok(Message::Claim(update)) if sender.is_plausible_update(members, &update) => {
+                self.handle_claim(&update, ClaimTrust::ThirdParty, RebroadcastPolicy::All);
             }
-            // Drop the claim, but let anti-entropy repair the loss: the sender may be a member behind NAT, whose
+            // Drop the update, but let anti-entropy repair the loss: the sender may be a member behind NAT, whose
             // packets do not come from its advertised address.
             Ok(Message::Claim(_)) => self.push_pull_scheduler.handle_dropped_update(),
             Ok(Message::User(body)) => cx.emit_message(from, body),
@@ -188,15 +188,16 @@ impl Gossip {
                 self.greeter.handle_ping(cx, members);
             }
         } else if !name.is_empty() && members.get_by_name(name).is_none() {
-            // Only unknown names are pinged back. A member that has just left may ping one last time, and must not
-            // be joined.
+            // A node that is alone pings an unknown sender back and then joins it. Known names are excluded, because
+            // a member that has just left may ping one last time and must not be rejoined.
             self.reconnector
                 .handle_unknown_pinger(cx, members, name, addr);
             sender.unknown_source = Some((name.into(), addr, implementation));
         }
-        // The sender may also have come back at another address, which it cannot confirm if it receives nothing.
-        let known = member_id.map_or_else(|| members.get_by_name(name), |id| members.get(id));
-        if known.is_some_and(|node| node.state != NodeState::Alive) {
+        // Record pings from members that are not considered alive, to diagnose one-way connectivity. Match by name if
+        // the address differs, because the member may have come back at an address where it cannot receive.
+        let known_node = member_id.map_or_else(|| members.get_by_name(name), |id| members.get(id));
+        if known_node.is_some_and(|node| node.state != NodeState::Alive) {
             cx.record_in_journal(members, name, Observation::HeardFrom(sender.addr));
         }
         self.prober.handle_ping(cx);

@@ -195,7 +195,8 @@ impl Gossip {
         }
     }
 
-    /// Handles a completed join. A reconnect attempt is reported to the delegate only if it made a new contact.
+    /// Handles a completed join. A join that the reconnector started is reported to the delegate only if it reached a
+    /// node that this node was not connected to.
     pub(super) fn finish_join(&mut self, result: JoinResult) {
         let JoinResult {
             join_id,
@@ -271,7 +272,8 @@ impl Gossip {
         self.execute_actions();
     }
 
-    /// The peer that will receive the state for a [`GossipEvent::LocalStateRequested`].
+    /// Describes the peer that will receive the state for a [`GossipEvent::LocalStateRequested`], so that the
+    /// delegate can choose an encoding that the peer understands.
     pub fn push_pull_peer(&self, stream: StreamId) -> PushPullPeer<'_> {
         match (
             self.push_pull_server.request(stream),

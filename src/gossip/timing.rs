@@ -66,10 +66,11 @@ pub struct Timing {
     pub push_pull_interval: Duration,
     /// How long a stream may make no progress. A stream that transfers at least 1 KiB per second does not time out.
     pub stream_timeout: Duration,
-    /// Exclusive upper bound of Lifeguard's local health score, by which an unhealthy node lengthens its probes.
+    /// Exclusive upper bound of Lifeguard's local health score. An unhealthy node multiplies the duration of its
+    /// probes by the score plus one.
     pub awareness_max: u32,
-    /// Longest time between two attempts of the whole cluster to reach a failed member or a seed. The attempts back
-    /// off exponentially from `probe_interval` to this value.
+    /// Longest time between two attempts to reach a failed member or a seed, counting the attempts of all nodes
+    /// together. The attempts back off exponentially from `probe_interval` to this value.
     pub reconnect_interval: Duration,
     /// Maximum rate at which this node sends its own events, queries and updates, in bytes per
     /// second, summed over all receivers and including packet headers. At least 1,024.
@@ -237,7 +238,8 @@ impl Timing {
     }
 }
 
-/// `ceil(log10(cluster_size + 1))`, without floating point.
+/// Returns the number of decimal digits in `cluster_size`. This equals memberlist's `ceil(log10(cluster_size + 1))`,
+/// but needs no floating point.
 pub fn log10_ceil(cluster_size: usize) -> u32 {
     let mut digit_count = 0;
     let mut power = 1usize;
@@ -264,7 +266,7 @@ pub(crate) enum Timer {
     PushPull,
     /// A suspicion timeout expires.
     Suspicion(NodeId),
-    /// First step of an address change for Serf agents: claim to be alive at the former address.
+    /// First step of an address change for Serf agents: broadcast an alive message with the former address.
     ClaimFormerAddr,
     /// Second step of an address change: leave at the former address.
     LeaveFormerAddr,

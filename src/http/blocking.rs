@@ -54,8 +54,8 @@ impl BlockingQueryParams {
     }
 }
 
-/// Computes a list's `X-Consul-Index` from the ID of this agent run, the member list version and the seconds since
-/// startup. The index is never zero, because clients send zero to mean "do not block".
+/// Computes a list's `X-Consul-Index` from the ID of this agent run, the member list version and, for coordinates,
+/// the uptime. The index is never zero, because clients send zero to mean "do not block".
 pub(super) fn list_index(
     run_id: u32,
     list_kind: ListKind,
@@ -76,14 +76,15 @@ pub(super) fn list_index(
 #[derive(Debug, Default)]
 pub(super) struct BlockingQueries {
     /// When to reevaluate each client's request.
-    wakeups: BTreeSet<(Instant, SessionId)>,
+    wakeup_queue: BTreeSet<(Instant, SessionId)>,
     wakeup_by_client: HashMap<SessionId, Instant>,
     /// The member list version that all parked clients have seen.
     members_version: u64,
 }
 
 impl BlockingQueries {
-    /// Parks a client if the list's index is unchanged and the request has not timed out. Returns whether the client was parked.
+    /// Parks a client if the list's current `index` equals the one that the client last saw and the request has not
+    /// timed out. Returns whether the client was parked.
     pub(super) fn park_if_unchanged(
         &mut self,
         now: Instant,
@@ -95,16 +96,17 @@ impl BlockingQueries {
         if params.last_index != index || params.deadline <= now {
             return false;
         }
+        // The coordinate index advances with time alone, so such requests are reevaluated periodically.
         let wake_at = match list_kind {
             ListKind::Coordinates => params
                 .deadline
                 .min(now + Duration::from_secs_f64(COORDINATE_INDEX_INTERVAL_SECS)),
             ListKind::Members | ListKind::ScrapeTargets => params.deadline,
         };
-        if self.wakeups.is_empty() {
+        if self.wakeup_queue.is_empty() {
             self.members_version = members_version;
         }
-        self.wakeups.insert((wake_at, id));
+        self.wakeup_queue.insert((wake_at, id));
         self.wakeup_by_client.insert(id, wake_at);
         connections.pause(id, PauseReason::BlockingQuery, b"");
         true
@@ -113,18 +115,18 @@ impl BlockingQueries {
     /// Removes a client's parked request, if it has one.
     pub(super) fn remove(&mut self, id: SessionId) {
         if let Some(wake_at) = self.wakeup_by_client.remove(&id) {
-            self.wakeups.remove(&(wake_at, id));
+            self.wakeup_queue.remove(&(wake_at, id));
         }
     }
 
     /// Whether any requests are parked, and the members have changed since those requests were last evaluated.
     pub(super) fn has_updates(&self, members_version: u64) -> bool {
-        self.members_version != members_version && !self.wakeups.is_empty()
+        self.members_version != members_version && !self.wakeup_queue.is_empty()
     }
 
     /// Returns when the next parked request is due for reevaluation.
     pub(super) fn poll_timeout(&self) -> Option<Instant> {
-        self.wakeups.first().map(|(wake_at, _)| *wake_at)
+        self.wakeup_queue.first().map(|(wake_at, _)| *wake_at)
     }
 
     /// Schedules the clients whose requests need to be reevaluated.
@@ -137,7 +139,7 @@ impl BlockingQueries {
         let members_changed = self.has_updates(members_version);
         self.members_version = members_version;
         let due_clients = self
-            .wakeups
+            .wakeup_queue
             .iter()
             .take_while(|(wake_at, _)| members_changed || *wake_at <= now);
         let due_clients: Vec<SessionId> = due_clients.map(|(_, id)| *id).collect();

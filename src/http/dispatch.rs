@@ -37,9 +37,8 @@ impl HttpServer {
     ) -> Result<Option<Response>, Response> {
         let PendingRequest { head, route, .. } = request;
         let (argument, parameters) = (route.argument, &route.parameters);
-        let session = id;
         // HTTP has no sequence numbers, because a client has only one request in progress.
-        let requester = RequestId { session, seq: 0 };
+        let requester = RequestId { session: id, seq: 0 };
         let operation = match route.endpoint {
             Endpoint::Join => {
                 let replay = parameters.flag("replay")?;
@@ -54,8 +53,8 @@ impl HttpServer {
             }
             Endpoint::Tags => Operation::SetTags(patch_tags(&cluster.local().tags, &body)?),
             Endpoint::Query => {
-                // Consul's `dc` parameter is ignored. Reject it if the cluster has a `dc` tag, because the client
-                // probably means it as a filter.
+                // Consul's `dc` parameter is normally ignored. If this node has a `dc` tag, however, the client
+                // probably means the parameter as a filter, and ignoring it would send the query to too many nodes.
                 if let (Some(dc), Some(_)) = (parameters.get("dc"), cluster.local().tags.get("dc"))
                 {
                     return Err(bad_request(format!("dc is not a filter; use tag=dc={dc}")));
@@ -78,7 +77,7 @@ impl HttpServer {
             }
             Endpoint::EventStream => {
                 let replay = parameters.flag("replay")?;
-                let next_event = match head.headers.get("last-event-id") {
+                let next_event_number = match head.headers.get("last-event-id") {
                     Some(last_event_id) => self.event_log.number_after(last_event_id),
                     None if replay => self.event_log.oldest_number(),
                     None => self.event_log.next_number(),
@@ -88,7 +87,7 @@ impl HttpServer {
                 self.open_stream(
                     sessions,
                     id,
-                    EventStream::new(filters, next_event, close_when_idle),
+                    EventStream::new(filters, next_event_number, close_when_idle),
                 );
                 return Ok(None);
             }
@@ -171,7 +170,8 @@ pub(super) fn operation_response(outcome: &OperationOutcome) -> Response {
         OperationOutcome::LeftUnconfirmed { events } => {
             Response::json(&json!({"UnconfirmedEvents": events}))
         }
-        // The counts would be incomplete. One node's message is enough to explain the failure.
+        // Some nodes failed or did not respond, so the key counts would be incomplete. Report an error instead, with
+        // the first node's message as an example.
         OperationOutcome::Keys {
             report,
             error:
@@ -282,8 +282,8 @@ fn agent_self_response<C: Cluster>(sessions: &Sessions, cluster: &C) -> Response
     }
     let local = cluster.local();
     let coordinate = cluster.coordinate(&local.name);
-    let status_since = cluster.status_since(&local.name);
-    let member = MemberView::from(local).with_status_since(sessions.now(), status_since);
+    let last_change = cluster.status_since(&local.name);
+    let member = MemberView::from(local).with_status_since(sessions.now(), last_change);
     let datacenter = local.tags.get("dc").unwrap_or_default();
     config.insert("NodeName".to_owned(), json!(LossyStr(&local.name)));
     config.insert("Datacenter".to_owned(), json!(LossyStr(datacenter)));

@@ -165,7 +165,7 @@ impl EventLog {
     ) -> u64 {
         let (mut cursor, mut comparison_count) = (start_number.max(self.first_number), 0);
         if start_number < cursor {
-            // For an ID from another run, the number of missed events is unknown.
+            // A start of 0 stands for an event ID from another run, so the number of missed events is unknown.
             let missed_count = (start_number > 0).then(|| cursor - start_number);
             push_sse_event(out, "gap", &json!({ "Missed": missed_count }));
         }
@@ -206,7 +206,7 @@ fn filter_matches_topic(filter: &EventFilter, topic: &EventFilter) -> bool {
     }
 }
 
-/// Maximum number of samples, each of which takes 96 bytes.
+/// Maximum number of samples. Each takes 96 bytes: a timestamp and one value for each of `SAMPLED_KEYS`.
 const SAMPLES_MAX: usize = 128;
 /// Minimum interval between samples, in seconds.
 const SAMPLE_INTERVAL_SECS: f64 = 5.0;
@@ -247,6 +247,7 @@ impl StatsHistory {
         }
     }
 
+    /// Appends a sample. If the history is full, first evicts the sample that contributes the least detail.
     fn add(&mut self, sample: Sample) {
         if self.0.len() == SAMPLES_MAX {
             // Removing a sample leaves a gap between its neighbors. Evict the sample that leaves the smallest gap
@@ -276,6 +277,7 @@ impl StatsHistory {
     }
 }
 
+/// Reads the current values of `SAMPLED_KEYS`.
 fn take_sample<C: Cluster>(uptime_secs: f64, sessions: &Sessions, cluster: &C) -> Sample {
     let mut values = [0; SAMPLED_KEYS.len()];
     let mut record_value = |key: &str, value: StatValue<'_>| {

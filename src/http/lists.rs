@@ -46,8 +46,8 @@ pub(super) fn list_filter(
         ListKind::Members if !list_kind.is_filtered(parameters) => None,
         ListKind::Members => Some(member_filter(parameters, "")?),
         ListKind::Coordinates => Some(MemberFilter::with_coordinate()),
-        // This list serves Prometheus's `http_sd_config`. Members that have left are not scrape targets, unless
-        // `status` selects them.
+        // Prometheus fetches this list through `http_sd_config`. By default, members that have left are excluded, but
+        // failed members remain so that Prometheus reports them as down.
         ListKind::ScrapeTargets => {
             let filter = member_filter(parameters, "alive|leaving|failed")?;
             Some(filter.require_port(port_tag(parameters)))
@@ -79,6 +79,7 @@ fn port_tag(parameters: &Fields) -> &str {
 #[derive(Debug)]
 pub(super) struct MemberListResponse {
     list_kind: ListKind,
+    /// The tag that holds each scrape target's port, or a literal port number.
     port_tag: String,
     /// The reference time for reporting how long members have had their status.
     as_of: Instant,
@@ -130,10 +131,10 @@ impl MemberListResponse {
     fn encode_member(&self, cluster: &dyn Cluster, member: &model::Member, out: &mut Vec<u8>) {
         match self.list_kind {
             ListKind::Members => {
-                let status_since = cluster.status_since(&member.name);
+                let last_change = cluster.status_since(&member.name);
                 push_json(
                     out,
-                    &MemberView::from(member).with_status_since(self.as_of, status_since),
+                    &MemberView::from(member).with_status_since(self.as_of, last_change),
                 );
             }
             ListKind::Coordinates => {
@@ -223,6 +224,7 @@ impl HttpServer {
                     bad_request(error.to_string()).send(&mut sessions.connections, id, *options)
                 }
             }
+            // A `HEAD` response needs only the head that precedes the first part, so abandon the rest.
             if options.omit_body {
                 sessions.member_lists.remove_reader(sessions.now(), id);
             }
@@ -237,6 +239,7 @@ impl HttpServer {
 /// labels.
 fn scrape_target(member: &model::Member, port: u16) -> serde_json::Value {
     let meta_label = |key: &str, value: &str| {
+        // Prometheus label names allow only letters, digits and underscores.
         let key = key.replace(|character: char| !character.is_ascii_alphanumeric(), "_");
         let value = lossless::to_display(value).into_owned();
         (format!("__meta_serf_{key}"), value)

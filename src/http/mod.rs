@@ -206,7 +206,8 @@ impl HttpServer {
         self.event_log.add(self.uptime_seconds(now), event);
     }
 
-    /// Stores a report of lost user events for all streams of user events.
+    /// Records that this node never received `count` user events from `sender`. Every stream of user events receives
+    /// the report.
     pub(crate) fn handle_events_lost(&mut self, now: Instant, sender: &str, count: u64) {
         self.event_log
             .add_events_lost(self.uptime_seconds(now), sender, count);
@@ -234,11 +235,11 @@ impl HttpServer {
         if !self.streams.has_updates(&self.event_log) {
             return;
         }
-        let (first_new_event, matching_clients) = self.streams.take_updates(&self.event_log);
+        let (first_new_number, matching_clients) = self.streams.take_updates(&self.event_log);
         for id in matching_clients {
             if let Some(http_session) = self.http_sessions.get_mut(&id)
                 && let ActiveResponse::Stream(stream) = &mut http_session.active_response
-                && stream.wake(first_new_event)
+                && stream.wake(first_new_number)
             {
                 sessions.connections.set_has_more_output(id, true);
             }
@@ -292,16 +293,15 @@ impl HttpServer {
             && let (Endpoint::List(list_kind), Some(blocking)) =
                 (request.route.endpoint, request.blocking)
         {
-            let version = cluster.members_version();
-            let index = blocking::list_index(self.config.run_id, list_kind, version, uptime_secs);
-            let version_and_index = (version, index);
+            let members_version = cluster.members_version();
+            let index = blocking::list_index(self.config.run_id, list_kind, members_version, uptime_secs);
             let (now, connections) = (sessions.now(), &mut sessions.connections);
             if self.blocking_queries.park_if_unchanged(
                 now,
                 connections,
                 id,
                 (blocking, list_kind),
-                version_and_index,
+                (members_version, index),
             ) {
                 return None;
             }
@@ -323,14 +323,14 @@ impl HttpServer {
         {
             return None;
         }
-        let (consumed, parsed) = match http_session.parser.advance(input) {
+        let (consumed, parse_result) = match http_session.parser.advance(input) {
             Ok(progress) => progress,
             Err(rejection) => {
                 self.respond_and_close(sessions, id, &rejection);
                 return None;
             }
         };
-        match parsed {
+        match parse_result {
             ParseResult::Incomplete if consumed == 0 => return None,
             ParseResult::Incomplete => {}
             ParseResult::Head(head) => self.handle_head(sessions, id, *head),
@@ -374,8 +374,8 @@ impl HttpServer {
                     blocking,
                 }));
             }
-            // Close the connection, because the body would otherwise be parsed as the next request, and draining it is not
-            // worthwhile.
+            // The rejected request's body is still unread and would be parsed as the next request. Closing the
+            // connection is cheaper than draining it.
             Err(response) if head.has_body => self.respond_and_close(sessions, id, &response),
             Err(response) => self.respond(sessions, id, &response),
         }

@@ -14,12 +14,12 @@ use crate::cluster::Output;
 use crate::model::QueryRequest;
 use crate::sessions::{Connections, SessionId};
 
-/// The approximate size of a reply without its variable fields, in bytes.
+/// The approximate size of a reply's JSON keys and punctuation, in bytes.
 const REPLY_OVERHEAD_BYTES: usize = 64;
 /// The maximum timeout of a query or a blocking request.
 const TIMEOUT_MAX: Duration = Duration::from_secs(600);
 
-/// The replies to one client's query.
+/// The replies to one client's query: acks, responses and, if requested, each node's handler outcome.
 #[derive(Debug, Default)]
 pub(super) struct QueryReplies {
     /// Whether replies are sent immediately as server-sent events, instead of being collected.
@@ -48,38 +48,38 @@ impl QueryReplies {
         id: SessionId,
         output: &Output,
     ) {
-        let collected_bytes = self.buffered_bytes();
-        let (event_type, collection, reply_bytes, reply): (_, _, _, Value) = match output {
+        let buffered_bytes = self.buffered_bytes();
+        let (event_type, collection, raw_bytes, reply): (_, _, _, Value) = match output {
             Output::QueryAck { from, .. } => {
                 let ack = json!({"Node": LossyStr(from)});
                 ("ack", Some(&mut self.acks), from.len(), ack)
             }
             Output::QueryResponse { from, payload, .. } => {
                 let response = with_payload(json!({"Node": LossyStr(from)}), payload);
-                let reply_bytes = from.len() + payload.len();
-                ("response", Some(&mut self.responses), reply_bytes, response)
+                let raw_bytes = from.len() + payload.len();
+                ("response", Some(&mut self.responses), raw_bytes, response)
             }
             Output::QueryTargets { nodes, .. } if self.is_streaming => {
                 let names: Vec<_> = nodes.iter().map(|node| LossyStr(node)).collect();
-                let reply_bytes = nodes.iter().map(String::len).sum();
-                ("targets", None, reply_bytes, json!({"Nodes": names}))
+                let raw_bytes = nodes.iter().map(String::len).sum();
+                ("targets", None, raw_bytes, json!({"Nodes": names}))
             }
             Output::QueryOutcome { node, outcome, .. } if self.outcomes.is_some() => {
-                let reply_bytes = node.len() + outcome.reason.len() + outcome.output.len();
+                let raw_bytes = node.len() + outcome.reason.len() + outcome.output.len();
                 let outcome_json = json!(outcome.to_json(LossyStr(node)));
-                ("outcome", self.outcomes.as_mut(), reply_bytes, outcome_json)
+                ("outcome", self.outcomes.as_mut(), raw_bytes, outcome_json)
             }
             _ => return,
         };
         // Estimate the encoded size as twice the raw size. JSON escaping can expand unusual bytes further, but only
         // by a small factor.
-        if !connections.has_capacity(id, collected_bytes, REPLY_OVERHEAD_BYTES + 2 * reply_bytes) {
+        if !connections.has_capacity(id, buffered_bytes, REPLY_OVERHEAD_BYTES + 2 * raw_bytes) {
             self.dropped_count += 1;
         } else if self.is_streaming {
             connections.append(id, |out| push_sse_event(out, event_type, &reply));
         } else if let Some(collection) = collection {
             collection.push(&reply);
-            connections.account_external_bytes(collected_bytes, self.buffered_bytes());
+            connections.account_external_bytes(buffered_bytes, self.buffered_bytes());
         }
     }
 

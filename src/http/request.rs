@@ -13,9 +13,11 @@ use crate::util::secret::Secret;
 
 /// Maximum size of a head, including the request line and all headers, in bytes.
 const HEAD_BYTES_MAX: usize = 16 * 1024;
+/// Maximum total size of the trailers of a chunked body, in bytes.
+const TRAILERS_BYTES_MAX: usize = HEAD_BYTES_MAX;
 /// Maximum number of headers.
 const HEADERS_MAX: usize = 64;
-/// Maximum size of a body, in bytes. The largest event payload is 9 KiB.
+/// Maximum size of a body, in bytes. This leaves ample headroom above the largest event payload, which is 9 KiB.
 const BODY_BYTES_MAX: usize = 64 * 1024;
 
 /// Maximum length of a chunk size line, in bytes. Chunk extensions are allowed but rare.
@@ -154,7 +156,7 @@ impl RequestParser {
                 ParserState::Trailers(remaining.saturating_sub(consumed))
             }
             ParserState::ChunkSize => match parse_chunk_size(line)? {
-                0 => ParserState::Trailers(HEAD_BYTES_MAX),
+                0 => ParserState::Trailers(TRAILERS_BYTES_MAX),
                 size if size > BODY_BYTES_MAX - self.body.len() => return Err(body_too_large()),
                 remaining => ParserState::Data {
                     remaining,
@@ -264,7 +266,7 @@ fn parse_head(bytes: &[u8]) -> Result<(RequestHead, ParserState), Response> {
     for header in request.headers.iter() {
         let (name, value) = (header.name.to_ascii_lowercase(), header.value.trim_ascii());
         match &*name {
-            // Other schemes are ignored, because they carry credentials meant for a proxy.
+            // Only the `Bearer` scheme is used. Other schemes, such as `Basic`, carry credentials meant for a proxy.
             "authorization" => {
                 head.auth_token = head
                     .auth_token
@@ -277,6 +279,7 @@ fn parse_head(bytes: &[u8]) -> Result<(RequestHead, ParserState), Response> {
             }
         }
     }
+    // With duplicates of these headers, a proxy and this server could each pick a different value.
     for name in ["host", "content-length", "transfer-encoding"] {
         if head.headers.get_all(name).nth(1).is_some() {
             return Err(bad_request(format!("duplicate {name} header")));

@@ -79,7 +79,7 @@ impl Response {
         self
     }
 
-    /// Queues the response, and keeps the connection open unless the client asked to close it.
+    /// Queues the response. Unless `options.keep_alive` is set, the connection is closed once the response is sent.
     pub(super) fn send(
         &self,
         connections: &mut Connections,
@@ -95,8 +95,9 @@ impl Response {
     /// Appends the response to `out`, omitting the body for a `HEAD` request.
     pub(super) fn encode(&self, out: &mut Vec<u8>, options: ResponseOptions) {
         push_head(out, self.status, self.content_type, &self.extra_headers);
-        // Writing to a `Vec` cannot fail.
+        // A 204 response must not have a `Content-Length` (RFC 9110, section 8.6).
         if self.status != "204 No Content" {
+            // Writing to a `Vec` cannot fail.
             let _ = write!(out, "Content-Length: {}\r\n", self.body.len());
         }
         if !options.keep_alive {

@@ -23,8 +23,9 @@ const READ_METHODS: &str = "GET, HEAD, OPTIONS";
 /// Methods allowed on endpoints with side effects.
 const WRITE_METHODS: &str = "PUT, POST, OPTIONS";
 
-/// Parameters that Consul's clients add to any request. They are accepted and ignored. Consul's filter parameters are
-/// deliberately absent, because ignoring a filter would affect more nodes than the client intends.
+/// Parameters that Consul's clients may add to any request, which are accepted and ignored. Consul's filter
+/// parameters are deliberately not listed: silently ignoring a filter would make a request affect more nodes than the
+/// client intends.
 const IGNORED_CONSUL_PARAMETERS: &[&str] = &[
     "cached",
     "consistent",
@@ -285,6 +286,7 @@ impl Config {
         }
         self.check_cross_site(head, route, requires_auth)?;
         if requires_auth {
+            // The status page and `OPTIONS` responses reveal nothing about the cluster, so they need no token.
             if route.is_status_page() || route.allowed_methods.is_some() {
                 return Ok(());
             }
@@ -300,7 +302,7 @@ impl Config {
         let Some(host) = head.headers.get("host") else {
             return Ok(());
         };
-        if !is_browser(head) || self.is_local_host(host, is_api_port) {
+        if !is_browser(head) || self.is_allowed_host(host, is_api_port) {
             return Ok(());
         }
         let message = format!(
@@ -314,9 +316,10 @@ impl Config {
         Err(Response::error("403 Forbidden", &message))
     }
 
-    /// Whether `host` refers to this machine. Metrics collectors often use a fully qualified name that is not configured here,
-    /// so on the metrics port only the first label has to match.
-    fn is_local_host(&self, host: &str, is_api_port: bool) -> bool {
+    /// Whether `host` is an IP address, `localhost`, or a configured name of this server or its proxy. Metrics
+    /// collectors often use a fully qualified name that is not configured here, so on the metrics port only the first
+    /// label has to match.
+    fn is_allowed_host(&self, host: &str, is_api_port: bool) -> bool {
         // Clients on a Unix socket may send an arbitrary, unparsable host.
         let Ok(HostPort { host, .. }) = HostPort::parse(host, 0) else {
             return false;
@@ -356,7 +359,7 @@ impl Config {
             Some(_) => return Err(cross_origin_error("another site")),
         }
         let Some(origin) = head.headers.get("origin") else {
-            // Old browsers send no `Origin` with a form submission.
+            // Old browsers omit `Origin` from form submissions, so such a `POST` may come from any site.
             let is_form_submission = head.method == "POST" && is_browser(head) && !requires_auth;
             return if is_form_submission {
                 Err(cross_origin_error("an unknown origin"))

@@ -65,7 +65,8 @@ pub(super) struct EventStreams {
     subscriptions: Subscriptions,
     /// Sequence number of the first event that has not yet been matched against the streams' filters.
     first_new_number: u64,
-    /// Batches sent since the last wakeup, each with the sequence number of the following event.
+    /// Batches encoded since the last call to `take_updates`, each with the sequence number at which a stream
+    /// continues after that batch.
     batch_cache: HashMap<BatchKey, (SharedResponsePart, u64)>,
 }
 
@@ -75,6 +76,7 @@ impl EventStreams {
         if self.subscriptions.is_empty() {
             self.first_new_number = event_log.next_number();
         }
+        // HTTP has no request sequence numbers, so every stream uses 0.
         let subscriber = RequestId {
             session: id,
             seq: 0,
@@ -95,7 +97,8 @@ impl EventStreams {
         self.first_new_number < event_log.next_number() && !self.subscriptions.is_empty()
     }
 
-    /// Returns the sequence number of the first event since the last call, and the clients that match any of the new events.
+    /// Matches the events logged since the last call against all streams. Returns the sequence number of the first of
+    /// those events, and the clients whose streams must be woken.
     pub(super) fn take_updates(&mut self, event_log: &EventLog) -> (u64, Vec<SessionId>) {
         let first_new_number =
             std::mem::replace(&mut self.first_new_number, event_log.next_number());

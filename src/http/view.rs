@@ -70,14 +70,14 @@ pub(super) struct MemberView<'a> {
 
 impl MemberView<'_> {
     /// Adds the time, reporter and cause of the member's last status change.
-    pub(super) fn with_status_since(mut self, now: Instant, status: Option<StatusChange>) -> Self {
+    pub(super) fn with_status_since(mut self, now: Instant, change: Option<StatusChange>) -> Self {
         if let Some(StatusChange {
-            at: since,
+            at: changed_at,
             reported_by: reporter,
             reason: cause,
-        }) = status
+        }) = change
         {
-            self.status_seconds = Some(now.saturating_duration_since(since).as_secs());
+            self.status_seconds = Some(now.saturating_duration_since(changed_at).as_secs());
             self.status_from =
                 reporter.map(|reporter| lossless::to_display(&reporter).into_owned());
             self.status_why = cause.map(|cause| lossless::to_display(&cause).into_owned());
@@ -131,9 +131,11 @@ pub(super) fn with_payload(mut object: Value, payload: &[u8]) -> Value {
 /// Metrics in Consul's JSON format, with one list per metric type.
 #[derive(Default)]
 pub(super) struct JsonMetrics {
+    /// The kind of the metric being written, which selects the list that its values are added to.
     current_kind: Option<MetricKind>,
     gauges: Vec<Value>,
     counters: Vec<Value>,
+    /// Histogram summaries, which Consul calls samples.
     samples: Vec<Value>,
 }
 

@@ -32,7 +32,8 @@ const UNICAST_RESPONSE_BIT: u16 = 0x8000;
 const CACHE_FLUSH_BIT: u16 = 0x8000;
 /// TTL of this node's records, in seconds, as in hashicorp/mdns.
 const TTL_SECONDS: u32 = 120;
-/// TTL in legacy unicast responses, in seconds. Legacy resolvers receive no updates (RFC 6762, section 6.7).
+/// TTL in responses to legacy resolvers, which are ordinary DNS clients that query from a port other than 5353. The
+/// TTL is short because they never see multicast updates (RFC 6762, section 6.7).
 const LEGACY_TTL_SECONDS: u32 = 10;
 /// Priority and weight of the SRV record, as in hashicorp/mdns.
 const SRV_PRIORITY: u16 = 10;
@@ -49,8 +50,8 @@ pub(super) struct Service {
     /// The local node's instance name: the node name followed by the service name.
     instance: Name,
     addr: SocketAddr,
-    /// The PTR, SRV, address, TXT and service enumeration records. They are ordered so that each record is followed
-    /// by the records that are usually requested next.
+    /// The PTR, SRV, address, TXT and service enumeration records, each with its owner name. A querier resolves a
+    /// service in this order, so a response also includes the instance records that follow a requested record.
     records: Vec<(Name, Rdata)>,
 }
 
@@ -93,14 +94,14 @@ pub(super) fn parse(payload: &[u8]) -> Option<Packet> {
         counts.arcount(),
     ]
     .map(usize::from);
-    let parses_all_questions = question_count <= QUESTIONS_MAX;
+    let all_questions_parsed = question_count <= QUESTIONS_MAX;
     let questions = (0..question_count.min(QUESTIONS_MAX)).map(|_| reader.read_question());
     let questions = questions.collect::<Option<Vec<_>>>()?;
     let is_response = header.qr();
     // Records follow the questions, so they cannot be reached if some questions were left unparsed. In a query, only
     // the answer section matters, because it lists the known answers.
     let record_count = match is_response {
-        _ if !parses_all_questions => 0,
+        _ if !all_questions_parsed => 0,
         true => answer_count + other_counts.iter().sum::<usize>(),
         false => answer_count,
     };
@@ -125,7 +126,7 @@ pub(super) fn service_name(cluster: &str) -> Result<Name, MdnsError> {
         .ok_or_else(|| MdnsError::Name(cluster.to_owned()))
 }
 
-/// Converts a node name to a label. A long name is truncated and suffixed with a checksum to keep it unique.
+/// Converts a node name to a label. A name over 63 bytes is truncated and suffixed with a checksum to keep it unique.
 fn node_label(node: &str) -> Cow<'_, str> {
     if node.len() <= LABEL_BYTES_MAX {
         return node.into();
@@ -236,13 +237,13 @@ impl Service {
             let _ = response.push(question);
         }
         let (mut response, mut additional) = (response.answer(), Vec::new());
-        let first_requested = requested_mask.trailing_zeros() as usize;
-        for (index, (name, data)) in self.records.iter().enumerate().skip(first_requested) {
-            let is_unique = *name == self.instance;
+        let first_requested_index = requested_mask.trailing_zeros() as usize;
+        for (index, (name, data)) in self.records.iter().enumerate().skip(first_requested_index) {
+            let is_instance_record = *name == self.instance;
             let (class, ttl) = match legacy_query {
                 Some(_) => (Class::IN, LEGACY_TTL_SECONDS),
-                // Set the cache-flush bit on records that are unique to this node.
-                None if is_unique => (
+                // Only this node owns the instance name, so tell receivers to replace what they have cached for it.
+                None if is_instance_record => (
                     Class::from_int(Class::IN.to_int() | CACHE_FLUSH_BIT),
                     TTL_SECONDS,
                 ),
@@ -251,7 +252,7 @@ impl Service {
             let record = (name, class, Ttl::from_secs(ttl), data);
             if requested_mask & 1 << index != 0 {
                 let _ = response.push(record);
-            } else if is_unique {
+            } else if is_instance_record {
                 additional.push(record);
             }
         }
@@ -305,7 +306,7 @@ fn is_joinable(ip: IpAddr) -> bool {
 pub(super) fn build_query<'a>(names: impl Iterator<Item = &'a Name>, rtype: Rtype) -> Vec<u8> {
     let mut query = start_message(QUERY_BYTES_MAX);
     for name in names {
-        // A shorter name may still fit after this one has failed.
+        // Skip a name that does not fit. A later, shorter name may still fit.
         let _ = query.push((name, rtype));
     }
     query.finish()

@@ -44,9 +44,11 @@ const ROUND_BACKOFF: BackoffPolicy = BackoffPolicy {
     multiplier: 2.0,
     jitter: 0.1,
 };
-/// How long responses are accepted after a query (`Timeout` in hashicorp/mdns). Halfway through, a follow-up query requests any
-/// missing addresses. This is also the initial interval between rounds, which doubles after each round.
+/// How long responses are accepted after a query (`Timeout` in hashicorp/mdns). Halfway through, a follow-up query
+/// requests any missing addresses.
 const ROUND_DURATION: Duration = Duration::from_secs(1);
+/// The initial interval between rounds, before any backoff.
+const ROUND_INTERVAL_MIN: Duration = ROUND_DURATION;
 /// Discovered nodes are reported once no new node has been found for this long (Serf's `mdnsQuietInterval`).
 const QUIET_INTERVAL: Duration = Duration::from_millis(100);
 /// Maximum number of instances tracked per round.
@@ -55,6 +57,8 @@ const INSTANCES_MAX: usize = 1024;
 const FOLLOW_UP_INSTANCES_MAX: usize = 16;
 /// Maximum number of unicast responses per second.
 const UNICAST_RESPONSES_PER_SECOND_MAX: u32 = 64;
+/// The fixed window over which unicast responses are counted.
+const UNICAST_RATE_WINDOW: Duration = Duration::from_secs(1);
 /// Minimum interval between multicast responses (RFC 6762, section 6).
 const MULTICAST_RESPONSE_INTERVAL: Duration = Duration::from_secs(1);
 /// Range of the random delay before a multicast response, in milliseconds. The delay avoids collisions between responders (RFC
@@ -150,7 +154,7 @@ pub struct Mdns {
     round: Option<QueryRound>,
     multicast_response: MulticastResponse,
     /// Start of the current one-second rate limiting window for unicast responses.
-    rate_window_start: Instant,
+    unicast_window_start: Instant,
     /// Number of unicast responses sent in the current window.
     unicast_response_count: u32,
     transmits: VecDeque<Transmit>,
@@ -174,10 +178,10 @@ impl Mdns {
             service: Service::new(cluster, node, addr)?,
             rng: StdRng::from_seed(seed),
             next_round_at: now,
-            backoff: Backoff::new(ROUND_DURATION),
+            backoff: Backoff::new(ROUND_INTERVAL_MIN),
             round: None,
             multicast_response: MulticastResponse::default(),
-            rate_window_start: now,
+            unicast_window_start: now,
             unicast_response_count: 0,
             transmits: VecDeque::new(),
             discovered: VecDeque::new(),
@@ -218,7 +222,7 @@ impl Mdns {
         if is_legacy {
             unicast |= std::mem::take(&mut multicast);
         }
-        if unicast != 0 && self.admit_unicast_response(now) {
+        if unicast != 0 && self.try_admit_unicast_response(now) {
             let payload = self
                 .service
                 .build_response(unicast, is_legacy.then_some(query));
@@ -227,20 +231,21 @@ impl Mdns {
         if multicast != 0 {
             self.multicast_response.records |= multicast;
             let delay = Duration::from_millis(self.rng.random_range(MULTICAST_RESPONSE_DELAY_MS));
-            let earliest = self
+            let next_allowed_at = self
                 .multicast_response
                 .last_sent_at
                 .map(|last_sent_at| last_sent_at + MULTICAST_RESPONSE_INTERVAL);
-            let deadline = earliest.map_or(now + delay, |earliest| earliest.max(now + delay));
+            let deadline = next_allowed_at.map_or(now + delay, |allowed_at| allowed_at.max(now + delay));
+            // Keep an existing deadline, so that a stream of queries cannot postpone the response.
             self.multicast_response.deadline.get_or_insert(deadline);
         }
     }
 
     /// Counts a unicast response against the rate limit, and returns whether the response may be sent. Logs a warning
     /// if the limit is exceeded.
-    fn admit_unicast_response(&mut self, now: Instant) -> bool {
-        if now.saturating_duration_since(self.rate_window_start) >= Duration::from_secs(1) {
-            (self.rate_window_start, self.unicast_response_count) = (now, 0);
+    fn try_admit_unicast_response(&mut self, now: Instant) -> bool {
+        if now.saturating_duration_since(self.unicast_window_start) >= UNICAST_RATE_WINDOW {
+            (self.unicast_window_start, self.unicast_response_count) = (now, 0);
         }
         if self.unicast_response_count < UNICAST_RESPONSES_PER_SECOND_MAX {
             self.unicast_response_count += 1;
@@ -276,8 +281,8 @@ impl Mdns {
 
     /// When to call [`handle_timeout`](Self::handle_timeout).
     pub fn poll_timeout(&self) -> Option<Instant> {
-        let round = self.round.iter();
-        let round_deadlines = round
+        let current_round = self.round.iter();
+        let round_deadlines = current_round
             .flat_map(|round| [round.follow_up_at, round.report_deadline])
             .flatten();
         round_deadlines
@@ -362,7 +367,7 @@ impl Mdns {
         }
     }
 
-    /// Queues a packet, or drops it if the queue is full.
+    /// Queues a packet, unless it is empty or the queue is full.
     fn queue_transmit(&mut self, to: Destination, payload: Vec<u8>) {
         if !payload.is_empty() && self.transmits.len() < QUEUED_TRANSMITS_MAX {
             self.transmits.push_back(Transmit { to, payload });

@@ -131,6 +131,7 @@ fn mdns_query_matches_serf_except_for_id() {
     mdns.handle_timeout(now);
     let transmit = mdns.poll_transmit().unwrap();
     assert_eq!(transmit.to, Destination::MulticastQuery);
+    // The first two bytes are the message ID.
     assert_eq!(transmit.payload[2..], decode_hex(SERF_QUERY_HEX)[2..]);
 }
 
@@ -246,12 +247,13 @@ fn queries_return_only_matching_records() {
 }
 
 #[test]
-fn response_honors_unicast_bit() {
+fn multicast_responses_are_aggregated_and_throttled_unless_unicast_is_requested() {
     let mut fixture = Fixture::new();
     let multicast_query = build_query(SERVICE_NAME, TYPE::PTR.into());
     assert_eq!(fixture.query_node("10.0.0.2:5353", &multicast_query), []);
     // Two queries in quick succession get a single response.
     assert_eq!(fixture.query_node("10.0.0.3:5353", &multicast_query), []);
+    // Wait out the longest random response delay.
     fixture.advance(Duration::from_millis(120));
     let transmits = fixture.drain_transmits();
     assert_eq!(transmits.len(), 1);
@@ -335,6 +337,7 @@ fn unicast_responses_are_rate_limited() {
         count_responses(&mut fixture),
         UNICAST_RESPONSES_PER_SECOND_MAX as usize
     );
+    // A new rate limiting window starts.
     fixture.now += Duration::from_secs(1);
     assert_eq!(
         count_responses(&mut fixture),
@@ -343,7 +346,7 @@ fn unicast_responses_are_rate_limited() {
 }
 
 #[test]
-fn query_on_unicast_socket_is_ignored() {
+fn query_received_on_query_socket_is_ignored() {
     let mut fixture = Fixture::new();
     fixture.receive(
         SocketKind::Query,
@@ -410,7 +413,7 @@ fn instance_without_address_gets_one_follow_up_query() {
 }
 
 #[test]
-fn unjoinable_addresses_are_ignored() {
+fn discovery_skips_unjoinable_addresses_and_prefers_own_family() {
     let instance = "a._serf_zz._tcp.local";
     for (port, addresses, expected) in [
         (7, vec!["10.0.0.9"], Some("10.0.0.9:7")),
@@ -567,7 +570,7 @@ fn instances_sharing_an_address_are_reported_once() {
 fn inflated_counts_and_overlong_names_are_rejected() {
     let mut packet = decode_hex(SERF_QUERY_HEX);
     assert!(message::parse(&packet).is_some());
-    // Claim 256 more questions than the packet contains.
+    // Byte 4 is the high byte of the question count, so the header now lists 256 questions too many.
     packet[4] = 1;
     assert!(message::parse(&packet).is_none());
     // Once `_serf_`, `_tcp`, `local` and an instance label are added, one more byte exceeds the 255-byte limit on

@@ -1,8 +1,8 @@
 //! Classifies the error strings that agents send over RPC.
 //!
-//! Serf's RPC protocol reports an error only as a string. This module is the one place that interprets such strings. The agent
-//! builds its messages from the constants below, so a message cannot change without the classification following it. Where Serf
-//! has the same error, the constant is Serf's text.
+//! Serf's RPC protocol reports an error only as a string. This module is the one place that interprets such strings.
+//! The agent builds its messages from the constants below, so a message cannot change without the classification
+//! following it. Where Serf has the same error, the constant is Serf's text.
 
 pub(crate) const HANDSHAKE_REQUIRED: &str = "Handshake required";
 pub(crate) const AUTH_REQUIRED: &str = "Authentication required";
@@ -75,7 +75,7 @@ pub enum AgentErrorKind {
     KeyNotInstalled,
 }
 
-/// The fixed part of a message.
+/// The part of an error message that identifies its kind. The rest of the message varies.
 #[derive(Clone, Copy)]
 enum Pattern {
     Prefix(&'static str),
@@ -83,7 +83,8 @@ enum Pattern {
 }
 
 impl Pattern {
-    /// Ignores ASCII case, because the capitalization of Serf's messages depends on its version.
+    /// Whether `message` has this prefix or suffix. Ignores ASCII case, because the capitalization of Serf's messages
+    /// depends on its version.
     fn matches(self, message: &str) -> bool {
         let (expected, found) = match self {
             Self::Prefix(prefix) => (prefix, message.get(..prefix.len())),
@@ -135,8 +136,9 @@ impl AgentErrorKind {
         (Pattern::Prefix(JOIN_FAILED), Self::JoinFailed),
     ];
 
-    /// Classifies the error of an RPC response, or a node's message in a [`KeyReport`](super::KeyReport). Returns `None` for any
-    /// other message. A list of [join failures](super::JoinFailures) is classified by its most specific entry.
+    /// Classifies the error of an RPC response, or a node's message in a [`KeyReport`](super::KeyReport). Returns
+    /// `None` for any other message. A list of [join failures](super::JoinFailures) is classified by its most
+    /// specific entry.
     pub fn parse(message: &str) -> Option<Self> {
         let entries = message
             .lines()

@@ -7,24 +7,24 @@ use super::member::{Member, MemberStatus, NodeName};
 
 /// Remembers a member list and reports what has changed in the next list.
 ///
-/// This is for applications that poll the member list periodically or have missed events. Applications that consume every event
-/// do not need it. The members can come from a cluster, a `Handle` or a client.
+/// This is for applications that poll the member list periodically or have missed events. Applications that consume
+/// every event do not need it. The members can come from a cluster, a `Handle` or a client.
 ///
 /// ```
 /// use serfling::model::{MemberDiffer, Member, MemberEventKind};
 ///
 /// let web = Member::alive("web", [10, 0, 0, 1].into(), 7946);
-/// let mut last = MemberDiffer::default();
-/// assert_eq!(last.compare(vec![web.clone()]), [(MemberEventKind::Join, web.clone())]);
-/// assert_eq!(last.compare(vec![web.clone()]), []);
-/// assert_eq!(last.compare(vec![]), [(MemberEventKind::Reap, web)]);
+/// let mut differ = MemberDiffer::default();
+/// assert_eq!(differ.compare(vec![web.clone()]), [(MemberEventKind::Join, web.clone())]);
+/// assert_eq!(differ.compare(vec![web.clone()]), []);
+/// assert_eq!(differ.compare(vec![]), [(MemberEventKind::Reap, web)]);
 /// ```
 #[derive(Debug, Clone, Default)]
 pub struct MemberDiffer(BTreeMap<NodeName, Member>);
 
 impl MemberDiffer {
-    /// Compares `members` with the previous list and stores them for the next call. Returns an event for each member that has
-    /// changed. On the first call, every member counts as changed.
+    /// Compares `members` with the previous list and stores them for the next call. Returns an event for each member
+    /// that has changed. On the first call, every member counts as changed.
     pub fn compare(&mut self, members: Vec<Member>) -> Vec<(MemberEventKind, Member)> {
         let mut previous = std::mem::take(&mut self.0);
         let mut changes = Vec::new();

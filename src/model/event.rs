@@ -135,7 +135,7 @@ pub struct QueryEvent {
 pub struct QueryRequest {
     /// The name that handlers and event streams filter on, such as `deploy`.
     pub name: String,
-    /// The payload. `None` differs from an empty payload only for the internal ping query.
+    /// Opaque application data. `None` is treated like an empty payload, except by the internal ping query.
     pub payload: Option<Vec<u8>>,
     /// The nodes that may respond, or empty for all nodes.
     pub filter_nodes: Vec<String>,
@@ -143,8 +143,9 @@ pub struct QueryRequest {
     pub filter_tags: Vec<(String, String)>,
     /// Whether every matching node acknowledges the query.
     pub request_ack: bool,
-    /// Whether to report a [`QueryOutcome`](super::QueryOutcome) for every matching node. The query is then retransmitted
-    /// to nodes that do not reply, and completes as soon as all outcomes are known. A handler still runs at most once.
+    /// Whether to report a [`QueryOutcome`](super::QueryOutcome) for every matching node. The query is then
+    /// retransmitted to nodes that do not reply, and completes as soon as all outcomes are known. A handler still
+    /// runs at most once.
     pub request_outcomes: bool,
     /// Number of other nodes that relay each response, as protection against packet loss.
     pub relay_factor: u8,
@@ -196,7 +197,8 @@ pub enum EventFilter {
 pub struct InvalidFilter(pub String);
 
 impl fmt::Display for EventFilter {
-    /// Formats the filter as in the `event_handlers` section of `stats`: the event type, a colon, and the name if there is one.
+    /// Formats the filter as in the `event_handlers` section of `stats`: the event type, a colon, and the name if
+    /// there is one.
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Self::All => f.write_str("*:"),

@@ -100,8 +100,8 @@ pub struct NodeInfo {
     /// Supported versions of the Serf protocol. The name comes from memberlist, which calls the layer above it the
     /// delegate.
     pub delegate: VersionRange,
-    /// The metadata as received, if it differs from the canonical encoding of the tags. This is rare, so the field is
-    /// double-boxed to keep it small.
+    /// The metadata as received, if it differs from the canonical encoding of the tags. This is rare, so the slice is
+    /// boxed twice, which makes the field one word instead of two.
     noncanonical_meta: Option<Box<Box<[u8]>>>,
 }
 
@@ -263,11 +263,11 @@ pub struct Coordinate {
     /// The error estimate, from 0 (certain) to 1.5 (unknown). This value is dimensionless.
     #[serde(default, deserialize_with = "or_zero")]
     pub error: f64,
-    /// The access link's contribution to the distance, in seconds.
+    /// The latency of the node's own link to the network, in seconds. It adds to the distance to every other node.
     #[serde(default, deserialize_with = "or_zero")]
     pub height: f64,
-    /// The Euclidean component, in seconds. An empty vector is encoded as nil, which Serf clients expect for a node without a
-    /// coordinate.
+    /// The Euclidean component, in seconds. An empty vector is encoded as nil, which Serf clients expect for a node
+    /// without a coordinate.
     #[serde(default, serialize_with = "nil_if_empty", deserialize_with = "or_zero")]
     pub vec: Vec<f64>,
 }
@@ -323,7 +323,8 @@ impl Coordinate {
     }
 }
 
-/// An interner that deduplicates node info between cluster nodes running in the same process. Clones share the same table.
+/// An interner that deduplicates node info between cluster nodes running in the same process. Clones share the same
+/// table.
 #[derive(Debug, Clone, Default)]
 pub struct NodeInfoInterner(Arc<Mutex<HashMap<NodeName, Arc<NodeInfo>>>>);
 

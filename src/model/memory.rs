@@ -98,8 +98,9 @@ impl MemoryBudget {
 
     /// Maximum size of the user event history in a cluster whose nodes send up to `broadcast_rate` bytes per second.
     ///
-    /// A node may fill only part of the history per second, so a small history would throttle a high broadcast rate.
-    /// The ceiling therefore grows with the rate.
+    /// Senders are rate limited in proportion to the size of the history, so that an event stays available long
+    /// enough to be repaired. A small history would therefore throttle a high broadcast rate, so the ceiling grows
+    /// with the rate.
     pub fn event_history_bytes_at(self, broadcast_rate: usize) -> usize {
         let scaled_bytes = self.capped_share_bytes(2, broadcast_rate / 2);
         scaled_bytes.max(self.event_history_bytes())
@@ -133,7 +134,7 @@ impl MemoryBudget {
     }
 
     /// The size to which the kernel buffers of a client socket should be fixed, or `None` if the budget is large
-    /// enough to let them grow. They can reach several MiB for a client that does not read.
+    /// enough to let them grow. Left alone, the buffers can reach several MiB for a client that does not read.
     pub fn socket_buffer_bytes(self) -> Option<usize> {
         (self.bytes < 64 * MIB).then_some(CONNECTION_BYTES)
     }

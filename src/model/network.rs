@@ -79,8 +79,8 @@ pub enum NetworkCommand {
         /// The ID from [`NetworkCommand::Connect`] or [`NetworkEvent::Accepted`].
         stream: StreamId,
     },
-    /// [Run](Task::run) a task, preferably on another thread, and report the output as [`NetworkEvent::Computed`]. The cluster
-    /// issues one task at a time.
+    /// [Run](Task::run) a task, preferably on another thread, and report the output as [`NetworkEvent::Computed`].
+    /// The cluster issues one task at a time.
     Compute(Task),
 }
 
@@ -108,7 +108,8 @@ pub enum NetworkEvent<'a> {
         /// All resolved addresses, of which there is at least one.
         result: Result<Vec<IpAddr>, ResolveError>,
     },
-    /// An outbound connection was refused because nothing is listening at the destination. This is the stream's final event.
+    /// An outbound connection was refused because nothing is listening at the destination. This is the stream's final
+    /// event.
     Refused {
         /// The ID from [`NetworkCommand::Connect`] or [`NetworkEvent::Accepted`].
         stream: StreamId,
@@ -143,11 +144,11 @@ pub enum NetworkEvent<'a> {
     Computed(TaskOutput),
 }
 
-/// Why a hostname lookup failed. The messages follow Go's, as in Serf.
+/// Why a hostname lookup failed. The messages match those of Go's resolver, which Serf reports.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
 pub enum ResolveError {
-    /// This hostname has no addresses.
+    /// The hostname has no addresses. Holds the hostname.
     #[error("lookup {0}: no such host")]
     NoSuchHost(String),
     /// The system's resolver failed.
@@ -267,8 +268,8 @@ impl JoinAddress {
         Err(InvalidAddress { text, reason })
     }
 
-    /// Returns the IP addresses that are known without a DNS lookup. The result is empty for hostnames other than `localhost`,
-    /// which always maps to the loopback addresses (RFC 6761).
+    /// Returns the IP addresses that are known without a DNS lookup. The result is empty for hostnames other than
+    /// `localhost`, which always maps to the loopback addresses (RFC 6761).
     pub fn literal_ips(&self) -> Vec<IpAddr> {
         if self.host.eq_ignore_ascii_case("localhost") {
             return vec![Ipv4Addr::LOCALHOST.into(), Ipv6Addr::LOCALHOST.into()];
@@ -315,7 +316,7 @@ mod tests {
     }
 
     #[test]
-    fn join_address_parses_all_forms() {
+    fn join_address_accepts_valid_forms_and_rejects_malformed_ones() {
         for (text, name, host, port) in [
             ("10.0.0.1", None, "10.0.0.1", 7946),
             ("10.0.0.1:80", None, "10.0.0.1", 80),

@@ -27,8 +27,8 @@ pub enum Operation {
         /// Whether to deliver user events from before the join.
         replay: bool,
     },
-    /// Leave the cluster gracefully. Completes with [`OperationOutcome::Left`] or [`OperationOutcome::LeftUnconfirmed`], which also stop the event
-    /// loop.
+    /// Leave the cluster gracefully. Completes with [`OperationOutcome::Left`] or
+    /// [`OperationOutcome::LeftUnconfirmed`], which also stop the event loop.
     Leave,
     /// Change a failed node's status to left. Completes with [`OperationOutcome::Done`].
     ForceLeave {
@@ -73,7 +73,7 @@ impl fmt::Debug for KeyOperation {
 #[derive(Debug, Clone, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum OperationOutcome {
-    /// The operation succeeded or failed, with no further details.
+    /// The result of an operation that returns no data.
     Done(Result<(), ClusterError>),
     /// This node has left the cluster.
     Left,
@@ -86,8 +86,8 @@ pub enum OperationOutcome {
     Joined {
         /// Number of addresses that responded.
         count: usize,
-        /// The addresses that failed, with the reasons. A join succeeds if it reaches any address, so the server returns the
-        /// failures only if no address responded, and otherwise logs them.
+        /// The addresses that failed, with the reasons. A join succeeds if it reaches any address, so the server
+        /// returns the failures only if no address responded, and otherwise logs them.
         failures: Option<JoinFailures>,
     },
     /// A key operation completed.
@@ -107,8 +107,8 @@ pub struct KeyReport {
     pub messages: Vec<(String, String)>,
     /// Number of nodes with each key (base64); `None` if the operation does not list keys.
     pub keys: Option<Vec<(String, u64)>>,
-    /// Number of nodes that use each key (base64) as their primary key, if the operation lists keys. More than one entry means
-    /// that a key change has not reached every node. Serf agents do not report this to clients.
+    /// Number of nodes that use each key (base64) as their primary key, if the operation lists keys. More than one
+    /// entry means that a key change has not reached every node. Serf agents do not report this to clients.
     pub primary_keys: Vec<(String, u64)>,
     /// Number of nodes that report saving their keyring to a file. Serf agents do not report this.
     pub persisted: u64,
@@ -158,8 +158,8 @@ impl fmt::Display for JoinFailures {
 
 impl std::error::Error for JoinFailures {}
 
-/// An error from a cluster. Where Serf has an equivalent error, the message is identical, because clients and scripts match on
-/// it.
+/// An error from a cluster. Where Serf has an equivalent error, the message is identical, because clients and scripts
+/// match on it.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
 pub enum ClusterError {

@@ -66,7 +66,8 @@ impl fmt::Display for OutcomeStatus {
     }
 }
 
-/// The result of a query on one node. Request it with [`QueryRequest::request_outcomes`](super::QueryRequest::request_outcomes).
+/// The result of a query on one node. Request it with
+/// [`QueryRequest::request_outcomes`](super::QueryRequest::request_outcomes).
 ///
 /// ```
 /// use serfling::model::{OutcomeStatus, QueryOutcome};

@@ -2,8 +2,8 @@
 //! metrics.
 //!
 //! Each section is a struct with one field per value, except that the `gossip` section is split across two structs.
-//! Components update their own copies, which `stats` sums. [`SerfStats`] deliberately has no `Default`, so a new
-//! field cannot be forgotten and stay zero.
+//! Each component updates its own instance of a struct, and the `stats` command adds them up. [`SerfStats`]
+//! deliberately has no `Default`, so a new field cannot be forgotten and stay zero.
 
 use std::fmt;
 use std::time::Duration;
@@ -47,7 +47,8 @@ impl StatSpec {
     }
 }
 
-/// Defines a constant with the `StatSpec` of each row. The rows must be sorted by key.
+/// Defines a constant with the `StatSpec` of each row. The rows must be sorted by key, because `stats` lists the
+/// values in that order.
 ///
 /// A row has the form `key: Kind = "metric_name", "help";`. If the metric name is omitted, the key is used.
 macro_rules! section {

@@ -29,7 +29,8 @@ pub struct TagsError(String);
 
 /// A member's tags: name-value pairs, ordered by name.
 ///
-/// Invariant: the encoded map has unique, sorted keys and uses the shortest encoding. An empty set is stored as `None`.
+/// Invariant: the encoded map has unique, sorted keys and uses the shortest encoding. An empty set is stored as
+/// `None`.
 #[derive(Clone, Default, PartialEq, Eq)]
 pub struct Tags(Option<Box<[u8]>>);
 
@@ -63,7 +64,7 @@ impl Tags {
         encode_pairs(pairs.map(|(key, value)| (lossless::to_bytes(key), lossless::to_bytes(value))))
     }
 
-    /// Returns the internal encoding, in which strings use the [`lossless`] encoding. This usually equals the gossip metadata.
+    /// Returns the tags as stored. This equals the gossip metadata unless a string needed [`lossless`] escaping.
     pub(super) fn encoded(&self) -> &[u8] {
         self.0.as_deref().unwrap_or(&EMPTY_TAGS_ENCODING)
     }
@@ -74,8 +75,8 @@ impl Tags {
         tags.find(|(name, _)| *name == key).map(|(_, value)| value)
     }
 
-    /// Returns a copy with the tags in `removed` deleted and the tags in `set` added or overwritten. This takes O(n log n) time,
-    /// whereas setting tags one at a time is quadratic.
+    /// Returns a copy with the tags in `removed` deleted and the tags in `set` added or overwritten. This takes O(n
+    /// log n) time, whereas setting tags one at a time is quadratic.
     pub fn with_changes<'a>(
         &'a self,
         removed: impl IntoIterator<Item = &'a str>,
@@ -220,7 +221,7 @@ mod tests {
     }
 
     #[test]
-    fn bulk_tag_changes_are_not_quadratic() {
+    fn with_changes_removes_and_sets_tags_in_subquadratic_time() {
         let tags: Tags = [("a", "1"), ("b", "2"), ("c", "3")].into_iter().collect();
         let updated = tags.with_changes(["b", "x"], [("c", "4"), ("d", "5"), ("c", "6")]);
         let expected = [("a", "1"), ("c", "6"), ("d", "5")];
@@ -235,7 +236,7 @@ mod tests {
     }
 
     #[test]
-    fn tag_metadata_starts_with_magic_byte() {
+    fn metadata_is_either_a_map_after_the_magic_byte_or_a_bare_role() {
         let tags: Tags = [("role", "web")].into_iter().collect();
         let meta = tags.to_meta();
         assert_eq!(*meta, *b"\xff\x81\xa4role\xa3web");

@@ -1,7 +1,8 @@
 //! CPU-bound work that a sans-I/O core offloads to its driver, because the work would stall the event loop.
 //!
-//! A task owns the buffer that it transforms in place and returns that buffer in its output, so offloading copies nothing and
-//! shares no mutable state. The reactor runs tasks on a helper thread. The simulator runs them directly, and stays deterministic.
+//! A task owns the buffer that it transforms in place and returns that buffer in its output, so offloading copies
+//! nothing and shares no mutable state. The reactor runs tasks on a helper thread. The simulator runs them directly,
+//! and stays deterministic.
 
 use std::fmt;
 use std::sync::Arc;
@@ -31,7 +32,8 @@ impl Task {
         self.bytes.len()
     }
 
-    /// Runs the task on the current thread. This takes time proportional to the [size](Self::size), and performs no I/O.
+    /// Runs the task on the current thread. This takes time proportional to the [size](Self::size), and performs no
+    /// I/O.
     pub fn run(self) -> TaskOutput {
         let mut bytes = self.bytes;
         let succeeded = (self.work)(&mut bytes);

@@ -6,8 +6,8 @@ use std::net::SocketAddr;
 use std::ops::RangeInclusive;
 use std::time::Duration;
 
-/// Maximum configurable duration. This is Go's maximum `time.Duration`, about 292 years, so every value that is valid in a Serf
-/// configuration file is accepted.
+/// Maximum configurable duration. This is Go's maximum `time.Duration`, about 292 years, so every value that is valid
+/// in a Serf configuration file is accepted.
 const DURATION_MAX: Duration = Duration::from_nanos(i64::MAX as u64);
 
 /// A configuration field has an invalid value.
@@ -47,8 +47,8 @@ pub(crate) fn check_capacity(field: &'static str, value: usize) -> Result<(), In
     check_within(field, value, 1..=isize::MAX.unsigned_abs())
 }
 
-/// Checks a duration that will be added to an `Instant`. It must be positive and at most 292 years, which covers every value
-/// that Serf accepts.
+/// Checks a duration that will be added to an `Instant`. It must be positive and at most 292 years, which covers
+/// every value that Serf accepts.
 pub(crate) fn check_duration(field: &'static str, value: Duration) -> Result<(), InvalidField> {
     check_within(field, value, Duration::from_nanos(1)..=DURATION_MAX)
 }
@@ -91,8 +91,8 @@ pub(crate) fn check_address(field: &'static str, addr: SocketAddr) -> Result<(),
 
 /// Checks that an auth token, if set, is not empty.
 #[cfg(feature = "reactor")]
-pub(crate) fn check_auth_token(field: &'static str, key: Option<&str>) -> Result<(), InvalidField> {
-    if key.is_some_and(str::is_empty) {
+pub(crate) fn check_auth_token(field: &'static str, auth_token: Option<&str>) -> Result<(), InvalidField> {
+    if auth_token.is_some_and(str::is_empty) {
         let reason = "must not be empty; use None to disable authentication";
         return Err(InvalidField::new(field, reason));
     }

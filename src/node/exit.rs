@@ -7,7 +7,7 @@ use std::io;
 pub const TERMINATION_SIGNALS: [i32; 2] =
     [signal_hook::consts::SIGINT, signal_hook::consts::SIGTERM];
 
-/// How a node exited after a requested shutdown.
+/// Why the event loop finished, in the cases that are not errors.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum ExitReason {
     /// The node left the cluster gracefully, at the request of a client, a signal or the application.

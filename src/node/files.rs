@@ -1,7 +1,8 @@
 //! Persistence of the keyring, tags and snapshot files on a helper thread.
 //!
-//! The thread runs one write at a time. Further changes are coalesced in the node, so a slow disk neither stalls the event loop
-//! nor builds up a queue. Encryption keys and tags may be secret, so new files are readable only by their owner.
+//! The thread runs one write at a time. The node merges any changes that occur in the meantime into its next write,
+//! so a slow disk neither stalls the event loop nor builds up a queue. Encryption keys and tags may be secret, so new
+//! files are readable only by their owner.
 
 use std::fs::{self, File, OpenOptions, TryLockError};
 use std::io::{self, ErrorKind, Read, Write};
@@ -33,9 +34,9 @@ use crate::serf::{AfterLeave, FileCommand, Serf, SerfConfig, Snapshot, SnapshotC
 use crate::util::lossless;
 
 /// How long shutdown waits for pending writes.
-const SHUTDOWN_WRITE_TIMEOUT: Duration = Duration::from_secs(10);
+const SHUTDOWN_FLUSH_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// The node's persistent files.
+/// Writes the node's keyring, tags and snapshot files when the node requests it.
 pub(crate) struct NodeFiles {
     keyring_path: PathBuf,
     tags_path: PathBuf,
@@ -73,8 +74,8 @@ impl NodeFiles {
         self.disk_worker = HelperPool::new("disk", 1, Some(waker));
     }
 
-    /// Starts a write on the helper thread. A snapshot write takes the file with it, and returns the file on
-    /// completion.
+    /// Starts a write on the helper thread. A snapshot write moves the open file to that thread, and `complete_write`
+    /// takes the file back.
     fn start_write(&mut self, command: FileCommand) {
         let (path, contents) = match command {
             FileCommand::Snapshot(command) => {
@@ -98,7 +99,7 @@ impl NodeFiles {
         });
     }
 
-    /// Reports the result of a write to the node.
+    /// Takes back the snapshot file, if the write used it, and reports the result to the node.
     fn complete_write(
         &mut self,
         now: Instant,
@@ -129,14 +130,14 @@ impl Persistence<Serf> for NodeFiles {
         }
     }
 
-    /// Blocks until all writes have completed, or gives up after [`SHUTDOWN_WRITE_TIMEOUT`] if the disk hangs.
+    /// Blocks until all writes have completed, or gives up after [`SHUTDOWN_FLUSH_TIMEOUT`] if the disk hangs.
     fn flush_blocking(&mut self, now: Instant, serf: &mut Serf) {
-        let deadline = now + SHUTDOWN_WRITE_TIMEOUT;
+        let deadline = now + SHUTDOWN_FLUSH_TIMEOUT;
         serf.flush_snapshot(now);
         self.drive_writes(now, serf);
         while self.disk_worker.is_busy() {
             let Some(completed) = self.disk_worker.wait(Some(deadline)) else {
-                let seconds = SHUTDOWN_WRITE_TIMEOUT.as_secs();
+                let seconds = SHUTDOWN_FLUSH_TIMEOUT.as_secs();
                 log::error!(
                     "agent: Disk writes did not complete within {seconds}s; saved files may be out of date"
                 );
@@ -152,11 +153,12 @@ impl Persistence<Serf> for NodeFiles {
 /// Maximum bytes read from a snapshot, which is enough for more than 100,000 nodes.
 const SNAPSHOT_READ_BYTES_MAX: u64 = 64 * 1024 * 1024;
 
-/// The snapshot file, which executes the commands from [`serf::snapshot`](crate::serf::snapshot).
+/// The file in which a node records its peers and Lamport clocks, so that it can rejoin after a restart. Executes
+/// the commands from [`serf::snapshot`](crate::serf::snapshot).
 ///
 /// The file is locked, because two agents sharing a snapshot would each rejoin the other's cluster after a restart. Before each
 /// append, the open file is checked against its path, because appending to an unlinked file would silently lose data. After a
-/// failed write, the protocol core replaces the file.
+/// failed write, the node requests a rewrite of the whole file.
 #[derive(Debug)]
 struct SnapshotFile {
     path: PathBuf,
@@ -182,16 +184,16 @@ impl SnapshotFile {
             }
             Err(error) => return Err(error),
         };
-        let mut content = Vec::new();
+        let mut contents = Vec::new();
         if let Some(reader) = &mut reader {
             reader
                 .take(SNAPSHOT_READ_BYTES_MAX)
-                .read_to_end(&mut content)?;
+                .read_to_end(&mut contents)?;
         }
         let path = path.to_owned();
         Ok((
             Self { path, file },
-            Snapshot::new(now, &content, after_leave),
+            Snapshot::new(now, &contents, after_leave),
         ))
     }
 
@@ -199,16 +201,16 @@ impl SnapshotFile {
     fn execute(&mut self, command: SnapshotCommand) -> io::Result<()> {
         let result = match command {
             SnapshotCommand::Append(lines) => self
-                .verified_file()
+                .file_if_still_linked()
                 .and_then(|mut file| file.write_all(&lines)),
             SnapshotCommand::Replace(lines) => self.replace(&lines),
-            SnapshotCommand::Sync => self.verified_file().and_then(File::sync_all),
+            SnapshotCommand::Sync => self.file_if_still_linked().and_then(File::sync_all),
         };
         result.map_err(|error| error_with_path(&self.path, &error))
     }
 
     /// Returns the open file, provided that the path still refers to it.
-    fn verified_file(&self) -> io::Result<&File> {
+    fn file_if_still_linked(&self) -> io::Result<&File> {
         let path_metadata = fs::metadata(&self.path)?;
         let file = self.file.as_ref();
         let file = file.ok_or_else(|| io::Error::other("an earlier write failed"))?;
@@ -228,7 +230,7 @@ impl SnapshotFile {
         }
         replace(&self.path, lines, FileAccess::Secret)?;
         // Replacing by rename creates a new inode, which must be opened and locked again.
-        if self.verified_file().is_err() {
+        if self.file_if_still_linked().is_err() {
             self.file = Some(open_locked(&self.path)?);
         }
         Ok(())
@@ -253,7 +255,8 @@ fn try_lock_exclusive(file: File) -> io::Result<File> {
     }
 }
 
-/// Checks that no other agent has locked the snapshot at `path`, if the file exists.
+/// Checks that no other agent has locked the snapshot at `path`, if the file exists. A file that cannot be opened
+/// passes this check.
 #[cfg(feature = "cli")]
 pub(crate) fn check_unlocked(path: &Path) -> io::Result<()> {
     match regular_file::open(path, OpenOptions::new().read(true)) {

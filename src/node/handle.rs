@@ -27,8 +27,8 @@ type JobFn<C> = Box<dyn FnOnce(&mut C, Instant) + Send>;
 
 /// A closure that is waiting in the job queue.
 struct Job<C> {
-    closure: JobFn<C>,
-    /// Whether the job sends an event, and so must wait until the cluster has capacity for it.
+    callback: JobFn<C>,
+    /// Whether the job sends a user event. Such a job stays queued while the cluster applies backpressure to events.
     sends_event: bool,
 }
 
@@ -53,6 +53,7 @@ pub enum HandleError {
 /// Jobs waiting for the event loop.
 struct JobQueue<C> {
     jobs: VecDeque<Job<C>>,
+    /// Set when the event loop has stopped, after which new jobs are rejected.
     is_closed: bool,
 }
 
@@ -66,6 +67,7 @@ struct HandleState<C> {
 }
 
 impl<C> HandleState<C> {
+    /// Wakes the event loop, unless a wakeup is already pending. A burst of jobs thus costs one system call.
     fn wake(&self) {
         if !self.wakeup_pending.swap(true, Ordering::AcqRel) {
             // This fails only after the event loop has shut down, when no wakeup is needed.
@@ -121,6 +123,7 @@ impl<T> ReplySender<T> {
 
 impl<T> Drop for ReplySender<T> {
     fn drop(&mut self) {
+        // This has no effect on a result that is already stored.
         self.send(Err(HandleError::Stopped));
     }
 }
@@ -165,6 +168,7 @@ impl<T> Reply<T> {
         self.wait_until(Instant::now().checked_add(timeout))
     }
 
+    /// Polls the reply as a future, and parks the current thread between polls.
     fn wait_until(mut self, deadline: Option<Instant>) -> Result<T, HandleError> {
         let waker = Arc::new(ThreadWaker(thread::current())).into();
         loop {
@@ -224,7 +228,7 @@ impl<C> Handle<C> {
             waker: None,
         }));
         let reply_sender = ReplySender(Arc::clone(&slot));
-        let job = move |cluster: &mut C, now| {
+        let run_and_reply = move |cluster: &mut C, now| {
             // After a panic, the cluster remains in whatever state the job left it.
             let result = catch_unwind(AssertUnwindSafe(|| job(cluster, now)));
             reply_sender.send(result.map_err(|_| HandleError::Panicked));
@@ -236,9 +240,9 @@ impl<C> Handle<C> {
         if queue.jobs.len() >= JOBS_MAX {
             return Err(HandleError::QueueFull);
         }
-        let closure = Box::new(job);
+        let callback = Box::new(run_and_reply);
         queue.jobs.push_back(Job {
-            closure,
+            callback,
             sends_event,
         });
         drop(queue);
@@ -268,6 +272,7 @@ impl<C> Handle<C> {
 }
 
 impl<C: Cluster> Job<C> {
+    /// Whether the job can run now, rather than wait for the cluster to accept user events again.
     fn can_run(&self, cluster: &C) -> bool {
         !self.sends_event || cluster.has_event_capacity()
     }
@@ -280,10 +285,10 @@ impl<C: Cluster> Handle<C> {
         if jobs.front().is_some_and(|job| !job.can_run(cluster)) {
             return None;
         }
-        crate::util::queue::pop_and_shrink(jobs).map(|job| job.closure)
+        crate::util::queue::pop_and_shrink(jobs).map(|job| job.callback)
     }
 
-    /// Whether a job can run now.
+    /// Whether the job at the front of the queue can run now. Later jobs never overtake it.
     pub(super) fn has_runnable_job(&self, cluster: &C) -> bool {
         let jobs = &lock_ignoring_poison(&self.0.queue).jobs;
         jobs.front().is_some_and(|job| job.can_run(cluster))

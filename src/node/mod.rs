@@ -112,9 +112,10 @@ pub struct Node<C> {
     app_events: VecDeque<NodeEvent>,
     /// Whether cluster events are queued for the application too. Off by default, because many applications do not
     /// need them.
-    queues_cluster_events: bool,
-    /// Number of queued events that have been *offered*: they were queued before the last iteration ended, so the
-    /// application has had a chance to poll them. Only newer events keep the event loop awake.
+    forwards_cluster_events: bool,
+    /// Number of events at the front of `app_events` that are *offered*: they were already queued when the last
+    /// iteration ended, so the application has had a chance to poll them. Only newer events keep the event loop
+    /// awake. Otherwise, an application that never polls would make the loop spin.
     offered_event_count: usize,
     /// Number of events dropped since the last `Dropped` event.
     dropped_event_count: u64,
@@ -146,7 +147,7 @@ impl<C: Cluster> Node<C> {
             #[cfg(feature = "dns")]
             dns: None,
             app_events: VecDeque::new(),
-            queues_cluster_events: false,
+            forwards_cluster_events: false,
             offered_event_count: 0,
             dropped_event_count: 0,
             has_left: false,
@@ -192,14 +193,14 @@ impl<C: Cluster> Node<C> {
         self.dns = Some(dns);
     }
 
-    /// Returns the `stats` values supplied by the application, for modification.
+    /// Returns the statistics that the node's owner contributes to the `stats` response, so that it can update them.
     pub const fn owner_stats_mut(&mut self) -> &mut OwnerStats {
         &mut self.sessions.owner_stats
     }
 
     /// Makes [`poll_event`](Self::poll_event) also return cluster events.
     pub fn enable_events(&mut self) {
-        self.queues_cluster_events = true;
+        self.forwards_cluster_events = true;
     }
 
     /// Returns the next event for the application.
@@ -252,7 +253,7 @@ impl<C: Cluster> Node<C> {
         result
     }
 
-    /// Handles a network event.
+    /// Passes a packet, stream event or completed background task to the cluster, and dispatches the resulting outputs.
     pub fn handle_network(&mut self, now: Instant, event: NetworkEvent<'_>) {
         self.cluster.handle_network(now, event);
         self.process_pending(now);
@@ -268,6 +269,7 @@ impl<C: Cluster> Node<C> {
             http.handle_timeout(now, &mut self.sessions, &self.cluster);
         }
         self.process_pending(now);
+        // Report a timeout to the clients whose operations the cluster has not completed in time.
         let timeout_outputs = self.sessions.expire_overdue(&mut self.cluster);
         if !timeout_outputs.is_empty() {
             for output in timeout_outputs {
@@ -358,7 +360,7 @@ impl<C: Cluster> Node<C> {
             return;
         };
         if self.redirect_rpc_client(id, service, bytes)
-            || self.resume_response(now, id, service, bytes)
+            || self.resume_streaming_response(now, id, service, bytes)
         {
             return;
         }
@@ -369,7 +371,7 @@ impl<C: Cluster> Node<C> {
         let mut slice = self.sessions.client_slice();
         while self.connections().can_execute(id) {
             let unprocessed = input.get(consumed..).unwrap_or_default();
-            let Some(request_len) = self.process_input(id, service, unprocessed) else {
+            let Some(request_len) = self.process_next_request(id, service, unprocessed) else {
                 break;
             };
             consumed += request_len;
@@ -383,15 +385,15 @@ impl<C: Cluster> Node<C> {
                 break;
             }
         }
-        let external_bytes = self.request_bytes(id, service);
+        let partial_request_bytes = self.partial_request_bytes(id, service);
         self.connections_mut()
-            .buffer_unprocessed(id, input, consumed, external_bytes);
+            .buffer_unprocessed(id, input, consumed, partial_request_bytes);
         self.rpc.enforce_memory_budget(&mut self.sessions);
     }
 
     /// Passes input to the client's protocol. Returns the number of bytes consumed, or `None` if the request is incomplete or
     /// deferred.
-    fn process_input(&mut self, id: SessionId, service: Service, input: &[u8]) -> Option<usize> {
+    fn process_next_request(&mut self, id: SessionId, service: Service, input: &[u8]) -> Option<usize> {
         let (sessions, cluster) = (&mut self.sessions, &mut self.cluster);
         match service {
             Service::Rpc => self.rpc.process_input(sessions, cluster, id, input),
@@ -410,10 +412,11 @@ impl<C: Cluster> Node<C> {
         }
     }
 
-    /// Continues a client's in-progress list or stream. Returns whether there was one, in which case the client's requests must
-    /// wait.
+    /// Continues a response that is sent in parts: a member list or an HTTP event stream. Returns whether such a
+    /// response was in progress, in which case the client's further requests must wait. `bytes` is the newly received
+    /// input, and is empty when a deferred client is resumed.
     #[cfg_attr(not(feature = "http"), expect(unused_variables))]
-    fn resume_response(
+    fn resume_streaming_response(
         &mut self,
         now: Instant,
         id: SessionId,
@@ -445,10 +448,10 @@ impl<C: Cluster> Node<C> {
         false
     }
 
-    /// Returns the bytes of a partially received request that the client's protocol buffers outside the inbox. Only
-    /// HTTP does so.
+    /// Returns how many bytes of a partially received request the protocol handler has buffered itself, in addition
+    /// to the connection's input buffer. Only HTTP does so.
     #[cfg_attr(not(feature = "http"), expect(unused_variables))]
-    fn request_bytes(&self, id: SessionId, service: Service) -> usize {
+    fn partial_request_bytes(&self, id: SessionId, service: Service) -> usize {
         #[cfg(feature = "http")]
         if service != Service::Rpc
             && let Some(http) = &self.http
@@ -458,7 +461,8 @@ impl<C: Cluster> Node<C> {
         0
     }
 
-    /// Reports the RPC address to an RPC client that has connected to the wrong port. Returns whether it did.
+    /// Detects an RPC handshake that was sent to the HTTP, metrics or DNS port, and responds with an error that
+    /// contains the correct address. Returns whether such a response was sent.
     fn redirect_rpc_client(&mut self, id: SessionId, service: Service, bytes: &[u8]) -> bool {
         let service_name = match service {
             Service::Rpc => return false,
@@ -528,6 +532,7 @@ impl<C: Cluster> Node<C> {
                 break;
             }
         }
+        // Expensive requests wait in a separate slow queue, which has its own time slice.
         if allow_expensive && let Some(mut slice) = self.sessions.slow_queue_slice() {
             while let Some(id) = self.sessions.poll_slow_client() {
                 self.process_requests(now, id, &[]);
@@ -537,6 +542,7 @@ impl<C: Cluster> Node<C> {
             }
         }
         self.process_pending(now);
+        // Reset the quotas again, so that the next input does not inherit what the deferred requests used.
         self.begin_iteration();
         self.has_deferred_work()
     }
@@ -560,7 +566,7 @@ impl<C: Cluster> Node<C> {
             || self.connections().awaits_cluster_capacity() && self.cluster.has_event_capacity()
     }
 
-    /// Sends new log lines to monitors.
+    /// Sends new log lines to the clients that have subscribed with a `monitor` request.
     pub fn forward_log_lines(&mut self, now: Instant) {
         self.rpc.forward_log_lines(&mut self.sessions, now);
     }
@@ -617,11 +623,11 @@ impl<C: Cluster> Node<C> {
                 self.push_event(NodeEvent::Left);
             }
             Output::Completed {
-                outcome: OperationOutcome::LeftUnconfirmed { events: app_events },
+                outcome: OperationOutcome::LeftUnconfirmed { events },
                 ..
             } => {
                 self.leave_requested_by_client |= requester.is_some();
-                self.unconfirmed_events = app_events;
+                self.unconfirmed_events = events;
                 self.push_event(NodeEvent::Output(output));
                 self.push_event(NodeEvent::Left);
             }
@@ -641,7 +647,7 @@ impl<C: Cluster> Node<C> {
         if let Some(http) = &mut self.http {
             http.handle_event(now, &event);
         }
-        if self.queues_cluster_events {
+        if self.forwards_cluster_events {
             self.push_event(NodeEvent::Event(event));
         } else if let Event::Query(query) = &event
             && !self.has_responder(query)

@@ -4,8 +4,9 @@
 //! [`Server::turn`] instead.
 //!
 //! Each iteration first handles input: one read from every ready client and stream, incoming packets, and a bounded
-//! number of new connections. Each class of input has its own time slice (see `util::time_slice`). The iteration
-//! then fires timers, resumes deferred requests, and finally dispatches outputs until none remain.
+//! number of new connections. Each class of input has its own *time slice*, a limit on how long it may run, so that a
+//! flood of one class cannot starve the others. The iteration then fires timers, resumes deferred requests, and
+//! finally dispatches outputs until none remain.
 //!
 //! As a result, the responses to a burst of requests go out in a single write, and an iteration takes no longer than
 //! the sum of its time slices. The event loop never sleeps on pending work: if a time slice expired, the next poll
@@ -61,14 +62,17 @@ const GOSSIP_UDP_TOKEN: Token = Token(2);
 const GOSSIP_TCP_TOKEN: Token = Token(3);
 const ADDRESS_WATCH_TOKEN: Token = Token(4);
 const DNS_UDP_TOKEN: Token = Token(5);
-/// The start of the first range of poll tokens. Clients start here, listeners at 2^28, child pipes at 2^29 and
-/// gossip streams at 2^30. Multicast DNS uses the end of the child pipe range.
+/// Sources that exist in variable numbers each own a range of poll tokens, which starts at one of the `FIRST_*_TOKEN`
+/// constants. This range belongs to client connections.
 const FIRST_CLIENT_TOKEN: usize = 6;
 const FIRST_LISTENER_TOKEN: usize = 1 << 28;
+/// The first token for the pipes of child processes.
 const FIRST_CHILD_TOKEN: usize = 1 << 29;
+/// The multicast DNS sockets use the last few tokens of the child process range.
 #[cfg(feature = "mdns")]
 const FIRST_MULTICAST_TOKEN: usize =
     FIRST_STREAM_TOKEN - crate::reactor::MulticastPort::TOKEN_COUNT;
+/// The first token for TCP streams to other nodes.
 const FIRST_STREAM_TOKEN: usize = 1 << 30;
 /// Maximum number of readiness events per poll.
 const POLL_EVENTS_MAX: usize = 1024;
@@ -152,14 +156,16 @@ pub struct Server<C> {
     poll_events: Events,
     /// Whether the last poll filled the event buffer, in which case more readiness events may be pending.
     has_more_poll_events: bool,
-    /// The node is boxed because it is large: moving it by value would touch that much stack, and those pages would
-    /// stay resident.
+    /// Boxed because the node is large. Moving it by value would touch many stack pages, which would then stay
+    /// resident for the life of the process.
     node: Box<Node<C>>,
     /// Writes the cluster's files, or `None` if the cluster does not persist any state.
     persistence: Option<Box<dyn Persistence<C>>>,
     log: Arc<LogRing>,
+    /// The client listeners, each with the protocol that it serves. A listener's index determines its poll token.
     listeners: Vec<(Listener, Service)>,
     client_sockets: ClientSockets,
+    /// Owns the gossip port and the streams to other nodes.
     network: NetworkDriver,
     #[cfg(unix)]
     children: ChildProcesses,
@@ -202,6 +208,7 @@ impl Server<Serf> {
             let outbound_ip = bind::default_route_ip(addr.ip()).map_err(gossip_error)?;
             config.advertise.set_ip(outbound_ip);
         }
+        // Validate the seed addresses now, so that a typo fails at startup instead of at the first join attempt.
         for seed in &config.gossip.seeds {
             JoinAddress::parse(seed, config.advertise.port())
                 .map_err(|error| InvalidField::new("seeds", error.reason().to_string()))?;
@@ -239,8 +246,8 @@ impl Server<Serf> {
         config
             .host_uptime
             .get_or_insert_with(crate::reactor::system_uptime);
-        let wall_clock = std::time::UNIX_EPOCH.elapsed().ok();
-        config.wall_clock = config.wall_clock.or(wall_clock);
+        let time_since_epoch = std::time::UNIX_EPOCH.elapsed().ok();
+        config.wall_clock = config.wall_clock.or(time_since_epoch);
         #[cfg(unix)]
         config
             .suspended_time
@@ -260,7 +267,8 @@ impl Server<Serf> {
 }
 
 impl<C: Cluster> Server<C> {
-    /// Creates a server for `cluster`, with no listeners. Monitors stream lines from `log`.
+    /// Creates a server for `cluster`, with no listeners. Clients that send a `monitor` request receive the lines
+    /// written to `log`.
     ///
     /// # Errors
     /// Returns [`ServerError::EventLoop`] if the event loop cannot be set up, or [`ServerError::Config`] if `config` is invalid.
@@ -405,11 +413,11 @@ impl<C: Cluster> Server<C> {
     /// # Errors
     /// Fails if the signal handlers cannot be installed.
     pub fn watch_signals(&mut self, signals: &[i32]) -> io::Result<()> {
-        let mut source = Signals::new(signals)?;
+        let mut signal_source = Signals::new(signals)?;
         self.poll
             .registry()
-            .register(&mut source, SIGNALS_TOKEN, mio::Interest::READABLE)?;
-        self.signals = Some(source);
+            .register(&mut signal_source, SIGNALS_TOKEN, mio::Interest::READABLE)?;
+        self.signals = Some(signal_source);
         Ok(())
     }
 
@@ -435,7 +443,7 @@ impl<C: Cluster> Server<C> {
         self.handle.clone()
     }
 
-    /// Returns the log that is streamed to monitors.
+    /// Returns the log buffer whose lines are streamed to `monitor` clients.
     pub fn log(&self) -> Arc<LogRing> {
         Arc::clone(&self.log)
     }
@@ -564,6 +572,7 @@ impl<C: Cluster> Server<C> {
                 if !matches!(event, NodeEvent::Signal(_)) {
                     continue;
                 }
+                // The first signal starts a leave. Any later signal stops the server without waiting for it.
                 if std::mem::replace(&mut is_leaving, true) {
                     self.stop();
                 } else {
@@ -574,9 +583,7 @@ impl<C: Cluster> Server<C> {
         Ok(match self.node.unconfirmed_events {
             _ if !self.node.has_left => ExitReason::Stopped,
             0 => ExitReason::Left,
-            poll_events => ExitReason::LeftUnconfirmed {
-                events: poll_events,
-            },
+            events => ExitReason::LeftUnconfirmed { events },
         })
     }
 
@@ -593,15 +600,15 @@ impl<C: Cluster> Server<C> {
             }
             ShutdownState::Serving | ShutdownState::Stopped => None,
         };
-        let backoff_deadlines = self.listeners.iter();
+        let listeners = self.listeners.iter();
         let backoff_deadlines =
-            backoff_deadlines.filter_map(|(listener, _)| listener.accept_backoff_deadline());
-        let deadline = backoff_deadlines
+            listeners.filter_map(|(listener, _)| listener.accept_backoff_deadline());
+        let deadlines = backoff_deadlines
             .chain(shutdown_deadline)
             .chain(self.network.poll_timeout())
             .chain(self.node.poll_timeout());
-        let deadline = deadline.min();
-        deadline.map(|deadline| deadline.saturating_duration_since(now))
+        let next_deadline = deadlines.min();
+        next_deadline.map(|deadline| deadline.saturating_duration_since(now))
     }
 }
 

@@ -12,7 +12,7 @@ use rustix::net::{
 };
 
 /// Netlink multicast groups for IPv4 and IPv6 address changes (`RTMGRP_IPV4_IFADDR`, `RTMGRP_IPV6_IFADDR`).
-const ADDRESS_GROUPS: u32 = 0x10 | 0x100;
+const ADDRESS_CHANGE_GROUPS: u32 = 0x10 | 0x100;
 
 /// A netlink socket that becomes readable when an address is added or removed. The messages are not parsed: the owner queries
 /// the addresses again instead.
@@ -20,10 +20,11 @@ const ADDRESS_GROUPS: u32 = 0x10 | 0x100;
 pub(crate) struct AddressWatch(OwnedFd);
 
 impl AddressWatch {
+    /// Opens a netlink socket that subscribes to address changes, and registers it under `token`.
     pub(crate) fn open(registry: &Registry, token: Token) -> io::Result<Self> {
         let flags = SocketFlags::NONBLOCK | SocketFlags::CLOEXEC;
         let socket = socket_with(AddressFamily::NETLINK, SocketType::RAW, flags, None)?;
-        bind(&socket, &SocketAddrNetlink::new(0, ADDRESS_GROUPS))?;
+        bind(&socket, &SocketAddrNetlink::new(0, ADDRESS_CHANGE_GROUPS))?;
         registry.register(
             &mut SourceFd(&socket.as_raw_fd()),
             token,
@@ -36,7 +37,7 @@ impl AddressWatch {
     pub(crate) fn drain(&self, scratch: &mut [u8]) {
         while matches!(
             recv(&self.0, &mut *scratch, RecvFlags::empty()),
-            // `NOBUFS` means that some messages overflowed the receive buffer.
+            // `NOBUFS` reports dropped messages, which is harmless because their contents are not needed.
             Ok(_) | Err(Errno::NOBUFS | Errno::INTR)
         ) {}
     }

@@ -18,14 +18,14 @@ const LISTEN_BACKLOG: i32 = 4096;
 
 /// Binds a TCP listener to `addr`.
 pub(crate) fn bind_tcp_listener(addr: SocketAddr) -> io::Result<TcpListener> {
-    let socket = bind(addr, Type::STREAM)?;
+    let socket = bind_socket(addr, Type::STREAM)?;
     socket.listen(LISTEN_BACKLOG)?;
     Ok(TcpListener::from_std(socket.into()))
 }
 
 /// Binds a UDP socket to `addr`.
 pub(crate) fn bind_udp_socket(addr: SocketAddr) -> io::Result<UdpSocket> {
-    let socket = bind(addr, Type::DGRAM)?;
+    let socket = bind_socket(addr, Type::DGRAM)?;
     Ok(UdpSocket::from_std(socket.into()))
 }
 
@@ -44,13 +44,14 @@ pub(crate) fn default_route_ip(wildcard: IpAddr) -> io::Result<IpAddr> {
 #[cfg(feature = "serf")]
 pub(crate) fn source_ip(wildcard: IpAddr, to: IpAddr) -> io::Result<IpAddr> {
     let socket = std::net::UdpSocket::bind((wildcard, 0))?;
-    // The port does not affect routing. Port 9 is the discard service.
-    socket.connect((to, 9))?;
+    // `connect` requires a port, but the choice does not affect routing.
+    const DISCARD_PORT: u16 = 9;
+    socket.connect((to, DISCARD_PORT))?;
     socket.local_addr().map(|addr| addr.ip())
 }
 
 /// Binds a socket to `addr`. A wildcard is bound dual-stack, falling back to IPv4 if the system lacks IPv6.
-fn bind(addr: SocketAddr, socket_type: Type) -> io::Result<Socket> {
+fn bind_socket(addr: SocketAddr, socket_type: Type) -> io::Result<Socket> {
     let canonical = unmap_ipv4(addr);
     if !canonical.ip().is_unspecified() {
         // A link-local address needs its zone, which only the original address preserves.
@@ -63,7 +64,7 @@ fn bind(addr: SocketAddr, socket_type: Type) -> io::Result<Socket> {
         socket_type,
         Some(false),
     ) {
-        Err(error) if lacks_ipv6(&error) => {
+        Err(error) if is_ipv6_unsupported(&error) => {
             bind_exact((Ipv4Addr::UNSPECIFIED, port).into(), socket_type, None)
         }
         result => result,
@@ -71,7 +72,7 @@ fn bind(addr: SocketAddr, socket_type: Type) -> io::Result<Socket> {
 }
 
 /// Whether binding a dual-stack socket failed for lack of IPv6 support, rather than because the port is in use.
-fn lacks_ipv6(error: &io::Error) -> bool {
+fn is_ipv6_unsupported(error: &io::Error) -> bool {
     matches!(
         error.raw_os_error().map(Errno::from_raw_os_error),
         Some(
@@ -84,6 +85,8 @@ fn lacks_ipv6(error: &io::Error) -> bool {
     )
 }
 
+/// Binds a non-blocking socket to exactly `addr`. `ipv6_only` sets `IPV6_V6ONLY`, and `None` keeps the system
+/// default.
 fn bind_exact(addr: SocketAddr, socket_type: Type, ipv6_only: Option<bool>) -> io::Result<Socket> {
     let socket = Socket::new(Domain::for_address(addr), socket_type, None)?;
     socket.set_nonblocking(true)?;
@@ -99,7 +102,8 @@ fn bind_exact(addr: SocketAddr, socket_type: Type, ipv6_only: Option<bool>) -> i
     Ok(socket)
 }
 
-/// Returns the bound address in the requested address family, which hides the IPv6 address of a dual-stack wildcard.
+/// Returns the address to report for a bound socket. A request for `0.0.0.0` binds the dual-stack address `::`, but
+/// is still reported as `0.0.0.0`.
 pub(crate) fn reported_address(requested: SocketAddr, bound: SocketAddr) -> SocketAddr {
     if unmap_ipv4(requested).ip().is_unspecified() {
         SocketAddr::new(requested.ip().to_canonical(), bound.port())
@@ -152,6 +156,7 @@ const FIRST_UNPRIVILEGED_PORT: u16 = 1024;
 /// Explains a failure to bind the gossip port, including whether UDP, TCP or both are affected.
 #[cfg(feature = "cli")]
 pub(crate) fn explain_gossip_bind_error(addr: SocketAddr, error: &io::Error) -> String {
+    // The error does not identify the protocol, so bind each again to find out which fails.
     let port_kind = match (
         bind_udp_socket(addr).is_err(),
         bind_tcp_listener(addr).is_err(),
@@ -160,7 +165,7 @@ pub(crate) fn explain_gossip_bind_error(addr: SocketAddr, error: &io::Error) -> 
         (false, true) => "TCP port",
         _ => "UDP and TCP port",
     };
-    explain_with_port_kind(addr.port(), port_kind, error)
+    format_bind_error_with_hint(addr.port(), port_kind, error)
 }
 
 /// An error from binding a server's listening address.
@@ -189,11 +194,11 @@ fn explain_listen_error(address: &RpcAddr, error: &io::Error) -> String {
 
 /// Explains a bind failure: the OS error, followed by a hint on how to fix it.
 pub(crate) fn explain_bind_error(port: u16, error: &io::Error) -> String {
-    explain_with_port_kind(port, "port", error)
+    format_bind_error_with_hint(port, "port", error)
 }
 
 /// Like `explain_bind_error`, with `port_kind` describing the port that may be in use, such as "UDP port".
-fn explain_with_port_kind(port: u16, port_kind: &str, error: &io::Error) -> String {
+fn format_bind_error_with_hint(port: u16, port_kind: &str, error: &io::Error) -> String {
     let hint = match error.raw_os_error().map(Errno::from_raw_os_error) {
         Some(Errno::ADDRINUSE) => {
             format!("another process is using that {port_kind} (find it with `ss -lntup`)")
@@ -270,13 +275,13 @@ mod tests {
         let port = occupant.local_addr().unwrap().port();
         let error = bind_tcp_listener(([0, 0, 0, 0], port).into()).unwrap_err();
         assert_eq!(error.kind(), io::ErrorKind::AddrInUse);
-        let means_no_ipv6 = |errno: Errno| lacks_ipv6(&errno.into());
+        let means_no_ipv6 = |errno: Errno| is_ipv6_unsupported(&errno.into());
         assert!(!means_no_ipv6(Errno::ADDRINUSE) && !means_no_ipv6(Errno::ACCESS));
         assert!(means_no_ipv6(Errno::AFNOSUPPORT) && means_no_ipv6(Errno::ADDRNOTAVAIL));
     }
 
     #[test]
-    fn bound_address_keeps_requested_family() {
+    fn reported_and_mapped_addresses_use_expected_family() {
         let listener = bind_tcp_listener(addr("[::ffff:127.0.0.1]:0")).unwrap();
         assert!(listener.local_addr().unwrap().is_ipv4());
         let bound = addr("[::]:7");

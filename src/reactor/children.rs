@@ -97,11 +97,13 @@ enum ProcessState {
     Exited,
 }
 
+/// A child process and the parent's ends of its pipes. The entry outlives the process until its output is closed.
 #[derive(Debug)]
 struct ChildEntry {
     id: u64,
     process: ProcessState,
     stdin: Option<Sender>,
+    /// Input that has not been written to the pipe yet.
     pending_stdin: Vec<u8>,
     /// Standard output and, if separate, standard error. An entry is `None` once all writers have closed the pipe.
     output_pipes: [Option<Receiver>; 2],
@@ -116,8 +118,9 @@ impl ChildEntry {
     fn write_input(&mut self) {
         while let Some(stdin) = &mut self.stdin {
             match try_io(|| stdin.write(&self.pending_stdin)) {
-                IoOutcome::Transferred(count @ 1..) => drop(self.pending_stdin.drain(..count)),
+                IoOutcome::Transferred(written_len @ 1..) => drop(self.pending_stdin.drain(..written_len)),
                 IoOutcome::WouldBlock => break,
+                // Either all input has been written or the child has closed its end.
                 _ => self.stdin = None,
             }
         }
@@ -150,12 +153,14 @@ pub(crate) struct ChildProcesses {
     /// The output pipes that may be readable, as `(child slot, output index)`. Index 0 is standard output and 1 is
     /// standard error.
     readable_pipes: VecDeque<(usize, usize)>,
+    /// Events that the owner has not polled yet, each with the ID of its child.
     events: VecDeque<(u64, ChildEvent)>,
-    /// The `cat` processes that drain handed-off pipes.
-    drainers: Vec<Child>,
+    /// The `cat` processes that discard the output of exited children's background jobs. Kept so that they are reaped.
+    pipe_drainers: Vec<Child>,
     /// Whether orphaned processes are reparented to this process, because it is PID 1.
     adopts_orphans: bool,
-    /// Processes reaped while a spawn was in progress. One of them may be the child being spawned.
+    /// Exit statuses that match no known child. As PID 1, this process reaps everything, so it can reap a short-lived
+    /// child before the helper thread has reported its PID. The statuses are kept until no spawn is in progress.
     unclaimed_exits: Vec<(Pid, ExitStatus)>,
 }
 
@@ -167,7 +172,7 @@ impl ChildProcesses {
             spawner: HelperPool::new("starter", 1, Some(waker)),
             readable_pipes: VecDeque::new(),
             events: VecDeque::new(),
-            drainers: Vec::new(),
+            pipe_drainers: Vec::new(),
             adopts_orphans: std::process::id() == 1,
             unclaimed_exits: Vec::new(),
         }
@@ -197,9 +202,9 @@ impl ChildProcesses {
 
     /// Collects the results of completed spawns. Call this when the event loop's waker fires.
     pub(crate) fn collect_spawned(&mut self, registry: &Registry) {
-        let mut any_spawned = false;
+        let mut any_spawn_completed = false;
         while let Some((slot, result)) = self.spawner.poll() {
-            any_spawned = true;
+            any_spawn_completed = true;
             let Some(child) = self.children.get_mut(slot) else {
                 continue;
             };
@@ -218,8 +223,8 @@ impl ChildProcesses {
                 }
             }
         }
-        if any_spawned {
-            // The new children may have exited already.
+        if any_spawn_completed {
+            // A new child may have exited already, and its `SIGCHLD` may have been handled before its PID was known.
             self.reap(registry);
         }
     }
@@ -252,10 +257,10 @@ impl ChildProcesses {
         let entry = self.children.vacant_entry();
         let slot = entry.key();
         let stdin_token = self.first_token + TOKENS_PER_CHILD * slot;
-        let mut outputs = [Some(stdout_reader), stderr_reader];
+        let mut output_pipes = [Some(stdout_reader), stderr_reader];
         let mut register_result =
             registry.register(&mut stdin_writer, Token(stdin_token), Interest::WRITABLE);
-        for (index, output) in outputs.iter_mut().enumerate() {
+        for (index, output) in output_pipes.iter_mut().enumerate() {
             if let Some(output) = output {
                 let interest = Interest::READABLE;
                 register_result = register_result.and_then(|()| {
@@ -271,13 +276,13 @@ impl ChildProcesses {
             process: ProcessState::Starting(None),
             stdin: Some(stdin_writer),
             pending_stdin: spec.stdin,
-            output_pipes: outputs,
+            output_pipes,
         });
         // Dropping `command` at the end of the job closes our copies of the child's pipe ends.
-        self.spawner.start(move |thread_result| {
+        self.spawner.start(move |thread_spawn_result| {
             (
                 slot,
-                thread_result.and_then(|()| process::spawn(&mut command)),
+                thread_spawn_result.and_then(|()| process::spawn(&mut command)),
             )
         });
         Ok(())
@@ -324,26 +329,26 @@ impl ChildProcesses {
     }
 
     /// Reads from the pipes that may have output available.
-    pub(crate) fn read(&mut self, scratch: &mut [u8]) {
-        let mut remaining = ITERATION_READ_BYTES_MAX;
-        while remaining > 0
+    pub(crate) fn read(&mut self, read_buffer: &mut [u8]) {
+        let mut read_budget = ITERATION_READ_BYTES_MAX;
+        while read_budget > 0
             && let Some((slot, output_index)) = self.readable_pipes.pop_front()
         {
-            if let Some(read_len) = self.read_pipe(slot, output_index, scratch) {
-                remaining = remaining.saturating_sub(read_len);
+            if let Some(read_len) = self.read_pipe(slot, output_index, read_buffer) {
+                read_budget = read_budget.saturating_sub(read_len);
                 self.mark_readable(slot, output_index);
             }
         }
     }
 
     /// Reads once from a pipe. Returns the number of bytes read, or `None` if no data is available.
-    fn read_pipe(&mut self, slot: usize, output_index: usize, scratch: &mut [u8]) -> Option<usize> {
+    fn read_pipe(&mut self, slot: usize, output_index: usize, read_buffer: &mut [u8]) -> Option<usize> {
         let child = self.children.get_mut(slot)?;
         let pipe_slot = child.output_pipes.get_mut(output_index)?;
         let pipe = pipe_slot.as_mut()?;
-        match try_io(|| pipe.read(scratch)) {
+        match try_io(|| pipe.read(read_buffer)) {
             IoOutcome::Transferred(read_len @ 1..) => {
-                let bytes = scratch.get(..read_len).unwrap_or_default().to_vec();
+                let bytes = read_buffer.get(..read_len).unwrap_or_default().to_vec();
                 let event = match output_index {
                     0 => ChildEvent::Stdout(bytes),
                     _ => ChildEvent::Stderr(bytes),
@@ -352,6 +357,7 @@ impl ChildProcesses {
                 return Some(read_len);
             }
             IoOutcome::WouldBlock => {}
+            // End of file or a read error: close the pipe.
             _ => {
                 *pipe_slot = None;
                 self.remove_if_finished(slot);
@@ -388,7 +394,7 @@ impl ChildProcesses {
                 }
             }
         }
-        self.drainers
+        self.pipe_drainers
             .retain_mut(|drainer| matches!(drainer.try_wait(), Ok(None)));
         for (slot, result) in exited {
             if let Some(child) = self.children.get_mut(slot) {
@@ -399,7 +405,7 @@ impl ChildProcesses {
                     .push_back((child.id, ChildEvent::Exited(result)));
             }
             self.remove_if_finished(slot);
-            self.limit_orphan_pipes(registry);
+            self.hand_off_excess_pipes(registry);
         }
     }
 
@@ -428,7 +434,7 @@ impl ChildProcesses {
     }
 
     /// Hands the oldest exited child's pipes off to `cat` if exited children have left too many pipes open.
-    fn limit_orphan_pipes(&mut self, registry: &Registry) {
+    fn hand_off_excess_pipes(&mut self, registry: &Registry) {
         let exited_children = || {
             let children = self.children.iter();
             children.filter(|(_, child)| child.has_exited())
@@ -442,7 +448,7 @@ impl ChildProcesses {
             return;
         };
         let child = self.children.remove(slot);
-        if self.drainers.is_empty() {
+        if self.pipe_drainers.is_empty() {
             log::warn!(
                 "agent: Too many background processes of event handlers are holding output pipes open; draining the excess with 'cat'"
             );
@@ -451,7 +457,7 @@ impl ChildProcesses {
             // `cat` keeps the pipe open, so closing our file descriptor would not remove it from the poller.
             let _ = registry.deregister(&mut pipe);
             match spawn_pipe_drainer(pipe) {
-                Ok(drainer) => self.drainers.push(drainer),
+                Ok(drainer) => self.pipe_drainers.push(drainer),
                 Err(error) => log::error!(
                     "agent: Failed to start 'cat'; a background process may be killed by SIGPIPE: {error}"
                 ),
@@ -464,7 +470,7 @@ impl ChildProcesses {
 impl Drop for ChildProcesses {
     /// Completes pending spawns and hands off all output pipes, so that children which outlive this process can keep writing.
     fn drop(&mut self) {
-        // Children that are still being spawned will find their input in the pipe.
+        // Write pending input now, so that children which are still being spawned find it in their pipes.
         self.children
             .iter_mut()
             .for_each(|(_, child)| child.write_input());

@@ -22,17 +22,18 @@ const ITERATION_WRITE_BYTES_MAX: usize = 4 * 1024 * 1024;
 /// Maximum number of clients written to per event loop iteration. The same limit applies to closing clients.
 const ITERATION_CLIENTS_MAX: usize = 256;
 
+/// A client's socket and its cached readiness.
 #[derive(Debug)]
 struct ClientSocket {
     socket: StreamSocket,
     id: SessionId,
-    /// Whether the socket may be readable.
+    /// Set by a readiness event, and cleared once the socket is known to be drained.
     is_readable: bool,
     /// Whether the peer has closed its side, in which case the socket is read until end of stream, even after a short read.
     is_read_closed: bool,
-    /// Whether the socket may be writable.
+    /// Cleared when the kernel's send buffer is full, and set again by a readiness event.
     is_writable: bool,
-    /// Whether the client is in the read queue.
+    /// Prevents duplicate entries in the read queue.
     is_in_read_queue: bool,
 }
 
@@ -47,17 +48,17 @@ pub(crate) struct ClientSockets {
     read_queue: VecDeque<SessionId>,
     /// Number of clients at the front of `read_queue` that belong to the current pass. A pass reads once from each
     /// client that was readable when it began, and can span several iterations.
-    pass_remaining_count: usize,
+    read_pass_remaining: usize,
     /// Clients with output left over from an earlier write.
     write_queue: VecDeque<SessionId>,
     /// Scratch buffer for coalescing output into a single write.
     gather_buffer: GatherBuffer,
     /// Number of bytes that may still be written in the current event loop iteration.
-    byte_quota: usize,
+    write_bytes_left: usize,
     /// Number of clients that may still be written to in the current iteration.
-    client_quota: usize,
+    client_writes_left: usize,
     /// Number of clients that may still be closed in the current iteration.
-    close_quota: usize,
+    client_closes_left: usize,
 }
 
 impl ClientSockets {
@@ -66,12 +67,12 @@ impl ClientSockets {
             clients: Vec::new(),
             first_token,
             read_queue: VecDeque::new(),
-            pass_remaining_count: 0,
+            read_pass_remaining: 0,
             write_queue: VecDeque::new(),
             gather_buffer: GatherBuffer::default(),
-            byte_quota: 0,
-            client_quota: 0,
-            close_quota: 0,
+            write_bytes_left: 0,
+            client_writes_left: 0,
+            client_closes_left: 0,
         }
     }
 
@@ -133,7 +134,8 @@ impl ClientSockets {
         !self.read_queue.is_empty() || !self.write_queue.is_empty()
     }
 
-    fn get_mut(&mut self, id: SessionId) -> Option<&mut ClientSocket> {
+    /// Returns the client's socket, or `None` if the client has closed, even if a newer client has reused its slot.
+    fn client_mut(&mut self, id: SessionId) -> Option<&mut ClientSocket> {
         self.clients
             .get_mut(id.slot())
             .and_then(Option::as_mut)
@@ -143,40 +145,41 @@ impl ClientSockets {
     /// Returns the number of clients left in the current pass over the readable clients. Starts the next pass if the
     /// previous pass is complete.
     pub(crate) fn begin_or_continue_read_pass(&mut self) -> usize {
-        if self.pass_remaining_count == 0 {
-            self.pass_remaining_count = self.read_queue.len();
+        if self.read_pass_remaining == 0 {
+            self.read_pass_remaining = self.read_queue.len();
         }
-        self.pass_remaining_count
+        self.read_pass_remaining
     }
 
     /// Whether every client that was readable when the pass began has been read once.
     pub(crate) const fn is_read_pass_complete(&self) -> bool {
-        self.pass_remaining_count == 0
+        self.read_pass_remaining == 0
     }
 
-    /// Reads once from the next client in the read queue. Returns the received bytes, which are empty at end of stream.
+    /// Reads once from the next client in the read queue. Returns the received bytes, which are empty at end of
+    /// stream, or `None` if that client is closed, is paused by backpressure or has no data.
     pub(crate) fn read_next<'a>(
         &mut self,
         connections: &mut Connections,
-        scratch: &'a mut [u8],
+        read_buffer: &'a mut [u8],
     ) -> Option<(SessionId, &'a [u8])> {
-        self.pass_remaining_count = self.pass_remaining_count.saturating_sub(1);
+        self.read_pass_remaining = self.read_pass_remaining.saturating_sub(1);
         let id = self.read_queue.pop_front()?;
-        let client = self.get_mut(id)?;
+        let client = self.client_mut(id)?;
         client.is_in_read_queue = false;
         if !connections.wants_read(id) {
             return None;
         }
-        match client.socket.read(scratch) {
+        match client.socket.read(read_buffer) {
             IoOutcome::Transferred(read_len) => {
                 // A short read means that the socket is drained, unless the end of the stream is still to be read.
-                let is_drained = read_len < scratch.len() && SHORT_IO_MEANS_BLOCKED;
+                let is_drained = read_len < read_buffer.len() && SHORT_IO_MEANS_BLOCKED;
                 client.is_readable = !is_drained || client.is_read_closed;
                 if client.is_readable {
                     client.is_in_read_queue = true;
                     self.read_queue.push_back(id);
                 }
-                Some((id, scratch.get(..read_len)?))
+                Some((id, read_buffer.get(..read_len)?))
             }
             IoOutcome::Eof => {
                 client.is_readable = false;
@@ -195,9 +198,9 @@ impl ClientSockets {
 
     /// Resets the write quotas and resumes incomplete writes. Call this once per event loop iteration.
     pub(crate) fn resume_writes(&mut self, connections: &mut Connections) {
-        (self.byte_quota, self.client_quota) =
+        (self.write_bytes_left, self.client_writes_left) =
             (ITERATION_WRITE_BYTES_MAX / 2, ITERATION_CLIENTS_MAX / 2);
-        self.close_quota = ITERATION_CLIENTS_MAX;
+        self.client_closes_left = ITERATION_CLIENTS_MAX;
         for _ in 0..self.write_queue.len() {
             if self.has_write_quota()
                 && let Some(id) = self.write_queue.pop_front()
@@ -205,13 +208,14 @@ impl ClientSockets {
                 self.flush_client(connections, id);
             }
         }
-        // Leftover writes may use only half of each quota. The other half is reserved for new output.
-        self.byte_quota += ITERATION_WRITE_BYTES_MAX / 2;
-        self.client_quota += ITERATION_CLIENTS_MAX / 2;
+        // Release the second half of each quota only now. It is reserved for new output, so that clients with a large
+        // backlog cannot starve the others.
+        self.write_bytes_left += ITERATION_WRITE_BYTES_MAX / 2;
+        self.client_writes_left += ITERATION_CLIENTS_MAX / 2;
     }
 
     const fn has_write_quota(&self) -> bool {
-        self.byte_quota > 0 && self.client_quota > 0
+        self.write_bytes_left > 0 && self.client_writes_left > 0
     }
 
     /// Writes new output and closes finished clients, within this iteration's quotas. Returns whether any progress was made.
@@ -223,9 +227,9 @@ impl ClientSockets {
             made_progress = true;
             self.flush_client(connections, id);
         }
-        while self.close_quota > 0 && self.close_next(connections) {
+        while self.client_closes_left > 0 && self.close_next(connections) {
             made_progress = true;
-            self.close_quota -= 1;
+            self.client_closes_left -= 1;
         }
         made_progress
     }
@@ -246,11 +250,11 @@ impl ClientSockets {
         }
     }
 
-    /// Writes a client's output until the outbox is empty, the socket would block, or [`CLIENT_WRITE_BYTES_MAX`] is
+    /// Writes a client's output until none is left, the socket would block, or [`CLIENT_WRITE_BYTES_MAX`] is
     /// reached.
     fn flush_client(&mut self, connections: &mut Connections, id: SessionId) {
         let mut remaining_bytes = CLIENT_WRITE_BYTES_MAX;
-        self.client_quota = self.client_quota.saturating_sub(1);
+        self.client_writes_left = self.client_writes_left.saturating_sub(1);
         loop {
             if connections.sendable_bytes(id) == 0 {
                 break;
@@ -273,7 +277,7 @@ impl ClientSockets {
             match client.socket.write(chunk) {
                 IoOutcome::Transferred(written_len) => {
                     remaining_bytes -= written_len.min(remaining_bytes);
-                    self.byte_quota = self.byte_quota.saturating_sub(written_len);
+                    self.write_bytes_left = self.write_bytes_left.saturating_sub(written_len);
                     // A short write means that the send buffer is full.
                     client.is_writable = written_len == chunk.len() || !SHORT_IO_MEANS_BLOCKED;
                     connections.handle_sent(id, written_len);
@@ -286,14 +290,14 @@ impl ClientSockets {
         match connections.handle_flushed(id) {
             FlushAction::KeepOpen => {}
             FlushAction::ShutdownWrite => {
-                if let Some(client) = self.get_mut(id) {
+                if let Some(client) = self.client_mut(id) {
                     client.socket.shutdown_write();
                 }
             }
             FlushAction::Close => return self.close(connections, id),
         }
-        // Resume reading, which backpressure from the outbox may have paused.
-        if let Some(client) = self.get_mut(id)
+        // Resume reading, which may have been paused while the client had too much unsent output.
+        if let Some(client) = self.client_mut(id)
             && client.is_readable
             && !client.is_in_read_queue
             && connections.wants_read(id)
@@ -317,12 +321,13 @@ impl ClientSockets {
 
     /// Closes a client's socket and removes its session.
     fn close(&mut self, connections: &mut Connections, id: SessionId) {
-        if self.get_mut(id).is_some()
+        if self.client_mut(id).is_some()
             && let Some(entry) = self.clients.get_mut(id.slot())
         {
             // Closing the file descriptor also deregisters it from the poller.
             *entry = None;
         }
+        // Trim unused slots, and free the table once the last client has disconnected.
         while let Some(None) = self.clients.last() {
             self.clients.pop();
         }

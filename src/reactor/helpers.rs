@@ -15,8 +15,8 @@ use mio::Waker;
 
 use crate::model::ResolveError;
 
-/// A blocking job. If no thread can be spawned, the job is called on the event loop with the spawn error, and must not
-/// wait for I/O.
+/// A blocking job. Its argument is `Ok` when it runs on a helper thread. If no thread can be spawned, the job runs on
+/// the event loop instead and receives the spawn error. It must then return without waiting for I/O.
 type Job<T> = Box<dyn FnOnce(io::Result<()>) -> T + Send>;
 
 /// Runs one kind of blocking job with bounded concurrency.
@@ -26,24 +26,26 @@ pub(crate) struct HelperPool<T> {
     /// Wakes the event loop when a job completes.
     waker: Option<Arc<Waker>>,
     threads_max: usize,
+    /// Number of started jobs whose results have not been collected yet.
     running_count: usize,
     queued_jobs: VecDeque<Job<T>>,
-    results: Arc<Results<T>>,
+    results: Arc<ResultQueue<T>>,
 }
 
-/// The results of completed jobs. A channel would add about 10 KB of code for each result type.
-struct Results<T> {
+/// Carries the results of completed jobs back to the event loop. This replaces a channel, which would add about 10 KB
+/// of code to the binary for each result type.
+struct ResultQueue<T> {
     queue: Mutex<VecDeque<T>>,
     /// Notified whenever a result is added to `queue`.
-    pushed: Condvar,
+    result_available: Condvar,
 }
 
-impl<T> Results<T> {
+impl<T> ResultQueue<T> {
     fn push(&self, result: T) {
         let mut queue = self.queue.lock().unwrap_or_else(PoisonError::into_inner);
         queue.push_back(result);
         drop(queue);
-        self.pushed.notify_one();
+        self.result_available.notify_one();
     }
 
     /// Removes the oldest result, waiting up to `timeout` for one.
@@ -51,7 +53,7 @@ impl<T> Results<T> {
         let mut queue = self.queue.lock().unwrap_or_else(PoisonError::into_inner);
         if !timeout.is_zero() {
             let wait_result = self
-                .pushed
+                .result_available
                 .wait_timeout_while(queue, timeout, |queue| queue.is_empty());
             (queue, _) = wait_result.unwrap_or_else(PoisonError::into_inner);
         }
@@ -67,9 +69,9 @@ impl<T: Send + 'static> HelperPool<T> {
             threads_max,
             running_count: 0,
             queued_jobs: VecDeque::new(),
-            results: Arc::new(Results {
+            results: Arc::new(ResultQueue {
                 queue: Mutex::default(),
-                pushed: Condvar::new(),
+                result_available: Condvar::new(),
             }),
         }
     }
@@ -105,6 +107,7 @@ impl<T: Send + 'static> HelperPool<T> {
         Some(result)
     }
 
+    /// Starts queued jobs until the concurrency limit is reached.
     fn start_queued(&mut self) {
         while self.running_count < self.threads_max
             && let Some(job) = self.queued_jobs.pop_front()
@@ -114,6 +117,7 @@ impl<T: Send + 'static> HelperPool<T> {
         }
     }
 
+    /// Runs `job` on a new thread, which queues the result and wakes the event loop.
     fn spawn(&self, job: Job<T>) {
         let (results, waker) = (Arc::clone(&self.results), self.waker.clone());
         let task = move |spawn_result| {
@@ -128,7 +132,8 @@ impl<T: Send + 'static> HelperPool<T> {
 /// Runs a job on a new thread. This function is not generic, because monomorphizing the thread and channel code for
 /// each result type would enlarge the binary.
 fn run_on_thread(name: &str, job: Job<()>) {
-    // Send the job only after the thread has started, because a failed spawn drops its closure.
+    // Pass the job through a channel instead of capturing it. A failed spawn drops its closure, and the job must
+    // survive so that it can report the error.
     let (sender, receiver) = channel::<Job<()>>();
     let builder = thread::Builder::new().name(name.to_owned());
     match builder.spawn(move || receiver.recv().map(|job| job(Ok(())))) {

@@ -38,8 +38,9 @@ const ACCEPT_ERROR_LOG_INTERVAL: Duration = Duration::from_secs(10);
 #[cfg(unix)]
 const UNIX_SOCKET_MODE: Mode = Mode::RUSR.union(Mode::WUSR);
 
+/// The underlying socket and the address that it is bound to.
 #[derive(Debug)]
-enum ListenerKind {
+enum ListenerSocket {
     Tcp {
         listener: TcpListener,
         addr: SocketAddr,
@@ -56,9 +57,10 @@ enum ListenerKind {
 /// A listening socket.
 #[derive(Debug)]
 pub(crate) struct Listener {
-    kind: ListenerKind,
-    /// Whether connections may be pending.
-    is_ready: bool,
+    socket: ListenerSocket,
+    /// Set by a readiness event, and cleared when `accept` would block, because readiness is edge-triggered.
+    may_have_pending: bool,
+    /// When accepting may resume after a failure.
     backoff_until: Option<Instant>,
     last_error_logged_at: Option<Instant>,
 }
@@ -69,12 +71,12 @@ impl Listener {
         let listen_error = |source| ListenError::new(address.clone(), source);
         #[cfg(unix)]
         if let RpcAddr::Unix(path) = address {
-            let kind = ListenerKind::Unix {
+            let socket = ListenerSocket::Unix {
                 listener: bind_unix(path).map_err(listen_error)?,
                 path: path.clone(),
                 accepted_count: 0,
             };
-            return Ok(Self::new(kind));
+            return Ok(Self::new(socket));
         }
         // Hostnames are resolved only here, during startup, when blocking is harmless.
         let resolved = address.require_tcp().and_then(HostPort::resolve);
@@ -85,54 +87,54 @@ impl Listener {
     pub(super) fn bind(addr: SocketAddr) -> io::Result<Self> {
         let listener = bind::bind_tcp_listener(addr)?;
         let addr = bind::reported_address(addr, listener.local_addr()?);
-        Ok(Self::new(ListenerKind::Tcp { listener, addr }))
+        Ok(Self::new(ListenerSocket::Tcp { listener, addr }))
     }
 
-    const fn new(kind: ListenerKind) -> Self {
+    const fn new(socket: ListenerSocket) -> Self {
         Self {
-            kind,
-            is_ready: true,
+            socket,
+            may_have_pending: true,
             backoff_until: None,
             last_error_logged_at: None,
         }
     }
 
     pub(crate) fn register(&mut self, registry: &Registry, token: Token) -> io::Result<()> {
-        let listener: &mut dyn Source = match &mut self.kind {
-            ListenerKind::Tcp { listener, .. } => listener,
+        let listener: &mut dyn Source = match &mut self.socket {
+            ListenerSocket::Tcp { listener, .. } => listener,
             #[cfg(unix)]
-            ListenerKind::Unix { listener, .. } => listener,
+            ListenerSocket::Unix { listener, .. } => listener,
         };
         registry.register(listener, token, Interest::READABLE)
     }
 
     /// Returns the bound address, including the assigned port. A wildcard is reported in the requested address family.
     pub(crate) fn local_address(&self) -> RpcAddr {
-        match &self.kind {
-            ListenerKind::Tcp { addr, .. } => (*addr).into(),
+        match &self.socket {
+            ListenerSocket::Tcp { addr, .. } => (*addr).into(),
             #[cfg(unix)]
-            ListenerKind::Unix { path, .. } => RpcAddr::Unix(path.clone()),
+            ListenerSocket::Unix { path, .. } => RpcAddr::Unix(path.clone()),
         }
     }
 
     /// Returns the bound TCP address, or `None` for a Unix socket.
     pub(crate) fn socket_address(&self) -> Option<SocketAddr> {
-        match &self.kind {
-            ListenerKind::Tcp { addr, .. } => Some(*addr),
+        match &self.socket {
+            ListenerSocket::Tcp { addr, .. } => Some(*addr),
             #[cfg(unix)]
-            ListenerKind::Unix { .. } => None,
+            ListenerSocket::Unix { .. } => None,
         }
     }
 
     /// Records that connections are pending.
     pub(crate) fn mark_ready(&mut self) {
-        self.is_ready = true;
+        self.may_have_pending = true;
     }
 
     /// Whether connections may be pending and no backoff is in effect, so that [`accept`](Self::accept) should be
     /// called.
     pub(crate) fn can_accept(&self, now: Instant) -> bool {
-        self.is_ready && self.backoff_until.is_none_or(|until| until <= now)
+        self.may_have_pending && self.backoff_until.is_none_or(|until| until <= now)
     }
 
     /// Returns when the current backoff expires, if there is one.
@@ -144,15 +146,15 @@ impl Listener {
     pub(crate) fn accept(&mut self, now: Instant) -> Option<(StreamSocket, Peer)> {
         self.backoff_until = None;
         loop {
-            let accept_result = match &mut self.kind {
-                ListenerKind::Tcp { listener, .. } => listener.accept().map(|(stream, from)| {
+            let accept_result = match &mut self.socket {
+                ListenerSocket::Tcp { listener, .. } => listener.accept().map(|(stream, from)| {
                     // Responses are written whole, so Nagle's algorithm would only add latency.
                     let _ = stream.set_nodelay(true);
                     enable_keepalive(&stream);
                     (stream.into(), Peer::Tcp(bind::unmap_ipv4(from)))
                 }),
                 #[cfg(unix)]
-                ListenerKind::Unix {
+                ListenerSocket::Unix {
                     listener,
                     accepted_count,
                     ..
@@ -165,7 +167,7 @@ impl Listener {
                 Ok(connection) => return Some(connection),
                 Err(error) => match error.kind() {
                     io::ErrorKind::WouldBlock => {
-                        self.is_ready = false;
+                        self.may_have_pending = false;
                         return None;
                     }
                     io::ErrorKind::Interrupted => {}
@@ -185,7 +187,8 @@ impl Listener {
         }
     }
 
-    /// Starts a backoff period. Returns whether the caller should log the cause, which is rate-limited.
+    /// Pauses accepting for `ACCEPT_BACKOFF`. Returns whether the caller should log the cause, which is true at most
+    /// once per `ACCEPT_ERROR_LOG_INTERVAL`.
     pub(super) fn start_accept_backoff(&mut self, now: Instant) -> bool {
         self.backoff_until = Some(now + ACCEPT_BACKOFF);
         let should_log = self
@@ -201,7 +204,7 @@ impl Listener {
 #[cfg(unix)]
 impl Drop for Listener {
     fn drop(&mut self) {
-        if let ListenerKind::Unix { path, .. } = &self.kind
+        if let ListenerSocket::Unix { path, .. } = &self.socket
             && let Err(error) = std::fs::remove_file(path)
         {
             warn!(
@@ -212,9 +215,11 @@ impl Drop for Listener {
     }
 }
 
+/// Binds a Unix socket that only its owner can use, replacing a stale socket file at `path`.
 #[cfg(unix)]
 fn bind_unix(path: &Path) -> io::Result<UnixListener> {
-    // Remove only a stale socket. If another process is listening, the file stays and the bind fails.
+    // A socket file that refuses connections was left behind by a process that has exited. If another process is
+    // still listening, the file stays and the bind fails.
     let connect = std::os::unix::net::UnixStream::connect;
     let is_refused = |error: io::Error| error.kind() == io::ErrorKind::ConnectionRefused;
     if is_socket(path) && connect(path).is_err_and(is_refused) {

@@ -29,7 +29,7 @@ pub struct MulticastInterface {
     pub name: String,
     /// The interface index assigned by the operating system.
     pub index: u32,
-    /// The interface's IPv4 address.
+    /// The interface's IPv4 address, or `None` to disable IPv4.
     pub ipv4_addr: Option<Ipv4Addr>,
     /// Whether to use IPv6.
     pub use_ipv6: bool,
@@ -40,8 +40,9 @@ pub struct MulticastInterface {
 struct MdnsSocket {
     socket: PacketSocket,
     kind: SocketKind,
+    /// The multicast address and port for this socket's address family.
     group: SocketAddr,
-    /// Whether the last query was sent successfully. Only changes are logged.
+    /// Whether the last query was sent successfully, so that a persistent failure is logged only once.
     last_send_succeeded: bool,
 }
 
@@ -55,11 +56,11 @@ impl MulticastPort {
     /// # Errors
     /// Fails if none of the interface's address families can be used.
     pub fn open(interface: &MulticastInterface) -> io::Result<Self> {
-        let v4 = interface.ipv4_addr.map(open_v4);
-        let v6 = interface.use_ipv6.then(|| open_v6(interface.index));
+        let ipv4_result = interface.ipv4_addr.map(open_ipv4_sockets);
+        let ipv6_result = interface.use_ipv6.then(|| open_ipv6_sockets(interface.index));
         let mut sockets = Vec::new();
         let mut last_error = None;
-        for (ip_version, open_result) in [("IPv4", v4), ("IPv6", v6)] {
+        for (ip_version, open_result) in [("IPv4", ipv4_result), ("IPv6", ipv6_result)] {
             match open_result {
                 Some(Ok(pair)) => sockets.extend(pair),
                 Some(Err(error)) => {
@@ -159,13 +160,14 @@ impl MdnsSocket {
     }
 }
 
-fn open_v4(addr: Ipv4Addr) -> io::Result<[MdnsSocket; 2]> {
+/// Opens the IPv4 group socket and query socket on the interface that has the address `addr`.
+fn open_ipv4_sockets(addr: Ipv4Addr) -> io::Result<[MdnsSocket; 2]> {
     let group = SocketAddr::from((GROUP_V4, PORT));
     let configure = |socket: &Socket| {
         socket.set_multicast_if_v4(&addr)?;
         socket.set_multicast_ttl_v4(HOP_LIMIT)
     };
-    open(group, Ipv4Addr::UNSPECIFIED.into(), configure, |socket| {
+    open_socket_pair(group, Ipv4Addr::UNSPECIFIED.into(), configure, |socket| {
         // Without this, Linux delivers packets for groups that other sockets have joined on other interfaces.
         #[cfg(any(target_os = "linux", target_os = "android"))]
         socket.set_multicast_all_v4(false)?;
@@ -173,20 +175,22 @@ fn open_v4(addr: Ipv4Addr) -> io::Result<[MdnsSocket; 2]> {
     })
 }
 
-fn open_v6(interface_index: u32) -> io::Result<[MdnsSocket; 2]> {
+/// Opens the IPv6 group socket and query socket on the given interface.
+fn open_ipv6_sockets(interface_index: u32) -> io::Result<[MdnsSocket; 2]> {
     let group = SocketAddr::V6(SocketAddrV6::new(GROUP_V6, PORT, 0, interface_index));
     let configure = |socket: &Socket| {
         socket.set_only_v6(true)?;
         socket.set_multicast_if_v6(interface_index)?;
         socket.set_multicast_hops_v6(HOP_LIMIT)
     };
-    open(group, Ipv6Addr::UNSPECIFIED.into(), configure, |socket| {
+    open_socket_pair(group, Ipv6Addr::UNSPECIFIED.into(), configure, |socket| {
         socket.join_multicast_v6(&GROUP_V6, interface_index)
     })
 }
 
-/// Opens the group socket and joins the group, then opens a query socket on an ephemeral port.
-fn open(
+/// Opens the group socket and joins the group, then opens a query socket on an ephemeral port. `configure` sets
+/// the options of both sockets, and `join_group` is applied only to the group socket.
+fn open_socket_pair(
     group: SocketAddr,
     wildcard: IpAddr,
     configure: impl Fn(&Socket) -> io::Result<()>,
@@ -199,6 +203,7 @@ fn open(
             Some(Protocol::UDP),
         )?;
         socket.set_nonblocking(true)?;
+        // Only the multicast DNS port is shared with other responders on the host.
         socket.set_reuse_address(bind_addr == group)?;
         configure(&socket)?;
         socket.bind(&bind_addr.into())?;

@@ -27,7 +27,10 @@ use crate::util::time_slice::{Clock, ITERATION_SLICE};
 /// Maximum bytes written to a stream per event loop iteration. In a large cluster, the push/pull state can be several megabytes.
 const STREAM_WRITE_BYTES_MAX: usize = 256 * 1024;
 
-/// Callback that receives network events.
+/// The IPv6 scope ID of an address without a zone.
+const NO_ZONE: u32 = 0;
+
+/// The callback through which the driver delivers network events to the cluster.
 pub(crate) type NetworkSink<'a> = &'a mut dyn FnMut(NetworkEvent<'_>);
 
 /// A TCP connection to another node, as used for push/pull state exchange.
@@ -40,7 +43,7 @@ struct PeerStream {
     is_writable: bool,
     /// Whether the cluster has asked to close the stream once the pending output is written.
     is_closing: bool,
-    /// Whether the stream is in the ready queue.
+    /// Prevents duplicate entries in the ready queue.
     is_in_ready_queue: bool,
     send_buffer: VecDeque<u8>,
 }
@@ -49,13 +52,14 @@ struct PeerStream {
 pub(crate) struct NetworkDriver {
     pub(crate) port: Option<GossipPort>,
     resolver: Resolver,
-    /// Runs the cluster's CPU-bound tasks.
-    worker: HelperPool<TaskOutput>,
+    /// Runs the cluster's CPU-bound tasks, such as the encryption of large streams, off the event loop.
+    compute_pool: HelperPool<TaskOutput>,
     first_token: usize,
     streams: HashMap<StreamId, PeerStream>,
     /// Maps poll tokens to streams. Each stream gets a fresh token, so a stale readiness event never reaches a newer
     /// stream.
     streams_by_token: HashMap<usize, StreamId>,
+    /// The next stream's token, relative to `first_token`. Also serves as the ID of an inbound stream.
     next_token_offset: usize,
     /// Streams that may be readable or writable.
     ready_queue: VecDeque<StreamId>,
@@ -66,7 +70,7 @@ impl NetworkDriver {
         Self {
             port: None,
             resolver: Resolver::new_resolver(Arc::clone(&waker)),
-            worker: HelperPool::new("worker", 1, Some(waker)),
+            compute_pool: HelperPool::new("worker", 1, Some(waker)),
             first_token,
             streams: HashMap::new(),
             streams_by_token: HashMap::new(),
@@ -83,7 +87,7 @@ impl NetworkDriver {
             || self.port.as_ref().is_some_and(can_accept)
     }
 
-    /// Whether the UDP socket may be readable.
+    /// Whether packets may be waiting. This stays true until a read would block.
     pub(crate) fn has_packets(&self) -> bool {
         let port = self.port.as_ref();
         port.is_some_and(|port| port.udp.has_packets())
@@ -112,7 +116,7 @@ impl NetworkDriver {
             let id = StreamId::inbound(self.next_token_offset as u64);
             match self.add_stream(registry, id, socket, true) {
                 Ok(()) => {
-                    let from = bind::with_zone(from, 0);
+                    let from = bind::with_zone(from, NO_ZONE);
                     sink(NetworkEvent::Accepted { stream: id, from });
                 }
                 Err(error) => {
@@ -123,17 +127,17 @@ impl NetworkDriver {
     }
 
     /// Reads packets for at most one time slice.
-    pub(crate) fn read_packets(&mut self, clock: Clock, sink: NetworkSink<'_>, scratch: &mut [u8]) {
+    pub(crate) fn read_packets(&mut self, clock: Clock, sink: NetworkSink<'_>, read_buffer: &mut [u8]) {
         if !self.has_packets() {
             return;
         }
         let mut slice = clock.slice(ITERATION_SLICE).started();
         while let Some(port) = &mut self.port
-            && let Some((len, from)) = port.udp.receive(scratch)
+            && let Some((len, from)) = port.udp.receive(read_buffer)
         {
-            let payload = scratch.get(..len).unwrap_or_default();
+            let payload = read_buffer.get(..len).unwrap_or_default();
             // Strip the IPv6 zone, which the gossip protocol cannot carry.
-            let from = bind::with_zone(from, 0);
+            let from = bind::with_zone(from, NO_ZONE);
             sink(NetworkEvent::Packet { from, payload });
             if slice.is_expired() {
                 return;
@@ -146,7 +150,7 @@ impl NetworkDriver {
         while let Some((request, result)) = self.resolver.poll() {
             sink(NetworkEvent::Resolved { request, result });
         }
-        while let Some(output) = self.worker.poll() {
+        while let Some(output) = self.compute_pool.poll() {
             sink(NetworkEvent::Computed(output));
         }
     }
@@ -161,9 +165,9 @@ impl NetworkDriver {
         match command {
             NetworkCommand::Resolve { request, host } => self.resolver.resolve(request, host),
             // If no thread can be spawned, the task runs on the event loop, because a stall is better than a failed state sync.
-            NetworkCommand::Compute(task) => self.worker.start(move |_| task.run()),
+            NetworkCommand::Compute(task) => self.compute_pool.start(move |_| task.run()),
             NetworkCommand::Connect { stream, to } => {
-                let zone = self.port.as_ref().map_or(0, GossipPort::zone);
+                let zone = self.port.as_ref().map_or(NO_ZONE, GossipPort::zone);
                 let result = TcpStream::connect(bind::with_zone(to, zone))
                     .and_then(|socket| self.add_stream(registry, stream, socket.into(), false));
                 if let Err(error) = result {
@@ -208,10 +212,12 @@ impl NetworkDriver {
     ) {
         if let Some(stream) = self.streams.get_mut(&id) {
             update(stream);
-            self.write(sink, id);
+            self.flush_stream(sink, id);
         }
     }
 
+    /// Registers a socket under a fresh token. `is_connected` is false for an outbound connection attempt that is
+    /// still in progress.
     fn add_stream(
         &mut self,
         registry: &Registry,
@@ -274,6 +280,7 @@ impl NetworkDriver {
         }
     }
 
+    /// Adds a stream to the ready queue, unless it is already queued.
     fn mark_ready(&mut self, id: StreamId) {
         if let Some(stream) = self.streams.get_mut(&id)
             && !std::mem::replace(&mut stream.is_in_ready_queue, true)
@@ -287,7 +294,7 @@ impl NetworkDriver {
         &mut self,
         clock: Clock,
         sink: NetworkSink<'_>,
-        scratch: &mut [u8],
+        read_buffer: &mut [u8],
     ) {
         if self.ready_queue.is_empty() {
             return;
@@ -295,7 +302,7 @@ impl NetworkDriver {
         let mut slice = clock.slice(ITERATION_SLICE).started();
         for _ in 0..self.ready_queue.len() {
             if let Some(id) = self.ready_queue.pop_front() {
-                self.serve_stream(sink, scratch, id);
+                self.serve_stream(sink, read_buffer, id);
             }
             if slice.is_expired() {
                 return;
@@ -303,21 +310,23 @@ impl NetworkDriver {
         }
     }
 
-    fn serve_stream(&mut self, sink: NetworkSink<'_>, scratch: &mut [u8], id: StreamId) {
+    /// Completes a pending connection attempt, writes queued output, and reads once.
+    fn serve_stream(&mut self, sink: NetworkSink<'_>, read_buffer: &mut [u8], id: StreamId) {
         if let Some(stream) = self.streams.get_mut(&id) {
             stream.is_in_ready_queue = false;
         }
         if !self.poll_connected(sink, id) {
             return;
         }
-        self.write(sink, id);
+        self.flush_stream(sink, id);
         let Some(stream) = self.streams.get_mut(&id) else {
             return;
         };
-        match stream.socket.read(scratch) {
+        match stream.socket.read(read_buffer) {
             IoOutcome::Transferred(read_len) => {
-                let bytes = scratch.get(..read_len).unwrap_or_default();
+                let bytes = read_buffer.get(..read_len).unwrap_or_default();
                 sink(NetworkEvent::Received { stream: id, bytes });
+                // Readiness is edge-triggered, so keep the stream queued until a read would block.
                 self.mark_ready(id);
             }
             IoOutcome::WouldBlock => {}
@@ -326,20 +335,21 @@ impl NetworkDriver {
         }
     }
 
-    /// Writes pending output until the socket would block or the per-iteration limit is reached.
-    fn write(&mut self, sink: NetworkSink<'_>, id: StreamId) {
+    /// Writes pending output until the socket would block or the per-iteration limit is reached. Then closes the
+    /// stream if the cluster has asked for that and nothing more can be written.
+    fn flush_stream(&mut self, sink: NetworkSink<'_>, id: StreamId) {
         let Some(stream) = self.streams.get_mut(&id) else {
             return;
         };
-        let mut remaining = STREAM_WRITE_BYTES_MAX;
+        let mut write_budget = STREAM_WRITE_BYTES_MAX;
         while stream.is_connected && !stream.send_buffer.is_empty() {
-            if remaining == 0 {
+            if write_budget == 0 {
                 return self.mark_ready(id);
             }
             let (front, _) = stream.send_buffer.as_slices();
-            match stream.socket.write(front.get(..remaining).unwrap_or(front)) {
+            match stream.socket.write(front.get(..write_budget).unwrap_or(front)) {
                 IoOutcome::Transferred(written_len) => {
-                    remaining -= written_len;
+                    write_budget -= written_len;
                     stream.send_buffer.drain(..written_len);
                 }
                 IoOutcome::WouldBlock | IoOutcome::Eof => return,

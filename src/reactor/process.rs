@@ -35,28 +35,28 @@ fn reserved_descriptor_count(limit: u64) -> u64 {
 
 /// Number of file descriptors allowed for *orphan pipes*: an eighth of `limit`, capped at 1024. An orphan pipe is
 /// the output pipe of an exited child that one of its background processes still holds open.
-fn orphan_pipe_descriptor_count(limit: u64) -> u64 {
+fn orphan_pipe_budget(limit: u64) -> u64 {
     (limit / 8).min(1024)
 }
 
-/// Maximum number of orphan pipes that this process drains itself.
+/// Maximum number of orphan pipes that this process drains itself. Further pipes are handed off to `cat` processes.
 pub(super) fn orphan_pipes_max() -> usize {
     let limit = descriptor_limit().unwrap_or(u64::MAX);
-    usize::try_from(orphan_pipe_descriptor_count(limit)).unwrap_or(usize::MAX)
+    usize::try_from(orphan_pipe_budget(limit)).unwrap_or(usize::MAX)
 }
 
 /// Number of file descriptors set aside for the event loop, listeners, log and metrics collectors.
-const FIXED_DESCRIPTOR_COUNT: u64 = 24;
+const BASELINE_DESCRIPTOR_COUNT: u64 = 24;
 
-/// Number of clients that are allowed however low the file descriptor limit is.
+/// The lower bound on the client limit, so that the agent stays reachable under a very low file descriptor limit.
 const CLIENT_LIMIT_MIN: u64 = 4;
 
 /// Maximum number of clients under the current file descriptor limit.
 pub(crate) fn clients_max() -> usize {
     let client_limit = descriptor_limit().map_or(u64::MAX, |limit| {
-        let reserved = FIXED_DESCRIPTOR_COUNT
+        let reserved = BASELINE_DESCRIPTOR_COUNT
             + reserved_descriptor_count(limit)
-            + orphan_pipe_descriptor_count(limit);
+            + orphan_pipe_budget(limit);
         limit.saturating_sub(reserved).max(CLIENT_LIMIT_MIN)
     });
     usize::try_from(client_limit).unwrap_or(usize::MAX)
@@ -115,7 +115,8 @@ mod unix {
         #[cfg(target_os = "linux")]
         if let Some(original) = ORIGINAL_LIMITS.get() {
             let pid = rustix::process::Pid::from_child(&child);
-            // The child is already running but has not received any input yet. If it has already exited, this fails harmlessly.
+            // The limit is applied just after the child starts, but before it receives any input. If the child has
+            // already exited, this fails harmlessly.
             let _ = rustix::process::prlimit(Some(pid), Resource::Nofile, *original);
         }
         Ok(child)
@@ -142,7 +143,8 @@ mod unix {
     /// Linux.
     #[cfg(feature = "serf")]
     pub(crate) fn suspended_time() -> Duration {
-        // Read the boot clock first, so that a delay between the two readings cannot be mistaken for a suspend.
+        // The boot clock advances during a suspend and the monotonic clock does not, so their difference is the time
+        // spent suspended. Read the boot clock first, so that a delay between the readings cannot inflate the result.
         let since_boot = system_uptime();
         let time_awake = Duration::try_from(clock_gettime(ClockId::Monotonic));
         since_boot.saturating_sub(time_awake.unwrap_or(since_boot))

@@ -19,9 +19,10 @@ use super::bind::ListenError;
 #[cfg(any(feature = "cli", feature = "dns"))]
 use crate::util::address::{HostPort, RpcAddr};
 
-/// Whether a read or write that transfers fewer bytes than requested implies that the next call would block, so that
-/// a new readiness event is guaranteed. On Unix it does, which saves the system call that would return `WouldBlock`.
-/// On Windows, mio rearms the socket only after such a call.
+/// Whether a short read or write proves that the socket is drained or full.
+///
+/// On Unix it does, so the caller can wait for the next readiness event without making one more system call just to
+/// get `WouldBlock`. On Windows, mio rearms a socket only after a call has returned `WouldBlock`.
 pub(crate) const SHORT_IO_MEANS_BLOCKED: bool = cfg!(unix);
 
 /// A connected TCP or Unix stream socket.
@@ -134,7 +135,7 @@ impl StreamSocket {
 pub(super) fn try_io(mut operation: impl FnMut() -> io::Result<usize>) -> IoOutcome {
     loop {
         match operation() {
-            Ok(count) => return IoOutcome::Transferred(count),
+            Ok(len) => return IoOutcome::Transferred(len),
             Err(error) if error.kind() == io::ErrorKind::Interrupted => {}
             Err(error) if error.kind() == io::ErrorKind::WouldBlock => {
                 return IoOutcome::WouldBlock;
@@ -144,8 +145,8 @@ pub(super) fn try_io(mut operation: impl FnMut() -> io::Result<usize>) -> IoOutc
     }
 }
 
-/// Maximum number of packets waiting to be sent. A direct send can go to this many members in one burst, faster than
-/// the network interface drains the kernel's send buffer.
+/// Maximum number of packets waiting to be sent. A node can send an event directly to this many members in one burst,
+/// which is faster than the network interface drains the kernel's send buffer.
 const SEND_QUEUE_PACKETS_MAX: usize = 1024;
 
 /// A non-blocking UDP socket with a bounded queue for packets that cannot be sent immediately.
@@ -155,7 +156,7 @@ pub(crate) struct PacketSocket {
     token: Token,
     /// The IP address that the socket is bound to.
     local_ip: IpAddr,
-    /// Whether the socket may be readable.
+    /// Set by a readiness event, and cleared when a receive would block.
     is_readable: bool,
     /// Packets waiting for space in the send buffer. Write interest is registered only while this queue is nonempty, because
     /// otherwise every transmitted packet would wake the event loop.
@@ -173,6 +174,7 @@ impl PacketSocket {
         Ok(Self {
             local_ip: socket.local_addr()?.ip(),
             socket,
+            // A placeholder until `register` is called.
             token: Token(0),
             is_readable: false,
             send_queue: VecDeque::new(),
@@ -204,7 +206,7 @@ impl PacketSocket {
         }
     }
 
-    /// Whether the socket may be readable.
+    /// Whether packets may be waiting. This stays true until a receive would block.
     pub(crate) const fn has_packets(&self) -> bool {
         self.is_readable
     }
@@ -217,7 +219,8 @@ impl PacketSocket {
 
     /// Receives the next packet into `buffer`, and returns its length and source address.
     pub(crate) fn receive(&mut self, buffer: &mut [u8]) -> Option<(usize, SocketAddr)> {
-        // Receive errors refer to previously sent packets, and each is reported only once, so skip past them.
+        // A UDP receive error, such as an ICMP "port unreachable", concerns a packet that was sent earlier. The
+        // kernel reports each error once, so retry to reach the packets behind it.
         const SKIPPED_ERRORS_MAX: usize = 64;
         for _ in 0..SKIPPED_ERRORS_MAX {
             if !self.is_readable {
@@ -257,6 +260,7 @@ impl PacketSocket {
         self.enqueue(registry, to, packet)
     }
 
+    /// Queues a packet, and asks the poller to report when the socket becomes writable.
     fn enqueue(&mut self, registry: &Registry, to: SocketAddr, packet: &[u8]) -> io::Result<()> {
         if self.send_queue.len() >= SEND_QUEUE_PACKETS_MAX {
             return Err(io::ErrorKind::WouldBlock.into());
@@ -269,6 +273,7 @@ impl PacketSocket {
         Ok(())
     }
 
+    /// Sends queued packets until the socket would block. Once the queue is empty, stops polling for writability.
     fn flush_send_queue(&mut self, registry: &Registry) {
         while let Some((to, packet)) = self.send_queue.front() {
             match self.socket.send_to(packet, *to) {

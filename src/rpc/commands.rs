@@ -34,7 +34,8 @@ use crate::wire::rpc::{
     RespondRequest, StopRequest, StreamRequest, TagsRequest, Text, TextMap, push_value,
 };
 
-const OUTCOMES_NEED_EXTENDED_MESSAGE: &str = "Outcomes requires Extended: true in the handshake";
+/// The error for a query that requests handler outcomes from a client that has not enabled protocol extensions.
+const OUTCOMES_REQUIRE_EXTENSIONS: &str = "Outcomes requires Extended: true in the handshake";
 /// Typical size of a `stats` response, in bytes.
 const STATS_CAPACITY_HINT: usize = 4096;
 /// The MessagePack marker of a string of up to 31 bytes, whose low bits hold the length.
@@ -89,7 +90,8 @@ impl RpcServer {
         {
             return;
         }
-        // The header has been consumed, so a deferred request is retried later as one with an empty body.
+        // The header has already been consumed and cannot be read again. To retry a deferred request, record that its
+        // body is expected next. The retry treats that body as empty.
         if self.defer_request_if_blocked(sessions, cluster, id, command, &[]) {
             if let Some(session) = sessions.connections.get_mut(id) {
                 session.expected_frame = ExpectedFrame::Body { command, seq };
@@ -168,7 +170,7 @@ impl RpcServer {
                 let request: QueryRequest<'_> = decode_frame(body)?;
                 let session = sessions.connections.get(requester.session);
                 if request.outcomes && !session.is_some_and(|session| session.supports_extensions) {
-                    Self::respond_result(sessions, requester, Err(OUTCOMES_NEED_EXTENDED_MESSAGE));
+                    Self::respond_result(sessions, requester, Err(OUTCOMES_REQUIRE_EXTENSIONS));
                     return Ok(ExecutionStatus::Completed);
                 }
                 // Tag filters and outcomes make a query expensive, so it must wait in the slow queue. A large
@@ -314,6 +316,7 @@ impl RpcServer {
         self.cached_stats = Some((now, body));
     }
 
+    /// Subscribes the client to the events that match the request's comma-separated filters.
     fn handle_stream(
         &mut self,
         sessions: &mut Sessions,
@@ -338,6 +341,7 @@ impl RpcServer {
         Self::respond_result(sessions, requester, result);
     }
 
+    /// Subscribes the client to the log. A client can have only one monitor.
     fn handle_monitor(
         &mut self,
         sessions: &mut Sessions,
@@ -419,6 +423,7 @@ fn updated_tags<C: Cluster>(cluster: &C, request: &TagsRequest<'_>) -> model::Ta
     cluster.local().tags.with_changes(deleted_tags, new_tags)
 }
 
+/// Converts a query from its wire format to the owned form that the cluster accepts.
 fn to_query_request(request: QueryRequest<'_>) -> model::QueryRequest {
     let nodes = request.filter_nodes.into_iter();
     let tags = request.filter_tags.into_iter();
@@ -464,7 +469,8 @@ impl RpcServer {
         sessions.connections.append(id, |out| {
             match (error, outcome) {
                 (Some(error), _) => push_error_header(out, seq, &error),
-                // Not an error, because the node has left, and scripts that stop an agent must not fail.
+                // The node has left, but some of its events were not confirmed. This is reported in an extra header
+                // field rather than as an error, so that scripts that stop an agent do not fail.
                 (None, &OperationOutcome::LeftUnconfirmed { events }) if supports_extensions => {
                     let header = LeaveResponseHeader {
                         error: Text::default(),
@@ -483,7 +489,7 @@ impl RpcServer {
                 }
                 (ResponseBodyKind::Join, _) => push_value(out, &JoinResponse::default()),
                 (ResponseBodyKind::Keys, OperationOutcome::Keys { report, .. }) => {
-                    push_value(out, &key_response(report, supports_extensions));
+                    push_value(out, &build_key_response(report, supports_extensions));
                 }
                 (ResponseBodyKind::Keys, _) => push_value(out, &KeyResponse::default()),
             }
@@ -494,7 +500,7 @@ impl RpcServer {
 
 /// Builds the response to a keyring command. Only clients that support extensions get the details on primary keys
 /// and persistence.
-fn key_response(report: &KeyReport, supports_extensions: bool) -> KeyResponse<'_> {
+fn build_key_response(report: &KeyReport, supports_extensions: bool) -> KeyResponse<'_> {
     fn key_counts(keys: &[(String, u64)]) -> TextMap<'_, u64> {
         let keys = keys.iter();
         sort::collect(keys.map(|(key, count)| (Text::new(key), *count)))

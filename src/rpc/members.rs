@@ -13,7 +13,8 @@ use crate::wire::rpc::MembersFilteredRequest;
 const EMPTY_MEMBERS_BODY: &[u8] = b"\x81\xa7Members\x90";
 
 impl RpcServer {
-    /// Lists all members, or the members that match `request`. The encoded request serves as the `cache_key`.
+    /// Responds with all members, or with the members that match `request`. `cache_key` is the encoded request body,
+    /// so identical requests share one cached response.
     pub(super) fn list_members<C: Cluster>(
         sessions: &mut Sessions,
         cluster: &C,
@@ -63,6 +64,7 @@ pub(crate) fn encode_list_part(members: &[Member], start: usize, out: &mut Vec<u
     })
 }
 
+/// Responds with `error` and an empty member list, because clients read a body even after an error.
 fn respond_filter_error(connections: &mut Connections, requester: RequestId, error: &FilterError) {
     connections.append(requester.session, |out| {
         push_error_header(out, requester.seq, &error.to_string());

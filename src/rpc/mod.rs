@@ -55,11 +55,11 @@ pub struct RpcServer {
     monitors: Monitors,
     pacer: Pacer,
     event_batch: EventBatch,
-    /// Per-stream count of dropped events that have not been reported yet. Only clients that support extensions
-    /// receive such reports.
+    /// For each stream, the number of dropped events that its client has not been told about yet. Only clients that
+    /// requested serfling's protocol extensions in the handshake receive these `events-dropped` reports.
     unreported_drops: BTreeMap<RequestId, u64>,
-    /// Bytes of records queued for all subscribers during this event loop iteration. The *fan-out quota* limits this
-    /// amount.
+    /// Bytes of records queued for all subscribers during this event loop iteration. Once this reaches the *fan-out
+    /// quota*, publishers wait for the next iteration, so that a burst of events cannot stall the event loop.
     fan_out_bytes: usize,
     /// Scratch buffer for encoding records.
     record_buf: Vec<u8>,
@@ -121,6 +121,7 @@ impl RpcServer {
         let (record_type, from, payload) = match output {
             Output::QueryAck { from, .. } => ("ack", &**from, &[][..]),
             Output::QueryResponse { from, payload, .. } => ("response", &**from, &**payload),
+            // Target lists and handler outcomes are serfling extensions, which Serf's clients do not understand.
             Output::QueryTargets { .. } | Output::QueryOutcome { .. } if !supports_extensions => {
                 return;
             }

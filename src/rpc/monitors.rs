@@ -12,8 +12,8 @@ use crate::sessions::{RequestId, SessionId, Sessions};
 use crate::util::log_ring::{Level, LogLine, LogRing};
 use crate::wire::rpc::{LogRecord, Text, push_value};
 
-/// Number of pending log lines that triggers an early flush to monitors. Must be below the capacity of the log's
-/// ring buffer.
+/// Number of pending log lines that triggers an early flush to monitors. It must be below the capacity of the log's
+/// ring buffer, or lines would be overwritten before they are sent.
 pub(super) const PENDING_LINES_MAX: u64 = 256;
 
 impl RpcServer {
@@ -64,11 +64,13 @@ impl RpcServer {
         max_level: Level,
     ) {
         let mut lines = self.monitors.log.lines_since(0);
-        // Replay only the lines that existing monitors have seen. The remaining lines go to all monitors below.
+        // Replay only the lines that have already been forwarded. Newer lines reach every monitor, including this
+        // one, through `flush_log` below.
         lines.retain(|line| line.seq < self.monitors.next_line_number);
         self.monitors.add(subscriber, max_level);
         self.set_has_monitor(sessions, subscriber.session, true);
         for line in lines {
+            // As in `recipients`, a client never receives lines about itself.
             if line.level <= max_level && line.client_id != Some(subscriber.session.as_u64()) {
                 let log = Text::new(&line.text);
                 self.publish_record(sessions, &[subscriber], |out| {
@@ -83,14 +85,14 @@ impl RpcServer {
     fn send_lines(&mut self, sessions: &mut Sessions, lines: &[LogLine]) {
         // Flush batched events first, so that records stay in order.
         self.flush_batch(sessions, None);
-        let (mut audience, mut recipients) = (None, Vec::new());
+        let (mut batch_audience, mut recipients) = (None, Vec::new());
         for line in lines {
             self.monitors.next_line_number = line.seq + 1;
             let line_audience = Some(self.monitors.audience_key(line));
-            if line_audience != audience {
+            if line_audience != batch_audience {
                 self.deliver_stored_records(sessions, &recipients, None);
                 recipients = self.monitors.recipients(line);
-                audience = line_audience;
+                batch_audience = line_audience;
             }
             if !recipients.is_empty() {
                 let log = Text::new(&line.text);

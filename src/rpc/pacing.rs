@@ -52,8 +52,8 @@ struct QueryPacing {
 }
 
 impl QueryPacing {
-    /// Claims a slot in the current burst, if one is free. The caller must send held-back records first.
-    fn claim_burst_slot(&mut self, is_done: bool) -> bool {
+    /// Takes a slot in the current burst, if one is free. The caller must send held-back records first.
+    fn try_take_burst_slot(&mut self, is_done: bool) -> bool {
         // `done` must be the first record of its burst, so that the client has had a pause to drain the earlier
         // records.
         let burst_limit = if is_done { 1 } else { BURST_RECORDS_MAX };
@@ -72,13 +72,13 @@ pub(super) struct Pacer {
 }
 
 impl Pacer {
-    /// Claims a slot in the query's current burst. Returns `false` if the record must be held back.
-    fn try_claim_slot(&mut self, now: Instant, request: RequestId, is_done: bool) -> bool {
+    /// Admits a record to the query's current burst. Returns `false` if the record must be held back.
+    fn try_admit_record(&mut self, now: Instant, request: RequestId, is_done: bool) -> bool {
         let pacing = self.queries.entry(request).or_insert_with(|| {
             self.burst_deadlines.insert((now + BURST_INTERVAL, request));
             QueryPacing::default()
         });
-        pacing.held_records.is_empty() && pacing.claim_burst_slot(is_done)
+        pacing.held_records.is_empty() && pacing.try_take_burst_slot(is_done)
     }
 
     /// Holds back a record for a later burst.
@@ -107,7 +107,7 @@ impl Pacer {
         if let Some(pacing) = self.queries.get_mut(&request) {
             pacing.sent_count = 0;
             while let Some(is_done) = pacing.held_records.front().map(|record| record.is_done)
-                && pacing.claim_burst_slot(is_done)
+                && pacing.try_take_burst_slot(is_done)
             {
                 burst.extend(pacing.held_records.pop_front());
             }
@@ -154,9 +154,9 @@ impl RpcServer {
         if session.supports_extensions
             || self
                 .pacer
-                .try_claim_slot(sessions.connections.now, request, is_done)
+                .try_admit_record(sessions.connections.now, request, is_done)
         {
-            return self.send_record(sessions, request, is_done, |out| push_value(out, record));
+            return self.send_unpaced(sessions, request, is_done, |out| push_value(out, record));
         }
         let mut body = Vec::new();
         push_value(&mut body, record);
@@ -175,7 +175,8 @@ impl RpcServer {
         }
     }
 
-    /// Sends the next burst of each query whose pause has ended. Queries left over when the time slice ends remain due.
+    /// Sends the next burst of each query whose pause has ended. If the time slice expires first, the remaining
+    /// queries are served on the next call.
     pub(crate) fn handle_timeout(&mut self, sessions: &mut Sessions, now: Instant) {
         let mut slice = sessions.phase_slice();
         while let Some((request, burst)) = self.pacer.pop_due_burst(now) {
@@ -184,7 +185,7 @@ impl RpcServer {
                     .connections
                     .account_external_bytes(record.memory_bytes(), 0);
                 let body = &record.body;
-                self.send_record(sessions, request, record.is_done, |out| {
+                self.send_unpaced(sessions, request, record.is_done, |out| {
                     out.extend_from_slice(body)
                 });
             }
@@ -195,7 +196,7 @@ impl RpcServer {
     }
 
     /// Queues a query record for the client immediately, without pacing.
-    fn send_record(
+    fn send_unpaced(
         &mut self,
         sessions: &mut Sessions,
         request: RequestId,
@@ -205,7 +206,8 @@ impl RpcServer {
         let session = sessions.connections.get(request.session);
         let outbox_len = session.map_or(0, |session| session.outbox.len());
         if is_done && outbox_len + DONE_RECORD_BYTES_MAX > sessions.config.outbox_bytes_max {
-            // The client has lost records but must not wait forever, so send `done` as a response, which is never dropped.
+            // The outbox is too full for another record, but without `done` the client would wait forever. Queue it
+            // as a response, because responses are never dropped.
             sessions.connections.respond(request, write_body);
         } else {
             self.publish_record(sessions, &[request], write_body);
@@ -243,7 +245,7 @@ mod tests {
         let mut sent_count = 0;
         for index in 0..=RESPONSE_COUNT {
             let is_done = index == RESPONSE_COUNT;
-            if pacer.try_claim_slot(now, request, is_done) {
+            if pacer.try_admit_record(now, request, is_done) {
                 sent_count += 1;
             } else {
                 let body = [0; 10].into();
@@ -251,7 +253,7 @@ mod tests {
             }
         }
         // The client's other queries are unaffected.
-        assert!(pacer.try_claim_slot(now, other_request, false));
+        assert!(pacer.try_admit_record(now, other_request, false));
         let mut done_burst_len = None;
         while let Some(deadline) = pacer.poll_timeout() {
             assert!(deadline > now);
@@ -285,8 +287,8 @@ mod tests {
         };
         let mut pacer = Pacer::default();
         for request in [request_of_client(1), request_of_client(2)] {
-            assert!(pacer.try_claim_slot(now, request, false));
-            assert!(!pacer.try_claim_slot(now, request, true));
+            assert!(pacer.try_admit_record(now, request, false));
+            assert!(!pacer.try_admit_record(now, request, true));
             let body = [0; 10].into();
             pacer.hold(
                 request,

@@ -36,6 +36,7 @@ impl RpcServer {
             return self.handle_frame(sessions, cluster, id, input);
         };
         self.handle_header(sessions, cluster, id, &header);
+        // If the body arrived together with the header, handle it in the same call.
         let body = input.get(header_len..).filter(|body| !body.is_empty());
         let expects_body = sessions.connections.get(id).is_some_and(
             |session| matches!(session.expected_frame, ExpectedFrame::Body { command, .. } if command.request_has_body()),
@@ -60,7 +61,8 @@ impl RpcServer {
             ExpectedFrame::SkippedBody | ExpectedFrame::Body { .. } => "body",
         };
         let frame_len = match expected_frame {
-            // This is a deferred request without a body, so its frame is empty.
+            // A deferred command without a body is being retried. Its header was already consumed, so there is
+            // nothing more to read.
             ExpectedFrame::Body { command, .. } if !command.request_has_body() => Ok(Some(0)),
             _ => sessions.connections.next_frame(id, input),
         };
@@ -104,8 +106,8 @@ impl RpcServer {
             }
             ExpectedFrame::Header | ExpectedFrame::SkippedBody => {
                 decode_frame(frame).map(|header: RequestHeader<'_>| {
-                    // A client that has already seen the error response may omit the skipped body and send its next
-                    // header. Only a header has a command.
+                    // After a rejected header, the client may send either the body or, having seen the error, its
+                    // next header. Only a header has a command, so a frame without one is the body and is discarded.
                     if expected_frame == ExpectedFrame::Header || !header.command.is_empty() {
                         self.handle_header(sessions, cluster, id, &header);
                     }

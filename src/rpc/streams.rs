@@ -33,7 +33,8 @@ pub(super) struct EventBatch {
     bytes: usize,
 }
 
-/// Appends a record that tells a subscriber how many events it will never receive.
+/// Appends a record that reports `count` events that a subscriber will never receive. `event_type` is `events-lost`
+/// if this node never received them from `sender`, or `events-dropped` if the subscriber's outbox overflowed.
 fn push_missing_events_record(out: &mut Vec<u8>, event_type: &str, sender: &str, count: u64) {
     let (event_type, sender) = (Text(event_type.into()), Text(sender.into()));
     push_value(
@@ -97,11 +98,11 @@ impl RpcServer {
         if sessions.connections.apply_backpressure(publisher) {
             return true;
         }
-        let must_wait = self.fan_out_quota_reached();
-        if must_wait {
+        let is_over_quota = self.fan_out_quota_reached();
+        if is_over_quota {
             sessions.connections.mark_ready(publisher);
         }
-        must_wait
+        is_over_quota
     }
 
     /// Whether this iteration's fan-out quota is used up.
@@ -149,8 +150,8 @@ impl RpcServer {
         }
     }
 
-    /// Reports that this node missed `count` user events from `sender`. The report goes to the user event streams of
-    /// clients that support extensions.
+    /// Reports that this node never received `count` user events from `sender`. Serf has no such record, so it goes
+    /// only to the user event streams of clients that enabled protocol extensions in the handshake.
     pub(crate) fn publish_events_lost(
         &mut self,
         sessions: &mut Sessions,
@@ -179,10 +180,10 @@ impl RpcServer {
 
     /// Sends an `events-dropped` record to each stream with unreported drops that has caught up.
     pub(crate) fn report_drops(&mut self, sessions: &mut Sessions) {
-        let caught_up = self
+        let reportable_drops = self
             .unreported_drops
             .extract_if(.., |stream, _| has_caught_up(sessions, *stream));
-        for (stream, count) in caught_up.collect::<Vec<_>>() {
+        for (stream, count) in reportable_drops.collect::<Vec<_>>() {
             self.publish_record(sessions, &[stream], |out| {
                 push_missing_events_record(out, "events-dropped", "", count)
             });

@@ -8,7 +8,7 @@
 //! |---|---|
 //! | half of the event history per second | receivers, which must fetch a missed event before it is evicted from the history |
 //! | `broadcast_rate` for expected query responses | this node's link and receive buffer |
-//! | [`SERF_MESSAGES_PER_SECOND`] events, and as many queries, while a member may be a Serf agent | Serf agents, whose own messages would be starved |
+//! | [`SERF_AGENT_MESSAGES_PER_SECOND`] events, and as many queries, while a member may be a Serf agent | Serf agents, whose own messages would be starved |
 //!
 //! A node without live peers sends nothing, so no limit applies to it.
 
@@ -19,19 +19,20 @@ use crate::gossip::BroadcastKind;
 use crate::model::{ClusterError, QueryRequest};
 use crate::util::token_bucket::TokenBucket;
 
-/// Messages per second that Serf agents tolerate.
+/// Highest rate of events, and separately of queries, while the cluster may contain Serf agents.
 ///
 /// A Serf agent gossips about 20 KB of new messages per second, longest first, and receivers
 /// reject a message that is 512 Lamport times behind. A faster sender starves the agent's own
 /// messages until they are too old.
-const SERF_MESSAGES_PER_SECOND: usize = 100;
+const SERF_AGENT_MESSAGES_PER_SECOND: usize = 100;
 /// Burst capacity of the buckets that protect Serf agents, as time at the sustained rate. This allows 256 messages,
 /// half of Serf's window of 512 Lamport times.
-const SERF_BURST_DURATION: Duration = Duration::from_millis(2560);
-/// Burst capacity of the history bucket, as time at the sustained rate. This allows an eighth of the event history.
-const HISTORY_BURST_DURATION: Duration = Duration::from_millis(250);
+const SERF_AGENT_BURST_DURATION: Duration = Duration::from_millis(2560);
+/// Burst capacity of the bucket for event bytes, as time at the sustained rate. The rate is half of the event
+/// history per second, so a burst can fill an eighth of the history.
+const EVENT_BYTES_BURST_DURATION: Duration = Duration::from_millis(250);
 /// Bytes per second that a node may send even if it keeps little or no history.
-const HISTORY_RATE_MIN: usize = 32 * 1024;
+const EVENT_BYTES_PER_SECOND_MIN: usize = 32 * 1024;
 /// Burst capacity of the response bucket, as time at the sustained rate.
 const RESPONSE_BURST_DURATION: Duration = Duration::from_secs(1);
 /// Estimated size of a query response or ack on the wire, in bytes.
@@ -40,8 +41,8 @@ const RESPONSE_BYTES_ESTIMATE: usize = 200;
 /// The token buckets that limit the events and queries that originate at this node.
 #[derive(Debug)]
 pub(super) struct AdmissionControl {
-    history_bucket: TokenBucket,
-    response_bucket: TokenBucket,
+    event_bytes_bucket: TokenBucket,
+    response_bytes_bucket: TokenBucket,
     serf_event_bucket: TokenBucket,
     serf_query_bucket: TokenBucket,
 }
@@ -50,12 +51,12 @@ impl AdmissionControl {
     /// Creates the buckets from the size of the event history, in bytes, and the broadcast rate, in bytes per
     /// second.
     pub(super) fn new(now: Instant, history_bytes_max: usize, broadcast_rate: usize) -> Self {
-        let history_rate = (history_bytes_max / 2).max(HISTORY_RATE_MIN);
+        let event_bytes_per_second = (history_bytes_max / 2).max(EVENT_BYTES_PER_SECOND_MIN);
         Self {
-            history_bucket: TokenBucket::new(now, history_rate, HISTORY_BURST_DURATION),
-            response_bucket: TokenBucket::new(now, broadcast_rate, RESPONSE_BURST_DURATION),
-            serf_event_bucket: TokenBucket::new(now, SERF_MESSAGES_PER_SECOND, SERF_BURST_DURATION),
-            serf_query_bucket: TokenBucket::new(now, SERF_MESSAGES_PER_SECOND, SERF_BURST_DURATION),
+            event_bytes_bucket: TokenBucket::new(now, event_bytes_per_second, EVENT_BYTES_BURST_DURATION),
+            response_bytes_bucket: TokenBucket::new(now, broadcast_rate, RESPONSE_BURST_DURATION),
+            serf_event_bucket: TokenBucket::new(now, SERF_AGENT_MESSAGES_PER_SECOND, SERF_AGENT_BURST_DURATION),
+            serf_query_bucket: TokenBucket::new(now, SERF_AGENT_MESSAGES_PER_SECOND, SERF_AGENT_BURST_DURATION),
         }
     }
 
@@ -67,7 +68,7 @@ impl AdmissionControl {
     /// Deducts the cost of an accepted event, which occupies `bytes` in the event history.
     pub(super) fn charge_event(&mut self, cx: &Context, bytes: usize) {
         if cx.gossip.live_count() > 1 {
-            self.history_bucket.spend(cx.now, bytes);
+            self.event_bytes_bucket.spend(cx.now, bytes);
         }
         if cx.gossip.may_have_serf_agents() {
             self.serf_event_bucket.spend(cx.now, 1);
@@ -76,7 +77,7 @@ impl AdmissionControl {
 
     /// Checks whether the limits allow another query now.
     pub(super) fn check_query(&self, cx: &Context) -> Result<(), ClusterError> {
-        let is_ready = self.response_bucket.is_ready(cx.now)
+        let is_ready = self.response_bytes_bucket.is_ready(cx.now)
             && self.serf_query_bucket.is_ready(cx.now)
             && cx.gossip.has_capacity(BroadcastKind::Queries);
         is_ready
@@ -96,7 +97,7 @@ impl AdmissionControl {
         let reply_count =
             responder_count * copies_per_reply * (1 + usize::from(request.request_ack));
         let bytes = reply_count.saturating_mul(RESPONSE_BYTES_ESTIMATE);
-        self.response_bucket.spend(cx.now, bytes);
+        self.response_bytes_bucket.spend(cx.now, bytes);
         if cx.gossip.may_have_serf_agents() {
             self.serf_query_bucket.spend(cx.now, 1);
         }
@@ -104,7 +105,7 @@ impl AdmissionControl {
 
     /// When the token buckets will allow the next event, or `None` if they allow it now.
     pub(super) fn poll_timeout(&self, cx: &Context) -> Option<Instant> {
-        let buckets = [&self.history_bucket, &self.serf_event_bucket];
+        let buckets = [&self.event_bytes_bucket, &self.serf_event_bucket];
         let overdrawn = buckets
             .into_iter()
             .filter(|bucket| !bucket.is_ready(cx.now));

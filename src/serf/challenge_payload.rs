@@ -11,7 +11,8 @@ use super::message::records::{push_uint_record, read_uints};
 use crate::gossip::codec::extension::{Extensions, RecordType, push_record};
 use crate::util::lossless;
 
-/// Maximum number of query samples that are read from one message. A node sends about twenty.
+/// Maximum number of query samples that are read from one message. A node sends at most about twenty: one sample per
+/// 100 ms of the last two seconds.
 pub(super) const QUERY_SAMPLES_MAX: usize = 32;
 
 /// The lowest Lamport times of events and queries that a newly started node should accept. Anything older was sent
@@ -21,8 +22,8 @@ pub(super) struct LamportFloors {
     pub(super) event: u64,
     /// The default query floor, which excludes all queries that the sending node has seen.
     pub(super) query: u64,
-    /// Samples of the latest queries, oldest first. A node that was already running when a sampled query arrived uses
-    /// its Lamport time as a lower floor.
+    /// Samples of the latest queries, oldest first. They let the receiver lower the query floor, so that it still
+    /// accepts the queries that were sent after it started.
     pub(super) recent_queries: Vec<QuerySample>,
 }
 
@@ -61,8 +62,8 @@ impl LamportFloors {
         })
     }
 
-    /// The query floor for a node that has been running for `uptime`. It admits the queries since the node's start, but none that
-    /// the node's previous run may have executed.
+    /// The query floor for a node that has been running for `uptime`. It admits the queries since the node's start,
+    /// but none that the node's previous run may have executed.
     pub(super) fn query_floor(&self, uptime: Duration) -> u64 {
         let mut samples = self.recent_queries.iter();
         let first_since_start = samples.find(|sample| Duration::from_millis(sample.age) <= uptime);
@@ -76,8 +77,8 @@ pub(super) struct ChallengePayload<'a> {
     /// The node's name, which lets a node detect that it has challenged itself.
     pub(super) name: Cow<'a, str>,
     pub(super) floors: Option<LamportFloors>,
-    /// The query ID of the encryption key operation that the node is running, if any. Confirms that the query is not
-    /// a replay.
+    /// The query ID of the encryption key operation that the node is running, if any. A challenger that has received
+    /// a key query with this ID thereby learns that the query is current, and not a replay.
     pub(super) key_query_id: Option<u32>,
 }
 

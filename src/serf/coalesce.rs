@@ -27,7 +27,7 @@ use crate::util::sort;
 /// Both windows close early once this many members have pending changes.
 const PENDING_MEMBERS_MAX: usize = 1024;
 /// Both windows close early once this many bytes of user events have arrived.
-const USER_EVENT_BYTES_MAX: usize = 1024 * 1024;
+const PENDING_USER_EVENT_BYTES_MAX: usize = 1024 * 1024;
 
 /// The deadlines of a coalescing window.
 #[derive(Debug, Clone, Copy)]
@@ -129,7 +129,8 @@ impl MemberChanges {
         }
     }
 
-    /// The member, with the status that matches an event of this kind.
+    /// Returns the member as an event of this kind should show it. For example, a join shows the member as alive
+    /// even if the member failed later in the same window.
     fn member_for_event(&self, kind: MemberEventKind) -> Member {
         let member = self.latest.clone();
         match kind {
@@ -144,8 +145,8 @@ impl MemberChanges {
         }
     }
 
-    /// Whether to emit an event of this kind for the member. `reported_state` is the member's [final
-    /// state](Self::final_state) in the last window that included it, or `None` if consumers do not know the member.
+    /// Whether to emit an event of this kind for the member. `reported_state` is the state in which consumers last
+    /// saw the member (see `final_state`), or `None` if they do not know the member.
     fn should_emit(&self, kind: MemberEventKind, reported_state: Option<MemberEventKind>) -> bool {
         use MemberEventKind::{Failed, Join, Leave, Reap, Update};
 
@@ -161,8 +162,8 @@ impl MemberChanges {
             Join => emits_join,
             // A rejoin is suppressed, but still counts as an update if the member came back with different tags.
             Update => {
-                let is_changed = self.updated || self.joined && *self.first != *self.latest;
-                is_changed && was_present || self.updated && emits_join
+                let has_changed = self.updated || self.joined && *self.first != *self.latest;
+                has_changed && was_present || self.updated && emits_join
             }
             Failed => self.failed && reported_state != Some(Failed),
             Leave => self.left && reported_state != Some(Leave),
@@ -174,12 +175,12 @@ impl MemberChanges {
 /// Buffers member events and user events briefly, and merges each burst into fewer events.
 #[derive(Debug)]
 pub struct Coalescer {
-    member_window: CoalescingWindow,
+    member_event_window: CoalescingWindow,
     /// What happened to each member since the window opened.
     pending_members: BTreeMap<NodeName, MemberChanges>,
     /// Each member's state as last reported to consumers: `Join` if present, or the kind of its departure.
     reported_states: NameMap<MemberEventKind>,
-    user_window: CoalescingWindow,
+    user_event_window: CoalescingWindow,
     /// For each event name, the events with the highest Lamport time.
     pending_user_events: BTreeMap<String, Vec<UserEvent>>,
     /// Bytes received since the window of user events opened.
@@ -204,10 +205,10 @@ impl Coalescer {
             deadlines: None,
         };
         Self {
-            member_window: window,
+            member_event_window: window,
             pending_members: BTreeMap::new(),
             reported_states: NameMap::default(),
-            user_window: window,
+            user_event_window: window,
             pending_user_events: BTreeMap::new(),
             user_event_bytes: 0,
             ready_events: VecDeque::new(),
@@ -217,14 +218,14 @@ impl Coalescer {
     /// Sets separate periods for user events.
     #[must_use]
     pub const fn with_user_periods(mut self, period: Duration, quiescent_period: Duration) -> Self {
-        self.user_window.period = period;
-        self.user_window.quiescent_period = quiescent_period;
+        self.user_event_window.period = period;
+        self.user_event_window.quiescent_period = quiescent_period;
         self
     }
 
     /// Checks that no period can overflow an `Instant`.
     pub(crate) fn validate(&self) -> Result<(), InvalidField> {
-        for window in [self.member_window, self.user_window] {
+        for window in [self.member_event_window, self.user_event_window] {
             check_delay("coalescer.period", window.period)?;
             check_delay("coalescer.quiescent", window.quiescent_period)?;
         }
@@ -237,7 +238,7 @@ impl Coalescer {
         self.handle_timeout(now);
         match event {
             Event::Member(event) => {
-                self.member_window.extend(now);
+                self.member_event_window.extend(now);
                 for member in event.members {
                     let pending = self.pending_members.get(&member.name);
                     if pending
@@ -251,7 +252,7 @@ impl Coalescer {
                 }
             }
             Event::User(event) if event.coalesce => {
-                self.user_window.extend(now);
+                self.user_event_window.extend(now);
                 self.user_event_bytes +=
                     size_of::<UserEvent>() + event.name.len() + event.payload.len();
                 let newest = self
@@ -268,7 +269,7 @@ impl Coalescer {
             other => self.ready_events.push_back(other),
         }
         if self.pending_members.len() >= PENDING_MEMBERS_MAX
-            || self.user_event_bytes >= USER_EVENT_BYTES_MAX
+            || self.user_event_bytes >= PENDING_USER_EVENT_BYTES_MAX
         {
             self.flush(now);
         }
@@ -276,17 +277,17 @@ impl Coalescer {
 
     /// Closes both windows immediately.
     pub fn flush(&mut self, now: Instant) {
-        self.member_window.expire(now);
-        self.user_window.expire(now);
+        self.member_event_window.expire(now);
+        self.user_event_window.expire(now);
         self.handle_timeout(now);
     }
 
     /// Closes the windows that have expired.
     pub fn handle_timeout(&mut self, now: Instant) {
-        if self.member_window.close_if_expired(now) {
+        if self.member_event_window.close_if_expired(now) {
             self.flush_members();
         }
-        if self.user_window.close_if_expired(now) {
+        if self.user_event_window.close_if_expired(now) {
             self.user_event_bytes = 0;
             let events = std::mem::take(&mut self.pending_user_events)
                 .into_values()
@@ -300,7 +301,7 @@ impl Coalescer {
 
     /// When to call [`handle_timeout`](Self::handle_timeout) next.
     pub fn poll_timeout(&self) -> Option<Instant> {
-        [self.member_window.deadline(), self.user_window.deadline()]
+        [self.member_event_window.deadline(), self.user_event_window.deadline()]
             .into_iter()
             .flatten()
             .min()
@@ -399,7 +400,7 @@ mod tests {
                 event.payload[..4].copy_from_slice(&number.to_be_bytes());
             }
             coalescer.handle_event(start, event);
-            assert!(coalescer.user_event_bytes < USER_EVENT_BYTES_MAX);
+            assert!(coalescer.user_event_bytes < PENDING_USER_EVENT_BYTES_MAX);
         }
         // A window holds about 100 of these events, so all but the last window have been flushed.
         assert!(std::iter::from_fn(|| coalescer.poll()).count() > 800);

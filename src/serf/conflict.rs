@@ -10,8 +10,9 @@
 //! - Only live members that are verified (have acked a ping) can vote, once each, and only from their own address.
 //! - A member votes only for a node that it has verified at the known address, and pings the node first if
 //!   necessary.
-//! - A node leaves only if a majority of all eligible voters knows the rival. A node that has just started does not
-//!   count members from which no packets arrive, so in a hub-and-spoke network the hub decides.
+//! - A node leaves only if a majority of all eligible voters knows the rival. A node that has just started
+//!   does not count the members from which it receives no packets. In a hub-and-spoke network, the hub is then the
+//!   only voter.
 //! - The loser leaves only after the winner has acked a ping. Otherwise a node that restarts at a new address would
 //!   lose to its previous run.
 //!
@@ -33,11 +34,12 @@ use crate::cluster::Output;
 use crate::model::{ClusterError, MemberStatus, NodeName, QueryId, QueryRequest};
 use crate::util::lossless;
 
-/// Nodes older than this no longer count as just started, and are considered equally old in a name conflict.
+/// How long a node counts as just started. Where the older node wins a name conflict, uptimes are capped at this
+/// value.
 const STARTUP_PERIOD: Duration = Duration::from_secs(30);
 /// Tie-breaker when there are no voters: the node with the lower address waits this much longer before it pings its
 /// rival. By then, the rival has lost and exited.
-const LOWER_ADDRESS_DELAY: Duration = Duration::from_secs(3);
+const TIE_BREAK_DELAY: Duration = Duration::from_secs(3);
 /// Maximum number of voting rounds per conflict.
 const VOTING_ROUNDS_MAX: u8 = 5;
 /// Maximum number of votes that this node defers until it has verified the node in question.
@@ -50,15 +52,18 @@ enum DiscoveryState {
     #[default]
     Complete,
     Searching,
-    /// A peer's state has been merged. That peer is reported as the contact, unless a seed responds first.
+    /// A peer's push/pull state has been merged. Unless a seed responds first, any live member is reported in place
+    /// of a seed.
     StateMerged,
-    /// This seed or member has responded. It is reported once no other node claims the local name.
+    /// This seed or member has responded. It is reported as `Output::SeedAnswered` once any conflict over the local
+    /// name is resolved.
     AwaitingNameCheck(NodeName),
 }
 
 /// The vote count of one voting round.
 #[derive(Debug, Default, Clone, Copy)]
 struct VoteTally {
+    /// Number of responses, including those from voters that know no node with the name.
     total: u32,
     /// Number of votes for the local node.
     for_local: u32,
@@ -121,7 +126,8 @@ impl NameConflictResolver {
         self.discovery == DiscoveryState::Complete
     }
 
-    /// Handles a response from a seed. The seed is reported once, and only after any conflict over the local name is resolved.
+    /// Handles a response from a seed. The seed is reported once, and only after any conflict over the local name is
+    /// resolved.
     pub(super) fn handle_seed_response(
         &mut self,
         cx: &mut Context,
@@ -214,7 +220,7 @@ impl NameConflictResolver {
             let has_lower_address = cx.gossip.advertise_addr() < rival_addr;
             let delay = uptime.min(STARTUP_PERIOD)
                 + if has_lower_address {
-                    LOWER_ADDRESS_DELAY
+                    TIE_BREAK_DELAY
                 } else {
                     Duration::ZERO
                 };
@@ -281,11 +287,11 @@ impl NameConflictResolver {
     pub(super) fn handle_vote(&mut self, cx: &Context, payload: &[u8]) {
         match ConflictResponse::decode(payload) {
             Ok(response) => {
-                if let VoteState::Open(tally, rival_votes) = &mut self.vote {
+                if let VoteState::Open(tally, votes_by_rival) = &mut self.vote {
                     tally.total += 1;
                     match response.addr {
                         Some(addr) if addr == cx.gossip.advertise_addr() => tally.for_local += 1,
-                        Some(addr) => *rival_votes.entry(addr).or_default() += 1,
+                        Some(addr) => *votes_by_rival.entry(addr).or_default() += 1,
                         None => {}
                     }
                 }
@@ -297,10 +303,10 @@ impl NameConflictResolver {
     /// Evaluates a voting round once its query has finished. If the vote is lost, pings the winner; if it is won,
     /// keeps the name; otherwise votes again.
     pub(super) fn handle_query_finished(&mut self, cx: &mut Context, members: &MemberList) {
-        let VoteState::Open(tally, rival_votes) = std::mem::take(&mut self.vote) else {
+        let VoteState::Open(tally, votes_by_rival) = std::mem::take(&mut self.vote) else {
             return;
         };
-        let winner = rival_votes
+        let winner = votes_by_rival
             .into_iter()
             .max_by_key(|(_, vote_count)| *vote_count);
         let winner = winner.map(|(addr, _)| addr).or(self.rival_addr);

@@ -1,4 +1,8 @@
-//! Connects a node to [`why`](crate::why): records membership changes in the journal, and builds this node's reports.
+//! Supplies the evidence for `serfling why` (see [`why`](crate::why)), which diagnoses member failures.
+//!
+//! Membership changes are recorded in the gossip layer's *journal* of recent observations. On request, this node
+//! turns the journal into a *report* about one member, or a *summary* that contains the reports about all members
+//! with problems.
 
 use std::collections::HashMap;
 use std::mem::{Discriminant, discriminant};
@@ -17,8 +21,9 @@ use crate::why::{
     Report,
 };
 
-/// A new member's join intent usually arrives within this time.
-const JOIN_INTENT_DELAY: Duration = Duration::from_secs(3);
+/// A new member's join intent usually arrives within this time after the member appears. A later intent suggests a
+/// restart.
+const INITIAL_JOIN_INTENT_WINDOW: Duration = Duration::from_secs(3);
 /// Extra bytes to reserve in a response, because a long payload has a longer length prefix than an empty payload.
 const RESPONSE_OVERHEAD_BYTES: usize = 8;
 /// Typical upper bound on the size of one report in a summary.
@@ -55,9 +60,9 @@ pub(super) fn record_member_event(
 /// without being detected as failed.
 pub(super) fn record_join_intent(cx: &mut Context, members: &MemberList, name: &str) {
     let status = members.status_since(name);
-    let membership_age = status.map_or(0, |status| age_millis(cx.now, status.at));
-    if membership_age >= to_millis(JOIN_INTENT_DELAY) && *name != *cx.config.name {
-        let observation = Observation::JoinIntent(membership_age);
+    let membership_age_ms = status.map_or(0, |status| age_millis(cx.now, status.at));
+    if membership_age_ms >= to_millis(INITIAL_JOIN_INTENT_WINDOW) && *name != *cx.config.name {
+        let observation = Observation::JoinIntent(membership_age_ms);
         cx.gossip.record_observation(cx.now, name, observation);
     }
 }
@@ -65,12 +70,12 @@ pub(super) fn record_join_intent(cx: &mut Context, members: &MemberList, name: &
 /// Describes why a member failed, from this node's evidence alone. Returns `None` if the evidence is inconclusive.
 pub(super) fn describe_failure(cx: &Context, members: &MemberList, name: &str) -> Option<String> {
     let findings = why::diagnose(name, &[build_report(cx, members, name)]);
-    let firm_finding = findings.first().filter(|finding| !finding.is_tentative);
-    firm_finding.map(ToString::to_string)
+    let conclusive_finding = findings.first().filter(|finding| !finding.is_tentative);
+    conclusive_finding.map(ToString::to_string)
 }
 
-/// Responds to an internal ping with the requested reports, or with this node's broken paths if the ping requests none. Serf
-/// agents ignore such responses. Returns whether a response is sent.
+/// Responds to an internal ping with the requested reports, or, if the ping requests none, with the network paths on
+/// which this node has detected a fault. Serf agents ignore such responses. Returns whether a response is sent.
 pub(super) fn respond_to_ping(
     cx: &mut Context,
     members: &MemberList,
@@ -93,7 +98,8 @@ pub(super) fn respond_to_ping(
     true
 }
 
-/// Encodes reports about this node, the members that are down, and the live members with a recent problem, in that order.
+/// Encodes reports about this node, the members that are down, and the live members with a recent problem, in that
+/// order.
 fn encode_summary(cx: &Context, members: &MemberList, max_len: usize) -> Vec<u8> {
     let local_name = members.local_name();
     let mut subjects: Vec<&NodeName> = members
@@ -180,7 +186,7 @@ fn agent_state(cx: &Context, members: &MemberList) -> AgentState {
     let uptime = age_millis(cx.now, cx.started_at);
     let peer_count = count_peers(members);
     // Counting takes linear time, and the number matters only to a node that has not rejoined anyone.
-    let missing_count = match peer_count {
+    let missing_peer_count = match peer_count {
         0 => members
             .filter_non_members(cx.gossip.reconnect_targets())
             .count(),
@@ -200,7 +206,7 @@ fn agent_state(cx: &Context, members: &MemberList) -> AgentState {
             .map(|at_start| to_millis(at_start).saturating_add(uptime)),
         last_run: cx.last_run,
         live_count: saturating_u32(peer_count.saturating_sub(members.failed_count)),
-        lost_count: saturating_u32(members.failed_count + missing_count),
+        lost_count: saturating_u32(members.failed_count + missing_peer_count),
         stall: stall.map(|entry| to_record(cx.now, entry)),
         isolation: isolation.map(|(since, receives_pings)| Isolation {
             age: age_millis(cx.now, since),
@@ -275,7 +281,8 @@ fn max_payload_len(cx: &Context, query: QueryId) -> usize {
     cx.config.query_response_bytes_max.saturating_sub(overhead)
 }
 
-/// The response for `serfling reachability`: a comma-separated list of at most `max_len` bytes.
+/// Builds the response for `serfling reachability`: a comma-separated list of this node's faulty network paths, in
+/// at most `max_len` bytes.
 fn describe_broken_paths(cx: &Context, max_len: usize) -> Option<Vec<u8>> {
     let mut text = String::new();
     for path in cx.gossip.broken_paths() {

@@ -48,7 +48,7 @@ pub(super) struct FileWriteQueue {
     snapshot_write_failed: bool,
     /// Whether the snapshot has priority for the next write. Set after each keyring or tags write, so that those
     /// files cannot starve the snapshot.
-    is_snapshot_next: bool,
+    snapshot_has_priority: bool,
 }
 
 /// A write in flight, with the requests that wait for it.
@@ -65,10 +65,10 @@ pub(super) enum InFlightWrite {
 fn apply_tag_diff(tags: &Tags, before: &Tags, after: &Tags) -> Tags {
     let removed_names = before.iter().map(|(name, _)| name);
     let removed_names = removed_names.filter(|name| after.get(name).is_none());
-    let new_entries = after.iter();
+    let updated_tags = after.iter();
     tags.with_changes(
         removed_names,
-        new_entries.filter(|(name, value)| before.get(name) != Some(*value)),
+        updated_tags.filter(|(name, value)| before.get(name) != Some(*value)),
     )
 }
 
@@ -144,7 +144,7 @@ impl FileWriteQueue {
         key_responses
     }
 
-    /// Number of operations and responses that wait for a write.
+    /// Number of tag operations and key responses that are waiting for a pending or in-flight write.
     pub(super) fn waiter_count(&self) -> usize {
         let in_flight_count = match &self.in_flight {
             Some(InFlightWrite::Keyring(key_responses)) => key_responses.len(),
@@ -168,7 +168,7 @@ impl FileWriteQueue {
 
     /// Handles the result of a snapshot write.
     pub(super) fn handle_snapshot_written(&mut self, now: Instant, result: &io::Result<()>) {
-        let failed_before = std::mem::replace(&mut self.snapshot_write_failed, result.is_err());
+        let had_failed_before = std::mem::replace(&mut self.snapshot_write_failed, result.is_err());
         if let Err(error) = result {
             log::error!("serf: Failed to update snapshot: {error}");
             if let Some(snapshot) = &mut self.snapshot {
@@ -180,7 +180,7 @@ impl FileWriteQueue {
                     );
                 }
             }
-        } else if failed_before {
+        } else if had_failed_before {
             log::info!("serf: Snapshot writes have recovered");
         }
     }
@@ -190,23 +190,24 @@ impl FileWriteQueue {
         if self.in_flight.is_some() {
             return None;
         }
-        if self.is_snapshot_next
+        if self.snapshot_has_priority
             && let Some(command) = self.poll_snapshot()
         {
             return Some(command);
         }
         let command = self.poll_keyring(cx).or_else(|| self.poll_tags(cx));
-        self.is_snapshot_next = command.is_some();
+        self.snapshot_has_priority = command.is_some();
         command.or_else(|| self.poll_snapshot())
     }
 
-    /// Whether [`poll`](Self::poll) would return a write.
+    /// Whether [`poll`](Self::poll) has work to do: a write is pending, and none is in flight.
     pub(super) fn has_pending_write(&self) -> bool {
         let snapshot = self.snapshot.as_ref();
         self.in_flight.is_none()
             && (self.unpolled_count() > 0 || snapshot.is_some_and(Snapshot::has_command))
     }
 
+    /// Returns a write of the current keyring, if any key response is waiting for one.
     fn poll_keyring(&mut self, cx: &Context) -> Option<FileCommand> {
         let keyring = cx.gossip.keyring()?;
         let key_responses = std::mem::take(&mut self.pending_key_responses);
@@ -244,7 +245,7 @@ impl FileWriteQueue {
     }
 
     fn poll_snapshot(&mut self) -> Option<FileCommand> {
-        self.is_snapshot_next = false;
+        self.snapshot_has_priority = false;
         let command = self.snapshot.as_mut()?.poll_command()?;
         self.in_flight = Some(InFlightWrite::Snapshot);
         Some(FileCommand::Snapshot(command))

@@ -36,13 +36,14 @@ use crate::model::{
 /// Maximum number of unresponsive nodes that a report lists by name.
 const UNRESPONSIVE_NAMES_MAX: usize = 1024;
 /// Maximum length of a node's message in a report, in bytes.
-const MESSAGE_BYTES_MAX: usize = 1024;
+const REPORT_MESSAGE_BYTES_MAX: usize = 1024;
 /// Maximum number of distinct keys in a report.
 const DISTINCT_KEYS_MAX: usize = 1024;
 /// Encoded size of a key request, excluding the key (upper bound, in bytes).
 const REQUEST_OVERHEAD_BYTES: usize = 32;
-/// Length of the longest key, 32 bytes, in base64.
+/// Length of the longest supported key (32 bytes) when it is encoded in base64.
 const KEY_BASE64_LEN_MAX: usize = 44;
+/// The message that a report shows for a node that did not respond.
 const NO_RESPONSE_MESSAGE: &str = "no response before the timeout";
 /// Maximum number of received key queries that await confirmation. The oldest is dropped beyond this limit.
 const UNCONFIRMED_QUERIES_MAX: usize = 64;
@@ -112,7 +113,7 @@ fn record_response(report: &mut KeyReport, from: &str, payload: &[u8]) {
             format!("Failed to decode key query response: {error}"),
         ),
     };
-    message.truncate(message.floor_char_boundary(MESSAGE_BYTES_MAX));
+    message.truncate(message.floor_char_boundary(REPORT_MESSAGE_BYTES_MAX));
     report.responses += 1;
     report.errors += u64::from(has_failed);
     match persisted.filter(|_| !has_failed) {
@@ -134,9 +135,9 @@ enum KeyQueryError {
     #[error("Failed to decode key request: {0}")]
     Decode(#[from] DecodeError),
     #[error("{NO_KEYRING_TO_LIST}")]
-    NothingToList,
+    NoKeyringToList,
     #[error("{NO_KEYRING_TO_MODIFY}")]
-    NothingToModify,
+    NoKeyringToModify,
     #[error("Failed to {operation}: {source}")]
     Keyring {
         operation: &'static str,
@@ -156,9 +157,9 @@ fn apply_key_query(
     let is_list = name == "list-keys";
     let Some(keyring) = keyring else {
         let error = if is_list {
-            KeyQueryError::NothingToList
+            KeyQueryError::NoKeyringToList
         } else {
-            KeyQueryError::NothingToModify
+            KeyQueryError::NoKeyringToModify
         };
         response.message = error.to_string();
         return Err(error);
@@ -265,8 +266,8 @@ impl KeyManager {
         });
     }
 
-    /// Handles the result of a nonce challenge, and retries the challenge if there was no response. Returns the
-    /// deferred query if the requester confirmed it.
+    /// Handles the result of the nonce challenge for a deferred key query, and retries the challenge if there was no
+    /// response. Returns the deferred query if the requester confirmed it.
     pub(super) fn handle_challenge_result(
         &mut self,
         cx: &mut Context,
@@ -413,8 +414,8 @@ pub(super) fn execute_key_query(
     let has_keyring_file = cx.config.keyring_file.is_some();
     response.persisted = (response.result && supports_extensions).then_some(has_keyring_file);
     // If the last write failed, repeating the query writes the file again.
-    let is_dirty = new_keyring.is_some() || files.is_keyring_stale();
-    let needs_write = response.result && name != "list-keys" && has_keyring_file && is_dirty;
+    let is_file_outdated = new_keyring.is_some() || files.is_keyring_stale();
+    let needs_write = response.result && name != "list-keys" && has_keyring_file && is_file_outdated;
     if needs_write && let Some(failure) = files.keyring_backlog_error() {
         error!("serf: {failure}");
         response.result = false;

@@ -22,7 +22,7 @@ use log::warn;
 /// Lamport times up to this value are always plausible. At a million messages per second, reaching it takes 292,000
 /// years.
 pub const LTIME_MAX: u64 = u64::MAX / 2;
-/// How far a plausible time may exceed both [`LTIME_MAX`] and the local clock.
+/// How far a plausible time may be ahead of the local clock or of [`LTIME_MAX`], whichever is higher.
 pub const LTIME_LEAD_MAX: u64 = 1 << 32;
 
 /// A Lamport clock, which holds the time of the next local message.
@@ -67,7 +67,7 @@ impl LamportClock {
     }
 }
 
-/// Number of Lamport times whose user events a push/pull carries. Serf agents reject older ones.
+/// A push/pull carries the user events of this many of the latest Lamport times. Serf agents reject older events.
 pub const PUSH_PULL_WINDOW: usize = 512;
 /// Number of Lamport times that the index covers. This is more than Serf's 512, because the last event of a large
 /// burst may arrive before the first.
@@ -84,8 +84,8 @@ pub struct DedupIndex {
     floor: u64,
     /// Messages below this time may have been evicted from the index.
     evicted_below: u64,
-    /// The index, keyed by Lamport time and content hash. The value is `true` if only a copy without an ID has
-    /// arrived.
+    /// The index, keyed by Lamport time and content hash. The value is `true` while the message has arrived only
+    /// without an ID, so that a later copy with an ID must not be delivered again.
     messages: BTreeMap<(u64, u64), bool>,
     hasher: RandomState,
 }
@@ -145,8 +145,8 @@ impl DedupIndex {
     }
 
     /// Records a message whose ID shows that it is new. Returns `false` if the same message was already accepted
-    /// without its ID, and so must not be delivered again. Each anonymous copy cancels only one message, because two
-    /// senders can produce the same Lamport time and content.
+    /// without its ID, and so must not be delivered again. An anonymous copy suppresses only one message with an ID,
+    /// because two senders can produce the same Lamport time and content.
     pub fn record_identified(&mut self, ltime: u64, content: impl Hash) -> bool {
         self.clock.witness(ltime);
         let key = (ltime, self.hasher.hash_one(content));

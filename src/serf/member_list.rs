@@ -40,13 +40,13 @@ pub(super) const LEAVE_PROPAGATE_DELAY: Duration = Duration::from_secs(1);
 /// Time after which a leaving member that is still alive reverts to the alive status without a refutation. A real
 /// leave completes well within this time.
 const LEAVING_DURATION_MAX: Duration = Duration::from_secs(60);
-/// Capacity for buffered intents and tombstones in a small cluster. A larger cluster allows twice the number of
-/// members.
+/// Default minimum capacity for buffered intents and tombstones. The capacity is the larger of the minimum and twice
+/// the member count.
 const INTENT_CAPACITY_MIN: usize = 16 * 1024;
 /// Serf agents refute their own removal by broadcasting a join intent. For this long after a prune, a join intent
 /// that is not flagged as a new join (`Intent::JoinOrRefute`) is assumed to be such a refutation, and does not
 /// readmit the node.
-const REFUTATION_WINDOW: Duration = Duration::from_secs(5);
+const PRUNE_REFUTATION_WINDOW: Duration = Duration::from_secs(5);
 /// How long an intent about a non-member is kept.
 const INTENT_LIFETIME: Duration = Duration::from_secs(5 * 60);
 
@@ -57,7 +57,7 @@ pub enum IntentReaction {
     Ignore,
     /// Rebroadcast the intent.
     Rebroadcast,
-    /// Broadcast a join intent to refute the claim that this node is leaving.
+    /// Broadcast a join intent, to refute a false leave intent about the local node.
     Refute,
     /// Rebroadcast the intent and warn the operator: the local node was pruned although it is running.
     LocalPruned,
@@ -70,7 +70,7 @@ pub enum EventCause {
     Observed,
     /// A leave or prune intent for the member, such as an operator's `force-leave`.
     Forced,
-    /// The member changed its address without an outage.
+    /// The member moved to a new address, which is reported as a failure followed by a join.
     AddressChange,
 }
 
@@ -150,7 +150,7 @@ impl BufferedIntent {
     /// Whether the node was pruned while running, and so recently that its next join intent may be only a
     /// refutation.
     fn may_be_refuting_prune(&self, now: Instant) -> bool {
-        self.pruned_alive_ltime.is_some() && now < self.recorded_at + REFUTATION_WINDOW
+        self.pruned_alive_ltime.is_some() && now < self.recorded_at + PRUNE_REFUTATION_WINDOW
     }
 }
 
@@ -244,7 +244,8 @@ impl MemberList {
         self.buffered_intents.len()
     }
 
-    /// Filters `reconnect_targets` down to the nodes that have not been members since this node started.
+    /// Filters `reconnect_targets` down to the nodes that are not in the member list. These are the nodes from the
+    /// snapshot that have not rejoined.
     pub fn filter_non_members<'a>(
         &'a self,
         reconnect_targets: impl Iterator<Item = &'a NodeName>,
@@ -338,7 +339,7 @@ impl MemberList {
             state.member = node;
             state.set_alive(now);
             let member = state.member.clone();
-            self.record_change(
+            self.record_member_event(
                 MemberEventKind::Join,
                 member,
                 Some(old_status),
@@ -363,8 +364,8 @@ impl MemberList {
 
     /// Handles a change of a node's tags or address.
     ///
-    /// A new address is reported as a departure from the old address followed by a join, because handlers add and remove addresses
-    /// on those events and usually ignore updates. The member's status does not change.
+    /// A new address is reported as a departure from the old address followed by a join, because handlers add and
+    /// remove addresses on those events and usually ignore updates. The member's status does not change.
     pub fn handle_update(&mut self, node: Member) {
         let Some(state) = self.members.get_mut(&node.name) else {
             return;
@@ -373,7 +374,7 @@ impl MemberList {
         let previous = std::mem::replace(&mut state.member, node.with_status(status));
         let member = state.member.clone();
         if previous.socket_addr() == member.socket_addr() {
-            return self.record_change(
+            return self.record_member_event(
                 MemberEventKind::Update,
                 member,
                 Some(status),
@@ -381,14 +382,14 @@ impl MemberList {
             );
         }
         let previous = previous.with_status(MemberStatus::Failed);
-        self.record_change(
+        self.record_member_event(
             MemberEventKind::Failed,
             previous,
             Some(status),
             EventCause::AddressChange,
         );
         let old_status = Some(MemberStatus::Failed);
-        self.record_change(
+        self.record_member_event(
             MemberEventKind::Join,
             member,
             old_status,
@@ -418,7 +419,7 @@ impl MemberList {
         state.member.status = status;
         state.set_departure(now, from);
         let member = state.member.clone();
-        self.record_change(kind, member, Some(old_status), EventCause::Observed);
+        self.record_member_event(kind, member, Some(old_status), EventCause::Observed);
     }
 
     /// When a member entered its current status, and which node reported the change. The `reason` field is left for
@@ -442,8 +443,8 @@ impl MemberList {
         }
     }
 
-    /// Clears the tombstone of a node that has acked a ping, unless the node has been running since the prune. Returns whether a
-    /// tombstone was cleared.
+    /// Clears the tombstone of a node that has acked a ping, unless the node has been running since the prune.
+    /// Returns whether a tombstone was cleared.
     pub fn remove_tombstone(&mut self, name: &str) -> bool {
         let has_returned = self.has_tombstone(name) && !self.was_pruned_alive(name);
         let name_hash = self.name_hash(name);
@@ -472,8 +473,8 @@ impl MemberList {
             return self.buffer_intent(now, name, intent, ltime);
         };
         let must_refute = is_local && intent == Intent::Leave && !self.is_leaving;
-        // On a tie, a join beats a leave. A node's own leave is always later than its join, so a tied leave comes from another
-        // node. Breaking ties by arrival order would make nodes disagree.
+        // On a tie, a join beats a leave. A node's own leave is always later than its join, so a tied leave comes
+        // from another node. Breaking ties by arrival order would make nodes disagree.
         let is_join = matches!(intent, Intent::Join | Intent::JoinOrRefute);
         let wins_tie = must_refute || is_join && state.member.status == MemberStatus::Leaving;
         if ltime < state.status_ltime || ltime == state.status_ltime && !wins_tie {
@@ -505,7 +506,7 @@ impl MemberList {
             (Intent::Leave | Intent::Prune, old_status @ MemberStatus::Failed) => {
                 state.member.status = MemberStatus::Left;
                 let member = state.member.clone();
-                self.record_change(
+                self.record_member_event(
                     MemberEventKind::Leave,
                     member,
                     Some(old_status),
@@ -523,7 +524,7 @@ impl MemberList {
     fn remove_member(&mut self, name: &str, cause: EventCause) -> Option<MemberState> {
         let state = self.members.remove(name)?;
         let old_status = Some(state.member.status);
-        self.record_change(
+        self.record_member_event(
             MemberEventKind::Reap,
             state.member.clone(),
             old_status,
@@ -532,8 +533,8 @@ impl MemberList {
         Some(state)
     }
 
-    /// Buffers an intent about a non-member. If the buffer is full, the intent is ignored, because rebroadcasting an intent
-    /// without remembering it would make it circulate forever.
+    /// Buffers an intent about a non-member. If the buffer is full, the intent is ignored, because rebroadcasting an
+    /// intent without remembering it would make it circulate forever.
     fn buffer_intent(
         &mut self,
         now: Instant,
@@ -587,9 +588,10 @@ impl MemberList {
         IntentReaction::Rebroadcast
     }
 
-    /// Lowers the base capacity for buffered intents and tombstones to `entries_max`, to fit a small memory budget.
-    pub fn set_intent_capacity(&mut self, entries_max: usize) {
-        self.intent_capacity_min = entries_max.min(INTENT_CAPACITY_MIN);
+    /// Lowers the minimum capacity for buffered intents and tombstones, to fit a small memory budget. Values above
+    /// the default have no effect.
+    pub fn set_intent_capacity(&mut self, capacity_min: usize) {
+        self.intent_capacity_min = capacity_min.min(INTENT_CAPACITY_MIN);
     }
 
     fn has_intent_capacity(&self) -> bool {
@@ -607,12 +609,12 @@ impl MemberList {
             state.set_departure(now, None);
         }
         self.members.insert(member.name.clone(), state);
-        self.record_change(MemberEventKind::Join, member, None, EventCause::Observed);
+        self.record_member_event(MemberEventKind::Join, member, None, EventCause::Observed);
     }
 
     /// Queues a member event, and updates the version and the failed and left counts. `old_status` is `None` for a
     /// new member.
-    fn record_change(
+    fn record_member_event(
         &mut self,
         kind: MemberEventKind,
         member: Member,
@@ -637,7 +639,7 @@ impl MemberList {
     /// Returns `true` if more members may have expired, in which case call it again in the next event loop
     /// iteration.
     pub fn reap(&mut self, now: Instant, config: &SerfConfig) -> bool {
-        let (failed_timeout, left_timeout) = (config.reconnect_timeout, config.tombstone_timeout);
+        let (failed_member_timeout, left_member_timeout) = (config.reconnect_timeout, config.tombstone_timeout);
         let prune_delay = config.broadcast_timeout + LEAVE_PROPAGATE_DELAY;
         let timeout_override = config.reconnect_timeout_override.as_deref();
         let is_expired = |state: &MemberState, default_timeout| {
@@ -657,8 +659,8 @@ impl MemberList {
                 .pruned_at()
                 .is_some_and(|pruned_at| pruned_at + prune_delay <= now);
             let should_reap = match state.member.status {
-                MemberStatus::Failed => is_expired(state, failed_timeout),
-                MemberStatus::Left => is_prune_due || is_expired(state, left_timeout),
+                MemberStatus::Failed => is_expired(state, failed_member_timeout),
+                MemberStatus::Left => is_prune_due || is_expired(state, left_member_timeout),
                 MemberStatus::Leaving => {
                     // The member is still alive long after the leave intent, so it evidently missed the intent and
                     // is not leaving.
@@ -690,7 +692,7 @@ impl MemberList {
         self.buffered_intents.retain(|_, buffered| {
             let is_tombstone = buffered.kind == Intent::Prune;
             let lifetime = if is_tombstone {
-                left_timeout
+                left_member_timeout
             } else {
                 INTENT_LIFETIME
             };

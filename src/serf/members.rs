@@ -25,7 +25,7 @@ pub(super) const REAP_INTERVAL: Duration = Duration::from_secs(15);
 /// Delay between batches when many members are reaped, which lets other work run.
 const REAP_BATCH_INTERVAL: Duration = Duration::from_millis(1);
 /// A pruned member that may still be alive is pinged after this delay, which is long enough for a graceful leave.
-const PRUNE_VERIFY_DELAY: Duration = Duration::from_secs(10);
+const PRUNED_MEMBER_PING_DELAY: Duration = Duration::from_secs(10);
 /// Minimum number of failed members that counts as an outage. In a cluster of two, a single failure is already half.
 const OUTAGE_FAILURES_MIN: usize = 2;
 
@@ -68,8 +68,8 @@ impl Members {
         }
     }
 
-    /// Handles the first ack from a node, which shows that the node is really running. A pruned node that has
-    /// returned is readmitted.
+    /// Handles a node that has been verified by an ack to a ping, which shows that the node is really running. A
+    /// pruned node that has returned is readmitted.
     pub(super) fn handle_verified(&mut self, cx: &Context, name: &str) {
         if self.list.remove_tombstone(name) {
             self.readmit(cx, name);
@@ -116,7 +116,7 @@ impl Members {
             {
                 // The pruned member may be alive and have missed the intent. An ack to this ping would readmit it.
                 cx.gossip
-                    .verify_member(cx.now + PRUNE_VERIFY_DELAY, &member.name);
+                    .verify_member(cx.now + PRUNED_MEMBER_PING_DELAY, &member.name);
             }
         }
         self.update_outage_state();
@@ -153,7 +153,8 @@ impl Members {
     /// does not flood the log.
     fn update_outage_state(&mut self) {
         let (failed_count, active_count) = (self.list.failed_count, self.list.active_count());
-        // Relative to the sum of both counts, the first threshold is one third and the second is one half.
+        // An outage continues while at least a third of the failed and active members are failed, and starts when at
+        // least half are.
         let is_outage = if self.in_outage {
             2 * failed_count >= active_count
         } else {
@@ -209,8 +210,8 @@ impl Members {
     pub(super) fn merge_left_status(&mut self, cx: &mut Context, node_name: &str, ltime: u64) {
         let status = self.list.get(node_name).map(|member| member.status);
         let ltime = match status {
-            // The node has rejoined, which the peer will learn through gossip. Ignore the peer's claim: claims from
-            // a push/pull are not rebroadcast, so the live node would never get the chance to refute it.
+            // The node has rejoined, which the peer will learn through gossip. Ignore the outdated status: statuses
+            // from a push/pull are not rebroadcast, so the live node would never get the chance to refute it.
             Some(MemberStatus::Alive) if node_name != cx.config.name => return,
             // The status already matches. Incrementing the time would make it grow with every push/pull.
             Some(MemberStatus::Left | MemberStatus::Leaving) => ltime,

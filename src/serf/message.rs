@@ -34,7 +34,8 @@ pub use internal::{ConflictResponse, NodeKeyRequest, NodeKeyResponse};
 pub use outcome::OutcomeReporting;
 pub use push_pull_state::{LamportTimes, PushPullMessage, StateItem, StateReader};
 
-/// Maximum number of filters in a query: one for node names, plus one per tag of a node with the most tags possible.
+/// Maximum number of filters in a query: enough for one node name filter, plus a filter on every tag that a node can
+/// have.
 pub const FILTERS_MAX: usize = 128;
 /// The type byte of a filter that lists node names.
 const NODE_FILTER_TYPE: u8 = 0;
@@ -183,7 +184,7 @@ fn deserialize_node_name<'de: 'a, 'a, D: Deserializer<'de>>(
     Ok(name)
 }
 
-const fn is_absent(extensions: &Extensions<'_>) -> bool {
+const fn has_no_extensions(extensions: &Extensions<'_>) -> bool {
     !extensions.is_present()
 }
 
@@ -238,17 +239,18 @@ pub struct JoinMessage<'a> {
     /// Name of the node that the intent is about.
     #[serde(rename = "Node", borrow, deserialize_with = "deserialize_node_name")]
     pub node: Cow<'a, str>,
-    /// Whether the node is joining now, rather than refuting a leave. An extension record, which Serf agents never send.
+    /// Whether the node is joining now, rather than refuting a leave. An extension record, which Serf agents never
+    /// send.
     #[serde(
         rename = "X",
-        with = "joining",
+        with = "new_join_flag",
         skip_serializing_if = "std::ops::Not::not"
     )]
     pub is_new_join: bool,
 }
 
 /// Serde adapter that encodes `JoinMessage::is_new_join` as an extension record with an empty value.
-mod joining {
+mod new_join_flag {
     use serde::{Deserialize, Deserializer, Serializer};
 
     use crate::gossip::codec::extension::{Extensions, RecordType};
@@ -346,8 +348,8 @@ impl<'a> UserEventMessage<'a> {
         lossless::decoded_len(&self.name) + self.payload.len()
     }
 
-    /// Appends the message, including its type byte. Hand-written for speed, because a node may send thousands of events per
-    /// second.
+    /// Appends the message, including its type byte. Hand-written for speed, because a node may send thousands of
+    /// events per second.
     pub fn encode(&self, out: &mut Vec<u8>) {
         out.push(Self::TYPE);
         let mut writer = RawWriter(out);
@@ -438,8 +440,9 @@ pub struct QueryMessage<'a> {
     /// How long the querying node waits for replies, in nanoseconds.
     #[serde(rename = "Timeout", default, deserialize_with = "deserialize_duration")]
     pub timeout: u64,
-    /// Present if the sender is a serfling agent. See [`reporting`](Self::reporting).
-    #[serde(rename = "X", borrow, default, skip_serializing_if = "is_absent")]
+    /// Extension records, which are present only if the sender is a serfling agent. They request outcomes; see
+    /// [`reporting`](Self::reporting).
+    #[serde(rename = "X", borrow, default, skip_serializing_if = "has_no_extensions")]
     pub extensions: Extensions<'a>,
 }
 
@@ -449,9 +452,9 @@ mod filters {
 
     use super::{Bytes, Deserializer, FILTERS_MAX, Payload, Serializer, fmt};
 
-    struct FiltersVisitor;
+    struct FilterListVisitor;
 
-    impl<'de> Visitor<'de> for FiltersVisitor {
+    impl<'de> Visitor<'de> for FilterListVisitor {
         type Value = Vec<&'de [u8]>;
 
         fn expecting(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
@@ -477,7 +480,7 @@ mod filters {
     pub(super) fn deserialize<'de, D: Deserializer<'de>>(
         deserializer: D,
     ) -> Result<Vec<&'de [u8]>, D::Error> {
-        deserializer.deserialize_any(FiltersVisitor)
+        deserializer.deserialize_any(FilterListVisitor)
     }
 
     pub(super) fn serialize<S: Serializer>(
@@ -538,7 +541,7 @@ pub struct QueryResponseMessage<'a> {
     #[serde(rename = "Payload", borrow, with = "payload")]
     pub payload: &'a [u8],
     /// Present in every reply of a serfling agent to a query that requests outcomes. See [`outcome`](Self::outcome).
-    #[serde(rename = "X", borrow, skip_serializing_if = "is_absent")]
+    #[serde(rename = "X", borrow, skip_serializing_if = "has_no_extensions")]
     pub extensions: Extensions<'a>,
 }
 

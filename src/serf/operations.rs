@@ -45,7 +45,8 @@ enum PendingStep {
     GossipLeave(OperationId),
     /// Staying up for `LEAVE_PROPAGATE_DELAY`, so that the leave can reach all members.
     Propagation(OperationId),
-    /// Waiting for another member to confirm that it has this node's last user events. Skipped if one already has.
+    /// Waiting for another member to confirm that it has this node's last user events. Skipped if the events are
+    /// already confirmed, or if no member can confirm them.
     Handover(OperationId),
     /// Broadcasting a force-leave or a tag change. If the broadcast times out, the operations fail with the given
     /// error.
@@ -55,17 +56,18 @@ enum PendingStep {
 /// The operations in progress.
 #[derive(Debug, Default)]
 pub(super) struct Operations {
-    /// Joins by gossip join ID, each with the waiting operation and its replay flag.
+    /// The joins in progress, keyed by the gossip layer's join ID. Each value is the operation that waits for the
+    /// join, and whether the join replays past events.
     joins: HashMap<u64, (OperationId, bool)>,
     /// Whether this node's join intent has been broadcast, or none is needed. A node that restarts from a snapshot
     /// must broadcast one, even if a peer makes contact first.
     is_join_announced: bool,
     /// Whether the latest join began without any peer, and no peer's state has been merged since.
-    is_awaiting_cluster: bool,
+    is_awaiting_first_peer: bool,
     leave_state: LeaveState,
     /// The token of the `FlushEvents` step, while a leave is waiting in that step.
     flush_token: Option<BroadcastToken>,
-    /// While this node is leaving: how far other members have confirmed its events.
+    /// While this node is leaving: how many of its user events no other member has confirmed receiving.
     handover: Handover,
     /// The token of the `Handover` step, while a leave is waiting in that step.
     handover_token: Option<BroadcastToken>,
@@ -93,7 +95,7 @@ impl Operations {
     /// Whether this node has no cluster yet, but is trying to join one. An event sent now would
     /// have no receivers, and a Lamport time that the cluster treats as old.
     pub(super) fn is_joining(&self) -> bool {
-        self.is_awaiting_cluster && !self.joins.is_empty()
+        self.is_awaiting_first_peer && !self.joins.is_empty()
     }
 
     /// Whether a graceful leave has begun.
@@ -127,7 +129,7 @@ impl Operations {
             cx.outputs.complete(operation_id, outcome);
             return;
         }
-        self.is_awaiting_cluster = self.is_joining() || cx.gossip.live_count() == 1;
+        self.is_awaiting_first_peer = self.is_joining() || cx.gossip.live_count() == 1;
         let join_id = cx.gossip.join(cx.now, origin, addresses);
         self.joins.insert(join_id, (operation_id, replay));
     }
@@ -149,7 +151,7 @@ impl Operations {
 
     /// Handles the completed merge of a peer's state.
     pub(super) fn handle_state_merged(&mut self, cx: &mut Context, members: &mut Members) {
-        self.is_awaiting_cluster &= cx.gossip.live_count() == 1;
+        self.is_awaiting_first_peer &= cx.gossip.live_count() == 1;
         if !self.is_join_announced {
             self.announce_join(cx, members);
         }
@@ -206,7 +208,7 @@ impl Operations {
 
     /// Calls `send` to queue a broadcast, and parks `step` until the broadcast completes. Without a live peer, there
     /// is nobody to broadcast to, so the step resumes immediately.
-    fn wait_for_broadcast(
+    fn broadcast_and_wait(
         &mut self,
         cx: &mut Context,
         members: &mut Members,
@@ -249,7 +251,7 @@ impl Operations {
                     warn!("serf: timeout while waiting for graceful leave");
                 }
                 let next_step = PendingStep::GossipLeave(operation_id);
-                self.wait_for_broadcast(cx, members, next_step, |cx, token| {
+                self.broadcast_and_wait(cx, members, next_step, |cx, token| {
                     cx.gossip.leave(cx.now, token);
                 });
             }
@@ -373,7 +375,7 @@ impl Operations {
         // Check before applying the intent: the target may be the only peer, and must receive the intent to refute it.
         let has_live_peer = members.list.has_live_peer();
         members.handle_intent(cx, node, leave_message.ltime, leave_message.intent());
-        self.wait_for_broadcast(cx, members, next_step, |cx, token| {
+        self.broadcast_and_wait(cx, members, next_step, |cx, token| {
             if has_live_peer {
                 let mut message = Vec::new();
                 leave_message.encode(&mut message);
@@ -438,7 +440,7 @@ impl Operations {
         let meta = encode_meta(&tags, cx.config.protocol);
         cx.config.tags = tags;
         let step = PendingStep::Broadcast(operation_ids, ClusterError::UpdateTimedOut);
-        self.wait_for_broadcast(cx, members, step, |cx, token| {
+        self.broadcast_and_wait(cx, members, step, |cx, token| {
             cx.gossip.set_meta(cx.now, &meta, token);
         });
     }

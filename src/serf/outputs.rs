@@ -43,7 +43,7 @@ impl Outputs {
         }
     }
 
-    /// Number of outputs that were not polled yet.
+    /// Number of outputs that are waiting to be polled, excluding the events that the coalescer still holds.
     pub(crate) fn len(&self) -> usize {
         self.queue.len()
     }

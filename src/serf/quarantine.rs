@@ -13,11 +13,12 @@ use std::time::{Duration, Instant};
 
 use zeroize::Zeroizing;
 
-/// Maximum time that a message is held. This is less than the shortest default query timeout.
+/// Maximum time that a message is held. This is less than the shortest default query timeout, so that a held query
+/// can still be responded to.
 pub(super) const QUARANTINE_DURATION_MAX: Duration = Duration::from_secs(2);
 /// The quarantine is lifted early once it holds this many bytes.
 const HELD_BYTES_MAX: usize = 256 * 1024;
-/// Approximate size of a queue entry, in bytes.
+/// Approximate memory that a held message uses in addition to its content, in bytes.
 const ENTRY_OVERHEAD_BYTES: usize = 64;
 
 /// A message with its source address and arrival time. The message is zeroized because it may contain an encryption

@@ -2,11 +2,13 @@
 //!
 //! The file is an append-only log with occasional compaction, in [Serf's format](mod@format).
 //!
-//! This module performs no I/O. A [`Snapshot`] is parsed from the content of the file, which a crash or a power failure may have
-//! damaged. It then batches changes and returns them as [`SnapshotCommand`]s, at most one write per flush interval.
+//! This module performs no I/O. A [`Snapshot`] is parsed from the content of the file, which a crash or a power
+//! failure may have damaged. It then batches changes and returns them as [`SnapshotCommand`]s, at most one write per
+//! flush interval.
 //!
-//! Invariant: after a malformed line or a failed write, the file is rewritten before anything is appended. Changes accumulate
-//! while a write is in progress, and a batch that would make the file too large triggers a compaction instead.
+//! Invariant: after a malformed line or a failed write, the file is rewritten before anything is appended. Changes
+//! accumulate while a write is in progress, and a batch that would make the file too large triggers a compaction
+//! instead.
 
 mod format;
 
@@ -48,11 +50,11 @@ pub struct Snapshot {
     marker: Option<&'static str>,
     state: Recovered,
     /// The clocks as of the last write. A line is added only for a clock that has advanced since.
-    clocks_written: Clocks,
+    last_written_clocks: Clocks,
     /// Origins whose cursors have moved since they were last written.
     dirty_cursors: BTreeSet<u64>,
     /// The horizon as of the last write.
-    horizon_written: Option<u64>,
+    last_written_horizon: Option<u64>,
     /// Lines for the next append.
     unwritten_lines: String,
     flush_interval: Duration,
@@ -80,9 +82,9 @@ impl Snapshot {
             is_leaving: false,
             last_run: LastRun::from_markers(content),
             marker: None,
-            clocks_written: state.clocks,
+            last_written_clocks: state.clocks,
             dirty_cursors: BTreeSet::new(),
-            horizon_written: state.horizon,
+            last_written_horizon: state.horizon,
             state,
             unwritten_lines: String::new(),
             flush_interval: FLUSH_INTERVAL,
@@ -111,12 +113,12 @@ impl Snapshot {
         self.flush_interval = interval;
     }
 
-    /// Records that this node has started.
+    /// Appends the startup marker, so that the next run can tell a crash from a clean shutdown.
     pub fn start(&mut self, now: Instant) {
         self.modify_unless_leaving(now, |snapshot| snapshot.write_marker(START_MARKER));
     }
 
-    /// Records a clean shutdown, and flushes the file.
+    /// Appends the marker for a clean shutdown, and flushes the file.
     pub fn end(&mut self, now: Instant) {
         self.write_marker(SHUTDOWN_MARKER);
         self.flush(now);
@@ -144,7 +146,7 @@ impl Snapshot {
         });
     }
 
-    /// Records the last Lamport times.
+    /// Records the latest Lamport times. A time that is lower than the recorded time is ignored.
     pub fn handle_clocks(&mut self, now: Instant, mut clocks: Clocks) {
         self.modify_if_resumable(now, |snapshot| {
             let saved = snapshot.state.clocks.fields_by_key().into_iter();
@@ -154,9 +156,10 @@ impl Snapshot {
         });
     }
 
-    /// Records how far the events of an origin have been delivered.
+    /// Records the *cursor* of an origin (one run of a sender): the last of its user events that this node has
+    /// delivered.
     pub fn handle_cursor(&mut self, now: Instant, origin: u64, mut cursor: SavedCursor) {
-        // A line break in a name could forge lines.
+        // Names are untrusted, and a line break in a name would inject lines into the file.
         if cursor.sender.contains(['\n', '\0']) {
             cursor.sender = NodeName::default();
         }
@@ -177,7 +180,8 @@ impl Snapshot {
         self.modify_if_resumable(now, |snapshot| snapshot.state.horizon = Some(horizon));
     }
 
-    /// Whether the next run will use what is recorded now. A leave voids the file, unless the node is to rejoin.
+    /// Whether the next run will use what is recorded now. After a leave, the next run ignores the file unless the
+    /// node is configured to rejoin.
     pub fn is_resumable(&self) -> bool {
         !self.is_leaving || self.after_leave == AfterLeave::Rejoin
     }
@@ -206,8 +210,8 @@ impl Snapshot {
         }
     }
 
-    /// Applies a change and schedules a write, unless a leave has voided the file. A node that will rejoin thus keeps
-    /// recording the events that it delivers while it leaves.
+    /// Applies a change and schedules a write, unless the next run will ignore the file because this node has left.
+    /// A node that will rejoin thus keeps recording the events that it delivers while it leaves.
     fn modify_if_resumable(&mut self, now: Instant, change: impl FnOnce(&mut Self)) {
         if self.is_resumable() {
             change(self);
@@ -219,13 +223,14 @@ impl Snapshot {
 
     fn has_unwritten_changes(&self) -> bool {
         !self.unwritten_lines.is_empty()
-            || self.state.clocks != self.clocks_written
+            || self.state.clocks != self.last_written_clocks
             || !self.dirty_cursors.is_empty()
-            || self.state.horizon != self.horizon_written
+            || self.state.horizon != self.last_written_horizon
             || self.needs_rewrite
     }
 
-    /// Records that this node is leaving. The next run ignores all earlier lines, unless the node is configured to rejoin.
+    /// Records that this node is leaving. The next run ignores all earlier lines, unless the node is configured to
+    /// rejoin.
     pub fn handle_leave(&mut self, now: Instant) {
         if self.is_leaving {
             return;
@@ -235,7 +240,7 @@ impl Snapshot {
             self.state.alive.clear();
             self.state.failed.clear();
         }
-        self.write_progress();
+        self.write_cursors_and_clocks();
         self.write_line("leave");
         self.flush(now);
     }
@@ -259,16 +264,17 @@ impl Snapshot {
         self.flush_at
     }
 
-    /// Returns the next file operation. Poll this after each `handle_…` method and after [`flush`](Self::flush).
+    /// Returns the next file operation. Poll this after each `record_…` or `handle_…` method, and after
+    /// [`flush`](Self::flush).
     pub fn poll_command(&mut self) -> Option<SnapshotCommand> {
         let mut command = None;
         if std::mem::take(&mut self.is_write_due) {
-            self.write_progress();
-            let appended_size = self.file_bytes + self.unwritten_lines.len() as u64;
-            if self.needs_rewrite || appended_size > self.compaction_threshold {
+            self.write_cursors_and_clocks();
+            let file_bytes_after_append = self.file_bytes + self.unwritten_lines.len() as u64;
+            if self.needs_rewrite || file_bytes_after_append > self.compaction_threshold {
                 command = Some(SnapshotCommand::Replace(self.compact()));
             } else if !self.unwritten_lines.is_empty() {
-                self.file_bytes = appended_size;
+                self.file_bytes = file_bytes_after_append;
                 command = Some(SnapshotCommand::Append(self.take_lines()));
             }
         }
@@ -300,7 +306,7 @@ impl Snapshot {
             let addr = member.socket_addr();
             let saved_addr = self.state.alive.get(name);
             let lines = match event.kind {
-                // A line break in a name could forge lines.
+                // Names are untrusted, and a line break in a name would inject lines into the file.
                 _ if name.contains(['\n', '\0']) => continue,
                 MemberEventKind::Join if saved_addr != Some(&addr) => {
                     format!("alive: {name} {addr}")
@@ -335,17 +341,17 @@ impl Snapshot {
         }
     }
 
-    /// Writes the horizon and the cursors that have changed. They precede the clocks, so that a torn write never leaves an event
-    /// clock that is ahead of the cursors.
+    /// Writes the horizon and the cursors that have changed. They precede the clocks, so that a torn write never
+    /// leaves an event clock that is ahead of the cursors.
     fn write_cursors(&mut self) {
         let state = &self.state;
         if let Some(horizon) = state
             .horizon
-            .filter(|_| state.horizon != self.horizon_written)
+            .filter(|_| state.horizon != self.last_written_horizon)
         {
             let _ = writeln!(self.unwritten_lines, "#horizon: {horizon}");
         }
-        self.horizon_written = state.horizon;
+        self.last_written_horizon = state.horizon;
         let dirty_origins = std::mem::take(&mut self.dirty_cursors);
         for (origin, cursor) in dirty_origins
             .iter()
@@ -353,12 +359,12 @@ impl Snapshot {
         {
             let SavedCursor {
                 seq,
-                unix_seconds,
+                unix_seconds: sent_at,
                 sender,
             } = cursor;
             let _ = writeln!(
                 self.unwritten_lines,
-                "#cursor: {origin:016x} {seq} {unix_seconds} {sender}"
+                "#cursor: {origin:016x} {seq} {sent_at} {sender}"
             );
         }
         if state.has_delivery_state() && state.cursor_clock < state.clocks.event {
@@ -372,10 +378,10 @@ impl Snapshot {
     }
 
     /// Writes the cursors and the clocks that have advanced since they were last written.
-    fn write_progress(&mut self) {
+    fn write_cursors_and_clocks(&mut self) {
         self.write_cursors();
         let mut current_clocks = self.state.clocks;
-        let mut written_clocks = self.clocks_written;
+        let mut written_clocks = self.last_written_clocks;
         // On restart, a witnessed time is raised to at least the time of the last received message. It therefore
         // needs its own line only if it is higher.
         written_clocks.event_witnessed = written_clocks.event_witnessed.max(current_clocks.event);
@@ -389,7 +395,7 @@ impl Snapshot {
                 let _ = writeln!(self.unwritten_lines, "{key}: {time}");
             }
         }
-        self.clocks_written = self.state.clocks;
+        self.last_written_clocks = self.state.clocks;
     }
 
     fn take_lines(&mut self) -> Vec<u8> {
@@ -407,10 +413,10 @@ impl Snapshot {
                 let _ = writeln!(self.unwritten_lines, "{key}: {name} {addr}");
             }
         }
-        self.clocks_written = Clocks::default();
+        self.last_written_clocks = Clocks::default();
         self.dirty_cursors = self.state.cursors.keys().copied().collect();
-        (self.horizon_written, self.state.cursor_clock) = (None, 0);
-        self.write_progress();
+        (self.last_written_horizon, self.state.cursor_clock) = (None, 0);
+        self.write_cursors_and_clocks();
         for event in &self.state.unhandled {
             event.write(&mut self.unwritten_lines);
         }

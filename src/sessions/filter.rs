@@ -10,7 +10,7 @@ use crate::model::agent_error::INVALID_REGEX;
 use crate::util::expression::{Anchors, Budget, Expression, ExpressionError, Matcher, OverBudget};
 use crate::wire::rpc::MembersFilteredRequest;
 
-/// Cost of looking at one tag while searching a member's tags, in steps, the unit of work that a [`Budget`] counts.
+/// The number of steps charged to the [`Budget`] for each tag that a tag lookup has to scan.
 const BUDGET_STEPS_PER_TAG: usize = 2;
 
 /// The reason a filter was rejected.
@@ -27,13 +27,17 @@ pub(crate) enum FilterError {
 /// A condition that a member must satisfy.
 #[derive(Debug)]
 enum Condition {
+    /// The member's network coordinate is known.
     #[cfg(feature = "http")]
     HasCoordinate,
     /// The member has a [`service_port`] for this tag.
     #[cfg(feature = "http")]
     HasPort(Box<str>),
+    /// The value of the named tag matches the expression. A missing tag counts as an empty value.
     Tag(Box<str>, Expression),
+    /// The member's status, such as `alive`, matches the expression.
     Status(Expression),
+    /// The member's name matches the expression.
     Name(Expression),
 }
 
@@ -49,6 +53,7 @@ pub(crate) fn service_port(member: &Member, tag: &str) -> Option<u16> {
 pub(crate) struct MemberFilter {
     conditions: Vec<Condition>,
     matcher: Matcher,
+    /// The work that remains for this request, shared by all conditions and members.
     budget: Budget,
 }
 
@@ -61,7 +66,7 @@ impl MemberFilter {
         }
     }
 
-    /// Compiles the filters of a request.
+    /// Compiles the filters of a request. Each pattern is anchored, so it must match the whole value.
     pub(crate) fn compile(request: &MembersFilteredRequest<'_>) -> Result<Self, FilterError> {
         let mut budget = Budget::for_request();
         let mut compile = |pattern| Expression::compile(pattern, Anchors::Both, &mut budget);

@@ -146,6 +146,7 @@ impl Sessions {
         id: SessionId,
         encode_part: impl FnOnce(&[Member], usize, &mut Vec<u8>) -> usize,
     ) -> Option<Result<ListPart, FilterError>> {
+        // Without a reader, the previous call returned the last part or an error, so the response is complete.
         let Some(mut reader) = self.member_lists.readers.remove(&id) else {
             self.connections.complete_response(id);
             return None;
@@ -167,7 +168,9 @@ impl Sessions {
         let mut cursor = match reader.progress {
             ListProgress::Sending(cursor) => cursor,
             ListProgress::Filtering(mut filter_pass) => match filter_pass.advance(cluster, slice) {
+                // The filter pass is complete, so sending can begin.
                 Ok(true) => cache.insert_filtered(cluster, &self.connections, *filter_pass),
+                // The time slice expired in the middle of the filter pass.
                 Ok(false) => {
                     reader.progress = ListProgress::Filtering(filter_pass);
                     self.connections.mark_ready(id);
@@ -192,7 +195,8 @@ impl Sessions {
         part.map(Ok)
     }
 
-    /// Pauses a client until its next part can be produced. Always returns `None`, for the caller to return in turn.
+    /// Saves the client's progress, and pauses its requests until the next part can be produced. Always returns
+    /// `None`, so that `next_list_part` can return the result directly.
     fn pause_list<T>(&mut self, mut reader: ListReader) -> Option<T> {
         let id = reader.requester.session;
         reader.slice = None;

@@ -182,6 +182,7 @@ impl<F: MetricsFormat> MetricsWriter<'_, F> {
         }
     }
 
+    /// Adds the counts of rejected gossip packets and connections.
     fn add_rejections<C: Cluster>(&mut self, cluster: &C) {
         let name = "serfling_refused_total";
         let help = "Gossip packets and connections rejected, by source, transport and reason.";
@@ -199,15 +200,15 @@ impl<F: MetricsFormat> MetricsWriter<'_, F> {
     /// Adds member counts by status, and per-member series for up to `series_max` members.
     fn add_members<C: Cluster>(&mut self, cluster: &C, series_max: usize) {
         let mut counts_by_status = MemberStatus::ALL.map(|_| 0);
-        let (mut failed, mut live) = (Vec::new(), Vec::new());
+        let (mut failed_members, mut live_members) = (Vec::new(), Vec::new());
         cluster.visit_members(&mut |member| {
             if let Some(count) = counts_by_status.get_mut(member.status as usize) {
                 *count += 1;
             }
             let group = match member.status {
                 MemberStatus::None | MemberStatus::Left => return,
-                MemberStatus::Failed => &mut failed,
-                MemberStatus::Alive | MemberStatus::Leaving => &mut live,
+                MemberStatus::Failed => &mut failed_members,
+                MemberStatus::Alive | MemberStatus::Leaving => &mut live_members,
             };
             if group.len() < series_max {
                 group.push(member.clone());
@@ -221,19 +222,22 @@ impl<F: MetricsFormat> MetricsWriter<'_, F> {
             let count = MetricValue::Count(count);
             self.0.add_sample(name, &labels, count);
         }
-        let mut members = failed;
-        members.append(&mut live);
+        // Failed members go first, so that truncation drops live members.
+        let mut members = failed_members;
+        members.append(&mut live_members);
         members.truncate(series_max);
         self.add_member_series(cluster, &members);
     }
 
+    /// Adds a liveness sample for each of `members`, and a round-trip time estimate for each remote member whose
+    /// coordinate is known.
     fn add_member_series<C: Cluster>(&mut self, cluster: &C, members: &[Member]) {
         let name = "serfling_member_up";
         let help = "1 if the member is alive or leaving, 0 if it has failed.";
         self.begin_metric(name, MetricKind::Gauge, help);
         for member in members {
-            let up = MetricValue::Count((member.status != MemberStatus::Failed).into());
-            self.0.add_sample(name, &[("member", &member.name)], up);
+            let is_up = MetricValue::Count((member.status != MemberStatus::Failed).into());
+            self.0.add_sample(name, &[("member", &member.name)], is_up);
         }
         let name = "serfling_member_round_trip_seconds";
         let help = "Estimated round-trip time from this node to the member.";
@@ -287,7 +291,7 @@ impl Sessions {
         writer.add_members(cluster, self.config.metrics_members_max);
         for section in ["serf", "gossip", "rpc", "handlers"] {
             self.visit_section(cluster, section, &mut |key, value| {
-                // Skip `probe_ack_micros`, because a histogram already covers it.
+                // Skip `probe_ack_micros`, because the cluster also reports ack latency as a histogram.
                 if key != "probe_ack_micros" {
                     writer.add_stat(section, key, value);
                 }

@@ -58,18 +58,20 @@ pub struct Sessions {
     pub(crate) connections: Connections,
     /// The event streams that RPC clients have opened.
     pub(crate) subscriptions: Subscriptions,
+    /// The queries that clients have issued, and the queries that they can respond to.
     pub(crate) queries: QueryTable,
-    /// In-progress operations started by clients.
+    /// The joins, leaves, tag changes and keyring commands that clients are waiting for.
     operations: HashMap<OperationId, PendingOperation>,
     /// When the watchdog next checks for queries and operations that the cluster has not completed in time.
     next_watchdog_check: Option<Instant>,
     pub(crate) member_lists: MemberLists,
     /// The `stats` values supplied by the embedding application.
     pub(crate) owner_stats: OwnerStats,
-    /// Clock for the clients' time slices.
+    /// Measures time slices: the limits on how long a client's requests may run before other clients are served.
     clock: Clock,
-    /// Permission to run one expensive request. Granted when a client is taken from the slow queue, and consumed by
-    /// that client's next expensive request.
+    /// Whether the current client may run one expensive request, such as a filtered member list. Expensive requests
+    /// first wait in the slow queue (see `requests`). The flag is set when a client leaves that queue, and cleared
+    /// when its request runs.
     may_run_expensive: bool,
     /// Whether a client has published an event that has not been dispatched to local subscribers yet.
     pub(crate) has_undispatched_event: bool,
@@ -127,7 +129,7 @@ impl Sessions {
         connection_deadline.chain(self.next_watchdog_check).min()
     }
 
-    /// Resets per-iteration state at the start of an event loop iteration.
+    /// Starts an event loop iteration, revoking any unused permission to run an expensive request.
     pub(crate) const fn begin_iteration(&mut self) {
         self.may_run_expensive = false;
     }

@@ -21,7 +21,8 @@ use crate::util::time_slice::{CLIENT_SLICE, ITERATION_SLICE, TimeSlice};
 /// Requests larger than this many bytes are treated as expensive.
 pub(crate) const CHEAP_REQUEST_BYTES_MAX: usize = 1024;
 
-/// Number of a client's requests between checks of its time slice.
+/// Number of requests executed between checks of a client's time slice, which amortizes the cost of reading the
+/// clock.
 const REQUESTS_PER_CLOCK_CHECK: u32 = 8;
 
 /// The result of checking an auth token.
@@ -53,6 +54,7 @@ pub(super) struct PendingOperation {
 }
 
 impl PendingOperation {
+    /// Logs the result of a join, or the error of a failed operation.
     fn log_outcome(&self, outcome: &OperationOutcome) {
         match outcome {
             OperationOutcome::Joined { count, failures } => {
@@ -81,8 +83,8 @@ impl Sessions {
             .check_every(REQUESTS_PER_CLOCK_CHECK)
     }
 
-    /// Returns the time slice that all clients share in one phase of an event loop iteration. Check it after each
-    /// client.
+    /// Returns the time slice for one phase of an event loop iteration, such as firing timers. All clients served in
+    /// that phase share the slice, so check it after each client.
     pub fn phase_slice(&self) -> TimeSlice {
         self.clock.slice(ITERATION_SLICE)
     }
@@ -95,11 +97,11 @@ impl Sessions {
     /// Moves the client to the slow queue so that cheap requests run first, and returns `true`. Returns `false` if
     /// the client was just taken from that queue, in which case its expensive request may run now.
     pub(crate) fn defer_to_slow_queue(&mut self, id: SessionId) -> bool {
-        let is_deferred = !std::mem::take(&mut self.may_run_expensive);
-        if is_deferred {
+        let must_defer = !std::mem::take(&mut self.may_run_expensive);
+        if must_defer {
             self.connections.mark_slow(id);
         }
-        is_deferred
+        must_defer
     }
 
     /// Starts the time slice for expensive requests, or returns `None` if none are queued. Check the time slice after each
@@ -287,7 +289,7 @@ impl Sessions {
         if let Some(PauseReason::Operation(operation_id)) = pause_reason
             && self.operations.remove(&operation_id).is_some()
         {
-            // Canceling does not abort a leave. The application is notified when the leave completes.
+            // A leave continues even if it is canceled here. Its result then goes to the embedding application.
             cluster.cancel(now, operation_id);
         }
         for query in self.queries.remove_client(id) {

@@ -30,7 +30,7 @@ pub(crate) const STATS_SECTIONS: [&str; 13] = [
     "tags",
 ];
 /// Maximum number of members listed in each of the `failed` and `missing` sections.
-const FAILED_LISTED_MAX: usize = 256;
+const MEMBERS_LISTED_MAX: usize = 256;
 /// Maximum number of clients listed individually in `stats`. Clients with the largest outboxes take priority.
 const CLIENTS_LISTED_MAX: usize = 64;
 
@@ -95,31 +95,33 @@ impl Sessions {
         emit: &mut SectionVisitor<'_>,
     ) {
         let local = cluster.local();
-        let mut emit_static = |key: &'static str, value: StatValue<'_>| emit(key, value);
+        // Adapts `emit` to the visitors that pass `&'static str` keys.
+        let mut emit_stat = |key: &'static str, value: StatValue<'_>| emit(key, value);
         match name {
             "agent" => emit("name", Text(&local.name)),
             "event_handlers" => {
                 let handlers = self.owner_stats.event_handlers.iter();
-                handlers.for_each(|(filter, script)| emit(filter, Text(script)));
+                handlers.for_each(|(filter, command)| emit(filter, Text(command)));
             }
-            "gossip" => cluster.visit_counters(&mut emit_static),
+            "gossip" => cluster.visit_counters(&mut emit_stat),
             "handlers" => {
                 let handlers = self.owner_stats.handlers.iter();
                 let values = handlers.flat_map(HandlerStats::values);
-                values.for_each(|(key, value)| emit_static(key, value.into()));
+                values.for_each(|(key, value)| emit_stat(key, value.into()));
             }
             "process" => {
                 let process = self.owner_stats.process.iter();
-                process.for_each(|visit_process| visit_process(&mut emit_static));
+                process.for_each(|visit_process| visit_process(&mut emit_stat));
             }
             "rpc" => {
                 let values = self.rpc_stats().values();
-                values.for_each(|(key, value)| emit_static(key, value.into()));
+                values.for_each(|(key, value)| emit_stat(key, value.into()));
             }
-            "serf" => cluster.visit_stats(&mut emit_static),
+            "serf" => cluster.visit_stats(&mut emit_stat),
             "failed" => visit_failed_members(self.connections.now, cluster, emit),
+            // Each entry is a missing member, along with the nodes that reported it.
             "missing" => {
-                let mut remaining = FAILED_LISTED_MAX;
+                let mut remaining = MEMBERS_LISTED_MAX;
                 cluster.visit_missing(&mut |name, reporters| {
                     if remaining > 0 {
                         remaining -= 1;
@@ -141,8 +143,8 @@ impl Sessions {
         }
     }
 
-    /// Emits one line for each client that has a subscription, queued output or dropped records, starting with the
-    /// largest outbox.
+    /// Emits one entry for each client that has a subscription, queued output or dropped records. Entries are sorted
+    /// by outbox size, largest first, and limited to `CLIENTS_LISTED_MAX`.
     fn visit_clients(&self, emit: &mut SectionVisitor<'_>) {
         let clients = self.connections.iter().map(|(id, session)| {
             let stream_count =
@@ -178,13 +180,13 @@ fn visit_failed_members<C: Cluster>(now: Instant, cluster: &C, emit: &mut Sectio
     let mut listed_count = 0;
     cluster.visit_members(&mut |member| {
         if member.status == MemberStatus::Failed
-            && listed_count < FAILED_LISTED_MAX
-            && let Some(status) = cluster.status_since(&member.name)
+            && listed_count < MEMBERS_LISTED_MAX
+            && let Some(change) = cluster.status_since(&member.name)
         {
             listed_count += 1;
-            let seconds = now.saturating_duration_since(status.at).as_secs();
-            let reporter = status.reported_by.as_deref().unwrap_or_default();
-            let cause = status.reason.map(|cause| format!(" why={cause}"));
+            let seconds = now.saturating_duration_since(change.at).as_secs();
+            let reporter = change.reported_by.as_deref().unwrap_or_default();
+            let cause = change.reason.map(|cause| format!(" why={cause}"));
             let cause = cause.unwrap_or_default();
             emit(
                 &member.name,
@@ -200,7 +202,7 @@ fn visit_runtime(emit: &mut SectionVisitor<'_>) {
     static CPU_COUNT: OnceLock<usize> = OnceLock::new();
     let cpu_count = CPU_COUNT
         .get_or_init(|| std::thread::available_parallelism().map_or(1, std::num::NonZero::get));
-    // Go's names for architectures, which dashboards expect.
+    // Report architectures by their Go names (`GOARCH`), because dashboards built for Serf expect those.
     let is_little_endian = cfg!(target_endian = "little");
     let arch = match std::env::consts::ARCH {
         "x86_64" => "amd64",

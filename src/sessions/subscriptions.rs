@@ -39,6 +39,7 @@ struct ClientStreams {
     filter_count: usize,
 }
 
+// The wildcard topics. They are statics so that lookups can borrow them alongside the topics of an event.
 static ALL_EVENTS: EventFilter = EventFilter::All;
 #[cfg(feature = "http")]
 static ALL_USER_EVENTS: EventFilter = EventFilter::User(None);
@@ -52,6 +53,7 @@ pub(crate) struct Subscriptions {
 }
 
 impl Subscriptions {
+    /// Number of open streams across all clients.
     pub(crate) fn len(&self) -> usize {
         let clients = self.clients.values();
         clients.map(|client| client.filters_by_seq.len()).sum()
@@ -108,7 +110,7 @@ impl Subscriptions {
             && let Some(filters) = client.filters_by_seq.remove(&stream.seq)
         {
             client.filter_count -= filters.len();
-            self.unindex(stream, filters);
+            self.remove_from_topics(stream, filters);
         }
     }
 
@@ -116,7 +118,7 @@ impl Subscriptions {
     pub(crate) fn remove_client(&mut self, session: SessionId) {
         let client = self.clients.remove(&session).unwrap_or_default();
         for (seq, filters) in client.filters_by_seq {
-            self.unindex(RequestId { session, seq }, filters);
+            self.remove_from_topics(RequestId { session, seq }, filters);
         }
         if self.streams_by_topic.is_empty() {
             // Release the capacity left over from a large number of streams.
@@ -125,7 +127,7 @@ impl Subscriptions {
     }
 
     /// Removes `stream` from the index entry of each of its topics.
-    fn unindex(&mut self, stream: RequestId, topics: Vec<EventFilter>) {
+    fn remove_from_topics(&mut self, stream: RequestId, topics: Vec<EventFilter>) {
         for topic in topics {
             if let Entry::Occupied(mut streams) = self.streams_by_topic.entry(topic) {
                 streams.get_mut().remove(&stream);
@@ -160,7 +162,7 @@ impl Subscriptions {
         matches
     }
 
-    /// Returns the streams that match at least one user event, without duplicates.
+    /// Returns the streams that subscribe to any or all user events, without duplicates.
     pub(crate) fn find_user_streams(&self) -> Vec<RequestId> {
         let topics = self.streams_by_topic.iter();
         let topics =
@@ -210,9 +212,11 @@ impl Subscriptions {
     }
 }
 
-/// Maximum number of recent queries that a client can respond to. Equal to the node's default limit.
+/// Maximum number of delivered queries remembered per client. A client can no longer respond to older queries. The
+/// value matches the node's default query limit.
 const RECEIVED_QUERIES_MAX: usize = 8192;
 
+/// The queries that one client has issued or received.
 #[derive(Debug, Default)]
 struct ClientQueries {
     /// Outstanding queries issued by the client.
@@ -220,7 +224,7 @@ struct ClientQueries {
     /// The most recent queries delivered to the client, with their response deadlines.
     received: VecDeque<(QueryId, Instant)>,
     /// The client-facing ID of the most recent query. IDs are consecutive.
-    last_id: u64,
+    last_client_query_id: u64,
 }
 
 /// Tracks the queries that clients have issued and the queries that they can respond to.
@@ -292,7 +296,8 @@ impl QueryTable {
         event: &QueryEvent,
     ) -> u64 {
         let client = self.clients.entry(id).or_default();
-        // Amortize cleanup by removing at most two entries per insertion.
+        // Remove up to two entries that have expired or exceed the limit. Removing more than is added lets the queue
+        // shrink, while the cost per delivery stays constant.
         for _ in 0..2 {
             let oldest = client.received.front();
             let is_expired = oldest.is_some_and(|(_, deadline)| *deadline <= now);
@@ -301,8 +306,8 @@ impl QueryTable {
             }
         }
         client.received.push_back((event.id, event.deadline));
-        client.last_id += 1;
-        client.last_id
+        client.last_client_query_id += 1;
+        client.last_client_query_id
     }
 
     /// Looks up a query by its client-facing ID. Returns `None` if the query can no longer be responded to.
@@ -315,7 +320,7 @@ impl QueryTable {
         let client = self.clients.get(&client)?;
         // Client-facing IDs are consecutive, so the ID determines the position in the queue.
         let offset_from_newest =
-            usize::try_from(client.last_id.checked_sub(client_query_id)?).ok()?;
+            usize::try_from(client.last_client_query_id.checked_sub(client_query_id)?).ok()?;
         let (query, deadline) = client.received.iter().nth_back(offset_from_newest)?;
         (*deadline > now).then_some(*query)
     }
@@ -350,8 +355,8 @@ mod tests {
         };
         let mut queries = QueryTable::default();
         // Exceed the limit by 10, so that IDs 1 to 10 are evicted.
-        let last_id = RECEIVED_QUERIES_MAX as u64 + 10;
-        for client_query_id in 1..=last_id {
+        let last_client_query_id = RECEIVED_QUERIES_MAX as u64 + 10;
+        for client_query_id in 1..=last_client_query_id {
             event.id.ltime = client_query_id;
             assert_eq!(
                 queries.register_delivery(now, client, &event),
@@ -362,11 +367,11 @@ mod tests {
         let lookup_ltime =
             |client_query_id| Some(queries.lookup_received(now, client, client_query_id)?.ltime);
         assert_eq!(
-            [0, 10, 11, last_id, last_id + 1].map(lookup_ltime),
-            [None, None, Some(11), Some(last_id), None]
+            [0, 10, 11, last_client_query_id, last_client_query_id + 1].map(lookup_ltime),
+            [None, None, Some(11), Some(last_client_query_id), None]
         );
         assert_eq!(
-            queries.lookup_received(event.deadline, client, last_id),
+            queries.lookup_received(event.deadline, client, last_client_query_id),
             None
         );
         assert_eq!(queries.pending_count(event.deadline), 0);

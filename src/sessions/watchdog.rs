@@ -12,9 +12,10 @@ use super::Sessions;
 use crate::cluster::{Cluster, Output};
 use crate::model::{ClusterError, OperationOutcome};
 
-/// How long the watchdog waits beyond the cluster's own time limit. Also the minimum interval between checks,
-/// because each check scans all pending work.
+/// How long the watchdog waits beyond the cluster's own time limit, so that a working backend always reports first.
 const GRACE_PERIOD: Duration = Duration::from_secs(1);
+/// Minimum delay from one check to the follow-up check that it schedules, because each check scans all pending work.
+const CHECK_INTERVAL_MIN: Duration = Duration::from_secs(1);
 
 impl Sessions {
     /// Returns the deadline for work that starts now and has the given time limit, and schedules a check for that
@@ -48,6 +49,7 @@ impl Sessions {
         let operations = operations.filter_map(|(id, pending)| Some((*id, pending.deadline?)));
         let (overdue_operations, remaining_operations): (Vec<_>, Vec<_>) =
             operations.partition(|(_, deadline)| *deadline <= now);
+        // Schedule the next check for the earliest deadline that has not passed yet.
         let query_deadlines = remaining_queries.into_iter().map(|(_, deadline)| deadline);
         let next_check = query_deadlines
             .chain(
@@ -56,7 +58,7 @@ impl Sessions {
                     .map(|(_, deadline)| deadline),
             )
             .min();
-        self.next_watchdog_check = next_check.map(|next_check| next_check.max(now + GRACE_PERIOD));
+        self.next_watchdog_check = next_check.map(|next_check| next_check.max(now + CHECK_INTERVAL_MIN));
         let time_limit = cluster.operation_timeout().unwrap_or_default();
         let query_outputs = overdue_queries.into_iter().map(|(query, _)| {
             warn!("agent: The backend did not complete a query by its deadline");

@@ -26,7 +26,7 @@ pub struct HostPort {
     pub port: u16,
 }
 
-/// An error from parsing an address. Each variant holds the rejected input.
+/// An error from parsing an address. Each variant except `Empty` holds the rejected input.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
 pub enum AddrError {
@@ -289,7 +289,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn parse_splits_host_and_port() {
+    fn parsed_addresses_are_split_classified_and_round_trip() {
         for (input, host, port) in [
             ("0.0.0.0", "0.0.0.0", 7946),
             ("0.0.0.0:1234", "0.0.0.0", 1234),
@@ -403,7 +403,7 @@ mod tests {
     }
 
     #[test]
-    fn rpc_address_accepts_unix_socket_paths() {
+    fn rpc_address_parses_and_formats_unix_and_tcp_forms() {
         for (input, path) in [
             ("unix:/run/s", "/run/s"),
             ("unix:///run/s", "/run/s"),

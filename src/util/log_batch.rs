@@ -1,25 +1,26 @@
-//! Aggregates frequent occurrences into periodic log lines.
+//! Aggregates a frequent occurrence, such as a dropped message, into one periodic log line with a count.
 //!
 //! The [logger](super::log_ring) suppresses the lines of a call site that logs too often, which would hide the counts in them. A
 //! batch is logged rarely enough to pass that limit, so the counts in the log add up to the true total.
 
 use std::time::{Duration, Instant};
 
-/// Minimum time between two lines. The logger admits eight warnings per call site in ten seconds.
-const INTERVAL: Duration = Duration::from_secs(2);
+/// Minimum time between two lines. This yields five lines in ten seconds, which is below the logger's limit of eight
+/// warnings per call site.
+const LOG_INTERVAL_MIN: Duration = Duration::from_secs(2);
 
 /// The occurrences since the last log line, accumulated in a `T`.
 #[derive(Debug, Default)]
 pub(crate) struct LogBatch<T> {
-    /// The batch, and when it is due.
+    /// The occurrences that have not been logged yet, and the time at which to log them.
     pending: Option<(T, Instant)>,
-    last_logged: Option<Instant>,
+    last_logged_at: Option<Instant>,
 }
 
 impl<T: Default> LogBatch<T> {
     /// Returns the batch to add an occurrence to. The first batch after a quiet period is due immediately.
     pub(crate) fn current(&mut self, now: Instant) -> &mut T {
-        let deadline = self.last_logged.map_or(now, |at| now.max(at + INTERVAL));
+        let deadline = self.last_logged_at.map_or(now, |at| now.max(at + LOG_INTERVAL_MIN));
         &mut self
             .pending
             .get_or_insert_with(|| (T::default(), deadline))
@@ -34,7 +35,7 @@ impl<T: Default> LogBatch<T> {
     /// Returns the batch if it is time to log it.
     pub(crate) fn take_due(&mut self, now: Instant) -> Option<T> {
         let (batch, _) = self.pending.take_if(|(_, deadline)| *deadline <= now)?;
-        self.last_logged = Some(now);
+        self.last_logged_at = Some(now);
         Some(batch)
     }
 

@@ -24,9 +24,9 @@ use crate::util::printable;
 pub const RING_CAPACITY: usize = 512;
 /// Maximum number of warnings or errors per call site and period.
 const WARNINGS_PER_PERIOD_MAX: u32 = 8;
-/// Maximum number of lower-severity lines per call site and period. The limit is high because a large cluster logs one line per
-/// member at startup.
-const LINES_PER_PERIOD_MAX: u32 = 1024;
+/// Maximum number of lines at level info or below per call site and period. The limit is high because a large cluster
+/// logs one line per member at startup.
+const INFO_LINES_PER_PERIOD_MAX: u32 = 1024;
 /// Initial rate limiting period. Warnings and errors back off exponentially: after a period with suppressed lines, the next
 /// period is twice as long and admits a single line, which reports the suppressed count.
 const INITIAL_PERIOD: Duration = Duration::from_secs(10);
@@ -155,7 +155,7 @@ impl LogRing {
         let lines_max = if record.level() <= Level::Warn {
             WARNINGS_PER_PERIOD_MAX
         } else {
-            LINES_PER_PERIOD_MAX
+            INFO_LINES_PER_PERIOD_MAX
         };
         let state = &mut *lock_ignoring_poison(&self.state);
         let subject = record.key_values().get(SUBJECT_KEY.into());
@@ -344,7 +344,7 @@ mod tests {
     }
 
     #[test]
-    fn repeated_warnings_back_off_exponentially() {
+    fn repeated_warnings_back_off_until_a_pause() {
         let (start, ring) = (Instant::now(), LogRing::new());
         let at_second = |second| start + Duration::from_secs(second);
         let every_100_ms_for_a_day =
@@ -392,9 +392,9 @@ mod tests {
     }
 
     #[test]
-    fn info_limit_fits_a_large_cluster() {
+    fn info_lines_have_a_high_limit_and_other_crates_have_none() {
         let (now, ring) = (Instant::now(), LogRing::new());
-        let times = std::iter::repeat_n(now, 2 * LINES_PER_PERIOD_MAX as usize);
+        let times = std::iter::repeat_n(now, 2 * INFO_LINES_PER_PERIOD_MAX as usize);
         assert_eq!(log_at_times(&ring, Level::Info, times).len(), 1024);
         let mut record = ::log::Record::builder();
         let other_crate_record = record

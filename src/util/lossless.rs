@@ -100,8 +100,8 @@ pub fn unescape_char(char: char) -> Option<u8> {
 /// their UTF-8 prefix.
 #[inline]
 pub fn is_escape_free(bytes: &[u8]) -> bool {
-    // The checks are ordered by cost. In MessagePack input, the first prefix byte is common within encoded numbers,
-    // but the full prefix is not.
+    // Run the cheapest check first. The final search for the whole prefix is needed because callers also pass encoded
+    // MessagePack, whose numbers often contain the prefix's first byte.
     is_ascii(bytes)
         || !contains_prefix_byte(bytes)
         || !bytes
@@ -226,7 +226,7 @@ mod tests {
     }
 
     #[test]
-    fn invalid_text_is_displayed_with_replacements() {
+    fn invalid_utf8_is_replaced_by_to_display_and_rejected_by_to_text() {
         let text = from_bytes(b"caf\xe9 \xf4\x8f\xba\x80 \xf4\x8f\xbf\xbd");
         assert_eq!(to_display(&text), "caf\u{fffd} \u{10fe80} \u{10fffd}");
         assert!(matches!(from_bytes("größe".as_bytes()), Cow::Borrowed(_)));

@@ -87,7 +87,8 @@ pub fn quote_like_go(text: &str) -> String {
 /// Whether Go leaves the character unescaped in a quoted string. Go uses Unicode categories, which Rust's standard library
 /// exposes only in part.
 fn is_printable_in_go(char: char) -> bool {
-    // Go prints combining marks unescaped. Rust escapes them only at the start of a string, hence the prefix.
+    // Use Rust's `escape_debug` to test for printability. It escapes a combining mark at the start of a string, which
+    // Go does not, so put an ordinary letter in front of the character.
     let mut prefixed = String::from("a");
     prefixed.push(char);
     prefixed.escape_debug().nth(1) == Some(char)

@@ -3,8 +3,9 @@
 //! A single event loop serves all clients and peers. **Loops over untrusted input process one item, then check whether their
 //! time slice ([`TimeSlice`]) has expired. Remaining work is deferred to the next event loop iteration.**
 //!
-//! Time slices are measured with a clock rather than estimated from costs. They only decide when to yield. Whether input is
-//! rejected depends on byte and count limits, which are the same on every host.
+//! Time slices are measured with a clock, so the work that fits in a slice depends on the host's speed. An expired
+//! slice therefore only defers work and never rejects input. Rejection is left to byte and count limits, which are
+//! the same on every host.
 
 use std::time::{Duration, Instant};
 
@@ -34,7 +35,7 @@ impl Clock {
         TimeSlice {
             clock: self,
             duration,
-            check_interval: 1,
+            items_per_clock_read: 1,
             item_count: 0,
             started_at: None,
         }
@@ -47,7 +48,7 @@ pub struct TimeSlice {
     clock: Clock,
     duration: Duration,
     /// Number of items between two reads of the clock.
-    check_interval: u32,
+    items_per_clock_read: u32,
     /// Number of items processed so far, which equals the number of calls to `is_expired`.
     item_count: u32,
     /// When the real clock was first read. Always `None` with a simulated clock.
@@ -59,7 +60,7 @@ impl TimeSlice {
     #[must_use]
     pub const fn check_every(self, item_count: u32) -> Self {
         Self {
-            check_interval: item_count,
+            items_per_clock_read: item_count,
             ..self
         }
     }
@@ -79,7 +80,7 @@ impl TimeSlice {
     /// than before it, so that every event loop iteration makes progress.
     pub fn is_expired(&mut self) -> bool {
         self.item_count += 1;
-        if !self.item_count.is_multiple_of(self.check_interval) {
+        if !self.item_count.is_multiple_of(self.items_per_clock_read) {
             return false;
         }
         match self.clock {

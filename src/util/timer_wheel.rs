@@ -8,9 +8,9 @@
 //!
 //! Deadlines are rounded up to the next tick. Timers fire in tick order, and never early or twice.
 //!
-//! Invariant: all timers at a level belong to that level's current rotation and lie at or after its current slot.
-//! Only level 0 uses its current slot, for timers that are due. The first occupied slot of the lowest occupied level
-//! is therefore the next to expire.
+//! Invariant: a level's slots never wrap around. Every timer at a level lies at or after the slot that contains the
+//! current tick. Only level 0 uses its current slot, for timers that are due. The first occupied slot of the lowest
+//! occupied level is therefore the next to expire.
 
 use std::time::{Duration, Instant};
 
@@ -109,7 +109,7 @@ impl<T> TimerWheel<T> {
     pub fn pop_expired(&mut self, now: Instant) -> Option<T> {
         let now_tick = now.saturating_duration_since(self.start).as_millis() as u64;
         while let Some((slot, slot_start)) = self
-            .next_slot()
+            .first_occupied_slot()
             .filter(|(_, slot_start)| *slot_start <= now_tick)
         {
             self.tick = slot_start;
@@ -133,7 +133,7 @@ impl<T> TimerWheel<T> {
     /// The result is exact unless the next timer shares its slot with too many timers to scan. In that case, the
     /// result is the start of that slot, when its timers cascade to a lower level.
     pub fn next_deadline(&self) -> Option<Instant> {
-        let (slot, slot_start) = self.next_slot()?;
+        let (slot, slot_start) = self.first_occupied_slot()?;
         let timers = &self.slots[slot];
         let mut tick = slot_start;
         if timers.len() <= SCANNED_TIMERS_MAX {
@@ -143,7 +143,7 @@ impl<T> TimerWheel<T> {
     }
 
     /// Returns the index of the first occupied slot and the tick at which that slot starts.
-    fn next_slot(&self) -> Option<(usize, u64)> {
+    fn first_occupied_slot(&self) -> Option<(usize, u64)> {
         let level = self.occupied.iter().position(|bitmap| *bitmap != 0)?;
         let slot = self.occupied[level].trailing_zeros() as usize;
         let shift = SLOT_BITS * level as u32;

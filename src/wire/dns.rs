@@ -2,8 +2,8 @@
 //!
 //! Messages are untrusted, so the cost of a message must be linear in its size. `domain` limits the length and the number of
 //! compression pointers of each name, and the [`MessageReader`] parses only as many entries as its caller requests, regardless of the
-//! counts in the header. Responses are built without a search for names to compress: callers that know where a name is written
-//! use a [`CompressedRecord`].
+//! counts in the header. Automatic name compression is not used, because it searches the message for every name.
+//! Instead, a caller that knows the offset of an earlier name refers to it with a [`CompressedRecord`].
 
 #[cfg(test)]
 mod tests;
@@ -41,7 +41,8 @@ const POINTER_MASK: u16 = 0xc000;
 pub fn name_from_labels<'a>(labels: impl IntoIterator<Item = &'a [u8]>) -> Option<Name> {
     let mut builder = NameBuilder::new_vec();
     for label in labels {
-        // The builder skips empty labels, and its length check omits the label's length byte.
+        // Check both conditions here, because `NameBuilder` silently skips an empty label and does not count the
+        // length byte of a new label. The comparison leaves one byte for the root label.
         if label.is_empty() || builder.len() + 1 + label.len() >= NAME_BYTES_MAX {
             return None;
         }
@@ -62,7 +63,8 @@ pub fn labels(name: &Name) -> impl Iterator<Item = &[u8]> {
         .map(Label::as_slice)
 }
 
-/// The data (RDATA) of a resource record. `domain`'s own enums have a variant for every record type, and would link them all.
+/// The data (RDATA) of a resource record. This replaces the `domain` crate's enums, which would link the code for
+/// every record type into the binary.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Rdata {
     /// A or AAAA.
@@ -229,9 +231,9 @@ impl<'a> CompressedRecord<'a> {
 
     /// Length of a record with this data in wire format, in bytes.
     pub fn wire_len(data: &Rdata) -> usize {
-        // The pointer, type, class, TTL and data length.
-        const FIXED_BYTES: usize = 12;
-        FIXED_BYTES + usize::from(data.rdlen(false).unwrap_or(u16::MAX))
+        // The pointer (2 bytes), type (2), class (2), TTL (4) and data length (2).
+        const RECORD_HEADER_BYTES: usize = 12;
+        RECORD_HEADER_BYTES + usize::from(data.rdlen(false).unwrap_or(u16::MAX))
     }
 }
 

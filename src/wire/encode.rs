@@ -13,7 +13,10 @@ use crate::util::msgpack::write_text;
 /// The encoding of `{"Error": "", "Seq": …` up to the sequence number, which starts nearly every header.
 pub(crate) const SUCCESS_HEADER_PREFIX: &[u8] = b"\x82\xa5Error\xa0\xa3Seq";
 
+// MessagePack encodes each of these values as a single marker byte.
 const NIL_MARKER: u8 = 0xc0;
+const FALSE_MARKER: u8 = 0xc2;
+const TRUE_MARKER: u8 = 0xc3;
 
 /// Appends an unsigned integer in its shortest form.
 pub(crate) fn push_uint(out: &mut Vec<u8>, value: u64) {
@@ -47,6 +50,7 @@ pub(crate) const fn header_len(seq: u64) -> usize {
 
 /// Length of an unsigned integer in its shortest form, in bytes.
 pub(crate) const fn uint_len(value: u64) -> usize {
+    // A positive fixint takes one byte. Larger values take a marker byte followed by 1, 2, 4 or 8 bytes.
     match value {
         0..=0x7f => 1,
         0x80..=0xff => 2,
@@ -59,8 +63,7 @@ pub(crate) const fn uint_len(value: u64) -> usize {
 /// Appends the record of a user event.
 pub(crate) fn push_user_event(out: &mut Vec<u8>, event: &UserEvent) {
     out.extend_from_slice(b"\x85\xa8Coalesce");
-    // These are the MessagePack markers for true and false.
-    out.push(if event.coalesce { 0xc3 } else { 0xc2 });
+    out.push(if event.coalesce { TRUE_MARKER } else { FALSE_MARKER });
     out.extend_from_slice(b"\xa5Event\xa4user\xa5LTime");
     push_uint(out, event.ltime);
     out.extend_from_slice(b"\xa4Name");
@@ -116,7 +119,7 @@ fn push_uint_field(out: &mut Vec<u8>, encoded_name: &[u8], value: u64) {
     push_uint(out, value);
 }
 
-/// Appends a byte string, or nil if it is empty.
+/// Appends a byte string, or nil if it is empty, which is how Go encodes a nil slice.
 fn push_bin_or_nil(out: &mut Vec<u8>, bytes: &[u8]) {
     if bytes.is_empty() {
         out.push(NIL_MARKER);
@@ -137,6 +140,7 @@ pub(crate) fn push_query_event(out: &mut Vec<u8>, event: &QueryEvent) -> usize {
         payload: Bytes(&event.payload),
     };
     push_value(out, &record);
+    // Every query record starts with these bytes, and the ID follows them directly.
     b"\x85\xa5Event\xa5query\xa2ID".len()
 }
 
@@ -148,7 +152,7 @@ mod tests {
     use super::*;
     use crate::model::{MemberStatus, QueryId, VersionRange};
     use crate::util::lossless;
-    use crate::wire::rpc::{self as message, ResponseHeader, UserEventRecord};
+    use crate::wire::rpc::{self, ResponseHeader, UserEventRecord};
 
     #[test]
     fn user_event_encoding_matches_serde() {
@@ -201,7 +205,7 @@ mod tests {
         for member in members {
             let mut bytes = Vec::new();
             push_member(&mut bytes, &member);
-            let decoded: message::Member<'_> = crate::util::msgpack::decode(&bytes).unwrap();
+            let decoded: rpc::Member<'_> = crate::util::msgpack::decode(&bytes).unwrap();
             assert_eq!(decoded.into_member(), Some(member));
         }
     }

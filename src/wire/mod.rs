@@ -1,4 +1,4 @@
-//! Wire formats shared by several modules.
+//! Wire formats that several modules share: DNS messages, and the MessagePack messages of Serf's RPC protocol.
 
 #[cfg(any(feature = "dns", feature = "mdns"))]
 pub mod dns;

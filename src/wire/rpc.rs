@@ -29,7 +29,7 @@ pub type TextMap<'a, V = Text<'a>> = BTreeMap<Text<'a>, V>;
 pub const PROTOCOL_VERSION: i32 = 1;
 
 macro_rules! commands {
-    ($($(#[$doc:meta])* $variant:ident = $name:literal, $request:literal, $response:literal;)*) => {
+    ($($(#[$doc:meta])* $variant:ident = $name:literal, $request_has_body:literal, $response_has_body:literal;)*) => {
         /// A command of the protocol.
         #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
         pub enum Command { $($(#[$doc])* $variant,)* }
@@ -52,13 +52,13 @@ macro_rules! commands {
             /// Whether a request has a body after its header.
             #[must_use]
             pub const fn request_has_body(self) -> bool {
-                match self { $(Self::$variant => $request,)* }
+                match self { $(Self::$variant => $request_has_body,)* }
             }
 
             /// Whether a response has a body after its header.
             #[must_use]
             pub const fn response_has_body(self) -> bool {
-                match self { $(Self::$variant => $response,)* }
+                match self { $(Self::$variant => $response_has_body,)* }
             }
         }
     };
@@ -112,17 +112,17 @@ commands! {
 /// value.
 macro_rules! messages {
     ($(
-        $(#[$message:meta])*
+        $(#[$struct_attribute:meta])*
         $name:ident $(<$lifetime:lifetime>)? { $(
-            $(#[$attribute:meta])*
+            $(#[$field_attribute:meta])*
             $field:ident: $type:ty,
         )* }
     )*) => { $(
-        $(#[$message])*
+        $(#[$struct_attribute])*
         #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
         #[serde(default, rename_all = "PascalCase")]
         pub struct $name $(<$lifetime>)? { $(
-            $(#[$attribute])*
+            $(#[$field_attribute])*
             #[serde(deserialize_with = "or_zero")]
             pub $field: $type,
         )* }
@@ -136,6 +136,7 @@ impl<'a> RequestHeader<'a> {
     #[cfg(feature = "reactor")]
     pub(crate) fn decode_canonical(bytes: &'a [u8]) -> Option<(Self, usize)> {
         let (&marker, rest) = bytes.strip_prefix(b"\x82\xa7Command")?.split_first()?;
+        // The markers 0xa0 to 0xbf denote a fixstr, whose length is in the marker's low five bits.
         let command_len = (0xa0..=0xbf).contains(&marker).then_some(marker & 0x1f)?;
         let (command, rest) = rest.split_at_checked(command_len.into())?;
         let mut rest = rest.strip_prefix(b"\xa3Seq")?;
@@ -263,12 +264,13 @@ messages! {
         filter_tags: TextMap<'a>,
         /// Name of the query.
         name: Text<'a>,
-        /// Whether to report an outcome for every targeted node. Only extended clients may set it.
+        /// Whether to report what happened on every targeted node, such as its handler's exit status. Only extended
+        /// clients may set this field.
         #[serde(skip_serializing_if = "std::ops::Not::not")]
         outcomes: bool,
         /// Payload of the query.
         payload: Payload<'a>,
-        /// Number of other nodes that relay each response.
+        /// Number of other nodes through which each responder also sends its response, to guard against packet loss.
         relay_factor: u8,
         /// Whether nodes should acknowledge the query.
         request_ack: bool,
@@ -309,7 +311,7 @@ messages! {
         error: Text<'a>,
         /// Sequence number of the request.
         seq: u64,
-        /// Number of the agent's last user events that no other member has confirmed.
+        /// Number of the agent's last user events whose receipt no other member has confirmed. They may be lost.
         unconfirmed_events: u64,
     }
 
@@ -412,19 +414,19 @@ messages! {
         /// Name of the responding node. Empty in the completion notice.
         #[serde(borrow)]
         from: Text<'a>,
-        /// The details of an `outcome` record.
+        /// For an `outcome` record, how the query's handler fared on the node `from`.
         #[serde(skip_serializing_if = "Option::is_none")]
         outcome: Option<OutcomeInfo<'a>>,
         /// The response payload or, in an `outcome` record, the tail of the handler's output.
         payload: Bytes<'a>,
-        /// The node names of a `targets` record.
+        /// For a `targets` record, the names of the nodes that the query is addressed to.
         #[serde(skip_serializing_if = "Vec::is_empty")]
         targets: Vec<Text<'a>>,
         /// `ack`, `response` or `done`. Extended clients also receive `targets` and `outcome`.
         r#type: Text<'a>,
     }
 
-    /// A [`model::QueryOutcome`] without its output.
+    /// The wire form of a [`model::QueryOutcome`]. The handler's output travels in the record's payload instead.
     OutcomeInfo<'a> {
         /// The exit status of the handler, or nil.
         exit_code: Option<u8>,
@@ -462,7 +464,7 @@ pub struct KeyRequest<'a> {
 #[derive(Debug, Clone, Default, PartialEq, Deserialize)]
 #[serde(default, rename_all = "PascalCase")]
 pub struct MembersResponse<'a> {
-    /// The members.
+    /// All members, or those that match the filter.
     #[serde(borrow, deserialize_with = "or_zero")]
     pub members: Vec<Member<'a>>,
 }

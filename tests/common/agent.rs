@@ -80,7 +80,7 @@ impl Agent {
         Self::start_with_config(kind, args, None)
     }
 
-    /// Starts an agent with a configuration file.
+    /// Like `start`, and passes `config`, if given, as the contents of a JSON configuration file.
     pub fn start_with_config(kind: AgentKind, args: &[&str], config: Option<&str>) -> Self {
         let options = LaunchOptions {
             config,
@@ -90,7 +90,8 @@ impl Agent {
         Self::start_with_options(new_temp_dir(), kind, args, options, ports)
     }
 
-    /// Starts an agent with a configuration file and a file descriptor limit.
+    /// Starts a serfling agent that may open at most `fd_limit` file descriptors. `config` is the contents of an
+    /// optional configuration file.
     pub fn start_with_fd_limit(args: &[&str], config: Option<&str>, fd_limit: u32) -> Self {
         let options = LaunchOptions {
             config,
@@ -126,6 +127,8 @@ impl Agent {
         agent
     }
 
+    /// Spawns the agent process without waiting until it is ready. `args` come last, so they override the default
+    /// flags.
     fn spawn_with_options(
         dir: tempfile::TempDir,
         kind: AgentKind,
@@ -139,8 +142,8 @@ impl Agent {
         // the shell's process ID.
         let script = format!("{}\nexec \"$@\"", options.shell_prelude);
         command.args(["-c", &script, "sh"]);
-        if let [wrapper, args @ ..] = options.wrapper {
-            command.arg(prerequisites::find_binary(wrapper)).args(args);
+        if let [wrapper, wrapper_args @ ..] = options.wrapper {
+            command.arg(prerequisites::find_binary(wrapper)).args(wrapper_args);
         }
         command.args([kind.binary(), "agent", "-node=n1"]);
         command
@@ -233,6 +236,7 @@ impl Agent {
         raw_client
     }
 
+    /// Sends a signal to the agent process.
     pub fn signal(&self, signal: Signal) {
         self::signal(self.child.id(), signal);
     }

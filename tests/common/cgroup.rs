@@ -23,7 +23,7 @@ impl MemoryCgroup {
                 .find_map(|line| Some(line.split_once(marker)?.1))
         };
         // In cgroup v1, the `memsw` limit covers memory plus swap. In v2, swap has a separate limit.
-        let (parent, limit_file, swap_file, swap_limit) = match cgroup_path_after(":memory:/") {
+        let (parent_path, limit_file, swap_file, swap_limit) = match cgroup_path_after(":memory:/") {
             Some(path) => (
                 format!("memory/{path}"),
                 "memory.limit_in_bytes",
@@ -39,7 +39,7 @@ impl MemoryCgroup {
         };
         let id = NEXT_ID.fetch_add(1, Ordering::Relaxed);
         let name = format!("serfling-test-{}-{id}", std::process::id());
-        let dir = Path::new("/sys/fs/cgroup").join(parent).join(name);
+        let dir = Path::new("/sys/fs/cgroup").join(parent_path).join(name);
         fs::create_dir(&dir).ok()?;
         let cgroup = Self { dir };
         fs::write(cgroup.dir.join(limit_file), limit_bytes.to_string()).ok()?;
@@ -53,6 +53,7 @@ impl MemoryCgroup {
         format!("echo $$ > '{}/cgroup.procs' || exit", self.dir.display())
     }
 
+    /// Returns the IDs of the processes that are currently in the cgroup.
     fn pids(&self) -> Vec<rustix::process::Pid> {
         let procs = fs::read_to_string(self.dir.join("cgroup.procs")).unwrap_or_default();
         let raw_pids = procs.lines().filter_map(|line| line.parse().ok());

@@ -28,13 +28,15 @@ pub fn spawn_server(respond: impl Fn(&str, u64, &mut TcpStream) + Send + Sync + 
     port
 }
 
+/// Reads and dispatches requests until the client disconnects. Request bodies are discarded.
 fn serve_connection(mut stream: TcpStream, respond: &Responder) {
     while let Ok(header) = rmpv::decode::read_value(&mut stream) {
         let (command, seq) = (str_field(&header, "Command"), u64_field(&header, "Seq"));
         if !BODYLESS_COMMANDS.contains(&&*command) {
             let body =
                 rmpv::decode::read_value(&mut stream).expect("failed to read the request body");
-            assert!(field(&body, "Command").is_none(), "{command} has a body");
+            // If the object has a `Command` field, it is really the next header, so the request lacked its body.
+            assert!(field(&body, "Command").is_none(), "{command} lacks a body");
         }
         if command == "handshake" {
             send_response(&mut stream, seq, "", None);

@@ -97,7 +97,8 @@ impl Namespace {
         self.run(&argv)
     }
 
-    /// Creates an interface that is up but leads nowhere: both ends of its veth pair stay in this namespace.
+    /// Creates an interface that is up but has no connectivity, because both ends of its veth pair stay in this
+    /// namespace.
     pub fn add_interface(&self, name: &str) {
         self.ip(&format!("link add {name} type veth peer name {name}-peer"));
         self.ip(&format!("link set {name} up"));
@@ -118,6 +119,7 @@ pub struct NamespacedAgent {
 }
 
 impl NamespacedAgent {
+    /// Starts an agent in `namespace`, without waiting until it is ready.
     pub fn start(namespace: &Namespace, kind: AgentKind, flags: &[&str]) -> Self {
         Self::start_wrapped(namespace, &[], kind, flags)
     }

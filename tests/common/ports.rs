@@ -12,10 +12,14 @@ use std::sync::Mutex;
 /// (49152).
 const PORT_RANGE_START: u16 = 20_000;
 const PORT_RANGE_END: u16 = 32_000;
+/// The range is divided into blocks, and each process starts its search at one of them.
+const PORT_BLOCK_COUNT: u32 = 113;
+const PORTS_PER_BLOCK: u16 = 100;
 
 /// The ports reserved by this process.
 struct Reservations {
     next_port: u16,
+    /// Kept open, because closing a file would release its lock.
     lock_files: Vec<File>,
 }
 
@@ -26,8 +30,8 @@ pub(crate) fn free_port() -> u16 {
     let mut reservations = RESERVATIONS.lock().expect("port reservations are poisoned");
     let reservations = reservations.get_or_insert_with(|| Reservations {
         // Start at an offset derived from the process ID, so that concurrent test binaries rarely compete for the
-        // same ports. 113 blocks of 100 ports fit into the range.
-        next_port: PORT_RANGE_START + (std::process::id() % 113) as u16 * 100,
+        // same ports.
+        next_port: PORT_RANGE_START + (std::process::id() % PORT_BLOCK_COUNT) as u16 * PORTS_PER_BLOCK,
         lock_files: Vec::new(),
     });
     for _ in PORT_RANGE_START..PORT_RANGE_END {

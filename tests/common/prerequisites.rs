@@ -1,7 +1,7 @@
 //! Test prerequisites: external tools and permission to create namespaces.
 //!
-//! Plain `cargo test` may rely only on `/bin/sh` and coreutils. A test that needs more must be marked `#[ignore =
-//! "needs ..."]`.
+//! Plain `cargo test` may rely only on `/bin/sh` and coreutils. A test with further requirements must be marked
+//! `#[ignore = "needs ..."]`.
 
 use std::process::Command;
 use std::sync::OnceLock;

@@ -30,6 +30,7 @@ pub fn map<const N: usize>(pairs: [(&str, Value); N]) -> Value {
     )
 }
 
+/// Serializes a value as MessagePack.
 pub fn encode(value: &Value) -> Vec<u8> {
     let mut bytes = Vec::new();
     rmpv::encode::write_value(&mut bytes, value).expect("writing to a Vec cannot fail");
@@ -68,6 +69,7 @@ pub fn u64_field(value: &Value, key: &str) -> u64 {
 }
 
 impl RawClient {
+    /// Connects to a loopback port without performing the handshake. Returns `None` if the connection fails.
     pub fn try_connect(port: u16) -> Option<Self> {
         let stream = TcpStream::connect(("127.0.0.1", port)).ok()?;
         stream.set_nodelay(true).ok()?;
@@ -88,6 +90,7 @@ impl RawClient {
         self.stream.write_all(&bytes).is_ok() && self.try_read(TEST_TIMEOUT).is_some()
     }
 
+    /// Writes `bytes` to the connection unchanged, whether or not they form a valid request.
     pub fn send_raw(&mut self, bytes: &[u8]) {
         self.stream
             .write_all(bytes)

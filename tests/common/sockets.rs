@@ -37,8 +37,9 @@ pub fn listening_addresses(pid: u32) -> BTreeSet<String> {
 /// running.
 pub fn count_connections(port: u16) -> (usize, usize) {
     const TCP_ESTABLISHED: &str = "01";
+    /// The timer column has the format `KIND:EXPIRY`, and kind 2 is the keepalive timer.
     const KEEPALIVE_TIMER: &str = "02:";
-    let port = format!(":{port:04X}");
+    let port_suffix = format!(":{port:04X}");
     let (mut established_count, mut keepalive_count) = (0, 0);
     for table in ["tcp", "tcp6"] {
         let text = std::fs::read_to_string(format!("/proc/net/{table}")).unwrap_or_default();
@@ -46,7 +47,7 @@ pub fn count_connections(port: u16) -> (usize, usize) {
             let fields: Vec<&str> = line.split_whitespace().collect();
             // Columns 1 and 2 are the local and remote address, column 3 is the state, and column 5 is the active
             // timer.
-            let has_port = |address: &str| address.ends_with(&port);
+            let has_port = |address: &str| address.ends_with(&port_suffix);
             if fields[3] == TCP_ESTABLISHED && (has_port(fields[1]) || has_port(fields[2])) {
                 established_count += 1;
                 keepalive_count += usize::from(fields[5].starts_with(KEEPALIVE_TIMER));

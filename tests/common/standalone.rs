@@ -10,6 +10,7 @@ pub(crate) fn standalone_config(name: &str) -> SerfConfig {
     SerfConfig::new(name, ([127, 0, 0, 1], 7946).into())
 }
 
+/// Creates a node from `config` with a random number generator seeded by the operating system.
 pub(crate) fn standalone_node(now: Instant, config: SerfConfig) -> Serf {
     Serf::new(now, config, system_random()).expect("failed to create the node")
 }

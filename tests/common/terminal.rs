@@ -25,6 +25,7 @@ pub struct Terminal {
     /// The child's side of the terminal, kept open so that its settings can be read after the child exits.
     slave: OwnedFd,
     pub child: Child,
+    /// Interprets the escape sequences in the output and maintains the resulting screen.
     pub emulator: vt100::Parser,
     /// All bytes that the child has written to the terminal, including escape sequences.
     raw_output: Vec<u8>,
@@ -83,7 +84,7 @@ impl Terminal {
         kill_process(pid, signal).unwrap();
     }
 
-    /// Feeds pending output to the emulator.
+    /// Reads everything that the child has written so far, without blocking, and feeds it to the emulator.
     fn pump_output(&mut self) {
         let mut buffer = [0; 65536];
         while let Ok(len) = self.keyboard.read(&mut buffer) {
@@ -146,6 +147,7 @@ impl Drop for Terminal {
     }
 }
 
+/// Converts a row or column count to the type that the emulator takes. Panics if the count is zero.
 pub fn nonzero_dimension(count: u16) -> NonZero<u16> {
     NonZero::new(count).unwrap()
 }

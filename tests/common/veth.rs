@@ -15,6 +15,7 @@ pub struct VethPair {
 }
 
 impl VethPair {
+    /// Creates and connects the namespaces, and waits until both interfaces have a link-local IPv6 address.
     pub fn new() -> Self {
         let first = Namespace::new();
         let second = Namespace::sibling_of(&first);
@@ -90,6 +91,7 @@ pub struct VethAgent<'a> {
 }
 
 impl VethAgent<'_> {
+    /// Returns everything that the agent has logged so far.
     pub fn log(&self) -> String {
         super::agent::read_log(self.kind, self.child.id(), &self.log_path)
     }

@@ -10,6 +10,7 @@ use serfling::serf::Serf;
 
 /// Feeds a node's events to the agent's `AgentCore`, as the real event loop does, and keeps a copy of them.
 pub(crate) struct AgentDriver {
+    /// The agent's logic above the cluster protocol, such as event handlers and join retries.
     pub(crate) agent: AgentCore,
     /// The events recorded since the last call to `take_events`. Child process events are not recorded.
     events: Vec<NodeEvent>,

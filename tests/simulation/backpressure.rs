@@ -21,6 +21,7 @@ fn warmed_up_cluster(seed: u64, node_count: usize) -> Simulation {
     sim
 }
 
+/// Submits a user event with a 64-byte payload, and returns the error if the node rejects it.
 fn send_event(sim: &mut Simulation, node: usize, name: &str) -> Result<(), ClusterError> {
     sim.with_serf(node, |serf, now| {
         serf.user_event(now, name, &[0; 64], false)
@@ -70,12 +71,14 @@ fn pipeline_events(sim: &mut Simulation, node: usize, name: &str, event_count: u
 #[test]
 #[cfg_attr(not(optimized), ignore = "slow")]
 fn saturated_sender_reaches_rate_limit_without_event_loss() {
+    // `rate_limit` is in events per second. Node 0 sends as fast as it can for one second, while node 1 sends an
+    // occasional event.
     for (seed, node_count, rate_limit) in [(1, 5, 10_000), (2, 20, 2_000)] {
         let mut sim = warmed_up_cluster(seed, node_count);
         let mut accepted_count = 0;
-        for millisecond in 0..1000 {
+        for elapsed_ms in 0..1000 {
             accepted_count += send_until_saturated(&mut sim, 0, "busy");
-            if millisecond % 50 == 0 {
+            if elapsed_ms % 50 == 0 {
                 send_event(&mut sim, 1, "quiet").unwrap();
             }
             sim.run(MILLISECOND);
@@ -115,6 +118,7 @@ fn event_waits_for_a_pending_join_and_is_then_delivered() {
     }
     sim.run(SECOND);
     sim.spawn(3);
+    // Keep the join pending for a second. Meanwhile the library call is rejected, but an RPC request waits.
     sim.delay_messages(3, sim.now + SECOND);
     sim.join(3, 0);
     assert_eq!(
@@ -132,6 +136,7 @@ fn event_waits_for_a_pending_join_and_is_then_delivered() {
 fn deferred_event_is_delivered_when_join_fails() {
     let mut sim = Simulation::new(5);
     sim.spawn(0);
+    // Node 1 does not exist, so the join fails.
     sim.join(0, 1);
     pipeline_events(&mut sim, 0, "alone", 1);
     sim.run(15 * SECOND);
@@ -141,6 +146,7 @@ fn deferred_event_is_delivered_when_join_fails() {
 #[test]
 fn existing_member_accepts_events_during_another_join() {
     let mut sim = warmed_up_cluster(6, 2);
+    // Node 9 does not exist, so the join is still pending when the event is sent.
     sim.join(0, 9);
     assert_eq!(send_event(&mut sim, 0, "deploy"), Ok(()));
 }
@@ -205,6 +211,7 @@ fn query_overload_is_rejected_and_every_accepted_query_is_acknowledged() {
 #[test]
 fn query_is_not_gossiped_after_its_timeout() {
     let mut sim = warmed_up_cluster(10, 5);
+    // Isolate node 1 until the query has expired, so that only late gossip could still reach it.
     sim.network.set_partitions(1, 2);
     let mut request = QueryRequest::default();
     request.name = "load".into();

@@ -8,6 +8,8 @@ use super::simulator::Simulation;
 use super::{SECOND, converged_cluster, delivery_counts};
 
 const NODE_COUNT: usize = 100;
+/// The node that sends all events. The choice is arbitrary.
+const SENDER_NODE: usize = 7;
 
 /// Starts a cluster and runs it until every node has probed every other node.
 fn warmed_up_cluster(seed: u64) -> Simulation {
@@ -17,7 +19,7 @@ fn warmed_up_cluster(seed: u64) -> Simulation {
 }
 
 fn send_event(sim: &mut Simulation, name: &str) {
-    sim.with_serf(7, |serf, now| {
+    sim.with_serf(SENDER_NODE, |serf, now| {
         serf.user_event(now, name, b"1.2.3", false).unwrap();
     });
 }
@@ -33,13 +35,14 @@ fn each_event_of_a_burst_reaches_all_nodes_in_one_hop() {
         sim.run(Duration::from_millis(10));
         assert_eq!(delivery_counts(&mut sim, &name), [1; NODE_COUNT], "{name}");
     }
-    // Each node receives ten packets directly from the sender and gossips one round of three packets, for 13 per
-    // node.
+    // Each node accounts for 13 packets: it receives the ten events directly from the sender, and sends one gossip
+    // round of three packets.
     let packet_count = (sim.packets_sent - packets_before) as usize;
     assert!(packet_count < 14 * NODE_COUNT, "{packet_count}");
 }
 
-/// Events are two seconds apart, so the loss must be detected without a later event that reveals the gap.
+/// A sender transmits each event directly to every member, and some of those packets are lost. Events are two seconds
+/// apart, so the loss must be detected without a later event that reveals the gap.
 #[test]
 #[cfg_attr(not(optimized), ignore = "slow")]
 fn lost_direct_send_is_repaired_within_a_second() {

@@ -38,7 +38,8 @@ const SECOND: Duration = Duration::from_secs(1);
 /// Simulated time between two rounds of random client actions and faults.
 const TICK: Duration = Duration::from_millis(100);
 
-/// Longest time that an event spends in the send queue (50 ms) and on the network (200 ms), if nothing is lost.
+/// The longest time that an event can take from one node to another without packet loss: 50 ms in the send queue plus
+/// 200 ms on the network.
 const TRANSIT_MAX: Duration = Duration::from_millis(250);
 
 /// The parameters of a chaos run. The seed also selects the `FaultProfile`.
@@ -77,7 +78,7 @@ pub(crate) struct ChaosSummary {
     pub(crate) clones: u64,
     /// Number of nodes that rejoined using only their snapshot.
     pub(crate) snapshot_rejoins: u64,
-    /// Number of queries to which the node's own handler responded as required.
+    /// Number of queries for which the run verified that an event handler had responded.
     pub(crate) handled_queries: u64,
     /// How long the cluster took to recover after the faults stopped.
     pub(crate) recovery_time: Duration,
@@ -106,11 +107,13 @@ enum DeferredAction {
     RestoreNetwork,
     FreeDiskSpace(usize),
     Start(usize),
+    /// Stops a process that has left the cluster, and schedules its restart.
     Stop(ProcessId),
     /// Removes a temporary node permanently.
     Retire(ProcessId),
+    /// Retries the join of a process.
     Join(ProcessId),
-    /// The operator checks whether a started node has rejoined the cluster unaided.
+    /// The operator checks whether a started node has rejoined the cluster from its snapshot alone.
     CheckRejoin(ProcessId),
     /// Reassigns a released address to a node of the foreign cluster.
     ReuseAddress(SocketAddr),
@@ -124,7 +127,9 @@ pub(crate) struct ChaosRun {
     profile: FaultProfile,
     /// The connected clients, keyed by node and session.
     clients: BTreeMap<(usize, SessionId), SimClient>,
+    /// The events that each process has delivered, against which its clients' streams are checked.
     ledger: Ledger,
+    /// Checks the cluster-wide delivery guarantees for user events.
     history: HistoryChecker,
     deferred_actions: Vec<(Instant, DeferredAction)>,
     /// Joins in progress. The operator retries a join that fails.
@@ -137,9 +142,10 @@ pub(crate) struct ChaosRun {
     key_operator: Option<KeyOperator>,
     /// Processes that must rejoin using only their snapshot.
     rejoining_unaided: BTreeSet<ProcessId>,
-    /// Processes whose files may be incomplete, because their disk is slow or was full, they were paused, or they
-    /// are leaving.
+    /// Processes that are exempt from the checks on files and handlers, because they have had a slow or full disk,
+    /// have been paused, or are leaving.
     disrupted_processes: BTreeSet<ProcessId>,
+    /// The RPC auth token, in runs that require authentication.
     auth_token: Option<String>,
     /// Nodes that have left permanently.
     retired_nodes: BTreeSet<usize>,
@@ -147,9 +153,9 @@ pub(crate) struct ChaosRun {
     nodes_created: usize,
     /// How long nodes retain failed and left members. `None` keeps the default timeouts.
     retention: Option<Duration>,
-    /// Makes the names of events and queries unique.
+    /// A counter that is appended to the names of events and queries to make them unique.
     next_name_id: u64,
-    /// Gives each client a distinct peer address.
+    /// A counter that gives each client a distinct peer address.
     next_peer_id: u64,
     is_partitioned: bool,
     /// Whether fault injection has stopped so that the cluster can recover.
@@ -220,6 +226,7 @@ impl ChaosRun {
         }
     }
 
+    /// Copies the simulator's traffic counters into the summary.
     fn record_traffic(&mut self) {
         self.summary.packets_sent = self.sim.packets_sent;
         self.summary.bytes_sent = self.sim.bytes_sent;
@@ -265,6 +272,7 @@ impl ChaosRun {
         self.deferred_actions.push((self.sim.now + delay, action));
     }
 
+    /// Identifies the node's current process, or returns `None` if the node is stopped.
     fn process_id(&self, node: usize) -> Option<ProcessId> {
         self.sim.get(node).map(|process| (node, process.run))
     }
@@ -297,6 +305,7 @@ impl ChaosRun {
         Duration::from_millis(self.rng.random_range(min_secs * 1000..=max_secs * 1000))
     }
 
+    /// Executes an action that has become due. An action for a process that has since exited is dropped.
     fn execute_deferred(&mut self, action: DeferredAction) {
         self.trace(format_args!("{action:?}"));
         match action {

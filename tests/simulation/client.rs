@@ -12,7 +12,7 @@ use serfling::util::msgpack::frame::FrameScanner;
 use serfling::wire::rpc::{Command, ResponseHeader};
 
 /// Maximum size of a single MessagePack object from the server, in bytes.
-const FRAME_BYTES_MAX: usize = 16 * 1024 * 1024;
+const OBJECT_BYTES_MAX: usize = 16 * 1024 * 1024;
 
 /// Builds a MessagePack map with string keys.
 pub(crate) fn map<const N: usize>(pairs: [(&str, Value); N]) -> Value {
@@ -111,6 +111,7 @@ pub(crate) struct SimClient {
     /// Encoded requests that the server has not read yet.
     pub(crate) write_buffer: Vec<u8>,
     pending_requests: VecDeque<PendingRequest>,
+    /// The open subscriptions and queries, keyed by the sequence number of the request that opened them.
     pub(crate) subscriptions: BTreeMap<u64, Subscription>,
     next_seq: u64,
     /// Whether the client has stopped reading.
@@ -120,6 +121,7 @@ pub(crate) struct SimClient {
 }
 
 impl SimClient {
+    /// Creates a client with its handshake already queued.
     pub(crate) fn new(node: usize, run: u32) -> Self {
         let mut client = Self {
             node,
@@ -180,12 +182,14 @@ impl SimClient {
         }
     }
 
+    /// Subscribes to the node's log at the debug level.
     pub(crate) fn start_monitor(&mut self) {
         let body = map([("LogLevel", "DEBUG".into())]);
         let seq = self.send_request(Command::Monitor, Some(body));
         self.subscriptions.insert(seq, Subscription::Monitor);
     }
 
+    /// Queues a query that requests acks, and starts tracking its replies.
     pub(crate) fn send_query(&mut self, timeout: Duration, name: &str, relay_factor: u8) {
         let body = map([
             ("Name", name.into()),
@@ -246,7 +250,7 @@ impl SimClient {
     /// Returns the next complete message that the caller must check. Other records are validated and skipped.
     pub(crate) fn next_message(&mut self) -> Option<ServerMessage> {
         loop {
-            if let Some(message) = self.decode_frame()? {
+            if let Some(message) = self.decode_message()? {
                 return Some(message);
             }
         }
@@ -254,15 +258,15 @@ impl SimClient {
 
     /// Returns the length of the MessagePack object at `offset` in the read buffer, or `None` if the object is
     /// incomplete.
-    fn frame_len(&self, offset: usize) -> Option<usize> {
+    fn object_len_at(&self, offset: usize) -> Option<usize> {
         let unread = &self.read_buffer[offset..];
-        let len = FrameScanner::new(FRAME_BYTES_MAX).scan(unread);
+        let len = FrameScanner::new(OBJECT_BYTES_MAX).scan(unread);
         len.unwrap_or_else(|error| panic!("the server sent invalid MessagePack: {error}"))
     }
 
     /// Decodes the object at `offset` and returns it with its end offset, or `None` if the object is incomplete.
-    fn decode_body(&self, offset: usize) -> Option<(Value, usize)> {
-        let end = offset + self.frame_len(offset)?;
+    fn decode_object_at(&self, offset: usize) -> Option<(Value, usize)> {
+        let end = offset + self.object_len_at(offset)?;
         let value = rmpv::decode::read_value(&mut &self.read_buffer[offset..end])
             .expect("invalid MessagePack");
         Some((value, end))
@@ -270,8 +274,8 @@ impl SimClient {
 
     /// Decodes one response or record. Returns `None` if it is incomplete, and `Some(None)` if the caller need not
     /// check it.
-    fn decode_frame(&mut self) -> Option<Option<ServerMessage>> {
-        let end = self.frame_len(0)?;
+    fn decode_message(&mut self) -> Option<Option<ServerMessage>> {
+        let end = self.object_len_at(0)?;
         let header: ResponseHeader<'_> =
             rmp_serde::from_slice(&self.read_buffer[..end]).expect("a header");
         let (seq, error) = (header.seq, header.error.into_owned());
@@ -282,11 +286,11 @@ impl SimClient {
             .filter(|pending| pending.seq == seq);
         let Some(command) = request.map(|pending| pending.command) else {
             assert_eq!(error, "", "a record must not carry an error");
-            let (body, end) = self.decode_body(end)?;
+            let (body, end) = self.decode_object_at(end)?;
             self.read_buffer.drain(..end);
             return Some(self.handle_record(seq, &body));
         };
-        let (body, end) = match self.decode_body(end) {
+        let (body, end) = match self.decode_object_at(end) {
             _ if !command.response_has_body() => (None, end),
             Some((body, end)) => (Some(body), end),
             None => return None,
@@ -319,6 +323,7 @@ impl SimClient {
         match subscription {
             Subscription::Events(_) => parse_event(seq, body),
             Subscription::Monitor => {
+                // Called only to check that the field is present.
                 str_field(body, "Log");
                 None
             }
@@ -374,6 +379,7 @@ fn parse_event(seq: u64, body: &Value) -> Option<ServerMessage> {
             name: str_field(body, "Name").to_owned(),
         }),
         "query" => {
+            // Called only to check that the field is present.
             ltime();
             let id = field(body, "ID").as_u64().expect("an ID");
             let name = str_field(body, "Name").to_owned();

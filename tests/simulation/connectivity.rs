@@ -17,6 +17,7 @@ fn event_missed_during_short_outage_arrives_soon_after() {
         // Wait out the initial period of more frequent push/pulls. The seed shifts the outage relative to the
         // periodic timers.
         sim.run(40 * SECOND + Duration::from_millis(170) * seed as u32);
+        // Isolate node 1 by moving it to a second partition.
         sim.network.set_partitions(1, 2);
         sim.run(SECOND);
         sim.with_serf(0, |serf, now| {

@@ -109,7 +109,8 @@ impl Scenario {
         self.sim.disks.remove(&node);
     }
 
-    /// Drains the journal into the history checker.
+    /// Passes the events that the simulator has recorded in its journal to the history checker, which panics on a
+    /// violation.
     fn drain_and_check_journal(&mut self) {
         let delays = self.sim.stream_delays.get_or_insert_default();
         self.history.record_stream_delays(delays);
@@ -191,7 +192,7 @@ impl Scenario {
     }
 
     /// Returns the value of one of a node's named counters.
-    fn counter(&self, node: usize, name: &str) -> u64 {
+    fn counter_value(&self, node: usize, name: &str) -> u64 {
         let mut result = None;
         self.sim
             .serf(node)
@@ -319,6 +320,8 @@ fn catch_up_keeps_the_order_between_senders() {
     assert_eq!(ltimes.collect::<Vec<_>>(), Vec::from_iter(1..=20));
 }
 
+/// Node 0 overflows the event history while node 3 is down. The few events of node 1 must not be evicted to make
+/// room.
 #[test]
 #[cfg_attr(not(optimized), ignore = "slow")]
 fn evicted_events_are_reported_and_a_quiet_sender_loses_none() {
@@ -328,7 +331,7 @@ fn evicted_events_are_reported_and_a_quiet_sender_loses_none() {
     scenario.stop_node(3);
     scenario.send_at_interval(&[1], 10, 100 * MILLISECOND);
     scenario.send_at_interval(&[0], 1000, 30 * MILLISECOND);
-    assert!(scenario.counter(0, "event_history_bytes") <= 20_000);
+    assert!(scenario.counter_value(0, "event_history_bytes") <= 20_000);
     scenario.start_node(3);
     scenario.run(5 * SECOND);
     let history = &scenario.history;
@@ -336,7 +339,7 @@ fn evicted_events_are_reported_and_a_quiet_sender_loses_none() {
     assert!((800..1000).contains(&lost_count), "{lost_count}");
     // Each of the 2 + 10 + 1000 events is either delivered or reported as lost.
     assert_eq!(history.delivered_count(3) as u64 + lost_count, 1012);
-    assert_eq!(scenario.counter(3, "events_lost"), lost_count);
+    assert_eq!(scenario.counter_value(3, "events_lost"), lost_count);
 }
 
 #[test]
@@ -350,9 +353,11 @@ fn disabled_history_keeps_order_and_reports_losses() {
     scenario.start_node(2);
     scenario.run(5 * SECOND);
     assert_eq!(scenario.history.reported_lost_count(2, 0), 7);
-    assert_eq!(scenario.counter(0, "event_history_bytes"), 0);
+    assert_eq!(scenario.counter_value(0, "event_history_bytes"), 0);
 }
 
+/// Node 2 misses an event from node 0 and cannot fetch it, because syncs need TCP. It holds back later events from
+/// node 0 until it gives up and reports the loss.
 #[test]
 fn unrepairable_gap_blocks_only_its_sender_for_30_seconds() {
     let mut scenario = Scenario::new(10, 3);
@@ -371,6 +376,8 @@ fn unrepairable_gap_blocks_only_its_sender_for_30_seconds() {
     assert_eq!(scenario.history.reported_lost_count(2, 0), 1);
 }
 
+/// Node 0 misses 1,000 events while it is partitioned, and a firewall then keeps it from opening a connection for a
+/// sync.
 #[test]
 #[cfg_attr(not(optimized), ignore = "slow")]
 fn node_that_cannot_open_connections_catches_up() {
@@ -419,25 +426,25 @@ fn restarted_encrypted_node_delivers_only_new_events_and_queries() {
 #[test]
 fn encrypted_server_receives_events_from_short_lived_nodes_behind_nat() {
     let mut scenario = Scenario::with_config(13, 1, enable_encryption);
-    for job_node in 1..4 {
-        scenario.sim.network.put_behind_nat(job_node);
-        scenario.start_node(job_node);
-        scenario.sim.join(job_node, 0);
-        scenario.send_at_interval(&[job_node], 3, Duration::ZERO);
-        scenario.send_query(job_node);
+    for short_lived_node in 1..4 {
+        scenario.sim.network.put_behind_nat(short_lived_node);
+        scenario.start_node(short_lived_node);
+        scenario.sim.join(short_lived_node, 0);
+        scenario.send_at_interval(&[short_lived_node], 3, Duration::ZERO);
+        scenario.send_query(short_lived_node);
         scenario
             .sim
-            .with_serf(job_node, |serf, now| serf.start(now, Operation::Leave));
+            .with_serf(short_lived_node, |serf, now| serf.start(now, Operation::Leave));
         scenario.run(4 * SECOND);
-        scenario.destroy_node(job_node);
-        assert_eq!(scenario.history.delivered_count(0), 3 * job_node);
+        scenario.destroy_node(short_lived_node);
+        assert_eq!(scenario.history.delivered_count(0), 3 * short_lived_node);
         assert_eq!(
             scenario
                 .query_receivers
                 .iter()
                 .filter(|node| **node == 0)
                 .count(),
-            job_node
+            short_lived_node
         );
     }
 }
@@ -452,7 +459,7 @@ fn loss_in_a_large_cluster_causes_few_syncs() {
     scenario.sim.network.loss_rate = 0.01;
     scenario.send_at_interval(&[0], 100, 100 * MILLISECOND);
     scenario.assert_complete_after(5 * SECOND);
-    let syncs_per_node = (0..100).map(|node| scenario.counter(node, "event_syncs"));
+    let syncs_per_node = (0..100).map(|node| scenario.counter_value(node, "event_syncs"));
     let sync_count: u64 = syncs_per_node.sum();
     println!("{sync_count} syncs for about 100 lost packets");
     assert!(sync_count < 300, "{sync_count}");
@@ -470,7 +477,7 @@ fn old_events_cost_no_bytes_in_joins_and_push_pulls() {
         let stream_bytes = |scenario: &Scenario| {
             let nodes = scenario.sim.running_nodes();
             nodes
-                .map(|node| scenario.counter(node, "stream_bytes_out"))
+                .map(|node| scenario.counter_value(node, "stream_bytes_out"))
                 .sum::<u64>()
         };
         let bytes_before = stream_bytes(&scenario);
@@ -486,7 +493,8 @@ fn old_events_cost_no_bytes_in_joins_and_push_pulls() {
     );
 }
 
-/// Each restart of node 2 counts as a new sender, so 1,100 restarts overflow the table of 1,024 senders.
+/// Node 2 restarts without a snapshot, so each run counts as a new sender. The 1,100 runs overflow the table of 1,024
+/// senders that each node keeps.
 #[test]
 #[cfg_attr(not(optimized), ignore = "slow")]
 fn events_of_evicted_senders_are_not_redelivered() {
@@ -506,27 +514,28 @@ fn events_of_evicted_senders_are_not_redelivered() {
         [0, 1].map(|node| scenario.history.delivered_count(node)),
         [1100; 2]
     );
-    assert_eq!(scenario.counter(0, "event_senders"), 1024);
+    assert_eq!(scenario.counter_value(0, "event_senders"), 1024);
 }
 
-/// Prints the sync rates quoted in `docs/internals.md`. Run it with `--ignored --nocapture`; `NODES` sets the cluster size.
+/// Prints the sync rates quoted in `docs/internals.md`. Run it with `--ignored --nocapture`; `NODES` sets the cluster
+/// size.
 #[test]
 #[ignore = "manual: prints measurements"]
-fn sync_rate_figures() {
-    const SECONDS: u32 = 10;
+fn measure_sync_rate() {
+    const MEASUREMENT_SECS: u32 = 10;
     let node_count = std::env::var("NODES").map_or(100, |value| value.parse().unwrap());
     let mut scenario = Scenario::new(1, node_count);
     scenario.run(10 * SECOND);
     scenario.sim.network.loss_rate = 0.01;
     let total_syncs = |scenario: &Scenario| -> u64 {
         (0..node_count)
-            .map(|node| scenario.counter(node, "event_syncs"))
+            .map(|node| scenario.counter_value(node, "event_syncs"))
             .sum()
     };
     for rate in [1, 10, 100] {
         let syncs_before = total_syncs(&scenario);
-        scenario.send_at_interval(&[0], (rate * SECONDS) as usize, SECOND / rate);
-        let syncs_per_second = (total_syncs(&scenario) - syncs_before) as f64 / f64::from(SECONDS);
+        scenario.send_at_interval(&[0], (rate * MEASUREMENT_SECS) as usize, SECOND / rate);
+        let syncs_per_second = (total_syncs(&scenario) - syncs_before) as f64 / f64::from(MEASUREMENT_SECS);
         println!(
             "{node_count} nodes, {rate} events per second: {syncs_per_second} syncs per second in total"
         );

@@ -16,6 +16,7 @@ use serfling::serf::{FileCommand, SerfConfig};
 /// One node's snapshot, keyring and tags files.
 #[derive(Debug, Default, Clone)]
 pub(crate) struct Disk {
+    /// The contents of the snapshot file, including data that has not been synced.
     snapshot: Vec<u8>,
     /// Number of snapshot bytes that are guaranteed to survive a power failure.
     synced_len: usize,

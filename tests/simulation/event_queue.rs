@@ -47,6 +47,7 @@ impl<T> EventQueue<T> {
         }
     }
 
+    /// Queues `event` for time `at`, after any events that are already queued for the same time.
     pub(crate) fn schedule(&mut self, at: Instant, event: T) {
         let seq = self.next_seq;
         self.next_seq += 1;

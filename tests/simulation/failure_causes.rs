@@ -22,21 +22,21 @@ fn failure_cause_is_reported_by_all_members_for_hours() {
             "both UDP and TCP",
         ),
     ];
-    for (inject_fault, expected) in cases {
+    for (inject_fault, expected_cause) in cases {
         let mut sim = Simulation::new(7);
         sim.start_from_disks(NODE_COUNT);
         inject_fault(&mut sim);
-        // Check 1 minute, 5 minutes and 3 hours after the fault.
-        for minutes in [1, 4, 175] {
-            sim.run(minutes * MINUTE);
+        // The waits add up, so the checks happen 1 minute, 5 minutes and 3 hours after the fault.
+        for extra_minutes in [1, 4, 175] {
+            sim.run(extra_minutes * MINUTE);
             for node in (0..NODE_COUNT).filter(|node| *node != FAILED_NODE) {
                 let status_change = sim.serf(node).status_since(&format!("n{FAILED_NODE}"));
                 let cause = status_change
                     .and_then(|change| change.reason)
                     .unwrap_or_default();
                 assert!(
-                    cause.contains(expected),
-                    "n{node} after {minutes} more minutes: {cause:?}"
+                    cause.contains(expected_cause),
+                    "n{node} after {extra_minutes} more minutes: {cause:?}"
                 );
             }
         }

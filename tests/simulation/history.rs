@@ -23,7 +23,7 @@ use serfling::serf::Recovered;
 pub(crate) type ProcessId = (usize, u32);
 
 /// Lifetime of an event in a node's gossip queue, with the LAN profile.
-const RUMOR_LIFETIME: Duration = Duration::from_secs(10);
+const GOSSIP_LIFETIME: Duration = Duration::from_secs(10);
 
 /// An event that its sender has accepted.
 #[derive(Debug)]
@@ -31,7 +31,7 @@ struct AcceptedEvent {
     name: String,
     sender: ProcessId,
     accepted_at: Instant,
-    /// The time of the event's latest delivery within `RUMOR_LIFETIME`, which bounds the time that it spent in
+    /// The time of the event's latest delivery within `GOSSIP_LIFETIME`, which bounds the time that it spent in
     /// gossip.
     last_arrival: Instant,
 }
@@ -85,12 +85,13 @@ pub(crate) struct HistoryTotals {
 /// Records every accepted and delivered user event, and panics when a delivery violates a guarantee.
 #[derive(Debug)]
 pub(crate) struct HistoryChecker {
-    /// The time that an event may spend in transit, beyond the delays that the checker knows of.
+    /// The transit time allowed for every event, in addition to the recorded pauses and stream delays.
     tolerance: Duration,
     /// The periods during which a process was paused, ordered by start time. A paused process holds events in its
     /// queues and socket buffer, which extends their transit time.
     pauses: Vec<Range<Instant>>,
-    /// The periods during which stream data was delayed by retransmission. A sync makes its events look newer by that delay.
+    /// The periods during which TCP retransmission delayed stream data. Events that a node fetches from a peer's
+    /// history (a *sync*) appear newer by that delay.
     stream_delays: Vec<Range<Instant>>,
     events: Vec<AcceptedEvent>,
     index_by_name: HashMap<String, usize>,
@@ -119,15 +120,15 @@ impl HistoryChecker {
         snapshot: &Recovered,
     ) {
         let mut snapshot_members = snapshot.alive.keys().chain(snapshot.failed.keys());
-        let has_peers = snapshot_members.any(|name| **name != format!("n{node}"));
+        let snapshot_has_peers = snapshot_members.any(|name| **name != format!("n{node}"));
         let previous_state = self.receivers.remove(&node);
         let mut receiver = match previous_state {
             Some(previous_state) if snapshot.horizon.is_some() => previous_state,
             // Without a horizon in its snapshot, the node starts afresh. If the snapshot lists peers or senders, the
-            // node may fetch older events but is not required to.
+            // node was a member before, so it is allowed, but not required, to deliver older events.
             _ => ReceiverState {
                 run: None,
-                horizon: (!has_peers && snapshot.cursors.is_empty()).then_some(now),
+                horizon: (!snapshot_has_peers && snapshot.cursors.is_empty()).then_some(now),
                 owed_since: None,
                 deliveries: Vec::new(),
                 last_index_by_sender: BTreeMap::new(),
@@ -155,18 +156,19 @@ impl HistoryChecker {
         }
     }
 
-    /// Records a pause that starts now.
+    /// Records a period during which some process is paused. Pauses must be recorded in order of their start time.
     pub(crate) fn record_pause(&mut self, period: Range<Instant>) {
         self.pauses.push(period);
     }
 
-    /// Drains `delays`, the periods during which the simulated network delayed stream data.
+    /// Takes over the periods during which the simulated network delayed stream data, leaving `delays` empty.
     pub(crate) fn record_stream_delays(&mut self, delays: &mut Vec<Range<Instant>>) {
         self.stream_delays.append(delays);
     }
 
-    /// The latest time that any node can believe an event was sent at. A node knows only when the event arrived, so it errs by the
-    /// time that the event actually spent in gossip queues, at paused nodes, and in a sync.
+    /// Returns the latest send time that any node could estimate for `event`. A receiver cannot observe transit time,
+    /// so its estimate is late by the time that the event spent in gossip queues, at paused nodes, and in a delayed
+    /// sync.
     fn latest_apparent_time(&self, event: &AcceptedEvent) -> Instant {
         let delays = self
             .stream_delays
@@ -275,7 +277,7 @@ impl HistoryChecker {
         }
         receiver.deliveries[index] = DeliveryState::DeliveredAt(now);
         self.totals.delivered_count += 1;
-        if now <= event.accepted_at + RUMOR_LIFETIME {
+        if now <= event.accepted_at + GOSSIP_LIFETIME {
             self.events[index].last_arrival = now;
         }
     }

@@ -52,13 +52,13 @@ fn flapping_spoke_is_readmitted() {
     for seed in 81..84 {
         let mut sim = hub_and_spoke_cluster(seed, 4);
         sim.run(60 * SECOND);
-        let inject_dead_claim = |sim: &mut Simulation, incarnation| {
-            let dead_claim = Message::Claim(Claim::dead("n3", incarnation, "n2"));
-            sim.inject_packet(0, Simulation::initial_addr(2), dead_claim.to_bytes());
-            // The dead claim and its refutation each wait for a gossip round.
+        let inject_dead_update = |sim: &mut Simulation, incarnation| {
+            let dead_update = Message::Claim(Claim::dead("n3", incarnation, "n2"));
+            sim.inject_packet(0, Simulation::initial_addr(2), dead_update.to_bytes());
+            // The update that declares node 3 dead and its refutation each wait for a gossip round.
             sim.run(SECOND / 2);
         };
-        (1..=4).for_each(|incarnation| inject_dead_claim(&mut sim, incarnation));
+        (1..=4).for_each(|incarnation| inject_dead_update(&mut sim, incarnation));
         assert!(failure_count(&mut sim, 1, 3) >= 2);
         sim.run_until(60 * SECOND, Simulation::is_converged);
     }
@@ -92,7 +92,8 @@ fn events_and_queries_reach_all_spokes() {
             let events = &sim.get(sender).unwrap().events;
             let is_ack = |event: &&_| matches!(event, NodeEvent::Output(Output::QueryAck { .. }));
             let ack_count = events.iter().filter(is_ack).count();
-            // Acks accumulate: every node acks each query that this sender has sent so far.
+            // The sender's event list is never cleared, so it holds one ack per node for each query that this sender
+            // has sent so far.
             assert_eq!(
                 ack_count,
                 (index / (node_count - 1) + 1) * node_count,
@@ -102,10 +103,11 @@ fn events_and_queries_reach_all_spokes() {
     }
 }
 
-/// Spokes never exchange a packet, so they learn from the hub that none of them is a Serf agent.
+/// A node sends events more slowly if any member might be a Serf agent. Spokes never exchange packets, so they must
+/// learn from the hub that all members run serfling.
 #[test]
 #[cfg_attr(not(optimized), ignore = "slow")]
-fn spoke_is_not_held_to_the_rate_for_serf_agents() {
+fn spoke_is_not_throttled_to_the_event_rate_of_serf_agents() {
     let mut sim = hub_and_spoke_cluster(80, 6);
     sim.run(60 * SECOND);
     for _ in 0..2000 {

@@ -13,6 +13,7 @@ use super::{SECOND, reported_any_failure};
 
 const NODE_COUNT: usize = 8;
 
+/// Derives a 256-bit encryption key from `id`.
 fn test_key(id: u8) -> Key {
     Key::new(&[id; 32]).unwrap()
 }
@@ -49,7 +50,7 @@ fn run_key_operation(
     operation: KeyOperation,
 ) -> (KeyReport, Option<ClusterError>) {
     let operation_id = sim.with_serf(node, |serf, now| serf.start(now, Operation::Key(operation)));
-    let key_result = |event: &NodeEvent| match event {
+    let extract_key_result = |event: &NodeEvent| match event {
         NodeEvent::Output(Output::Completed {
             operation_id: completed_id,
             outcome: OperationOutcome::Keys { report, error },
@@ -58,9 +59,9 @@ fn run_key_operation(
     };
     sim.run_until(60 * SECOND, |sim| {
         let events = &sim.get(node).unwrap().events;
-        events.iter().any(|event| key_result(event).is_some())
+        events.iter().any(|event| extract_key_result(event).is_some())
     });
-    sim.node(node).events.iter().find_map(key_result).unwrap()
+    sim.node(node).events.iter().find_map(extract_key_result).unwrap()
 }
 
 fn install_key_op(id: u8) -> KeyOperation {
@@ -75,8 +76,8 @@ fn remove_key_op(id: u8) -> KeyOperation {
     KeyOperation::Remove(test_key(id).to_base64())
 }
 
-/// Retries a key operation until `node_count` nodes have applied it, because gossip occasionally misses a node at
-/// this cluster size.
+/// Retries a key operation until `node_count` nodes have applied it, for at most five attempts. Retries are needed
+/// because gossip occasionally misses a node at this cluster size.
 fn retry_key_operation(
     sim: &mut Simulation,
     node: usize,
@@ -119,7 +120,7 @@ fn assert_all_keyrings(sim: &Simulation, key_ids: &[u8]) {
 
 #[test]
 #[cfg_attr(not(optimized), ignore = "slow")]
-fn key_rotation_causes_no_failures() {
+fn key_rotation_protects_the_primary_key_and_causes_no_failures() {
     let mut sim = encrypted_cluster(1);
     retry_key_operation(&mut sim, 0, &install_key_op(2), NODE_COUNT);
     assert_all_keyrings(&sim, &[1, 2]);

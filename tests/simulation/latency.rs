@@ -17,6 +17,11 @@ use serfling::node::NodeEvent;
 
 use crate::simulator::{JournalEntry, Simulation};
 
+/// How long a measurement continues after the last event is sent, so that gossip can finish.
+const DRAIN_TIME: Duration = Duration::from_secs(5);
+/// The measurement and the model share this random seed, so that both send their events at the same times.
+const SEND_TIMES_SEED: u64 = 7;
+
 /// The results of one measurement.
 #[derive(Debug, Clone, PartialEq)]
 pub(crate) struct LatencyReport {
@@ -78,7 +83,7 @@ pub(crate) fn measure_latency(
     let idle_packets_per_sec =
         (sim.packets_sent - packets_before) as f64 / BASELINE_PERIOD.as_secs_f64();
     sim.journal = Some(Vec::new());
-    let mut rng = StdRng::seed_from_u64(7);
+    let mut rng = StdRng::seed_from_u64(SEND_TIMES_SEED);
     let (start, packets_before) = (sim.now, sim.packets_sent);
     let mut sent_at: HashMap<String, (usize, Instant)> = HashMap::new();
     for (index, at) in sample_send_times(&mut rng, rate, event_count)
@@ -96,10 +101,9 @@ pub(crate) fn measure_latency(
     }
     let elapsed_secs = (sim.now - start).as_secs_f64();
     // Keep running, so that packets sent after the last event are counted too.
-    let drain_time = Duration::from_secs(5);
-    sim.run(drain_time);
-    let extra_packets = (sim.packets_sent - packets_before) as f64
-        - idle_packets_per_sec * (elapsed_secs + drain_time.as_secs_f64());
+    sim.run(DRAIN_TIME);
+    let event_packet_count = (sim.packets_sent - packets_before) as f64
+        - idle_packets_per_sec * (elapsed_secs + DRAIN_TIME.as_secs_f64());
     let mut latencies = vec![Vec::new(); event_count];
     for JournalEntry { at, event, .. } in sim.journal.take().unwrap_or_default() {
         if let NodeEvent::Event(Event::User(event)) = event
@@ -108,7 +112,7 @@ pub(crate) fn measure_latency(
             latencies[*index].push((at - *sent_at).as_secs_f64() * 1e3);
         }
     }
-    LatencyReport::new(latencies, node_count, extra_packets / elapsed_secs)
+    LatencyReport::new(latencies, node_count, event_packet_count / elapsed_secs)
 }
 
 /// Computes the same measurement for a model of Serf's fixed-interval gossip, with node 0 as the sender.
@@ -120,7 +124,7 @@ pub(crate) fn model_go_serf_latency(
     let timing = Timing::LAN;
     let interval_secs = timing.gossip_interval.as_secs_f64();
     let (retransmit_limit, fanout) = (timing.retransmit_limit(node_count), timing.gossip_nodes);
-    let mut rng = StdRng::seed_from_u64(7);
+    let mut rng = StdRng::seed_from_u64(SEND_TIMES_SEED);
     let sent_at = sample_send_times(&mut rng, rate, event_count);
     let elapsed_secs = sent_at.last().copied().unwrap_or_default();
     // Indexed by node and then by event: when the node received the event, and how often it has transmitted it.
@@ -134,7 +138,7 @@ pub(crate) fn model_go_serf_latency(
     let mut packet_count = 0;
     for round in 0.. {
         let round_start = f64::from(round) * interval_secs;
-        if round_start > elapsed_secs + 5.0 {
+        if round_start > elapsed_secs + DRAIN_TIME.as_secs_f64() {
             break;
         }
         for (phase, node) in &phases {
@@ -147,10 +151,10 @@ pub(crate) fn model_go_serf_latency(
             let mut peers: Vec<usize> = (0..node_count).filter(|peer| peer != node).collect();
             peers.shuffle(&mut rng);
             for peer in peers.into_iter().take(fanout) {
-                let is_received =
+                let has_received =
                     |index: &usize| received_at[*node][*index].is_some_and(|at| at <= now);
                 let pending: Vec<usize> = (0..event_count)
-                    .filter(is_received)
+                    .filter(has_received)
                     .filter(|index| transmit_counts[*node][*index] < retransmit_limit)
                     .collect();
                 packet_count += usize::from(!pending.is_empty());

@@ -28,6 +28,7 @@ pub(crate) struct Ledger {
 }
 
 impl Ledger {
+    /// Returns the record of a process. Panics if the process is not running.
     pub(crate) fn record_mut(&mut self, id: ProcessId) -> &mut ProcessRecord {
         self.processes.get_mut(&id).expect("the process is running")
     }

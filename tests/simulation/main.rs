@@ -58,18 +58,18 @@ fn converged_cluster(seed: u64, node_count: usize) -> Simulation {
 /// For each running node, how many times it has delivered the user event `name`.
 fn delivery_counts(sim: &mut Simulation, name: &str) -> Vec<usize> {
     let nodes: Vec<_> = sim.running_nodes().collect();
-    let is_match = |event: &&NodeEvent| matches!(event, NodeEvent::Event(Event::User(event)) if event.name == name);
+    let is_delivery = |event: &&NodeEvent| matches!(event, NodeEvent::Event(Event::User(event)) if event.name == name);
     nodes
         .into_iter()
-        .map(|node| sim.node(node).events.iter().filter(is_match).count())
+        .map(|node| sim.node(node).events.iter().filter(is_delivery).count())
         .collect()
 }
 
 /// How many times `node` has reported `subject` as failed.
 fn failure_count(sim: &mut Simulation, node: usize, subject: usize) -> usize {
     let name = format!("n{subject}");
-    let is_match = |event: &&NodeEvent| matches!(event, NodeEvent::Event(Event::Member(event)) if event.kind == MemberEventKind::Failed && event.members.iter().any(|member| *member.name == *name));
-    sim.node(node).events.iter().filter(is_match).count()
+    let is_failure_report = |event: &&NodeEvent| matches!(event, NodeEvent::Event(Event::Member(event)) if event.kind == MemberEventKind::Failed && event.members.iter().any(|member| *member.name == *name));
+    sim.node(node).events.iter().filter(is_failure_report).count()
 }
 
 /// Whether a node was evicted after losing a name conflict.
@@ -87,7 +87,7 @@ fn reported_any_failure(sim: &mut Simulation, node: usize, skip_count: usize) ->
 
 #[test]
 #[cfg_attr(not(optimized), ignore = "slow")]
-fn hundred_nodes_join_deliver_events_and_detect_failures() {
+fn hundred_nodes_deliver_events_detect_crashes_and_readmit_a_node() {
     let mut sim = converged_cluster(1, 100);
     // A user event reaches every node exactly once.
     sim.with_serf(7, |serf, now| {
@@ -167,8 +167,8 @@ fn pruned_node_is_not_resurrected() {
 #[cfg_attr(not(optimized), ignore = "slow")]
 fn pruned_running_node_is_never_reported_failed() {
     let mut sim = converged_cluster(8, 10);
-    // Let the join intents finish spreading. An intent that is still in flight would be concurrent with the prune
-    // and override it.
+    // Let the join intents finish spreading. A join intent is the broadcast with which a node announces its join. An
+    // intent that is still in flight would be concurrent with the prune and override it.
     sim.run(5 * SECOND);
     let events_before = sim.node(3).events.len();
     sim.with_serf(0, |serf, now| {

@@ -11,9 +11,12 @@ use serfling::node::NodeEvent;
 use super::simulator::Simulation;
 use super::{SECOND, converged_cluster};
 
+/// How often convergence is checked, which is the resolution of the measured times.
 const POLL_INTERVAL: Duration = Duration::from_millis(10);
+/// The time between the events that `measure_idle_traffic` sends.
+const EVENT_INTERVAL: Duration = Duration::from_millis(20);
 
-fn node_count() -> usize {
+fn configured_node_count() -> usize {
     std::env::var("NODES").map_or(100, |count| count.parse().unwrap())
 }
 
@@ -49,20 +52,20 @@ fn push_pull_count(sim: &Simulation, node: usize) -> u64 {
 #[test]
 #[ignore = "manual: prints measurements"]
 fn measure_mass_start() {
-    let count = node_count();
+    let node_count = configured_node_count();
     for loss in [0.0, 0.1] {
         let mut sim = Simulation::new(1);
         sim.network.loss_rate = loss;
         sim.spawn(0);
-        for node in 1..count {
+        for node in 1..node_count {
             sim.run(Duration::from_millis(4));
             sim.spawn(node);
             sim.join(node, 0);
         }
-        let elapsed = run_until_member_count(&mut sim, count);
+        let elapsed = run_until_member_count(&mut sim, node_count);
         let (packets, bytes) = (
-            sim.packets_sent / count as u64,
-            sim.bytes_sent / count as u64,
+            sim.packets_sent / node_count as u64,
+            sim.bytes_sent / node_count as u64,
         );
         println!(
             "mass start, loss {loss}: {elapsed:?}; {packets} packets and {bytes} bytes per node"
@@ -73,15 +76,15 @@ fn measure_mass_start() {
 #[test]
 #[ignore = "manual: prints measurements"]
 fn measure_partition_recovery() {
-    let count = node_count();
-    for (seed, isolated_count) in [(1, count / 2), (1, 1), (2, 1), (3, 1)] {
-        let mut sim = converged_cluster(seed, count);
+    let node_count = configured_node_count();
+    for (seed, isolated_count) in [(1, node_count / 2), (1, 1), (2, 1), (3, 1)] {
+        let mut sim = converged_cluster(seed, node_count);
         sim.run(30 * SECOND);
         (0..isolated_count).for_each(|node| sim.network.set_partitions(node, 2));
         sim.run(60 * SECOND);
         sim.network.heal();
         let reports_before = failure_report_count(&sim, isolated_count);
-        let elapsed = run_until_member_count(&mut sim, count);
+        let elapsed = run_until_member_count(&mut sim, node_count);
         sim.run(40 * SECOND);
         let report_count = failure_report_count(&sim, isolated_count) - reports_before;
         println!(
@@ -93,31 +96,31 @@ fn measure_partition_recovery() {
 #[test]
 #[ignore = "manual: prints measurements"]
 fn measure_push_pulls_under_churn() {
-    let count = node_count();
+    let node_count = configured_node_count();
     for period_secs in [10, 1] {
-        let mut sim = converged_cluster(1, count);
+        let mut sim = converged_cluster(1, node_count);
         sim.run(30 * SECOND);
-        let total_before: u64 = sim
+        let push_pulls_before: u64 = sim
             .running_nodes()
             .map(|node| push_pull_count(&sim, node))
             .sum();
-        let mut killed_nodes_total = 0;
-        for node in count..count + 120 / period_secs {
+        let mut killed_node_push_pulls = 0;
+        for node in node_count..node_count + 120 / period_secs {
             let running: Vec<usize> = sim.running_nodes().collect();
             let victim = running[sim.rng.random_range(1..running.len())];
-            killed_nodes_total += push_pull_count(&sim, victim);
+            killed_node_push_pulls += push_pull_count(&sim, victim);
             sim.kill(victim);
             sim.spawn(node);
             sim.join(node, 0);
             sim.run(period_secs as u32 * SECOND);
         }
-        let running_nodes_total: u64 = sim
+        let running_node_push_pulls: u64 = sim
             .running_nodes()
             .map(|node| push_pull_count(&sim, node))
             .sum();
         // Divide by 4 because the run lasts two minutes and each exchange is counted on both sides.
         let rate =
-            (killed_nodes_total + running_nodes_total - total_before) as f64 / 4.0 / count as f64;
+            (killed_node_push_pulls + running_node_push_pulls - push_pulls_before) as f64 / 4.0 / node_count as f64;
         println!(
             "one node replaced every {period_secs} s: {rate:.2} push/pulls per node and minute"
         );
@@ -127,19 +130,19 @@ fn measure_push_pulls_under_churn() {
 #[test]
 #[ignore = "manual: prints measurements"]
 fn measure_idle_traffic() {
-    let count = node_count();
-    let mut sim = converged_cluster(1, count);
+    let node_count = configured_node_count();
+    let mut sim = converged_cluster(1, node_count);
     for event_count in [0, 512] {
         for index in 0..event_count {
             let name = format!("deploy-{index}");
             let result = sim.with_serf(0, |serf, now| serf.user_event(now, &name, &[7; 16], false));
             result.unwrap();
-            sim.run(2 * POLL_INTERVAL);
+            sim.run(EVENT_INTERVAL);
         }
         sim.run(30 * SECOND);
         let bytes_before = sim.bytes_sent;
         sim.run(900 * SECOND);
-        let bytes_per_sec = (sim.bytes_sent - bytes_before) / 900 / count as u64;
+        let bytes_per_sec = (sim.bytes_sent - bytes_before) / 900 / node_count as u64;
         println!("idle after {event_count} events: {bytes_per_sec} bytes per node and second");
     }
 }

@@ -1,5 +1,6 @@
-//! Membership convergence through three mechanisms: *greetings* (a new node pings each member directly), gossip, and
-//! anti-entropy digests. Matching digests let an idle cluster skip most push/pulls.
+//! Membership convergence through three mechanisms: *join announcements* (a new node pings each member directly),
+//! gossip, and anti-entropy digests. A digest is a hash of the member list. Nodes whose digests match can skip most
+//! push/pulls (full state exchanges).
 
 use std::time::Duration;
 
@@ -13,8 +14,8 @@ const MILLISECOND: Duration = Duration::from_millis(1);
 
 /// Number of push/pulls that running nodes have merged. Each exchange counts on both sides.
 fn push_pull_count(sim: &Simulation) -> u64 {
-    let count_of_node = |node| sim.serf(node).gossip().counters().push_pulls;
-    sim.running_nodes().map(count_of_node).sum()
+    let push_pulls_of = |node| sim.serf(node).gossip().counters().push_pulls;
+    sim.running_nodes().map(push_pulls_of).sum()
 }
 
 #[test]
@@ -26,6 +27,7 @@ fn join_propagates_within_a_few_round_trips() {
     sim.join(60, 7);
     sim.run(40 * MILLISECOND);
     assert!(sim.all_report_status(60, MemberStatus::Alive));
+    // Every member has already acked a ping from the new node, which also reveals whether it runs Serf or serfling.
     assert_eq!(sim.serf(60).gossip().unverified_count(), 0);
     assert_eq!(sim.serf(60).gossip().unidentified_count(), 0);
 }
@@ -103,10 +105,10 @@ fn healed_isolation_causes_no_false_failures() {
     }
 }
 
-/// Node 4 belongs to another cluster and takes over the address of node 2. The new node 5 greets that address before
-/// node 2 is declared failed.
+/// Node 4 belongs to another cluster and takes over the address of node 2. The new node 5 sends its join announcement
+/// to that address before node 2 is declared failed.
 #[test]
-fn greeting_to_a_reused_address_does_not_reach_the_other_cluster() {
+fn join_announcement_to_a_reused_address_does_not_merge_clusters() {
     let mut sim = Simulation::new(13);
     (0..5).for_each(|node| sim.spawn(node));
     for (node, seed_node) in [(1, 0), (2, 0), (4, 3)] {

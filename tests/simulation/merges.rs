@@ -54,17 +54,18 @@ fn cluster_merge_loses_no_events_or_queries() {
         // Make the Lamport clocks of the two clusters diverge.
         (0..5).for_each(|_| send_event_and_query(&mut sim, 0, "early"));
         sim.run(SECOND);
-        let joiner = sim.rng.random_range(cluster_sizes[0]..node_count);
+        let joining_node = sim.rng.random_range(cluster_sizes[0]..node_count);
         let target = sim.rng.random_range(0..cluster_sizes[0]);
         // Join with replay. Otherwise the joining node would also skip new events of its own cluster, whose Lamport
         // clock is behind.
         let (addresses, replay) = (vec![Simulation::initial_addr(target).to_string()], true);
-        sim.with_serf(joiner, |serf, now| {
+        sim.with_serf(joining_node, |serf, now| {
             serf.start(now, Operation::Join { addresses, replay })
         });
         sim.run_until(10 * SECOND, |sim| {
-            sim.status(joiner, target).is_some() && sim.status(target, joiner).is_some()
+            sim.status(joining_node, target).is_some() && sim.status(target, joining_node).is_some()
         });
+        // The trailing period keeps `late1.` from matching `late10.` in the substring search below.
         let names: Vec<_> = (0..30).map(|index| format!("late{index}.")).collect();
         for name in &names {
             let node = sim.rng.random_range(0..node_count);

@@ -1,6 +1,6 @@
 //! The simulated network: connectivity, latency, and loss of packets and stream segments.
 //!
-//! A lost packet is gone for good, as in UDP. A lost stream segment is retransmitted, as in TCP: see
+//! A lost packet is never retransmitted, as in UDP. A lost stream segment is retransmitted, as in TCP: see
 //! [`Network::sample_retransmission_delay`].
 
 #![allow(dead_code, reason = "each test binary uses only part of this module")]
@@ -11,7 +11,8 @@ use std::time::Duration;
 use rand::RngExt;
 use rand::rngs::StdRng;
 
-/// First byte of a packet that carries a checksum, which makes corruption detectable.
+/// The first byte of a packet that carries a checksum (memberlist's `hasCrcMsg` type). Corruption of such a packet is
+/// detectable.
 const CHECKSUM_MARKER: u8 = 12;
 /// Length of the checksum header: the marker and a 32-bit checksum.
 const CHECKSUM_HEADER_LEN: usize = 5;
@@ -20,7 +21,7 @@ const CHECKSUM_HEADER_LEN: usize = 5;
 pub(crate) const SYN_RTO: Duration = Duration::from_secs(1);
 /// Retransmission timeout for a segment. This is Linux's minimum, because simulated round trips are short.
 pub(crate) const SEGMENT_RTO: Duration = Duration::from_millis(200);
-/// Number of transmissions of a segment before the sender gives up. Nodes time out a stream much earlier.
+/// Maximum number of transmissions of a segment before the sender gives up. Nodes time out a stream much earlier.
 const TRANSMISSIONS_MAX: u32 = 8;
 /// Maximum segment size on Ethernet, in bytes.
 const SEGMENT_BYTES_MAX: usize = 1448;
@@ -56,6 +57,7 @@ pub(crate) struct Network {
 }
 
 impl Network {
+    /// Creates a fully connected, lossless network with LAN latency.
     pub(crate) fn new() -> Self {
         Self {
             delay_range: (Duration::from_micros(200), Duration::from_millis(3)),
@@ -121,11 +123,14 @@ impl Network {
         self.outbound_tcp_blocked.clear();
     }
 
+    /// Whether partitions and blocked links allow traffic from `from` to `to`. NAT and firewalls are checked
+    /// separately.
     pub(crate) fn is_reachable(&self, from: usize, to: usize) -> bool {
         let mask_of = |node: usize| self.partition_masks.get(node).copied().unwrap_or(1);
         mask_of(from) & mask_of(to) != 0 && !self.blocked_links.contains(&(from, to))
     }
 
+    /// Whether a packet can travel from `from` to `to`, considering partitions, NAT and firewalls.
     pub(crate) fn is_udp_reachable(&self, from: usize, to: usize) -> bool {
         self.is_reachable(from, to)
             && !self.is_behind_nat(to)
@@ -177,14 +182,15 @@ impl Network {
         self.loss_rate > 0.0 && rng.random::<f64>() < self.loss_rate
     }
 
-    /// The size of the chunks that are delivered or lost as a unit.
+    /// Returns the size of the chunks in which stream data is delivered or lost. On a lossy network, a chunk is at
+    /// most one TCP segment.
     pub(crate) fn effective_chunk_bytes(&self) -> usize {
-        let segment_max = if self.loss_rate > 0.0 {
+        let segment_bytes_max = if self.loss_rate > 0.0 {
             SEGMENT_BYTES_MAX
         } else {
             usize::MAX
         };
-        self.chunk_bytes_max.clamp(1, segment_max)
+        self.chunk_bytes_max.clamp(1, segment_bytes_max)
     }
 
     /// Randomly truncates a packet or flips one of its bits. Only packets with a checksum or encryption are

@@ -1,4 +1,6 @@
-//! Query outcomes under packet loss and restarts, with the agent's real handler logic.
+//! Query outcomes under packet loss and restarts, with the agent's real handler logic. An *outcome* is a node's
+//! report of what its handler did with a query, such as succeeding or timing out. Outcomes are a serfling extension,
+//! and a query that requests them is retransmitted to nodes that have not replied.
 
 use std::collections::BTreeMap;
 
@@ -20,6 +22,7 @@ fn spawn_node(sim: &mut Simulation, node: usize) {
     sim.spawn_with(node, config, rpc::Config::default(), agent_config);
 }
 
+/// Starts a converged cluster in which the even nodes have a query handler.
 fn cluster_with_handlers(seed: u64, node_count: usize) -> Simulation {
     let mut sim = Simulation::new(seed);
     spawn_node(&mut sim, 0);
@@ -33,6 +36,7 @@ fn cluster_with_handlers(seed: u64, node_count: usize) -> Simulation {
     sim
 }
 
+/// Sends a query from node 0 that requests acks and, optionally, outcomes.
 fn send_query(sim: &mut Simulation, request_outcomes: bool) -> QueryId {
     let mut request = QueryRequest::new("deploy");
     request.request_ack = true;
@@ -53,9 +57,9 @@ fn sender_outputs(sim: &Simulation) -> impl Iterator<Item = &Output> {
 
 /// Runs until the query is done. Returns its outcomes, each of which must be reported only once.
 fn collect_outcomes(sim: &mut Simulation, id: QueryId) -> BTreeMap<String, OutcomeStatus> {
-    let done = Output::QueryDone { query: id };
+    let done_output = Output::QueryDone { query: id };
     sim.run_until(20 * SECOND, |sim| {
-        sender_outputs(sim).any(|output| *output == done)
+        sender_outputs(sim).any(|output| *output == done_output)
     });
     let mut statuses = BTreeMap::new();
     for output in sender_outputs(sim) {
@@ -93,7 +97,7 @@ fn every_outcome_arrives_and_handlers_run_once_at_30_percent_loss() {
     for seed in 0..5 {
         let mut sim = cluster_with_handlers(seed, NODE_COUNT);
         sim.network.loss_rate = 0.3;
-        let started = sim.now;
+        let started_at = sim.now;
         for _ in 0..QUERY_COUNT {
             let id = send_query(&mut sim, true);
             assert_eq!(collect_outcomes(&mut sim, id), expected, "seed {seed}");
@@ -101,7 +105,7 @@ fn every_outcome_arrives_and_handlers_run_once_at_30_percent_loss() {
                 assert_eq!(delivery_count(&sim, node, id), 1, "seed {seed}, n{node}");
             }
         }
-        let mean_latency = (sim.now - started) / QUERY_COUNT as u32;
+        let mean_latency = (sim.now - started_at) / QUERY_COUNT as u32;
         assert!(mean_latency < 5 * SECOND, "seed {seed}: {mean_latency:?}");
 
         // As a control, check that queries without outcomes do lose acks on the same network.

@@ -15,12 +15,14 @@ use crate::simulator::{AgentDriver, Simulation};
 use crate::{SECOND, delivery_counts};
 
 const HOUR: Duration = Duration::from_secs(3600);
+const MONTH: Duration = Duration::from_secs(30 * 24 * 3600);
 /// The size of the IPv4 and UDP headers of a packet.
 const PACKET_OVERHEAD_BYTES: u64 = 28;
 /// The header overhead of a short TCP connection: twelve segments with 52 header bytes each, plus the handshake's
 /// options.
 const STREAM_OVERHEAD_BYTES: u64 = 640;
 
+/// Starts a converged, encrypted cluster with a profile's timing. Network coordinates are disabled for `metered`.
 fn cluster_with_profile(seed: u64, node_count: usize, timing: &Timing) -> Simulation {
     let mut sim = Simulation::new(seed);
     sim.network.is_encrypted = true;
@@ -57,9 +59,10 @@ fn measure_monthly_megabytes(sim: &mut Simulation, duration: Duration) -> f64 {
     sim.run(duration);
     // Each byte counts twice: once for its sender and once for its receiver.
     let bytes_per_node = 2.0 * (wire_bytes(sim) - bytes_before) as f64 / sim.running_count() as f64;
-    bytes_per_node * (720 * HOUR).div_duration_f64(duration) / 1e6
+    bytes_per_node * MONTH.div_duration_f64(duration) / 1e6
 }
 
+/// Sends 100-byte events from node 0, ten per second, and then waits a minute for gossip to subside.
 fn send_events(sim: &mut Simulation, event_count: usize) {
     for index in 0..event_count {
         sim.with_serf(0, |serf, now| {
@@ -125,10 +128,10 @@ fn metered_cluster_delivers_events_immediately() {
 #[test]
 #[cfg_attr(not(optimized), ignore = "slow")]
 fn crash_is_detected_within_profile_limit() {
-    for (timing, limit) in [(Timing::METERED, 240 * SECOND), (Timing::FAST, SECOND)] {
+    for (timing, detection_time_max) in [(Timing::METERED, 240 * SECOND), (Timing::FAST, SECOND)] {
         for (seed, node_count) in [(1, 2), (2, 5), (3, 5), (4, 20)] {
             let elapsed = measure_detection_time(seed, node_count, &timing);
-            assert!(elapsed < limit, "{node_count} nodes: {elapsed:?}");
+            assert!(elapsed < detection_time_max, "{node_count} nodes: {elapsed:?}");
         }
     }
 }

@@ -40,6 +40,7 @@ fn start_nodes(
     }
 }
 
+/// Makes a node leave gracefully, waits for the leave to spread, and stops the process.
 fn leave_and_stop(sim: &mut Simulation, node: usize) {
     sim.with_serf(node, |serf, now| serf.start(now, Operation::Leave));
     sim.run(5 * SECOND);
@@ -96,7 +97,7 @@ fn seed_name_switched_to_another_cluster_does_not_merge_them() {
         sim.run(10 * MINUTE);
         assert_clusters_separate(&sim);
         if !has_shared_key {
-            // Nor may the clusters merge when the old seed leaves.
+            // The clusters must also stay separate after the old seed has left.
             leave_and_stop(&mut sim, 0);
             sim.run(10 * MINUTE);
             assert_clusters_separate(&sim);
@@ -124,6 +125,8 @@ fn seed_that_joined_this_node_first_counts_as_reached() {
     assert_clusters_separate(&sim);
 }
 
+/// The seed's name moves to a new node after the old seed has left. Joining that node is safe if no other member
+/// remains, or if a cluster label rules out joining a different cluster.
 #[test]
 fn replacement_seed_is_joined_by_a_lone_node_or_a_labeled_cluster() {
     for (node_count, label) in [(2, ""), (4, "production")] {
@@ -141,8 +144,8 @@ fn replacement_seed_is_joined_by_a_lone_node_or_a_labeled_cluster() {
     }
 }
 
-/// Lets the backoff reach its ceiling, then returns the average growth of `counter` per 30 seconds, measured over
-/// 100 such intervals.
+/// Waits until the reconnect backoff has reached its maximum, then returns the average growth of `counter` per 30
+/// seconds, measured over 100 such intervals.
 fn steady_state_rate(sim: &mut Simulation, counter: impl Fn(&Simulation) -> u64) -> f64 {
     sim.run(10 * MINUTE);
     let count_before = counter(sim);
@@ -228,7 +231,7 @@ fn expired_snapshot_members_are_not_retried_after_restart() {
     let mut sim = Simulation::new(1);
     sim.start_from_disks(3);
     (0..3).for_each(|node| sim.kill(node));
-    for expect_attempts in [true, false] {
+    for should_retry in [true, false] {
         let mut config = sim.config(0);
         sim.disks[&0].load_into_config(sim.now, &mut config);
         config.reconnect_timeout = MINUTE;
@@ -240,7 +243,7 @@ fn expired_snapshot_members_are_not_retried_after_restart() {
             AgentDriver::default_config(),
         );
         sim.run(2 * MINUTE);
-        assert_eq!(sim.sends_to_dead_addrs > attempts_before, expect_attempts);
+        assert_eq!(sim.sends_to_dead_addrs > attempts_before, should_retry);
         sim.kill(0);
     }
 }

@@ -139,8 +139,8 @@ fn address_change_is_accepted_within_three_seconds() {
     }
 }
 
-/// The only peer still has the old address, so it alone would decide a name conflict vote against the restarted
-/// node.
+/// The restart looks like a name conflict. The only voter is the peer that still has the old address, so a vote would
+/// evict the restarted node.
 #[test]
 fn address_change_in_two_node_cluster_keeps_the_name() {
     for (seed, has_snapshot) in [(8, true), (9, false)] {
@@ -162,7 +162,7 @@ fn address_change_in_two_node_cluster_keeps_the_name() {
 
 #[test]
 #[cfg_attr(not(optimized), ignore = "slow")]
-fn event_is_not_redelivered_after_restart() {
+fn restarted_nodes_deliver_new_events_but_not_old_ones() {
     let mut sim = cluster_with_snapshots(6);
     let send_event = |sim: &mut Simulation, node, name| {
         sim.with_serf(node, |serf, now| {
@@ -172,7 +172,8 @@ fn event_is_not_redelivered_after_restart() {
     send_event(&mut sim, 2, "early");
     sim.run(3 * SECOND);
     assert_eq!(delivery_counts(&mut sim, "early"), vec![1; NODE_COUNT]);
-    // Peers offer the event to the restarted nodes, which include its sender.
+    // Restart three nodes, including the sender. Their peers still hold the event, but must not cause it to be
+    // delivered again.
     for node in [2, 5, 8] {
         sim.kill(node);
         sim.run(SECOND);
@@ -181,6 +182,7 @@ fn event_is_not_redelivered_after_restart() {
     sim.run_until(60 * SECOND, Simulation::is_converged);
     sim.run(60 * SECOND);
     let mut expected = vec![1; NODE_COUNT];
+    // Counts cover only the current process, so the restarted nodes must show no delivery.
     [2, 5, 8].into_iter().for_each(|node| expected[node] = 0);
     assert_eq!(delivery_counts(&mut sim, "early"), expected);
     // Events sent after the restart are delivered.
@@ -263,6 +265,7 @@ fn node_without_snapshot_ignores_old_events_and_queries() {
             .count()
     };
     (0..3).for_each(|_| send_event_and_query(&mut sim, "early"));
+    // The count covers three events and three queries.
     assert_eq!(delivery_count(&sim, 2, "early"), 6);
     sim.kill(2);
     sim.spawn(2);

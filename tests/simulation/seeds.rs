@@ -35,7 +35,7 @@ fn start_with_seeds(
     );
 }
 
-fn addr_string(node: usize) -> String {
+fn initial_addr_string(node: usize) -> String {
     Simulation::initial_addr(node).to_string()
 }
 
@@ -76,7 +76,7 @@ fn passive_seed_is_rejoined_after_restart() {
 #[test]
 #[cfg_attr(not(optimized), ignore = "slow")]
 fn cluster_started_partitioned_converges_after_healing() {
-    let seeds = [addr_string(0), addr_string(2)];
+    let seeds = [initial_addr_string(0), initial_addr_string(2)];
     let seeds: Vec<&str> = seeds.iter().map(String::as_str).collect();
     for rng_seed in 1..5 {
         let mut sim = Simulation::new(rng_seed);
@@ -100,7 +100,7 @@ fn partition_longer_than_every_timeout_heals() {
         start_with_seeds(
             &mut sim,
             node,
-            &[&addr_string(0), &addr_string(11)],
+            &[&initial_addr_string(0), &initial_addr_string(11)],
             |config| {
                 (config.reconnect_timeout, config.tombstone_timeout) = (60 * SECOND, 60 * SECOND);
             },
@@ -122,7 +122,7 @@ fn cluster_recovers_from_asymmetric_partition() {
     for rng_seed in 1..4 {
         let mut sim = Simulation::new(rng_seed);
         for node in 0..8 {
-            start_with_seeds(&mut sim, node, &[&addr_string(0), &addr_string(1)], |_| {});
+            start_with_seeds(&mut sim, node, &[&initial_addr_string(0), &initial_addr_string(1)], |_| {});
         }
         sim.run_until(CONVERGENCE_TIMEOUT, Simulation::is_converged);
         for peer in 1..8 {
@@ -140,8 +140,8 @@ fn cluster_recovers_from_asymmetric_partition() {
 /// The seed is either a name that resolves to several nodes or the address of a load balancer in front of them.
 #[test]
 #[cfg_attr(not(optimized), ignore = "slow")]
-fn seed_may_resolve_to_several_nodes() {
-    let balancer_addr = addr_string(99);
+fn seed_with_several_targets_heals_a_partition_with_few_streams() {
+    let balancer_addr = initial_addr_string(99);
     for (seed, is_load_balanced) in [("host-0-1-2-3", false), (&*balancer_addr, true)] {
         let mut sim = Simulation::new(8);
         sim.load_balancer =
@@ -182,7 +182,7 @@ fn idle_cluster_sends_only_probes_and_push_pulls() {
             start_with_seeds(
                 &mut sim,
                 node,
-                &[&addr_string(0), "host-1", "host-2"],
+                &[&initial_addr_string(0), "host-1", "host-2"],
                 |_| {},
             );
         }
@@ -209,7 +209,7 @@ fn hundred_nodes_started_together_converge() {
     for stagger_ms in [0, 30] {
         let mut sim = Simulation::new(6);
         for node in 0..100 {
-            start_with_seeds(&mut sim, node, &[&addr_string(0), &addr_string(1)], |_| {});
+            start_with_seeds(&mut sim, node, &[&initial_addr_string(0), &initial_addr_string(1)], |_| {});
             sim.run(Duration::from_millis(stagger_ms));
         }
         let elapsed = sim.run_until(10 * SECOND, Simulation::is_converged);
@@ -219,8 +219,8 @@ fn hundred_nodes_started_together_converge() {
         println!(
             "100 nodes started {stagger_ms} ms apart converged in {elapsed:?}; {packets_per_node} packets per node"
         );
-        // Per node: up to 45 probes and acks, 100 initial pings to new members and their acks, and gossip about 99
-        // members.
+        // Per node: up to 45 probes and acks, 100 join announcements (pings to new members) and their acks, and
+        // gossip about 99 members.
         assert!(packets_per_node <= 300, "{packets_per_node} packets");
     }
 }
@@ -294,7 +294,7 @@ fn two_reused_addresses_do_not_merge_clusters() {
         sim.spawn_from_disk(foreign_node);
     }
     sim.run(SECOND);
-    let alive_claim = Claim {
+    let stray_alive_update = Claim {
         incarnation: 9,
         node: "n3".into(),
         addr: Some(Simulation::initial_addr(3).ip()),
@@ -305,14 +305,14 @@ fn two_reused_addresses_do_not_merge_clusters() {
     sim.inject_packet(
         6,
         Simulation::initial_addr(0),
-        Message::Claim(alive_claim).to_bytes(),
+        Message::Claim(stray_alive_update).to_bytes(),
     );
     sim.run(10 * SECOND);
     assert_clusters_separate(&sim);
 }
 
 /// Node 4 receives an indirect ping request that was meant for the previous owner of its address. Relaying the ping
-/// must not draw the target, a lone node, into node 4's cluster.
+/// must not cause the target, a node without peers, to join node 4's cluster.
 #[test]
 fn misdirected_indirect_ping_does_not_recruit_lone_node() {
     let mut sim = two_clusters(1);
@@ -341,7 +341,7 @@ fn node_without_snapshot_rejoins_members_that_ping_it() {
         sim.start_from_disks(3);
         let delay = Duration::from_millis(delay_ms);
         sim.network.delay_range = (delay, delay);
-        // Offset the restart from the members' next push/pull, which would also find the node.
+        // Keep the restart away from the members' next push/pull, which would also find the node.
         sim.run(10 * SECOND);
         sim.kill(0);
         sim.spawn(0);
@@ -463,7 +463,7 @@ fn run_and_stop_evicted(sim: &mut Simulation, duration: Duration) -> Vec<usize> 
 
 #[test]
 fn name_conflict_keeps_the_first_node() {
-    let seeds = [addr_string(0), addr_string(1), addr_string(2)];
+    let seeds = [initial_addr_string(0), initial_addr_string(1), initial_addr_string(2)];
     let seeds: Vec<&str> = seeds.iter().map(String::as_str).collect();
     for (rng_seed, stagger_secs) in [(1, 0), (2, 0), (3, 5), (4, 60)] {
         for start_order in [[0, 1, 2], [2, 1, 0]] {

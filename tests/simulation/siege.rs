@@ -44,7 +44,10 @@ const OUTBOUND_QUERIES_MAX: usize = 64;
 const INTERNAL_QUERIES_MAX: usize = 1024;
 /// Upper bound on the indirect pings that a node may be relaying at once.
 const RELAYS_MAX: usize = 1024;
-/// Maximum number of attack messages per tick. The nodes rebroadcast many of them, as gossip capacity allows.
+/// The number of pending items that a node may hold in addition to its queries.
+const PENDING_ITEMS_SLACK: usize = 1024 + 8;
+/// Exclusive upper bound on the number of attack messages per tick. The nodes rebroadcast many of them, as gossip
+/// capacity allows.
 const ATTACKS_PER_TICK_MAX: usize = 10;
 /// Time limit for recovery after the attack, long enough for suspicions to expire and for several push/pulls.
 const RECOVERY_TIME_MAX: Duration = Duration::from_secs(300);
@@ -75,12 +78,12 @@ struct AttackRun {
     /// The current legitimate query: its sender, its ID, and the nodes that have acked it.
     pending_query: Option<(usize, QueryId, BTreeSet<String>)>,
     /// The `list-keys` operation in progress, and the node that started it.
-    pending_key_list: Option<(usize, OperationId)>,
+    pending_key_listing: Option<(usize, OperationId)>,
     queries_sent: u64,
     /// Number of queries that a majority of nodes acked.
     queries_acked: u64,
-    key_lists_sent: u64,
-    key_lists_completed: u64,
+    key_listings_sent: u64,
+    key_listings_completed: u64,
     /// Whether the attack has ended and the cluster has recovered.
     has_recovered: bool,
 }
@@ -105,7 +108,7 @@ pub(crate) fn run(options: ChaosOptions) -> ChaosSummary {
         packets_sent: attack_run.sim.packets_sent,
         bytes_sent: attack_run.sim.bytes_sent,
         request_count: attack_run.queries_acked,
-        record_count: attack_run.key_lists_completed,
+        record_count: attack_run.key_listings_completed,
         ..ChaosSummary::default()
     }
 }
@@ -133,11 +136,11 @@ impl AttackRun {
             kind,
             client: None,
             pending_query: None,
-            pending_key_list: None,
+            pending_key_listing: None,
             queries_sent: 0,
             queries_acked: 0,
-            key_lists_sent: 0,
-            key_lists_completed: 0,
+            key_listings_sent: 0,
+            key_listings_completed: 0,
             has_recovered: false,
             rng,
         }
@@ -165,8 +168,9 @@ impl AttackRun {
         self.advance(10 * SECOND);
         if self.kind == AttackerKind::MaliciousMember {
             self.sim.attacker_node = Some(NODE_COUNT);
+            // The attacker joins by announcing itself as alive.
             let alive = self.attacker.alive_message(1, b"");
-            self.inject(0, &alive);
+            self.inject_forged(0, &alive);
         }
         if self.kind == AttackerKind::RpcClient {
             let now = self.sim.now;
@@ -178,7 +182,7 @@ impl AttackRun {
     }
 
     /// Sends a message to a node, spoofing a member's source address.
-    fn inject(&mut self, node: usize, message: &[u8]) {
+    fn inject_forged(&mut self, node: usize, message: &[u8]) {
         let packet = self.attacker.seal(message);
         let from = Simulation::initial_addr(0);
         self.sim.inject_packet(node, from, packet);
@@ -192,14 +196,14 @@ impl AttackRun {
         if self.kind == AttackerKind::MaliciousMember {
             for (node, packet) in std::mem::take(&mut self.sim.captured_packets) {
                 for response in self.attacker.respond_to(&mut self.rng, &packet) {
-                    self.inject(node, &response);
+                    self.inject_forged(node, &response);
                 }
             }
         }
         for _ in 0..self.rng.random_range(1..ATTACKS_PER_TICK_MAX) {
             let node = self.rng.random_range(0..NODE_COUNT);
             let message = self.attacker.random_message(&mut self.rng);
-            self.inject(node, &message);
+            self.inject_forged(node, &message);
         }
     }
 
@@ -246,13 +250,13 @@ impl AttackRun {
         ));
         self.queries_sent += 1;
         // Run only one key operation at a time, because it can wait a long time for responses from spoofed members.
-        if self.pending_key_list.is_none() {
+        if self.pending_key_listing.is_none() {
             let list_keys = Operation::Key(KeyOperation::List);
             let operation_id = self
                 .sim
                 .with_serf(node, |serf, now| serf.start(now, list_keys));
-            self.pending_key_list = Some((node, operation_id));
-            self.key_lists_sent += 1;
+            self.pending_key_listing = Some((node, operation_id));
+            self.key_listings_sent += 1;
         }
     }
 
@@ -300,7 +304,8 @@ impl AttackRun {
                     .members
                     .iter()
                     .any(|member| is_real_node(&member.name));
-                // If the nodes accept the attacker's messages, false claims appear until they are refuted.
+                // If the nodes accept the attacker's messages, forged membership updates take effect until they are
+                // refuted.
                 let accepts_forgeries = matches!(
                     self.kind,
                     AttackerKind::KeyHolder | AttackerKind::MaliciousMember
@@ -338,14 +343,14 @@ impl AttackRun {
                 outcome,
             }) => {
                 if self
-                    .pending_key_list
+                    .pending_key_listing
                     .take_if(|pending| *pending == (node, operation_id))
                     .is_some()
                     && let OperationOutcome::Keys { report, .. } = outcome
                     && self.sim.network.is_encrypted
                 {
                     let response_count = report.responses;
-                    self.key_lists_completed += u64::from(response_count > NODE_COUNT as u64 / 2);
+                    self.key_listings_completed += u64::from(response_count > NODE_COUNT as u64 / 2);
                     assert!(
                         !self.has_recovered || response_count == NODE_COUNT as u64,
                         "only {response_count} nodes listed their keys after recovery"
@@ -370,10 +375,10 @@ impl AttackRun {
             gauges.gossip.nodes <= UNVERIFIED_MAX + NODE_COUNT + 1,
             "n{node}: {gauges:?}"
         );
-        // `pending_items` counts more than queries, so both sums include some slack.
-        let queries_max = INBOUND_QUERIES_MAX + INTERNAL_QUERIES_MAX + OUTBOUND_QUERIES_MAX + 8;
+        // `pending_items` counts other pending work as well as queries.
+        let queries_max = INBOUND_QUERIES_MAX + INTERNAL_QUERIES_MAX + OUTBOUND_QUERIES_MAX;
         assert!(
-            gauges.pending_items <= queries_max + 1024,
+            gauges.pending_items <= queries_max + PENDING_ITEMS_SLACK,
             "n{node}: {gauges:?}"
         );
         assert!(
@@ -388,11 +393,11 @@ impl AttackRun {
         self.client = None;
         if let Some(leave_message) = self.attacker.leave_message() {
             for node in 0..NODE_COUNT {
-                self.inject(node, &leave_message);
+                self.inject_forged(node, &leave_message);
             }
         }
         let start = self.sim.now;
-        while let Some(problem) = self.find_member_not_alive() {
+        while let Some(problem) = self.find_unrecovered_member() {
             let elapsed = self.sim.now - start;
             assert!(
                 elapsed < RECOVERY_TIME_MAX,
@@ -413,7 +418,7 @@ impl AttackRun {
             acked >= sent,
             "{acked} of {sent} queries were acked by a majority"
         );
-        let (sent, completed) = (self.key_lists_sent - 1, self.key_lists_completed);
+        let (sent, completed) = (self.key_listings_sent - 1, self.key_listings_completed);
         assert!(
             completed >= sent || !self.sim.network.is_encrypted,
             "{completed} of {sent} key listings completed"
@@ -425,14 +430,14 @@ impl AttackRun {
         self.send_legitimate_requests();
         self.advance(20 * SECOND);
         assert_eq!(
-            (&self.pending_query, self.pending_key_list),
+            (&self.pending_query, self.pending_key_listing),
             (&None, None),
             "requests are still pending"
         );
     }
 
     /// Describes a node that does not list one of the real members as alive, if any.
-    fn find_member_not_alive(&self) -> Option<String> {
+    fn find_unrecovered_member(&self) -> Option<String> {
         let pairs = (0..NODE_COUNT).flat_map(|node| (0..NODE_COUNT).map(move |peer| (node, peer)));
         let mut not_alive =
             pairs.filter(|(node, peer)| self.sim.status(*node, *peer) != Some(MemberStatus::Alive));

@@ -39,6 +39,7 @@ cargo test --profile simulation --test simulate -- [options]
   --trace           Print every fault and membership event.
 The seed modulo 4 selects the faults: none, packet loss, partitions and pauses, or all of these plus crashes.";
 
+/// The parsed command line. `HELP` describes each option.
 struct Args {
     seeds: Range<u64>,
     node_count: usize,
@@ -49,6 +50,7 @@ struct Args {
     trace: bool,
 }
 
+/// Parses an option's value. Panics with the help text if the value is missing or is not a number.
 fn parse_number(value: Option<String>) -> u64 {
     let number = value.and_then(|value| value.parse().ok());
     number.unwrap_or_else(|| panic!("expected a number\n{HELP}"))
@@ -170,7 +172,7 @@ fn run_seeds(args: &Args) -> bool {
         };
         seed_count += 1;
         match catch_unwind(AssertUnwindSafe(run_seed)) {
-            Ok(summary) => accumulate(&mut total, summary),
+            Ok(summary) => add_to_total(&mut total, summary),
             Err(_) => {
                 failed_count += 1;
                 println!(
@@ -209,7 +211,7 @@ fn run_seeds(args: &Args) -> bool {
 }
 
 /// Adds a run's counters to `total`, and keeps the longest recovery time.
-fn accumulate(total: &mut ChaosSummary, summary: ChaosSummary) {
+fn add_to_total(total: &mut ChaosSummary, summary: ChaosSummary) {
     total.packets_sent += summary.packets_sent;
     total.bytes_sent += summary.bytes_sent;
     total.request_count += summary.request_count;

@@ -1,10 +1,10 @@
 //! A deterministic discrete-event simulator that runs many nodes in one process. The same seed always produces the
 //! same result.
 //!
-//! Each node is a complete agent without sockets: an `AgentCore` that drives a `Node`. The
-//! simulator executes the node's network, disk and child process commands after a simulated delay, or drops them.
-//! The clock jumps from one event to the next. A process sleeps exactly until its `poll_timeout` unless an input
-//! arrives earlier. On each wakeup, the simulator checks that the process has not slept on pending work or past a
+//! Each node is a complete agent without sockets: an `AgentCore` that drives a `Node`. The simulator executes the
+//! node's network, disk and child process commands after a simulated delay, or drops them. The clock jumps from one
+//! event to the next. A process sleeps exactly until its `poll_timeout` unless an input arrives earlier. On each
+//! wakeup, the simulator checks that the process did not go to sleep with work pending, and did not oversleep a
 //! deadline.
 //!
 //! Nodes are identified by index, and node 3 is named `n3`. A *run* is the lifetime of one process of a node, from
@@ -55,7 +55,7 @@ const BUFFERED_PACKETS_MAX: usize = 1000;
 /// Maximum number of event loop iterations at one instant. Exceeding it indicates a livelock.
 const ITERATIONS_PER_INSTANT_MAX: usize = 100_000;
 /// The range from which the run time of an event handler's child process is drawn.
-const CHILD_RUN_TIME: std::ops::Range<Duration> =
+const CHILD_RUN_TIME_RANGE: std::ops::Range<Duration> =
     Duration::from_millis(1)..Duration::from_millis(300);
 /// Simulated event handlers produce a response only for queries whose name has this prefix.
 const HANDLED_QUERY_PREFIX: &str = "h";
@@ -81,9 +81,11 @@ enum Input {
     Received(StreamId, Vec<u8>),
     /// A stream has closed, with an error message if it did not close cleanly.
     Closed(StreamId, Option<String>),
+    /// A connection attempt was refused because no process listens at the address.
     Refused(StreamId),
     /// The result of the DNS lookup with this request ID.
     Resolved(u64, Result<Vec<IpAddr>, ResolveError>),
+    /// The result of a CPU-intensive task that the node has offloaded from its event loop.
     Computed(TaskOutput),
     /// A disk write has completed.
     FileWritten(std::io::Result<()>),
@@ -125,11 +127,13 @@ pub(crate) struct Process {
     delayed_until: Option<Instant>,
     /// The time of the next scheduled event loop iteration.
     next_wakeup: Option<Instant>,
-    /// The earliest deadline when the process went to sleep, and the component that set it.
+    /// The earliest deadline that was pending when the process went to sleep, and the name of the component that set
+    /// it.
     sleep_deadline: Option<(Instant, &'static str)>,
     /// Client sessions that the node has asked to close. The test must disconnect them.
     pub(crate) closed_sessions: Vec<SessionId>,
-    /// Whether the process was suspended since its last iteration, which excuses missed deadlines.
+    /// Whether the process was suspended since its last iteration, in which case it is allowed to have missed
+    /// deadlines.
     was_paused: bool,
 }
 
@@ -138,12 +142,12 @@ impl Process {
     /// as a cross-check of the production code that combines their deadlines.
     fn earliest_deadline(&self, now: Instant) -> Option<(Instant, &'static str)> {
         let (sessions, rpc) = (self.core.sessions(), self.core.rpc());
-        let ready_deadline = sessions.has_queued_requests().then_some(now);
+        let queued_requests_deadline = sessions.has_queued_requests().then_some(now);
         let components = [
             (self.core.cluster().poll_timeout(), "cluster"),
             (sessions.poll_timeout(), "sessions"),
             (rpc.poll_timeout(), "RPC"),
-            (ready_deadline, "queued requests"),
+            (queued_requests_deadline, "queued requests"),
             (self.driver.agent.poll_timeout(), "agent"),
         ];
         let deadlines = components
@@ -152,6 +156,7 @@ impl Process {
         deadlines.min()
     }
 
+    /// Whether the event loop has pending work or an expired timer.
     fn is_due(&self, now: Instant) -> bool {
         self.core.has_work() || self.poll_timeout().is_some_and(|deadline| deadline <= now)
     }
@@ -176,6 +181,7 @@ pub(crate) struct Simulation {
     /// The process of each node, by index. `None` while the node is stopped.
     nodes: Vec<Option<Box<Process>>>,
     /// Nodes with this index or higher belong to a separate, *foreign* cluster and are excluded from `running_nodes`.
+    /// `usize::MAX` means that there is no foreign cluster.
     pub(crate) first_foreign_node: usize,
     /// Each node's disk, which outlives its processes.
     pub(crate) disks: HashMap<usize, Disk>,
@@ -249,12 +255,12 @@ impl Simulation {
 
     /// The address of a node that has never moved.
     pub(crate) fn initial_addr(node: usize) -> SocketAddr {
-        Self::addr_after_moves(node, 0)
+        Self::addr_after_changes(node, 0)
     }
 
-    /// Encodes the node index and its number of moves in an address: `10.<moves>.<high byte>.<low byte>`, counting
-    /// nodes from 1.
-    fn addr_after_moves(node: usize, change_count: u8) -> SocketAddr {
+    /// Encodes the node index and its number of address changes in an address: `10.<changes>.<high byte>.<low byte>`,
+    /// counting nodes from 1.
+    fn addr_after_changes(node: usize, change_count: u8) -> SocketAddr {
         let [.., high, low] = (node as u32 + 1).to_be_bytes();
         SocketAddr::new(
             IpAddr::V4(Ipv4Addr::new(10, change_count, high, low)),
@@ -271,7 +277,7 @@ impl Simulation {
     /// The current address of a node.
     pub(crate) fn current_addr(&self, node: usize) -> SocketAddr {
         let assigned = self.assigned_addrs.get(&node).copied();
-        assigned.unwrap_or_else(|| Self::addr_after_moves(node, self.address_change_count(node)))
+        assigned.unwrap_or_else(|| Self::addr_after_changes(node, self.address_change_count(node)))
     }
 
     /// The source address that peers see for a node. Behind NAT, this is the router's address.
@@ -319,7 +325,7 @@ impl Simulation {
         let IpAddr::V4(ip) = to.ip() else {
             return None;
         };
-        // Invert `addr_after_moves`. An address from before the node's latest move belongs to no node.
+        // Invert `addr_after_changes`. An address from before the node's latest move belongs to no node.
         let [_, change_count, high, low] = ip.octets();
         let node = usize::from(u16::from_be_bytes([high, low])).checked_sub(1)?;
         (self.address_change_count(node) == change_count
@@ -476,7 +482,7 @@ impl Simulation {
         self.streams.len()
     }
 
-    /// Number of running processes.
+    /// Number of running nodes, counted as in `running_nodes`.
     pub(crate) fn running_count(&self) -> usize {
         self.running_nodes().count()
     }
@@ -676,7 +682,7 @@ impl Simulation {
         self.schedule_wakeup(node);
     }
 
-    /// Checks that a waking process has not slept on pending work or past a deadline.
+    /// Checks that a waking process did not go to sleep with work pending, and did not oversleep a deadline.
     fn assert_no_missed_deadline(&mut self, node: usize) {
         let now = self.now;
         let Some(process) = self.get_mut(node) else {
@@ -725,7 +731,8 @@ impl Simulation {
         }
     }
 
-    /// Hands an input to a node, unless the node is stopped, paused, or has its messages delayed.
+    /// Delivers an input to a node. The input is postponed if the node is paused or its messages are delayed, and is
+    /// dropped if the node is stopped.
     fn receive(&mut self, node: usize, input: Input) {
         if let Some(until) = self.delayed_until(node) {
             self.deliver_at(node, until, input);
@@ -863,7 +870,7 @@ impl Simulation {
                 (name == "SERF_QUERY_NAME").then(|| value.clone())
             };
             let query_name = spec.environment.iter().find_map(extract_query_name);
-            let run_time = self.rng.random_range(CHILD_RUN_TIME);
+            let run_time = self.rng.random_range(CHILD_RUN_TIME_RANGE);
             if let Some(query_name) =
                 query_name.filter(|query_name| query_name.starts_with(HANDLED_QUERY_PREFIX))
             {
@@ -877,6 +884,7 @@ impl Simulation {
         }
     }
 
+    /// Performs a node's network command in the simulated network, and schedules the result as an input.
     fn execute_network_command(&mut self, node: usize, command: NetworkCommand) {
         if let NetworkCommand::SendPacket { to, .. } | NetworkCommand::Connect { to, .. } = &command
         {
@@ -886,8 +894,8 @@ impl Simulation {
             NetworkCommand::SendPacket { to, payload } => self.send_packet(node, to, payload),
             NetworkCommand::Resolve { request, host } => {
                 self.lookup_count += 1;
-                let record_target = self.dns_records.get(&*host);
-                let host = record_target.map_or(host, |node| format!("host-{node}"));
+                let mapped_node = self.dns_records.get(&*host);
+                let host = mapped_node.map_or(host, |node| format!("host-{node}"));
                 // Node N has the host name `host-N`. A name such as `host-0-1` resolves to several addresses.
                 let node_numbers = host.strip_prefix("host-").unwrap_or_default().split('-');
                 let resolve_node = |text: &str| Ok(self.current_addr(text.parse()?).ip());
@@ -924,6 +932,7 @@ impl Simulation {
         }
     }
 
+    /// Sends a packet through the simulated network, which may drop, duplicate, delay or corrupt it.
     fn send_packet(&mut self, node: usize, to: SocketAddr, payload: Vec<u8>) {
         self.packets_sent += 1;
         self.bytes_sent += payload.len() as u64;

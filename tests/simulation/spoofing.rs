@@ -1,5 +1,5 @@
-//! Forged and replayed messages from non-members. False claims about a live member are refuted, and event delivery is
-//! unaffected.
+//! Forged and replayed messages from non-members. False membership updates about a live member are refuted, and event
+//! delivery is unaffected.
 
 use serfling::gossip::internals::{Claim, Message, Ping, Versions};
 use serfling::serf::internals::{LeaveMessage, UserEventMessage};
@@ -19,11 +19,12 @@ fn inject_message(sim: &mut Simulation, node: usize, message: &Message<'_>) {
     );
 }
 
-/// The member learns of each false claim about itself and refutes it with a higher incarnation or a new join intent.
-/// Pruning is not covered: it is a command rather than a claim, and Serf operators apply it to running members.
+/// The member learns of each false update about itself and refutes it with a higher incarnation or a new join intent.
+/// Pruning is not covered: it is a command rather than a statement about liveness, and Serf operators apply it to
+/// running members.
 #[test]
 #[cfg_attr(not(optimized), ignore = "slow")]
-fn live_member_refutes_forged_claims() {
+fn live_member_refutes_forged_updates() {
     let mut leave_intent = Vec::new();
     LeaveMessage {
         ltime: 100,
@@ -32,7 +33,7 @@ fn live_member_refutes_forged_claims() {
     }
     .encode(&mut leave_intent);
     // The metadata is Serf's tag marker (`0xff`) followed by the MessagePack map `{"role": "web"}`.
-    let forged_tags_claim = Claim {
+    let forged_tags_update = Claim {
         incarnation: 2,
         node: "n1".into(),
         addr: Some(Simulation::initial_addr(1).ip()),
@@ -42,17 +43,17 @@ fn live_member_refutes_forged_claims() {
         ..Claim::default()
     };
     for (case, message) in [
-        ("dead claim", Message::Claim(Claim::dead("n1", 1, "n0"))),
-        ("left claim", Message::Claim(Claim::dead("n1", 1, "n1"))),
+        ("dead update", Message::Claim(Claim::dead("n1", 1, "n0"))),
+        ("left update", Message::Claim(Claim::dead("n1", 1, "n1"))),
         ("leave intent", Message::User(&leave_intent)),
-        ("tag change", Message::Claim(forged_tags_claim)),
+        ("tag change", Message::Claim(forged_tags_update)),
     ] {
         for (seed, node_count) in [(31, 3), (32, 20)] {
             let mut sim = converged_cluster(seed, node_count);
             // Wait out the initial period of more frequent push/pulls.
             sim.run(40 * SECOND);
             inject_message(&mut sim, 0, &message);
-            // Wait until the forged claim has taken effect.
+            // Wait until the forged update has taken effect.
             while sim.is_converged() {
                 assert!(sim.step(sim.now + SECOND).is_some(), "{case}");
             }

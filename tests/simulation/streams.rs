@@ -10,7 +10,7 @@ use serfling::model::{NetworkEvent, StreamId};
 use super::{Input, Simulation};
 use crate::network::{SEGMENT_RTO, SYN_RTO};
 
-/// One end of a stream.
+/// One endpoint of a simulated TCP connection, with the state of the data that it sends.
 pub(super) struct StreamEnd {
     /// The node and stream ID of the other end. `None` while the connection is being established.
     peer: Option<(usize, StreamId)>,
@@ -20,14 +20,15 @@ pub(super) struct StreamEnd {
     is_broken: bool,
 }
 
+/// The error with which a reset stream closes.
 fn reset_error() -> Option<String> {
     Some("connection reset by peer".to_owned())
 }
 
 impl Simulation {
-    /// Creates a node's end of a stream. `last_arrival` is the earliest time at which the other end can receive
-    /// data.
-    fn insert_stream_end(
+    /// Creates the endpoint that `key` identifies by its node and stream ID. `last_arrival` is the earliest time at
+    /// which the other end can receive data.
+    fn insert_endpoint(
         &mut self,
         key: (usize, StreamId),
         peer: Option<(usize, StreamId)>,
@@ -44,7 +45,7 @@ impl Simulation {
 
     /// Opens a stream for a node. A connection attempt to an unused address gets no response.
     pub(super) fn connect(&mut self, node: usize, stream: StreamId, to: SocketAddr) {
-        self.insert_stream_end((node, stream), None, self.now);
+        self.insert_endpoint((node, stream), None, self.now);
         let peer_node = self.route(node, to);
         let Some(peer_node) =
             peer_node.filter(|peer_node| self.network.can_connect(node, *peer_node))
@@ -92,8 +93,8 @@ impl Simulation {
         let local_stream = StreamId::inbound(self.accepted_stream_count);
         self.accepted_stream_count += 1;
         let opened_at = self.now + self.network.delay_range.1 + retransmission_delay;
-        self.insert_stream_end((node, local_stream), Some((initiator, stream)), opened_at);
-        self.insert_stream_end((initiator, stream), Some((node, local_stream)), self.now);
+        self.insert_endpoint((node, local_stream), Some((initiator, stream)), opened_at);
+        self.insert_endpoint((initiator, stream), Some((node, local_stream)), self.now);
         let (now, from) = (self.now, self.source_addr(initiator));
         let accepted = NetworkEvent::Accepted {
             stream: local_stream,

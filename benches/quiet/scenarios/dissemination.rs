@@ -106,7 +106,7 @@ impl Scenario for UserEventDelivery {
 /// Measures the time from a SIGHUP that reloads new tags until a subscriber on another node sees them.
 pub(super) struct TagReload {
     agent: Agent,
-    _observer: Vec<Agent>,
+    _observer_agents: Vec<Agent>,
     subscriber: Subscriber,
     change_count: u32,
 }
@@ -116,21 +116,22 @@ impl TagReload {
         let observer = start_cluster(kind, 1, &[]);
         let join_flag = format!("-join=127.0.0.1:{}", observer[0].gossip_port);
         let agent =
-            Agent::start_with_config(kind, &["-node=n2", &join_flag], Some(&config_json(0)));
+            Agent::start_with_config(kind, &["-node=n2", &join_flag], Some(&config_with_change_tag(0)));
         let mut subscriber = Subscriber::new(connect(&observer[0]), "member-join,member-update");
         // Member events are coalesced for a second before delivery, so this subscription is early enough to see the
         // join.
         subscriber.wait_for_join("n2");
         Self {
             agent,
-            _observer: observer,
+            _observer_agents: observer,
             subscriber,
             change_count: 0,
         }
     }
 }
 
-fn config_json(change_count: u32) -> String {
+/// Returns a configuration file whose tag `change` is `change_count`, so that every reload changes the tags.
+fn config_with_change_tag(change_count: u32) -> String {
     format!(r#"{{"tags": {{"change": "{change_count}"}}}}"#)
 }
 
@@ -138,7 +139,7 @@ impl Scenario for TagReload {
     fn prepare(&mut self) {
         self.change_count += 1;
         let path = self.agent.dir().join("config.json");
-        std::fs::write(path, config_json(self.change_count)).unwrap();
+        std::fs::write(path, config_with_change_tag(self.change_count)).unwrap();
     }
 
     fn measure(&mut self) -> Vec<Duration> {

@@ -8,8 +8,8 @@ use serfling::client::Client;
 use super::{Scenario, Subscriber, connect, try_connect};
 use crate::common::agent::{Agent, AgentKind, free_port};
 
-/// How long after a failed join attempt the seed starts. This is well before the next attempt, so the seed never
-/// coalesces the event for its own join with the event for its peer's join.
+/// How long after a failed join attempt the seed starts. This leaves enough time before the next attempt that the
+/// seed does not coalesce its own `member-join` event with the joining node's event, which would skew the timing.
 const SEED_START_DELAY: Duration = Duration::from_millis(300);
 
 /// A node uses `-retry-join` with a seed that is not running yet. Measures the time from starting the seed until the
@@ -46,6 +46,7 @@ impl Scenario for LateSeed {
         drop((join_attempt, placeholder_listener));
         std::thread::sleep(SEED_START_DELAY);
         let start = Instant::now();
+        // The RPC port and the gossip port.
         let ports = (free_port(), self.seed_port);
         let seed = Agent::spawn_on_ports(self.kind, &["-node=seed"], ports);
         let client = loop {

@@ -25,6 +25,7 @@ pub(super) fn derive_defaults(explicit: &Settings) -> Settings {
     defaults
 }
 
+/// Sets the defaults of the timing options, and of any other options that the profile overrides.
 fn apply_profile_defaults(defaults: &mut Settings, profile: Profile) {
     let timing = profile.timing();
     for (option, duration) in [
@@ -48,7 +49,7 @@ fn apply_profile_defaults(defaults: &mut Settings, profile: Profile) {
 /// server's own defaults.
 fn apply_budget_defaults(defaults: &mut Settings, budget: MemoryBudget, broadcast_rate: usize) {
     let rpc_defaults = rpc::Config::default();
-    let connections_max = budget.connections();
+    let budgeted_connections = budget.connections();
     for (option, value) in [
         ("memory_budget_bytes", budget.bytes()),
         ("received_queries_max", budget.received_queries()),
@@ -59,16 +60,17 @@ fn apply_budget_defaults(defaults: &mut Settings, budget: MemoryBudget, broadcas
         ("unverified_nodes_max", budget.unverified_nodes()),
         (
             "rpc_max_clients",
-            connections_max.min(rpc_defaults.clients_max),
+            budgeted_connections.min(rpc_defaults.clients_max),
         ),
         (
             "rpc_max_handshakes",
-            connections_max.min(rpc_defaults.handshakes_max),
+            budgeted_connections.min(rpc_defaults.handshakes_max),
         ),
         (
             "rpc_filters_max",
-            connections_max.min(rpc_defaults.filters_max),
+            budgeted_connections.min(rpc_defaults.filters_max),
         ),
+        // A single client may use half of the memory that is reserved for all clients.
         ("rpc_queue_bytes", budget.client_bytes() / 2),
         ("rpc_memory_bytes", budget.client_bytes()),
     ] {

@@ -26,13 +26,13 @@ impl ConfigDirEntries {
         // Skip Emacs lock files.
         paths.retain(|path| !file_name_bytes(path).starts_with(b".#"));
         sort::by(&mut paths, Ord::cmp);
-        // `is_dir` follows links, which matters because mounted configuration often consists of links to files next
-        // to links to directories.
+        // `is_dir` follows links, which matters because a mounted volume, as in Kubernetes, contains links to both
+        // files and directories.
         let is_config_file =
             |path: &PathBuf| file_name_bytes(path).ends_with(b".json") && !path.is_dir();
         let (config_files, mut ignored): (Vec<_>, Vec<_>) =
             paths.into_iter().partition(is_config_file);
-        ignored.retain(|path| !is_tool_artifact(path));
+        ignored.retain(|path| !belongs_to_other_tool(path));
         Ok(Self {
             config_files,
             ignored,
@@ -45,7 +45,7 @@ fn file_name_bytes(path: &Path) -> &[u8] {
 }
 
 /// Whether an entry belongs to the file system, git, Kubernetes or vi, or is an empty placeholder such as `.keep`.
-fn is_tool_artifact(path: &Path) -> bool {
+fn belongs_to_other_tool(path: &Path) -> bool {
     match file_name_bytes(path) {
         b"lost+found" | b".git" | b".gitignore" | b".gitattributes" => true,
         // Kubernetes keeps the data of a mounted volume in directories such as `..data`.
@@ -100,7 +100,7 @@ impl<'a> KnownFiles<'a> {
 
     /// Returns the warning for an ignored directory entry, or `None` if the entry has a known purpose.
     ///
-    /// For a subdirectory, the warning names the first unexplained file in it.
+    /// For a subdirectory, the warning names the first file in it that has no known purpose.
     pub(super) fn ignored_entry_warning(&self, entry: &Path) -> Option<String> {
         let is_known = self.contains(entry);
         if !entry.is_dir() {

@@ -68,6 +68,7 @@ pub enum OptionError {
     SyslogFacility(#[from] UnknownFacility),
     #[error("not supported by this build")]
     FeatureDisabled,
+    /// Gossip is so infrequent that a suspect member would be declared failed before its refutation spreads.
     #[error("{} is longer than the suspicion timeout of {} (suspicion_mult times probe_interval), so a suspect member could not refute in time", format_duration(*.interval), format_duration(*.timeout))]
     GossipSlowerThanSuspicion {
         interval: Duration,
@@ -134,18 +135,18 @@ impl ConfigFileError {
     /// The parser's own message would be confusing for an empty file, a file in another format, or JSON with
     /// comments, so those cases get errors of their own.
     pub(super) fn from_parse_error(text: &str, error: serde_json::Error) -> Self {
-        let is_comment = |text: &str| {
+        let starts_with_comment = |text: &str| {
             ["#", "//", "/*"]
                 .iter()
                 .any(|marker| text.starts_with(marker))
         };
         let mut lines = text.lines().map(str::trim_start);
-        let first_content_line = lines.find(|line| !line.is_empty() && !is_comment(line));
+        let first_content_line = lines.find(|line| !line.is_empty() && !starts_with_comment(line));
         let line = text.lines().nth(error.line().saturating_sub(1));
         let text_at_error = line.and_then(|line| line.get(error.column().saturating_sub(1)..));
         match first_content_line {
             Some(first_content_line) if !first_content_line.starts_with('{') => Self::NotJson,
-            _ if text_at_error.is_some_and(is_comment) => Self::ContainsComment,
+            _ if text_at_error.is_some_and(starts_with_comment) => Self::ContainsComment,
             None => Self::Empty,
             Some(_) => Self::Syntax(error),
         }

@@ -86,7 +86,7 @@ pub(super) fn read_and_merge(
     let (mut parsed_files, mut ignored_entries) = (Vec::new(), Vec::new());
     for path in paths {
         if path.is_dir() {
-            let entries = ConfigDirEntries::scan(path).map_err(|error| read_error(path, error));
+            let entries = ConfigDirEntries::scan(path).map_err(|error| unreadable_config_error(path, error));
             let entries = report.record_error(entries).unwrap_or_default();
             ignored_entries.extend(entries.ignored);
             let files = entries.config_files.into_iter();
@@ -95,8 +95,8 @@ pub(super) fn read_and_merge(
             parsed_files.push(ParsedFile::read(path.clone(), pipes, false));
         }
     }
-    // Skip a file that was found in a directory if another source names it as a file that the agent writes, such as
-    // a JSON keyring.
+    // A configuration directory may also hold JSON files that the agent writes, such as the keyring. Skip a file if
+    // the flags or another file name it as such an output.
     let is_owned_by_agent = |parsed_file: &ParsedFile| {
         let other_files = parsed_files
             .iter()
@@ -106,8 +106,8 @@ pub(super) fn read_and_merge(
             && other_sources
                 .any(|settings| settings.option_owning_file(&parsed_file.path).is_some())
     };
-    let ownership: Vec<bool> = parsed_files.iter().map(is_owned_by_agent).collect();
-    let parsed_files = parsed_files.into_iter().zip(ownership);
+    let is_owned_by_index: Vec<bool> = parsed_files.iter().map(is_owned_by_agent).collect();
+    let parsed_files = parsed_files.into_iter().zip(is_owned_by_index);
     let mut merged = Settings::default();
     let mut loaded_paths = Vec::new();
     for (parsed_file, _) in parsed_files.filter(|(_, is_owned)| !is_owned) {
@@ -123,6 +123,7 @@ pub(super) fn read_and_merge(
         report.warnings.extend(parsed_file.report.warnings);
         loaded_paths.push(parsed_file.path);
     }
+    // The agent must not overwrite a file that it has loaded as configuration.
     for path in &loaded_paths {
         let option = merged.option_owning_file(path);
         if let Some(option) = option.or_else(|| flags.option_owning_file(path)) {
@@ -159,7 +160,7 @@ fn warn_if_secret_overridden(
 }
 
 /// Builds the error for an unreadable file or directory, with advice if permission was denied.
-fn read_error(path: &Path, error: io::Error) -> StartError {
+fn unreadable_config_error(path: &Path, error: io::Error) -> StartError {
     let is_denied = error.kind() == io::ErrorKind::PermissionDenied;
     let advice = match std::env::var_os(CREDENTIALS_DIR_ENV) {
         // The file was probably created by root with a strict umask.
@@ -238,7 +239,7 @@ fn read_file(path: &Path, pipes: PipePolicy, report: &mut ConfigReport) -> Setti
         )),
     };
     // The content may include secrets, so it is zeroized on drop.
-    let bytes = bytes.map_err(|error| read_error(path, error));
+    let bytes = bytes.map_err(|error| unreadable_config_error(path, error));
     let bytes = Zeroizing::new(report.record_error(bytes).unwrap_or_else(|| b"{}".to_vec()));
     let settings = Settings::from_json(path, &bytes, report);
     if SECRET_OPTIONS
@@ -288,8 +289,7 @@ impl Settings {
                 if deserializer.end().is_err() {
                     warn("text after the configuration is ignored");
                 }
-                // The parsed value keeps only the last of several identical keys, so detecting them takes a second
-                // pass.
+                // `serde_json` keeps only the last of several identical keys, so detecting them takes a second pass.
                 let mut second_pass = serde_json::Deserializer::from_str(&text);
                 for option in second_pass
                     .deserialize_map(DuplicateOptionsVisitor)
@@ -519,6 +519,7 @@ fn edit_distance(a: &str, b: &str) -> usize {
     let b: Vec<char> = b.chars().collect();
     let mut row: Vec<usize> = (0..=b.len()).collect();
     for (i, a) in a.chars().enumerate() {
+        // `diagonal`, `left` and `above` are the three neighbors of the matrix cell that is being computed.
         let mut diagonal = i;
         let mut left = i + 1;
         row[0] = left;

@@ -22,6 +22,7 @@ pub(super) fn default_budget() -> MemoryBudget {
     bytes.map_or(MemoryBudget::UNLIMITED, MemoryBudget::new)
 }
 
+/// The share of the system's memory that the agent may use by default, in bytes.
 #[cfg(target_os = "linux")]
 fn system_memory_budget() -> Option<u64> {
     let system = rustix::system::sysinfo();
@@ -40,19 +41,19 @@ const fn system_memory_budget() -> Option<u64> {
 
 /// The lowest memory limit of this process's cgroup and its ancestors, in bytes.
 pub(super) fn cgroup_memory_limit() -> Option<u64> {
-    let membership = fs::read_to_string("/proc/self/cgroup").ok()?;
-    lowest_cgroup_limit(&membership, Path::new("/sys/fs/cgroup"))
+    let proc_cgroup = fs::read_to_string("/proc/self/cgroup").ok()?;
+    lowest_cgroup_limit(&proc_cgroup, Path::new("/sys/fs/cgroup"))
 }
 
-/// Returns the lowest memory limit of the cgroups in `membership` and their ancestors, reading the cgroup file
+/// Returns the lowest memory limit of the cgroups in `proc_cgroup` and their ancestors, reading the cgroup file
 /// system at `root`.
 ///
-/// `membership` is the content of `/proc/self/cgroup`, with lines of the form `ID:CONTROLLERS:PATH`; see cgroups(7).
+/// `proc_cgroup` is the content of `/proc/self/cgroup`, with lines of the form `ID:CONTROLLERS:PATH`; see cgroups(7).
 /// A container may have its own cgroup mounted at `root` while the path is still the host's. Visiting all ancestors
 /// covers that case too.
-fn lowest_cgroup_limit(membership: &str, root: &Path) -> Option<u64> {
+fn lowest_cgroup_limit(proc_cgroup: &str, root: &Path) -> Option<u64> {
     let mut limits = Vec::new();
-    for line in membership.lines() {
+    for line in proc_cgroup.lines() {
         let Some((controllers, path)) = line
             .split_once(':')
             .and_then(|(_, rest)| rest.split_once(':'))
@@ -83,14 +84,15 @@ fn lowest_cgroup_limit(membership: &str, root: &Path) -> Option<u64> {
 mod tests {
     use super::*;
 
-    fn limit_with_files(membership: &str, files: &[(&str, &str)]) -> Option<u64> {
+    /// Creates `files`, given as path and content, in a temporary cgroup tree, and returns the limit found there.
+    fn limit_in_fake_cgroup_fs(proc_cgroup: &str, files: &[(&str, &str)]) -> Option<u64> {
         let root = tempfile::tempdir().unwrap();
         for (path, content) in files {
             let path = root.path().join(path);
             fs::create_dir_all(path.parent().unwrap()).unwrap();
             fs::write(path, content).unwrap();
         }
-        lowest_cgroup_limit(membership, root.path())
+        lowest_cgroup_limit(proc_cgroup, root.path())
     }
 
     #[test]
@@ -101,18 +103,18 @@ mod tests {
             ("a/memory.max", "800\n"),
             ("other/memory.max", "1\n"),
         ];
-        assert_eq!(limit_with_files("0::/a/b\n", &files), Some(800));
-        assert_eq!(limit_with_files("0::/a/b\n", &files[..2]), Some(900));
-        assert_eq!(limit_with_files("0::/a/b\n", &files[..1]), None);
+        assert_eq!(limit_in_fake_cgroup_fs("0::/a/b\n", &files), Some(800));
+        assert_eq!(limit_in_fake_cgroup_fs("0::/a/b\n", &files[..2]), Some(900));
+        assert_eq!(limit_in_fake_cgroup_fs("0::/a/b\n", &files[..1]), None);
     }
 
     #[test]
     fn cgroup_v2_finds_a_container_limit_at_the_mount_root() {
         let files = [("memory.max", "700\n"), ("init.scope/memory.max", "max\n")];
-        // With a cgroup namespace, in a child of the namespace's root, and without a namespace.
+        // The process runs at the root of a cgroup namespace, in a child of that root, or without a namespace.
         for path in ["/", "/init.scope", "/system.slice/docker-abc.scope"] {
             assert_eq!(
-                limit_with_files(&format!("0::{path}\n"), &files),
+                limit_in_fake_cgroup_fs(&format!("0::{path}\n"), &files),
                 Some(700),
                 "{path}"
             );
@@ -122,24 +124,24 @@ mod tests {
     #[test]
     fn cgroup_v2_ignores_the_limits_of_descendants() {
         let files = [("a/memory.max", "800\n"), ("a/b/memory.max", "1\n")];
-        assert_eq!(limit_with_files("0::/a\n", &files), Some(800));
+        assert_eq!(limit_in_fake_cgroup_fs("0::/a\n", &files), Some(800));
     }
 
     #[test]
     fn path_may_contain_colons() {
         let files = [("pod.slice:cri-containerd:abc/memory.max", "700\n")];
         assert_eq!(
-            limit_with_files("0::/pod.slice:cri-containerd:abc\n", &files),
+            limit_in_fake_cgroup_fs("0::/pod.slice:cri-containerd:abc\n", &files),
             Some(700)
         );
     }
 
     #[test]
     fn missing_or_malformed_files_mean_no_limit() {
-        assert_eq!(limit_with_files("0::/a\n", &[]), None);
-        assert_eq!(limit_with_files("0::/a\n", &[("a/memory.max", "")]), None);
+        assert_eq!(limit_in_fake_cgroup_fs("0::/a\n", &[]), None);
+        assert_eq!(limit_in_fake_cgroup_fs("0::/a\n", &[("a/memory.max", "")]), None);
         assert_eq!(
-            limit_with_files("malformed\n", &[("memory.max", "700\n")]),
+            limit_in_fake_cgroup_fs("malformed\n", &[("memory.max", "700\n")]),
             None
         );
     }
@@ -147,7 +149,7 @@ mod tests {
     #[test]
     fn cgroup_v1_finds_container_limit_at_mount_root() {
         let files = [("memory/memory.limit_in_bytes", "700\n")];
-        let membership = "5:cpu,cpuacct:/docker/abc\n4:memory:/docker/abc\n0::/\n";
-        assert_eq!(limit_with_files(membership, &files), Some(700));
+        let proc_cgroup = "5:cpu,cpuacct:/docker/abc\n4:memory:/docker/abc\n0::/\n";
+        assert_eq!(limit_in_fake_cgroup_fs(proc_cgroup, &files), Some(700));
     }
 }

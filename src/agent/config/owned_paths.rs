@@ -11,7 +11,7 @@ use super::{ConfigReport, OptionError, Settings};
 use crate::node::files::FileIdentity;
 use crate::util::address::RpcAddr;
 
-/// Stands in for an option name in errors about the default keyring file, which no option names.
+/// How errors refer to the default keyring file. Other paths are identified by their option, but this path has none.
 const DEFAULT_KEYRING_LABEL: &str = "the keyring next to snapshot_path";
 
 impl Settings {
@@ -68,7 +68,7 @@ impl Settings {
     /// Checks that no owned path is a directory or refers to the same file as another.
     pub(super) fn check_owned_paths(&self, report: &mut ConfigReport) {
         let stdout_identity = FileIdentity::of_stream(io::stdout());
-        let mut seen: Vec<_> = stdout_identity
+        let mut files_in_use: Vec<_> = stdout_identity
             .map(|stdout_identity| ("standard output", stdout_identity))
             .into_iter()
             .collect();
@@ -82,10 +82,10 @@ impl Settings {
             let Ok(identity) = FileIdentity::of_path(&path) else {
                 continue;
             };
-            if let Some((other_option, _)) = seen.iter().find(|(_, other)| *other == identity) {
+            if let Some((other_option, _)) = files_in_use.iter().find(|(_, other)| *other == identity) {
                 report.reject(option, OptionError::SameFile(other_option));
             }
-            seen.push((option, identity));
+            files_in_use.push((option, identity));
         }
     }
 }

@@ -57,8 +57,8 @@ impl Profile {
     pub(super) const fn option_overrides(self) -> &'static [(&'static str, &'static str)] {
         match self {
             Self::Lan | Self::Wan | Self::Local => &[],
-            // A network coordinate more than doubles the size of an ack, and would take hours to converge at this
-            // probe rate.
+            // A network coordinate more than doubles the size of a probe's ack, and the coordinates would take hours
+            // to converge at this probe rate.
             Self::Metered => &[("disable_coordinates", "true")],
             // Coalescing member events would delay the report of a failure by at least a second.
             Self::Fast => &[("coalesce_period", "0s")],

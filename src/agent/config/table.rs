@@ -107,7 +107,7 @@ const fn trim_doc_comment(doc: &'static str) -> &'static str {
 /// Parses a field's value, using the row's parser if it has one.
 macro_rules! parse_field {
     ($settings:ident, $defaults:ident, $report:ident, $option:literal) => {
-        $settings.read($option, $defaults, $report, FromSettings::read)
+        $settings.read($option, $defaults, $report, FromOptionValues::read)
     };
     ($settings:ident, $defaults:ident, $report:ident, $option:literal, $parse:expr) => {
         $settings.read($option, $defaults, $report, |values| {
@@ -388,8 +388,8 @@ pub(crate) fn all_options() -> impl Iterator<Item = &'static OptionSpec> {
 }
 
 impl OptionSpec {
-    /// Validates and normalizes a duration. Serf accepts negative durations for its own options; they become the
-    /// shortest positive duration.
+    /// Validates a duration and returns its canonical spelling. Serf accepts negative durations, so for the options
+    /// inherited from Serf, a negative value becomes the shortest positive duration.
     ///
     /// # Errors
     ///
@@ -457,6 +457,7 @@ impl Settings {
     pub(super) fn mentions_path(&self, path: &str) -> bool {
         let is_name_char = |char: char| char.is_alphanumeric() || "._-+~".contains(char);
         self.0.values().flatten().any(|value| {
+            // Each piece after the first is the text that follows an occurrence of `path`.
             let mut suffixes = value.as_str().split(path).skip(1);
             suffixes.any(|suffix| !suffix.starts_with(is_name_char))
         })
@@ -573,7 +574,7 @@ impl<T: HasValueKind> HasValueKind for Option<T> {
 pub(super) type ParseError = Box<dyn std::error::Error + Send + Sync>;
 
 /// A field type that can be parsed from settings.
-trait FromSettings: Sized {
+trait FromOptionValues: Sized {
     /// Parses the option's strings, of which there is at least one.
     fn read(values: &[Secret]) -> Result<Self, ParseError>;
 }
@@ -608,10 +609,10 @@ fn parse_choice(text: &str, choices: &'static str) -> Result<String, ValueError>
     }
 }
 
-/// Implements `FromSettings` for each listed scalar type, using the given parser.
-macro_rules! impl_from_settings {
+/// Implements `FromOptionValues` for each listed scalar type, using the given parser.
+macro_rules! impl_from_option_values {
     ($($type:ty: $parse:expr,)*) => {$(
-        impl FromSettings for $type {
+        impl FromOptionValues for $type {
             fn read(values: &[Secret]) -> Result<Self, ParseError> {
                 parse_scalar(values, $parse)
             }
@@ -619,7 +620,7 @@ macro_rules! impl_from_settings {
     )*};
 }
 
-impl_from_settings! {
+impl_from_option_values! {
     String: str::parse,
     Secret: |text: &str| Ok::<_, Infallible>(text.into()),
     bool: str::parse,
@@ -627,20 +628,20 @@ impl_from_settings! {
     Duration: parse_duration,
 }
 
-impl<T: FromStr<Err: Into<ParseError>>> FromSettings for Option<T> {
+impl<T: FromStr<Err: Into<ParseError>>> FromOptionValues for Option<T> {
     fn read(values: &[Secret]) -> Result<Self, ParseError> {
         parse_scalar(values, str::parse).map(Some)
     }
 }
 
-impl<T: FromStr<Err: Into<ParseError>>> FromSettings for Vec<T> {
+impl<T: FromStr<Err: Into<ParseError>>> FromOptionValues for Vec<T> {
     fn read(values: &[Secret]) -> Result<Self, ParseError> {
         let parse = |text: &Secret| text.as_str().parse().map_err(Into::into);
         values.iter().map(parse).collect()
     }
 }
 
-impl FromSettings for Tags {
+impl FromOptionValues for Tags {
     fn read(values: &[Secret]) -> Result<Self, ParseError> {
         let (pairs, _) = values.as_chunks::<2>();
         let pairs = pairs

@@ -1,3 +1,5 @@
+//! Tests of loading and merging valid configurations, and the helpers that the submodules share.
+
 use std::fs;
 use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
@@ -312,7 +314,7 @@ fn zero_and_false_are_ordinary_values_of_string_options() {
 }
 
 #[test]
-fn directory_is_read_in_name_order_without_recursion() {
+fn directory_is_read_in_name_order_following_links_without_recursion() {
     let directory = TempDir::new().unwrap();
     let write = |name: &str, text: &str| fs::write(directory.path().join(name), text).unwrap();
     write("b.json", r#"{"node_name": "b", "start_join": ["b"]}"#);
@@ -387,7 +389,7 @@ fn encryption_keys_of_all_sizes_are_read() {
 }
 
 #[test]
-fn option_table_defaults_are_valid() {
+fn option_table_has_valid_descriptions_and_defaults() {
     let options_set_by_defaults = Settings::defaults().differing_options(&Settings::default());
     let mut options_with_default = Vec::new();
     for option in OPTION_GROUPS.iter().flat_map(|group| group.options) {
@@ -424,9 +426,9 @@ fn agent_defaults_match_embedded_rpc_limits() {
     assert_eq!(agent.rpc_handshake_timeout, embedded.handshake_timeout);
     assert_eq!(agent.rpc_queue_bytes, embedded.outbox_bytes_max);
     assert_eq!(rpc_config(&agent).overflow, embedded.overflow);
-    let strict = load_valid(r#"{"rpc_overflow": "disconnect"}"#);
+    let disconnecting_config = load_valid(r#"{"rpc_overflow": "disconnect"}"#);
     assert_eq!(
-        rpc_config(&strict).overflow,
+        rpc_config(&disconnecting_config).overflow,
         rpc::OverflowPolicy::Disconnect
     );
 }

@@ -60,10 +60,10 @@ pub(super) const fn event_type(event: &Event) -> &'static str {
     }
 }
 
-/// Builds the environment and standard input for a handler of `event`. `local` is the current state of the local node.
-pub(in crate::agent) fn build_child_spec(event: &Event, local: &Member) -> ChildSpec {
+/// Builds the environment and standard input for a handler of `event`. `local_member` describes the local node.
+pub(in crate::agent) fn build_child_spec(event: &Event, local_member: &Member) -> ChildSpec {
     let stdin = match event {
-        Event::Member(event) => format_members(event),
+        Event::Member(event) => format_member_lines(event),
         Event::User(event) => with_trailing_newline(&event.payload),
         Event::Query(event) => with_trailing_newline(&event.payload),
     };
@@ -73,12 +73,12 @@ pub(in crate::agent) fn build_child_spec(event: &Event, local: &Member) -> Child
     let mut set_var =
         |key: &str, value: &str| environment.push((key.to_owned(), value.replace('\0', "")));
     set_var("SERF_EVENT", event_type(event));
-    set_var("SERF_SELF_NAME", &local.name);
-    set_var("SERF_SELF_ROLE", local.tags.get("role").unwrap_or_default());
+    set_var("SERF_SELF_NAME", &local_member.name);
+    set_var("SERF_SELF_ROLE", local_member.tags.get("role").unwrap_or_default());
     // Serf does not set these two variables.
-    set_var("SERF_SELF_IP", &local.addr.to_string());
-    set_var("SERF_SELF_PORT", &local.port.to_string());
-    for (key, value) in local.tags.iter() {
+    set_var("SERF_SELF_IP", &local_member.addr.to_string());
+    set_var("SERF_SELF_PORT", &local_member.port.to_string());
+    for (key, value) in local_member.tags.iter() {
         set_var(&tag_variable_name(key), value);
     }
     match event {
@@ -127,7 +127,7 @@ pub(crate) fn format_tags(member: &Member) -> String {
 }
 
 /// Formats one tab-separated line per member: name, address, role and tags.
-fn format_members(event: &MemberEvent) -> Vec<u8> {
+fn format_member_lines(event: &MemberEvent) -> Vec<u8> {
     let escape = |text: &str| text.replace('\t', "\\t").replace('\n', "\\n");
     let mut lines = String::new();
     for member in &event.members {
@@ -149,7 +149,7 @@ mod tests {
     use super::*;
     use crate::model::{MemberEventKind, UserEvent};
 
-    fn local() -> Member {
+    fn local_member() -> Member {
         let tags = [("role", "web"), ("data-centre.1", "é\0x")];
         Member::alive("me", [10, 0, 0, 1].into(), 7946).with_tags(tags.into_iter().collect())
     }
@@ -162,7 +162,7 @@ mod tests {
             payload: b"v1".to_vec(),
             coalesce: false,
         });
-        let spec = build_child_spec(&event, &local());
+        let spec = build_child_spec(&event, &local_member());
         let environment: Vec<(&str, &str)> = spec
             .environment
             .iter()
@@ -192,9 +192,9 @@ mod tests {
             .with_tags(tags.into_iter().collect());
         let event = Event::Member(MemberEvent {
             kind: MemberEventKind::Join,
-            members: vec![local(), with_separators],
+            members: vec![local_member(), with_separators],
         });
-        let spec = build_child_spec(&event, &local());
+        let spec = build_child_spec(&event, &local_member());
         let expected = "me\t10.0.0.1\tweb\tdata-centre.1=é\0x,role=web\n\
                         a\\tb\\n\t10.0.0.2\tdb\trole=db,x=1\\n2\n";
         assert_eq!(String::from_utf8(spec.stdin).unwrap(), expected);

@@ -1,4 +1,5 @@
-//! The state of a handler process, from its start until its output is closed.
+//! Tracks *jobs*. A job is one execution of an event handler's command. It lasts until the command's output is
+//! closed, which can be long after the process has exited if the command started background processes.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
@@ -20,7 +21,7 @@ pub(super) struct Job {
     pub(super) run: Option<JobRun>,
 }
 
-/// One execution of a command, until its result has been reported.
+/// The part of a job's state that is needed only until its result has been reported.
 #[derive(Debug)]
 pub(super) struct JobRun {
     pub(super) event: Arc<Event>,
@@ -34,6 +35,7 @@ pub(super) struct JobRun {
     pub(super) is_outcome_recorded: bool,
     /// Whether the command was signaled because it exceeded the timeout.
     pub(super) is_timed_out: bool,
+    /// The job's next deadline, and the action to take then.
     pub(super) timer: Option<(Instant, TimerAction)>,
 }
 
@@ -41,6 +43,7 @@ pub(super) struct JobRun {
 #[derive(Debug, Default)]
 pub(super) struct OutputTail {
     pub(super) bytes: VecDeque<u8>,
+    /// The size of the whole output, including the bytes that were discarded.
     pub(super) total_bytes: u64,
 }
 

@@ -8,8 +8,8 @@ use std::collections::HashMap;
 use crate::model::{OutcomeStatus, QueryId, QueryOutcome};
 use crate::reactor::ChildError;
 
-/// The queries whose handlers have not all finished. Each entry corresponds to a queued or running handler, which
-/// bounds their number.
+/// The queries whose handlers have not all finished. The map is bounded, because every query in it has a queued or
+/// running handler.
 #[derive(Debug, Default)]
 pub(super) struct PendingOutcomes {
     queries: HashMap<QueryId, PendingOutcome>,
@@ -17,7 +17,9 @@ pub(super) struct PendingOutcomes {
 
 #[derive(Debug)]
 struct PendingOutcome {
+    /// The number of the query's handlers that are queued or running.
     unfinished_count: usize,
+    /// The highest-ranking outcome of the handlers that have finished.
     outcome: Option<QueryOutcome>,
 }
 
@@ -35,7 +37,7 @@ impl PendingOutcomes {
     pub(super) fn record(&mut self, query: QueryId, outcome: QueryOutcome) -> Option<QueryOutcome> {
         let pending = self.queries.get_mut(&query)?;
         let earlier = pending.outcome.as_ref();
-        if earlier.is_none_or(|earlier| priority(&outcome) > priority(earlier)) {
+        if earlier.is_none_or(|earlier| outcome_rank(&outcome) > outcome_rank(earlier)) {
             pending.outcome = Some(outcome);
         }
         pending.unfinished_count -= 1;
@@ -53,7 +55,7 @@ impl PendingOutcomes {
 }
 
 /// Orders outcomes: a failure outranks a success with output, which outranks a silent success.
-fn priority(outcome: &QueryOutcome) -> (bool, bool) {
+fn outcome_rank(outcome: &QueryOutcome) -> (bool, bool) {
     let is_failure = outcome.status != OutcomeStatus::Ok;
     (is_failure, !is_failure && !outcome.output.is_empty())
 }

@@ -19,8 +19,8 @@ struct QueuedEvent {
     /// Position in the order of arrival, across all queues.
     sequence: u64,
     event: Arc<Event>,
-    /// The commands still to start. `None` until the event is first considered, because a reload may change the
-    /// handlers.
+    /// The commands still to start. They are looked up only when the scan first reaches the event (`None` until
+    /// then), so that a reload also applies to queued events.
     commands: Option<VecDeque<Arc<str>>>,
     /// The [IDs](command_id) of the commands that have started, in this run of the agent or in an earlier one.
     started_ids: Vec<u32>,
@@ -57,7 +57,7 @@ pub(super) struct ReadyCommand {
 pub(super) struct HandlerQueue {
     entries: VecDeque<QueuedEvent>,
     bytes: usize,
-    /// Number of events at the front that wait only for busy handlers.
+    /// The scan cursor: the number of events at the front whose remaining handlers are all busy.
     skipped_count: usize,
 }
 
@@ -96,22 +96,23 @@ impl HandlerQueue {
 
     /// Removes and returns all user events, oldest first.
     pub(super) fn take_user_events(&mut self) -> Vec<UnhandledEvent> {
-        let mut taken = Vec::new();
+        let mut user_events = Vec::new();
         self.entries.retain_mut(|queued| {
             let Event::User(event) = &*queued.event else {
                 return true;
             };
             self.bytes -= event_bytes(&queued.event);
-            taken.push(UnhandledEvent {
+            user_events.push(UnhandledEvent {
                 event: event.clone(),
                 started_handlers: std::mem::take(&mut queued.started_ids),
             });
             false
         });
         self.reset_scan();
-        taken
+        user_events
     }
 
+    /// Removes and returns the oldest event, whose remaining handlers will not run.
     pub(super) fn drop_oldest(&mut self) -> Option<Arc<Event>> {
         let event = Arc::clone(&self.entries.front()?.event);
         self.remove(0);

@@ -1,3 +1,7 @@
+//! Tests of the handler scheduler's ordering, timeouts and queue limits, with simulated processes.
+//!
+//! Jobs are numbered from 0 in the order in which they start.
+
 use super::job::CONCURRENT_QUERIES_MAX;
 use super::*;
 use crate::model::{Member, MemberEvent, MemberEventKind, QueryEvent, UserEvent};
@@ -100,19 +104,19 @@ impl Fixture {
         std::iter::from_fn(|| self.handlers.poll_command()).collect()
     }
 
-    fn print(&mut self, job: u64, text: &str) {
+    fn emit_stdout(&mut self, job: u64, text: &str) {
         let event = ChildEvent::Stdout(text.into());
         self.handlers.handle_child(self.now, job, event);
     }
 
     /// The command's process exits while background jobs keep its output open.
-    fn exit(&mut self, job: u64) {
+    fn exit_leaving_output_open(&mut self, job: u64) {
         self.handlers.handle_exit(self.now, job, Ok(()));
     }
 
     /// The command's process exits successfully and its output closes.
     fn finish(&mut self, job: u64) {
-        self.exit(job);
+        self.exit_leaving_output_open(job);
         self.handlers.handle_output_closed(self.now, job);
     }
 
@@ -186,7 +190,7 @@ fn backlog_of_a_hung_handler_does_not_block_others() {
     let mut fixture = Fixture::new(&["user=hung", "user:b=quick"]);
     fixture.receive_user_event("a");
     fixture.advance(MAX_DELAY);
-    for _ in 0..=QUEUE_MAX {
+    for _ in 0..=QUEUED_EVENTS_MAX {
         fixture.receive_user_event("a");
     }
     fixture.receive_user_event("b");
@@ -234,11 +238,12 @@ fn background_jobs_delay_queue_only_briefly() {
         fixture.receive_user_event(name);
     }
     assert_eq!(fixture.take_launches(), ["server a"]);
-    fixture.exit(0);
+    fixture.exit_leaving_output_open(0);
     assert_eq!(fixture.take_launches(), [""; 0]);
     fixture.advance(BACKGROUND_WAIT);
     assert_eq!(fixture.take_launches(), ["server b"]);
-    fixture.exit(1);
+    fixture.exit_leaving_output_open(1);
+    // The wait is halved, because the background jobs of the first run are still alive.
     fixture.advance(BACKGROUND_WAIT / 2);
     assert_eq!(fixture.take_launches(), ["server c"]);
     // Background jobs that finish in time are awaited.
@@ -246,7 +251,7 @@ fn background_jobs_delay_queue_only_briefly() {
     fixture.advance(BACKGROUND_WAIT);
     for job in [0, 1] {
         assert!(fixture.handlers.jobs.contains_key(&job));
-        fixture.print(job, "x");
+        fixture.emit_stdout(job, "x");
         fixture.handlers.handle_output_closed(fixture.now, job);
     }
     assert!(fixture.handlers.jobs.is_empty());
@@ -255,15 +260,15 @@ fn background_jobs_delay_queue_only_briefly() {
 #[test]
 fn successful_handler_responds_with_output_tail() {
     let mut fixture = Fixture::new(&["query=respond"]);
-    let long = ["x".repeat(5000), "y".repeat(5000)];
+    let long_chunks = ["x".repeat(5000), "y".repeat(5000)];
     for (job, (output_chunks, result, response)) in [
         (["0.", "7"], Ok(()), Some("0.7".to_owned())),
         (["", ""], Ok(()), None),
         (["0.7", ""], Err(ChildError::Status(1)), None),
         (
-            [&*long[0], &*long[1]],
+            [&*long_chunks[0], &*long_chunks[1]],
             Ok(()),
-            Some(long.concat()[10_000 - OUTPUT_BYTES_MAX..].to_owned()),
+            Some(long_chunks.concat()[10_000 - OUTPUT_BYTES_MAX..].to_owned()),
         ),
     ]
     .into_iter()
@@ -272,11 +277,11 @@ fn successful_handler_responds_with_output_tail() {
         fixture.receive_query();
         assert_eq!(fixture.take_launches(), ["respond"]);
         // The exit may be reported before the last output.
-        fixture.print(job as u64, output_chunks[0]);
+        fixture.emit_stdout(job as u64, output_chunks[0]);
         fixture
             .handlers
             .handle_exit(fixture.now, job as u64, result);
-        fixture.print(job as u64, output_chunks[1]);
+        fixture.emit_stdout(job as u64, output_chunks[1]);
         assert_eq!(fixture.take_commands(), []);
         fixture
             .handlers
@@ -290,15 +295,16 @@ fn successful_handler_responds_with_output_tail() {
 fn first_handler_with_output_responds_before_deadline() {
     let mut fixture = Fixture::new(&["query=silent", "query=slow", "query=quick"]);
     fixture.receive_query();
-    fixture.exit(0);
+    fixture.exit_leaving_output_open(0);
     fixture.advance(BACKGROUND_WAIT);
-    fixture.print(1, "started");
-    fixture.exit(1);
+    fixture.emit_stdout(1, "started");
+    fixture.exit_leaving_output_open(1);
     fixture.advance(BACKGROUND_WAIT);
-    fixture.print(2, "quick");
+    fixture.emit_stdout(2, "quick");
     fixture.finish(2);
     assert_eq!(fixture.take_responses(), [""; 0]);
-    fixture.print(1, ", ready");
+    fixture.emit_stdout(1, ", ready");
+    // The response is due at 9.5 s, which is `RESPONSE_MARGIN` before the deadline. Stop just short of that.
     fixture.advance(Duration::from_millis(9_400) - 2 * BACKGROUND_WAIT);
     assert_eq!(fixture.take_responses(), [""; 0]);
     fixture.advance(Duration::from_millis(100));
@@ -337,16 +343,17 @@ fn timed_out_handler_is_terminated_and_then_killed() {
 }
 
 #[test]
-fn full_handler_queue_drops_and_counts_oldest_events() {
+fn queue_drops_oldest_events_at_count_and_byte_limits() {
     let mut fixture = Fixture::new(&["user=hung"]);
-    for number in 0..QUEUE_MAX + 3 {
+    for number in 0..QUEUED_EVENTS_MAX + 3 {
         fixture.receive_user_event(&number.to_string());
     }
     let stats = fixture.handlers.stats();
-    assert_eq!((stats.queued, stats.dropped), (QUEUE_MAX as u64, 2));
+    assert_eq!((stats.queued, stats.dropped), (QUEUED_EVENTS_MAX as u64, 2));
     assert_eq!(fixture.take_launches(), ["hung 0"]);
     fixture.finish(0);
     assert_eq!(fixture.take_launches(), ["hung 3"]);
+    // With its overhead, each of these events takes more than half of the byte limit, so only one fits.
     let payload = vec![0; MemoryBudget::UNLIMITED.handler_queue_bytes() / 2];
     for ltime in 1..4 {
         fixture.receive(Event::User(UserEvent {
@@ -401,11 +408,11 @@ fn queued_event_size_includes_names_and_tags() {
 fn query_outcome_is_the_first_failure_once_all_handlers_have_finished() {
     let mut fixture = Fixture::new(&["query=first", "query=second", "query=third"]);
     fixture.receive_query();
-    fixture.print(0, "fetched");
+    fixture.emit_stdout(0, "fetched");
     fixture.finish(0);
     for (job, code, output) in [(1, 2, "No space left"), (2, 3, "skipped")] {
         assert_eq!(fixture.take_outcomes(), []);
-        fixture.print(job, output);
+        fixture.emit_stdout(job, output);
         let result = Err(ChildError::Status(code));
         fixture.handlers.handle_exit(fixture.now, job, result);
         fixture.handlers.handle_output_closed(fixture.now, job);
@@ -421,7 +428,7 @@ fn query_outcome_is_the_first_failure_once_all_handlers_have_finished() {
 fn query_outcome_does_not_wait_for_a_daemon_that_the_handler_started() {
     let mut fixture = Fixture::new(&["query=start-server"]);
     fixture.receive_query();
-    fixture.exit(0);
+    fixture.exit_leaving_output_open(0);
     fixture.advance(BACKGROUND_WAIT);
     assert_eq!(
         fixture.take_outcomes(),
@@ -445,24 +452,24 @@ fn query_outcome_mentions_the_handler_timeout() {
 
 #[test]
 fn restored_events_run_only_the_handlers_that_have_not_started() {
-    let mut before = Fixture::new(&["user=twice", "user=twice", "user=last"]);
-    before.receive_user_event("a");
-    before.receive_user_event("b");
-    before.handlers.start_draining();
-    let unhandled = before.handlers.take_unhandled();
-    assert_eq!(before.handlers.queued_bytes(), 0);
-    assert!(!before.handlers.is_drained());
-    before.finish(0);
-    assert_eq!(before.take_launches(), ["twice a"]);
-    assert!(before.handlers.is_drained());
+    let mut before_restart = Fixture::new(&["user=twice", "user=twice", "user=last"]);
+    before_restart.receive_user_event("a");
+    before_restart.receive_user_event("b");
+    before_restart.handlers.start_draining();
+    let unhandled = before_restart.handlers.take_unhandled();
+    assert_eq!(before_restart.handlers.queued_bytes(), 0);
+    assert!(!before_restart.handlers.is_drained());
+    before_restart.finish(0);
+    assert_eq!(before_restart.take_launches(), ["twice a"]);
+    assert!(before_restart.handlers.is_drained());
 
     // The order of the configuration has changed meanwhile.
-    let mut after = Fixture::new(&["user=last", "user=twice", "user=twice"]);
-    after.handlers.restore(after.now, unhandled);
-    after.receive_user_event("c");
-    (0..5).for_each(|job| after.finish(job));
+    let mut after_restart = Fixture::new(&["user=last", "user=twice", "user=twice"]);
+    after_restart.handlers.restore(after_restart.now, unhandled);
+    after_restart.receive_user_event("c");
+    (0..5).for_each(|job| after_restart.finish(job));
     let expected = [
         "last a", "twice a", "last b", "twice b", "twice b", "last c",
     ];
-    assert_eq!(after.take_launches(), expected);
+    assert_eq!(after_restart.take_launches(), expected);
 }

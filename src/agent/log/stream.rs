@@ -72,9 +72,9 @@ struct LineBuffer {
     /// Size of the lines that are being written, in bytes.
     in_flight_bytes: usize,
     /// The number of unreported lines that were dropped before the buffered lines. Their notice is written first.
-    unreported_before: u64,
+    drops_before_lines: u64,
     /// The number of unreported lines that were dropped after the buffered lines. Their notice is written last.
-    unreported_after: u64,
+    drops_after_lines: u64,
     dropped_count: u64,
     has_writer_thread: bool,
     /// When to wake the thread for the current batch.
@@ -138,7 +138,7 @@ impl OutputStream {
         let mut lines = lines.as_bytes();
         let mut buffer = lock_ignoring_poison(&self.0.buffer);
         // Write directly only if no earlier lines or notices are waiting, to preserve the order.
-        if buffer.pending_bytes() == 0 && buffer.unreported_before + buffer.unreported_after == 0 {
+        if buffer.pending_bytes() == 0 && buffer.drops_before_lines + buffer.drops_after_lines == 0 {
             let written = self.0.direct_writer.write(&self.0.file, lines);
             lines = lines.get(written..).unwrap_or_default();
         }
@@ -185,12 +185,12 @@ impl OutputStream {
     pub(super) fn drain(&self, deadline: Instant) {
         self.wake_writer(lock_ignoring_poison(&self.0.buffer));
         let timeout = deadline.saturating_duration_since(Instant::now());
-        let is_busy = |buffer: &mut LineBuffer| buffer.pending_bytes() > 0;
+        let has_unwritten_lines = |buffer: &mut LineBuffer| buffer.pending_bytes() > 0;
         let buffer = lock_ignoring_poison(&self.0.buffer);
         drop(
             self.0
                 .buffer_changed
-                .wait_timeout_while(buffer, timeout, is_busy),
+                .wait_timeout_while(buffer, timeout, has_unwritten_lines),
         );
     }
 }
@@ -211,7 +211,7 @@ impl LineBuffer {
 
     /// Records that new lines were dropped, so that a notice follows the lines that are already buffered.
     fn record_dropped(&mut self, line_count: u64) {
-        self.unreported_after += line_count;
+        self.drops_after_lines += line_count;
         self.dropped_count += line_count;
     }
 }
@@ -270,8 +270,8 @@ impl StreamState {
             let is_closed = buffer.lines.is_empty();
             let lines = std::mem::take(&mut buffer.lines);
             buffer.flush_at = None;
-            let overflow_count = std::mem::take(&mut buffer.unreported_after);
-            let unreported_count = buffer.unreported_before;
+            let overflow_count = std::mem::take(&mut buffer.drops_after_lines);
+            let unreported_count = buffer.drops_before_lines;
             buffer.in_flight_bytes = lines.len();
             drop(buffer);
             // Lines must not overtake the notice about earlier drops, so they are dropped too if that notice cannot
@@ -286,7 +286,7 @@ impl StreamState {
                 self.write_drop_notice(unreported_count + lost_count + overflow_count);
             buffer = lock_ignoring_poison(&self.buffer);
             buffer.in_flight_bytes = 0;
-            buffer.unreported_before = unreported_count;
+            buffer.drops_before_lines = unreported_count;
             buffer.dropped_count += lost_count;
             self.buffer_changed.notify_all();
             if is_closed {
@@ -321,8 +321,8 @@ impl StreamState {
         let last_newline = written.iter().rposition(|byte| *byte == b'\n');
         let partial_line_len = written.len() - last_newline.map_or(0, |index| index + 1);
         if partial_line_len > 0 {
-            // Remove the partial line. This cannot cut off another process's output, because other writers to the
-            // file are out of space too.
+            // The write stopped in the middle of a line, typically because the disk is full, so remove the fragment.
+            // No other process can have appended to the file since, because it would be out of space too.
             let _ = self.truncate_tail(partial_line_len as u64);
         }
         count_lines(remaining)

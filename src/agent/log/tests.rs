@@ -33,7 +33,7 @@ fn collect_output(logger: Logger, mut reader: PipeReader) -> String {
 }
 
 /// Splits output into lines and strips the time and level from each.
-fn messages(text: &str) -> Vec<&str> {
+fn log_messages(text: &str) -> Vec<&str> {
     text.lines().map(strip_time_and_level).collect()
 }
 
@@ -94,7 +94,7 @@ fn failed_log_writes_are_counted() {
 }
 
 #[test]
-fn file_output_is_batched_except_for_warnings() {
+fn file_output_is_batched_except_for_warnings_and_other_threads() {
     let file = tempfile::NamedTempFile::new().unwrap();
     let stream = OutputStream::open(file.as_file(), |_| String::new()).unwrap();
     let logger = Logger::new(stream, false, None);
@@ -113,8 +113,9 @@ fn file_output_is_batched_except_for_warnings() {
     logger.handle_timeout(deadline);
     assert_eq!(logger.poll_timeout(), None);
     drain();
-    assert_eq!(messages(&read_file()), ["agent: one", "agent: two"]);
+    assert_eq!(log_messages(&read_file()), ["agent: one", "agent: two"]);
 
+    // A warning flushes the batch immediately.
     log_info(&logger, "agent: three");
     log_at(&logger, ::log::Level::Warn, "agent: four");
     assert_eq!(logger.poll_timeout(), None);
@@ -122,7 +123,7 @@ fn file_output_is_batched_except_for_warnings() {
     log_info(&logger, "agent: five");
     drain();
     assert_eq!(
-        messages(&read_file())[2..],
+        log_messages(&read_file())[2..],
         ["agent: three", "agent: four", "agent: five"]
     );
     // Lines from other threads are not batched, because the event loop thread may be asleep.
@@ -145,7 +146,7 @@ fn time_zones_are_found_by_name() {
 }
 
 #[test]
-fn startup_lines_follow_banner() {
+fn startup_lines_follow_banner_and_survive_overflow() {
     let (logger, reader) = piped_logger(false);
     lock_ignoring_poison(&logger.writer).mode = OutputMode::Buffering(Vec::new());
     log_info(&logger, "agent: starting");
@@ -153,13 +154,13 @@ fn startup_lines_follow_banner() {
     logger.flush_startup_buffer();
     log_info(&logger, "agent: one");
     let expected = ["==> running", "agent: starting", "agent: one"];
-    assert_eq!(messages(&collect_output(logger, reader)), expected);
+    assert_eq!(log_messages(&collect_output(logger, reader)), expected);
     // If the startup buffer overflows, no lines are lost.
     let (logger, reader) = piped_logger(false);
     lock_ignoring_poison(&logger.writer).mode = OutputMode::Buffering(Vec::new());
     (0..=STARTUP_LINES_MAX).for_each(|_| log_info(&logger, "agent: x"));
     assert_eq!(
-        messages(&collect_output(logger, reader)).len(),
+        log_messages(&collect_output(logger, reader)).len(),
         STARTUP_LINES_MAX + 1
     );
 }
@@ -174,11 +175,11 @@ fn failed_startup_prints_buffered_warnings() {
     log_at(&logger, ::log::Level::Warn, "agent: late warning");
     logger.flush_startup_buffer();
     let expected = ["agent: early warning", "==> failed"];
-    assert_eq!(messages(&collect_output(logger, reader)), expected);
+    assert_eq!(log_messages(&collect_output(logger, reader)), expected);
 }
 
 #[test]
-fn log_lines_use_serf_format_or_json() {
+fn lines_are_escaped_truncated_and_formatted_as_text_or_json() {
     let now = Timestamp::from_millisecond(1_795_447_128_042).unwrap();
     let now = now.to_zoned_datetime(TimeZone::UTC);
     let text = format_args!("serf: [odd] \"name\"\n\x1b");
@@ -200,9 +201,9 @@ fn log_lines_use_serf_format_or_json() {
     let status = status_to_json(&now, Level::Info, status);
     let message =
         |line| serde_json::from_str::<serde_json::Value>(line).unwrap()["message"].clone();
-    let messages: Vec<_> = status.lines().map(message).collect();
+    let log_messages: Vec<_> = status.lines().map(message).collect();
     assert_eq!(
-        messages,
+        log_messages,
         ["Log data will now stream in:", "Encrypted: false"]
     );
     let long_line = "é".repeat(LINE_BYTES_MAX);

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use crate::bench::PlanError;
 
-/// Invalid arguments.
+/// An invalid command line, which is detected before any load is generated.
 #[derive(Debug, thiserror::Error)]
 pub(in crate::cli) enum BenchUsageError {
     #[error("-plot needs -sweep")]
@@ -15,7 +15,7 @@ pub(in crate::cli) enum BenchUsageError {
     Negative(String),
     #[error("Too many command line arguments. Write a mix as one argument: members:3,event:1")]
     SeveralMixes,
-    /// serde's message lists the valid names.
+    /// The mix names an unknown workload. The message is adapted from serde's, which lists the valid names.
     #[error("{}", .0.to_string().replace("variant", "workload"))]
     UnknownWorkload(serde::de::value::Error),
     #[error("invalid weight {0:?}: write NAME:NUMBER, as in members:3")]
@@ -24,7 +24,7 @@ pub(in crate::cli) enum BenchUsageError {
     Plan(PlanError),
 }
 
-/// A run whose figures are incomplete.
+/// Why a run counts as failed even though it produced a report. The report is printed before the error.
 #[derive(Debug, thiserror::Error)]
 pub(in crate::cli) enum BenchFailure {
     #[error("Error: the agent rejected {errors} of {sent} requests. The first error was: {first}")]
@@ -40,6 +40,7 @@ pub(in crate::cli) enum BenchFailure {
 }
 
 impl BenchFailure {
+    /// Returns advice on what to do next, or `None` if the message already quotes the agent's error.
     pub(in crate::cli) const fn hint(&self) -> Option<&'static str> {
         match self {
             Self::Rejected { .. } => None,

@@ -26,9 +26,9 @@ pub(super) fn flatten_metrics(result: &impl Serialize) -> MetricMap {
         match value {
             Value::Object(nested_fields) if name != "plan" => {
                 let nested_fields = nested_fields.into_iter();
-                let qualified = nested_fields
+                let qualified_metrics = nested_fields
                     .filter_map(|(key, value)| Some((format!("{name}.{key}"), value.as_f64()?)));
-                metrics.extend(qualified);
+                metrics.extend(qualified_metrics);
             }
             value => metrics.extend(value.as_f64().map(|number| (name, number))),
         }
@@ -40,8 +40,9 @@ pub(super) fn flatten_metrics(result: &impl Serialize) -> MetricMap {
 /// the lower middle value.
 fn median_min_max(runs: &[MetricMap]) -> [MetricMap; 3] {
     let names = || runs.first().into_iter().flat_map(BTreeMap::keys);
-    // Pick the values that lie 1/2 (median), 0/2 (minimum) and 2/2 (maximum) of the way through the sorted list.
-    [1, 0, 2].map(|half_steps| {
+    // Each number is a position in the sorted values, in halves of the list: 1 is the middle (median), 0 is the start
+    // (minimum), and 2 is the end (maximum).
+    [1, 0, 2].map(|position_in_halves| {
         let select_value = |name: &String| {
             let mut values: Vec<f64> = runs
                 .iter()
@@ -50,7 +51,7 @@ fn median_min_max(runs: &[MetricMap]) -> [MetricMap; 3] {
             sort::by(&mut values, f64::total_cmp);
             Some((
                 name.clone(),
-                *values.get((values.len() - 1) * half_steps / 2)?,
+                *values.get((values.len() - 1) * position_in_halves / 2)?,
             ))
         };
         sort::collect(names().filter_map(select_value))

@@ -136,6 +136,7 @@ fn sweep_rates(session: &BenchSession, plan: &Plan, p99_bound: Duration) -> Resu
 }
 
 impl LatencyCurve {
+    /// Renders one row per step, followed by the highest sustained rate.
     fn render_table(&self, p99_bound: Duration) -> String {
         let header = [
             "rate",
@@ -175,6 +176,7 @@ impl LatencyCurve {
         format!("{agent}\n\n{table}\n\nHighest sustained rate with p99 <= {p99_bound:?}: {rate}")
     }
 
+    /// Returns a chart series that plots one latency statistic, such as p99, against each step's achieved throughput.
     fn to_series(&self, name: &str, statistic: fn(&LatencySummary) -> f64) -> Series {
         let stats = self.steps.iter().map(|step| &step.run.total);
         let points = stats.map(|stats| (stats.answered_per_second, statistic(&stats.response)));
@@ -185,6 +187,7 @@ impl LatencyCurve {
     }
 }
 
+/// Builds the `-plot` chart, which has a p99 and a p50 series for each agent.
 fn build_chart(curves: &[LatencyCurve], plan: &Plan) -> Chart {
     let series = curves.iter().flat_map(|curve| {
         [

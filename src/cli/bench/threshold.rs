@@ -40,7 +40,9 @@ pub(super) struct Threshold {
     expression: String,
     /// The metric's name in the report.
     metric: String,
+    /// Whether the metric is a latency statistic, whose limit is written as a duration.
     is_latency: bool,
+    /// The results of comparing the measured value with `limit` that satisfy the threshold.
     passing_orderings: &'static [Ordering],
     /// The value to compare the metric with. Latency limits are in microseconds.
     limit: f64,
@@ -120,7 +122,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn latency_limit_requires_a_unit_and_counter_limit_rejects_one() {
+    fn parsing_validates_metric_operator_and_unit() {
         let parse = |text: &str| {
             text.parse()
                 .map(|threshold: Threshold| (threshold.metric, threshold.limit))

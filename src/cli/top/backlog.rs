@@ -65,7 +65,7 @@ enum ParsedLine<'a> {
     MemberChanged(PastEvent),
     /// All pending member events of this kind were delivered.
     MemberEventsFlushed(&'a str),
-    /// A user event or query, which is logged on delivery.
+    /// A user event or query was delivered. Unlike member events, these are logged only once, at delivery.
     Delivered(PastEvent),
 }
 
@@ -74,7 +74,7 @@ enum ParsedLine<'a> {
 fn parse_line(line: &str) -> Option<ParsedLine<'_>> {
     let (timestamp_text, rest) = line.split_at_checked("2026/12/31 23:59:59".len())?;
     let timestamp = DateTime::strptime("%Y/%m/%d %H:%M:%S", timestamp_text).ok()?;
-    let new_event = |kind, subject: &str| PastEvent {
+    let past_event = |kind, subject: &str| PastEvent {
         timestamp,
         kind,
         subject: subject.to_owned(),
@@ -82,8 +82,8 @@ fn parse_line(line: &str) -> Option<ParsedLine<'_>> {
     let (_, message) = rest.split_once("] ")?;
     if let Some(description) = message.strip_prefix("agent: Received event: ") {
         return Some(match description.split_once(": ") {
-            Some(("user-event", name)) => ParsedLine::Delivered(new_event("user", name)),
-            Some(("query", name)) => ParsedLine::Delivered(new_event("query", name)),
+            Some(("user-event", name)) => ParsedLine::Delivered(past_event("user", name)),
+            Some(("query", name)) => ParsedLine::Delivered(past_event("query", name)),
             _ => ParsedLine::MemberEventsFlushed(description),
         });
     }
@@ -109,7 +109,7 @@ fn parse_line(line: &str) -> Option<ParsedLine<'_>> {
         // Strip the trailing address. The name itself may contain spaces.
         name_and_address.rsplit_once(' ')?.0
     };
-    Some(ParsedLine::MemberChanged(new_event(kind.as_str(), name)))
+    Some(ParsedLine::MemberChanged(past_event(kind.as_str(), name)))
 }
 
 #[cfg(test)]

@@ -32,6 +32,7 @@ use crate::client::{Client, ClientError, Options, ReconnectingStream, StreamUpda
 use crate::model::NodeName;
 use crate::util::log_ring::lock_ignoring_poison;
 
+/// The minimum time between two frames, which limits redrawing during a burst of events.
 const FRAME_INTERVAL_MIN: Duration = Duration::from_millis(100);
 /// The interval between polling rounds, each of which fetches the agent's stats.
 ///
@@ -48,6 +49,7 @@ const COORDINATES_PER_ROUND_MAX: usize = 64;
 /// size changed.
 type Wakeup = Option<KeyCode>;
 
+/// Runs the dashboard until the user quits, a termination signal arrives, or the terminal closes.
 pub(super) fn run(arguments: &Arguments) -> Result {
     let options = client_options(arguments)?;
     if !io::stdin().is_terminal() || !io::stdout().is_terminal() {
@@ -68,10 +70,10 @@ pub(super) fn run(arguments: &Arguments) -> Result {
     let (wakeup_sender, wakeups) = channel();
     let shared_state = Arc::clone(&state);
     let should_quit = register_signal_flag(&[SIGINT, SIGTERM, SIGHUP, SIGQUIT])?;
-    let (key_sender, input_should_quit) = (wakeup_sender.clone(), Arc::clone(&should_quit));
+    let (key_sender, input_quit_flag) = (wakeup_sender.clone(), Arc::clone(&should_quit));
     let result = ratatui::try_init().and_then(|mut terminal| {
         thread::spawn(move || run_agent_loop(&options, &shared_state, &wakeup_sender));
-        thread::spawn(move || run_input_loop(&key_sender, &input_should_quit));
+        thread::spawn(move || run_input_loop(&key_sender, &input_quit_flag));
         run_render_loop(&mut terminal, &state, &wakeups, &should_quit)
     });
     // Report an error only after the terminal has been restored.

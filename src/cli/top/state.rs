@@ -18,12 +18,13 @@ use crate::client::{Stats, StreamEvent};
 use crate::model::{Coordinate, Member, MemberEventKind, MemberStatus, NodeName};
 use crate::util::sort;
 
-const LOG_LINES_MAX: usize = 1000;
+/// The number of lines that the event log retains. Older lines are evicted.
+const EVENT_LOG_LINES_MAX: usize = 1000;
 /// The number of `stats` samples that rates are averaged over. Samples arrive once per second, so 11 samples span 10
 /// seconds.
 const RATE_WINDOW_SAMPLES: usize = 11;
 /// Payloads are truncated to this length for display.
-const PAYLOAD_BYTES_MAX: usize = 256;
+const DISPLAYED_PAYLOAD_BYTES_MAX: usize = 256;
 /// Number of lines that Page Up and Page Down scroll.
 const PAGE_LINES: isize = 10;
 const FILTER_CHARS_MAX: usize = 64;
@@ -63,6 +64,7 @@ pub(super) struct DashboardState {
     /// Index into [`SORT_ORDERS`].
     sort_order_index: usize,
     pub(super) is_reversed: bool,
+    /// Only members and log lines that contain this text are shown.
     pub(super) filter: String,
     pub(super) is_editing_filter: bool,
     pub(super) is_help_visible: bool,
@@ -255,6 +257,7 @@ pub(super) struct ClusterView {
     pub(super) log: VecDeque<LogLine>,
     /// Number of lines ever logged, including evicted lines.
     pub(super) logged_line_count: u64,
+    /// The network coordinate of the agent's node, from which all RTTs are estimated.
     local_coordinate: Option<Coordinate>,
     /// When data last arrived from the agent.
     pub(super) received_at: Option<Instant>,
@@ -328,7 +331,7 @@ impl ClusterView {
         kind: &'static str,
         text: String,
     ) {
-        if self.log.len() == LOG_LINES_MAX {
+        if self.log.len() == EVENT_LOG_LINES_MAX {
             self.log.pop_front();
         }
         self.log.push_back(LogLine {
@@ -384,7 +387,7 @@ impl ClusterView {
         };
         let seconds = (*end - *start).as_secs_f64().max(1.0);
         std::array::from_fn(|index| {
-            // The subtraction saturates because an agent's counters are reset when it restarts.
+            // An agent's counters reset when it restarts, so the newest sample may be lower than the oldest.
             let delta = newest[index]?.saturating_sub(oldest[index]?);
             Some(delta as f64 / seconds)
         })
@@ -419,7 +422,8 @@ impl ClusterView {
             row.member.status == MemberStatus::Alive && Some(&*row.member.name) != self.local_name()
         };
         let mut peers: Vec<&MemberRow> = self.members.values().filter(is_live_peer).collect();
-        // Rotate with a stable sort: names up to and including `node` move to the end.
+        // The peers are in name order. A stable sort by this boolean moves the names up to and including `node` to
+        // the end, which wraps the list around.
         sort::by_key(&mut peers, |row| {
             node.is_some_and(|node| *row.member.name <= *node)
         });
@@ -437,7 +441,7 @@ fn format_name_and_payload(name: &str, payload: &[u8]) -> String {
     if payload.is_empty() {
         return name.to_owned();
     }
-    let prefix = payload.get(..PAYLOAD_BYTES_MAX).unwrap_or(payload);
+    let prefix = payload.get(..DISPLAYED_PAYLOAD_BYTES_MAX).unwrap_or(payload);
     let is_truncated = prefix.len() < payload.len();
     let ellipsis = if is_truncated { "…" } else { "" };
     format!("{name} {}{ellipsis}", String::from_utf8_lossy(prefix))

@@ -255,7 +255,7 @@ fn footer_shows_filter_pause_and_connection_error() {
 }
 
 #[test]
-fn stale_banner_and_failure_cause_are_shown() {
+fn stale_banner_event_dates_and_failure_cause_are_shown() {
     let (mut state, now) = sample_state(Instant::now());
     let fresh_screen = render(&mut state, now, 80, 24);
     for (width, height) in [(80, 24), (40, 6)] {
@@ -299,7 +299,7 @@ fn stale_banner_and_failure_cause_are_shown() {
 }
 
 #[test]
-fn details_pane_replaces_event_log() {
+fn details_pane_follows_selection_and_replaces_event_log() {
     let (mut state, now) = sample_state(Instant::now());
     press_keys(&mut state, "jj\n");
     let screen = render(&mut state, now, 80, 24).join("\n");
@@ -354,7 +354,7 @@ fn member_list_scrolls_to_selection() {
 }
 
 #[test]
-fn any_key_dismisses_help() {
+fn any_key_dismisses_help_and_q_also_quits() {
     let (mut state, now) = sample_state(Instant::now());
     press_keys(&mut state, "?");
     let screen = render(&mut state, now, 80, 24).join("\n");
@@ -602,6 +602,7 @@ fn log_truncates_names_payloads_and_history() {
     assert_eq!((cluster.log.len(), cluster.logged_line_count), (1000, 2002));
 }
 
+/// One action in the property test: user input, an event from the agent, or drawing a frame of the given size.
 #[derive(Debug, Clone)]
 enum Step {
     PressKey(char),
@@ -623,7 +624,7 @@ fn arbitrary_step() -> impl Strategy<Value = Step> {
 }
 
 proptest! {
-    // Drawing takes milliseconds in a build without optimization.
+    // Limit the number of cases, because drawing one frame takes milliseconds in an unoptimized build.
     #![proptest_config(ProptestConfig::with_cases(32))]
 
     /// For any sequence of events and key presses, the member list holds exactly the members that joined and were

@@ -18,11 +18,11 @@ use crate::model::MemberStatus;
 /// Placeholder for an unknown value.
 const UNKNOWN: &str = "-";
 /// A healthy agent responds every second, so data older than this is stale.
-const STALE_AFTER: Duration = Duration::from_secs(3);
+const STALE_DATA_AGE: Duration = Duration::from_secs(3);
 /// Below this terminal height, the header shrinks to one line.
 const FULL_HEADER_HEIGHT_MIN: u16 = 16;
 /// Number of lines needed for member details. If the log pane is smaller, the details also cover the member list.
-const DETAILS_HEIGHT: u16 = 6;
+const DETAILS_HEIGHT_MIN: u16 = 6;
 /// The body needs this many lines to be split into the member list and the event log.
 const SPLIT_BODY_HEIGHT_MIN: u16 = 8;
 /// The number of blank cells between two columns of the member list.
@@ -34,7 +34,7 @@ const ONE_DAY: Duration = Duration::from_secs(24 * 60 * 60);
 const SHORTCUTS: &str =
     "q quit  ? help  enter details  / filter  s sort  r reverse  p pause  tab events";
 /// The text of the help popup. Including the border, it fits a 40-column terminal.
-const HELP: &str = "\
+const HELP_TEXT: &str = "\
 Arrows  select (PgUp, PgDn: by page)
 Enter   show member details
 s       sort by status, name or RTT
@@ -87,14 +87,14 @@ pub(super) fn draw(frame: &mut Frame<'_>, state: &DashboardState, now: Instant) 
     draw_members(frame, state, members_area);
     if !state.is_details_visible {
         draw_log(frame, state, log_area, now);
-    } else if log_height < DETAILS_HEIGHT {
+    } else if log_height < DETAILS_HEIGHT_MIN {
         draw_details(frame, state, members_area.union(log_area), now);
     } else {
         draw_details(frame, state, log_area, now);
     }
     let received_at = state.live.received_at.unwrap_or(now);
     let data_age = now.saturating_duration_since(received_at);
-    if data_age >= STALE_AFTER || state.connection_error.is_some() {
+    if data_age >= STALE_DATA_AGE || state.connection_error.is_some() {
         draw_stale_banner(frame, state, data_age);
     }
     frame.render_widget(Paragraph::new(footer_line(state)), footer_area);
@@ -188,7 +188,7 @@ fn header_lines(state: &DashboardState, height: u16) -> Vec<Line<'static>> {
             style.unwrap_or_default(),
         ),
     ];
-    let missing_note = match cluster.stat("gossip", "snapshot_missing") {
+    let not_rejoined_note = match cluster.stat("gossip", "snapshot_missing") {
         None | Some("0") => String::new(),
         Some(missing_count) => format!(" ({} not rejoined)", sanitize(missing_count)),
     };
@@ -196,7 +196,7 @@ fn header_lines(state: &DashboardState, height: u16) -> Vec<Line<'static>> {
         format!("members {}: ", cluster.members.len()).into(),
         failed,
         other_counts,
-        Span::styled(missing_note, Color::Yellow),
+        Span::styled(not_rejoined_note, Color::Yellow),
         format!("  events {events}/s  queries {queries}/s").into(),
     ];
     let drops_line = format!(
@@ -228,6 +228,7 @@ fn header_lines(state: &DashboardState, height: u16) -> Vec<Line<'static>> {
 /// Renders one column of a member's row.
 type CellRenderer<'a> = &'a dyn Fn(&MemberRow) -> Span<'static>;
 
+/// Renders the member table. Columns are sized to their visible content, and narrow terminals omit some columns.
 fn draw_members(frame: &mut Frame<'_>, state: &DashboardState, area: Rect) {
     let (rows, selected) = state.members();
     // The pane title and the column headers take two lines.
@@ -361,6 +362,7 @@ fn draw_details(frame: &mut Frame<'_>, state: &DashboardState, area: Rect, now: 
     frame.render_widget(paragraph.block(block), area);
 }
 
+/// Renders the part of the event log that surrounds the selected line.
 fn draw_log(frame: &mut Frame<'_>, state: &DashboardState, area: Rect, now: Instant) {
     let (lines, selected) = state.log();
     let (start, visible_lines) = visible_window(&lines, selected, area.height.saturating_sub(1));
@@ -427,16 +429,17 @@ fn footer_line(state: &DashboardState) -> Line<'static> {
 
 fn draw_help(frame: &mut Frame<'_>) {
     let area = frame.area();
-    let lines = HELP.lines();
+    let lines = HELP_TEXT.lines();
     // The border adds two cells in each dimension.
     let width = lines.clone().map(str::len).max().unwrap_or_default() + 2;
     let max_constraint = |length: usize| Constraint::Max(u16::try_from(length).unwrap_or(u16::MAX));
     let area = area.centered(max_constraint(width), max_constraint(lines.count() + 2));
     frame.render_widget(Clear, area);
     let block = Block::bordered().title("Help");
-    frame.render_widget(Paragraph::new(HELP).block(block), area);
+    frame.render_widget(Paragraph::new(HELP_TEXT).block(block), area);
 }
 
+/// Returns a pane's top border and title. The title is bold if the pane has the keyboard focus.
 fn pane_block(title: String, has_focus: bool) -> Block<'static> {
     let style = if has_focus {
         Modifier::BOLD

@@ -1,11 +1,11 @@
 //! Troubleshooting advice for the symptoms and causes that `why` reports, and their stable identifiers in JSON output.
 //! `docs/operating.md` lists the identifiers.
 //!
-//! Advice is phrased to follow the word "Check".
+//! The caller prints each piece of advice after the word "Check", as in "Check the host's power and console."
 
 use crate::why::{Cause, Finding, LastRun, Symptom};
 
-/// The value of `cause` in JSON output.
+/// Returns the stable identifier of a finding, which JSON output reports as `cause`.
 pub(super) fn finding_id(finding: &Finding) -> &'static str {
     match (&finding.symptom, &finding.candidates[..]) {
         // Stalls are matched first, so they keep their identifiers even if the finding is tentative.
@@ -36,7 +36,7 @@ pub(super) fn finding_id(finding: &Finding) -> &'static str {
     }
 }
 
-/// The value of `cause` for a candidate in JSON output.
+/// Returns the stable identifier of a possible cause, which JSON output reports as the candidate's `cause`.
 pub(super) const fn cause_id(cause: &Cause) -> &'static str {
     match cause {
         Cause::AgentStopped => "agent-stopped",
@@ -95,7 +95,7 @@ pub(super) const fn finding_advice(finding: &Finding) -> Option<&'static str> {
     })
 }
 
-/// How to confirm or rule out a cause.
+/// Returns advice on how to confirm or rule out a cause.
 pub(super) const fn cause_advice(cause: &Cause) -> &'static str {
     match cause {
         Cause::AgentStopped => {

@@ -48,7 +48,8 @@ pub(super) struct DiagnosisJson {
     node: String,
     status: MemberStatus,
     state: String,
-    /// `cause` and `check` repeat the first finding, for scripts that need no more.
+    /// The identifier of the most recent finding. `cause` and `check` repeat that finding's values, so that simple
+    /// scripts do not need to read `findings`.
     cause: &'static str,
     /// All findings and their candidates, as text.
     verdict: String,
@@ -98,18 +99,20 @@ impl Diagnosis {
         }
     }
 
-    /// The address for a port check, or `None` if the result could add nothing to the diagnosis.
+    /// Returns the subject's gossip address if a port check could refine the diagnosis. That is the case if the
+    /// subject is down, and its latest symptom is either unconfirmed or implies a port state to compare the result
+    /// with.
     pub(super) fn port_check_addr(&self, members: &[Member]) -> Option<SocketAddr> {
         let latest_symptom = &self.findings.first()?.symptom;
-        let is_comparable = PortState::implied_by(latest_symptom).is_some()
+        let depends_on_port_state = PortState::implied_by(latest_symptom).is_some()
             || matches!(latest_symptom, Symptom::Unconfirmed(_));
         let addr = match members.iter().find(|member| *member.name == *self.subject) {
             Some(member) if member.status == MemberStatus::Failed => member.socket_addr(),
             Some(_) => return None,
-            // The subject is known only from a snapshot.
+            // The subject is not in the member list, but a reporter may remember its address from a snapshot.
             None => self.reports.iter().find_map(|report| report.addr)?,
         };
-        (self.is_down && is_comparable).then_some(addr)
+        (self.is_down && depends_on_port_state).then_some(addr)
     }
 
     /// Adds the result of a port check to the timeline, and to the findings if it differs from what the members last observed.
@@ -126,13 +129,13 @@ impl Diagnosis {
     /// Whether there is a recent, conclusive finding that points at the subject rather than at other members.
     pub(super) fn implicates_subject(&self) -> bool {
         self.findings.iter().any(|finding| {
-            let points_elsewhere = match &finding.symptom {
+            let implicates_other_members = match &finding.symptom {
                 Symptom::Stalled { peers, .. } => !peers.is_empty(),
                 Symptom::Isolated { reporters, .. } => !reporters.contains(&self.subject),
                 Symptom::PeersFailing(_) | Symptom::Unconfirmed(_) => true,
                 _ => false,
             };
-            !points_elsewhere
+            !implicates_other_members
                 && !finding.is_tentative
                 && finding.span.last_age <= INCIDENT_WINDOW_MILLIS
         })
@@ -215,12 +218,12 @@ impl Diagnosis {
             let period = format_age(first_age);
             text.push_str(&format!(" It failed {count} times within {period}."));
         }
-        let reporters_of_failure: Vec<&str> = (self.reports.iter())
+        let dissenting_reporters: Vec<&str> = (self.reports.iter())
             .filter(|report| !self.is_down && report.status == MemberStatus::Failed)
             .map(|report| &*report.reporter)
             .collect();
-        if !reporters_of_failure.is_empty() {
-            let names = summarize_names(reporters_of_failure.into_iter());
+        if !dissenting_reporters.is_empty() {
+            let names = summarize_names(dissenting_reporters.into_iter());
             text.push_str(&format!(" Only some members consider it failed: {names}."));
         }
         text
@@ -286,7 +289,7 @@ impl Diagnosis {
         Some((verb, age))
     }
 
-    /// Whether the findings of both members read the same, apart from their times.
+    /// Whether both diagnoses have the same symptoms and possible causes, ignoring when they were observed.
     fn has_same_findings(&self, other: &Self) -> bool {
         let (ours, theirs) = (&self.findings, &other.findings);
         ours.len() == theirs.len()
@@ -312,8 +315,9 @@ impl FindingJson {
     }
 }
 
-/// Summarizes the diagnoses without timelines. Members with the same findings share one explanation, but each keeps its own
-/// time. `down_names` lists all members that are down, some of which may not have fit in the responses.
+/// Summarizes the diagnoses without timelines. Members with the same findings share one explanation, but each keeps
+/// its own time. `down_names` lists all members that are down. Responses are limited in size, so some of these
+/// members may have no diagnosis, and are only counted.
 pub(super) fn format_summary(
     diagnoses: &[Diagnosis],
     down_names: &BTreeSet<String>,

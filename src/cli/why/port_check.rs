@@ -1,8 +1,9 @@
 //! Checks the current state of a failed member's gossip port with one TCP connection attempt.
 //!
-//! Agents stop probing a member once it has failed, and their reconnect pings reveal nothing unless the member itself
-//! acks them. The agents' reports therefore describe the moment of the failure. This check shows what has happened to
-//! the address since: the host may be back without its agent, or another process may have taken over the port.
+//! Agents stop probing a member once it has failed. They still ping it occasionally to reconnect, but an unacked ping
+//! does not reveal why the member is unreachable. The agents' reports therefore describe the moment of the failure.
+//! This check shows what has happened to the address since: the host may be back without its agent, or another
+//! process may have taken over the port.
 
 use std::io::ErrorKind;
 use std::net::{SocketAddr, TcpStream};
@@ -11,10 +12,10 @@ use std::time::Duration;
 
 use crate::why::{Cause, Finding, Span, Symptom};
 
-/// Long enough for one retransmitted SYN.
+/// The timeout of a connection attempt. It allows for one lost SYN, which is retransmitted after a second.
 const CONNECT_TIMEOUT: Duration = Duration::from_millis(1500);
 /// Maximum number of members that one command checks.
-const CHECKS_MAX: usize = 32;
+const CHECKED_PORTS_MAX: usize = 32;
 
 /// The result of a connection attempt.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -74,10 +75,10 @@ impl PortState {
     }
 }
 
-/// Checks the first [`CHECKS_MAX`] addresses concurrently. A result is `None` if no thread could be started for it.
+/// Checks the first [`CHECKED_PORTS_MAX`] addresses concurrently. A result is `None` if no thread could be started for it.
 pub(super) fn check_ports(addrs: impl Iterator<Item = SocketAddr>) -> Vec<Option<PortState>> {
     let threads: Vec<_> = addrs
-        .take(CHECKS_MAX)
+        .take(CHECKED_PORTS_MAX)
         .map(|addr| thread::Builder::new().spawn(move || PortState::probe(addr)))
         .collect();
     threads

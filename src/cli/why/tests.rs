@@ -53,7 +53,7 @@ fn summary_text(responses: &[MemberResponse], alive: &[&str], down: &[&str]) -> 
 }
 
 #[test]
-fn text_lists_symptom_candidates_and_timeline() {
+fn text_lists_symptom_candidates_and_merged_timeline() {
     let expected = "\
 db failed at 05:46:18 (5s ago) and has not returned. The node was unreachable over both UDP and TCP.
 Possible causes:
@@ -167,7 +167,7 @@ In each case: The node was unreachable over both UDP and TCP.
 }
 
 #[test]
-fn summary_reports_live_member_with_blocked_udp() {
+fn summary_lists_live_member_only_if_it_has_a_problem() {
     let tcp_only = || [repeated(8, 25, 1, acked(AckPath::Tcp))];
     let healthy_peer_response = |name| {
         let local = alive(name, []).with_degraded_peers(1);
@@ -176,7 +176,7 @@ fn summary_reports_live_member_with_blocked_udp() {
             vec![(name, local), (SUBJECT, alive(name, tcp_only()))],
         )
     };
-    // To the affected member, all others look degraded.
+    // The member whose UDP is blocked reaches every peer only over TCP, so it reports all of them as degraded.
     let affected = |records: &[Record]| alive(SUBJECT, records).with_degraded_peers(3);
     let reports = vec![
         (SUBJECT, affected(&[])),

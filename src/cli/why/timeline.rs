@@ -14,8 +14,8 @@ use crate::util::sort;
 use crate::why::messages::format_names;
 use crate::why::{Record, Report, SETTLE_TIME_MILLIS};
 
-/// Maximum number of lines. The oldest are dropped.
-const LINES_MAX: usize = 40;
+/// Maximum number of records in the timeline. If there are more, the oldest are dropped.
+const TIMELINE_ENTRIES_MAX: usize = 40;
 /// Resolution of the timeline, in milliseconds. Within this interval, lines are ordered by [`Stage`].
 const RESOLUTION_MILLIS: u32 = 200;
 
@@ -39,9 +39,9 @@ enum Stage {
     Return,
 }
 
-/// Equivalent records of one or more members.
+/// One occurrence in the timeline, combined from the matching records of all members that observed it.
 struct MergedRecord {
-    /// The grammatical subject of `action`. Empty if `action` is a complete sentence.
+    /// The members that performed `action`. Empty if `action` is a complete sentence, such as "the node left".
     actors: BTreeSet<String>,
     /// What happened, such as "declared the node failed".
     action: String,
@@ -132,7 +132,8 @@ pub(super) fn build_timeline(
 ) -> Vec<TimelineEntry> {
     let mut merged: Vec<MergedRecord> = Vec::new();
     for report in reports {
-        // A reporter's own stall is relevant if the subject had a problem at about the same time.
+        // Include the reporter's own stall if the subject had a problem at about the same time, because a stalled
+        // reporter misses acks from healthy members.
         let stall = report.agent.stall.iter().filter(|stall| {
             !report.records.contains(stall) && has_problem_near(reports, stall.last_age)
         });
@@ -157,7 +158,7 @@ pub(super) fn build_timeline(
             describe_port(state)
         ),
     });
-    let recent = merged.iter().skip(merged.len().saturating_sub(LINES_MAX));
+    let recent = merged.iter().skip(merged.len().saturating_sub(TIMELINE_ENTRIES_MAX));
     recent
         .map(|record| record.to_entry(now))
         .chain(port_check_entry)

@@ -9,16 +9,17 @@ use crate::gossip::codec::extension::{Extensions, RecordType, push_record};
 /// A summary of the state that a push/pull would transfer.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct Digest {
-    /// Number of live members, including the author. Saturates at 65,535.
+    /// Number of live members, including the node that computed the digest. Saturates at 65,535.
     pub(crate) member_count: u16,
-    /// Wrapping sum of the [hashes](crate::gossip::membership::table::Node::hash) of the live members.
+    /// Wrapping sum of the [hashes](crate::gossip::membership::table::Node::digest_hash) of the live members.
     pub(crate) members_hash: u32,
-    /// The delegate's summary of its own state.
+    /// A hash of the state of the delegate, which is the Serf layer above the gossip protocol.
     pub(crate) delegate_hash: u32,
 }
 
 impl Digest {
-    /// Appends the digest as an extension record.
+    /// Appends the digest to `records` as an extension record, which is a serfling-only field that Serf agents
+    /// ignore. The value consists of the three fields in big-endian byte order.
     pub(crate) fn encode(self, records: &mut Vec<u8>) {
         let mut value = [0; 10];
         value[..2].copy_from_slice(&self.member_count.to_be_bytes());

@@ -34,8 +34,9 @@ const NODE_BYTES_MIN: usize = 48;
 const NODES_PER_CLOCK_CHECK: u32 = 4;
 /// Maximum number of states that are merged in one event loop iteration.
 const MERGE_BATCH_STATES_MAX: usize = 16;
-/// Several small states, such as those of joining nodes, are merged in one iteration until their total size reaches
-/// this many bytes. Each state is charged a minimum size, which enforces `MERGE_BATCH_STATES_MAX`.
+/// Maximum total size of the states whose merge starts in one event loop iteration, in bytes. This lets several small
+/// states, such as those of joining nodes, share an iteration. A tiny state is counted as
+/// `MERGE_BATCH_BYTES_MAX / MERGE_BATCH_STATES_MAX` bytes, so the same check also limits the number of states.
 const MERGE_BATCH_BYTES_MAX: usize = 8 * 1024;
 
 /// The current pass over the nodes of a state. A join takes two passes if a merge delegate is configured.
@@ -58,19 +59,21 @@ pub(crate) struct Merge {
     dialed_addr: Option<SocketAddr>,
     /// The current time slice.
     slice: TimeSlice,
-    /// The slice also ends when this many events are waiting for the delegate.
+    /// Merging yields before the time slice expires if this many events are waiting for the delegate.
     pending_events_max: usize,
 }
 
-/// A node of a state that is ready to be applied.
+/// One entry of a received state, ready to be applied to the membership table.
 pub(crate) struct RemoteNode<'a> {
-    pub(crate) claim: Claim<'a>,
+    pub(crate) update: Claim<'a>,
     /// Whether the entry describes the member that this node chose for a periodic push/pull. That member is the
     /// authority on its own state.
     pub(crate) is_authoritative: bool,
-    /// Whether this node dialed the listed address, which verifies the member.
+    /// Whether the entry's address is the one that this node dialed. The response then proves that the member is not
+    /// spoofed.
     pub(crate) is_verified: bool,
-    /// The node's implementation, if the node is the sender of the state.
+    /// Whether the node runs Serf or serfling. A state reveals this only about its sender, so this is `None` for all
+    /// other nodes.
     pub(crate) implementation: Option<Implementation>,
 }
 
@@ -124,7 +127,7 @@ impl MergeQueue {
         self.queue.len() > PUSH_PULLS_MAX
     }
 
-    /// Pauses or resumes merging.
+    /// Pauses or resumes merging, so that the delegate can apply backpressure.
     pub(crate) const fn set_paused(&mut self, paused: bool) {
         self.is_paused = paused;
     }
@@ -237,25 +240,25 @@ impl Merge {
             return MergeStep::Stop(StopReason::PassComplete);
         };
         // A malformed node does not invalidate the others.
-        let Ok(claim) = node else {
+        let Ok(update) = node else {
             cx.counters.malformed += 1;
             return MergeStep::Continue;
         };
         if self.pass == MergePass::Admission {
-            let verdict = claim.is_live().then(|| members.check_admission(&claim));
+            let verdict = update.is_live().then(|| members.check_admission(&update));
             return match verdict {
                 Some(Err(reason)) => MergeStep::Stop(StopReason::Rejected(reason)),
                 _ => MergeStep::Continue,
             };
         }
-        let is_verified = claim.state == NodeState::Alive
+        let is_verified = update.state == NodeState::Alive
             && self.dialed_addr.is_some()
-            && claim.socket_addr() == self.dialed_addr;
+            && update.socket_addr() == self.dialed_addr;
         MergeStep::Apply(RemoteNode {
-            is_authoritative: matches!(&self.kind, PushPullKind::Periodic(name) if **name == *claim.node),
+            is_authoritative: matches!(&self.kind, PushPullKind::Periodic(name) if **name == *update.node),
             is_verified,
             implementation: (is_sender || is_verified).then_some(implementation),
-            claim,
+            update,
         })
     }
 

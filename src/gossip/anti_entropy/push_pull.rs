@@ -27,15 +27,16 @@ const LARGE_STATE_BYTES: usize = 64 * 1024;
 /// Number of event loop iterations between two encodings of a large state. The pause leaves an iteration in which the
 /// agent serves its clients, so no client waits for more than one encoding.
 const LARGE_STATE_COOLDOWN_ITERATIONS: u8 = 3;
-/// Largest node list that is searched for this node's name, in bytes. That is about 10,000 nodes, and the search
-/// takes two milliseconds. Larger requests are served without the check.
+/// Largest node list, in bytes, that is searched for this node's name to detect a misdirected request. The limit
+/// corresponds to about 10,000 nodes and a search of two milliseconds. Larger requests are served without the check.
 const NAME_SEARCH_BYTES_MAX: usize = 1024 * 1024;
 /// Maximum total size of the responses that share one encoded state, in bytes before compression.
 pub(crate) const SHARED_STATE_BYTES_MAX: usize = 1024 * 1024;
 
-/// Number of failed push/pulls after which a new node trusts unsolicited states.
+/// Number of failed outbound push/pulls after which a newly started node gives up on its replay protection and trusts
+/// the states that other nodes send unasked. Otherwise a node without outbound TCP could never catch up.
 const FAILED_PULLS_MAX: u8 = 5;
-/// Length of the prefix of a state that is searched for the sender, in bytes: about 100 nodes.
+/// How many bytes at the start of a state are searched for the sender's own entry. This covers about 100 nodes.
 const SENDER_SEARCH_BYTES_MAX: usize = 16 * 1024;
 
 /// An incoming push/pull that awaits its response.
@@ -47,8 +48,8 @@ struct PendingRequest {
 /// Progress of the first push/pull that this node initiates after it starts.
 ///
 /// An unsolicited state may be a replay, which would make a node that has just started accept old events and
-/// queries. Such a node therefore pulls a member's state first, and requests wait meanwhile. See also
-/// [`nonce_challenge`](crate::gossip::join::nonce_challenge).
+/// queries. Such a node therefore pulls a fresh state from a member first, and incoming requests wait until that pull
+/// has finished. See also [`nonce_challenge`](crate::gossip::join::nonce_challenge).
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 enum FirstContact {
     #[default]
@@ -74,7 +75,7 @@ pub(crate) struct PushPullServer {
     /// The requests for which no state has been encoded yet. They are served last in, first out, because under
     /// overload the oldest have timed out already.
     waiting_streams: VecDeque<StreamId>,
-    /// Number of iterations that must begin before the next state is encoded for a request.
+    /// Number of event loop iterations to wait before the local state is encoded again.
     cooldown_iterations: u8,
 }
 
@@ -273,10 +274,10 @@ fn choose_first_contact(
 ) -> Option<(NodeName, SocketAddr)> {
     let mut candidates = Vec::new();
     for node in state.nodes_within(SENDER_SEARCH_BYTES_MAX) {
-        let claim = node.ok();
-        let alive_claim = claim.filter(|claim| claim.state == NodeState::Alive);
+        let update = node.ok();
+        let alive_update = update.filter(|update| update.state == NodeState::Alive);
         let candidate =
-            alive_claim.and_then(|claim| Some(((*claim.node).into(), claim.socket_addr()?)));
+            alive_update.and_then(|update| Some(((*update.node).into(), update.socket_addr()?)));
         candidates.extend(candidate.filter(|(_, addr)| *addr != members.advertise_addr));
     }
     let sender = candidates.iter().find(|(_, addr)| addr.ip() == from.ip());

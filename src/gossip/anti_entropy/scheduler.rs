@@ -10,8 +10,9 @@
 //! | the digests are equal | skip the periodic push/pull, at most [`CONSECUTIVE_SKIPS_MAX`] times in a row |
 //! | anything else, or no digest | only the periodic push/pull, as in memberlist |
 //!
-//! While the local hash is changing, rumors are still arriving and will probably remove the difference, so the
-//! repair waits. The member count rule bypasses that wait during a join storm.
+//! A changing local hash means that gossip is still arriving and will probably remove the difference, so the repair
+//! waits. During a join storm the hash never settles, which is why a large difference in member counts triggers a
+//! repair immediately.
 //!
 //! A token bucket limits repairs to a burst of [`REPAIR_BURST`], plus one per push/pull interval. Regardless of the
 //! digests, a node therefore starts at most twice as many push/pulls as memberlist in the long run.
@@ -40,8 +41,8 @@ pub(crate) struct PushPullScheduler {
     consecutive_skip_count: u32,
     /// Number of repair tokens that have been spent and not refilled yet.
     repair_tokens_spent: u32,
-    /// The local `members_hash` and `delegate_hash` at the previous ack. An entry is `None` if that hash matched the
-    /// peer's.
+    /// The local `members_hash` and `delegate_hash`, in that order, as of the previous ack. A hash is stored only if
+    /// it differed from the peer's, so that the next ack can tell whether the mismatch persists.
     previous_mismatches: [Option<u32>; 2],
     /// Whether this node has dropped an update that may have been valid.
     has_dropped_update: bool,
@@ -68,8 +69,9 @@ impl PushPullScheduler {
         }
     }
 
-    /// Records that this node has dropped an update that may have been valid. A digest would reveal the loss, so the
-    /// drop counts as a mismatch only if the next ack carries no digest.
+    /// Records that this node has dropped an update that may have been valid. If the next ack carries a digest, the
+    /// comparison shows whether anything is missing. Serf agents send no digest, so after such an ack the scheduler
+    /// assumes the worst and starts a repair.
     pub(crate) const fn handle_dropped_update(&mut self) {
         self.has_dropped_update = true;
     }

@@ -1,4 +1,5 @@
-//! AES-GCM with 128-, 192- or 256-bit keys behind one interface, and key fingerprints.
+//! AES-GCM with 128-, 192- or 256-bit keys behind one interface. Also computes key fingerprints, and wipes key
+//! material from the stack.
 
 use std::sync::Arc;
 
@@ -16,7 +17,8 @@ pub(super) const BLOCK_BYTES: usize = 16;
 
 /// An AES-GCM instance with an expanded key schedule.
 pub(super) trait Cipher: Send + Sync {
-    /// Encrypts in place and returns the tag, which also covers the associated data `aad`. Fails only above 64 GiB.
+    /// Encrypts in place and returns the tag, which also covers the associated data `aad`. Returns `None` only if the
+    /// buffer exceeds GCM's limit of 64 GiB.
     fn encrypt(&self, nonce: &Nonce<U12>, aad: &[u8], buffer: &mut [u8]) -> Option<Tag>;
 
     /// Decrypts in place if the tag is correct. Otherwise leaves the buffer unchanged and returns false.

@@ -5,8 +5,8 @@
 //!
 //! AES-GCM processes a payload in one call that cannot be interrupted. For the 20 MiB that Serf accepts on a stream,
 //! that call takes over a second on a CPU without AES instructions, and an unauthenticated peer can trigger it once
-//! per installed key. Large payloads are therefore encrypted and decrypted in place by a [`Task`], which the driver
-//! runs on a helper thread.
+//! per installed key. Large payloads are therefore encrypted and decrypted in place by a [`Task`], which the I/O
+//! driver runs on a worker thread.
 //!
 //! Source: hashicorp/memberlist, `security.go`.
 
@@ -128,7 +128,7 @@ impl PayloadLayout {
     }
 }
 
-/// A keyring with expanded key schedules.
+/// Encrypts and decrypts with the keys of a keyring. Each AES key schedule is expanded once, rather than per message.
 pub(in crate::gossip) struct Ciphers {
     keyring: Keyring,
     /// One cipher per key, in keyring order.
@@ -139,7 +139,7 @@ pub(in crate::gossip) struct Ciphers {
 }
 
 impl fmt::Debug for Ciphers {
-    /// Keys are never printed.
+    /// Prints only the number of keys, so that key material cannot reach a log.
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "Ciphers({})", self.ciphers.len())
     }
@@ -153,10 +153,12 @@ impl Ciphers {
             .map(Key::as_bytes)
             .filter_map(new_cipher)
             .collect();
+        // Expanding the key schedules has left key material on the stack.
         wipe_stack();
         Self {
             keyring,
             ciphers,
+            // Index 0 is the primary key, so start with the first secondary key.
             last_secondary_index: Cell::new(1),
         }
     }
@@ -199,7 +201,7 @@ impl Ciphers {
         })
     }
 
-    /// Decrypts into `out`, which is cleared first, with any key of the ring.
+    /// Decrypts into `out`, which is cleared first, trying each installed key until one matches.
     pub(in crate::gossip) fn decrypt(
         &self,
         aad: &[u8],
@@ -237,7 +239,7 @@ impl Ciphers {
     }
 }
 
-/// A payload at the end of a buffer that is not encrypted yet, and so has no tag.
+/// A payload that has been appended to a buffer as plaintext, and still has to be encrypted in place.
 struct UnsealedPayload {
     nonce: Nonce<U12>,
     /// Offset of the plaintext in the buffer.
@@ -283,7 +285,7 @@ pub(in crate::gossip) struct Decryption {
     /// Position of the ciphertext in the caller's buffer. Decryption leaves the plaintext at the same position.
     ciphertext_range: Range<usize>,
     aad: Vec<u8>,
-    /// The keys that have not failed yet, in reverse trial order.
+    /// The keys that remain to be tried. The last element is tried next.
     candidates: Vec<Arc<dyn Cipher>>,
 }
 
@@ -383,7 +385,7 @@ mod tests {
         let mut payload = b"before".to_vec();
         let mut rng = StdRng::seed_from_u64(1);
         ciphers(&[key]).encrypt(version, aad, plaintext, &mut rng, &mut payload);
-        payload.split_off(6)
+        payload.split_off(b"before".len())
     }
 
     /// Decrypts with one task per key.
@@ -393,7 +395,7 @@ mod tests {
         payload: &[u8],
     ) -> Result<Vec<u8>, DecryptError> {
         let mut buffer = [b"before", payload].concat();
-        let mut decryption = Decryption::new(ciphers, aad.to_vec(), payload, 6)?;
+        let mut decryption = Decryption::new(ciphers, aad.to_vec(), payload, b"before".len())?;
         loop {
             let output = decryption.task(buffer).run();
             buffer = output.bytes;
@@ -409,7 +411,7 @@ mod tests {
             plaintext in proptest::collection::vec(any::<u8>(), 0..300),
             aad in proptest::collection::vec(any::<u8>(), 0..40),
             length in prop_oneof![Just(16), Just(24), Just(32)],
-            padded in any::<bool>(),
+            is_padded in any::<bool>(),
             key_position in 0usize..4,
             corruption in proptest::option::of((any::<prop::sample::Index>(), 0u8..8)),
         ) {
@@ -417,7 +419,7 @@ mod tests {
             let mut keys: Vec<Key> = (2..5).map(|byte| key(32, byte)).collect();
             let unrelated_ciphers = ciphers(&keys);
             keys.insert(key_position, matching_key.clone());
-            let version = if padded { EncryptionVersion::Padded } else { EncryptionVersion::Unpadded };
+            let version = if is_padded { EncryptionVersion::Padded } else { EncryptionVersion::Unpadded };
             let mut payload = encrypt_with(matching_key.clone(), version, &aad, &plaintext);
             let mut rng = StdRng::seed_from_u64(1);
             let task = ciphers(&[matching_key]).encryption_task(version, aad.clone(), &plaintext, &mut rng, b"before".to_vec());
@@ -425,7 +427,7 @@ mod tests {
             prop_assert_eq!(payload.len(), version.encrypted_len(plaintext.len()));
             prop_assert!(payload.len() <= plaintext.len() + version.overhead());
             if let Some((index, bit)) = corruption {
-                // The tag does not cover the version, which comes first.
+                // Never corrupt the first byte, the version, because the tag does not cover it.
                 let index = 1 + index.index(payload.len() - 1);
                 payload[index] ^= 1 << bit;
             }

@@ -1,8 +1,8 @@
 //! The envelope of packets and streams: label, encryption and compression.
 //!
 //! An [`Envelope`] holds the settings; `packet` and `stream` apply them. The label separates clusters that share a
-//! network. It comes first, unencrypted, and is covered by the tag of an encrypted payload. A node with encryption
-//! keys rejects unencrypted data, unless configured otherwise.
+//! network. The label is sent first and in plaintext, but encryption authenticates it as associated data. A node with
+//! encryption keys rejects unencrypted data, unless configured otherwise.
 //!
 //! A message of type `compress` contains another message, compressed with LZW. The format is that of Go's
 //! `compress/lzw`, least significant bit first, with 8-bit literals. The output size is checked during
@@ -33,7 +33,7 @@ pub(in crate::gossip) const PACKET_BYTES_DEFAULT: usize = 1280 - 48;
 /// Longest label, in bytes. Its length is encoded as one byte.
 pub const LABEL_BYTES_MAX: usize = 255;
 
-/// Why a label, or data with a label, is rejected.
+/// Why a configured label, or the label header of received data, is rejected.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
 pub enum LabelError {
@@ -49,7 +49,7 @@ pub enum LabelError {
     /// The label belongs to a different cluster.
     #[error("discarding a message with the unacceptable label {0:?}")]
     Mismatch(String),
-    /// There is a label although a proxy should have removed it.
+    /// The data has a label header, although `skip_inbound_label_check` says that a proxy removes it.
     #[error("unexpected double label header")]
     Duplicate,
 }
@@ -76,7 +76,7 @@ impl Label {
         &self.0
     }
 
-    /// Length of the header in bytes.
+    /// Size of the label header in bytes: the type byte, the length byte and the label, or 0 for the empty label.
     pub(in crate::gossip) fn overhead(&self) -> usize {
         if self.0.is_empty() {
             0
@@ -110,9 +110,9 @@ pub struct EnvelopeConfig {
     /// Target size of UDP payloads, from 548 to 8972 bytes. Events and queries that do not fit are sent over
     /// streams.
     pub packet_bytes: usize,
-    /// Whether a node with keys rejects unencrypted data.
+    /// Whether to reject unencrypted data if a keyring is configured. Disable this while migrating to encryption.
     pub verify_incoming: bool,
-    /// Whether a node with keys encrypts what it sends.
+    /// Whether to encrypt outgoing data if a keyring is configured. Disable this while migrating to encryption.
     pub verify_outgoing: bool,
     /// Whether a proxy in front of this node checks and removes labels.
     pub skip_inbound_label_check: bool,
@@ -154,7 +154,7 @@ impl Envelope {
         self.ciphers.as_ref().map(Ciphers::keyring)
     }
 
-    /// Whether nodes without this cluster's label or encryption key are rejected.
+    /// Whether a label or a required encryption key keeps out the traffic of other clusters.
     pub(crate) fn identifies_cluster(&self) -> bool {
         let requires_key = self.ciphers.is_some() && self.config.verify_incoming;
         requires_key || !self.config.label.as_str().is_empty()
@@ -208,6 +208,8 @@ impl Envelope {
 const ALGORITHM_LZW: u8 = 0;
 /// Width of an LZW literal. Every byte value is a literal.
 const LITERAL_BITS: u8 = 8;
+/// Approximate size of the type byte and the MessagePack fields that precede the LZW data.
+const COMPRESSED_HEADER_BYTES: usize = 16;
 /// Minimum growth of the output buffer per step, in bytes.
 const OUTPUT_CHUNK_BYTES_MIN: usize = 4096;
 /// Maximum growth of the output buffer per step, in bytes.
@@ -244,8 +246,9 @@ struct CompressedBody<'a> {
 }
 
 thread_local! {
-    /// Cached because the LZW tables take 30 and 60 KiB, which some allocators would map and unmap for every packet.
-    /// Encrypted clusters do not use the cache, because the tables could retain an encryption key.
+    /// The LZW encoder and decoder are reused between packets, because their tables take 30 and 60 KiB, which some
+    /// allocators would map and unmap for every packet. Encrypted clusters do not use the cache, because the tables
+    /// could retain an encryption key.
     static ENCODER: Cell<Option<Encoder>> = const { Cell::new(None) };
     static DECODER: Cell<Option<Decoder>> = const { Cell::new(None) };
 }
@@ -265,7 +268,7 @@ pub(in crate::gossip) fn compress(message: &[u8], cache_tables: bool) -> Option<
 
 /// Wraps LZW data in a `compress` message. Returns `None` unless the result is shorter than `original_len`.
 fn wrap_compressed(lzw_data: &[u8], original_len: usize) -> Option<Vec<u8>> {
-    let mut out = Vec::with_capacity(lzw_data.len() + 16);
+    let mut out = Vec::with_capacity(lzw_data.len() + COMPRESSED_HEADER_BYTES);
     out.push(MessageType::Compress as u8);
     let mut writer = RawWriter(&mut out);
     writer.map(2).static_str("Algo").uint(ALGORITHM_LZW.into());
@@ -323,6 +326,7 @@ impl Compression {
                 Ok(LzwStatus::Done) => break wrap_compressed(&self.lzw_data, self.message.len()),
                 Ok(_) if !is_last && self.consumed_len == end => return None,
                 Ok(_) if progress.consumed_in + progress.consumed_out > 0 => {}
+                // The encoder has failed or is stuck, so fall back to the uncompressed message.
                 Ok(_) | Err(_) => break None,
             }
         };
@@ -350,11 +354,11 @@ pub(in crate::gossip) fn decompress(
     result.map(drop)
 }
 
-/// An incremental decompression.
+/// Decompresses a message incrementally, so that a large message does not stall the event loop.
 pub(in crate::gossip) struct Decompression {
     decoder: Decoder,
     /// Position of the remaining compressed data in the body.
-    lzw_data: Range<usize>,
+    lzw_range: Range<usize>,
     /// The decompressed bytes.
     pub(in crate::gossip) out: Vec<u8>,
     bytes_max: usize,
@@ -375,7 +379,7 @@ impl Decompression {
         let new_decoder = || Decoder::new(BitOrder::Lsb, LITERAL_BITS);
         Ok(Self {
             decoder: DECODER.take().unwrap_or_else(new_decoder),
-            lzw_data: start..start + lzw_data.len(),
+            lzw_range: start..start + lzw_data.len(),
             out: Vec::new(),
             bytes_max,
         })
@@ -397,10 +401,10 @@ impl Decompression {
             let chunk_len = chunk_len.min(self.bytes_max + 1 - filled_len);
             self.out.resize(filled_len + chunk_len, 0);
             let chunk = self.out.get_mut(filled_len..).unwrap_or_default();
-            let lzw_data = body.get(self.lzw_data.clone()).unwrap_or_default();
+            let lzw_data = body.get(self.lzw_range.clone()).unwrap_or_default();
             let progress = self.decoder.decode_bytes(lzw_data, chunk);
             self.out.truncate(filled_len + progress.consumed_out);
-            self.lzw_data.start += progress.consumed_in;
+            self.lzw_range.start += progress.consumed_in;
             if self.out.len() > self.bytes_max {
                 return Err(DecompressError::TooLarge(self.bytes_max));
             }

@@ -1,4 +1,5 @@
-//! Protocol extensions: type-length-value (TLV) records that Serf agents ignore.
+//! Protocol extensions: type-length-value (TLV) records that let serfling nodes exchange additional data while they
+//! remain compatible with Serf agents.
 //!
 //! All data that serfling adds to a memberlist or Serf message is carried in one byte string under the additional map
 //! key `X`. Go's decoder skips unknown map keys. The byte string is a sequence of records:
@@ -22,14 +23,18 @@ use crate::util::msgpack::value::Bytes;
 
 /// The registry of record types. `docs/protocol.md` specifies each value and the messages that carry it.
 ///
-/// A number is never reused. Ranges: 1 to 15 membership, 16 to 31 event delivery, 32 to 39 queries, 40 to 47
-/// dissemination.
+/// A *Serf state* is the part of a push/pull that Serf itself owns. A *challenge response* is the TCP ack to a ping
+/// with a random nonce. A *cursor* is a node's position in the sequence of events from one origin, and an *outcome*
+/// is the result of a query on one node.
+///
+/// A type number is never reused. The numbers are allocated in ranges: 1 to 15 membership, 16 to 31 event delivery,
+/// 32 to 39 queries, 40 to 47 dissemination.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 #[repr(u8)]
 #[non_exhaustive]
 pub enum RecordType {
     // Membership.
-    /// In an ack: a summary of the responder's membership table.
+    /// In an ack: a summary of the responder's membership table, which reveals whether two nodes disagree.
     MembershipDigest = 1,
     /// In a suspect message: the outcome of the suspecting node's TCP ping.
     TcpOutcome = 2,
@@ -37,7 +42,8 @@ pub enum RecordType {
     Joining = 3,
     /// In the response to a key query: whether the responder saves its keyring to a file.
     KeyringPersisted = 4,
-    /// In the payload of a `_serf_ping` query: a request for diagnostics, with a part of the member's name.
+    /// In the payload of a `_serf_ping` query: a request for diagnostics about the named member. A name longer than
+    /// 255 bytes continues in further records.
     Diagnose = 5,
     /// In an alive message or a node of a push/pull: the node runs serfling.
     Serfling = 6,
@@ -46,34 +52,37 @@ pub enum RecordType {
     EventId = 16,
     /// In an event, a Serf state or a challenge response: the name of the node that created the message.
     Sender = 17,
-    /// In a Serf state or a challenge response: the Lamport times below which a newly started node ignores events and
-    /// queries as old.
+    /// In a Serf state or a challenge response: the lowest Lamport times of events and queries that a newly started
+    /// node should accept. Anything older predates the node.
     Floors = 18,
     /// In a challenge response: the ID of the key operation that the node is running.
     KeyOperation = 19,
-    /// In an ack or a Serf state: a recently advanced cursor, which is the sender's position in one origin's
-    /// sequence of events.
+    /// In an ack or a Serf state: one of the sender's cursors that has advanced recently, so that the receiver can
+    /// detect missed events.
     Head = 20,
     /// In an ack or a Serf state: a hash of all cursors that are not listed in `Head` records.
     CursorDigest = 21,
-    /// In an ack or a Serf state: a request that the receiver start an event sync.
+    /// In an ack or a Serf state: asks the receiver to start an event sync, in which two nodes exchange the events
+    /// that either has missed.
     SyncWanted = 22,
-    /// In a Serf state: which events without an ID the sender wants in the response.
+    /// In a Serf state: selects the events without an `EventId`, such as those from Serf agents, that the response
+    /// should include.
     EventsWanted = 23,
-    /// In a Serf state: the events are meant for a Serf agent, and some have had their IDs removed.
+    /// In a Serf state: the events were prepared for a Serf agent and have had their IDs removed, so a serfling node
+    /// must ignore them.
     IdsStripped = 24,
     /// In a Serf state or a challenge response: the age and Lamport time of a recent query.
     RecentQuery = 25,
     // Queries.
-    /// In a query: the sender wants the outcome on every targeted node.
+    /// In a query: asks every targeted node to report its outcome.
     OutcomeRequest = 32,
-    /// In a query: a receiver that already knows the query repeats its reply.
+    /// In a query: asks a node that has already received the query to send its reply again.
     OutcomePoll = 33,
     /// In a query response: the status and flags of an outcome.
     Outcome = 34,
-    /// In an outcome: the exit status of the handler.
+    /// In a query response with an outcome: the exit status of the handler.
     ExitCode = 35,
-    /// In an outcome: a human-readable explanation.
+    /// In a query response with an outcome: a human-readable explanation.
     OutcomeReason = 36,
     // Dissemination has no record types yet.
 }
@@ -92,7 +101,7 @@ impl From<RecordType> for u8 {
 pub struct Extensions<'a>(Option<&'a [u8]>);
 
 impl<'a> Extensions<'a> {
-    /// The key `X` without records.
+    /// An empty list of records, which only identifies the sender as a serfling node.
     pub const EMPTY: Self = Self(Some(&[]));
 
     /// Wraps encoded records. They are parsed on access.
@@ -100,7 +109,7 @@ impl<'a> Extensions<'a> {
         Self(Some(records))
     }
 
-    /// Whether the message has the key `X`.
+    /// Whether the message has the key `X`, which means that a serfling node encoded it.
     pub const fn is_present(self) -> bool {
         self.0.is_some()
     }
@@ -110,7 +119,7 @@ impl<'a> Extensions<'a> {
         self.0.unwrap_or_default()
     }
 
-    /// A copy of the encoded records; `None` without the key `X`.
+    /// Returns a copy of the encoded records, or `None` if the message has no key `X`.
     pub fn to_records(self) -> Option<Vec<u8>> {
         self.0.map(<[u8]>::to_vec)
     }
@@ -166,7 +175,7 @@ pub fn push_record(records: &mut Vec<u8>, kind: impl Into<u8>, value: &[u8]) {
     }
 }
 
-/// The test vector of this name in `docs/protocol.md`: the last cell of its table row.
+/// Reads the test vector `name` from `docs/protocol.md`, where the last cell of its table row holds the bytes in hex.
 #[cfg(test)]
 pub(crate) fn test_vector(name: &str) -> Vec<u8> {
     let mut lines = include_str!("../../../docs/protocol.md").lines();

@@ -24,8 +24,10 @@ const GO_BASE64: GeneralPurpose = GeneralPurpose::new(
 
 /// Maximum number of keys. The limit bounds the cost of undecryptable input, which is tried with every key.
 pub const KEYS_MAX: usize = 64;
+/// Upper bound for the size of one key or fingerprint in a keyring file, with its punctuation.
+const JSON_ENTRY_BYTES_MAX: usize = 64;
 
-/// A key of 16, 24 or 32 bytes, for AES-128, 192 or 256. Its memory is zeroed when it is dropped.
+/// A key of 16, 24 or 32 bytes, for AES-128, 192 or 256. The bytes are zeroized on drop.
 #[derive(Clone)]
 pub struct Key(Zeroizing<Box<[u8]>>);
 
@@ -72,13 +74,13 @@ impl PartialEq for Key {
 impl Eq for Key {}
 
 impl fmt::Debug for Key {
-    /// The key is never printed.
+    /// Prints only the length, so that key material cannot reach a log.
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "Key({} bytes)", self.0.len())
     }
 }
 
-/// Why a keyring was not changed.
+/// Why a key or a keyring operation was rejected.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
 pub enum KeyringError {
@@ -96,15 +98,16 @@ pub enum KeyringError {
     RemovingPrimary,
 }
 
-/// The keys of a node. There is always a primary key.
+/// The encryption keys of a node: one primary key, and optional secondary keys that are used only to decrypt.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Keyring {
     /// The installed keys. The first is the primary key.
     keys: Vec<Key>,
-    /// Fingerprint of the configured key that the keyring was seeded with, to be stored in the keyring file. The key
-    /// itself may have been removed since.
+    /// Fingerprint of the *seed*, the key from the agent's configuration that this keyring was created from. The
+    /// fingerprint is saved in the keyring file, and remains after a key rotation has removed the seed.
     seed_fingerprint: Option<String>,
-    /// Fingerprints of the last [`KEYS_MAX`] removed keys. Tracked only for a seeded keyring.
+    /// Fingerprints of the last [`KEYS_MAX`] removed keys. They let `reconcile` recognize an outdated configuration,
+    /// and are tracked only if the keyring has a seed.
     removed_fingerprints: Vec<String>,
 }
 
@@ -287,10 +290,10 @@ impl Keyring {
 
     /// Serializes the keyring in the format that `from_json` parses. The key list is formatted as in Serf.
     pub fn to_json(&self) -> String {
-        // Allocate up front, because reallocation would leave copies of keys in freed memory. A key's line takes up
-        // to 50 bytes.
+        // Allocate up front, because reallocation would leave copies of keys in freed memory. The two additional
+        // entries cover the seed and the field names.
         let mut json =
-            String::with_capacity(64 * (2 + self.keys.len() + self.removed_fingerprints.len()));
+            String::with_capacity(JSON_ENTRY_BYTES_MAX * (2 + self.keys.len() + self.removed_fingerprints.len()));
         if let Some(seed_fingerprint) = &self.seed_fingerprint {
             let quoted_fingerprints = self
                 .removed_fingerprints
@@ -451,7 +454,7 @@ mod tests {
             keyring.remove(&[old; 16]).unwrap();
         }
         keyring.install(key(3)).unwrap();
-        // The configuration is updated, then restored from a backup.
+        // The configured key is changed to 2, and later reverted to the removed key 1, which must not return.
         let updated = round_trip(&round_trip(&keyring).reconcile(key(2)).unwrap());
         assert_eq!(key_ids(&updated.reconcile(key(1)).unwrap()), [2, 3]);
         for (configured, expected) in [
@@ -467,7 +470,7 @@ mod tests {
             let restarted = round_trip(&resumed).reconcile(key(configured)).unwrap();
             assert_eq!(restarted, resumed);
         }
-        // An unseeded list, as written for `keyring_file` alone.
+        // An agent that has a `keyring_file` but no configured key writes a plain list without a seed.
         let unseeded = Keyring::from_json(&format!("[\"{}\"]", key(2).to_base64())).unwrap();
         assert_eq!(key_ids(&unseeded.clone().reconcile(key(2)).unwrap()), [2]);
         assert_eq!(unseeded.reconcile(key(1)), Err(KeyringError::NotInstalled));

@@ -1,8 +1,8 @@
 //! Encoding and decoding of memberlist's wire format. This module holds no cluster state.
 //!
-//! A `packet` wraps `message`s in an `envelope`: label, `encryption`, checksum, compression and compound framing. A
-//! `stream` uses the same envelope and is decoded incrementally. Both use the keys in the `keyring`, with one
-//! `cipher` per key.
+//! Nodes exchange the messages defined in `message` over UDP (`packet`) and TCP (`stream`). Both transports wrap a
+//! message in the same optional layers, which `envelope` configures: a cluster label, encryption and compression.
+//! `keyring` manages the encryption keys, and `extension` defines the data that serfling adds to Serf's messages.
 
 mod cipher;
 pub(crate) mod encryption;

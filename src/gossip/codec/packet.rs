@@ -23,26 +23,28 @@ pub const PACKET_BYTES_BUDGET: usize = super::envelope::PACKET_BYTES_DEFAULT;
 pub const PACKET_BYTES_RANGE: RangeInclusive<usize> = 576 - 28..=9000 - 28;
 /// Largest packet that UDP can carry, in bytes.
 pub const PACKET_BYTES_MAX: usize = 65_507;
-/// Maximum decompressed size of a packet, and of all its nested messages combined. Serf does not compress packets
-/// that would be too large for UDP.
+/// Maximum decompressed size of a packet, and of all its nested messages combined. Valid packets stay below the
+/// limit, because Serf compresses only packets that already fit in a UDP datagram.
 pub const DECOMPRESSED_BYTES_MAX: usize = 64 * 1024;
-/// Maximum nesting depth of compressed and compound messages, excluding the two outermost layers.
+/// Maximum nesting depth of compressed and compound messages, not counting the compression and the compound that
+/// enclose the whole packet.
 pub const NESTED_DEPTH_MAX: usize = 4;
 /// Maximum number of messages in a compound. The count is encoded as one byte.
 pub const COMPOUND_MESSAGES_MAX: usize = 255;
 /// Maximum number of messages in a packet, including nested messages. The limit bounds the work per packet: even if
-/// every message adds a member, that takes only a few milliseconds. Genuine agents never reach the limit, because
+/// every message adds a member, that takes only a few milliseconds. Well-behaved agents never reach the limit, because
 /// they do not nest compounds.
 pub const MESSAGES_PER_PACKET_MAX: usize = 2 * COMPOUND_MESSAGES_MAX;
 /// Size of a message's entry in the length table of a compound, in bytes.
 pub const COMPOUND_ENTRY_BYTES: usize = 2;
-/// Smaller packets are not compressed: compression rarely shrinks them, and would dominate the cost of sending.
+/// Minimum size of a packet that is compressed. Compression rarely shrinks a smaller packet, and would dominate the
+/// cost of sending.
 pub(crate) const COMPRESSION_THRESHOLD_BYTES: usize = 256;
-/// A compound's type byte and message count.
+/// Size of a compound's header: the type byte and the message count.
 const COMPOUND_HEADER_BYTES: usize = 2;
 /// Largest scratch buffer that is kept for the next packet, in bytes.
 const SCRATCH_BYTES_RETAINED: usize = 16 * 1024;
-/// The `HasCrc` type byte and a CRC-32.
+/// Size of the checksum header: the `HasCrc` type byte and a CRC-32.
 const CHECKSUM_HEADER_BYTES: usize = 5;
 /// First memberlist protocol version that supports checksums.
 const CHECKSUM_PROTOCOL_MIN: u8 = 5;
@@ -119,7 +121,7 @@ pub struct PacketMessages<'a> {
     /// The bytes of the remaining messages.
     remaining: &'a [u8],
     /// Whether the packet is a single message rather than a compound, and that message has not been returned yet.
-    is_single: bool,
+    has_single_message: bool,
     /// Number of messages that the header declares but the packet lacks. The preceding messages are valid.
     pub truncated_count: usize,
 }
@@ -131,7 +133,7 @@ impl<'a> PacketMessages<'a> {
             return Ok(Self {
                 lengths: &[],
                 remaining: bytes,
-                is_single: true,
+                has_single_message: true,
                 truncated_count: 0,
             });
         }
@@ -142,7 +144,7 @@ impl<'a> PacketMessages<'a> {
         // Keep the messages that arrived in full, and count the others as truncated.
         let (mut complete_table_len, mut end) = (0, 0);
         for length in lengths.as_chunks().0 {
-            let next_end = end + read_length(length);
+            let next_end = end + read_message_len(length);
             if next_end > remaining.len() {
                 break;
             }
@@ -152,7 +154,7 @@ impl<'a> PacketMessages<'a> {
         Ok(Self {
             lengths,
             remaining: &remaining[..end],
-            is_single: false,
+            has_single_message: false,
             truncated_count: missing_lengths.len() / COMPOUND_ENTRY_BYTES,
         })
     }
@@ -161,24 +163,24 @@ impl<'a> PacketMessages<'a> {
     /// defers the rest to two LIFO queues, so alive messages follow in reverse order, and then all remaining messages
     /// in reverse order.
     pub fn in_processing_order(self) -> impl Iterator<Item = &'a [u8]> {
-        let has_priority = |message: &[u8], priority: Priority| Priority::of(message) == priority;
+        let has_priority = |message: &[u8], priority: ProcessingPriority| ProcessingPriority::of(message) == priority;
         let immediate = self
             .clone()
-            .filter(move |message| has_priority(message, Priority::Immediate));
+            .filter(move |message| has_priority(message, ProcessingPriority::Immediate));
         let alive = self
             .clone()
             .rev()
-            .filter(move |message| has_priority(message, Priority::Alive));
+            .filter(move |message| has_priority(message, ProcessingPriority::Alive));
         let deferred = self
             .rev()
-            .filter(move |message| has_priority(message, Priority::Deferred));
+            .filter(move |message| has_priority(message, ProcessingPriority::Deferred));
         immediate.chain(alive).chain(deferred)
     }
 }
 
 /// The processing priority of a message within a packet.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum Priority {
+enum ProcessingPriority {
     /// Pings, acks, nacks and invalid messages.
     Immediate,
     /// Alive messages.
@@ -187,8 +189,9 @@ enum Priority {
     Deferred,
 }
 
-impl Priority {
-    /// Classifies a message by its type byte. This runs three times per message, so it must be cheap.
+impl ProcessingPriority {
+    /// Classifies a message by its type byte. `in_processing_order` calls this three times per message, so it must be
+    /// cheap.
     fn of(message: &[u8]) -> Self {
         use MessageType::{Alive, Compound, Compress, Dead, Suspect, User};
         match message.first().copied().and_then(MessageType::from_byte) {
@@ -199,7 +202,8 @@ impl Priority {
     }
 }
 
-fn read_length(&[high, low]: &[u8; COMPOUND_ENTRY_BYTES]) -> usize {
+/// Decodes one entry of a compound's length table.
+fn read_message_len(&[high, low]: &[u8; COMPOUND_ENTRY_BYTES]) -> usize {
     usize::from(u16::from_be_bytes([high, low]))
 }
 
@@ -207,12 +211,12 @@ impl<'a> Iterator for PacketMessages<'a> {
     type Item = &'a [u8];
 
     fn next(&mut self) -> Option<&'a [u8]> {
-        if self.is_single {
-            self.is_single = false;
+        if self.has_single_message {
+            self.has_single_message = false;
             return Some(std::mem::take(&mut self.remaining));
         }
         let (length, lengths) = self.lengths.split_first_chunk::<COMPOUND_ENTRY_BYTES>()?;
-        let (message, remaining) = self.remaining.split_at_checked(read_length(length))?;
+        let (message, remaining) = self.remaining.split_at_checked(read_message_len(length))?;
         (self.lengths, self.remaining) = (lengths, remaining);
         Some(message)
     }
@@ -220,18 +224,19 @@ impl<'a> Iterator for PacketMessages<'a> {
 
 impl DoubleEndedIterator for PacketMessages<'_> {
     fn next_back(&mut self) -> Option<Self::Item> {
-        if self.is_single {
+        if self.has_single_message {
             return self.next();
         }
         let (lengths, length) = self.lengths.split_last_chunk::<COMPOUND_ENTRY_BYTES>()?;
-        let start = self.remaining.len().checked_sub(read_length(length))?;
+        let start = self.remaining.len().checked_sub(read_message_len(length))?;
         let (remaining, message) = self.remaining.split_at(start);
         (self.lengths, self.remaining) = (lengths, remaining);
         Some(message)
     }
 }
 
-/// Opens nested messages of one packet, and limits their number, total size and depth.
+/// Unpacks the compounds and compressed messages nested in one packet. Limits their number, total size and depth, so
+/// that a malicious packet cannot cause unbounded work.
 #[derive(Debug)]
 pub struct NestingBudget {
     messages_left: usize,
@@ -282,7 +287,7 @@ impl NestingBudget {
         Ok(Some(messages))
     }
 
-    /// Leaves the current nesting level.
+    /// Returns to the enclosing nesting level. Call this once for each `enter` that returned messages.
     pub const fn leave(&mut self) {
         self.depth_left += 1;
     }
@@ -308,6 +313,7 @@ impl Envelope {
             Some(ciphers) => {
                 match ciphers.decrypt(self.config.label.as_str().as_bytes(), bytes, decrypted) {
                     Ok(()) => decrypted,
+                    // While a cluster migrates to encryption, treat an undecryptable packet as plaintext.
                     Err(_) if !self.config.verify_incoming => bytes,
                     Err(error) => return Err(error.into()),
                 }
@@ -317,6 +323,7 @@ impl Envelope {
         let bytes = verify_checksum(bytes)?;
         let bytes = match bytes.split_first() {
             Some((&kind, body)) if kind == MessageType::Compress as u8 => {
+                // Cached LZW tables could retain parts of a decrypted message, such as an encryption key.
                 let cache_tables = self.ciphers().is_none();
                 decompress(body, DECOMPRESSED_BYTES_MAX, decompressed, cache_tables)?;
                 decompressed

@@ -1,4 +1,4 @@
-//! An encoded message that several packets or streams share.
+//! Lets several packets or streams share one encoded message without copying it.
 
 use std::ops::Deref;
 use std::sync::Arc;
@@ -12,10 +12,10 @@ use super::message::MessageType;
 pub struct SharedMessage(Arc<[u8]>);
 
 impl SharedMessage {
-    /// Encodes a user message with a single allocation.
+    /// Encodes `body` as a user message. Collecting from an iterator of known length needs only one allocation.
     pub(crate) fn user(body: &[u8]) -> Self {
-        let kind = std::iter::once(MessageType::User as u8);
-        Self(kind.chain(body.iter().copied()).collect())
+        let type_byte = std::iter::once(MessageType::User as u8);
+        Self(type_byte.chain(body.iter().copied()).collect())
     }
 
     /// The body of a user message, or `None` for a message of any other type.

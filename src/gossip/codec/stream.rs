@@ -1,7 +1,8 @@
 //! Encodes and decodes the messages that nodes exchange over TCP streams.
 //!
-//! Each end sends at most one message: a push/pull, a user message, a request or reply, a ping, an ack or an error.
-//! The surrounding layers are all optional: a label header (sent only by the initiator), encryption, and compression.
+//! Each side of a stream sends at most one message: a push/pull, a user message, a request or reply, a ping, an ack
+//! or an error. The surrounding layers are all optional: a label header (sent only by the initiator), encryption, and
+//! compression.
 //!
 //! [`StreamReader`] accepts input in arbitrary chunks and returns the message only once it is complete, so an
 //! interrupted push/pull has no effect. Memory use is bounded and proportional to the bytes received. Decompression
@@ -37,14 +38,16 @@ pub const COMPRESS_BYTES_PER_CALL: usize = 16 * 1024;
 pub const DECODE_BYTES_PER_CALL: usize = 64 * 1024;
 /// Approximate size of the tables of an LZW decoder, in bytes.
 const LZW_DECODER_BYTES: usize = 64 * 1024;
-/// Fixed cost of trying an encryption key, charged to the byte budget of a call.
+/// The fixed cost of trying one encryption key, expressed in bytes. It counts against `DECODE_BYTES_PER_CALL`, so
+/// that even a tiny message cannot make one call try an unlimited number of keys.
 const KEY_ATTEMPT_COST_BYTES: usize = 512;
-/// Longest encrypted message, and longest user state (memberlist's `maxPushStateBytes`), in bytes.
+/// Maximum size of an encrypted message, or of a delegate's state, that a node accepts from a peer, in bytes
+/// (memberlist's `maxPushStateBytes`).
 pub const STATE_BYTES_MAX: usize = 20 * 1024 * 1024;
 /// Maximum size of the delegate's state that this node sends in a push/pull, in bytes.
 pub const USER_STATE_BYTES_MAX: usize = 8 * 1024 * 1024;
-/// Maximum size of the node list in an outbound push/pull, in bytes. Together with the delegate's state, this stays
-/// below the limit for an encrypted message.
+/// Maximum size of the node list in an outbound push/pull, in bytes. Together with the delegate's state, the list
+/// must stay below the size that peers accept, which the assertion below checks.
 pub const NODE_STATES_BYTES_MAX: usize = 11 * 1024 * 1024;
 const _: () =
     assert!(USER_STATE_BYTES_MAX + NODE_STATES_BYTES_MAX + NODE_BYTES_MAX <= STATE_BYTES_MAX);
@@ -53,17 +56,21 @@ pub const NODES_MAX: u64 = 1024 * 1024;
 /// Maximum size of a node entry in a push/pull, in bytes. A larger entry fails the whole stream. An entry between the
 /// [largest valid size](super::message::MESSAGE_BYTES_MAX) and this limit is merely skipped.
 pub const NODE_BYTES_MAX: usize = 64 * 1024;
+/// Maximum size of the MessagePack object that follows a message's type byte, in bytes.
+const HEADER_BYTES_MAX: usize = 64 * 1024;
+/// Estimated size of a node entry in a push/pull, in bytes. Most entries are smaller.
+const NODE_BYTES_ESTIMATE: usize = 128;
 /// Maximum size of a delegate request or reply, in bytes.
 pub const REQUEST_BYTES_MAX: usize = 2 * 1024 * 1024;
 /// Size of the type and length prefix of an encrypted message, in bytes.
 const ENCRYPTED_HEADER_BYTES: usize = 5;
 
-/// Identifies the end of a stream that sends a message.
+/// A node's role on a stream, which determines whether the node sends a label header.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum StreamEnd {
-    /// The end that opened the stream. It sends the label header.
+    /// The node that opened the stream. Only this node sends the label header.
     Initiator,
-    /// The end that accepted the stream.
+    /// The node that accepted the stream.
     Acceptor,
 }
 
@@ -102,14 +109,14 @@ pub enum StreamError {
     Message(#[from] WireError),
 }
 
-/// The message of one end of a stream.
+/// A complete message received on a stream.
 #[derive(Debug)]
 pub enum StreamMessage {
     /// The full state of a node. On an accepted stream, this node responds with its own state.
     PushPull(RemoteState),
     /// A user message.
     User(Vec<u8>),
-    /// A request of the delegate, or the reply to one.
+    /// A request from the peer's delegate (the layer above memberlist), or the reply to this node's request.
     Request(Vec<u8>),
     /// A ping, to which the receiver responds with [`StreamMessage::Ack`].
     Ping {
@@ -122,14 +129,15 @@ pub enum StreamMessage {
     Ack {
         /// Sequence number of the ping.
         seq: u32,
-        /// The payload that the sender's delegate has set for nonce challenges. Empty if the sender is a Serf agent.
+        /// Data from the sender's delegate. The ack repeats the ping's random sequence number, which proves that the
+        /// data is fresh rather than replayed. Empty if the sender is a Serf agent.
         payload: Vec<u8>,
     },
     /// A human-readable error from the peer.
     Error(String),
 }
 
-/// Decodes what the other end of a stream sends.
+/// Incrementally decodes the one message that the peer sends on a stream.
 pub struct StreamReader {
     stage: DecodeStage,
     /// The received bytes, or the contents of the layer that was last unwrapped.
@@ -143,7 +151,7 @@ pub struct StreamReader {
     is_layer_complete: bool,
     /// Whether the last call ran out of budget before it had processed all input.
     is_busy: bool,
-    task: TaskState,
+    task_state: TaskState,
     /// Maximum message size, before and after decompression.
     bytes_max: usize,
 }
@@ -153,7 +161,7 @@ pub struct StreamReader {
 enum TaskState {
     Idle,
     /// The reader cannot continue until it is given the task's output.
-    Awaited,
+    Pending,
     /// The output has arrived, but is not processed yet.
     Completed {
         is_authentic: bool,
@@ -171,7 +179,7 @@ enum DecodeStage {
     /// Reads the type byte that may indicate compression.
     DetectCompression,
     /// Reads a compressed message until it is complete.
-    Compressed(FrameScanner),
+    ScanCompressed(FrameScanner),
     /// Decompresses a complete compressed message, one chunk per call.
     Decompress(Box<Decompression>),
     /// Reads the first object of a message until it is complete.
@@ -181,7 +189,7 @@ enum DecodeStage {
     /// Reads the delegate's state, which ends at this offset.
     UserState(RemoteState, usize),
     /// Reads the user message or request between these two offsets.
-    User(usize, usize),
+    Payload(usize, usize),
     /// The message was returned.
     Done,
 }
@@ -218,7 +226,7 @@ impl StreamReader {
             scan_end: 0,
             is_layer_complete: false,
             is_busy: false,
-            task: TaskState::Idle,
+            task_state: TaskState::Idle,
             bytes_max: bytes_max.min(STREAM_BYTES_MAX),
         }
     }
@@ -228,13 +236,13 @@ impl StreamReader {
         self.is_busy
     }
 
-    /// Whether the reader waits for a task: see [`Self::take_task`].
+    /// Whether decoding is blocked on a decryption task. See [`Self::take_task`].
     pub fn awaits_task(&self) -> bool {
-        self.task == TaskState::Awaited
+        self.task_state == TaskState::Pending
     }
 
-    /// Returns the task that the reader waits for, which takes the received bytes with it. Pass the output to
-    /// [`Self::handle_task_output`].
+    /// Returns the decryption task that the reader waits for, if any. The received bytes move into the task. Pass the
+    /// output to [`Self::handle_task_output`].
     pub fn take_task(&mut self) -> Option<Task> {
         match &self.stage {
             DecodeStage::Decrypt(decryption) if self.awaits_task() && !self.bytes.is_empty() => {
@@ -244,11 +252,11 @@ impl StreamReader {
         }
     }
 
-    /// Takes back the received bytes from a completed task. The reader is then [busy](Self::is_busy).
+    /// Restores the received bytes from a completed task. Call `handle_received` afterwards to resume decoding.
     pub fn handle_task_output(&mut self, output: TaskOutput) {
         if self.awaits_task() {
             let is_authentic = output.succeeded;
-            self.task = TaskState::Completed { is_authentic };
+            self.task_state = TaskState::Completed { is_authentic };
             (self.bytes, self.is_busy) = (output.bytes, true);
         }
     }
@@ -264,6 +272,7 @@ impl StreamReader {
 
     /// Adds received bytes, and returns the message once it is complete. Further bytes are dropped. A large message
     /// takes several calls: see [`Self::is_busy`] and [`Self::awaits_task`].
+    ///
     /// # Errors
     /// Returns a [`StreamError`] if the input is invalid or exceeds a limit. The reader cannot be used after that.
     pub fn handle_received(
@@ -293,7 +302,7 @@ impl StreamReader {
                 }
                 DecodeStep::NeedMore => break false,
                 DecodeStep::Offload => {
-                    self.task = TaskState::Awaited;
+                    self.task_state = TaskState::Pending;
                     break false;
                 }
                 DecodeStep::Done(message) => {
@@ -343,7 +352,7 @@ impl StreamReader {
             DecodeStage::DetectEncryption => Ok(DecodeStep::Next(DecodeStage::DetectCompression)),
             DecodeStage::Decrypt(decryption) => {
                 let payload_bytes = self.bytes.len() - self.start;
-                let (is_authentic, cost) = match std::mem::replace(&mut self.task, TaskState::Idle)
+                let (is_authentic, cost) = match std::mem::replace(&mut self.task_state, TaskState::Idle)
                 {
                     TaskState::Completed { is_authentic } => (is_authentic, 0),
                     _ if payload_bytes > DECODE_BYTES_PER_CALL => return Ok(DecodeStep::Offload),
@@ -362,10 +371,10 @@ impl StreamReader {
                 Ok(DecodeStep::Next(DecodeStage::DetectCompression))
             }
             DecodeStage::DetectCompression if kind == MessageType::Compress as u8 => Ok(
-                DecodeStep::Next(DecodeStage::Compressed(FrameScanner::new(self.bytes_max))),
+                DecodeStep::Next(DecodeStage::ScanCompressed(FrameScanner::new(self.bytes_max))),
             ),
             DecodeStage::DetectCompression => begin_message(kind),
-            DecodeStage::Compressed(_) | DecodeStage::Decompress(_) => self.decompress(kind),
+            DecodeStage::ScanCompressed(_) | DecodeStage::Decompress(_) => self.decompress(kind),
             _ => self.read_message(kind),
         }
     }
@@ -398,7 +407,7 @@ impl StreamReader {
     /// Waits until the compressed message is complete, and then decompresses one chunk per call.
     fn decompress(&mut self, kind: u8) -> Result<DecodeStep, StreamError> {
         let body_start = self.start + 1;
-        if let DecodeStage::Compressed(scanner) = &mut self.stage {
+        if let DecodeStage::ScanCompressed(scanner) = &mut self.stage {
             let marker = self.bytes.get(body_start);
             // The body must be a MessagePack fixmap (markers 0x80 to 0x8f), because it has only two fields.
             if marker.is_some_and(|marker| !(0x80..=0x8f).contains(marker)) {
@@ -461,7 +470,7 @@ impl StreamReader {
                 let state = std::mem::take(state);
                 Ok(DecodeStep::Done(StreamMessage::PushPull(state)))
             }
-            DecodeStage::User(start, end) => Ok(match self.bytes.get(*start..*end) {
+            DecodeStage::Payload(start, end) => Ok(match self.bytes.get(*start..*end) {
                 Some(message) if kind == MessageType::Request as u8 => {
                     DecodeStep::Done(StreamMessage::Request(message.to_vec()))
                 }
@@ -487,7 +496,8 @@ impl StreamReader {
                     bytes: Vec::new(),
                     is_join: header.join,
                     records: header.extensions.to_records(),
-                    first_node_and_count: (end, header.nodes),
+                    nodes_start: end,
+                    node_count: header.nodes,
                     nodes_left: header.nodes,
                     node_cursor: end,
                     user_state_start: end,
@@ -501,13 +511,13 @@ impl StreamReader {
             }
             Some(kind @ MessageType::User) => {
                 let header: UserHeader = decode_fields(kind, body)?;
-                // The same limit as in a packet. Serf itself never sends user messages over streams.
+                // Apply the same size limit as in a packet. Serf itself never sends user messages over streams.
                 let message_len = check_declared_len(header.len, PACKET_BYTES_MAX)?;
-                DecodeStep::Next(DecodeStage::User(end, end + message_len))
+                DecodeStep::Next(DecodeStage::Payload(end, end + message_len))
             }
             Some(kind @ MessageType::Request) => {
                 let header: UserHeader = decode_fields(kind, body)?;
-                DecodeStep::Next(DecodeStage::User(
+                DecodeStep::Next(DecodeStage::Payload(
                     end,
                     end + check_declared_len(header.len, REQUEST_BYTES_MAX)?,
                 ))
@@ -553,7 +563,7 @@ fn begin_message(kind: u8) -> Result<DecodeStep, StreamError> {
             | MessageType::Ack
             | MessageType::Error,
         ) => Ok(DecodeStep::Next(DecodeStage::Header(FrameScanner::new(
-            NODE_BYTES_MAX,
+            HEADER_BYTES_MAX,
         )))),
         _ => Err(WireError::UnexpectedType(kind).into()),
     }
@@ -566,7 +576,7 @@ fn check_declared_len(declared_len: u64, bytes_max: usize) -> Result<usize, Stre
     len.ok_or(StreamError::TooLarge(bytes_max))
 }
 
-/// The associated data of an encrypted message.
+/// Builds the associated data that the authentication tag covers: the encryption header and the label.
 fn associated_data(header: [u8; ENCRYPTED_HEADER_BYTES], envelope: &Envelope) -> Vec<u8> {
     [&header[..], envelope.config.label.as_str().as_bytes()].concat()
 }
@@ -579,8 +589,10 @@ pub struct RemoteState {
     is_join: bool,
     /// The extension records of the header.
     records: Option<Vec<u8>>,
-    /// The offset of the first node, and the node count.
-    first_node_and_count: (usize, u64),
+    /// Offset of the first node.
+    nodes_start: usize,
+    node_count: u64,
+    /// Number of nodes that `next_node` has not returned yet.
     nodes_left: u64,
     /// Offset of the node that `next_node` returns next.
     node_cursor: usize,
@@ -622,12 +634,12 @@ impl RemoteState {
 
     /// Whether [`Self::next_node`] returns the first node next.
     pub const fn is_at_start(&self) -> bool {
-        self.nodes_left == self.first_node_and_count.1
+        self.nodes_left == self.node_count
     }
 
     /// Resets [`Self::next_node`] to the first node.
     pub const fn rewind(&mut self) {
-        (self.node_cursor, self.nodes_left) = self.first_node_and_count;
+        (self.node_cursor, self.nodes_left) = (self.nodes_start, self.node_count);
     }
 
     /// Iterates over the remaining nodes without consuming them.
@@ -673,9 +685,9 @@ impl RemoteState {
         self.bytes
     }
 
-    /// Size of the nodes in bytes.
+    /// Total size of the encoded nodes, in bytes.
     pub const fn node_bytes(&self) -> usize {
-        self.user_state_start - self.first_node_and_count.0
+        self.user_state_start - self.nodes_start
     }
 }
 
@@ -685,8 +697,8 @@ fn decode_node_at(
     range: Range<usize>,
 ) -> Option<(Result<Claim<'_>, WireError>, usize)> {
     let (start, end) = (range.start, range.end);
-    if let Some((claim, rest)) = bytes.get(range.clone()).and_then(Claim::decode_canonical) {
-        return Some((Ok(claim), end - rest.len()));
+    if let Some((update, rest)) = bytes.get(range.clone()).and_then(Claim::decode_canonical) {
+        return Some((Ok(update), end - rest.len()));
     }
     let end = scan_object(bytes, range, &mut FrameScanner::new(NODE_BYTES_MAX));
     let end = end.ok().flatten()?;
@@ -712,9 +724,9 @@ pub fn encode_extended_push_pull<'a>(
     user_state: &[u8],
     out: &mut Vec<u8>,
 ) {
-    // Preallocate to avoid repeated copying. Most nodes take less than 128 bytes.
+    // Preallocate to avoid repeated copying.
     let (_, upper_bound) = nodes.size_hint();
-    let capacity = upper_bound.unwrap_or_default().saturating_mul(128);
+    let capacity = upper_bound.unwrap_or_default().saturating_mul(NODE_BYTES_ESTIMATE);
     let mut encoded_nodes = Vec::with_capacity(capacity.min(NODE_STATES_BYTES_MAX));
     let mut node_count = 0;
     for node in nodes {
@@ -752,7 +764,7 @@ pub fn encode_request(message: &[u8]) -> Vec<u8> {
 }
 
 impl Envelope {
-    /// Encodes `message`, which includes its type byte, for the other end of a stream: adds compression (up to
+    /// Encodes `message`, which includes its type byte, for sending on a stream: adds compression (up to
     /// [`COMPRESS_BYTES_PER_CALL`]), encryption and the label header.
     ///
     /// `rng` must be cryptographically secure.

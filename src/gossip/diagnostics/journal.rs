@@ -1,15 +1,16 @@
 //! A bounded history of failure detection, which `serfling why` collects from all members.
 //!
-//! The journal records degraded probes, suspicions, failures, recoveries and address changes of members, as well as this node's
-//! own stalls and periods of isolation. It stores the [`Observation`]s about each member in chronological order, and has no
-//! protocol logic and no clock.
+//! The journal records degraded probes (probes without a timely direct ack), suspicions, failures, recoveries and
+//! address changes of members, as well as this node's own stalls and periods of isolation. It stores the
+//! [`Observation`]s about each member in chronological order, and has no protocol logic and no clock.
 //!
 //! Invariants:
 //!
-//! - A repeated observation is coalesced into the existing entry, but never across a membership change. While a member is down,
-//!   entries of any age are coalesced, so the evidence of its failure is not pushed out.
+//! - A repeated observation is coalesced into the existing entry, but never across a membership change. While a
+//!   member is down, entries of any age are coalesced, so the evidence of its failure is not pushed out.
 //! - The number of entries per member and the total memory are bounded.
-//! - Observations about unverified members, which may be spoofed, never evict other entries.
+//! - Observations about unverified members, which have never acked and may be spoofed, evict no other member's
+//!   entries.
 
 use std::collections::{HashMap, VecDeque};
 use std::net::SocketAddr;
@@ -23,11 +24,11 @@ use crate::model::NodeName;
 const MEMORY_BYTES_MAX: usize = 64 * 1024;
 /// Maximum number of entries about one member. A further entry evicts that member's oldest entry.
 pub const ENTRIES_PER_MEMBER_MAX: usize = 48;
-/// Size from which the loss of a packet may be caused by an MTU problem.
+/// Minimum size of a packet whose loss may indicate an MTU problem, in bytes.
 pub const LARGE_PACKET_BYTES: u32 = 400;
 /// Repeated observations about a live member are coalesced if they are at most this far apart.
 const COALESCE_WINDOW: Duration = Duration::from_secs(60);
-/// Problems with different members that are at most this far apart may have a common cause.
+/// Degraded probes or failures of different members are assumed to be related if they are at most this far apart.
 const CORRELATION_WINDOW: Duration = Duration::from_secs(30);
 
 /// The outcome of an attempt to reach a node over TCP.
@@ -140,32 +141,33 @@ pub enum Observation {
     /// The member refuted a suspicion.
     #[serde(rename = "f")]
     Refuted,
-    /// The member failed, according to the named node.
+    /// The member was declared failed. Holds the name of the node that declared the failure, if known.
     #[serde(rename = "F")]
     Failed(Option<Box<str>>),
     /// The member left.
     #[serde(rename = "L")]
     Left,
-    /// The member was removed by a command on some node.
+    /// An operator removed the member with a command on any node of the cluster.
     #[serde(rename = "R")]
     Removed,
-    /// The member was removed by a command on this node.
+    /// An operator removed the member with a command on this node.
     #[serde(rename = "C")]
     RemovedLocally,
     /// The member is alive again after a failure, leave or removal.
     #[serde(rename = "B")]
     Recovered,
-    /// A join intent arrived after the node had been a member for this many milliseconds: the node rejoined, or the message was
-    /// delayed.
+    /// A join intent (Serf's broadcast that a node is joining) arrived for a node that had already been a member for
+    /// this many milliseconds. Either the node rejoined, or the message was delayed.
     #[serde(rename = "J")]
     JoinIntent(u32),
     /// The member moved from the first address to the second.
     #[serde(rename = "M")]
     AddressChanged(Box<(SocketAddr, SocketAddr)>),
-    /// Nodes at both addresses claim the member's name.
+    /// Two nodes, at these addresses, use the member's name.
     #[serde(rename = "N")]
     NameConflict(Box<(SocketAddr, SocketAddr)>),
-    /// The member is suspected or down, but sent a ping from this address or announced it as its new one.
+    /// The member is suspected or down, but has sent a ping from this address or has advertised this address as its
+    /// new one.
     #[serde(rename = "h")]
     HeardFrom(SocketAddr),
     /// Pings for the member arrive at this node, which has taken over the address.
@@ -177,8 +179,8 @@ pub enum Observation {
     /// Neither the probe target nor any relay responded to this node. Holds whether pings arrived in the meantime.
     #[serde(rename = "q")]
     Isolated(bool),
-    /// Traffic from the member's address had a different encryption key or label. The journal does not store this observation:
-    /// reports derive it from the [`Rejections`](super::rejections::Rejections).
+    /// Traffic from the member's address had a different encryption key or label. The journal does not store this
+    /// observation: reports derive it from the [`Rejections`](super::rejections::Rejections).
     #[serde(rename = "k")]
     Undecryptable,
 }
@@ -197,10 +199,12 @@ impl Observation {
         )
     }
 
+    /// Whether the member departed, returned or moved. Entries are never coalesced across such an observation.
     const fn is_membership_change(&self) -> bool {
         self.is_departure() || matches!(self, Self::Recovered | Self::AddressChanged(_))
     }
 
+    /// Whether the observation shows that the member was hard or impossible to reach.
     const fn is_degraded(&self) -> bool {
         matches!(self, Self::DegradedProbe(_) | Self::Failed(_))
     }
@@ -220,7 +224,7 @@ impl Observation {
                 *largest = (*largest).max(*newer)
             }
             (Self::Isolated(received_pings), Self::Isolated(newer)) => *received_pings |= newer,
-            // Source addresses can be spoofed, so they must not create an entry each.
+            // Keep only the latest address. Otherwise spoofed source addresses could each create an entry.
             (Self::HeardFrom(source), Self::HeardFrom(newer)) => *source = *newer,
             (older, newer) => return !older.is_membership_change() && older == newer,
         }
@@ -252,6 +256,7 @@ pub struct Entry {
     pub last_at: Instant,
     /// Number of occurrences.
     pub count: u32,
+    /// What was observed. Repetitions are merged into this value.
     pub observation: Observation,
 }
 
@@ -262,21 +267,22 @@ impl Entry {
     }
 }
 
-/// The observations of this node.
+/// The history of this node's observations, grouped by member.
 #[derive(Debug, Default)]
 pub struct Journal {
     /// The entries about each member, oldest first.
     entries: HashMap<NodeName, VecDeque<Entry>>,
     /// Member names in eviction order, with one slot per entry. Popping a name evicts that member's oldest entry.
     eviction_queue: VecDeque<NodeName>,
-    /// [`last_degraded_at`](Self::last_degraded_at) of every member, sorted, so that a time range can be counted by binary search.
+    /// [`last_degraded_at`](Self::last_degraded_at) of every member, sorted, so that a time range can be counted by
+    /// binary search.
     degraded_times: VecDeque<Instant>,
     memory_bytes: usize,
 }
 
 impl Journal {
-    /// Adds an observation. If the journal is full, an observation about a verified member evicts the oldest entries, and any
-    /// other observation is dropped.
+    /// Adds an observation. If the journal is full, an observation about a verified member evicts the oldest entries,
+    /// and any other observation is dropped.
     pub(crate) fn add(
         &mut self,
         now: Instant,
@@ -381,7 +387,7 @@ impl Journal {
         self.last_at(member, Observation::is_degraded)
     }
 
-    /// Whether no [`Observation::DirectAck`] has followed a member's latest degraded probe or failure yet.
+    /// Whether a member has had a degraded probe or a failure, and no [`Observation::DirectAck`] since.
     pub fn is_degraded(&self, member: &str) -> bool {
         self.last_degraded_at(member).is_some_and(|degraded_at| {
             let acked_at = self.last_at(member, |observation| {
@@ -406,14 +412,15 @@ impl Journal {
             .is_some_and(|entry| entry.observation.is_departure())
     }
 
-    /// Number of members other than `except` whose latest degraded probe or failure was within [`CORRELATION_WINDOW`] of `at`.
-    pub fn degraded_count_around(&self, at: Instant, except: &str) -> usize {
+    /// Number of members other than `excluded_member` whose latest degraded probe or failure was within
+    /// [`CORRELATION_WINDOW`] of `at`.
+    pub fn degraded_count_around(&self, at: Instant, excluded_member: &str) -> usize {
         let is_too_early = |other: &Instant| *other + CORRELATION_WINDOW < at;
         let is_too_late = |other: &Instant| *other > at + CORRELATION_WINDOW;
         let start = self.degraded_times.partition_point(is_too_early);
         let end = (self.degraded_times).partition_point(|other| !is_too_late(other));
         let includes_excluded_member = self
-            .last_degraded_at(except)
+            .last_degraded_at(excluded_member)
             .is_some_and(|other| !is_too_early(&other) && !is_too_late(&other));
         end - start - usize::from(includes_excluded_member)
     }
@@ -442,7 +449,7 @@ mod tests {
     }
 
     #[test]
-    fn repeated_observations_are_coalesced() {
+    fn repeated_observations_are_coalesced_within_window_and_membership_state() {
         let (mut journal, mut now) = (Journal::default(), Instant::now());
         let [n2, n3]: [NodeName; 2] = ["n2".into(), "n3".into()];
         for bytes in [90, 1200, 80] {
@@ -453,7 +460,7 @@ mod tests {
         }
         // Losses of large and small packets are recorded separately.
         assert_eq!(repeat_counts(&journal, "n3"), [2, 3, 1]);
-        let observations: Vec<_> = journal.entries("n3").map(|e| &e.observation).collect();
+        let observations: Vec<_> = journal.entries("n3").map(|entry| &entry.observation).collect();
         let [small, large] = [80, 1200].map(|bytes| degraded_probe(AckPath::Relayed, bytes));
         assert_eq!(
             observations,
@@ -497,7 +504,7 @@ mod tests {
     }
 
     #[test]
-    fn flapping_and_spoofed_members_evict_no_other_entries() {
+    fn only_new_verified_members_evict_entries_of_other_members() {
         let (mut journal, now) = (Journal::default(), Instant::now());
         journal.add(now, &"quiet".into(), true, Observation::Left);
         for _ in 0..10_000 {

@@ -1,7 +1,7 @@
 //! Counts rejected packets and streams by source address and reason.
 //!
-//! Source addresses can be spoofed, so the table is bounded. A new entry evicts the entry with the lowest count, and that count
-//! is added to a total of evicted counts. The most frequent sources therefore stay visible.
+//! Source addresses can be spoofed, so the table is bounded. When the table is full, a new entry evicts the entry
+//! with the lowest count, so the most frequent sources stay visible. Evicted counts are kept as one total.
 
 use std::net::{IpAddr, SocketAddr};
 use std::time::Instant;
@@ -22,7 +22,7 @@ pub enum Transport {
 }
 
 impl Transport {
-    /// The name in `stats` and metrics.
+    /// The label that identifies this value in the output of `stats` and in metrics.
     pub const fn name(self) -> &'static str {
         match self {
             Self::Packet => "packet",
@@ -35,7 +35,8 @@ impl Transport {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum Reason {
-    /// The sender is outside the allowed networks, or mistakes this node for a node of another cluster.
+    /// The sender is outside the allowed networks, or belongs to another cluster, one of whose members used to have
+    /// this node's address.
     NotAllowed,
     /// The label belongs to a different cluster.
     Label,
@@ -54,7 +55,7 @@ pub enum Reason {
 }
 
 impl Reason {
-    /// The name in `stats` and metrics.
+    /// The label that identifies this value in the output of `stats` and in metrics.
     pub const fn name(self) -> &'static str {
         match self {
             Self::NotAllowed => "not_allowed",
@@ -125,7 +126,7 @@ pub struct Rejections {
 }
 
 impl Rejections {
-    /// Counts a rejected packet or stream.
+    /// Counts a rejected packet or stream. The source port is ignored, because it changes with every connection.
     pub(crate) fn add(
         &mut self,
         now: Instant,
@@ -178,19 +179,19 @@ mod tests {
     fn counts_are_kept_per_source_transport_and_reason() {
         let (mut rejections, start) = (Rejections::default(), Instant::now());
         let later = start + Duration::from_secs(1);
-        let [a, b] = [1, 2].map(|octet| SocketAddr::from(([10, 0, 0, octet], 7946)));
-        rejections.add(start, a, Transport::Packet, Reason::Decrypt);
-        rejections.add(later, a, Transport::Packet, Reason::Decrypt);
-        rejections.add(later, a, Transport::Stream, Reason::Decrypt);
-        rejections.add(later, b, Transport::Packet, Reason::Label);
+        let [first_source, second_source] = [1, 2].map(|octet| SocketAddr::from(([10, 0, 0, octet], 7946)));
+        rejections.add(start, first_source, Transport::Packet, Reason::Decrypt);
+        rejections.add(later, first_source, Transport::Packet, Reason::Decrypt);
+        rejections.add(later, first_source, Transport::Stream, Reason::Decrypt);
+        rejections.add(later, second_source, Transport::Packet, Reason::Label);
         let entries: Vec<_> = rejections
             .iter()
             .map(|entry| (entry.source, entry.count, entry.first_at, entry.last_at))
             .collect();
         let expected = [
-            (a.ip(), 2, start, later),
-            (a.ip(), 1, later, later),
-            (b.ip(), 1, later, later),
+            (first_source.ip(), 2, start, later),
+            (first_source.ip(), 1, later, later),
+            (second_source.ip(), 1, later, later),
         ];
         assert_eq!(entries, expected);
     }
@@ -207,7 +208,7 @@ mod tests {
         assert_eq!(rejections.iter().count(), ENTRIES_MAX);
         let largest = rejections.iter().max_by_key(|entry| entry.count).unwrap();
         assert_eq!((largest.source, largest.count), (heavy_hitter.ip(), 10_000));
-        let listed: u64 = rejections.iter().map(|entry| entry.count).sum();
-        assert_eq!(listed + rejections.evicted_count(), 20_000);
+        let listed_count: u64 = rejections.iter().map(|entry| entry.count).sum();
+        assert_eq!(listed_count + rejections.evicted_count(), 20_000);
     }
 }

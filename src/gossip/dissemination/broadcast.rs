@@ -41,7 +41,8 @@ pub enum BroadcastKind {
 impl BroadcastKind {
     pub(super) const COUNT: usize = 4;
 
-    /// Whether messages of this kind matter only to the nodes that were members at the time.
+    /// Whether messages of this kind are meant only for the nodes that were members when the message was sent. This
+    /// is true of events and queries, whereas later members still need membership updates and intents.
     pub(crate) const fn is_transient(self) -> bool {
         matches!(self, Self::Queries | Self::Events)
     }
@@ -69,8 +70,9 @@ impl Broadcast {
         self.deadline.is_some_and(|deadline| deadline < now)
     }
 
-    /// Whether to transmit the message now to a member. `first_sequence` is the sequence number of the first
-    /// broadcast that was queued after the member joined.
+    /// Whether the broadcast may be sent to a member: it has not expired and, if it is an event or a query, does not
+    /// predate the member's join. `first_sequence` is the sequence number of the first broadcast that was queued
+    /// after the member joined.
     ///
     /// A joining Serf agent treats every event and query as new until it has merged a member's state, so it must not
     /// be sent any from before it joined.

@@ -24,14 +24,14 @@ use crate::gossip::membership::state::Members;
 use crate::gossip::membership::table::NodeId;
 use crate::util::token_bucket::TokenBucket;
 
-/// Maximum number of receivers of a direct send. Further members rely on rumors.
+/// Maximum number of receivers of a direct send. Members beyond this limit receive the broadcast through gossip.
 pub(crate) const RECEIVERS_MAX: usize = 1024;
 /// Size of the IPv6 and UDP headers, which count against the rate.
 pub(crate) const IP_UDP_HEADER_BYTES: usize = 48;
-/// Capacity of the token bucket, as time at the full rate. It is short so that a burst fits into a receiver's socket
-/// buffer.
+/// Burst capacity of the token bucket, expressed as the time that the bucket takes to fill. The time is short so that
+/// a burst fits into a receiver's socket buffer.
 const BURST_DURATION: Duration = Duration::from_millis(25);
-/// Each kind of broadcast may queue as much as can be sent in this time.
+/// Limits the backlog of each kind of broadcast to the amount that can be sent to all receivers in this time.
 const BACKLOG_DURATION_MAX: Duration = Duration::from_millis(50);
 /// Minimum capacity of the query backlog, in packets. Queries are rejected rather than delayed under overload, so a
 /// few dozen concurrent queries must fit even in a large cluster.
@@ -57,7 +57,8 @@ pub(super) struct DirectSend {
     queue: VecDeque<Broadcast>,
     /// Indexed by [`BroadcastKind`].
     backlogs: [Backlog; BroadcastKind::COUNT],
-    /// Number of entries with a key. While this is zero, key lookups skip scanning a queue full of events.
+    /// Number of queued broadcasts that have a key. Events have none, so this count lets a lookup by key skip the
+    /// linear scan of a queue that holds only events.
     keyed_count: usize,
     /// The batch that is being fanned out, oldest message first.
     batch: Vec<Broadcast>,
@@ -218,7 +219,8 @@ impl DirectSend {
             self.queue.shrink_to(PACKETS_PER_ITERATION_MAX);
         } else if ready_at <= now {
             // Do not move an overdue deadline forward. The event loop serves incoming packets before timers that have
-            // only just expired, so a deadline that always looked fresh could be starved.
+            // only just expired, so resetting the deadline to `now` each time would let a steady stream of packets
+            // starve the sender.
             self.deadline.get_or_insert(now);
         } else {
             self.deadline = Some(ready_at);

@@ -14,7 +14,8 @@ use crate::gossip::membership::table::NodeId;
 
 /// A member is a spoke once its bucket holds this many relayed pings.
 const SPOKE_PING_THRESHOLD: u32 = 3;
-/// Capacity of a bucket, in pings. It bounds how long a member remains a spoke.
+/// Capacity of a bucket, in pings. This bounds how long a member still counts as a spoke after the relayed pings have
+/// stopped.
 const BUCKET_PINGS_MAX: u32 = 12;
 /// Upper bound of the time in which one ping leaks from a bucket, in probe intervals.
 const LEAK_PROBE_INTERVALS_MAX: u32 = 3;
@@ -59,8 +60,9 @@ impl HubDetector {
 /// The time in which one ping leaks from a bucket.
 ///
 /// Each member is probed about once per probe interval, and a prober that gets no ack picks `indirect_checks` relays
-/// among all other members. That gives the interval at which this node would relay pings to a member if every direct
-/// ping were lost. The leak is a third slower, so that a spoke's bucket fills.
+/// among all other members. If every direct ping to a member were lost, this node would therefore relay one ping to
+/// that member per `total_loss_interval`. The leak interval is a third longer, so a spoke's bucket fills faster than
+/// it drains, while the occasional relayed ping caused by packet loss drains away.
 fn leak_interval(cx: &Context, members: &Members) -> Duration {
     let interval = cx.timing.probe_interval;
     let peer_count = u32::try_from(members.live_peer_count).unwrap_or(u32::MAX);
@@ -78,7 +80,7 @@ mod tests {
     use crate::gossip::codec::message::{Claim, Versions};
     use crate::gossip::membership::state::ClaimTrust;
 
-    /// A node with this many other members, whose ids start at 1.
+    /// Creates the state of a node that has `peer_count` other members, whose IDs start at 1.
     fn cluster_with_peers(peer_count: u16) -> (Context, Members) {
         let (mut cx, mut members) = (Context::for_tests(), Members::for_tests());
         for index in 0..peer_count {

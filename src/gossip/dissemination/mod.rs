@@ -7,9 +7,9 @@
 //! | [`direct`] send | broadcasts that originate here | one hop, FIFO, rate limited, never dropped |
 //! | [`rumors`] | all other broadcasts | memberlist's gossip; may be dropped under load |
 //!
-//! A direct send counts toward the broadcast's retransmit limit, and the remaining transmissions are made as a
-//! rumor. A [`hub`] also direct-sends the broadcasts that it forwards, because its spokes cannot receive them from
-//! any other node.
+//! Each verified receiver of a direct send counts as one transmission toward the broadcast's retransmit limit. If the
+//! limit has not been reached, the broadcast is then gossiped as a rumor. The [`hub`] of a hub-and-spoke network also
+//! uses direct send for the broadcasts that it forwards, because its spokes cannot receive them from any other node.
 //!
 //! Invariant: of two broadcasts with the same key, the older never replaces the newer.
 
@@ -76,7 +76,7 @@ impl Dissemination {
         self.next_sequence += 1;
         let is_alone = members.live_peer_count == 0;
         if is_alone && kind.is_transient() {
-            // Members that join later are not sent this message anyway.
+            // There is no receiver, and events and queries are never sent to members that join later.
             return report_done(cx, &broadcast);
         }
         // A broadcast is sent directly if the caller asks for that, if it replaces one that was waiting for a direct

@@ -5,9 +5,9 @@
 //! things differ from memberlist:
 //!
 //! - The queue is bounded on insertion: the rumor that would be sent last is dropped.
-//! - A rumor whose transmissions have begun stays in front until it is finished. memberlist sends the least
-//!   transmitted rumor first, so during a burst the same members can get the same packet in every round while others
-//!   never do.
+//! - A rumor that has been transmitted once stays at the front until it reaches the retransmit limit. memberlist
+//!   sends the least transmitted rumor first, so during a burst the same members can get the same packet in every
+//!   round while others never do.
 //!
 //! Invariant: `priority_by_key` has exactly one entry for each rumor in `entries` that has a key.
 
@@ -29,7 +29,7 @@ struct Priority {
     sequence: Reverse<u64>,
 }
 
-/// Describes the packet for which rumors are taken.
+/// The parameters of one outgoing packet, which determine the rumors that it may carry.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct Transmission {
     pub(super) now: Instant,
@@ -76,7 +76,8 @@ impl RumorQueue {
         dropped_count
     }
 
-    /// Finishes a rumor that needs no transmissions. It still replaces one with the same key.
+    /// Reports a rumor as finished without queuing it. An older rumor with the same key is still removed, because it
+    /// is out of date.
     pub(super) fn discard(&mut self, rumor: Broadcast) {
         self.remove_superseded(&rumor);
         self.finish(rumor);

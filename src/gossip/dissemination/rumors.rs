@@ -31,8 +31,8 @@ use crate::gossip::membership::state::Members;
 use crate::gossip::membership::table::{LOCAL_ID, Node, NodeId};
 use crate::model::NodeName;
 
-/// Capacity of the event and query queues. A longer queue would not help, because Serf agents reject messages that
-/// are further behind than this.
+/// Capacity of the event and query queues. A longer queue would not help, because Serf agents reject a message whose
+/// Lamport time is more than 512 behind the latest one.
 const TRANSIENT_QUEUE_MAX: usize = 512;
 /// The free space of a packet is divided by this value to get the part that is reserved for user messages.
 const USER_RESERVE_DIVISOR: usize = 4;
@@ -46,7 +46,8 @@ pub(super) struct RumorMonger {
     queues: [RumorQueue; BroadcastKind::COUNT],
     /// The order in which user queues fill the next packet. It rotates, so none is starved.
     user_queue_order: [BroadcastKind; 3],
-    /// The targets of the latest transmissions, most recent last.
+    /// The targets of the latest transmissions, most recent last. Avoiding these members implements sampling without
+    /// replacement.
     recent_targets: VecDeque<NodeId>,
     /// When the next gossip round is due. The timer runs only while there are rumors, so that an idle node does not
     /// wake up.
@@ -148,7 +149,8 @@ impl RumorMonger {
         if self.len() == 0 {
             return;
         }
-        // Unverified members fill the remaining fan-out slots, and always get at least one.
+        // Prefer verified members, but always include at least one unverified member, so that members that have just
+        // joined receive gossip too.
         let fanout = cx.timing.gossip_nodes;
         let verified = self.pick_targets(cx, members, fanout, true);
         let unverified = self.pick_targets(cx, members, (fanout - verified.len()).max(1), false);
@@ -183,14 +185,15 @@ impl RumorMonger {
     ) {
         let mut messages = vec![message.into()];
         if is_direct_path {
-            // Repeated packets to one member do not count, so a flood of pings cannot use up the retransmissions.
+            // A packet to a recent target does not count toward the retransmit limit. Otherwise one member could use
+            // up all transmissions of a rumor by sending a flood of pings.
             let counts_toward_limit = !self.recent_targets.contains(&id);
             self.fill_packet(cx, members, id, counts_toward_limit, &mut messages);
         } else {
             messages.extend(encode_accusation(members, id));
         }
-        // Pass protocol version 0 (unknown), which omits the checksum. memberlist also knows the receiver's version
-        // only when it gossips.
+        // Protocol version 0 means unknown, so the packet gets no checksum. This matches memberlist, which looks up
+        // the receiver's version only in gossip rounds.
         cx.send_packet(to, &messages, 0);
     }
 
@@ -293,8 +296,8 @@ impl RumorMonger {
 
 /// Encodes the suspect or dead message about a member. Returns `None` if the member is alive.
 fn encode_accusation(members: &Members, id: NodeId) -> Option<SharedMessage> {
-    let claim = members.get(id)?.accusation(&members.name)?;
-    Some(Message::Claim(claim).to_bytes().as_slice().into())
+    let update = members.get(id)?.accusation(&members.name)?;
+    Some(Message::Claim(update).to_bytes().as_slice().into())
 }
 
 fn retransmit_limit(cx: &Context, members: &Members) -> usize {

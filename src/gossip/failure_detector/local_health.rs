@@ -1,8 +1,8 @@
 //! Lifeguard's local health multiplier: an unhealthy node waits longer before suspecting other members.
 //!
 //! The score rises when the relays of a failed probe do not respond with a nack, when this node has to refute a
-//! claim, and when the event loop lags. Each successful probe lowers the score. Source: hashicorp/memberlist,
-//! `awareness.go`.
+//! suspicion about itself, and when the event loop lags. Each successful probe lowers the score. Source:
+//! hashicorp/memberlist, `awareness.go`.
 
 use std::time::Duration;
 
@@ -30,12 +30,12 @@ impl LocalHealth {
         self.score = self.score.saturating_add(penalty).min(score_max);
     }
 
-    /// Lowers the score by one.
+    /// Lowers the score by one after a successful probe.
     pub(crate) const fn improve(&mut self) {
         self.score = self.score.saturating_sub(1);
     }
 
-    /// Multiplies a timeout by the score plus one.
+    /// Lengthens a timeout in proportion to the score. A healthy node's timeout is unchanged.
     pub(crate) fn scale_timeout(&self, timeout: Duration) -> Duration {
         timeout * (self.score + 1)
     }

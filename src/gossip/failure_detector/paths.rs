@@ -9,9 +9,9 @@ use std::net::SocketAddr;
 use crate::model::NodeName;
 
 /// Number of consecutive TCP-only probes that indicate a local UDP problem.
-const TCP_ONLY_THRESHOLD: u32 = 2;
+const TCP_ONLY_ACK_THRESHOLD: u32 = 2;
 
-/// This many consecutive relayed acks indicate a blocked path rather than random packet loss.
+/// Number of consecutive relayed acks that indicate a blocked direct path rather than random packet loss.
 const INDIRECT_ACK_THRESHOLD: u8 = 3;
 
 /// The state of the UDP path to a member, according to how the latest probe was acked.
@@ -47,7 +47,7 @@ pub(crate) struct PathTracker {
 }
 
 impl PathTracker {
-    /// Records how a probe was acked.
+    /// Records whether a probe was acked directly, through a relay, or over TCP only.
     pub(crate) fn record_probe_ack(&mut self, name: &NodeName, addr: SocketAddr, udp: UdpPath) {
         self.consecutive_tcp_only_acks = match udp {
             UdpPath::Blocked => self.consecutive_tcp_only_acks.saturating_add(1),
@@ -100,7 +100,7 @@ impl PathTracker {
 
     /// The UDP status of the path to this address.
     pub(crate) fn udp_path_to(&self, addr: SocketAddr) -> UdpPath {
-        if self.consecutive_tcp_only_acks >= TCP_ONLY_THRESHOLD {
+        if self.consecutive_tcp_only_acks >= TCP_ONLY_ACK_THRESHOLD {
             return UdpPath::Blocked;
         }
         let path = self.broken.get(&addr);

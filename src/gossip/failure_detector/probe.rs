@@ -80,7 +80,7 @@ impl Probe {
         }
     }
 
-    /// The name of this probe's relay at an address.
+    /// Returns the name of the member at `addr`, if that member is one of this probe's relays.
     fn relay_at(&self, members: &Members, addr: SocketAddr) -> Option<NodeName> {
         let mut relays = self.fallback.iter().flat_map(|fallback| &fallback.relays);
         let id = relays.find_map(|name| members.find_at(name, addr))?;
@@ -141,7 +141,7 @@ impl Prober {
                 .is_some_and(|reconnected_at| reconnected_at >= since)
     }
 
-    /// Handles any response to a message of this node, which ends an isolation.
+    /// Records that another node has responded to this node, which ends any isolation.
     pub(crate) fn handle_response(&mut self, cx: &Context) {
         if self.isolation(cx.now, cx.timing.probe_timeout).is_some() {
             self.reconnected_at = Some(cx.now);
@@ -343,7 +343,7 @@ impl Prober {
         probe.fallback.as_mut()
     }
 
-    /// Handles a nack: an indirect probe has failed.
+    /// Handles a nack, with which a relay reports that the target has not acked its ping either.
     pub(crate) fn handle_nack(&mut self, cx: &Context, nonce: u32) {
         self.handle_response(cx);
         if let Some(fallback) = self.fallback_mut(nonce) {
@@ -351,8 +351,8 @@ impl Prober {
         }
     }
 
-    /// Records the progress of the TCP ping. The probe continues even after a TCP ack, because a UDP ack is a better
-    /// result.
+    /// Records the progress of the TCP ping. The probe continues even after a TCP ack, because a UDP ack may still
+    /// arrive and show that UDP is not blocked.
     pub(crate) fn handle_tcp_outcome(&mut self, cx: &Context, nonce: u32, outcome: TcpOutcome) {
         if reached_host(outcome) {
             self.handle_response(cx);
@@ -433,7 +433,8 @@ impl Prober {
             cx.queue_action(Action::CompareDigest(name.clone(), probe.addr, None));
             return self.complete_with_ack(cx, members, probe, UdpPath::Blocked);
         }
-        // Each missing nack is a sign that the problem is at this node.
+        // Lifeguard: each missing nack suggests that the problem is at this node, and costs one point of local
+        // health. If no nacks were expected, the failed probe costs one point.
         let penalty = match &probe.fallback {
             Some(fallback) if fallback.nacks_expected > 0 => {
                 fallback.nacks_expected - fallback.nacks_received

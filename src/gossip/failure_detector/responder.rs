@@ -16,8 +16,8 @@ use crate::gossip::context::Context;
 use crate::gossip::membership::state::Members;
 use crate::gossip::membership::table::NodeId;
 
-/// The pings in a packet are served until the replies reach this multiple of the packet's size. The first ping is
-/// always served.
+/// Limits the bytes sent in reply to a packet, as a multiple of the packet's size. Once the limit is reached, the
+/// packet's remaining pings are ignored. The first ping always gets a reply.
 const AMPLIFICATION_FACTOR_MAX: usize = 2;
 
 /// Acks pings and relays indirect pings.
@@ -61,8 +61,8 @@ impl PingResponder {
         }
         let mut ack = Ack::new(ping.seq, member_id.map_or(&[], |_| &self.ack_payload));
         let mut records = Vec::new();
-        // A ping with extensions comes from a serfling node. The ack identifies this node in the same way, but only
-        // members get the records.
+        // Only serfling nodes send the extensions field. Include the field in the ack, so that the sender learns that
+        // this node runs serfling too. For a non-member, the field stays empty.
         if ping.extensions.is_present() {
             if member_id.is_some() {
                 self.digest(members).encode(&mut records);
@@ -122,8 +122,8 @@ impl PingResponder {
 
     /// Notifies the requester of an indirect probe that the target has acked.
     ///
-    /// The ack carries this node's own digest: in a hub-and-spoke network, the relay is the only node that the
-    /// requester can reach.
+    /// The ack carries this node's digest rather than the target's. A digest mismatch leads to a push/pull, and in a
+    /// hub-and-spoke network the relay is the only node that the requester can connect to.
     pub(crate) fn relay_ack(
         &self,
         cx: &mut Context,

@@ -1,17 +1,17 @@
-//! Greetings: after its first join, a node sends its alive message directly to every member.
+//! Join announcements: after its first join, a node sends its alive message directly to every member.
 //!
-//! Rumors alone converge slowly in a join storm, because every node has more new members to report than its packets
-//! hold. The direct send takes one round trip instead.
+//! Gossip alone converges slowly in a join storm, because every node has more new members to report than its packets
+//! hold. An announcement reaches each member in a single hop instead.
 //!
-//! Each greeting starts with a [challenge](crate::gossip::challenge) that names the receiver. A serfling node of
+//! Each announcement starts with a [challenge](crate::gossip::challenge) that names the receiver. A serfling node of
 //! another cluster that has taken over a member's address drops the whole packet. The intended receiver acks, which
-//! verifies that member and shows both sides which implementation the other runs. A lost greeting is not repeated:
-//! rumors and anti-entropy cover the loss.
+//! proves that the member is not spoofed. The ping and the ack also tell each side whether the other runs Serf or
+//! serfling. A lost announcement is not repeated: rumors and anti-entropy cover the loss.
 //!
-//! The same ping without the alive message [identifies](Greeter::identify_members) the implementation of members that
-//! this node learns of later.
+//! Members that this node learns of later need no announcement. They are [pinged](JoinAnnouncer::identify_members),
+//! without the alive message, only when a direct send needs to know whether they run Serf or serfling.
 //!
-//! A sliding window of unacked greetings paces the send, so the acks cannot overflow the socket buffer.
+//! A sliding window of unacked announcements paces the send, so the acks cannot overflow the socket buffer.
 
 use std::time::Instant;
 
@@ -22,57 +22,57 @@ use crate::gossip::dissemination::direct::RECEIVERS_MAX;
 use crate::gossip::membership::state::Members;
 use crate::gossip::membership::table::{Node, NodeId};
 
-/// Maximum number of unacked greetings.
-const UNACKED_GREETINGS_MAX: usize = 64;
+/// Maximum number of unacked announcements.
+const UNACKED_ANNOUNCEMENTS_MAX: usize = 64;
 
-/// Whether this node has greeted the cluster. It does so only once, because greeting at every rejoin would cost
-/// O(n²) packets when a partition heals.
+/// Whether this node has announced its join. A node announces only its first join, because announcing every rejoin
+/// would cost O(n²) packets when a partition heals.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
-enum GreetingPhase {
+enum AnnouncementPhase {
     #[default]
     BeforeJoin,
     /// The cluster knows this node's name at another address: this node has either moved or is a duplicate. The
-    /// greetings wait until a member pings this node by name, which happens only if the other address is
+    /// announcements wait until a member pings this node by name, which happens only if the other address is
     /// unresponsive.
     NameConflict,
-    Greeted,
+    Announced,
 }
 
-/// Sends greetings in rounds, paced by a sliding window.
+/// Sends announcements in rounds, paced by a sliding window.
 #[derive(Debug, Default)]
 pub(crate) struct Greeter {
-    /// The members that have not been greeted yet in the current round.
+    /// The members that have not been pinged yet in the current round.
     queue: Vec<NodeId>,
     /// Whether the current round carries this node's alive message.
     includes_alive: bool,
-    phase: GreetingPhase,
+    phase: AnnouncementPhase,
     /// The earliest time at which [`identify_members`](Self::identify_members) may start another round.
     next_round_at: Option<Instant>,
 }
 
 impl Greeter {
-    /// Greets the cluster if this was the first successful join.
+    /// Announces this node to the members, if this was its first successful join.
     pub(crate) fn handle_joined(&mut self, cx: &mut Context, members: &Members) {
-        if members.live_peer_count > 0 && self.phase == GreetingPhase::BeforeJoin {
-            self.phase = GreetingPhase::Greeted;
-            // Skip the members whose implementation is known. They have sent a message to this node, so they already
-            // know it.
-            let receivers = pick_unidentified(cx, members);
+        if members.live_peer_count > 0 && self.phase == AnnouncementPhase::BeforeJoin {
+            self.phase = AnnouncementPhase::Announced;
+            // Skip the members whose implementation is known. The implementation is learned from a member's own
+            // messages, so those members have already been in contact with this node.
+            let receivers = pick_with_unknown_implementation(cx, members);
             self.start_round(cx, members, receivers, true);
         }
     }
 
-    /// Postpones the greetings, because a claim lists this node's name at another address.
+    /// Postpones the announcements, because an update lists this node's name at another address.
     pub(crate) fn handle_name_conflict(&mut self) {
-        if self.phase == GreetingPhase::BeforeJoin {
-            self.phase = GreetingPhase::NameConflict;
+        if self.phase == AnnouncementPhase::BeforeJoin {
+            self.phase = AnnouncementPhase::NameConflict;
         }
     }
 
-    /// Sends the postponed greetings once a member has pinged this node by name.
+    /// Sends the postponed announcements once a member has pinged this node by name.
     pub(crate) fn handle_ping(&mut self, cx: &mut Context, members: &Members) {
-        if self.phase == GreetingPhase::NameConflict {
-            self.phase = GreetingPhase::Greeted;
+        if self.phase == AnnouncementPhase::NameConflict {
+            self.phase = AnnouncementPhase::Announced;
             let receivers = members.pick_live(&mut cx.rng, RECEIVERS_MAX);
             self.start_round(cx, members, receivers, true);
         }
@@ -83,7 +83,7 @@ impl Greeter {
     pub(crate) fn identify_members(&mut self, cx: &mut Context, members: &Members) {
         let is_allowed = self.next_round_at.is_none_or(|next| next <= cx.now);
         if is_allowed && cx.challenges.count(&ChallengeGoal::Greeting) == 0 {
-            let receivers = pick_unidentified(cx, members);
+            let receivers = pick_with_unknown_implementation(cx, members);
             self.start_round(cx, members, receivers, false);
         }
     }
@@ -100,32 +100,32 @@ impl Greeter {
         self.fill_window(cx, members);
     }
 
-    /// Sends queued greetings while the window has capacity. Call it whenever a greeting is acked, expires or is
-    /// invalidated.
+    /// Sends queued announcements while the window has capacity. Call it whenever an announcement is acked, expires
+    /// or is invalidated.
     pub(crate) fn fill_window(&mut self, cx: &mut Context, members: &Members) {
         while !members.has_left
-            && cx.challenges.count(&ChallengeGoal::Greeting) < UNACKED_GREETINGS_MAX
+            && cx.challenges.count(&ChallengeGoal::Greeting) < UNACKED_ANNOUNCEMENTS_MAX
         {
             let Some(id) = self.queue.pop() else {
                 self.queue = Vec::new();
                 return;
             };
             if let Some(node) = members.get(id).filter(|node| !node.is_departed()) {
-                send_greeting(cx, members, node, self.includes_alive);
+                send_announcement(cx, members, node, self.includes_alive);
             }
         }
     }
 }
 
 /// Picks the live members whose implementation is unknown, in random order.
-fn pick_unidentified(cx: &mut Context, members: &Members) -> Vec<NodeId> {
+fn pick_with_unknown_implementation(cx: &mut Context, members: &Members) -> Vec<NodeId> {
     let count = members.nodes.unidentified_count().min(RECEIVERS_MAX);
-    let is_unidentified = |_, node: &Node| node.is_unidentified();
-    members.nodes.pick(&mut cx.rng, count, is_unidentified)
+    let is_unknown = |_, node: &Node| node.is_unidentified();
+    members.nodes.pick(&mut cx.rng, count, is_unknown)
 }
 
 /// Pings a member, and appends this node's alive message if `includes_alive` is set.
-fn send_greeting(cx: &mut Context, members: &Members, node: &Node, includes_alive: bool) {
+fn send_announcement(cx: &mut Context, members: &Members, node: &Node, includes_alive: bool) {
     let addr = node.info.socket_addr();
     let challenge = Challenge {
         goal: ChallengeGoal::Greeting,

@@ -37,14 +37,16 @@ use crate::util::timer_wheel::TimerKey;
 
 /// Maximum number of concurrent attempts of one join.
 const ATTEMPTS_PER_JOIN_MAX: usize = 16;
-/// Concurrent attempts that are divided among the joins of a pool. Every join gets at least one.
+/// Number of concurrent attempts that the joins of a pool share equally. With more joins than slots, each join still
+/// gets one attempt, up to `ATTEMPTS_PER_POOL_MAX`.
 const SHARED_ATTEMPT_SLOTS: usize = 48;
 /// Maximum number of concurrent attempts in a pool.
 const ATTEMPTS_PER_POOL_MAX: usize = 192;
 /// Maximum number of concurrent DNS lookups, including abandoned ones, indexed by pool: client joins, then this
 /// node's own joins.
 const LOOKUPS_PER_POOL_MAX: [usize; 2] = [3, 16];
-/// A lookup that has not returned after this time no longer counts towards the limit.
+/// How long a timed-out or canceled DNS lookup keeps its slot. After this time, the lookup is considered stuck and no
+/// longer counts toward `LOOKUPS_PER_POOL_MAX`.
 const LOOKUP_ABANDON_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Who requested a join, which selects its pool of attempts and lookups.
@@ -180,8 +182,8 @@ impl JoinTable {
             .any(|attempt| attempt.entry_text == entry)
     }
 
-    fn record_failure(&mut self, attempt: u64, error: &dyn Display) {
-        let Some(attempt) = self.running.get(&attempt) else {
+    fn record_failure(&mut self, attempt_id: u64, error: &dyn Display) {
+        let Some(attempt) = self.running.get(&attempt_id) else {
             return;
         };
         let message = match attempt.dialed_addr {
@@ -293,8 +295,8 @@ impl JoinTable {
         self.resume(cx, members);
     }
 
-    /// Cancels the joins of departed members after a stall. Each relies on an earlier ack, and the address may have
-    /// been reassigned since.
+    /// Cancels the joins of departed members after a stall. Each of these joins was started because the member had
+    /// acked a ping, but the address may have been reassigned during the stall.
     pub(crate) fn cancel_member_rejoins(&mut self, cx: &mut Context, members: &Members) {
         let joins = self.joins.iter();
         let joins = joins.filter(|(_, join)| join.rejoin_reason == Some(RejoinReason::Member));

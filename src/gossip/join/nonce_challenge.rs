@@ -10,7 +10,8 @@
 //!   floors*, the logical times below which events and queries are rejected as old.
 //! - A key operation that another node requests, so that a replayed request cannot change the keyring.
 //!
-//! Without encryption there are no challenges, because an attacker could respond to them as well.
+//! Without encryption there are no challenges, because an attacker could simply forge messages instead of replaying
+//! them.
 
 use std::net::SocketAddr;
 
@@ -28,7 +29,7 @@ pub(crate) fn wrap_in_challenge(
         StreamPurpose::PushPull(
             PushPullKind::Periodic(name) | PushPullKind::FirstContact { name, .. },
         ) => name.clone(),
-        // The peer's name is not known yet.
+        // A joining node does not know the peer's name yet. Any node acks a ping with an empty name.
         StreamPurpose::PushPull(PushPullKind::Join(_)) => "".into(),
         _ => return purpose,
     };

@@ -2,8 +2,8 @@
 //! restart.
 //!
 //! **Schedule.** Every target has its own [`RetrySchedule`]: exponential backoff with jitter, from `probe_interval`
-//! up to `reconnect_interval`. The schedule sets the rate for the whole cluster. As in Serf (`serf.go`, `reconnect`),
-//! each of `n` live nodes makes only one in `n` of the attempts.
+//! up to `reconnect_interval`. The schedule describes the attempts of all nodes together. As in Serf (`serf.go`,
+//! `reconnect`), each of `n` live nodes makes only one in `n` of the attempts.
 //!
 //! **Identity.** An address may have been reassigned to a node of another cluster, even one that has the same
 //! encryption key. A departed member is therefore pinged by name, which only a node of that name acknowledges, and
@@ -34,18 +34,18 @@ use crate::util::sort;
 
 /// Maximum number of departed members that a node pings in one round.
 const ATTEMPTS_PER_ROUND_MAX: usize = 8;
-/// A node's long-run budget of attempts per `reconnect_interval`. This is fewer packets than the single TCP
-/// connection attempt of a Serf agent, with its retransmissions.
+/// Maximum average number of attempts that a node makes per `reconnect_interval`. A Serf agent makes one TCP
+/// connection attempt per interval, which takes more packets than this once the SYN retransmissions are counted.
 const ATTEMPTS_PER_INTERVAL: f64 = 4.0;
 /// Fraction of the attempts that also try another member's former address.
 const ALTERNATE_ADDR_PROBABILITY: f64 = 0.25;
 /// Maximum number of former addresses of returned members that are kept for these attempts.
 const VACATED_ADDRS_MAX: usize = 8;
-/// The limit on unverified departed members in a small cluster. A larger cluster keeps twice the number of its
-/// verified members.
+/// Lower bound for the limit on unverified departed members. The limit is the larger of this value and twice the
+/// number of verified members.
 const UNVERIFIED_LIMIT_MIN: usize = 512;
 
-/// The limit on unverified members is divided by this value to get the number that is evicted at a time.
+/// When the limit on unverified members is exceeded, `limit / EVICTION_BATCH_DIVISOR` members are evicted together.
 const EVICTION_BATCH_DIVISOR: usize = 8;
 
 /// A member that failed or left, or a node from the snapshot that has not rejoined yet.
@@ -77,7 +77,8 @@ pub(crate) struct Reconnector {
     earliest_round: Instant,
     /// Whether the next round restarts all schedules.
     is_restart_pending: bool,
-    /// The earliest time at which [`handle_unknown_pinger`](Self::handle_unknown_pinger) may ping another sender.
+    /// The earliest time at which [`handle_ping_from_non_member`](Self::handle_ping_from_non_member) may ping another
+    /// sender.
     next_ping_back_at: Instant,
     is_stopped: bool,
 }
@@ -295,9 +296,8 @@ impl Reconnector {
     /// The longest delay between attempts for a departed member.
     ///
     /// This is `reconnect_interval`, stretched if there are so many targets that a node would exceed
-    /// [`ATTEMPTS_PER_INTERVAL`]. A node that is alone sends no probes and can afford its whole budget. For such a
-    /// node the delay also shrinks if there are few targets, so the node reconnects sooner when its network comes
-    /// back.
+    /// [`ATTEMPTS_PER_INTERVAL`]. A node that is alone sends no probes, so it always uses the full rate: with few
+    /// targets, its delay is shorter than `reconnect_interval`, and it reconnects sooner when its network comes back.
     fn departed_backoff_ceiling(&self, cx: &Context, live_count: usize) -> Duration {
         let load = self.targets().count() as f64 / (live_count as f64 * ATTEMPTS_PER_INTERVAL);
         let scale = if live_count == 1 { load } else { load.max(1.0) };

@@ -1,9 +1,9 @@
 //! The reconnect schedule of one target: exponential backoff whose attempts are divided among the live members.
 //!
-//! All members notice the same departure and run the same schedule. Each step of the schedule gives a node `1 / n` of
-//! an attempt, where `n` is the current number of live members, and the node acts once it has collected a whole
-//! attempt. The initial fraction is random, so the members take turns. Serf draws a random number at each step
-//! instead; the average rate is the same, but accumulating credit also bounds the time to the next attempt.
+//! All members notice the same departure and run the same schedule. To avoid `n` live members all dialing the target
+//! at every step, each node earns a *credit* of `1 / n` per step, and makes an attempt once its credit reaches 1. The
+//! initial credit is random, so the members take turns. Serf draws a random number at each step instead; the average
+//! rate is the same, but accumulating credit also bounds the time to the next attempt.
 
 use std::time::{Duration, Instant};
 
@@ -24,7 +24,8 @@ const BACKOFF_POLICY: BackoffPolicy = BackoffPolicy {
 pub(super) struct RetrySchedule {
     backoff: Backoff,
     next_step_at: Instant,
-    /// The fraction of an attempt that this node has collected. At 1 or more, an attempt is ready.
+    /// Grows by `1 / n` at each step of the schedule, where `n` is the number of live members. An attempt is ready
+    /// once the credit reaches 1, and costs 1.
     credit: f64,
 }
 

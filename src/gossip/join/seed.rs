@@ -44,8 +44,9 @@ pub(super) struct Seed {
     /// The address or host name as configured.
     entry: NodeName,
     pub(super) retry: RetrySchedule,
-    /// Whether the seed has led to a member, which may be this node. All nodes usually share one seed list, and the
-    /// node that a host name points at must not follow that name to another cluster either.
+    /// Whether a member has been found at one of the seed's addresses. The local node counts too: all nodes usually
+    /// share one seed list, so the seed node finds only itself. If that did not count, the seed node would keep
+    /// joining its own host name, even after the name was pointed at another cluster.
     is_reached: bool,
     /// The members that were found at the seed's addresses, oldest first.
     members: Vec<SeedMember>,
@@ -120,8 +121,9 @@ impl Seed {
         }
     }
 
-    /// Updates the seed's state after a join. Returns whether the join made a new contact. Success alone does not
-    /// show that, because a load balancer in front of known members responds every time.
+    /// Updates the seed's state after a join. Returns whether the join reached a node that this node was not
+    /// connected to. A successful join does not imply that, because a load balancer in front of known members
+    /// responds every time.
     pub(super) fn handle_joined(
         &mut self,
         cx: &mut Context,
@@ -143,7 +145,8 @@ impl Seed {
             self.unreached_addrs = unresponsive_addrs;
         }
         if !found_members.is_empty() {
-            // A departed member may still be behind one of the other addresses.
+            // Replace the stored members with those just found. If no member was found at some of the addresses, keep
+            // the departed members, because they may come back at those addresses.
             let has_other_addrs = found_members.len() < entry.resolved_addrs.len();
             self.members
                 .retain(|member| has_other_addrs && members.live_member(&member.name).is_none());

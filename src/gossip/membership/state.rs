@@ -1,9 +1,9 @@
-//! Applies claims (alive, suspect and dead messages) to the membership table.
+//! Applies membership updates (alive, suspect and dead messages) to the membership table.
 //!
 //! [`Members::apply`] implements SWIM's precedence rules: a higher incarnation overrides a lower one; at the same
 //! incarnation, dead overrides suspect and suspect overrides alive. Only the node itself raises its incarnation, to
 //! refute that it is suspect or dead. This module has no timers, queues or logging: the caller receives a
-//! [`ClaimOutcome`] and acts on it. Source: hashicorp/memberlist, `state.go` (`aliveNode`, `suspectNode`, `deadNode`,
+//! [`UpdateOutcome`] and acts on it. Source: hashicorp/memberlist, `state.go` (`aliveNode`, `suspectNode`, `deadNode`,
 //! `refute`).
 //!
 //! Differences from memberlist:
@@ -43,24 +43,24 @@ const NO_VERSIONS: Versions = {
     }
 };
 
-/// How far an alive claim can be trusted, given where it came from.
+/// How far an alive update can be trusted, given where it came from.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum ClaimTrust {
-    /// The claim came from an arbitrary node.
+    /// The update came from an arbitrary node.
     ThirdParty,
-    /// The claim came from the node itself, over an outbound stream to the known address. Such a claim overrides any
-    /// incarnation and address.
+    /// The update came from the node itself, over an outbound stream to the known address. Such an update overrides
+    /// any incarnation and address.
     Authoritative,
-    /// The claim came from an arbitrary node and has been validated by a challenge.
+    /// The update came from an arbitrary node and has been validated by a challenge.
     Validated,
 }
 
-/// The result of applying a claim.
+/// The result of applying an update.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) enum ClaimOutcome {
-    /// No change: the claim is a duplicate or stale.
+    /// No change: the update is a duplicate or stale.
     Unchanged,
-    /// No change: the claim contains invalid values.
+    /// No change: the update contains invalid values.
     Invalid,
     /// No change: admission control rejected the node for this reason.
     Rejected(AdmissionError),
@@ -73,7 +73,7 @@ pub(crate) enum ClaimOutcome {
     /// No change: the incarnation is implausibly far from the known value. `authority` is the member, if any, to
     /// query for its actual incarnation.
     Implausible { authority: Option<NodeId> },
-    /// The claim was about the local node, which has refuted it with a higher incarnation.
+    /// The update was about the local node, which has refuted it with a higher incarnation.
     Refuted,
     /// A node is alive.
     Alive {
@@ -87,12 +87,12 @@ pub(crate) enum ClaimOutcome {
     },
     /// A node is suspected.
     Suspected(NodeId),
-    /// Another claim about a node that is already suspected.
+    /// Another update about a node that is already suspected.
     SuspicionConfirmed(NodeId),
     /// A node has failed or left.
     Departed { id: NodeId, has_left: bool },
-    /// A dead node was declared dead again, with a higher incarnation. The node's refutation of the older claim is no
-    /// longer accepted, so the new claim must reach the node.
+    /// A dead node was declared dead again, with a higher incarnation. If the node is in fact alive, its earlier
+    /// refutation is now too old to be accepted. The update must be rebroadcast so that the node can refute again.
     DeclaredDeadAgain(NodeId),
 }
 
@@ -104,9 +104,10 @@ pub(crate) struct Members {
     pub(crate) name: NodeName,
     /// The address that this node advertises.
     pub(crate) advertise_addr: SocketAddr,
-    /// The previously advertised address, and an incarnation reserved for claims about that address. Serf agents
-    /// accept a new address only after a leave at the old one. The reserved incarnation is lower than any used at the
-    /// current address, so that leave cannot override a current claim.
+    /// The address that this node advertised before it moved, and an incarnation reserved for that address. Serf
+    /// agents accept a new address only after the node has left at the old one, so this node broadcasts such a leave
+    /// with the reserved incarnation. That incarnation is lower than any used at the new address, so nodes that
+    /// already know the new address ignore the leave.
     former_addr: Option<(SocketAddr, u32)>,
     /// The gossip port assumed when a message omits the port.
     pub(crate) default_port: u16,
@@ -120,7 +121,7 @@ pub(crate) struct Members {
     /// Whether the local incarnation may still make one jump beyond [`INCARNATION_DISTANCE_MAX`]. A restarted node
     /// needs that jump, because other nodes may remember the incarnation of its previous run.
     allows_incarnation_jump: bool,
-    /// Whether this node has left the cluster. It then no longer refutes claims about itself.
+    /// Whether this node has left the cluster. It then no longer refutes updates about itself.
     pub(crate) has_left: bool,
     /// The cached result of [`has_member_with_ip`](Self::has_member_with_ip).
     member_ip_cache: Cell<Option<(IpAddr, bool)>>,
@@ -274,29 +275,30 @@ impl Members {
         Some(&node.info.name)
     }
 
-    /// Whether a member has not acked since it was last reported alive.
+    /// Whether this node knows only from other nodes that a member is alive: the member has never acked a ping, or
+    /// has not acked since it reportedly returned from a failure.
     pub(crate) fn is_unconfirmed(&self, name: &str) -> bool {
         self.get_by_name(name)
             .is_some_and(|node| node.has_unconfirmed_return || !node.is_verified)
     }
 
-    /// Applies a claim if it takes precedence over the known state.
+    /// Applies an update if it takes precedence over the known state.
     pub(crate) fn apply(
         &mut self,
         now: Instant,
         rng: &mut StdRng,
-        claim: &Claim<'_>,
+        update: &Claim<'_>,
         trust: ClaimTrust,
     ) -> ClaimOutcome {
-        let outcome = match claim.state {
-            NodeState::Alive => self.apply_alive(now, rng, claim, trust),
-            NodeState::Suspect => self.apply_suspect(now, claim),
-            NodeState::Dead | NodeState::Left => self.apply_dead(now, claim),
+        let outcome = match update.state {
+            NodeState::Alive => self.apply_alive(now, rng, update, trust),
+            NodeState::Suspect => self.apply_suspect(now, update),
+            NodeState::Dead | NodeState::Left => self.apply_dead(now, update),
         };
         outcome.unwrap_or_else(|early_outcome| early_outcome)
     }
 
-    /// Applies an alive claim. In this and the following methods, `Err` holds an outcome that leaves the table
+    /// Applies an alive update. In this and the following methods, `Err` holds an outcome that leaves the table
     /// unchanged, so that `?` can return early.
     fn apply_alive(
         &mut self,
@@ -307,7 +309,7 @@ impl Members {
     ) -> Result<ClaimOutcome, ClaimOutcome> {
         let known_id = self.nodes.find(&alive.node);
         let node = known_id.and_then(|id| self.nodes.get(id));
-        // Fast path for push/pulls and join storms, where most claims are duplicates.
+        // Fast path for push/pulls and join storms, where most updates are duplicates.
         if node.is_some_and(|node| node.claim() == *alive) {
             return Err(ClaimOutcome::Unchanged);
         }
@@ -341,7 +343,8 @@ impl Members {
         let is_current =
             |node: &Node| node.incarnation == alive.incarnation && node.info.socket_addr() == addr;
         if alive.extensions.is_serfling && node.is_some_and(is_current) {
-            // The first copy of this claim came through a Serf agent, which dropped the mark.
+            // The update is otherwise a duplicate, but it says that the node runs serfling. An earlier copy may have
+            // come through a Serf agent, which strips that mark when it forwards an update.
             self.nodes.set_marked(id, true);
         }
         let node = self.nodes.get(id).ok_or(ClaimOutcome::Unchanged)?;
@@ -375,7 +378,8 @@ impl Members {
             node.has_ipv4_mapped_addr = alive.has_ipv4_mapped_addr();
             node.has_unconfirmed_return |= has_failed && trust == ClaimTrust::ThirdParty;
         }
-        // A new incarnation may be a rollback to Serf, so the old mark does not carry over.
+        // The node may have been downgraded from serfling to Serf since its last incarnation, so take the serfling
+        // mark from this update only.
         self.nodes.set_marked(id, alive.extensions.is_serfling);
         self.nodes.set_incarnation(id, alive.incarnation);
         self.nodes.set_state(now, id, NodeState::Alive);
@@ -436,7 +440,7 @@ impl Members {
     fn apply_local_alive(
         &mut self,
         alive: &Claim<'_>,
-        claimed_addr: SocketAddr,
+        reported_addr: SocketAddr,
     ) -> Result<ClaimOutcome, ClaimOutcome> {
         if self.has_left {
             return Err(ClaimOutcome::Unchanged);
@@ -445,15 +449,15 @@ impl Members {
         let local_addr = self.advertise_addr;
         let state = node.state;
         let is_stale_former_addr = |(addr, last_incarnation)| {
-            addr == claimed_addr && alive.incarnation <= last_incarnation
+            addr == reported_addr && alive.incarnation <= last_incarnation
         };
         if self.former_addr.is_some_and(is_stale_former_addr) {
             return Err(ClaimOutcome::Unchanged);
         }
-        if local_addr != claimed_addr {
+        if local_addr != reported_addr {
             return Err(ClaimOutcome::Conflict {
                 existing: local_addr,
-                conflicting: claimed_addr,
+                conflicting: reported_addr,
                 state,
             });
         }
@@ -519,20 +523,20 @@ impl Members {
         Ok(ClaimOutcome::Departed { id, has_left })
     }
 
-    /// Finds the node that a suspect or dead message is about. Fails if the node is unknown, or if the claim's
+    /// Finds the node that a suspect or dead message is about. Fails if the node is unknown, or if the update's
     /// incarnation is stale or implausibly high.
-    fn find_accused(&self, claim: &Claim<'_>) -> Result<NodeId, ClaimOutcome> {
+    fn find_accused(&self, update: &Claim<'_>) -> Result<NodeId, ClaimOutcome> {
         let id = self
             .nodes
-            .find(&claim.node)
+            .find(&update.node)
             .ok_or(ClaimOutcome::Unchanged)?;
         let node = self.nodes.get(id).ok_or(ClaimOutcome::Unchanged)?;
-        let (known_incarnation, claimed_incarnation) = (node.incarnation, claim.incarnation);
-        if claimed_incarnation < known_incarnation {
+        let (known_incarnation, reported_incarnation) = (node.incarnation, update.incarnation);
+        if reported_incarnation < known_incarnation {
             Err(ClaimOutcome::Unchanged)
-        } else if claimed_incarnation - known_incarnation <= INCARNATION_DISTANCE_MAX
+        } else if reported_incarnation - known_incarnation <= INCARNATION_DISTANCE_MAX
             || id == LOCAL_ID
-                && self.is_plausible_local_incarnation(known_incarnation, claimed_incarnation)
+                && self.is_plausible_local_incarnation(known_incarnation, reported_incarnation)
         {
             Ok(id)
         } else {
@@ -540,14 +544,14 @@ impl Members {
         }
     }
 
-    /// Raises this node's incarnation above the one in the claim.
-    fn refute(&mut self, claimed_incarnation: u32) -> ClaimOutcome {
-        if claimed_incarnation.saturating_sub(self.nodes.local().incarnation)
+    /// Raises this node's incarnation above the one in the update.
+    fn refute(&mut self, reported_incarnation: u32) -> ClaimOutcome {
+        if reported_incarnation.saturating_sub(self.nodes.local().incarnation)
             > INCARNATION_DISTANCE_MAX
         {
             self.allows_incarnation_jump = false;
         }
-        self.raise_incarnation(claimed_incarnation);
+        self.raise_incarnation(reported_incarnation);
         ClaimOutcome::Refuted
     }
 
@@ -572,7 +576,7 @@ impl Members {
         self.set_meta(info.meta());
     }
 
-    /// An alive claim for the local node at its former address.
+    /// An alive update for the local node at its former address.
     pub(crate) fn former_addr_claim(&self) -> Option<Claim<'_>> {
         let (former_addr, incarnation) = self.former_addr.filter(|_| !self.has_left)?;
         Some(Claim {
@@ -594,7 +598,7 @@ impl Members {
         is_changed
     }
 
-    /// Marks this node as left: it no longer refutes. Returns its last incarnation.
+    /// Marks this node as left, after which it no longer refutes updates about itself. Returns its last incarnation.
     pub(crate) fn leave(&mut self, now: Instant) -> u32 {
         self.has_left = true;
         self.nodes.set_state(now, LOCAL_ID, NodeState::Left);
@@ -608,18 +612,18 @@ fn are_compatible(local: VersionRange, remote: VersionRange) -> bool {
     (local.min..=local.max).contains(&remote.cur) && (remote.min..=remote.max).contains(&local.cur)
 }
 
-/// Checks that a node may change its address: either the claim is trusted, or the node has left.
+/// Checks that a node may change its address: either the update is trusted, or the node has left.
 fn check_move(
     node: &Node,
     trust: ClaimTrust,
-    claimed_addr: SocketAddr,
+    reported_addr: SocketAddr,
 ) -> Result<(), ClaimOutcome> {
     if trust != ClaimTrust::ThirdParty || node.state == NodeState::Left {
         return Ok(());
     }
     Err(ClaimOutcome::Conflict {
         existing: node.info.socket_addr(),
-        conflicting: claimed_addr,
+        conflicting: reported_addr,
         state: node.state,
     })
 }
@@ -631,18 +635,18 @@ fn check_incarnation(
     alive: &Claim<'_>,
     trust: ClaimTrust,
 ) -> Result<(), ClaimOutcome> {
-    let (known_incarnation, claimed_incarnation) = (node.incarnation, alive.incarnation);
-    let is_implausible = known_incarnation.abs_diff(claimed_incarnation) > INCARNATION_DISTANCE_MAX;
-    // A jump is accepted in two cases: the claim comes from the node itself, or it revives a departed node. If the
-    // revival is forged, the node's genuine claims will be implausibly low, which triggers a push/pull with the node
-    // and corrects the value.
+    let (known_incarnation, reported_incarnation) = (node.incarnation, alive.incarnation);
+    let is_implausible = known_incarnation.abs_diff(reported_incarnation) > INCARNATION_DISTANCE_MAX;
+    // A jump is accepted in two cases: the update comes from the node itself, or it revives a departed node. If the
+    // revival is forged, the incarnation in the node's genuine updates will be implausibly low, which triggers a
+    // push/pull with the node and corrects the value.
     let may_jump = trust == ClaimTrust::Authoritative
-        || claimed_incarnation > known_incarnation && node.is_departed();
+        || reported_incarnation > known_incarnation && node.is_departed();
     if is_implausible && !may_jump {
         Err(ClaimOutcome::Implausible {
             authority: Some(id),
         })
-    } else if is_implausible || claimed_incarnation > known_incarnation {
+    } else if is_implausible || reported_incarnation > known_incarnation {
         Ok(())
     } else {
         Err(ClaimOutcome::Unchanged)
@@ -652,8 +656,8 @@ fn check_incarnation(
 /// Maximum accepted distance from the known incarnation.
 ///
 /// A node raises its incarnation by one for each refutation or metadata change, and honest nodes only relay what they
-/// received. A larger distance therefore means that either the claim or the known value is forged, and a push/pull
-/// with the node itself settles which. As a result, a forged claim cannot push an incarnation to its maximum, and a
+/// received. A larger distance therefore means that either the update or the known value is forged, and a push/pull
+/// with the node itself settles which. As a result, a forged update cannot push an incarnation to its maximum, and a
 /// node that accepted a forgery recovers.
 pub const INCARNATION_DISTANCE_MAX: u32 = 1024;
 /// Number of incarnations below `u32::MAX` that are kept free. A node that has just started accepts any incarnation

@@ -47,8 +47,9 @@ pub(crate) struct Recipient {
 /// Which implementation a member runs, and therefore whether it understands [extension
 /// records](crate::gossip::codec::extension).
 ///
-/// Only a message that the member wrote itself is evidence: a ping, a direct ack, or the header of its push/pull.
-/// The latest evidence wins, because an upgrade or a rollback keeps the name and the address.
+/// The implementation is inferred only from messages that come straight from the member: a ping, a direct ack, or the
+/// header of its push/pull. The latest message wins, because a member can be upgraded from Serf to serfling, or
+/// downgraded, without changing its name or address.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub(crate) enum Implementation {
     /// No message of the member has arrived yet.
@@ -78,8 +79,9 @@ pub(crate) struct Node {
     pub(crate) incarnation: u32,
     pub(crate) state: NodeState,
     implementation: Implementation,
-    /// Whether claims about the node carry the serfling mark. Unlike `implementation`, the mark also arrives through other members,
-    /// so it covers nodes that this node cannot reach.
+    /// Whether the node's alive messages carry the *serfling mark*, a flag that says that the node runs serfling.
+    /// Unlike `implementation`, which requires direct contact, the mark spreads by gossip, so it is also known for
+    /// nodes that this node cannot reach.
     is_marked: bool,
     /// Whether the node has acked a challenge from the local node, or is the local node. Unverified nodes may be
     /// spoofed.
@@ -87,7 +89,7 @@ pub(crate) struct Node {
     /// The sequence number of the first [broadcast](crate::gossip::dissemination) after the node joined or returned.
     /// Earlier events and queries are not sent to the node.
     pub(crate) first_broadcast_sequence: u64,
-    /// Whether other nodes have reported that this node returned from a failure, and it has not acked since.
+    /// Whether the node has returned from a failure according to other members, but has not acked a ping since.
     pub(crate) has_unconfirmed_return: bool,
     /// Whether the node encodes its IPv4 address in 16 bytes, as Serf does by default. The encoding must be
     /// preserved, because memberlist compares addresses bytewise and would detect a conflict with itself.
@@ -118,7 +120,7 @@ impl Node {
         }
     }
 
-    /// Approximate size in bytes, including the delegate's data.
+    /// Approximate memory used for this node in bytes, including what the Serf layer stores about it.
     fn approximate_size(&self) -> usize {
         NODE_OVERHEAD_BYTES + self.info.name.len() + 2 * self.info.meta().len()
     }
@@ -145,7 +147,8 @@ impl Node {
         self.implementation == Implementation::Unknown && !self.is_departed()
     }
 
-    /// Whether the node is live, and neither its own messages nor the claims about it rule out that it is a Serf agent.
+    /// Whether the node is live, and neither its own messages nor the updates about it rule out that it is a Serf
+    /// agent.
     const fn may_be_serf_agent(&self) -> bool {
         match self.implementation {
             _ if self.is_departed() => false,
@@ -192,7 +195,7 @@ impl Node {
         }
     }
 
-    /// The node's current state as a claim.
+    /// The node's current state as an update.
     pub(crate) fn claim(&self) -> Claim<'_> {
         Claim {
             state: self.state,
@@ -222,7 +225,7 @@ impl Node {
     }
 }
 
-/// Sums over nodes. The table maintains them incrementally, so that reading them takes constant time.
+/// Counts and sums over all nodes. The table maintains them incrementally, so that reading them takes constant time.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 struct NodeTotals {
     unverified_count: usize,
@@ -233,7 +236,7 @@ struct NodeTotals {
     unidentified_count: usize,
     /// Live members that may be Serf agents.
     possible_serf_agents: usize,
-    /// Wrapping sum of [`Node::hash`].
+    /// Wrapping sum of [`Node::digest_hash`].
     hash: u32,
 }
 
@@ -277,8 +280,8 @@ pub(crate) const fn growth_increment(len: usize) -> usize {
 const SHUFFLE_THRESHOLD_FACTOR: usize = 3;
 /// Number of random samples drawn per requested node, before a pick falls back to a scan.
 const SAMPLES_PER_PICK: usize = 4;
-/// The name index is shrunk once its capacity exceeds four times the node count. Smaller tables count as this many
-/// nodes, so that they are not shrunk repeatedly.
+/// Keeps a small name index from being shrunk repeatedly. The index is shrunk once its capacity exceeds four times
+/// the larger of this value and the node count.
 const INDEX_CAPACITY_RETAINED: usize = 64;
 
 /// The slab key of a node; `None` for the local node.
@@ -404,24 +407,26 @@ impl NodeTable {
         self.totals.unidentified_count
     }
 
-    /// Whether a live member is a Serf agent, or is unidentified and lacks the serfling mark.
+    /// Whether a live member is a Serf agent, or may be one: its implementation is unknown, and its alive messages
+    /// lack the serfling mark.
     pub(crate) const fn may_have_serf_agents(&self) -> bool {
         self.totals.possible_serf_agents > 0
     }
 
     /// Records which implementation a remote node runs.
     pub(crate) fn set_implementation(&mut self, id: NodeId, implementation: Implementation) {
-        let state = (implementation, implementation == Implementation::Serfling);
+        let new_values = (implementation, implementation == Implementation::Serfling);
         if id != LOCAL_ID
             && self
                 .get(id)
-                .is_some_and(|node| (node.implementation, node.is_marked) != state)
+                .is_some_and(|node| (node.implementation, node.is_marked) != new_values)
         {
-            self.update(id, |node| (node.implementation, node.is_marked) = state);
+            self.update(id, |node| (node.implementation, node.is_marked) = new_values);
         }
     }
 
-    /// Sets or removes the serfling mark of another node, as a claim reports it. The node's own messages take precedence over a mark.
+    /// Records whether the latest alive message about a remote node carried the serfling mark. The mark is ignored if
+    /// the node's own messages have shown that it is a Serf agent.
     pub(crate) fn set_marked(&mut self, id: NodeId, is_marked: bool) {
         self.update(id, |node| {
             node.is_marked = is_marked && node.implementation != Implementation::Serf;

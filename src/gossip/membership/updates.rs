@@ -1,5 +1,6 @@
-//! Applies claims about nodes to the membership table, and propagates each change to the other components: suspicion
-//! timers, dissemination, the journal and the delegate. No other code reacts to a change of the table.
+//! Applies membership updates (alive, suspect and dead messages) to the membership table, and propagates each change
+//! to the other components: suspicion timers, dissemination, the journal and the delegate. No other code reacts to a
+//! change of the table.
 
 use std::borrow::Cow;
 use std::net::SocketAddr;
@@ -23,69 +24,69 @@ use crate::model::{NodeInfo, NodeName};
 /// Time that other nodes need to validate an address change, in probe timeouts.
 const ADDRESS_CHANGE_PROBE_TIMEOUTS: u32 = 6;
 
-/// Which changes are rebroadcast as rumors.
+/// Which changes to the membership table are gossiped to other members.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum RebroadcastPolicy {
     /// Every change.
     All,
     /// Every change except a new member. A change to a known member must replace any queued rumor about that member.
     ExceptNewMembers,
-    /// Every change except a failure, which stays local to this node.
+    /// Every change except a failure. This is for a node that was isolated, whose verdicts are probably wrong.
     ExceptFailures,
 }
 
-/// Applying claims, which are alive, suspect and dead messages.
+/// Applying membership updates.
 impl Gossip {
-    /// Applies a claim about a node to the membership table, and propagates the outcome to the other components.
+    /// Applies an update about a node to the membership table, and propagates the outcome to the other components.
     pub(crate) fn handle_claim(
         &mut self,
-        claim: &Claim<'_>,
+        update: &Claim<'_>,
         trust: ClaimTrust,
         rebroadcast: RebroadcastPolicy,
     ) {
-        // Flap damping: a member that failed without acking since it was last reported alive must ack a ping before
-        // it is revived.
+        // Flap damping: a member that can send but not receive would fail and return indefinitely. If a member failed
+        // without acking any ping since it joined or returned, it must therefore ack one before it is revived.
         if trust == ClaimTrust::ThirdParty
-            && let Some(unconfirmed_addr) = self.reconnector.unresponsive_addr(&claim.node)
+            && let Some(unconfirmed_addr) = self.reconnector.unresponsive_addr(&update.node)
             && self.validator.defer_rejoin_until_ack(
                 &mut self.cx,
                 &self.members,
-                claim,
+                update,
                 unconfirmed_addr,
             )
         {
             return;
         }
         let should_rebroadcast = rebroadcast != RebroadcastPolicy::ExceptNewMembers
-            || self.members.nodes.find(&claim.node).is_some();
+            || self.members.nodes.find(&update.node).is_some();
         let now = self.cx.now;
         let rng = &mut self.cx.rng;
-        match self.members.apply(now, rng, claim, trust) {
-            ClaimOutcome::Unchanged => self.repeat_refutation(claim),
+        match self.members.apply(now, rng, update, trust) {
+            ClaimOutcome::Unchanged => self.repeat_refutation(update),
             ClaimOutcome::Invalid => self.cx.counters.malformed += 1,
             ClaimOutcome::Rejected(reason) => {
                 warn!(
                     "memberlist: ignoring alive message for '{}': {reason}",
-                    claim.node
+                    update.node
                 );
             }
             ClaimOutcome::Conflict {
                 existing,
                 conflicting,
                 state,
-            } => self.handle_conflict(claim, (existing, conflicting), state),
+            } => self.handle_conflict(update, (existing, conflicting), state),
             ClaimOutcome::Implausible { authority } => {
                 self.cx.counters.implausible_updates += 1;
                 warn!(
                     "memberlist: Ignoring an update about {} with incarnation {}: too far ahead of the known incarnation",
-                    claim.node, claim.incarnation
+                    update.node, update.incarnation
                 );
                 if let Some(id) = authority {
                     self.validator
                         .pull_from_member(&mut self.cx, &self.members, id);
                 }
             }
-            ClaimOutcome::Refuted => self.broadcast_refutation(claim),
+            ClaimOutcome::Refuted => self.broadcast_refutation(update),
             ClaimOutcome::Alive {
                 id,
                 is_new_or_rejoined,
@@ -95,13 +96,13 @@ impl Gossip {
                 self.cx.counters.alive += 1;
                 if self.suspicions.cancel(&mut self.cx, id) {
                     self.cx
-                        .record_in_journal(&self.members, &claim.node, Observation::Refuted);
+                        .record_in_journal(&self.members, &update.node, Observation::Refuted);
                 }
                 if is_new_or_rejoined && let Some(node) = self.members.nodes.get_mut(id) {
                     node.first_broadcast_sequence = self.dissemination.next_sequence();
                 }
                 if let Some(old_addr) = moved_from {
-                    self.record_address_change(&claim.node, id, old_addr);
+                    self.record_address_change(&update.node, id, old_addr);
                 }
                 if should_rebroadcast {
                     self.broadcast_alive(id, BroadcastOptions::default());
@@ -116,16 +117,16 @@ impl Gossip {
             }
             ClaimOutcome::Suspected(id) => {
                 self.cx.counters.suspect += 1;
-                self.record_suspicion(claim);
+                self.record_suspicion(update);
                 let cluster_size = self.members.nodes.len();
                 self.suspicions
-                    .start(&mut self.cx, cluster_size, id, &claim.from);
-                self.rebroadcast_claim(id, claim);
+                    .start(&mut self.cx, cluster_size, id, &update.from);
+                self.rebroadcast_update(id, update);
             }
             ClaimOutcome::SuspicionConfirmed(id) => {
-                if self.suspicions.confirm(&mut self.cx, id, &claim.from) {
-                    self.record_suspicion(claim);
-                    self.rebroadcast_claim(id, claim);
+                if self.suspicions.confirm(&mut self.cx, id, &update.from) {
+                    self.record_suspicion(update);
+                    self.rebroadcast_update(id, update);
                 }
             }
             ClaimOutcome::Departed { id, has_left } => {
@@ -137,24 +138,24 @@ impl Gossip {
                         .remove_receiver(node.info.socket_addr());
                 }
                 if rebroadcast != RebroadcastPolicy::ExceptFailures {
-                    self.rebroadcast_claim(id, claim);
+                    self.rebroadcast_update(id, update);
                 }
-                self.emit_departed(id, has_left, self.shared_name(&claim.from));
+                self.emit_departed(id, has_left, self.shared_name(&update.from));
             }
-            ClaimOutcome::DeclaredDeadAgain(id) => self.rebroadcast_claim(id, claim),
+            ClaimOutcome::DeclaredDeadAgain(id) => self.rebroadcast_update(id, update),
         }
     }
 
     /// Handles an alive message whose address differs from the known one.
     fn handle_conflict(
         &mut self,
-        claim: &Claim<'_>,
+        update: &Claim<'_>,
         (existing, conflicting): (SocketAddr, SocketAddr),
         state: NodeState,
     ) {
-        let name = &*claim.node;
+        let name = &*update.node;
         self.validator
-            .check_address_change(&mut self.cx, &self.members, claim);
+            .check_address_change(&mut self.cx, &self.members, update);
         if *name == *self.members.name {
             self.greeter.handle_name_conflict();
         }
@@ -184,9 +185,9 @@ impl Gossip {
         }
     }
 
-    fn record_suspicion(&mut self, claim: &Claim<'_>) {
-        let note = Observation::Suspected((&*claim.from).into(), claim.extensions.tcp);
-        self.cx.record_in_journal(&self.members, &claim.node, note);
+    fn record_suspicion(&mut self, update: &Claim<'_>) {
+        let observation = Observation::Suspected((&*update.from).into(), update.extensions.tcp);
+        self.cx.record_in_journal(&self.members, &update.node, observation);
     }
 
     fn record_address_change(&mut self, name: &str, id: NodeId, old_addr: SocketAddr) {
@@ -236,14 +237,14 @@ impl Gossip {
         }
     }
 
-    /// Logs a claim that this node has refuted, and broadcasts the refutation.
-    fn broadcast_refutation(&mut self, claim: &Claim<'_>) {
+    /// Logs an update that this node has refuted, and broadcasts the refutation.
+    fn broadcast_refutation(&mut self, update: &Claim<'_>) {
         self.cx.counters.refuted += 1;
-        if claim.state != NodeState::Alive {
-            self.record_suspicion(claim);
+        if update.state != NodeState::Alive {
+            self.record_suspicion(update);
         }
-        let Claim { node, from, .. } = claim;
-        match claim.state {
+        let Claim { node, from, .. } = update;
+        match update.state {
             NodeState::Alive => warn!("memberlist: Refuting an alive message for '{node}'"),
             NodeState::Suspect => {
                 warn!("memberlist: Refuting a suspect message (from: {from})");
@@ -259,10 +260,10 @@ impl Gossip {
 
     /// Repeats this node's refutation if an outdated accusation arrives after the last retransmission. This matters
     /// in a hub-and-spoke network, where a spoke reaches only the hub and most of its transmissions are lost.
-    fn repeat_refutation(&mut self, claim: &Claim<'_>) {
+    fn repeat_refutation(&mut self, update: &Claim<'_>) {
         let members = &self.members;
-        if claim.state != NodeState::Alive
-            && *claim.node == *members.name
+        if update.state != NodeState::Alive
+            && *update.node == *members.name
             && !members.has_left
             && !self.dissemination.has_queued_update(&members.name)
         {
@@ -273,9 +274,9 @@ impl Gossip {
     /// Suspects a remote node, with the local node as the accuser.
     pub(crate) fn suspect_member(&mut self, name: &str, incarnation: u32, tcp_outcome: TcpOutcome) {
         let local_name = self.members.name.clone();
-        let mut claim = Claim::suspect(name, incarnation, &local_name);
-        claim.extensions.tcp = tcp_outcome;
-        self.handle_claim(&claim, ClaimTrust::ThirdParty, RebroadcastPolicy::All);
+        let mut update = Claim::suspect(name, incarnation, &local_name);
+        update.extensions.tcp = tcp_outcome;
+        self.handle_claim(&update, ClaimTrust::ThirdParty, RebroadcastPolicy::All);
     }
 
     /// Declares a member failed because its suspicion has timed out.
@@ -372,31 +373,31 @@ impl Gossip {
     /// Applies one node of a received state to the membership table.
     fn merge_node(&mut self, remote: RemoteNode<'_>, rebroadcast: RebroadcastPolicy) {
         let local_name = self.members.name.clone();
-        let mut claim = remote.claim;
+        let mut update = remote.update;
         let trust = if remote.is_authoritative {
             ClaimTrust::Authoritative
         } else {
             ClaimTrust::ThirdParty
         };
-        match claim.state {
+        match update.state {
             NodeState::Alive => {}
-            NodeState::Left => claim.from = claim.node.clone(),
+            NodeState::Left => update.from = update.node.clone(),
             // A node that others declare dead is only suspected here, so that it can refute.
             NodeState::Dead | NodeState::Suspect => {
-                (claim.state, claim.from) = (NodeState::Suspect, Cow::Borrowed(&*local_name));
+                (update.state, update.from) = (NodeState::Suspect, Cow::Borrowed(&*local_name));
             }
         }
-        self.handle_claim(&claim, trust, rebroadcast);
+        self.handle_claim(&update, trust, rebroadcast);
         if remote.is_verified {
-            self.mark_verified(&claim.node);
+            self.mark_verified(&update.node);
         }
         if let Some(implementation) = remote.implementation {
-            self.members.set_implementation(&claim.node, implementation);
+            self.members.set_implementation(&update.node, implementation);
         }
     }
 }
 
-/// Claims about the local node.
+/// Updates about the local node.
 impl Gossip {
     /// Sets this node's metadata and broadcasts it with `token`. Nothing is broadcast after a leave, because the
     /// alive message would revive the node.
@@ -437,11 +438,11 @@ impl Gossip {
         self.execute_actions();
     }
 
-    /// First step of an address change for Serf agents: claims to be alive at the former address, because memberlist
-    /// ignores the leave of a node that it considers failed.
+    /// First step of an address change for Serf agents: broadcasts an alive message with the former address, because
+    /// memberlist ignores the leave of a node that it considers failed.
     pub(crate) fn claim_former_addr(&mut self) {
-        if let Some(former_claim) = self.members.former_addr_claim() {
-            let alive = Message::Claim(former_claim).to_bytes();
+        if let Some(former_alive) = self.members.former_addr_claim() {
+            let alive = Message::Claim(former_alive).to_bytes();
             self.queue_membership_broadcast(LOCAL_ID, alive, BroadcastOptions::default());
             self.schedule_address_change_step(Timer::LeaveFormerAddr);
         }
@@ -449,14 +450,14 @@ impl Gossip {
 
     /// Second step of an address change: broadcasts a leave for the former address.
     pub(crate) fn leave_former_addr(&mut self) {
-        if let Some(former_claim) = self.members.former_addr_claim() {
-            self.broadcast_leave(former_claim.incarnation, None);
+        if let Some(former_alive) = self.members.former_addr_claim() {
+            self.broadcast_leave(former_alive.incarnation, None);
             self.schedule_address_change_step(Timer::RejoinAtNewAddr);
         }
     }
 
-    /// Schedules the next step of an address change for when the previous claim has spread. The delay is needed
-    /// because memberlist handles an alive message first if several claims arrive together.
+    /// Schedules the next step of an address change for when the previous update has spread. The delay is needed
+    /// because memberlist handles an alive message first if several updates arrive together.
     fn schedule_address_change_step(&mut self, step: Timer) {
         let deadline = self.cx.now + self.cx.timing.gossip_interval * 2;
         self.cx.timers.insert(deadline, step);
@@ -471,7 +472,8 @@ impl Gossip {
         }
     }
 
-    /// Leaves the cluster: this node no longer refutes. The leave is broadcast with `token`.
+    /// Leaves the cluster, after which this node no longer refutes updates about itself. The leave is broadcast with
+    /// `token`.
     pub fn leave(&mut self, now: Instant, token: BroadcastToken) {
         self.cx.now = now;
         if self.members.has_left {
@@ -508,8 +510,8 @@ impl Gossip {
         }
     }
 
-    fn rebroadcast_claim(&mut self, id: NodeId, claim: &Claim<'_>) {
-        let message = Message::Claim(claim.clone()).to_bytes();
+    fn rebroadcast_update(&mut self, id: NodeId, update: &Claim<'_>) {
+        let message = Message::Claim(update.clone()).to_bytes();
         self.queue_membership_broadcast(id, message, BroadcastOptions::default());
     }
 

@@ -1,17 +1,17 @@
-//! Validates untrusted claims by [challenging](crate::gossip::challenge) the node that they are about, that is, by
-//! pinging it with a random nonce.
+//! Validates untrusted membership updates by [challenging](crate::gossip::challenge) the node that they are about,
+//! that is, by pinging it with a random nonce.
 //!
 //! | goal | trigger | on ack | on timeout |
 //! |---|---|---|---|
-//! | [`ChallengeGoal::Liveness`] | a delegate request, or an unverified member failed | mark the member verified | suspect the member |
-//! | [`ChallengeGoal::Rejoin`] | a member that failed without acking is claimed alive | apply the claim | the member stays failed |
-//! | [`ChallengeGoal::OldAddress`] | a member is claimed to have moved | drop the claim | try the new address |
-//! | [`ChallengeGoal::NewAddress`] | no ack at the old address | apply the claim | drop the claim |
-//! | [`ChallengeGoal::PushPull`] | only the member itself can confirm a claim | push/pull with the member | nothing |
+//! | [`ChallengeGoal::VerifyMember`] | a delegate request, or an unverified member failed | mark the member verified | suspect the member |
+//! | [`ChallengeGoal::Rejoin`] | a member that failed without acking is reported alive | apply the update | the member stays failed |
+//! | [`ChallengeGoal::OldAddress`] | a member has reportedly moved | drop the update | try the new address |
+//! | [`ChallengeGoal::NewAddress`] | no ack at the old address | apply the update | drop the update |
+//! | [`ChallengeGoal::PushPull`] | only the member itself can confirm an update | push/pull with the member | nothing |
 //! | [`ChallengeGoal::NameConflict`] | another node seems to use this node's name | report the conflict | this node keeps the name |
 //!
-//! There is at most one challenge per goal and name. A member keeps refuting suspicions while it is being validated,
-//! so a newer claim replaces the pending claim.
+//! There is at most one challenge per goal and name. A member may raise its incarnation while the challenge is
+//! outstanding, for example to refute a suspicion, so a newer update replaces the pending one.
 
 use std::net::SocketAddr;
 use std::time::Instant;
@@ -26,21 +26,21 @@ use crate::gossip::membership::state::Members;
 use crate::gossip::membership::table::{Node, NodeId};
 use crate::model::NodeName;
 
-/// Maximum number of concurrent liveness challenges in a [sweep](ClaimValidator::sweep_unverified). The other slots
-/// remain for the delegate.
+/// Maximum number of members that are verified concurrently in a [sweep](UpdateValidator::sweep_unverified). The
+/// goal's other slots in the challenge table stay free for verifications that the delegate requests.
 const SWEEP_CHALLENGES_MAX: usize = 64;
 
 /// Starts validations and acts on their results.
 #[derive(Debug, Default)]
 pub(crate) struct ClaimValidator {
-    /// The earliest time at which [`pull_from_member`](Self::pull_from_member) may start another push/pull.
+    /// The earliest time at which [`confirm_by_push_pull`](Self::confirm_by_push_pull) may start another push/pull.
     next_push_pull_at: Option<Instant>,
     is_stopped: bool,
 }
 
 /// Starting validations.
 impl ClaimValidator {
-    /// Schedules a challenge for `start`. If one with the same goal and name is outstanding, only its pending claim
+    /// Schedules a challenge for `start`. If one with the same goal and name is outstanding, only its pending update
     /// is updated. Returns whether the node is being challenged.
     fn start_challenge(
         &self,
@@ -69,7 +69,7 @@ impl ClaimValidator {
         true
     }
 
-    /// Checks, beginning at `start`, whether a member is alive, regardless of what other nodes claim.
+    /// Checks, beginning at `start`, whether a member really exists, even if other nodes report it as alive.
     pub(crate) fn check_liveness(
         &self,
         cx: &mut Context,
@@ -131,55 +131,55 @@ impl ClaimValidator {
     }
 
     /// Validates an alive message whose address differs from the known one. The known address is challenged first,
-    /// unless the claimed address is already being challenged.
+    /// unless the new address is already being challenged.
     pub(crate) fn check_address_change(
         &self,
         cx: &mut Context,
         members: &Members,
-        claim: &Claim<'_>,
+        update: &Claim<'_>,
     ) {
         let (Some(addr), Some(node)) = (
-            members.validated_addr(claim),
-            members.get_by_name(&claim.node),
+            members.validated_addr(update),
+            members.get_by_name(&update.node),
         ) else {
             return;
         };
-        if *claim.node == *members.name {
+        if *update.node == *members.name {
             return;
         }
         let name = node.info.name.clone();
-        let new_addr_goal = ChallengeGoal::NewAddress(pending_claim(claim, addr));
+        let new_addr_goal = ChallengeGoal::NewAddress(pending_update(update, addr));
         let outstanding = cx.challenges.find_mut(&new_addr_goal, &name);
         if outstanding.is_some_and(|challenge| challenge.addr == addr) {
             self.start_challenge(cx, new_addr_goal, (name, addr), cx.now);
         } else {
-            let old_addr_goal = ChallengeGoal::OldAddress(pending_claim(claim, addr));
+            let old_addr_goal = ChallengeGoal::OldAddress(pending_update(update, addr));
             self.start_challenge(cx, old_addr_goal, name_and_addr(node), cx.now);
         }
     }
 
-    /// Challenges a member that failed at `addr` without having acked, if `claim` would revive it. Returns true if
-    /// the claim has been deferred until the member acks.
+    /// Challenges a member that failed at `addr` without having acked, if `update` would revive it. Returns true if
+    /// the update has been deferred until the member acks.
     ///
     /// This is flap damping: a node that can send but not receive would otherwise fail and return indefinitely.
     pub(crate) fn defer_rejoin_until_ack(
         &self,
         cx: &mut Context,
         members: &Members,
-        claim: &Claim<'_>,
+        update: &Claim<'_>,
         addr: SocketAddr,
     ) -> bool {
-        let is_revived_by_claim =
-            |node: &Node| node.state == NodeState::Dead && claim.incarnation > node.incarnation;
-        let is_rejoin = claim.state == NodeState::Alive
-            && claim.socket_addr() == Some(addr)
+        let is_revived_by_update =
+            |node: &Node| node.state == NodeState::Dead && update.incarnation > node.incarnation;
+        let is_rejoin = update.state == NodeState::Alive
+            && update.socket_addr() == Some(addr)
             && members
-                .get_by_name(&claim.node)
-                .is_none_or(is_revived_by_claim);
-        // If the challenge table is full, the claim is applied immediately, and the regular probes check the member.
+                .get_by_name(&update.node)
+                .is_none_or(is_revived_by_update);
+        // If the challenge table is full, the update is applied immediately, and the regular probes check the member.
         is_rejoin && {
-            let goal = ChallengeGoal::Rejoin(pending_claim(claim, addr));
-            self.start_challenge(cx, goal, ((&*claim.node).into(), addr), cx.now)
+            let goal = ChallengeGoal::Rejoin(pending_update(update, addr));
+            self.start_challenge(cx, goal, ((&*update.node).into(), addr), cx.now)
         }
     }
 
@@ -198,11 +198,11 @@ impl ClaimValidator {
     pub(crate) fn handle_ack(cx: &mut Context, Challenge { goal, name, addr }: Challenge) {
         match goal {
             ChallengeGoal::Liveness => cx.queue_action(Action::MarkVerified(name)),
-            ChallengeGoal::Rejoin(claim) => {
-                cx.queue_action(Action::ApplyClaim(claim.message));
+            ChallengeGoal::Rejoin(update) => {
+                cx.queue_action(Action::ApplyClaim(update.message));
                 cx.queue_action(Action::MarkVerified(name));
             }
-            ChallengeGoal::NewAddress(claim) => cx.queue_action(Action::ApplyClaim(claim.message)),
+            ChallengeGoal::NewAddress(update) => cx.queue_action(Action::ApplyClaim(update.message)),
             ChallengeGoal::PushPull => {
                 _ = cx.open_stream(addr, StreamPurpose::PushPull(PushPullKind::Periodic(name)))
             }
@@ -227,9 +227,9 @@ impl ClaimValidator {
                     });
                 }
             }
-            ChallengeGoal::OldAddress(claim) => {
-                let addr = claim.addr;
-                self.start_challenge(cx, ChallengeGoal::NewAddress(claim), (name, addr), cx.now);
+            ChallengeGoal::OldAddress(update) => {
+                let addr = update.addr;
+                self.start_challenge(cx, ChallengeGoal::NewAddress(update), (name, addr), cx.now);
             }
             ChallengeGoal::NameConflict => cx.emit(GossipEvent::NameUncontested),
             _ => {}
@@ -241,15 +241,15 @@ fn name_and_addr(node: &Node) -> (NodeName, SocketAddr) {
     (node.info.name.clone(), node.info.socket_addr())
 }
 
-fn pending_claim(claim: &Claim<'_>, addr: SocketAddr) -> PendingClaim {
+fn pending_update(update: &Claim<'_>, addr: SocketAddr) -> PendingClaim {
     PendingClaim {
-        incarnation: claim.incarnation,
+        incarnation: update.incarnation,
         addr,
-        message: Message::Claim(claim.clone()).to_bytes(),
+        message: Message::Claim(update.clone()).to_bytes(),
     }
 }
 
-/// Replaces the pending claim if the candidate has a higher incarnation.
+/// Replaces the pending update if the candidate has a higher incarnation.
 fn keep_newer(pending: &mut PendingClaim, candidate: PendingClaim) {
     if candidate.incarnation > pending.incarnation {
         *pending = candidate;

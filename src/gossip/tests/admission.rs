@@ -1,4 +1,5 @@
-//! Tests of admission control: allowed networks and the merge delegate.
+//! Tests of admission control: allowed networks, and the merge delegate, a hook that lets the application reject
+//! nodes.
 
 use std::sync::Arc;
 
@@ -26,11 +27,11 @@ impl MergeDelegate for RejectByMeta {
     }
 }
 
-fn fixture_with_delegate() -> Fixture {
-    Fixture::with_config(set_delegate)
+fn fixture_with_merge_delegate() -> Fixture {
+    Fixture::with_config(set_merge_delegate)
 }
 
-fn set_delegate(config: &mut GossipConfig) {
+fn set_merge_delegate(config: &mut GossipConfig) {
     config.merge_delegate = Some(Arc::new(RejectByMeta));
 }
 
@@ -74,7 +75,7 @@ fn drain_join_failures(fixture: &mut Fixture) -> Vec<String> {
 
 #[test]
 fn rejected_node_stays_unknown_until_accepted() {
-    let mut fixture = fixture_with_delegate();
+    let mut fixture = fixture_with_merge_delegate();
     let with_meta = |incarnation, meta| Claim {
         meta,
         ..alive("n2", 2, incarnation)
@@ -102,7 +103,7 @@ fn rejected_node_aborts_join_but_not_periodic_push_pull() {
         meta: b"wrong",
         ..alive_node("n8", 8)
     };
-    let mut fixture = fixture_with_delegate();
+    let mut fixture = fixture_with_merge_delegate();
     assert_eq!(
         join_with_remote_state(&mut fixture, &[alive_node("n9", 9), rejected_node()]),
         ["Failed to join 10.0.0.9: n8 has the wrong metadata"]
@@ -119,9 +120,9 @@ fn rejected_node_aborts_join_but_not_periodic_push_pull() {
         (true, true, &["me"]),
         (false, true, &["me", "n9"]),
     ] {
-        let mut fixture = fixture_with_delegate();
+        let mut fixture = fixture_with_merge_delegate();
         if is_freshly_started {
-            fixture = Fixture::freshly_started(set_delegate, StdRng::seed_from_u64(1));
+            fixture = Fixture::freshly_started(set_merge_delegate, StdRng::seed_from_u64(1));
         }
         let stream = accept_stream(&mut fixture, 0);
         let nodes = [alive_node("n9", 9), rejected_node()];
@@ -144,14 +145,14 @@ fn rejected_node_aborts_join_but_not_periodic_push_pull() {
 }
 
 #[test]
-fn stale_claim_about_local_node_does_not_abort_join() {
-    let mut fixture = fixture_with_delegate();
-    let local_claim = Claim {
+fn stale_update_about_local_node_does_not_abort_join() {
+    let mut fixture = fixture_with_merge_delegate();
+    let local_entry = Claim {
         meta: b"wrong",
         ..alive_node("me", 1)
     };
     assert_eq!(
-        join_with_remote_state(&mut fixture, &[alive_node("n9", 9), local_claim]),
+        join_with_remote_state(&mut fixture, &[alive_node("n9", 9), local_entry]),
         [""; 0]
     );
     assert_eq!(member_names(&fixture), ["me", "n9"]);
@@ -160,7 +161,7 @@ fn stale_claim_about_local_node_does_not_abort_join() {
 #[test]
 fn nodes_outside_allowed_networks_are_ignored() {
     let mut fixture = fixture_with_allowed_cidr();
-    // Only the disallowed nodes are skipped in a member's state.
+    // The join succeeds, and only the disallowed node in the peer's state is skipped.
     assert_eq!(
         join_with_remote_state(
             &mut fixture,

@@ -1,5 +1,5 @@
-//! Tests of the features that are built on challenges, which are pings with a random nonce: claim validation,
-//! greetings after a join, and the rules that keep clusters apart.
+//! Tests of the features that are built on challenges, which are pings with a random nonce: verifying members and
+//! their updates, announcing a join to every member, and the rules that keep clusters apart.
 
 use std::collections::BTreeSet;
 
@@ -52,21 +52,21 @@ fn join_with_remote_state(fixture: &mut Fixture, nodes: &[Claim<'_>]) {
     fixture.advance(Duration::ZERO);
 }
 
-/// Drains the sent messages, and returns the receiver and nonce of each greeting: a ping followed by this node's
-/// alive message.
-fn drain_greetings(fixture: &mut Fixture) -> Vec<(SocketAddr, u32)> {
+/// Drains the sent messages, and returns the receiver and nonce of each join announcement, which is a ping followed
+/// by this node's alive message.
+fn drain_join_announcements(fixture: &mut Fixture) -> Vec<(SocketAddr, u32)> {
     let sent = fixture.drain_messages();
-    let as_greeting = |pair: &[(SocketAddr, Vec<u8>)]| match (
+    let as_announcement = |pair: &[(SocketAddr, Vec<u8>)]| match (
         Message::decode(&pair[0].1),
         Message::decode(&pair[1].1),
     ) {
-        (Ok(Message::Ping(ping)), Ok(Message::Claim(claim))) if claim.node == "me" => {
+        (Ok(Message::Ping(ping)), Ok(Message::Claim(update))) if update.node == "me" => {
             assert!(!ping.node.is_empty());
             Some((pair[0].0, ping.seq))
         }
         _ => None,
     };
-    sent.windows(2).filter_map(as_greeting).collect()
+    sent.windows(2).filter_map(as_announcement).collect()
 }
 
 #[test]
@@ -76,12 +76,13 @@ fn probe_nonces_are_not_consecutive() {
     fixture.receive(&Message::Ack(Ack::new(first_nonce, b"")));
     let (_, second_nonce) = advance_to_next_probe(&mut fixture);
     assert!(first_nonce.abs_diff(second_nonce) > 1000);
+    // An attacker who guesses the next consecutive number cannot ack the second probe.
     fixture.receive(&Message::Ack(Ack::new(first_nonce.wrapping_add(1), b"")));
     assert_eq!(fixture.gossip.counters().probe_acks, 1);
 }
 
 #[test]
-fn liveness_check_verifies_or_suspects_the_member() {
+fn verification_confirms_responsive_member_and_suspects_unresponsive_one() {
     for is_responsive in [true, false] {
         let mut fixture = Fixture::with_unprobed_peers(2);
         fixture.gossip.verify_member(fixture.now, "n2");
@@ -99,10 +100,11 @@ fn liveness_check_verifies_or_suspects_the_member() {
 }
 
 #[test]
-fn stall_restarts_a_validation_instead_of_failing_it() {
+fn stall_restarts_verification_instead_of_failing_it() {
     let mut fixture = Fixture::with_unprobed_peers(2);
     fixture.gossip.verify_member(fixture.now, "n2");
     advance_with_acks(&mut fixture, SECOND * 3 / 4, &[]);
+    // Stall the node: the clock jumps past the verification's deadline while no timer fires.
     fixture.now += 10 * SECOND;
     advance_with_acks(&mut fixture, SECOND, &[addr(2)]);
     assert!(fixture.gossip.is_verified("n2"));
@@ -110,7 +112,7 @@ fn stall_restarts_a_validation_instead_of_failing_it() {
 }
 
 #[test]
-fn address_change_uses_newest_claim_if_only_new_address_acks() {
+fn address_change_uses_newest_update_if_only_new_address_acks() {
     for (responsive, expected) in [
         (&[addr(9)][..], (14, addr(9))),
         (&[addr(2), addr(9)], (1, addr(2))),
@@ -148,7 +150,7 @@ fn earliest_name_conflict_check_wins() {
 }
 
 #[test]
-fn first_join_greets_every_member_within_a_window() {
+fn only_first_join_is_announced_to_every_member() {
     let mut fixture = Fixture::with_unprobed_peers(0);
     let names: Vec<_> = (9..110).map(|host| (format!("n{host}"), host)).collect();
     let mut nodes: Vec<_> = names
@@ -156,35 +158,36 @@ fn first_join_greets_every_member_within_a_window() {
         .map(|(name, host)| alive_node(name, *host))
         .collect();
     join_with_remote_state(&mut fixture, &nodes);
-    let mut greeted = BTreeSet::new();
-    // The 100 members other than the seed are greeted in windows of 64.
+    let mut announced_to = BTreeSet::new();
+    // The 100 members other than the seed each get an announcement. At most 64 announcements await an ack at a time.
     for expected in [64, 36, 0] {
-        let sent = drain_greetings(&mut fixture);
+        let sent = drain_join_announcements(&mut fixture);
         assert_eq!(sent.len(), expected);
         for (to, nonce) in sent {
-            greeted.insert(to);
+            announced_to.insert(to);
             fixture.receive(&Message::Ack(Ack::new(nonce, b"")));
         }
     }
-    assert_eq!(greeted, (10..110).map(addr).collect());
+    assert_eq!(announced_to, (10..110).map(addr).collect());
     let gossip = &fixture.gossip;
     assert_eq!(
         (gossip.unverified_count(), gossip.serf_agent_count()),
         (0, 101)
     );
 
-    // A second join greets no one. Its new member is pinged only once a direct send needs its implementation.
+    // A second join is not announced. The new member is pinged only when a direct send needs to know whether that
+    // member runs Serf or serfling.
     fixture.advance(5 * SECOND);
     nodes.push(alive_node("n200", 200));
     join_with_remote_state(&mut fixture, &nodes);
-    assert_eq!(drain_greetings(&mut fixture), []);
+    assert_eq!(drain_join_announcements(&mut fixture), []);
     fixture.send_direct(b"event");
     advance_with_acks(&mut fixture, SECOND / 10, &[addr(200)]);
     assert_eq!(fixture.gossip.unidentified_count(), 0);
 }
 
 #[test]
-fn name_conflict_defers_the_greetings_until_a_member_pings_this_node() {
+fn name_conflict_defers_join_announcements_until_a_member_pings_this_node() {
     let mut fixture = Fixture::with_unprobed_peers(0);
     join_with_remote_state(
         &mut fixture,
@@ -194,17 +197,17 @@ fn name_conflict_defers_the_greetings_until_a_member_pings_this_node() {
             alive_node("me", 7),
         ],
     );
-    assert_eq!(drain_greetings(&mut fixture), []);
+    assert_eq!(drain_join_announcements(&mut fixture), []);
     let source = Ping {
         source_node: "n9".into(),
         ..Ping::default()
     };
     receive_packet(&mut fixture, addr(9), &[ping("me", source)]);
-    let greeted: BTreeSet<_> = drain_greetings(&mut fixture)
+    let announced_to: BTreeSet<_> = drain_join_announcements(&mut fixture)
         .iter()
         .map(|(to, _)| *to)
         .collect();
-    assert_eq!(greeted, [addr(8), addr(9)].into());
+    assert_eq!(announced_to, [addr(8), addr(9)].into());
 }
 
 #[test]

@@ -1,5 +1,5 @@
 //! Tests of direct send, in which the origin of a broadcast transmits it to every member: its rate limit, and its
-//! interaction with gossiped rumors.
+//! interaction with rumors, which are broadcasts that spread through gossip.
 
 use std::collections::HashSet;
 
@@ -140,7 +140,7 @@ fn fan_out_to_unverified_members_is_bounded_and_spread_over_iterations() {
         }));
     }
     fixture.send_direct(b"deploy");
-    // Discard the pings that identify the members.
+    // Discard the pings that ask whether each member runs Serf or serfling.
     fixture.drain_commands();
     let mut sent_count = 0;
     while !fixture.gossip.is_flushed(BroadcastKind::Events) {
@@ -214,7 +214,8 @@ fn forwarded_event_is_a_rumor_except_at_a_hub() {
     );
     let gossip = &mut fixture.gossip;
     gossip.cx.now = fixture.now;
-    // Relaying three pings each to two members makes this node a hub.
+    // Relaying three acks each for two members makes this node a hub: other members can reach those two only through
+    // it. A hub forwards events by direct send.
     for spoke in [1, 2].repeat(3) {
         let dissemination = &mut gossip.dissemination;
         dissemination.record_relayed_ack(&gossip.cx, &gossip.members, spoke);
@@ -248,7 +249,8 @@ fn membership_rumors_do_not_starve_user_messages() {
     for queue in queues {
         fixture.broadcast(queue, &[queue as u8; 250]);
     }
-    // A round has three packets, and the reserved quarter of each holds one of these messages.
+    // A gossip round sends three packets. A quarter of each packet is reserved for user messages, which is enough for
+    // one of these.
     fixture.advance(Timing::LAN.gossip_interval);
     let sent_messages = fixture.drain_messages();
     for queue in queues {

@@ -30,7 +30,8 @@ pub(super) fn alive_node(name: &str, host: u8) -> Claim<'_> {
     }
 }
 
-/// Encodes a push/pull. A periodic request also lists the node under test, as a member's request would.
+/// Encodes a push/pull for a stream. A non-empty periodic request also lists the node under test, which would
+/// otherwise reject the request as meant for another cluster.
 pub(super) fn sealed_push_pull(
     fixture: &Fixture,
     sender: StreamEnd,
@@ -38,11 +39,11 @@ pub(super) fn sealed_push_pull(
     nodes: &[Claim<'_>],
 ) -> Vec<u8> {
     let lists_local_node = sender == StreamEnd::Initiator && !is_join && !nodes.is_empty();
-    let local_claim = lists_local_node.then(|| Claim {
+    let local_entry = lists_local_node.then(|| Claim {
         incarnation: 0,
         ..alive_node("me", 1)
     });
-    let nodes: Vec<_> = nodes.iter().cloned().chain(local_claim).collect();
+    let nodes: Vec<_> = nodes.iter().cloned().chain(local_entry).collect();
     sealed_push_pull_with_exact_nodes(fixture, sender, is_join, &nodes)
 }
 
@@ -181,7 +182,7 @@ fn newcomer_does_not_rebroadcast_joined_members() {
     let mut fixture = Fixture::new();
     join_two_node_cluster(&mut fixture, 0);
     assert_eq!(fixture.gossip.queue_len(BroadcastKind::Membership), 0);
-    // Later claims are rebroadcast.
+    // Later updates are rebroadcast.
     fixture.receive(&Message::Claim(alive("n7", 7, 1)));
     assert_eq!(fixture.gossip.queue_len(BroadcastKind::Membership), 1);
 }
@@ -205,8 +206,8 @@ fn established_node_rebroadcasts_joined_members() {
 
 #[test]
 fn seed_broadcasts_the_newcomer() {
-    // If the peer is not joining, it already knows this node. This node is then the newcomer, and has nothing to
-    // broadcast.
+    // A joining peer is new to the cluster, so this node broadcasts it. A periodic push/pull means that the peer is
+    // an established member, so there is nothing to broadcast.
     for (is_join, expected_queued) in [(true, 1), (false, 0)] {
         let mut fixture = Fixture::new();
         let stream = accept_stream(&mut fixture, 0);
@@ -432,6 +433,7 @@ fn stream_limit_evicts_idle_streams_first() {
     for (active_count, evicted_index) in [(1, 1), (INBOUND_STREAMS_MAX as u64, 0)] {
         let mut fixture = Fixture::new();
         for index in 0..INBOUND_STREAMS_MAX as u64 {
+            // Give each stream a distinct age, so that the eviction order is deterministic.
             fixture.now += Duration::from_micros(1);
             let stream = accept_stream(&mut fixture, index);
             if index < active_count {
@@ -524,8 +526,8 @@ fn push_pull_targets_only_responsive_members() {
 /// state. Each trigger starts one push/pull without a stall, and none after a stall of five seconds.
 #[test]
 fn ack_that_waited_during_a_stall_starts_no_push_pull() {
-    let start_validation = |fixture: &mut Fixture, stall: Duration| {
-        // An implausibly high incarnation makes the node validate the claim with a push/pull.
+    let start_verification = |fixture: &mut Fixture, stall: Duration| {
+        // An implausibly high incarnation makes the node verify the update with a push/pull.
         fixture.receive(&Message::Claim(alive("n2", 2, 9_000)));
         fixture.advance(Duration::ZERO);
         fixture.now += stall;
@@ -551,7 +553,7 @@ fn ack_that_waited_during_a_stall_starts_no_push_pull() {
         }
         fixture.now += stall;
     };
-    let triggers: [Trigger<'_>; 3] = [&start_validation, &start_probe, &start_reconnect];
+    let triggers: [Trigger<'_>; 3] = [&start_verification, &start_probe, &start_reconnect];
     let push_pull_counts = triggers.map(|trigger| {
         [0, 5].map(|seconds| {
             let mut fixture = Fixture::with_unprobed_peers(1);
@@ -623,7 +625,8 @@ fn push_pull_overload_serves_newest_first() {
     assert_eq!(fixture.gossip.counters().streams_failed, 4);
 }
 
-/// Acks the challenge on this stream, adding `nonce_offset` to the nonce. Returns the ID of the next stream.
+/// Acks the challenge on this stream, adding `nonce_offset` to the nonce. Returns the ID of the stream that the node
+/// opens for the push/pull if the nonce is correct.
 fn ack_challenge(fixture: &mut Fixture, stream: StreamId, nonce_offset: u32) -> StreamId {
     fixture.handle_network(NetworkEvent::Connected { stream });
     let request = written_bytes(&fixture.drain_commands(), stream);

@@ -77,23 +77,26 @@ fn only_serfling_members_receive_ack_records() {
 }
 
 #[test]
-fn mark_in_alive_claims_rules_out_a_serf_agent_until_the_member_shows_otherwise() {
+fn serfling_record_in_alive_update_counts_until_contradicted() {
     let mut fixture = Fixture::new();
-    let receive_alive = |fixture: &mut Fixture, incarnation, is_marked| {
-        let mut claim = alive("n2", 2, incarnation);
-        claim.extensions.is_serfling = is_marked;
-        fixture.receive(&Message::Claim(claim));
+    // Receives an alive update, and returns whether the cluster may still contain a Serf agent.
+    let receive_alive = |fixture: &mut Fixture, incarnation, has_serfling_record| {
+        let mut update = alive("n2", 2, incarnation);
+        update.extensions.is_serfling = has_serfling_record;
+        fixture.receive(&Message::Claim(update));
         fixture.gossip.may_have_serf_agents()
     };
-    // Copies of one claim arrive through Serf agents and through serfling nodes.
+    // Serf agents drop the serfling record when they forward an update, so one copy with the record outweighs copies
+    // without it.
     assert!(receive_alive(&mut fixture, 1, false));
     assert!(!receive_alive(&mut fixture, 1, true));
     assert!(!receive_alive(&mut fixture, 1, false));
-    // A rollback to Serf is not undone by an outdated claim.
+    // A newer update without the record may mean a rollback to Serf, and an outdated update cannot undo that.
     assert!(receive_alive(&mut fixture, 2, false));
     assert!(receive_alive(&mut fixture, 1, true));
     assert!(!receive_alive(&mut fixture, 3, true));
 
+    // A direct ack without extensions proves that the member runs Serf, whatever later updates say.
     let (to, seq) = advance_to_next_probe(&mut fixture);
     receive_ack_from(&mut fixture, to, seq, Extensions::default());
     assert!(receive_alive(&mut fixture, 4, true));

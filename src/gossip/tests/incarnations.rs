@@ -1,4 +1,4 @@
-//! Tests of incarnation numbers: no claim, however high its incarnation, can exclude a node permanently.
+//! Tests of incarnation numbers: no update, however high its incarnation, can exclude a node permanently.
 
 use proptest::prelude::*;
 
@@ -50,7 +50,7 @@ fn accusations_with_implausible_incarnations_are_ignored() {
     );
     assert_eq!(advance_and_find_refutation(&mut fixture), None);
     assert_eq!(fixture.gossip.queue_len(BroadcastKind::Membership), 0);
-    // Eight claims about `n2`, and nine about the local node.
+    // Eight updates about `n2`, and nine about the local node.
     assert_eq!(fixture.gossip.counters().implausible_updates, 17);
     // A jump within the limit is refuted.
     fixture.receive(&dead("me", "x", 1 + INCARNATION_DISTANCE_MAX));
@@ -60,6 +60,8 @@ fn accusations_with_implausible_incarnations_are_ignored() {
     );
 }
 
+/// After a restart, the cluster may remember a much higher incarnation, so the first large jump is refuted. Later
+/// jumps are treated as forged.
 #[test]
 fn incarnation_from_previous_run_is_accepted_once() {
     let mut fixture = Fixture::with_peers(2);
@@ -87,7 +89,7 @@ fn incarnation_jump_triggers_push_pull_with_node() {
         panic!("{connects:?}");
     };
     assert_eq!(to, addr(2));
-    // The peer is authoritative only for its own entry.
+    // The response may raise the peer's own incarnation by any amount, but not the incarnation of `n3`.
     let state_entry = |name, host, incarnation| Claim {
         incarnation,
         ..alive_node(name, host)
@@ -156,20 +158,20 @@ fn forged_maximum_incarnation_is_corrected() {
 }
 
 proptest! {
-    /// No sequence of claims can lower the local incarnation or exhaust its headroom.
+    /// No sequence of updates can lower the local incarnation or exhaust its headroom.
     #[test]
-    fn refutation_keeps_incarnation_headroom(claims in proptest::collection::vec((0u8..3, any::<u32>(), 0..3 * INCARNATION_DISTANCE_MAX), 1..60)) {
+    fn refutation_keeps_incarnation_headroom(updates in proptest::collection::vec((0u8..3, any::<u32>(), 0..3 * INCARNATION_DISTANCE_MAX), 1..60)) {
         let mut fixture = Fixture::with_peers(2);
-        for (kind, random_incarnation, offset) in claims {
-            let before = local_incarnation(&fixture);
-            let incarnation = if random_incarnation % 2 == 0 { random_incarnation } else { before.saturating_add(offset) };
+        for (kind, random_incarnation, offset) in updates {
+            let incarnation_before = local_incarnation(&fixture);
+            let incarnation = if random_incarnation % 2 == 0 { random_incarnation } else { incarnation_before.saturating_add(offset) };
             match kind {
                 0 => fixture.receive(&Message::Claim(Claim { meta: b"other", ..alive("me", 1, incarnation) })),
                 1 => fixture.receive(&suspect("me", incarnation)),
                 _ => fixture.receive(&dead("me", "x", incarnation)),
             }
-            let after = local_incarnation(&fixture);
-            prop_assert!(after >= before && after <= INCARNATION_MAX - INCARNATION_HEADROOM / 2);
+            let incarnation_after = local_incarnation(&fixture);
+            prop_assert!(incarnation_after >= incarnation_before && incarnation_after <= INCARNATION_MAX - INCARNATION_HEADROOM / 2);
             prop_assert_eq!(node_status(&fixture, "me").map(|(state, ..)| state), Some(NodeState::Alive));
         }
     }

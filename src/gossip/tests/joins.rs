@@ -40,7 +40,7 @@ fn drain_completed_joins(fixture: &mut Fixture) -> Vec<(u64, usize)> {
 }
 
 #[test]
-fn large_join_does_not_delay_other_joins() {
+fn large_joins_do_not_delay_others_and_release_resources_when_canceled() {
     let mut fixture = Fixture::new();
     let mut joins = Vec::new();
     for subnet in 1..=5 {
@@ -52,7 +52,8 @@ fn large_join_does_not_delay_other_joins() {
         assert!(fixture.ack_pings_and_drain_connects().len() <= 16);
     }
     assert!(fixture.gossip.gauges().join_attempts <= 80);
-    // Another client's join and the node's own join both start immediately.
+    // Each large join holds at most 16 attempts, so another client's join and the node's own join both start
+    // immediately.
     fixture.join(&["10.0.0.8"]);
     let dialed: Vec<SocketAddr> = fixture
         .ack_pings_and_drain_connects()
@@ -120,7 +121,7 @@ fn hanging_lookups_block_only_other_client_lookups() {
         fixture.ack_pings_and_drain_connects()[0].1,
         ([127, 0, 0, 1], 80).into()
     );
-    // A lookup cannot be canceled, so it counts until it returns.
+    // A DNS lookup cannot be canceled, so it occupies its slot until it returns, even if its join is canceled.
     fixture.gossip.cancel_join(fixture.now, join_ids[0]);
     assert_eq!(drain_lookups(&mut fixture), []);
     let result = Err(crate::model::ResolveError::TimedOut);
@@ -179,6 +180,7 @@ impl JoinModel {
         for command in self.fixture.drain_commands() {
             match command {
                 NetworkCommand::Connect { stream, .. } => {
+                    // A stream ID does not expose its index, so search for the index.
                     let stream_indices = 0..1_000_000;
                     let stream_index = stream_indices
                         .into_iter()
@@ -263,6 +265,7 @@ proptest! {
             model.apply(step);
             model.check_invariants()?;
         }
+        // Wait long enough for every remaining connection and lookup to time out.
         for _ in 0..400 {
             model.apply(ModelStep::Wait(10_000));
             model.check_invariants()?;

@@ -107,6 +107,7 @@ fn journal_records_late_and_relayed_acks() {
     }
 }
 
+/// A push/pull that is due waits for a direct ack from the probe target. A relayed ack does not start it.
 #[test]
 fn push_pull_with_target_requires_direct_ack() {
     for (relay, expects_push_pull) in [(None, true), (Some(addr(9)), false)] {

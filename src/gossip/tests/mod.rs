@@ -34,6 +34,7 @@ use crate::gossip::timing::Timing;
 use crate::gossip::*;
 use crate::model::{NetworkCommand, NetworkEvent, NodeInfo, StreamId};
 
+/// The gossip address of the node at 10.0.0.`host`.
 fn addr(host: u8) -> SocketAddr {
     SocketAddr::from(([10, 0, 0, host], 7946))
 }
@@ -92,6 +93,7 @@ impl Fixture {
         fixture.add_peers(count)
     }
 
+    /// Adds `count` alive peers, and discards the resulting events and messages.
     fn add_peers(self, count: u8) -> Self {
         let mut fixture = self;
         for host in 2..2 + count {
@@ -103,7 +105,8 @@ impl Fixture {
         fixture
     }
 
-    /// Marks all members as Serf agents, so that a direct send is not accompanied by pings that identify them.
+    /// Marks all members as Serf agents, so that a direct send does not first ping them to learn whether they run
+    /// Serf or serfling.
     fn mark_peers_as_serf(mut self) -> Self {
         let nodes = &mut self.gossip.members.nodes;
         (1..nodes.len()).for_each(|id| nodes.set_implementation(id as u32, Implementation::Serf));
@@ -114,7 +117,7 @@ impl Fixture {
         self.gossip.handle_network(self.now, event);
     }
 
-    /// Starts a client join to these addresses.
+    /// Joins these addresses on behalf of a client, and returns the join's ID.
     fn join(&mut self, addresses: &[&str]) -> u64 {
         let addresses: Vec<String> = addresses
             .iter()
@@ -129,7 +132,7 @@ impl Fixture {
         self.gossip.broadcast(self.now, queue, message, options);
     }
 
-    /// Broadcasts a user event that originates at this node.
+    /// Broadcasts a user event by direct send, which transmits it to every member instead of gossiping it.
     fn send_direct(&mut self, message: &[u8]) {
         let options = BroadcastOptions {
             direct: true,
@@ -145,7 +148,8 @@ impl Fixture {
     }
 
     fn handle_packet(&mut self, payload: &[u8]) {
-        // Send from a member's host, because claims about new nodes are accepted only from there.
+        // Use the local node's address as the source, because updates about unknown nodes are accepted only from the
+        // host of a member.
         self.handle_packet_from(addr(1), payload);
     }
 
@@ -182,6 +186,7 @@ impl Fixture {
         dialed_streams
     }
 
+    /// Acks every ping in a packet that the node has sent.
     fn ack_pings(&mut self, packet: &[u8]) {
         let mut scratch = PacketScratch::default();
         let messages = self.envelope.open_packet(packet, &mut scratch).unwrap();
@@ -230,6 +235,7 @@ impl Fixture {
     }
 }
 
+/// Builds an alive update for the node `name` at 10.0.0.`host`.
 fn alive(name: &str, host: u8, incarnation: u32) -> Claim<'_> {
     Claim {
         incarnation,
@@ -246,6 +252,7 @@ fn suspect(node: &str, incarnation: u32) -> Message<'_> {
     Message::Claim(Claim::suspect(node, incarnation, "somebody"))
 }
 
+/// Builds a message in which `from` declares `node` dead. If both are equal, the message is a graceful leave.
 fn dead<'a>(node: &'a str, from: &'a str, incarnation: u32) -> Message<'a> {
     Message::Claim(Claim::dead(node, incarnation, from))
 }

@@ -79,5 +79,6 @@ fn incoming_messages_are_processed_in_memberlist_order() {
         other => panic!("{other:?}"),
     });
     let events: Vec<_> = events.collect();
+    // memberlist handles alive messages first, and then the other messages in reverse packet order.
     assert_eq!(events, ["n4 alive", "1", "2", "n2 departed, has_left=true"]);
 }

@@ -68,7 +68,7 @@ fn dead_nodes_receive_only_their_own_dead_message() {
 
 #[test]
 fn retransmissions_go_to_distinct_members() {
-    // The limit is four transmissions for five nodes.
+    // In a cluster of five nodes, a broadcast is transmitted four times, which is once per peer.
     let mut fixture = Fixture::with_unprobed_peers(4);
     for index in 0..100 {
         let message = Message::User(&[index]).to_bytes();
@@ -86,7 +86,7 @@ fn retransmissions_go_to_distinct_members() {
 
 /// The node's address previously belonged to another node, whose former cluster still gossips to it.
 #[test]
-fn packet_that_pings_another_node_is_dropped() {
+fn packet_with_ping_for_another_node_is_dropped() {
     for (ping_target, is_accepted) in [("me", true), ("other", false)] {
         let mut fixture = Fixture::with_peers(1);
         let ping = ping(ping_target, Ping::default());
@@ -115,7 +115,8 @@ fn piggybacking_fills_packet_exactly_to_the_limit() {
         fixture.receive(&Message::Claim(alive(&format!("n{host}"), host, 1)));
     }
     fixture.drain_commands();
-    // The broadcasts have equal lengths, so some of these acks fill the packet exactly.
+    // The queued broadcasts all have the same length, so one of these payload lengths makes the ack and its
+    // piggybacked broadcasts fill the packet exactly.
     let packet_lens = (0..100).map(|payload_len| {
         fixture.gossip.set_ack_payload(vec![0; payload_len]);
         fixture.receive(&ping("me", ping_source("n99", 99)));
@@ -381,7 +382,7 @@ fn count_dead_message_transmissions(fixture: &mut Fixture, node: &str, host: u8)
     fixture.advance(Duration::from_secs(2));
     let messages = fixture.drain_messages();
     let dead_messages = messages.iter().filter(|(to, message)| {
-        let is_dead_message = matches!(Message::decode(message), Ok(Message::Claim(claim)) if claim.node == node && claim.state != NodeState::Alive);
+        let is_dead_message = matches!(Message::decode(message), Ok(Message::Claim(update)) if update.node == node && update.state != NodeState::Alive);
         is_dead_message && *to != addr(host)
     });
     dead_messages.count()
@@ -454,7 +455,7 @@ fn messages_beyond_packet_limit_are_dropped() {
     let ack_count = fixture.drain_messages().len();
     assert!((500..510).contains(&ack_count), "{ack_count}");
     assert_eq!(fixture.gossip.counters().malformed, 2);
-    // The next packet has the same limit.
+    // The limit applies per packet, so the next packet is handled in full.
     fixture.handle_packet(&compound_of_pings(255));
     assert_eq!(fixture.drain_messages().len(), 255);
 }
@@ -462,7 +463,7 @@ fn messages_beyond_packet_limit_are_dropped() {
 #[test]
 fn timer_burst_spans_multiple_iterations() {
     let mut fixture = Fixture::with_unprobed_peers(2);
-    // Indirect pings for one node, all without an ack.
+    // The target acks none of these indirect pings, so their 20 nack timers expire together.
     for seq in 0..20 {
         fixture.receive(&Message::IndirectPing(codec::message::Ping {
             seq,
@@ -537,8 +538,8 @@ fn spoofed_reply_address_gets_bounded_amplification() {
     }
 }
 
-/// A lone node pings back unknown senders, which may know it from before a restart. A member that has left is not
-/// unknown.
+/// A node without peers pings an unknown sender, which may be a member of its cluster from before a restart. A member
+/// that has left is still known, and so is not pinged.
 #[test]
 fn ping_from_left_member_triggers_no_reconnect() {
     let mut fixture = Fixture::with_unprobed_peers(1);

@@ -5,7 +5,7 @@ use crate::gossip::codec::message::{NodeState, Ping};
 use crate::model::StreamId;
 
 /// Returns the receiver and sequence number of each ping among these messages.
-fn filter_pings(messages: &[(SocketAddr, Vec<u8>)]) -> Vec<(SocketAddr, u32)> {
+fn extract_pings(messages: &[(SocketAddr, Vec<u8>)]) -> Vec<(SocketAddr, u32)> {
     let as_ping = |(to, message): &(SocketAddr, Vec<u8>)| match Message::decode(message) {
         Ok(Message::Ping(ping)) => Some((*to, ping.seq)),
         _ => None,
@@ -17,7 +17,7 @@ fn filter_pings(messages: &[(SocketAddr, Vec<u8>)]) -> Vec<(SocketAddr, u32)> {
 pub(super) fn advance_to_next_probe(fixture: &mut Fixture) -> (SocketAddr, u32) {
     for _ in 0..40 {
         fixture.advance(Duration::from_millis(50));
-        if let [ping, ..] = filter_pings(&fixture.drain_messages())[..] {
+        if let [ping, ..] = extract_pings(&fixture.drain_messages())[..] {
             return ping;
         }
     }
@@ -94,7 +94,8 @@ fn unresponsive_node_is_probed_indirectly_then_suspected() {
             }
         }
         assert_eq!(relay_count, 3);
-        // Each missing nack from the three relays is a sign of a problem at this node.
+        // Each relay that sends no nack suggests that this node is the one at fault, and worsens its health score by
+        // one (Lifeguard).
         for _ in 0..nack_count {
             fixture.receive(&Message::Nack(seq));
         }
@@ -131,7 +132,7 @@ fn indirect_ack_completes_probe() {
 }
 
 #[test]
-fn tcp_ack_completes_probe() {
+fn tcp_ack_completes_probe_and_switches_events_to_streams() {
     let mut fixture = Fixture::with_peers(1);
     let (target, seq) = advance_to_next_probe(&mut fixture);
     fixture.advance(Duration::from_millis(500));
@@ -157,7 +158,7 @@ fn tcp_ack_completes_probe() {
     assert_eq!(node_state(&fixture, host_of(target)), NodeState::Alive);
     assert_eq!(fixture.gossip.health_score(), 0);
     assert_eq!(fixture.gossip.counters().probes_tcp, 1);
-    // From now on, the member also gets events over streams, including forwarded events.
+    // The member is reachable only over TCP, so even a forwarded event is now sent to it on a stream.
     fixture.drain_commands();
     let options = BroadcastOptions::default();
     fixture
@@ -197,6 +198,7 @@ fn local_stall_suspects_no_member() {
     fixture.gossip.handle_timeout(fixture.now);
     assert_eq!(node_state(&fixture, host_of(target)), NodeState::Alive);
     assert_eq!(fixture.gossip.counters().loop_stalls, 1);
+    // A stall this long raises the health score to its worst value.
     assert_eq!(fixture.gossip.health_score(), 7);
 }
 
@@ -232,6 +234,7 @@ fn suspicion_expires_sooner_when_confirmed() {
 fn local_stall_extends_suspicions() {
     let mut fixture = Fixture::with_peers(3);
     fixture.receive(&suspect("n2", 1));
+    // Stall the node for longer than the suspicion timeout.
     fixture.now += Duration::from_secs(100);
     fixture.gossip.handle_timeout(fixture.now);
     assert_eq!(node_state(&fixture, 2), NodeState::Suspect);
@@ -241,7 +244,7 @@ fn local_stall_extends_suspicions() {
 }
 
 #[test]
-fn ack_goes_to_reply_address() {
+fn ack_goes_to_reply_address_with_payload_only_for_members() {
     let mut fixture = Fixture::with_peers(1);
     fixture.gossip.set_ack_payload(b"payload".to_vec());
     fixture.receive(&Message::Claim(alive("n5", 5, 1)));
@@ -257,7 +260,7 @@ fn ack_goes_to_reply_address() {
         ..source.clone()
     };
     let other_port = SocketAddr::new(addr(5).ip(), 1234);
-    // Only members get the payload.
+    // The ack carries the payload only if the reply address belongs to a member. A ping for another node gets no ack.
     for (target_name, source, to, payload) in [
         ("me", Ping::default(), Some(addr(1)), &b""[..]),
         ("", source.clone(), Some(other_port), b""),
@@ -287,7 +290,7 @@ fn indirect_ping_relays_ack_or_sends_nack() {
     });
     let relay_ping = |fixture: &mut Fixture| {
         fixture.receive(&request);
-        let sent_pings = filter_pings(&fixture.drain_messages());
+        let sent_pings = extract_pings(&fixture.drain_messages());
         assert_eq!((sent_pings.len(), sent_pings[0].0), (1, addr(2)));
         sent_pings[0].1
     };
@@ -343,7 +346,7 @@ fn address_change_is_accepted_once_old_address_stops_acking() {
         for _ in 0..9 {
             assert_eq!(current_addr(&fixture), addr(2));
             fixture.advance(Duration::from_millis(100));
-            for (to, seq) in filter_pings(&fixture.drain_messages()) {
+            for (to, seq) in extract_pings(&fixture.drain_messages()) {
                 if to == addr(7) || old_address_acks {
                     receive_ack(&mut fixture, seq, b"");
                 }
@@ -354,7 +357,7 @@ fn address_change_is_accepted_once_old_address_stops_acking() {
 }
 
 #[test]
-fn lone_node_has_no_timers() {
+fn lone_node_sets_no_timers_and_defers_broadcasts() {
     let mut fixture = Fixture::new();
     assert_eq!(fixture.gossip.poll_timeout(), None);
     fixture.broadcast(BroadcastKind::Intents, b"x");
@@ -384,7 +387,7 @@ fn probe_carries_source_and_pending_suspicion() {
                 Ok(Message::Ping(ping)) => {
                     sources.push((ping.source_node.to_string(), ping.source_addr));
                 }
-                Ok(Message::Claim(claim)) => has_suspicion |= claim.from == "me",
+                Ok(Message::Claim(update)) => has_suspicion |= update.from == "me",
                 _ => {}
             }
         }

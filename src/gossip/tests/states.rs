@@ -1,4 +1,4 @@
-//! Tests of node states and the claims that change them.
+//! Tests of node states and the updates that change them.
 
 use super::*;
 use crate::gossip::codec::message::NodeState;
@@ -21,8 +21,8 @@ pub(super) fn advance_and_find_refutation(fixture: &mut Fixture) -> Option<u32> 
         .drain_messages()
         .iter()
         .find_map(|(_, message)| match Message::decode(message) {
-            Ok(Message::Claim(claim)) if claim.state == NodeState::Alive && claim.node == "me" => {
-                Some(claim.incarnation)
+            Ok(Message::Claim(update)) if update.state == NodeState::Alive && update.node == "me" => {
+                Some(update.incarnation)
             }
             _ => None,
         })
@@ -47,7 +47,8 @@ fn accusations_against_local_node_are_refuted() {
     );
 }
 
-/// A stale accusation shows that the refutation was lost, or reached only nodes that cannot reach the accuser.
+/// An accusation is a suspect or dead message. One with an outdated incarnation shows that the refutation was lost,
+/// or reached only nodes that cannot reach the accuser.
 #[test]
 fn stale_accusation_repeats_refutation() {
     let mut fixture = Fixture::with_peers(2);
@@ -62,14 +63,14 @@ fn stale_accusation_repeats_refutation() {
 
 #[test]
 fn packet_to_accused_node_includes_accusation() {
-    for (claim, state) in [
+    for (update, state) in [
         (suspect("n2", 1), NodeState::Suspect),
         (dead("n2", "n3", 1), NodeState::Dead),
         (dead("n2", "n2", 1), NodeState::Left),
     ] {
         let mut fixture = Fixture::with_unprobed_peers(5);
-        fixture.receive(&claim);
-        // Let the claim finish broadcasting.
+        fixture.receive(&update);
+        // Let the update finish broadcasting.
         fixture.advance(Duration::from_secs(5));
         fixture.drain_messages();
         let source = Ping {
@@ -81,18 +82,18 @@ fn packet_to_accused_node_includes_accusation() {
         fixture.receive(&ping("me", source));
         let sent_messages = fixture.drain_messages();
         let accusation = sent_messages.iter().find_map(|(to, message)| {
-            let claim = match Message::decode(message) {
-                Ok(Message::Claim(claim)) if *to == addr(2) => claim,
+            let update = match Message::decode(message) {
+                Ok(Message::Claim(update)) if *to == addr(2) => update,
                 _ => return None,
             };
-            Some((claim.node.to_string(), claim.state, claim.incarnation))
+            Some((update.node.to_string(), update.state, update.incarnation))
         });
         assert_eq!(accusation, Some(("n2".to_owned(), state, 1)));
     }
 }
 
 #[test]
-fn invalid_claims_are_ignored() {
+fn invalid_updates_are_ignored_but_omitted_port_and_versions_are_accepted() {
     let mut fixture = Fixture::new();
     let oversized_meta = vec![0; 513];
     let with_versions = |versions| Claim {
@@ -216,7 +217,7 @@ fn node_without_versions_is_not_gossiped() {
     assert!(node_status(&fixture, "n3").is_some());
 }
 
-/// A dead node must learn the highest incarnation at which it was accused. Otherwise it would refute an older claim,
+/// A dead node must learn the highest incarnation at which it was accused. Otherwise it would refute an older update,
 /// and its refutation would not override the newest one.
 #[test]
 fn dead_node_is_sent_the_newest_accusation() {
@@ -252,22 +253,22 @@ fn address_change_leaves_old_address_then_rejoins() {
     assert_eq!(fixture.drain_events().len(), 1);
     fixture.advance(Duration::from_secs(4));
     let sent_messages = fixture.drain_messages();
-    let mut claims: Vec<_> = sent_messages
+    let mut updates: Vec<_> = sent_messages
         .iter()
         .filter_map(|(_, message)| match Message::decode(message) {
             // A leave has no address.
-            Ok(Message::Claim(claim)) if claim.node == "me" => {
-                Some((claim.incarnation, claim.addr))
+            Ok(Message::Claim(update)) if update.node == "me" => {
+                Some((update.incarnation, update.addr))
             }
             _ => None,
         })
         .collect();
-    claims.dedup();
-    // First the new address is announced. Then, for Serf agents, the node is alive at the old address, leaves, and
-    // rejoins at the new address.
+    updates.dedup();
+    // First the new address is announced. Serf agents reject an address change of a live member, so for their sake
+    // the node then reports itself alive at the old address, leaves, and rejoins at the new address.
     let (old_ip, new_ip) = (Some(addr(1).ip()), Some(addr(9).ip()));
     assert_eq!(
-        claims,
+        updates,
         [
             (initial_incarnation + 2, new_ip),
             (initial_incarnation + 1, old_ip),
@@ -275,7 +276,7 @@ fn address_change_leaves_old_address_then_rejoins() {
             (initial_incarnation + 3, new_ip)
         ]
     );
-    // A stale claim for the former address is not a name conflict.
+    // A stale update for the former address is not a name conflict.
     fixture.receive(&Message::Claim(alive("me", 1, initial_incarnation)));
     assert_eq!(fixture.drain_events(), []);
     fixture.receive(&Message::Claim(alive("me", 1, initial_incarnation + 4)));

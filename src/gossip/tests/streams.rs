@@ -23,6 +23,7 @@ fn join_request(user_state_len: usize) -> Vec<u8> {
     message
 }
 
+/// Runs pending work, and returns whether the node has accepted the push/pull on `stream` and is ready to respond.
 fn advance_and_check_state_requested(fixture: &mut Fixture, stream: StreamId) -> bool {
     fixture.advance(Duration::ZERO);
     let events = fixture.drain_events();
@@ -38,6 +39,7 @@ fn large_state_is_compressed_incrementally_before_stream_closes() {
     let state = b"deploy v1.2.3 ".repeat(5000);
     fixture.gossip.set_clock(Clock::Real(slow_clock));
     fixture.gossip.send_state(fixture.now, stream, &state);
+    // With the slow clock, each iteration compresses one 16 KiB chunk, so the 70,000 bytes take five iterations.
     for _ in 0..4 {
         fixture.gossip.handle_timeout(fixture.now);
         assert_eq!(fixture.drain_commands(), []);
@@ -100,6 +102,7 @@ fn requests_awaiting_a_response_are_bounded() {
         receive_bytes(&mut fixture, stream, &request);
     }
     assert!(fixture.gossip.buffered_bytes() <= fixture.gossip.memory().stream_bytes());
+    // Only 20 of the 40 requests fit into the memory budget.
     assert_eq!(fixture.gossip.counters().streams_shed, 20);
 }
 
@@ -237,6 +240,7 @@ fn streams_that_await_decryption_count_against_the_budget() {
         let stream = accept_stream(&mut fixture, index);
         receive_bytes(&mut fixture, stream, &forged);
     }
+    // Each request takes slightly more than a quarter of the limit, so only three of the ten fit.
     assert_eq!(fixture.gossip.counters().streams_shed, 7);
     let task = drain_task(&mut fixture).unwrap();
     // The running task keeps its buffer even after all streams have timed out.

@@ -4,9 +4,10 @@
 use super::*;
 use crate::gossip::codec::message::Ack;
 
-/// A number of spoofed members that regular probes can handle.
-const PROBE_CAPACITY: usize = 512;
+/// The number of spoofed members that regular probes are expected to remove without a bulk check.
+const PROBEABLE_MEMBERS_MAX: usize = 512;
 
+/// Creates a node with one peer that keeps at most `count` unverified nodes, taking at most `bytes` of memory.
 fn fixture_with_limits(count: usize, bytes: usize) -> Fixture {
     let limits = UnverifiedLimits { count, bytes };
     Fixture::with_config(|config| config.unverified = limits).add_peers(1)
@@ -19,7 +20,7 @@ fn spoofed_addr(index: u32) -> SocketAddr {
 }
 
 /// Receives an alive message for a spoofed member with each of these indices.
-fn inject_spoofed(
+fn receive_spoofed_members(
     fixture: &mut Fixture,
     indices: std::ops::Range<u32>,
     name_for_index: impl Fn(u32) -> String,
@@ -75,7 +76,7 @@ fn unverified_limit_evicts_only_unverified_nodes() {
     let mut fixture = fixture_with_limits(100, 1 << 30);
     advance_with_acks(&mut fixture, Duration::from_secs(3), |to| to == addr(2));
     assert!(fixture.gossip.is_verified("n2") && fixture.gossip.unverified_count() == 0);
-    inject_spoofed(&mut fixture, 0..1000, short_name);
+    receive_spoofed_members(&mut fixture, 0..1000, short_name);
     assert_eq!(
         (
             fixture.gossip.unverified_count(),
@@ -92,7 +93,7 @@ fn unverified_limit_evicts_only_unverified_nodes() {
         let (incarnation, node, from) = (1, &*name, "n2");
         fixture.receive(&dead(node, from, incarnation));
     }
-    inject_spoofed(&mut fixture, 1000..1050, short_name);
+    receive_spoofed_members(&mut fixture, 1000..1050, short_name);
     assert_eq!(fixture.gossip.unverified_count(), 100);
     assert!(fixture.gossip.is_verified("n2"));
     assert_eq!(fixture.gossip.gauges().nodes, 102);
@@ -101,7 +102,7 @@ fn unverified_limit_evicts_only_unverified_nodes() {
 #[test]
 fn unverified_nodes_are_bounded_in_bytes() {
     let mut fixture = fixture_with_limits(100_000, 1 << 20);
-    inject_spoofed(&mut fixture, 0..2000, |index| format!("{index:01000}"));
+    receive_spoofed_members(&mut fixture, 0..2000, |index| format!("{index:01000}"));
     let unverified_count = fixture.gossip.unverified_count();
     assert!(
         unverified_count > 500 && unverified_count < 1050,
@@ -115,7 +116,7 @@ fn unverified_nodes_are_bounded_in_bytes() {
 fn spoofed_members_are_removed_within_minutes() {
     let mut fixture = fixture_with_limits(16_384, 1 << 30);
     advance_with_acks(&mut fixture, Duration::from_secs(3), |to| to == addr(2));
-    inject_spoofed(&mut fixture, 0..2000, short_name);
+    receive_spoofed_members(&mut fixture, 0..2000, short_name);
     let elapsed_secs = wait_for_cleanup(&mut fixture, |to| to == addr(2));
     assert!(elapsed_secs < 300, "{elapsed_secs} s");
     assert!(fixture.gossip.is_verified("n2"));
@@ -125,17 +126,17 @@ fn spoofed_members_are_removed_within_minutes() {
 #[test]
 fn lone_node_removes_spoofed_members() {
     let mut fixture = Fixture::new();
-    inject_spoofed(&mut fixture, 0..2000, short_name);
+    receive_spoofed_members(&mut fixture, 0..2000, short_name);
     let elapsed_secs = wait_for_cleanup(&mut fixture, |_| false);
     assert!(elapsed_secs < 300, "{elapsed_secs} s");
     assert_resources_bounded(&fixture);
 }
 
-/// Advances the clock until at most twice [`PROBE_CAPACITY`] nodes are unverified, for up to ten minutes. Returns
-/// the elapsed seconds.
+/// Advances the clock until at most twice [`PROBEABLE_MEMBERS_MAX`] nodes are unverified, for up to ten minutes.
+/// Returns the elapsed seconds.
 fn wait_for_cleanup(fixture: &mut Fixture, is_responsive: impl Fn(SocketAddr) -> bool) -> u64 {
     let mut elapsed_secs = 0;
-    while fixture.gossip.unverified_count() > 2 * PROBE_CAPACITY && elapsed_secs < 600 {
+    while fixture.gossip.unverified_count() > 2 * PROBEABLE_MEMBERS_MAX && elapsed_secs < 600 {
         advance_with_acks(fixture, Duration::from_secs(5), &is_responsive);
         for event in fixture.drain_events() {
             if let GossipEvent::Departed { name, has_left, .. } = event {
@@ -151,8 +152,8 @@ fn wait_for_cleanup(fixture: &mut Fixture, is_responsive: impl Fn(SocketAddr) ->
 
 fn assert_resources_bounded(fixture: &Fixture) {
     let gauges = fixture.gossip.gauges();
-    assert!(gauges.nodes < 2 * PROBE_CAPACITY + 10, "{gauges:?}");
-    assert!(gauges.timers < 2 * PROBE_CAPACITY, "{gauges:?}");
+    assert!(gauges.nodes < 2 * PROBEABLE_MEMBERS_MAX + 10, "{gauges:?}");
+    assert!(gauges.timers < 2 * PROBEABLE_MEMBERS_MAX, "{gauges:?}");
 }
 
 /// Unverified members are checked in bulk only after one of them fails. Otherwise, in a join storm, hundreds of
@@ -160,11 +161,11 @@ fn assert_resources_bounded(fixture: &Fixture) {
 #[test]
 fn responsive_unverified_nodes_trigger_no_sweep() {
     let mut fixture = fixture_with_limits(16_384, 1 << 30);
-    inject_spoofed(&mut fixture, 0..2000, short_name);
+    receive_spoofed_members(&mut fixture, 0..2000, short_name);
     fixture.drain_messages();
-    let before = fixture.gossip.counters().probes;
+    let probes_before = fixture.gossip.counters().probes;
     advance_with_acks(&mut fixture, Duration::from_secs(30), |_| true);
-    assert!(fixture.gossip.counters().probes - before <= 31);
+    assert!(fixture.gossip.counters().probes - probes_before <= 31);
     assert_eq!(fixture.gossip.counters().suspect, 0);
     assert_eq!(
         (
@@ -178,7 +179,7 @@ fn responsive_unverified_nodes_trigger_no_sweep() {
 #[test]
 fn unsolicited_ack_verifies_no_node() {
     let mut fixture = fixture_with_limits(16_384, 1 << 30);
-    inject_spoofed(&mut fixture, 0..2000, short_name);
+    receive_spoofed_members(&mut fixture, 0..2000, short_name);
     for seq in 0..5000 {
         fixture.receive(&Message::Ack(Ack::new(seq, &[])));
     }

@@ -11,6 +11,7 @@ use crate::gossip::diagnostics::journal::TcpOutcome;
 #[test]
 fn ack_carries_the_documented_digest() {
     let mut fixture = Fixture::with_unprobed_peers(1);
+    // The value is opaque to gossip. It must match the state digest in the `ack` test vector.
     fixture.gossip.set_state_digest(0x0003_0005);
     let source = Ping {
         source_node: "n2".into(),
@@ -22,6 +23,7 @@ fn ack_carries_the_documented_digest() {
     assert_eq!(fixture.drain_messages()[0].1, test_vector("ack"));
 }
 
+/// The `future-ack` vector is the `ack` vector as a later protocol version might extend it.
 #[test]
 fn unknown_records_and_trailing_bytes_are_skipped() {
     let [current, future] = ["ack", "future-ack"].map(|name| {
@@ -48,6 +50,7 @@ fn suspicion_carries_the_tcp_outcome() {
     assert_eq!(Message::decode(&bytes).unwrap(), message);
 }
 
+/// Before a freshly started node serves its first push/pull, it pulls the peer's state without pushing its own.
 #[test]
 fn first_contact_sends_a_pull_only_request() {
     let mut fixture = Fixture::freshly_started(|config| config.envelope.compress = false, rng());

@@ -20,7 +20,8 @@ pub(super) enum CryptoOperation {
 #[derive(Default)]
 pub(super) struct CryptoTaskQueue {
     waiting: VecDeque<(StreamId, CryptoOperation)>,
-    /// The task that the driver is running, and the size of its buffer. The stream may have closed since.
+    /// The stream, operation and buffer size (in bytes) of the task that the driver is running. The stream may have
+    /// closed since the task started.
     running: Option<(StreamId, CryptoOperation, usize)>,
 }
 

@@ -1,8 +1,8 @@
-//! Stream deadlines that measure progress.
+//! Stream timeouts that are extended as long as data keeps flowing.
 //!
 //! A fixed deadline makes a large state on a slow link time out and start over forever. A pure idle timeout lets a
 //! peer hold a stream open with one byte now and then (slowloris). This deadline combines an idle timeout with a
-//! minimum data rate, like Apache's `mod_reqtimeout`: every KiB transferred buys one more second.
+//! minimum data rate, like Apache's `mod_reqtimeout`: every KiB transferred extends the deadline by one second.
 
 use std::time::{Duration, Instant};
 
@@ -11,12 +11,12 @@ const BYTES_PER_SECOND_MIN: usize = 1024;
 /// The longest time that written bytes are given to reach the peer.
 const DRAIN_TIME_MAX: Duration = Duration::from_secs(60);
 
-/// The progress of a stream, and the deadline that follows from it.
+/// Tracks how much data a stream has transferred, and derives the stream's deadline from it.
 #[derive(Debug)]
 pub(super) struct StreamProgress {
     opened_at: Instant,
     /// The start of the idle timeout. It is in the future while written bytes may still be in transit.
-    active_until: Instant,
+    idle_from: Instant,
     transferred_bytes: usize,
 }
 
@@ -24,7 +24,7 @@ impl StreamProgress {
     pub(super) const fn new(now: Instant) -> Self {
         Self {
             opened_at: now,
-            active_until: now,
+            idle_from: now,
             transferred_bytes: 0,
         }
     }
@@ -34,10 +34,11 @@ impl StreamProgress {
         self.opened_at
     }
 
+    /// Records received bytes, which restart the idle timeout.
     pub(super) fn record_received(&mut self, now: Instant, len: usize) {
         if len > 0 {
             self.transferred_bytes = self.transferred_bytes.saturating_add(len);
-            self.active_until = self.active_until.max(now);
+            self.idle_from = self.idle_from.max(now);
         }
     }
 
@@ -46,14 +47,14 @@ impl StreamProgress {
     pub(super) fn record_written(&mut self, now: Instant, len: usize) {
         self.transferred_bytes = self.transferred_bytes.saturating_add(len);
         let drained_at = now + transfer_time(len).min(DRAIN_TIME_MAX);
-        self.active_until = self.active_until.max(drained_at);
+        self.idle_from = self.idle_from.max(drained_at);
     }
 
     /// When the stream times out unless it makes more progress: the earlier of the minimum-rate deadline and the
     /// idle deadline.
     pub(super) fn deadline(&self, timeout: Duration) -> Instant {
         let rate_deadline = self.opened_at + transfer_time(self.transferred_bytes);
-        rate_deadline.min(self.active_until) + timeout
+        rate_deadline.min(self.idle_from) + timeout
     }
 }
 

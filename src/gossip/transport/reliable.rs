@@ -1,4 +1,5 @@
-//! User messages over TCP, for messages that exceed a packet and for members that are unreachable over UDP.
+//! Sends user messages over TCP. This is the fallback for messages that exceed a packet and for members that are
+//! unreachable over UDP.
 //!
 //! Events and queries exceed a packet if an operator raises their size limits. memberlist never sends such a
 //! message, but accepts it on a dedicated stream. IP fragmentation is not an alternative, because many networks drop
@@ -8,7 +9,7 @@
 //! receiver does not delay the others. When the memory limit is reached, the longest queue loses its oldest
 //! messages; anti-entropy repairs lost events.
 //!
-//! Invariant: a receiver is in `ready_receivers`, exactly once, if and only if its `is_ready` flag is set.
+//! Invariant: a receiver is in `scheduled_receivers`, exactly once, if and only if its `is_scheduled` flag is set.
 
 use std::collections::{BTreeMap, HashMap, VecDeque};
 use std::net::SocketAddr;
@@ -31,14 +32,14 @@ const ENTRY_OVERHEAD_BYTES: usize = 64;
 const STREAMS_MAX: usize = 32;
 /// Maximum number of streams to one receiver, so that an unresponsive receiver cannot occupy all of them.
 const STREAMS_PER_RECEIVER_MAX: usize = STREAMS_MAX / 4;
-/// Number of attempts per message and receiver.
+/// Maximum number of connection attempts per message and receiver.
 const ATTEMPTS_MAX: u8 = 3;
 
-/// A message on its way to one receiver.
+/// A message that has not been written to its receiver yet.
 #[derive(Debug)]
 struct PendingMessage {
-    /// Shared by the queue entries of all receivers and by nothing else, so the reference count shows when the
-    /// message's bytes are freed.
+    /// The encoded message. Only queue entries hold the outer `Arc`, so `release` can tell when the last entry is
+    /// gone and the message no longer counts against the memory limit.
     message: Arc<SharedMessage>,
     attempt_count: u8,
 }
@@ -47,38 +48,38 @@ struct PendingMessage {
 #[derive(Debug, Default)]
 struct ReceiverQueue {
     queue: VecDeque<PendingMessage>,
-    /// Number of open streams.
-    open_stream_count: usize,
-    /// Whether the receiver is listed in `ready_receivers`.
-    is_ready: bool,
+    /// Number of streams to this receiver that are still connecting.
+    connecting_count: usize,
+    /// Whether the receiver is listed in `scheduled_receivers`.
+    is_scheduled: bool,
 }
 
-/// User messages that wait for a stream, or for their stream to connect.
+/// Queues user messages, and sends each on its own TCP stream with bounded concurrency and retries.
 #[derive(Debug, Default)]
 pub(crate) struct ReliableSender {
     receivers: BTreeMap<SocketAddr, ReceiverQueue>,
     /// The receivers for which a stream can be opened, in the order in which they are served.
-    ready_receivers: VecDeque<SocketAddr>,
+    scheduled_receivers: VecDeque<SocketAddr>,
     /// The receiver and message of each stream that has not been written to yet.
     connecting: HashMap<StreamId, (SocketAddr, PendingMessage)>,
-    /// Total size of all entries and messages.
+    /// Memory used by all queue entries and their messages, in bytes. A shared message is counted once.
     buffered_bytes: usize,
 }
 
 impl ReliableSender {
     /// Queues a message for these receivers.
-    pub(crate) fn send(&mut self, cx: &mut Context, message: &[u8], targets: &[SocketAddr]) {
-        if targets.is_empty() {
+    pub(crate) fn send(&mut self, cx: &mut Context, message: &[u8], receiver_addrs: &[SocketAddr]) {
+        if receiver_addrs.is_empty() {
             return;
         }
         // Reserve capacity for the header, because reallocation would leave a copy of the message in freed memory.
         let mut encoded = Zeroizing::new(Vec::with_capacity(message.len() + HEADER_BYTES_MAX));
         encode_user(message, &mut encoded);
-        let total_bytes = encoded.len() + targets.len() * ENTRY_OVERHEAD_BYTES;
+        let total_bytes = encoded.len() + receiver_addrs.len() * ENTRY_OVERHEAD_BYTES;
         self.evict_to_fit(cx, total_bytes);
         self.buffered_bytes += total_bytes;
         let message = Arc::new(SharedMessage::from(&encoded[..]));
-        for &to in targets {
+        for &to in receiver_addrs {
             let queue = &mut self.receivers.entry(to).or_default().queue;
             queue.push_back(PendingMessage {
                 message: Arc::clone(&message),
@@ -117,7 +118,7 @@ impl ReliableSender {
             return;
         };
         if let Some(receiver) = self.receivers.get_mut(&to) {
-            receiver.open_stream_count -= 1;
+            receiver.connecting_count -= 1;
             if has_failed && entry.attempt_count < ATTEMPTS_MAX {
                 receiver.queue.push_front(entry);
             } else {
@@ -131,12 +132,12 @@ impl ReliableSender {
     /// Opens one stream per ready receiver in turn, until the stream limit is reached.
     fn open_streams(&mut self, cx: &mut Context) {
         while self.connecting.len() < STREAMS_MAX
-            && let Some(to) = self.ready_receivers.pop_front()
+            && let Some(to) = self.scheduled_receivers.pop_front()
             && let Some(receiver) = self.receivers.get_mut(&to)
         {
-            receiver.is_ready = false;
+            receiver.is_scheduled = false;
             if let Some(mut entry) = receiver.queue.pop_front() {
-                receiver.open_stream_count += 1;
+                receiver.connecting_count += 1;
                 entry.attempt_count += 1;
                 let stream = cx.open_stream(
                     to,
@@ -154,17 +155,17 @@ impl ReliableSender {
         let Some(receiver) = self
             .receivers
             .get_mut(&to)
-            .filter(|candidate| !candidate.is_ready)
+            .filter(|receiver| !receiver.is_scheduled)
         else {
             return;
         };
         if receiver.queue.is_empty() {
-            if receiver.open_stream_count == 0 {
+            if receiver.connecting_count == 0 {
                 self.receivers.remove(&to);
             }
-        } else if receiver.open_stream_count < STREAMS_PER_RECEIVER_MAX {
-            receiver.is_ready = true;
-            self.ready_receivers.push_back(to);
+        } else if receiver.connecting_count < STREAMS_PER_RECEIVER_MAX {
+            receiver.is_scheduled = true;
+            self.scheduled_receivers.push_back(to);
         }
     }
 

@@ -1,4 +1,5 @@
-//! Requests between the delegates of two serfling nodes: one message and its reply on a TCP stream.
+//! A request/reply exchange between two serfling nodes, which takes one TCP stream. The contents are opaque here:
+//! they belong to the *delegate*, the layer above gossip.
 //!
 //! Serf agents reject this message type, so the delegate must address only members that are known to run serfling.
 
@@ -41,7 +42,8 @@ impl Gossip {
         self.execute_actions();
     }
 
-    /// Passes a request to the delegate, unless earlier replies and states already take too much memory.
+    /// Passes a request to the delegate, unless the unsent data on all streams exceeds the memory budget. In that
+    /// case the request is rejected, because its reply would add to the backlog.
     pub(in crate::gossip) fn accept_request(&mut self, stream: StreamId, request: Vec<u8>) {
         let cx = &mut self.cx;
         if self.streams.written_bytes() > cx.memory.unsent_stream_bytes() {

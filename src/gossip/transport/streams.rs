@@ -1,4 +1,4 @@
-//! TCP streams to and from other nodes: their purposes, deadlines and memory.
+//! Manages the TCP streams to and from other nodes, and enforces their deadlines and memory limits.
 //!
 //! An outbound stream sends one message and waits for the reply. An inbound stream is read until it has delivered one
 //! message, and is closed after the response. Large messages are decoded and compressed incrementally, and their
@@ -44,7 +44,7 @@ pub const INBOUND_STREAMS_MAX: usize = 512;
 /// Streams that hold at most this many bytes are exempt from the memory limit, so that pings always get through.
 const BUDGET_EXEMPT_BYTES_MAX: usize = 4 * 1024;
 
-/// What a stream is waiting for.
+/// The phase of a stream's request/response exchange.
 #[derive(Debug)]
 enum StreamState {
     /// An outbound stream that awaits the response.
@@ -53,7 +53,7 @@ enum StreamState {
     ReadingRequest,
     /// An inbound stream whose message awaits this node's response.
     Responding,
-    /// The stream only has to flush its written bytes.
+    /// The exchange is over, and the stream closes once its written bytes have been flushed.
     Closing,
 }
 
@@ -68,7 +68,8 @@ struct Stream {
     tcp_outcome: Option<TcpOutcome>,
     timer: TimerKey,
     progress: StreamProgress,
-    /// Whether the message for this stream is still being compressed or encrypted. Closing the stream waits for it.
+    /// Whether the message for this stream is still being compressed or encrypted. A close is deferred until the
+    /// message has been written.
     is_write_pending: bool,
     /// The task that encrypts this stream's message, until the task is handed to the driver.
     encryption_task: Option<Task>,
@@ -81,15 +82,15 @@ struct Stream {
 }
 
 impl Stream {
-    /// Classifies how far the connection got, for the diagnosis of a failed stream.
+    /// Determines at which point a failed stream broke down, for the diagnostic journal.
     fn tcp_outcome(&self, cx: &Context, reason: Reason) -> TcpOutcome {
         // A peer that closes this late has timed out waiting for the request, rather than rejected it.
-        let is_late = cx.now >= self.opened_at + cx.timing.stream_timeout / 2;
+        let is_late_close = cx.now >= self.opened_at + cx.timing.stream_timeout / 2;
         match (self.tcp_outcome, reason) {
             (Some(outcome), _) => outcome,
             _ if !self.is_connected => TcpOutcome::ConnectFailed,
             (None, Reason::Decrypt | Reason::Label) => TcpOutcome::KeyMismatch,
-            _ if !self.received_nothing || self.close_status.is_some() && !is_late => {
+            _ if !self.received_nothing || self.close_status.is_some() && !is_late_close => {
                 TcpOutcome::Closed
             }
             _ => TcpOutcome::NoResponse,
@@ -104,10 +105,11 @@ pub(crate) struct StreamTable {
     /// Streams whose unprocessed input is deferred to the next event loop iteration.
     pending_reads: VecDeque<StreamId>,
     /// Large messages that are being compressed, each with the streams that it is for.
-    compressing: VecDeque<(Compression, Vec<StreamId>)>,
+    compression_queue: VecDeque<(Compression, Vec<StreamId>)>,
     /// The streams that wait for a large message to be encrypted or decrypted.
     crypto_tasks: CryptoTaskQueue,
-    /// The delegate's payload for TCP acks, which are the responses to nonce challenges.
+    /// The data that the delegate (the layer above gossip) attaches to every TCP ack. A peer obtains it with a nonce
+    /// challenge, a ping whose random sequence number proves that the ack is not a replay.
     pub(crate) challenge_payload: Vec<u8>,
 }
 
@@ -131,7 +133,7 @@ impl StreamTable {
 
     /// Bytes written to open streams, including messages that are still being compressed or encrypted.
     pub(crate) fn written_bytes(&self) -> usize {
-        let queued = self.compressing.iter();
+        let queued = self.compression_queue.iter();
         let queued = queued.map(|(compression, _)| compression.message_len());
         let written_bytes = self.streams.values().map(|stream| {
             stream.written_bytes + stream.encryption_task.as_ref().map_or(0, Task::size)
@@ -144,7 +146,7 @@ impl StreamTable {
 
     /// Whether a large message is being compressed.
     pub(crate) fn is_compressing(&self) -> bool {
-        !self.compressing.is_empty()
+        !self.compression_queue.is_empty()
     }
 
     /// Whether there are bytes left to decode or compress.
@@ -172,7 +174,7 @@ impl StreamTable {
         }
     }
 
-    /// Opens a stream.
+    /// Registers an outbound stream, and asks the I/O driver to connect it.
     pub(crate) fn open(
         &mut self,
         cx: &mut Context,
@@ -187,14 +189,14 @@ impl StreamTable {
     fn insert(&mut self, cx: &mut Context, id: StreamId, peer: SocketAddr, state: StreamState) {
         let deadline = cx.now + cx.timing.stream_timeout;
         let is_inbound = id.is_inbound();
-        let remote_end = if is_inbound {
+        let peer_role = if is_inbound {
             StreamEnd::Initiator
         } else {
             StreamEnd::Acceptor
         };
         let stream = Stream {
             state,
-            reader: StreamReader::with_limit(remote_end, cx.memory.stream_message_bytes()),
+            reader: StreamReader::with_limit(peer_role, cx.memory.stream_message_bytes()),
             peer,
             opened_at: cx.now,
             is_connected: is_inbound,
@@ -225,6 +227,7 @@ impl StreamTable {
         if self.streams.len() >= limit && inbound.clone().count() >= limit {
             let incomplete =
                 inbound.filter(|(_, stream)| matches!(stream.state, StreamState::ReadingRequest));
+            // Prefer a stream that has sent nothing, and among equals the oldest.
             let victim = incomplete
                 .min_by_key(|(_, stream)| (!stream.received_nothing, stream.progress.opened_at()));
             let victim = victim.map(|(id, _)| *id);
@@ -287,46 +290,46 @@ impl StreamTable {
     /// Writes the same message to several streams, compressing it only once.
     pub(crate) fn write_to_all(&mut self, cx: &mut Context, ids: &[StreamId], message: Vec<u8>) {
         if !cx.envelope.config.compress {
-            return self.write_compressed(cx, ids, &message);
+            return self.write_or_queue_encryption(cx, ids, &message);
         }
         let mut compression = Compression::new(message);
         // A short message does not wait behind long ones.
         if compression.message_len() <= COMPRESS_BYTES_PER_CALL
             && let Some(message) = compression.step(COMPRESS_BYTES_PER_CALL)
         {
-            return self.write_compressed(cx, ids, &message);
+            return self.write_or_queue_encryption(cx, ids, &message);
         }
         for id in ids {
             if let Some(stream) = self.streams.get_mut(id) {
                 stream.is_write_pending = true;
             }
         }
-        self.compressing.push_back((compression, ids.to_vec()));
+        self.compression_queue.push_back((compression, ids.to_vec()));
     }
 
     /// Compresses for one time slice, or until one message is complete and written.
     pub(crate) fn continue_writing(&mut self, cx: &mut Context) {
-        let Some((mut compression, mut ids)) = self.compressing.pop_front() else {
+        let Some((mut compression, mut ids)) = self.compression_queue.pop_front() else {
             return;
         };
         ids.retain(|id| self.streams.contains_key(id));
         let mut slice = cx.time_slice().started();
         while !ids.is_empty() {
             if let Some(message) = compression.step(COMPRESS_BYTES_PER_CALL) {
-                return self.write_compressed(cx, &ids, &message);
+                return self.write_or_queue_encryption(cx, &ids, &message);
             }
             if slice.is_expired() {
-                return self.compressing.push_front((compression, ids));
+                return self.compression_queue.push_front((compression, ids));
             }
         }
     }
 
     /// Writes a message that needs no more compression, or queues it for encryption if it is large.
-    fn write_compressed(&mut self, cx: &mut Context, ids: &[StreamId], message: &[u8]) {
+    fn write_or_queue_encryption(&mut self, cx: &mut Context, ids: &[StreamId], message: &[u8]) {
         for &id in ids {
             if let Some(stream) = self.streams.get_mut(&id)
                 && stream.close_status.is_none()
-                && let Some(task) = cx.seal_stream_task(local_end(id), message)
+                && let Some(task) = cx.seal_stream_task(local_role(id), message)
             {
                 (stream.encryption_task, stream.is_write_pending) = (Some(task), true);
                 self.crypto_tasks.push(id, CryptoOperation::Encrypt);
@@ -338,7 +341,7 @@ impl StreamTable {
         self.start_task(cx);
     }
 
-    /// Closes a stream that only waited for its message to be written.
+    /// Marks a stream's pending write as complete, and performs the close that was deferred for it, if any.
     fn complete_write(&mut self, cx: &mut Context, id: StreamId) {
         if let Some(stream) = self.streams.get_mut(&id)
             && std::mem::take(&mut stream.is_write_pending)
@@ -362,7 +365,7 @@ impl StreamTable {
         }
     }
 
-    /// Continues with the stream whose message the driver has encrypted or decrypted.
+    /// Handles a completed task: writes the encrypted message, or resumes decoding after a decryption attempt.
     pub(crate) fn handle_task_output(
         &mut self,
         cx: &mut Context,
@@ -394,7 +397,7 @@ impl StreamTable {
         if stream.is_none_or(|stream| stream.close_status.is_some()) {
             return;
         }
-        let bytes = cx.seal_stream(local_end(id), message);
+        let bytes = cx.seal_stream(local_role(id), message);
         self.write_bytes(cx, id, bytes);
     }
 
@@ -419,7 +422,8 @@ impl StreamTable {
         match purpose {
             StreamPurpose::PushPull(PushPullKind::FirstContact { .. }) => {
                 let mut request = Vec::new();
-                // The first contact sends an empty state, so it only pulls the peer's state.
+                // A freshly started node pulls a peer's state before it serves its first push/pull. The request is an
+                // empty state, so nothing is pushed.
                 let header = PushPullHeader {
                     extensions: Extensions::EMPTY,
                     ..PushPullHeader::default()
@@ -440,8 +444,8 @@ impl StreamTable {
             }
             StreamPurpose::UserMessage(message) => {
                 let message = message.clone();
-                // Bypass the compression queue. `RecordMessageSent` releases the message from the reliable sender's
-                // memory limit, so a queued copy would not be accounted for there.
+                // Write immediately instead of queuing the message for compression. After `RecordMessageSent`, the
+                // reliable sender no longer counts the message, so a queued copy would escape its memory limit.
                 self.seal_and_write(cx, id, &message);
                 self.close(cx, id);
                 cx.queue_action(Action::RecordMessageSent(id));
@@ -511,21 +515,21 @@ impl StreamTable {
         }
     }
 
-    /// Load shedding: closes streams until the received bytes fit into the memory budget again. `grown_id` is the
-    /// stream that has just received more, and is closed if no inbound stream is large enough.
+    /// Load shedding: closes streams until the received bytes fit into the memory budget again. `receiving_id` is the
+    /// stream whose buffer has just grown. That stream is closed if all inbound streams are small enough to be exempt.
     ///
-    /// Inbound streams go first, because any peer can open them. That keeps this node's own push/pulls working
-    /// during an attack.
-    fn shed_over_budget(&mut self, cx: &mut Context, grown_id: StreamId, push_pull_bytes: usize) {
+    /// The largest inbound streams are closed first, because any peer can open them. That keeps this node's own
+    /// push/pulls working during an attack.
+    fn shed_over_budget(&mut self, cx: &mut Context, receiving_id: StreamId, push_pull_bytes: usize) {
         while self.buffered_bytes() + push_pull_bytes > cx.memory.stream_bytes() {
             let inbound = self.streams.iter().filter(|(id, _)| id.is_inbound());
             let sizes = inbound.map(|(id, stream)| (stream.reader.buffered_bytes(), *id));
             let largest = sizes
                 .max()
                 .filter(|(size, _)| *size > BUDGET_EXEMPT_BYTES_MAX);
-            let victim = largest.map_or(grown_id, |(_, id)| id);
+            let victim = largest.map_or(receiving_id, |(_, id)| id);
             self.fail_over_budget(cx, victim);
-            if victim == grown_id {
+            if victim == receiving_id {
                 return;
             }
         }
@@ -635,7 +639,7 @@ impl StreamTable {
         // `None` means that the stream has ended normally.
         let error = match (&stream.state, error.as_deref()) {
             (StreamState::Responding, _) => return,
-            // An accepted stream without any data is a port check, not an error.
+            // A peer that connects and closes without sending data is only checking that the port is open.
             (StreamState::ReadingRequest, None) if stream.received_nothing => None,
             (StreamState::Closing, _) => None,
             (_, error) if !stream.is_connected => {
@@ -683,7 +687,7 @@ impl StreamTable {
             return self.abort_with_error(cx, id, reason, error);
         };
         let from = stream.peer;
-        count_failure(cx, id, from, reason);
+        record_stream_failure(cx, id, from, reason);
         error!("memberlist: failed to receive: {error} from={from}");
         let mut message = Vec::new();
         let error = error.into();
@@ -702,7 +706,7 @@ impl StreamTable {
         let tcp_outcome = stream.tcp_outcome(cx, reason);
         match stream.state {
             StreamState::AwaitingResponse(purpose) => {
-                count_failure(cx, id, peer, reason);
+                record_stream_failure(cx, id, peer, reason);
                 cx.queue_action(Action::StreamFailed(Box::new(FailedStream {
                     stream: id,
                     to: peer,
@@ -714,7 +718,7 @@ impl StreamTable {
                 })));
             }
             StreamState::ReadingRequest | StreamState::Responding => {
-                count_failure(cx, id, peer, reason);
+                record_stream_failure(cx, id, peer, reason);
                 debug!("memberlist: failed to receive: {error} from={peer}");
             }
             StreamState::Closing => {}
@@ -723,7 +727,7 @@ impl StreamTable {
 }
 
 /// This node's end of a stream.
-const fn local_end(id: StreamId) -> StreamEnd {
+const fn local_role(id: StreamId) -> StreamEnd {
     if id.is_inbound() {
         StreamEnd::Acceptor
     } else {
@@ -732,7 +736,7 @@ const fn local_end(id: StreamId) -> StreamEnd {
 }
 
 /// Counts a failed stream by reason, and records the rejection against the peer.
-fn count_failure(cx: &mut Context, id: StreamId, from: SocketAddr, reason: Reason) {
+fn record_stream_failure(cx: &mut Context, id: StreamId, from: SocketAddr, reason: Reason) {
     let counters = &mut cx.counters;
     counters.streams_failed += 1;
     match reason {
@@ -742,7 +746,7 @@ fn count_failure(cx: &mut Context, id: StreamId, from: SocketAddr, reason: Reaso
         Reason::Malformed | Reason::Checksum | Reason::TooLarge => {
             counters.stream_malformed += 1;
         }
-        // These are counted as rejections only.
+        // These reasons have no counter of their own, and appear only in the rejection table.
         Reason::TooMany | Reason::NotAllowed => {}
     }
     // Do not record a rejection for an outbound stream that merely failed to complete, because the peer sent nothing

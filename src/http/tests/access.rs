@@ -107,8 +107,8 @@ fn cross_site_requests_are_rejected() {
 }
 
 #[test]
-fn dns_rebinding_hosts_are_rejected() {
-    let browser_status = |fixture: &mut Fixture, host: &str| {
+fn unknown_hosts_are_rejected_only_for_browsers_without_token() {
+    let status_for_browser = |fixture: &mut Fixture, host: &str| {
         let statuses = BROWSER_HEADERS.map(|browser_header| {
             let request = format!("{GET_MEMBERS} HTTP/1.1\r\nHost: {host}\r\n{browser_header}\r\n");
             fixture.request_raw(&request).status
@@ -123,6 +123,7 @@ fn dns_rebinding_hosts_are_rejected() {
         ("10.0.0.1", 200),
         ("localhost:7374", 200),
         ("LOCALHOST", 200),
+        // The fixture configures `db1` and `db2.example` as local names, and `serf.example` as a proxy name.
         ("DB1.:7374", 200),
         ("db2.example", 200),
         ("serf.example", 200),
@@ -131,7 +132,7 @@ fn dns_rebinding_hosts_are_rejected() {
         ("localhost.evil.example", 403),
         ("", 403),
     ] {
-        assert_eq!(browser_status(&mut fixture, host), status, "{host}");
+        assert_eq!(status_for_browser(&mut fixture, host), status, "{host}");
     }
     // Non-browser clients may use service names and aliases.
     let request =
@@ -150,6 +151,7 @@ fn metrics_page_rejects_unknown_hosts_from_browsers() {
     for mut fixture in [Fixture::new(), Fixture::with_auth_token("secret")] {
         for (host, status) in [
             ("10.0.0.1:9102", 200),
+            // On the metrics port, only the first label has to match a local name.
             ("db1.internal.example:9102", 200),
             ("db2.example", 200),
             ("evil.example", 403),
@@ -184,8 +186,8 @@ fn http_auth_failures_are_counted_and_limited() {
         .collect();
     assert_eq!(statuses, [403; FAILED_AUTHS_MAX as usize]);
     assert!(fixture.flush_and_check_closing(id));
-    let counters = fixture.node.sessions().rpc_stats();
-    assert_eq!(counters.auth_failures, u64::from(FAILED_AUTHS_MAX));
+    let stats = fixture.node.sessions().rpc_stats();
+    assert_eq!(stats.auth_failures, u64::from(FAILED_AUTHS_MAX));
 }
 
 #[test]
@@ -194,18 +196,18 @@ fn client_over_limit_gets_429_until_slot_frees() {
         clients_max: 1,
         ..rpc::Config::default()
     });
-    let admitted = fixture.start_request(GET_MEMBERS, "", "");
-    let waiting = fixture.connect();
+    let admitted_client = fixture.start_request(GET_MEMBERS, "", "");
+    let rejected_client = fixture.connect();
     let mut statuses = Vec::new();
     for _ in 0..3 {
-        fixture.send(waiting, format_request(GET_MEMBERS, "", "").as_bytes());
-        statuses.push(parse_responses(&fixture.drain_output(waiting))[0].status);
+        fixture.send(rejected_client, format_request(GET_MEMBERS, "", "").as_bytes());
+        statuses.push(parse_responses(&fixture.drain_output(rejected_client))[0].status);
     }
     assert_eq!(statuses, [429; 3]);
-    fixture.node.handle_disconnect(fixture.now, admitted);
-    fixture.send(waiting, format_request(GET_MEMBERS, "", "").as_bytes());
+    fixture.node.handle_disconnect(fixture.now, admitted_client);
+    fixture.send(rejected_client, format_request(GET_MEMBERS, "", "").as_bytes());
     assert_eq!(
-        parse_responses(&fixture.drain_output(waiting))[0].status,
+        parse_responses(&fixture.drain_output(rejected_client))[0].status,
         200
     );
 }

@@ -8,7 +8,7 @@ use crate::model::{Member, RpcStats};
 
 const MEMBERS_REQUEST: &str = "GET /v1/agent/members HTTP/1.1\r\nHost: ::1\r\n\r\n";
 /// A small memory budget for client buffers, in bytes.
-const MEMORY_BUDGET: usize = 300 * 1024;
+const MEMORY_BUDGET_BYTES: usize = 300 * 1024;
 
 /// Returns the total size of all client buffers, in bytes.
 fn memory_bytes(sessions: &Sessions) -> usize {
@@ -67,6 +67,7 @@ fn metrics_clients_have_separate_connection_limit() {
             id
         })
         .collect();
+    // The oldest collectors are evicted. The close queue is a stack, so they are returned in reverse order.
     let closed = fixture.drain_closed();
     assert_eq!(
         closed,
@@ -79,11 +80,11 @@ fn metrics_clients_have_separate_connection_limit() {
     assert!(closed.len() > 50 && !closed.contains(&api_client));
 }
 
-/// Requests the metrics page, because those responses are not shared between clients.
+/// The clients request the metrics page because, unlike a member list, each copy of it uses memory of its own.
 #[test]
 fn total_buffered_output_is_bounded() {
     let mut fixture = Fixture::with_config(rpc::Config {
-        memory_bytes_max: MEMORY_BUDGET,
+        memory_bytes_max: MEMORY_BUDGET_BYTES,
         ..rpc::Config::default()
     });
     let metrics_request = "GET /metrics HTTP/1.1\r\nHost: ::1\r\n\r\n";
@@ -95,10 +96,11 @@ fn total_buffered_output_is_bounded() {
         // Simulate a flush in which the sockets accept no data.
         while fixture.node.connections_mut().poll_flush().is_some() {}
         peak_bytes = peak_bytes.max(memory_bytes(fixture.node.sessions()));
+        // Advance the clock, because a client counts as stalled only once time has passed since its last progress.
         fixture.now += Duration::from_millis(1);
     }
     assert!(
-        page_len > 5000 && peak_bytes < 2 * MEMORY_BUDGET + 3 * page_len,
+        page_len > 5000 && peak_bytes < 2 * MEMORY_BUDGET_BYTES + 3 * page_len,
         "{peak_bytes}, {page_len}"
     );
     assert!(fixture.drain_closed().len() > 80);
@@ -168,7 +170,7 @@ fn query_responses_are_bounded_and_drops_counted() {
     for is_streaming in [true, false] {
         let now = Instant::now();
         let config = rpc::Config {
-            memory_bytes_max: MEMORY_BUDGET,
+            memory_bytes_max: MEMORY_BUDGET_BYTES,
             ..rpc::Config::default()
         };
         let mut sessions = Sessions::new(now, config, Arc::default()).unwrap();
@@ -186,7 +188,7 @@ fn query_responses_are_bounded_and_drops_counted() {
         }
         let peak_bytes = memory_bytes(&sessions);
         assert!(
-            peak_bytes > MEMORY_BUDGET / 2 && peak_bytes <= 2 * MEMORY_BUDGET,
+            peak_bytes > MEMORY_BUDGET_BYTES / 2 && peak_bytes <= 2 * MEMORY_BUDGET_BYTES,
             "{peak_bytes}"
         );
         let response = replies.finish(&mut sessions.connections, id);
@@ -217,12 +219,12 @@ fn query_responses_are_bounded_and_drops_counted() {
 #[test]
 fn http_disconnects_leave_no_state() {
     let mut fixture = Fixture::new();
-    for line in [
+    for request_line in [
         "GET /v1/event/stream",
         "PUT /v1/query/x?timeout=5s",
         "GET /v1/agent/members",
     ] {
-        let id = fixture.start_request(line, "", "");
+        let id = fixture.start_request(request_line, "", "");
         fixture.node.handle_disconnect(fixture.now, id);
     }
     assert_eq!(fixture.node.sessions().gauges(), RpcStats::default());

@@ -81,11 +81,13 @@ impl<C: Cluster> Fixture<C> {
         self.node.accept(self.now, Peer::Unix(1), service)
     }
 
+    /// Feeds bytes from a client to the node, then runs the work that they cause.
     fn send(&mut self, id: SessionId, bytes: &[u8]) {
         self.node.handle_client_bytes(self.now, id, bytes);
         self.run_pending();
     }
 
+    /// Runs deferred requests, and any timers that are due.
     fn run_pending(&mut self) {
         while self.node.has_deferred_work() {
             self.node.handle_deferred_requests(self.now);
@@ -167,6 +169,8 @@ impl<C: Cluster> Fixture<C> {
     }
 }
 
+/// Formats an HTTP/1.1 request, adding `Host` and, if there is a body, `Content-Length`. Each line of `headers` must
+/// end with CRLF.
 fn format_request(request_line: &str, headers: &str, body: &str) -> String {
     let length_header = match body.len() {
         0 => String::new(),

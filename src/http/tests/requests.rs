@@ -6,7 +6,7 @@ use super::*;
 use crate::gossip::{Key, Keyring};
 
 #[test]
-fn members_include_consul_fields() {
+fn members_self_and_coordinates_include_consul_fields() {
     let mut fixture = Fixture::new();
     let response = fixture.request("GET /v1/agent/members", "", "");
     assert_eq!(response.status, 200);
@@ -29,7 +29,7 @@ fn members_include_consul_fields() {
 }
 
 #[test]
-fn fired_event_reaches_matching_stream() {
+fn fired_event_reaches_matching_stream_and_invalid_events_are_rejected() {
     let mut fixture = Fixture::new();
     let stream = fixture.start_request("GET /v1/event/stream?event=user:a%20b", "", "");
     fixture.drain_output(stream);
@@ -111,7 +111,7 @@ fn service_discovery_lists_members_as_scrape_targets() {
 }
 
 #[test]
-fn query_responses_are_collected_or_streamed() {
+fn query_responses_are_collected_or_streamed_and_invalid_queries_rejected() {
     let mut fixture = Fixture::new();
     let collecting_client = fixture.start_request("PUT /v1/query/uptime?timeout=2s", "", "q");
     assert_eq!(fixture.drain_output(collecting_client), "");
@@ -193,7 +193,7 @@ fn keyring_reports_nodes_that_fail_to_list_their_keys() {
 }
 
 #[test]
-fn unknown_paths_and_methods_return_hints() {
+fn router_handles_unknown_paths_methods_and_redirects() {
     let mut fixture = Fixture::new();
     for path in ["/v1", "/v1/agent/members/", "/v1/agent/join/", "/ui/x", "*"] {
         let response = fixture.request(&format!("GET {path}"), "", "");
@@ -267,10 +267,10 @@ fn blocking_query_returns_when_index_changes() {
             last_index
         );
         let separator = if path.contains('?') { '&' } else { '?' };
-        let blocking_line = |wait: &str| format!("GET {path}{separator}index={last_index}{wait}");
+        let blocking_request_line = |wait: &str| format!("GET {path}{separator}index={last_index}{wait}");
         let (short_waiter, long_waiter) = (
-            fixture.start_request(&blocking_line("&wait=10s"), "", ""),
-            fixture.start_request(&blocking_line(""), "", ""),
+            fixture.start_request(&blocking_request_line("&wait=10s"), "", ""),
+            fixture.start_request(&blocking_request_line(""), "", ""),
         );
         fixture.advance(Duration::from_secs(9));
         assert_eq!(
@@ -304,7 +304,7 @@ fn blocking_query_returns_when_index_changes() {
 }
 
 #[test]
-fn eof_cancels_blocking_query() {
+fn eof_cancels_only_that_clients_blocking_query() {
     let mut fixture = Fixture::new();
     let last_index = consul_index(&fixture.request("GET /v1/coordinate/nodes", "", ""));
     let line = format!("GET /v1/coordinate/nodes?index={last_index}");
@@ -345,6 +345,7 @@ fn query_outcomes_are_collected_or_streamed_without_waiting_for_the_timeout() {
             && stream_output.contains(&expected_outcome.to_string())
     );
 
+    // With `outcomes`, a query that targets no member is an error.
     let no_targets = fixture.request("PUT /v1/query/deploy?outcomes&tag=role=web", "", "");
     assert_eq!(no_targets.status, 404);
 }
@@ -374,6 +375,7 @@ fn mistyped_parameter_is_rejected_before_anything_changes() {
         assert!(response.body.contains(expected_hint), "{response:?}");
     }
     assert_eq!(fixture.drain_output(stream), "");
+    // Parameters that Consul's clients add to every request are not treated as typos.
     let consul_request = "PUT /v1/event/fire/deploy?dc=dc1&token=&ns=default&partition=default";
     assert_eq!(fixture.request(consul_request, "", "").status, 200);
 }

@@ -46,8 +46,8 @@ fn stream_resumes_from_last_event_id() {
     let id = fixture.start_request("GET /v1/event/stream?replay&event=user", "", "");
     assert_eq!(event_names(&fixture.drain_output(id)), ["a", "b", "c"]);
     // For an ID from another run, the number of missed events is unknown.
-    for foreign_id in ["8-1", "7", "x-y", ""] {
-        let last_id_header = format!("Last-Event-ID: {foreign_id}\r\n");
+    for other_run_id in ["8-1", "7", "x-y", ""] {
+        let last_id_header = format!("Last-Event-ID: {other_run_id}\r\n");
         let id = fixture.start_request("GET /v1/event/stream?event=user", &last_id_header, "");
         assert_eq!(
             event_names(&fixture.drain_output(id)),
@@ -82,6 +82,7 @@ fn once_stream_closes_after_catching_up() {
 fn stalled_stream_stays_small_and_reports_gap() {
     let mut fixture = Fixture::new();
     let id = fixture.start_request("GET /v1/event/stream", "", "");
+    // Enough events to overflow the 1 MiB event log while the client is not reading.
     let event_count = 5000;
     for _ in 0..event_count {
         fire_event(&mut fixture, "e", 400);
@@ -96,6 +97,7 @@ fn stalled_stream_stays_small_and_reports_gap() {
         .collect();
     assert_eq!(gaps.len(), 1);
     let missed_count: usize = gaps[0].parse().unwrap();
+    // Every event was either received or counted as missed. One entry of `names` is the gap itself.
     assert_eq!(names.len() - 1 + missed_count, event_count);
 }
 
@@ -114,10 +116,11 @@ fn filters_per_stream_are_limited() {
 }
 
 #[test]
-fn idle_stream_sends_heartbeat() {
+fn stream_sends_heartbeats_rejects_bad_filters_and_closes_on_eof() {
     let mut fixture = Fixture::new();
     let id = fixture.start_request("GET /v1/event/stream?event=user:x,query", "", "");
     fixture.drain_output(id);
+    // The heartbeat interval is 15 seconds, and a heartbeat is an empty comment line.
     fixture.advance(Duration::from_secs(16));
     assert_eq!(fixture.drain_output(id), ":\n\n");
     let rejected = fixture.request("GET /v1/event/stream?event=bogus", "", "");
@@ -139,7 +142,7 @@ fn streams_wake_once_per_iteration_for_matching_events() {
         }
         ids
     };
-    let (rare_subscribers, all_subscribers) =
+    let (rare_event_streams, all_event_streams) =
         (open_streams("event=user:rare"), open_streams("event=user"));
     let ready_count = |fixture: &Fixture| fixture.node.connections().ready_count();
     for _ in 0..20 {
@@ -152,7 +155,7 @@ fn streams_wake_once_per_iteration_for_matching_events() {
     }
     fixture.node.handle_deferred_requests(fixture.now);
     assert_eq!(ready_count(&fixture), 0);
-    for (rare_id, all_id) in rare_subscribers.into_iter().zip(all_subscribers) {
+    for (rare_id, all_id) in rare_event_streams.into_iter().zip(all_event_streams) {
         assert_eq!(fixture.node.connections().sendable_bytes(rare_id), 0);
         assert!(fixture.node.connections().sendable_bytes(all_id) > 8 * 1024);
     }
@@ -161,7 +164,7 @@ fn streams_wake_once_per_iteration_for_matching_events() {
     let used_bytes = fixture.node.sessions().rpc_stats().memory_bytes;
     assert!(used_bytes < 40 * 1024, "{used_bytes}");
     assert_eq!(
-        event_names(&fixture.drain_output(all_subscribers[0])).len(),
+        event_names(&fixture.drain_output(all_event_streams[0])).len(),
         20
     );
 
@@ -172,7 +175,7 @@ fn streams_wake_once_per_iteration_for_matching_events() {
     }
     fire_event(&mut fixture, "rare", 1);
     assert_eq!(
-        event_names(&fixture.drain_output(rare_subscribers[0])),
+        event_names(&fixture.drain_output(rare_event_streams[0])),
         ["rare"]
     );
 }

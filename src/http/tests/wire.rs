@@ -46,6 +46,7 @@ fn bodies_use_content_length_or_chunked_encoding() {
             &*format!("{chunked_header}01;x=y\r\na\r\n2 \r\nbc\r\n0\r\nX: y\r\n\r\n"),
             "abc",
         ),
+        // An empty chunked body.
         (&*format!("{chunked_header}0\r\n\r\n"), ""),
     ] {
         let response = fixture.request_raw(&format!("{FIRE_EVENT_HEAD}{framed_body}"));
@@ -58,7 +59,7 @@ fn bodies_use_content_length_or_chunked_encoding() {
 }
 
 #[test]
-fn expect_continue_gets_interim_response() {
+fn expect_continue_gets_interim_response_unless_body_is_too_large() {
     let mut fixture = Fixture::new();
     let id = fixture.connect();
     fixture.send(
@@ -88,8 +89,10 @@ fn malformed_or_ambiguous_request_is_rejected_and_closed() {
     let mut fixture = Fixture::new();
     let long_value = "x".repeat(20_000);
     for (request, status) in [
+        // A missing or duplicate `Host` header.
         ("GET / HTTP/1.1\r\n\r\n", 400),
         ("GET / HTTP/1.1\r\nHost: a\r\nHost: b\r\n\r\n", 400),
+        // Invalid request lines.
         ("nonsense\r\n\r\n", 400),
         ("GET /\r\n\r\n", 400),
         ("GET / HTTP/2.0\r\nHost: ::1\r\n\r\n", 400),
@@ -156,6 +159,7 @@ fn malformed_or_ambiguous_request_is_rejected_and_closed() {
             ),
             400,
         ),
+        // An unsupported expectation, then heads that are too long or have too many headers.
         (&*format!("{FIRE_EVENT_HEAD}Expect: tea\r\n\r\n"), 417),
         (&*format!("{FIRE_EVENT_HEAD}X: {long_value}\r\n\r\n"), 431),
         (&*format!("{FIRE_EVENT_HEAD}X: {long_value}"), 431),
@@ -176,7 +180,7 @@ fn malformed_or_ambiguous_request_is_rejected_and_closed() {
     }
 }
 
-fn arbitrary_request() -> impl Strategy<Value = String> {
+fn arb_request() -> impl Strategy<Value = String> {
     let chunked = "Transfer-Encoding: chunked\r\n";
     prop_oneof![
         Just(format_request("GET /v1/agent/members", "", "")),
@@ -199,7 +203,7 @@ proptest! {
     /// Responses do not depend on how the request bytes are split across reads.
     #[test]
     fn parsing_is_independent_of_read_boundaries(
-        requests in prop::collection::vec(arbitrary_request(), 1..8),
+        requests in prop::collection::vec(arb_request(), 1..8),
         chunk_lens in prop::collection::vec(1..40usize, 1..200),
     ) {
         let bytes = requests.concat().into_bytes();

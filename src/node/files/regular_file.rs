@@ -2,7 +2,7 @@
 //!
 //! A FIFO without a writer would block the agent, opening a device may have side effects, and neither can be replaced by a
 //! regular file. The file type is therefore checked both before and after a non-blocking open. Symlinks to regular files are
-//! followed, because the operator chooses these paths. See [`replace`](super::replace()) for writing.
+//! followed, because the operator chooses these paths. The `replace` module handles writing.
 
 use std::fs::{self, File, FileType, OpenOptions};
 use std::io;
@@ -49,6 +49,7 @@ pub(crate) fn read(path: &Path) -> io::Result<Vec<u8>> {
 #[cfg(feature = "cli")]
 pub(crate) fn read_all(file: File) -> io::Result<Vec<u8>> {
     let mut bytes = Vec::new();
+    // Read one extra byte, to distinguish an oversized file from one that is exactly at the limit.
     file.take(FILE_BYTES_MAX + 1).read_to_end(&mut bytes)?;
     if bytes.len() as u64 <= FILE_BYTES_MAX {
         if bytes.starts_with(UTF8_BOM) {
@@ -77,10 +78,12 @@ pub(crate) fn world_readable_warning(path: &Path) -> Option<String> {
     let has_mode_bits = |path: &Path, bits: u32| {
         fs::metadata(path).is_ok_and(|metadata| metadata.mode() & bits == bits)
     };
+    const WORLD_READABLE: u32 = 0o004;
+    const WORLD_SEARCHABLE: u32 = 0o001;
     let mut ancestors = canonical.ancestors().skip(1);
     // Other users need read permission on the file, and search permission on every directory above it.
     let is_world_readable =
-        has_mode_bits(&canonical, 0o004) && ancestors.all(|dir| has_mode_bits(dir, 0o001));
+        has_mode_bits(&canonical, WORLD_READABLE) && ancestors.all(|dir| has_mode_bits(dir, WORLD_SEARCHABLE));
     is_world_readable.then(|| {
         let (display_path, quoted_path) = (path.display(), shell_quote(path));
         format!(
@@ -93,16 +96,16 @@ pub(crate) fn world_readable_warning(path: &Path) -> Option<String> {
 #[cfg(feature = "cli")]
 pub(crate) fn shell_quote(path: &Path) -> String {
     let text = path.display().to_string();
-    let is_shell_safe =
+    let needs_no_quoting =
         |character: char| character.is_alphanumeric() || "/._-+".contains(character);
-    if text.chars().all(is_shell_safe) {
+    if text.chars().all(needs_no_quoting) {
         text
     } else {
         format!("'{}'", text.replace('\'', r"'\''"))
     }
 }
 
-/// Returns a copy of `options` with which opening never blocks.
+/// Returns a copy of `options` with which opening never blocks and never acquires a controlling terminal.
 pub(crate) fn nonblocking_options(options: &OpenOptions) -> OpenOptions {
     let mut options = options.clone();
     let flags = OFlags::NONBLOCK | OFlags::NOCTTY;
@@ -174,7 +177,7 @@ mod tests {
     }
 
     #[test]
-    fn reads_regular_files_directly_and_through_symlinks() {
+    fn read_follows_symlinks_strips_bom_and_rejects_unusable_files() {
         let dir = tempfile::tempdir().unwrap();
         let (path, link) = (dir.path().join("file"), dir.path().join("link"));
         fs::write(&path, "text").unwrap();

@@ -32,12 +32,11 @@ use zeroize::Zeroizing;
 use super::resolve::ResolvedPath;
 use crate::reactor::system_random;
 
-/// Extension of the temporary file.
-const TEMP_EXTENSION: &str = "new";
-/// Mask for the permission bits of a mode.
+const TEMP_FILE_EXTENSION: &str = "new";
+/// Mask for the permission bits of a mode, including setuid, setgid and the sticky bit.
 const PERMISSION_BITS: u32 = 0o7777;
 
-/// The permissions for a newly created file.
+/// The permissions for a newly created file. Each discriminant is the Unix mode. An existing file keeps its mode.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum FileAccess {
     /// Only the owner may read and write.
@@ -65,7 +64,7 @@ pub(crate) fn replace(path: &Path, bytes: &[u8], access: FileAccess) -> io::Resu
     let original = resolved.open_existing()?;
     if original
         .as_ref()
-        .is_some_and(|original| has_content(original, bytes))
+        .is_some_and(|original| contents_match(original, bytes))
     {
         return Ok(());
     }
@@ -73,7 +72,7 @@ pub(crate) fn replace(path: &Path, bytes: &[u8], access: FileAccess) -> io::Resu
         rename_over(&resolved, bytes, access, original.as_ref()),
         original,
     ) {
-        (Err(error), Some(_)) if requires_in_place_write(&error) => {
+        (Err(error), Some(_)) if should_retry_in_place(&error) => {
             overwrite_in_place(&resolved, bytes)
         }
         (result, _) => result,
@@ -81,7 +80,7 @@ pub(crate) fn replace(path: &Path, bytes: &[u8], access: FileAccess) -> io::Resu
 }
 
 /// Whether a file is readable and contains exactly `bytes`.
-fn has_content(file: &File, bytes: &[u8]) -> bool {
+fn contents_match(file: &File, bytes: &[u8]) -> bool {
     let is_same_size = |metadata: Metadata| metadata.len() == bytes.len() as u64;
     if !file.metadata().is_ok_and(is_same_size) {
         return false;
@@ -91,7 +90,7 @@ fn has_content(file: &File, bytes: &[u8]) -> bool {
     file.read_exact_at(&mut content, 0).is_ok() && *content == bytes
 }
 
-/// Checks whether a file could be [replaced](replace), by creating and removing a temporary sibling.
+/// Checks whether a file could be replaced, by creating and removing a temporary sibling.
 #[cfg(feature = "cli")]
 pub(crate) fn check_replaceable(path: &Path) -> io::Result<()> {
     let resolved = ResolvedPath::resolve(path)?;
@@ -103,7 +102,7 @@ pub(crate) fn check_replaceable(path: &Path) -> io::Result<()> {
         resolved.remove_sibling(&temp_name).and(write_result)
     });
     match (probe_result, original) {
-        (Err(error), Some(_)) if requires_in_place_write(&error) => {
+        (Err(error), Some(_)) if should_retry_in_place(&error) => {
             open_in_place(&resolved).map(drop)
         }
         (probe_result, _) => probe_result,
@@ -111,7 +110,7 @@ pub(crate) fn check_replaceable(path: &Path) -> io::Result<()> {
 }
 
 /// Whether an error rules out replacement by rename, while an in-place write may still succeed.
-fn requires_in_place_write(error: &io::Error) -> bool {
+fn should_retry_in_place(error: &io::Error) -> bool {
     matches!(
         error.kind(),
         ErrorKind::PermissionDenied
@@ -125,7 +124,8 @@ fn requires_in_place_write(error: &io::Error) -> bool {
     )
 }
 
-/// Writes a temporary file and renames it over the original.
+/// Writes a temporary file and renames it over the original. If only the rename fails, as it does for a mount point,
+/// overwrites the original in place.
 fn rename_over(
     resolved: &ResolvedPath,
     bytes: &[u8],
@@ -139,7 +139,7 @@ fn rename_over(
         .and_then(|()| match resolved.rename_from(&temp_name) {
             Ok(()) => resolved.sync_dir(),
             // Keep the complete temporary file as a backup until the in-place write has finished.
-            Err(error) if original.is_some() && requires_in_place_write(&error) => {
+            Err(error) if original.is_some() && should_retry_in_place(&error) => {
                 overwrite_in_place(resolved, bytes)
             }
             Err(error) => Err(error),
@@ -149,7 +149,8 @@ fn rename_over(
     result
 }
 
-/// Creates the empty temporary file that will replace the original.
+/// Creates the empty temporary file that will replace the original, with the original's metadata. Returns its name
+/// and the open file.
 fn create_replacement(
     resolved: &ResolvedPath,
     access: FileAccess,
@@ -178,14 +179,15 @@ fn create_temp_sibling(
     access: FileAccess,
 ) -> io::Result<(OsString, File)> {
     let suffix: u32 = system_random().random();
-    resolved.create_sibling(&format!(".{suffix:08x}.{TEMP_EXTENSION}"), access.mode())
+    resolved.create_sibling(&format!(".{suffix:08x}.{TEMP_FILE_EXTENSION}"), access.mode())
 }
 
 /// Copies the owner, extended attributes and permissions of the original to the new file.
 fn copy_metadata(replacement: &File, resolved: &ResolvedPath, original: &File) -> io::Result<()> {
     let (new_metadata, original_metadata) = (replacement.metadata()?, original.metadata()?);
     if new_metadata.uid() != original_metadata.uid() && !resolved.has_private_dir()? {
-        // Another user may have planted the original, and would gain access to the new contents.
+        // Another user could have created the original in this shared directory. Copying its owner would then give
+        // that user access to the new contents.
         return Err(ErrorKind::PermissionDenied.into());
     }
     if (new_metadata.uid(), new_metadata.gid())
@@ -238,10 +240,12 @@ fn overwrite_in_place(resolved: &ResolvedPath, bytes: &[u8]) -> io::Result<()> {
     let mut file = open_in_place(resolved)?;
     let mut old_contents = Vec::new();
     file.read_to_end(&mut old_contents)?;
-    let growth_padding = vec![b'\n'; bytes.len().saturating_sub(old_contents.len())];
+    // At most one padding is nonempty. The first reserves disk space if the file grows. The second blanks out the old
+    // tail if the file shrinks.
+    let extension_padding = vec![b'\n'; bytes.len().saturating_sub(old_contents.len())];
     let tail_padding = vec![b'\n'; old_contents.len().saturating_sub(bytes.len())];
     let write_result = file
-        .write_all_at(&growth_padding, old_contents.len() as u64)
+        .write_all_at(&extension_padding, old_contents.len() as u64)
         .and_then(|()| file.sync_all())
         .and_then(|()| file.write_all_at(&[bytes, &tail_padding].concat(), 0))
         .and_then(|()| file.sync_all());

@@ -110,19 +110,19 @@ impl ResolvedPath {
         // The remaining components form a stack, so that a symlink's target can be pushed in front of the rest.
         let mut components = reversed_components(path);
         while let Some(component) = components.pop() {
-            if let Some((target, owner)) = read_link(&dir, &component)? {
+            if let Some((target, link_owner)) = read_symlink_and_owner(&dir, &component)? {
                 symlink_count += 1;
                 if symlink_count > SYMLINKS_MAX {
                     return Err(io::Error::other("too many levels of symbolic links"));
                 }
-                // All untrusted links along the path must have the same owner, whom `check_owner` later compares
-                // with the owner of the file.
-                if !is_trusted_user(owner) {
+                // All untrusted links along the path must have the same owner. That user must also own the file,
+                // which `check_link_target_owner` verifies when the file is opened.
+                if !is_trusted_user(link_owner) {
                     let is_world_writable = dir.metadata()?.mode() & WORLD_WRITABLE != 0;
                     if is_world_writable
                         || untrusted_link_owner
-                            .replace(owner)
-                            .is_some_and(|previous| previous != owner)
+                            .replace(link_owner)
+                            .is_some_and(|previous| previous != link_owner)
                     {
                         return Err(permission_denied(
                             "the path contains a symbolic link owned by another user",
@@ -159,26 +159,28 @@ impl ResolvedPath {
     pub(super) fn open(&self, flags: OFlags, mode: Mode) -> io::Result<File> {
         match self.open_at(METADATA_ONLY_FLAGS, Mode::empty()) {
             // Check the file through a metadata-only handle first, because opening a device may have side effects.
-            Ok(file) => self.check_file(&file)?,
-            Err(Errno::NOENT) => self.check_owner(self.dir.metadata()?.uid())?,
+            Ok(file) => self.check_safe_to_write(&file)?,
+            // The file does not exist yet, so the owner of its directory stands in for the file's owner.
+            Err(Errno::NOENT) => self.check_link_target_owner(self.dir.metadata()?.uid())?,
             Err(error) => return Err(error.into()),
         }
         let flags = flags | OFlags::NONBLOCK | OFlags::NOCTTY | OFlags::CLOEXEC;
         let file = self.open_at(flags, mode)?;
         // Check again, because the file may have been swapped in the meantime.
-        self.check_file(&file)?;
+        self.check_safe_to_write(&file)?;
         Ok(file)
     }
 
+    /// Opens the file relative to the directory handle, without following a symlink and without any checks.
     fn open_at(&self, flags: OFlags, mode: Mode) -> rustix::io::Result<File> {
         openat(&self.dir, &self.name, flags | OFlags::NOFOLLOW, mode).map(File::from)
     }
 
     /// Checks that an opened file is a regular file and is safe for the agent to write to.
-    fn check_file(&self, file: &File) -> io::Result<()> {
+    fn check_safe_to_write(&self, file: &File) -> io::Result<()> {
         let metadata = file.metadata()?;
         regular_file::require_regular_file(metadata.file_type())?;
-        self.check_owner(metadata.uid())?;
+        self.check_link_target_owner(metadata.uid())?;
         let dir_metadata = self.dir.metadata()?;
         if dir_metadata.mode() & WORLD_WRITABLE != 0 && !is_trusted_user(metadata.uid()) {
             return Err(permission_denied(
@@ -198,7 +200,7 @@ impl ResolvedPath {
     }
 
     /// If the path led through an untrusted user's symlink, checks that the same user is the `owner` of the target.
-    fn check_owner(&self, owner: u32) -> io::Result<()> {
+    fn check_link_target_owner(&self, owner: u32) -> io::Result<()> {
         match self.untrusted_link_owner {
             Some(link_owner) if link_owner != owner => Err(permission_denied(
                 "the path contains a symbolic link owned by another user",
@@ -254,13 +256,14 @@ fn reversed_components(path: &Path) -> Vec<OsString> {
         .collect()
 }
 
+/// Opens a directory as a handle for `*at` system calls. Fails if `path` is a symlink.
 fn open_directory(parent: impl AsFd, path: &Path) -> io::Result<File> {
     let flags = METADATA_ONLY_FLAGS | OFlags::DIRECTORY | OFlags::NOFOLLOW;
     Ok(File::from(openat(parent, path, flags, Mode::empty())?))
 }
 
 /// Returns a symlink's target and owner, or `None` if `name` is not a symlink.
-fn read_link(dir: &File, name: &OsStr) -> io::Result<Option<(PathBuf, u32)>> {
+fn read_symlink_and_owner(dir: &File, name: &OsStr) -> io::Result<Option<(PathBuf, u32)>> {
     #[cfg(target_os = "linux")]
     let link: OwnedFd = match openat(
         dir,
@@ -272,6 +275,8 @@ fn read_link(dir: &File, name: &OsStr) -> io::Result<Option<(PathBuf, u32)>> {
         Err(Errno::NOENT) => return Ok(None),
         link => link?,
     };
+    // With an empty path, `readlinkat` reads the link that the handle refers to, so the owner and the target always
+    // belong to the same link.
     #[cfg(target_os = "linux")]
     let (link, name) = (File::from(link), OsStr::new(""));
     #[cfg(target_os = "linux")]

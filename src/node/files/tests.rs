@@ -1,3 +1,5 @@
+//! Tests of tags and snapshot persistence against a real file system, including failed writes and locking.
+
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 
 use super::*;
@@ -36,7 +38,7 @@ fn find_outcome(serf: &mut Serf, operation_id: OperationId) -> Option<OperationO
 }
 
 /// Waits for the write in progress, if there is one, and reports its result to the node.
-fn await_write(files: &mut NodeFiles, serf: &mut Serf) {
+fn complete_pending_write(files: &mut NodeFiles, serf: &mut Serf) {
     let deadline = Instant::now() + Duration::from_secs(60);
     if files.disk_worker.is_busy() {
         let completed = files.disk_worker.wait(Some(deadline)).unwrap();
@@ -49,10 +51,11 @@ fn failed_tags_write_reports_path() {
     let dir = tempfile::tempdir().unwrap();
     let (mut files, mut serf) = open_node(dir.path());
     let path = dir.path().join("tags");
+    // A directory at the path makes the write fail.
     fs::create_dir(&path).unwrap();
     let operation_id = set_role_tag(&mut serf, "web");
     files.drive_writes(Instant::now(), &mut serf);
-    await_write(&mut files, &mut serf);
+    complete_pending_write(&mut files, &mut serf);
     let Some(OperationOutcome::Done(Err(error))) = find_outcome(&mut serf, operation_id) else {
         panic!("the operation should have failed");
     };
@@ -103,7 +106,7 @@ fn join_event(name: &str) -> MemberEvent {
 }
 
 /// Returns the names of the alive members that a restarted node would recover from the snapshot.
-fn recovered_names(path: &Path) -> Vec<String> {
+fn recovered_member_names(path: &Path) -> Vec<String> {
     let content = fs::read(path).expect("the snapshot should be readable");
     let snapshot = Snapshot::new(Instant::now(), &content, AfterLeave::StayAway);
     let alive = snapshot.recovered().alive.keys();
@@ -158,7 +161,7 @@ fn appends_continue_after_snapshot_compaction() {
             < 200
     );
     fixture.apply_event(&join_event("b"), FLUSH_INTERVAL);
-    assert_eq!(recovered_names(&path), ["a", "b"]);
+    assert_eq!(recovered_member_names(&path), ["a", "b"]);
     let entry_count = fs::read_dir(dir.path())
         .expect("the directory should be readable")
         .count();
@@ -173,6 +176,7 @@ fn failed_snapshot_replacement_is_retried() {
     fs::write(&path, "torn").expect("the write should succeed");
     let mut fixture = SnapshotFixture::new(&path);
     fs::remove_file(&path).expect("the removal should succeed");
+    // A directory at the path makes every write fail until it is removed.
     fs::create_dir(&path).expect("the directory should be created");
     fixture.apply_event(&join_event("a"), FLUSH_INTERVAL);
     let entry_count = fs::read_dir(dir.path())
@@ -181,7 +185,7 @@ fn failed_snapshot_replacement_is_retried() {
     assert_eq!((entry_count, path.is_dir()), (1, true));
     fs::remove_dir(&path).expect("the removal should succeed");
     fixture.apply_event(&join_event("b"), RETRY_INTERVAL);
-    assert_eq!(recovered_names(&path), ["a", "b"]);
+    assert_eq!(recovered_member_names(&path), ["a", "b"]);
 }
 
 #[test]
@@ -192,12 +196,13 @@ fn deleted_or_swapped_snapshot_is_recreated() {
     fixture.apply_event(&join_event("a"), FLUSH_INTERVAL);
     fs::remove_file(&path).expect("the removal should succeed");
     fixture.apply_event(&join_event("b"), FLUSH_INTERVAL);
-    assert_eq!(recovered_names(&path), ["a", "b"]);
+    assert_eq!(recovered_member_names(&path), ["a", "b"]);
+    // Another process renames its own file over the snapshot.
     let replacement = dir.path().join("other");
     fs::write(&replacement, "alive: x 127.0.0.1:1\n").expect("the write should succeed");
     fs::rename(&replacement, &path).expect("the rename should succeed");
     fixture.apply_event(&join_event("c"), FLUSH_INTERVAL);
-    assert_eq!(recovered_names(&path), ["a", "b", "c"]);
+    assert_eq!(recovered_member_names(&path), ["a", "b", "c"]);
 }
 
 #[test]

@@ -28,8 +28,9 @@ use crate::util::time_slice::{Clock, ITERATION_SLICE};
 
 /// The clock that measures time slices.
 pub(super) const CLOCK: Clock = Clock::Real(Instant::now);
-/// Maximum time by which a packet flood can delay timers, given that packets are normally read before timers fire.
-const TIMER_DELAY_MAX: Duration = Duration::from_millis(50);
+/// How long due timers may be deferred while packets are waiting to be read. Without this limit, a packet flood would
+/// keep timers from ever firing.
+const TIMER_DEFERRAL_MAX: Duration = Duration::from_millis(50);
 /// Maximum rounds of output dispatch per event loop iteration. A few rounds normally suffice. Needing more means that two
 /// components keep triggering each other.
 const DISPATCH_ROUNDS_MAX: usize = 64;
@@ -71,7 +72,7 @@ impl<C: Cluster> Server<C> {
             || self.can_accept_client(now)
     }
 
-    /// Whether clients or other members are still owed output, which shutdown waits for.
+    /// Whether responses to clients, or events for other members, are still unsent. Shutdown waits for both.
     fn has_unsent_output(&self) -> bool {
         self.node.connections().has_queued_output() || self.node.cluster().has_unsent_events()
     }
@@ -110,7 +111,7 @@ impl<C: Cluster> Server<C> {
         Ok(())
     }
 
-    /// Handles input and fires timers.
+    /// Reads from every ready source, runs queued jobs, fires due timers, and resumes deferred requests and writes.
     pub(super) fn process_input(&mut self, now: Instant) {
         self.dispatch_readiness(now);
         if self.handle.is_stop_requested() {
@@ -128,16 +129,17 @@ impl<C: Cluster> Server<C> {
         #[cfg(unix)]
         self.children.read(&mut self.read_buffer);
         self.run_jobs(now);
-        // Drain packets before firing timers, so that a packet waiting in the socket buffer is not mistaken for a timeout.
+        // Defer due timers while packets are unread. Otherwise, a probe could time out even though its ack is already
+        // waiting in the socket buffer.
         let has_pending_packets = self.network.has_packets();
         let deadline = self.node.poll_timeout();
         if deadline.is_some_and(|deadline| {
-            deadline <= now && (!has_pending_packets || deadline + TIMER_DELAY_MAX <= now)
+            deadline <= now && (!has_pending_packets || deadline + TIMER_DEFERRAL_MAX <= now)
         }) {
             self.node.handle_timeout(now);
         }
-        // If the cluster has regained capacity for events, queued jobs and paused clients compete for it. Running
-        // the jobs here, before the clients resume, gives the jobs priority every other time.
+        // When the cluster can accept user events again, both queued jobs and paused clients want to send theirs.
+        // Jobs that run here go before the clients, which resume below. Alternate, so that neither starves.
         if self.node.connections().awaits_cluster_capacity()
             && self.handle.has_runnable_job(self.node.cluster())
         {
@@ -146,7 +148,8 @@ impl<C: Cluster> Server<C> {
                 self.run_jobs(now);
             }
         }
-        // Clients that have not been read yet may have cheap requests, which take priority over expensive requests.
+        // Run expensive requests only after every readable client has been read once, so that they do not delay cheap
+        // requests that are still in a socket buffer.
         let allow_expensive = self.client_sockets.is_read_pass_complete();
         self.node.resume_requests(now, allow_expensive);
         self.client_sockets
@@ -283,6 +286,7 @@ impl<C: Cluster> Server<C> {
         self.children.collect_spawned(self.poll.registry());
     }
 
+    /// Forwards a bounded number of received multicast DNS packets to the application.
     #[cfg(feature = "mdns")]
     fn read_multicast(&mut self) {
         let Some(port) = &mut self.multicast else {
@@ -339,8 +343,8 @@ impl<C: Cluster> Server<C> {
                 let Some((socket, peer)) = listener.accept(now) else {
                     break;
                 };
-                if let Some(bytes) = self.node.sessions().config.socket_buffer_bytes {
-                    socket.set_buffer_bytes(bytes);
+                if let Some(buffer_size) = self.node.sessions().config.socket_buffer_bytes {
+                    socket.set_buffer_bytes(buffer_size);
                 }
                 let id = self.node.accept(now, peer, *service);
                 if let Err(error) = self.client_sockets.add(self.poll.registry(), socket, id) {
@@ -353,6 +357,7 @@ impl<C: Cluster> Server<C> {
                         "agent.ipc: Running out of file descriptors with {client_count} clients connected; new clients must wait until others disconnect. Raise the limit (LimitNOFILE or ulimit -n)"
                     );
                 }
+                // This connection exceeded the limit, so close an unauthenticated client to compensate.
                 if client_count > clients_max {
                     self.node.connections_mut().evict_unauthenticated(*service);
                     self.client_sockets.close_next(self.node.connections_mut());
@@ -402,6 +407,7 @@ impl<C: Cluster> Server<C> {
             ShutdownState::Flushing { .. }
                 if self.node.leave_requested_by_client && has_clients =>
             {
+                // Let the client that requested the leave close first, so that it does not miss the response.
                 let deadline = now + SHUTDOWN_LINGER_TIMEOUT;
                 self.shutdown_state = ShutdownState::Lingering { deadline };
                 return;

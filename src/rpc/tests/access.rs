@@ -74,17 +74,17 @@ fn repeated_auth_failures_close_connection() {
         );
     }
     assert!(fixture.flush_and_check_closing(id));
-    assert_eq!(fixture.node.sessions().rpc_stats().auth_failures, 16);
+    assert_eq!(fixture.node.sessions().rpc_stats().auth_failures, u64::from(FAILED_AUTHS_MAX));
 }
 
 #[test]
 fn incomplete_handshake_or_auth_times_out() {
     let mut fixture = Fixture::with_auth_token("secret");
     let silent_client = fixture.connect();
-    let handshake_only = fixture.connect_and_handshake();
-    let authenticated = fixture.connect_and_handshake();
+    let unauthenticated_client = fixture.connect_and_handshake();
+    let authenticated_client = fixture.connect_and_handshake();
     assert_eq!(
-        fixture.call_for_error(authenticated, "auth", 1, auth_body("secret")),
+        fixture.call_for_error(authenticated_client, "auth", 1, auth_body("secret")),
         ""
     );
     // The default handshake timeout is 10 seconds.
@@ -96,9 +96,10 @@ fn incomplete_handshake_or_auth_times_out() {
         fixture.node.connections_mut().poll_close().unwrap(),
     ];
     closed_clients.sort();
-    assert_eq!(closed_clients, [silent_client, handshake_only]);
+    assert_eq!(closed_clients, [silent_client, unauthenticated_client]);
     assert_eq!(fixture.node.connections_mut().poll_close(), None);
     assert_eq!(fixture.node.sessions().rpc_stats().handshake_timeouts, 2);
+    // An authenticated RPC client has no idle timeout.
     fixture.advance(Duration::from_secs(1000));
     assert_eq!(fixture.node.connections_mut().poll_close(), None);
 }
@@ -108,14 +109,14 @@ fn unknown_command_closes_only_authenticated_connection() {
     let mut fixture = Fixture::new();
     let id = fixture.connect_and_handshake();
     assert_eq!(
-        fixture.call_for_error(id, "nope", 4, NO_BODY),
+        fixture.call_for_error(id, "unknown-command", 4, NO_BODY),
         "Unsupported command"
     );
     assert!(fixture.flush_and_check_closing(id));
     let mut fixture = Fixture::with_auth_token("secret");
     let id = fixture.connect_and_handshake();
     assert_eq!(
-        fixture.call_for_error(id, "nope", 4, NO_BODY),
+        fixture.call_for_error(id, "unknown-command", 4, NO_BODY),
         "Authentication required"
     );
     assert!(!fixture.flush_and_check_closing(id));

@@ -4,18 +4,23 @@
 use super::*;
 
 #[test]
-fn undecodable_bytes_close_that_client_only() {
-    // A reserved marker, HTTP, a non-map, invalid `Seq` and `Command` values, huge declared lengths, and deep
-    // nesting.
+fn malformed_header_closes_only_that_client() {
     for bytes in [
+        // A marker that MessagePack reserves.
         &b"\xc1"[..],
+        // Another protocol.
         b"GET / HTTP/1.1\r\n\r\n",
+        // An integer instead of a map.
         b"\x05",
+        // A negative `Seq`.
         b"\x81\xa3Seq\xff",
+        // A `Command` that is an integer, and one that is invalid UTF-8.
         b"\x82\xa7Command\x05\xa3Seq\x01",
         b"\x82\xa7Command\xa4\xff\xff\xff\xff\xa3Seq\x01",
+        // A map and a byte string that declare the maximum length.
         b"\xdf\xff\xff\xff\xff",
         b"\xc6\xff\xff\xff\xff",
+        // Arrays nested 100 levels deep.
         &[&[0x91; 100][..], b"\x05"].concat(),
     ] {
         let mut fixture = Fixture::new();
@@ -77,8 +82,8 @@ fn oversized_request_is_rejected_by_declared_length() {
     // The start of a body whose `Name` declares a length of 100,000 bytes.
     fixture.send(id, b"\x81\xa4Name\xdb\x00\x01\x86\xa0");
     assert!(fixture.flush_and_check_closing(id));
-    // Before authentication the limit is 16 KiB, which this string's declared length exceeds together with its
-    // prefix.
+    // Before authentication, a frame is limited to 16 KiB. This header declares a 16 KiB `Command` string, so the
+    // whole frame would exceed the limit.
     let unauthenticated = fixture.connect();
     fixture.send(unauthenticated, b"\x82\xa7Command\xda\x40\x00");
     assert!(fixture.flush_and_check_closing(unauthenticated));
@@ -125,11 +130,12 @@ fn unread_responses_apply_backpressure() {
         }
         value_count += values.len();
     }
+    // Each response consists of a header and a body.
     assert_eq!(value_count, 2 * request_count);
 }
 
 #[test]
-fn paused_client_resumes_below_low_watermark() {
+fn paused_client_resumes_below_half_of_high_water_mark() {
     let mut fixture = Fixture::new();
     let id = fixture.connect_and_handshake();
     fixture.send(id, &encode_request("members", 2, NO_BODY).repeat(10_000));

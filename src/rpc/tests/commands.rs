@@ -1,4 +1,4 @@
-//! Success and error cases for each command.
+//! Tests for the `members-filtered`, `join`, `stats` and `leave` commands.
 
 use super::*;
 use crate::model::{Member, MemberStatus, NetworkCommand, NetworkEvent, StreamId};
@@ -30,6 +30,7 @@ fn member_names(body: &Value) -> Vec<String> {
         .collect()
 }
 
+/// Sends a `members-filtered` request that must succeed, and returns the names of the listed members.
 fn fetch_filtered_names(
     fixture: &mut Fixture<FakeCluster>,
     id: SessionId,
@@ -41,7 +42,7 @@ fn fetch_filtered_names(
 }
 
 #[test]
-fn members_filtered_selects_by_name_status_and_tags() {
+fn members_filtered_selects_current_members_by_name_status_and_tags() {
     let mut fixture = Fixture::with_fleet(Config::default());
     let id = fixture.connect_and_handshake();
     for (name, status, tags) in [
@@ -78,8 +79,8 @@ fn members_filtered_selects_by_name_status_and_tags() {
     }
     // Repeating a request after a membership change must not return the stale cached response.
     put_member(&mut fixture, "web3", MemberStatus::Alive, &[]);
-    let refreshed = fetch_filtered_names(&mut fixture, id, json!({"Name": "web."}));
-    assert_eq!(refreshed, ["web1", "web2", "web3"]);
+    let refreshed_names = fetch_filtered_names(&mut fixture, id, json!({"Name": "web."}));
+    assert_eq!(refreshed_names, ["web1", "web2", "web3"]);
 }
 
 #[test]
@@ -133,6 +134,7 @@ fn pending_join_blocks_only_its_own_client() {
             to: "127.0.0.1:1".parse().unwrap()
         })
     );
+    // Fail the join's connection attempt, which completes the join and unblocks the queued `members` request.
     let event = NetworkEvent::Closed {
         stream: StreamId::outbound(0),
         error: Some("connection refused".into()),
@@ -196,7 +198,7 @@ fn stats_include_serf_and_extension_sections() {
     assert_eq!(str_field(field(&body, "agent"), "name"), "n1");
     assert_eq!(str_field(field(&body, "serf"), "members"), "1");
     assert_eq!(str_field(field(&body, "rpc"), "clients"), "1");
-    // Old clients expect all values to be strings.
+    // Serf's clients decode every value as a string.
     for (_, section) in body.as_map().unwrap() {
         assert!(
             section

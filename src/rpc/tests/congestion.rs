@@ -15,6 +15,7 @@ fn fixture_with_outbox_limit(outbox_bytes_max: usize, overflow: OverflowPolicy) 
     Fixture::with_config(config, standalone_config("n1"))
 }
 
+/// Connects a client that streams all user events.
 fn connect_subscriber(fixture: &mut Fixture) -> SessionId {
     let id = fixture.connect_and_handshake();
     assert_eq!(
@@ -58,10 +59,10 @@ fn stalled_subscriber_delays_others_only_briefly() {
         "{publisher_delay:?}"
     );
     assert!(fixture.node.connections().sendable_bytes(stalled) <= 256 * 1024);
-    let counters = fixture.node.sessions().rpc_stats();
+    let stats = fixture.node.sessions().rpc_stats();
     let delivered_count = fixture.drain_values(stalled).len() as u64 / 2;
     assert_eq!(
-        delivered_count + counters.dropped,
+        delivered_count + stats.dropped,
         2_500,
         "every drop is counted"
     );
@@ -102,12 +103,13 @@ fn slow_but_reading_subscriber_loses_no_events() {
         fixture.advance(Duration::from_millis(1));
     }
     received.extend(fixture.drain_bytes(slow_subscriber));
-    let mut rest = &received[..];
+    let mut undecoded = &received[..];
     let mut ltimes = Vec::new();
-    while !rest.is_empty() {
-        rmpv::decode::read_value(&mut rest).unwrap();
+    while !undecoded.is_empty() {
+        // Skip the record's header.
+        rmpv::decode::read_value(&mut undecoded).unwrap();
         ltimes.push(u64_field(
-            &rmpv::decode::read_value(&mut rest).unwrap(),
+            &rmpv::decode::read_value(&mut undecoded).unwrap(),
             "LTime",
         ));
     }
@@ -165,9 +167,9 @@ fn large_fan_out_spans_several_iterations() {
             .handle_sent(bystander, pending_len);
     }
     assert!((3..50).contains(&iterations), "{iterations}");
-    let counters = fixture.node.sessions().rpc_stats();
-    assert_eq!(counters.records, EVENT_COUNT * SUBSCRIBER_COUNT as u64);
-    assert_eq!(counters.dropped, 0);
+    let stats = fixture.node.sessions().rpc_stats();
+    assert_eq!(stats.records, EVENT_COUNT * SUBSCRIBER_COUNT as u64);
+    assert_eq!(stats.dropped, 0);
     assert!(received_bytes > 400 * EVENT_COUNT as usize * SUBSCRIBER_COUNT);
     for publisher in [first_publisher, second_publisher] {
         assert_eq!(
@@ -179,6 +181,7 @@ fn large_fan_out_spans_several_iterations() {
 
 #[test]
 fn responses_are_never_dropped() {
+    // A one-byte outbox has no space for any record.
     let mut fixture = fixture_with_outbox_limit(1, OverflowPolicy::Drop);
     let (id, publisher) = (
         connect_subscriber(&mut fixture),
@@ -281,16 +284,18 @@ fn pooled_buffers_are_freed_before_records() {
         connect_subscriber(&mut fixture),
         fixture.connect_and_handshake(),
     );
-    let bulk_readers = [
+    // Fill the buffer pool by sending and draining large amounts of responses.
+    let bulk_clients = [
         fixture.connect_and_handshake(),
         fixture.connect_and_handshake(),
     ];
-    for id in bulk_readers {
+    for id in bulk_clients {
         fixture.send(id, &encode_request("members", 1, NO_BODY).repeat(3000));
     }
-    for id in bulk_readers {
+    for id in bulk_clients {
         while !fixture.drain_bytes(id).is_empty() {}
     }
+    // The events fit in the budget only if the pooled buffers are freed, so none may be evicted.
     publish_events(&mut fixture, publisher, 800);
     assert_eq!(fixture.drain_values(stalled).len(), 2 * 800);
 }
@@ -335,7 +340,7 @@ fn drain_ltimes(fixture: &mut Fixture, id: SessionId) -> Vec<u64> {
 }
 
 #[test]
-fn unread_responses_of_all_clients_are_bounded() {
+fn unread_responses_stay_within_memory_budget() {
     let budget = 1_000_000;
     let mut fixture = fixture_with_memory_budget(budget);
     for _ in 0..20 {
@@ -355,6 +360,7 @@ fn short_backlog_or_trickling_reader_does_not_block_publishers() {
         fixture.connect_and_handshake(),
     );
     let burst: Vec<u8> = (0..500).flat_map(event_request).collect();
+    // 500 events stay below the lag threshold, a quarter of the outbox limit, so the publisher is not paused.
     fixture.send(publisher, &burst);
     assert_eq!(fixture.drain_values(publisher).len(), 500);
     fixture.send(publisher, &burst.repeat(3));
@@ -383,6 +389,7 @@ fn incomplete_requests_have_bounded_memory() {
     let request = encode_request("event", 1, body);
     let ids = [0; 50].map(|_| fixture.connect_and_handshake());
     for id in ids {
+        // Each client stalls partway through its request. Together, the partial requests far exceed the budget.
         for chunk in request[..250_000].chunks(64 * 1024) {
             fixture.send(id, chunk);
             fixture.now += Duration::from_millis(1);
@@ -393,6 +400,7 @@ fn incomplete_requests_have_bounded_memory() {
     fixture.advance(Duration::from_secs(1));
     fixture.connect_and_handshake();
     assert!(fixture.node.sessions().rpc_stats().memory_bytes as usize <= budget);
+    // The longest-stalled clients were closed first, so the newest client can still complete its request.
     let (last_client, request_tail) = (ids[49], &request[250_000..]);
     assert!(fixture.node.connections().wants_read(last_client));
     fixture.send(last_client, request_tail);
@@ -443,9 +451,9 @@ fn cheap_requests_run_before_expensive_requests() {
 }
 
 #[test]
-fn extended_subscriber_receives_dropped_event_count() {
+fn only_extended_subscriber_receives_dropped_event_count() {
     let mut fixture = fixture_with_outbox_limit(128 * 1024, OverflowPolicy::Drop);
-    let (plain_client, extended_client) = (connect_subscriber(&mut fixture), fixture.connect());
+    let (serf_client, extended_client) = (connect_subscriber(&mut fixture), fixture.connect());
     let handshake = json!({"Version": 1, "Extended": true});
     assert_eq!(
         fixture.call_for_error(extended_client, "handshake", 0, handshake),
@@ -461,14 +469,15 @@ fn extended_subscriber_receives_dropped_event_count() {
         fixture.node.with_cluster(now, send_event).unwrap();
     }
     let delivered_count = fixture.drain_values(extended_client).len() as u64 / 2;
+    // Draining the outbox lets the subscriber catch up, which triggers the report.
     let report = json!({"Count": 1000 - delivered_count, "Event": "events-dropped", "Sender": ""});
     assert_eq!(
         fixture.drain_values(extended_client).last(),
         Some(&to_msgpack_value(&report))
     );
     assert_eq!(
-        fixture.drain_values(plain_client).len() as u64 / 2,
+        fixture.drain_values(serf_client).len() as u64 / 2,
         delivered_count
     );
-    assert_eq!(fixture.drain_values(plain_client), []);
+    assert_eq!(fixture.drain_values(serf_client), []);
 }

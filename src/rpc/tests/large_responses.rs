@@ -4,19 +4,23 @@ use super::*;
 use crate::rpc::OUTBOX_HIGH_WATER_BYTES;
 use crate::sessions::member_lists::tests::{cluster, member};
 
-/// Number of peers, which is enough for a 2 MB list. An unfiltered list also includes the local node.
-const MEMBER_COUNT: usize = 10_000;
+/// A memory budget that these tests do not exhaust, in bytes.
+const AMPLE_BUDGET_BYTES: usize = 8 << 20;
 
+/// Number of peers, which is enough for a 2 MB list. An unfiltered list also includes the local node.
+const PEER_COUNT: usize = 10_000;
+
+/// Returns the member at `index` with a new tag. Storing it invalidates all cached lists.
 fn updated_member(index: usize) -> crate::model::Member {
     member(index).with_tags([("changed", "yes")].into())
 }
 
-fn new_fixture(member_count: usize, memory_bytes_max: usize) -> Fixture<FakeCluster> {
+fn fixture_with_peers(peer_count: usize, memory_bytes_max: usize) -> Fixture<FakeCluster> {
     let config = Config {
         memory_bytes_max,
         ..Config::default()
     };
-    Fixture::with_cluster(Instant::now(), config, cluster(member_count))
+    Fixture::with_cluster(Instant::now(), config, cluster(peer_count))
 }
 
 /// Reads until the server has nothing more to send.
@@ -42,7 +46,7 @@ fn member_names(body: &Value) -> Vec<String> {
 
 #[test]
 fn other_clients_are_served_during_large_response() {
-    let mut fixture = new_fixture(MEMBER_COUNT, 8 << 20);
+    let mut fixture = fixture_with_peers(PEER_COUNT, AMPLE_BUDGET_BYTES);
     let (list_client, bystander) = (
         fixture.connect_and_handshake(),
         fixture.connect_and_handshake(),
@@ -87,22 +91,22 @@ fn other_clients_are_served_during_large_response() {
         fixture.node.handle_deferred_requests(fixture.now);
     }
     assert!(iterations > 20, "{iterations}");
-    let mut rest = &received[..];
-    for (seq, count) in [(1, MEMBER_COUNT), (2, MEMBER_COUNT + 1)] {
-        let header = rmpv::decode::read_value(&mut rest).unwrap();
+    let mut undecoded = &received[..];
+    for (seq, count) in [(1, PEER_COUNT), (2, PEER_COUNT + 1)] {
+        let header = rmpv::decode::read_value(&mut undecoded).unwrap();
         assert_eq!(
             (str_field(&header, "Error"), u64_field(&header, "Seq")),
             (String::new(), seq)
         );
-        let body = rmpv::decode::read_value(&mut rest).unwrap();
+        let body = rmpv::decode::read_value(&mut undecoded).unwrap();
         assert_eq!(member_names(&body).len(), count);
     }
-    assert!(rest.is_empty());
+    assert!(undecoded.is_empty());
 }
 
 #[test]
 fn events_do_not_interleave_with_large_response() {
-    let mut fixture = new_fixture(MEMBER_COUNT, 8 << 20);
+    let mut fixture = fixture_with_peers(PEER_COUNT, AMPLE_BUDGET_BYTES);
     let (id, publisher) = (
         fixture.connect_and_handshake(),
         fixture.connect_and_handshake(),
@@ -125,7 +129,7 @@ fn events_do_not_interleave_with_large_response() {
         );
     }
     let values = read_all(&mut fixture, id);
-    assert_eq!(member_names(&values[1]).len(), MEMBER_COUNT + 1);
+    assert_eq!(member_names(&values[1]).len(), PEER_COUNT + 1);
     let events = values[2..]
         .chunks(2)
         .map(|record| str_field(&record[1], "Event"));
@@ -137,7 +141,7 @@ fn events_do_not_interleave_with_large_response() {
 
 #[test]
 fn stalled_clients_share_one_response() {
-    let mut fixture = new_fixture(MEMBER_COUNT, 8 << 20);
+    let mut fixture = fixture_with_peers(PEER_COUNT, AMPLE_BUDGET_BYTES);
     for _ in 0..200 {
         let id = fixture.connect_and_handshake();
         fixture.send(id, &encode_request("members", 1, NO_BODY));
@@ -151,7 +155,7 @@ fn stalled_clients_share_one_response() {
 #[test]
 fn stalled_clients_are_evicted_when_responses_need_memory() {
     let budget = 1 << 20;
-    let mut fixture = new_fixture(MEMBER_COUNT, budget);
+    let mut fixture = fixture_with_peers(PEER_COUNT, budget);
     let mut clients = Vec::new();
     for index in 0..30 {
         let now = fixture.now;
@@ -178,7 +182,8 @@ fn stalled_clients_are_evicted_when_responses_need_memory() {
             .1
             .is_some()
     );
-    // The first client reads, although slowly.
+    // The first client keeps reading slowly, so it must survive. Closing the stalled clients frees the memory that
+    // the last client is waiting for.
     let reader = clients[0];
     let mut gather_buffer = GatherBuffer::default();
     let (mut closed, mut received) = (Vec::new(), Vec::new());
@@ -201,13 +206,13 @@ fn stalled_clients_are_evicted_when_responses_need_memory() {
     assert!(!closed.is_empty() && !closed.contains(&reader) && !closed.contains(&last_client));
     assert_eq!(
         member_names(&decode_values(&received)[1]).len(),
-        MEMBER_COUNT + 1
+        PEER_COUNT + 1
     );
 }
 
 #[test]
 fn client_stalled_on_large_response_times_out() {
-    let mut fixture = new_fixture(MEMBER_COUNT, 8 << 20);
+    let mut fixture = fixture_with_peers(PEER_COUNT, AMPLE_BUDGET_BYTES);
     let (stalled, idle, finished) = (
         fixture.connect_and_handshake(),
         fixture.connect_and_handshake(),
@@ -234,7 +239,7 @@ fn client_stalled_on_large_response_times_out() {
 
 #[test]
 fn disconnect_during_large_response_leaks_nothing() {
-    let mut fixture = new_fixture(MEMBER_COUNT, 1 << 20);
+    let mut fixture = fixture_with_peers(PEER_COUNT, 1 << 20);
     for _ in 0..3 {
         let ids = [0; 20].map(|_| fixture.connect_and_handshake());
         for (index, id) in ids.into_iter().enumerate() {

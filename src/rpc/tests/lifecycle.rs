@@ -68,22 +68,22 @@ fn stale_session_id_does_not_alias_reused_slot() {
 }
 
 #[test]
-fn client_over_limit_receives_error() {
+fn client_over_limit_is_rejected_until_another_disconnects() {
     let config = Config {
         clients_max: 2,
         ..Config::default()
     };
     let mut fixture = Fixture::with_config(config, standalone_config("n1"));
-    let first = fixture.connect_and_handshake();
+    let first_client = fixture.connect_and_handshake();
     fixture.connect_and_handshake();
-    let third = fixture.connect();
+    let rejected_client = fixture.connect();
     let handshake_body = json!({"Version": 1});
-    let error = fixture.call_for_error(third, "handshake", 42, handshake_body);
+    let error = fixture.call_for_error(rejected_client, "handshake", 42, handshake_body);
     assert_eq!(error, "Too many clients: the limit of 2 is reached");
-    assert!(fixture.flush_and_check_closing(third));
+    assert!(fixture.flush_and_check_closing(rejected_client));
     assert_eq!(fixture.node.sessions().rpc_stats().refused, 1);
-    fixture.node.handle_disconnect(fixture.now, third);
-    fixture.node.handle_disconnect(fixture.now, first);
+    fixture.node.handle_disconnect(fixture.now, rejected_client);
+    fixture.node.handle_disconnect(fixture.now, first_client);
     fixture.connect_and_handshake();
 }
 
@@ -105,7 +105,7 @@ fn idle_connections_do_not_lock_out_clients() {
         fixture.node.handle_disconnect(fixture.now, id);
     }
     // A client that completes the handshake can no longer be evicted by new connections.
-    let (first, second) = (
+    let (first_client, second_client) = (
         fixture.connect_and_handshake(),
         fixture.connect_and_handshake(),
     );
@@ -114,8 +114,8 @@ fn idle_connections_do_not_lock_out_clients() {
     }
     let closed: Vec<_> =
         std::iter::from_fn(|| fixture.node.connections_mut().poll_close()).collect();
-    assert!(!closed.contains(&first) && !closed.contains(&second));
-    assert_eq!(fixture.call_for_error(first, "stop", 1, json!({})), "");
+    assert!(!closed.contains(&first_client) && !closed.contains(&second_client));
+    assert_eq!(fixture.call_for_error(first_client, "stop", 1, json!({})), "");
 }
 
 #[test]
@@ -173,6 +173,7 @@ fn queries_per_client_are_limited() {
         );
     }
     let error = fixture.call_for_error(limited_client, "query", 4, query_body());
+    // The error message states the limit.
     assert!(error.contains('3'), "{error}");
     assert_eq!(
         fixture.call_for_error(other_client, "query", 1, query_body()),
@@ -210,7 +211,7 @@ fn busy_clients_get_equal_time_slices() {
 }
 
 #[test]
-fn idle_server_sets_no_timers() {
+fn idle_server_has_no_timers_or_pending_log_lines() {
     let mut fixture = Fixture::new();
     let id = fixture.connect_and_handshake();
     subscribe_to_everything(&mut fixture, id);
@@ -226,7 +227,8 @@ fn idle_server_sets_no_timers() {
 fn closing_client_that_never_reads_times_out() {
     let mut fixture = Fixture::new();
     let id = fixture.connect_and_handshake();
-    fixture.send(id, &encode_request("nope", 1, NO_BODY));
+    // An unknown command makes the server close the connection once the error is read, or after 60 seconds.
+    fixture.send(id, &encode_request("unknown-command", 1, NO_BODY));
     assert!(fixture.node.connections().sendable_bytes(id) > 0);
     fixture.advance(Duration::from_secs(59));
     assert_eq!(fixture.node.connections_mut().poll_close(), None);
@@ -260,8 +262,9 @@ fn needs_flush_covers_responses_records_and_closes() {
     });
     assert!(fixture.node.connections().needs_flush());
     assert_eq!(flush_all(&mut fixture), (vec![subscriber], None));
-    let silent = fixture.connect();
+    let silent_client = fixture.connect();
+    // Exceed the 10-second handshake timeout, which queues the client for closing.
     fixture.advance(Duration::from_secs(11));
     assert!(fixture.node.connections().needs_flush());
-    assert_eq!(flush_all(&mut fixture), (vec![], Some(silent)));
+    assert_eq!(flush_all(&mut fixture), (vec![], Some(silent_client)));
 }

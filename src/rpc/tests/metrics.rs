@@ -48,6 +48,7 @@ fn metrics_page_has_types_and_lists_failed_members_first() {
             "serfling_rpc_clients 1",
         ],
     ] {
+        // The lines of each group must be consecutive on the page.
         let is_present = lines
             .windows(expected_lines.len())
             .any(|window| window == expected_lines);

@@ -33,7 +33,8 @@ struct Fixture<C = Serf> {
     now: Instant,
     node: Node<C>,
     log: Arc<LogRing>,
-    next_port: u16,
+    /// The source port of the most recently connected client, which gives each client a distinct address.
+    last_client_port: u16,
 }
 
 /// Placeholder for requests without a body.
@@ -78,14 +79,14 @@ impl<C: Cluster> Fixture<C> {
             now,
             node,
             log,
-            next_port: 40_000,
+            last_client_port: 40_000,
         }
     }
 
     /// Connects a client that has sent nothing yet.
     fn connect(&mut self) -> SessionId {
-        self.next_port += 1;
-        let peer = Peer::Tcp(([127, 0, 0, 1], self.next_port).into());
+        self.last_client_port += 1;
+        let peer = Peer::Tcp(([127, 0, 0, 1], self.last_client_port).into());
         self.node.accept(self.now, peer, Service::Rpc)
     }
 
@@ -245,7 +246,8 @@ fn u64_field(value: &Value, key: &str) -> u64 {
     field(value, key).as_u64().unwrap()
 }
 
-/// Returns a sample request for each command, except `monitor` and `leave`.
+/// Returns a sample request for each command, as `(command, body)`. `monitor` and `leave` are omitted, because their
+/// effects would disturb later requests.
 fn sample_requests() -> Vec<(&'static str, Json)> {
     let key_body = || json!({"Key": "AAAAAAAAAAAAAAAAAAAAAA=="});
     vec![

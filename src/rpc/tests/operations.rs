@@ -11,25 +11,25 @@ use crate::wire::rpc::Command;
 
 /// A cluster that completes every operation with the same outcome. Without an outcome, it never completes operations or queries.
 struct FixedOutcomeCluster {
-    fleet: FakeCluster,
+    inner: FakeCluster,
     outcome: Option<OperationOutcome>,
 }
 
 impl Cluster for FixedOutcomeCluster {
     fn local(&self) -> &Member {
-        self.fleet.local()
+        self.inner.local()
     }
 
     fn members_version(&self) -> u64 {
-        self.fleet.members_version()
+        self.inner.members_version()
     }
 
     fn visit_members(&self, visit: &mut dyn FnMut(&Member)) {
-        self.fleet.visit_members(visit);
+        self.inner.visit_members(visit);
     }
 
     fn member_count(&self) -> usize {
-        self.fleet.member_count()
+        self.inner.member_count()
     }
 
     fn user_event(
@@ -39,24 +39,24 @@ impl Cluster for FixedOutcomeCluster {
         payload: &[u8],
         coalesce: bool,
     ) -> Result<(), ClusterError> {
-        self.fleet.user_event(now, name, payload, coalesce)
+        self.inner.user_event(now, name, payload, coalesce)
     }
 
     fn query(&mut self, now: Instant, request: QueryRequest) -> Result<QueryId, ClusterError> {
-        self.fleet.query(now, request)
+        self.inner.query(now, request)
     }
 
     fn respond(&mut self, now: Instant, id: QueryId, payload: &[u8]) -> Result<(), ClusterError> {
-        self.fleet.respond(now, id, payload)
+        self.inner.respond(now, id, payload)
     }
 
     fn start(&mut self, now: Instant, operation: Operation) -> OperationId {
-        self.fleet.start(now, operation)
+        self.inner.start(now, operation)
     }
 
     fn poll_output(&mut self) -> Option<Output> {
         loop {
-            match (self.fleet.poll_output()?, &self.outcome) {
+            match (self.inner.poll_output()?, &self.outcome) {
                 (Output::Completed { operation_id, .. }, Some(outcome)) => {
                     let outcome = outcome.clone();
                     return Some(Output::Completed {
@@ -73,7 +73,7 @@ impl Cluster for FixedOutcomeCluster {
 
 #[test]
 fn response_shape_matches_command_for_every_outcome() {
-    let error = || ClusterError::Other("backend error".to_owned());
+    let backend_error = || ClusterError::Other("backend error".to_owned());
     let keys_outcome = |error| OperationOutcome::Keys {
         report: Default::default(),
         error,
@@ -84,7 +84,7 @@ fn response_shape_matches_command_for_every_outcome() {
     };
     for (outcome, expected_error) in [
         (OperationOutcome::Done(Ok(())), ""),
-        (OperationOutcome::Done(Err(error())), "backend error"),
+        (OperationOutcome::Done(Err(backend_error())), "backend error"),
         (OperationOutcome::Left, ""),
         (OperationOutcome::LeftUnconfirmed { events: 3 }, ""),
         // A join that reaches at least one address is reported as a success.
@@ -94,11 +94,11 @@ fn response_shape_matches_command_for_every_outcome() {
             "1 error occurred:\n\t* connection refused\n\n",
         ),
         (keys_outcome(None), ""),
-        (keys_outcome(Some(error())), "backend error"),
+        (keys_outcome(Some(backend_error())), "backend error"),
     ] {
-        let fleet = FakeCluster::new("n1");
+        let inner = FakeCluster::new("n1");
         let outcome = Some(outcome);
-        let cluster = FixedOutcomeCluster { fleet, outcome };
+        let cluster = FixedOutcomeCluster { inner, outcome };
         let mut fixture = Fixture::with_cluster(Instant::now(), Config::default(), cluster);
         let id = fixture.connect_and_handshake();
         let mut requests = sample_requests();
@@ -127,9 +127,9 @@ fn response_shape_matches_command_for_every_outcome() {
 
 /// Returns a server whose cluster never completes anything, and a connected client.
 fn unresponsive_fixture() -> (Fixture<FixedOutcomeCluster>, SessionId) {
-    let fleet = FakeCluster::new("n1");
+    let inner = FakeCluster::new("n1");
     let outcome = None;
-    let cluster = FixedOutcomeCluster { fleet, outcome };
+    let cluster = FixedOutcomeCluster { inner, outcome };
     let mut fixture = Fixture::with_cluster(Instant::now(), Config::default(), cluster);
     let id = fixture.connect_and_handshake();
     (fixture, id)
@@ -143,6 +143,7 @@ fn operation_that_backend_never_completes_times_out() {
         &encode_request("join", 1, json!({"Existing": ["a"], "Replay": false})),
     );
     fixture.send(id, &encode_request("stats", 2, NO_BODY));
+    // The watchdog fires one second after the backend's 30-second operation timeout.
     fixture.advance(Duration::from_secs(25));
     assert_eq!(fixture.drain_values(id), []);
     fixture.advance(Duration::from_secs(10));
@@ -163,6 +164,7 @@ fn operation_that_backend_never_completes_times_out() {
 
 #[test]
 fn query_that_backend_never_completes_times_out() {
+    // A timeout of zero selects the backend's default of 30 seconds.
     for (timeout, expected_secs) in [(Duration::from_secs(3), 3), (Duration::ZERO, 30)] {
         let (mut fixture, id) = unresponsive_fixture();
         let body = json!({"Name": "load", "Timeout": timeout.as_nanos() as u64});
@@ -182,5 +184,6 @@ fn internal_query_names_are_reserved_for_any_backend() {
     let mut send_query = |name: &str| fixture.call_for_error(id, "query", 1, json!({"Name": name}));
     let reserved_error = "Queries cannot contain the '_serf_' prefix";
     assert_eq!(send_query("_serf_list-keys"), reserved_error);
+    // The internal ping query is the exception that clients may send.
     assert_eq!(send_query("_serf_ping"), "");
 }

@@ -4,6 +4,9 @@ use proptest::prelude::*;
 
 use super::*;
 
+/// The length of the list that `deterministic_requests` returns.
+const REQUEST_COUNT: usize = 17;
+
 /// Sends `bytes` to a new server in pieces that end at `split_points`, and returns the responses.
 fn responses_when_split(bytes: &[u8], split_points: &[usize]) -> Vec<Value> {
     let mut fixture = Fixture::new();
@@ -18,7 +21,7 @@ fn responses_when_split(bytes: &[u8], split_points: &[usize]) -> Vec<Value> {
     values
 }
 
-/// Returns the 17 sample requests whose responses contain no counters.
+/// Returns all sample requests except `stats`, whose counters differ between runs.
 fn deterministic_requests() -> Vec<(&'static str, Json)> {
     sample_requests()
         .into_iter()
@@ -31,7 +34,7 @@ proptest! {
     #[ignore = "slow"]
     fn responses_are_independent_of_read_boundaries(
         split_points in proptest::collection::vec(any::<proptest::sample::Index>(), 0..20),
-        order in Just((0..17usize).collect::<Vec<_>>()).prop_shuffle(),
+        order in Just((0..REQUEST_COUNT).collect::<Vec<_>>()).prop_shuffle(),
     ) {
         let requests = deterministic_requests();
         let bytes: Vec<u8> = order.iter().zip(1..)

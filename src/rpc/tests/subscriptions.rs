@@ -18,6 +18,7 @@ fn drain_records(fixture: &mut Fixture, id: SessionId) -> Vec<(u64, Value)> {
     let mut records = Vec::new();
     while let Some(header) = values.next() {
         assert_eq!(str_field(&header, "Error"), "");
+        // Headers are the only maps whose first key is `Error`.
         let is_header = |value: &Value| {
             value
                 .as_map()
@@ -67,7 +68,7 @@ fn events_are_delivered_to_streams_whose_filter_matches() {
 }
 
 #[test]
-fn no_records_follow_stop_response() {
+fn stop_ends_streams_and_monitors() {
     let mut fixture = Fixture::new();
     let id = fixture.connect_and_handshake();
     assert_eq!(
@@ -80,8 +81,8 @@ fn no_records_follow_stop_response() {
     );
     publish_event(&mut fixture, id, "x");
     // Stopping a subscription twice, or one that does not exist, also succeeds.
-    for stop in [1u64, 2, 2, 77] {
-        fixture.send(id, &encode_request("stop", 3, json!({"Stop": stop})));
+    for stopped_seq in [1u64, 2, 2, 77] {
+        fixture.send(id, &encode_request("stop", 3, json!({"Stop": stopped_seq})));
     }
     publish_event(&mut fixture, id, "y");
     fixture.log.push(Level::Error, None, "a line");
@@ -103,11 +104,11 @@ fn no_records_follow_stop_response() {
 }
 
 #[test]
-fn monitor_replays_and_streams_at_requested_level() {
+fn monitor_filters_by_level_and_is_limited_to_one_per_client() {
     let mut fixture = Fixture::new();
     let id = fixture.connect_and_handshake();
-    fixture.log.push(Level::Debug, None, "d1");
-    fixture.log.push(Level::Warn, None, "w1");
+    fixture.log.push(Level::Debug, None, "old debug");
+    fixture.log.push(Level::Warn, None, "old warning");
     assert_eq!(
         fixture.call_for_error(id, "monitor", 1, json!({"LogLevel": "bogus"})),
         "Unknown log level: BOGUS"
@@ -116,14 +117,14 @@ fn monitor_replays_and_streams_at_requested_level() {
         id,
         &encode_request("monitor", 2, json!({"LogLevel": "warn"})),
     );
-    fixture.log.push(Level::Info, None, "i2");
-    fixture.log.push(Level::Error, None, "e2");
+    fixture.log.push(Level::Info, None, "new info");
+    fixture.log.push(Level::Error, None, "new error");
     fixture.advance(Duration::ZERO);
     let lines: Vec<_> = drain_records(&mut fixture, id)
         .iter()
         .map(|(seq, body)| (*seq, str_field(body, "Log")))
         .collect();
-    assert_eq!(lines, [(2, "w1".into()), (2, "e2".into())]);
+    assert_eq!(lines, [(2, "old warning".into()), (2, "new error".into())]);
     assert_eq!(
         fixture.call_for_error(id, "monitor", 3, json!({"LogLevel": "warn"})),
         "Monitor already exists"
@@ -187,7 +188,7 @@ fn monitor_skips_lines_about_its_own_client() {
 }
 
 #[test]
-fn query_yields_ack_response_and_done_in_order() {
+fn query_accepts_one_response_and_yields_ack_response_and_done() {
     let mut fixture = Fixture::new();
     let (requester, responder) = (
         fixture.connect_and_handshake(),
@@ -209,6 +210,7 @@ fn query_yields_ack_response_and_done_in_order() {
         ),
         (1, 1)
     );
+    // The responder first exceeds the size limit, then succeeds, then tries to respond a second time.
     let respond_body = |payload: &[u8]| json!({"ID": 1, "Payload": payload.to_vec()});
     assert_eq!(
         fixture.call_for_error(responder, "respond", 3, respond_body(&[0; 1100])),
@@ -272,6 +274,7 @@ fn expired_query_gets_id_but_is_not_pending() {
         fixture.call_for_error(id, "stream", 1, stream_body("query")),
         ""
     );
+    // A negative timeout makes the query expire immediately.
     let body = json!({"Name": "q", "Timeout": -5});
     fixture.send(id, &encode_request("query", 2, body));
     let received = drain_records(&mut fixture, id);

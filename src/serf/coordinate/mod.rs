@@ -28,14 +28,14 @@ const VIVALDI_CC: f64 = 0.25;
 const ADJUSTMENT_WINDOW_LEN: usize = 20;
 /// Number of round-trip times per node that the median filter keeps.
 const RTT_WINDOW_LEN: usize = 3;
-/// Distance from the origin, in seconds, at which gravity pulls by one second.
+/// Scales gravity: each update moves a node toward the origin by `(distance / rho)²` seconds.
 const GRAVITY_RHO_SECONDS: f64 = 150.0;
 /// Differences below this are treated as zero.
-const ZERO_THRESHOLD: f64 = 1.0e-6;
+const EPSILON: f64 = 1.0e-6;
 /// Longer round-trip times are rejected.
 const RTT_MAX: Duration = Duration::from_secs(10);
-/// Upper bound for each component of a coordinate, in seconds. Real coordinates are far smaller, because round-trip times are at
-/// most [`RTT_MAX`].
+/// Upper bound for each component of a coordinate, in seconds. Real coordinates are far smaller, because round-trip
+/// times are at most [`RTT_MAX`].
 const COMPONENT_MAX: f64 = 1000.0;
 
 /// The version byte of a probe ack's payload. No other version exists.
@@ -60,6 +60,7 @@ pub enum ObservationError {
     RttTooLong(Duration),
 }
 
+/// What this node has observed about one peer.
 #[derive(Debug, Default)]
 struct PeerState {
     coordinate: Coordinate,
@@ -161,9 +162,9 @@ impl CoordinateClient {
     /// Applies Vivaldi's spring force. The node with the lower error estimate moves less.
     fn update_vivaldi(&mut self, remote: &Coordinate, rtt_seconds: f64) {
         let distance = self.local.distance_seconds_to(remote);
-        let rtt_seconds = rtt_seconds.max(ZERO_THRESHOLD);
+        let rtt_seconds = rtt_seconds.max(EPSILON);
         let relative_error = (distance - rtt_seconds).abs() / rtt_seconds;
-        let weight = self.local.error / (self.local.error + remote.error).max(ZERO_THRESHOLD);
+        let weight = self.local.error / (self.local.error + remote.error).max(EPSILON);
         let smoothing = VIVALDI_CE * weight;
         self.local.error = (smoothing * relative_error + self.local.error * (1.0 - smoothing))
             .min(Coordinate::ERROR_MAX);
@@ -196,7 +197,7 @@ impl CoordinateClient {
         for (component, unit_component) in self.local.vec.iter_mut().zip(direction) {
             *component += unit_component * force;
         }
-        if distance > ZERO_THRESHOLD {
+        if distance > EPSILON {
             let height = self.local.height;
             let new_height = (height + remote.height) * force / distance + height;
             // `f64::max` would replace NaN with the minimum, and so hide an invalid height.
@@ -242,6 +243,7 @@ fn origin(dimensions: usize) -> Coordinate {
     }
 }
 
+/// Whether all components are within `COMPONENT_MAX`, and the error and the height are not negative.
 fn is_valid_coordinate(coordinate: &Coordinate) -> bool {
     let components = coordinate.vec.iter().chain([&coordinate.adjustment]);
     // NaN fails every range check.
@@ -261,7 +263,7 @@ fn normalize(mut vector: Vec<f64>) -> Option<(Vec<f64>, f64)> {
         .map(|component| component * component)
         .sum::<f64>()
         .sqrt();
-    if length <= ZERO_THRESHOLD {
+    if length <= EPSILON {
         return None;
     }
     for component in &mut vector {

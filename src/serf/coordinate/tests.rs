@@ -190,7 +190,7 @@ fn new_client() -> CoordinateClient {
     CoordinateClient::new(StdRng::seed_from_u64(7))
 }
 
-fn is_observation_accepted(
+fn try_observe(
     client: &mut CoordinateClient,
     remote: Coordinate,
     rtt: Duration,
@@ -212,7 +212,7 @@ fn out_of_range_coordinates_are_rejected() {
             let (mut client, mut remote) = (new_client(), Coordinate::default());
             corrupt(&mut remote, invalid);
             assert!(
-                !is_observation_accepted(&mut client, remote, rtt),
+                !try_observe(&mut client, remote, rtt),
                 "{invalid}"
             );
             assert_eq!(*client.local(), Coordinate::default());
@@ -223,28 +223,28 @@ fn out_of_range_coordinates_are_rejected() {
         height: -1.0,
         ..Coordinate::default()
     };
-    assert!(!is_observation_accepted(&mut new_client(), remote, rtt));
+    assert!(!try_observe(&mut new_client(), remote, rtt));
 }
 
 #[test]
 fn wrong_dimensions_and_long_rtts_are_rejected() {
     let rtt = Duration::from_millis(10);
-    assert!(!is_observation_accepted(&mut new_client(), origin(7), rtt));
+    assert!(!try_observe(&mut new_client(), origin(7), rtt));
     let (mut client, remote) = (new_client(), Coordinate::default());
-    assert!(is_observation_accepted(
+    assert!(try_observe(
         &mut client,
         remote.clone(),
         RTT_MAX
     ));
     let too_long = RTT_MAX + Duration::from_nanos(1);
-    assert!(!is_observation_accepted(&mut client, remote, too_long));
+    assert!(!try_observe(&mut client, remote, too_long));
 }
 
 #[test]
 fn zero_rtt_is_accepted() {
     let mut client = new_client();
     let remote = Coordinate::default();
-    assert!(is_observation_accepted(&mut client, remote, Duration::ZERO));
+    assert!(try_observe(&mut client, remote, Duration::ZERO));
     assert!(is_valid_coordinate(client.local()));
 }
 
@@ -263,7 +263,7 @@ fn peer_coordinate_is_kept_until_removed() {
     let mut client = new_client();
     let mut remote = Coordinate::default();
     remote.vec[0] = 0.5;
-    is_observation_accepted(&mut client, remote.clone(), Duration::from_millis(10));
+    try_observe(&mut client, remote.clone(), Duration::from_millis(10));
     assert_eq!(client.peer("peer"), Some(&remote));
     client.remove_peer("peer");
     assert_eq!(client.peer("peer"), None);
@@ -273,7 +273,7 @@ fn peer_coordinate_is_kept_until_removed() {
 fn invalid_local_coordinate_is_reset_and_counted() {
     let mut client = new_client();
     client.local.vec[0] = f64::NAN;
-    is_observation_accepted(&mut client, Coordinate::default(), Duration::from_millis(1));
+    try_observe(&mut client, Coordinate::default(), Duration::from_millis(1));
     assert_eq!(client.reset_count(), 1);
     assert_eq!(*client.local(), Coordinate::default());
 }
@@ -287,14 +287,14 @@ proptest! {
         )
     ) {
         let mut client = new_client();
-        for (components, rtt_us) in observations {
+        for (components, rtt_micros) in observations {
             let remote = Coordinate {
                 vec: components[..8].to_vec(),
                 error: components[8],
                 adjustment: components[9],
                 height: components[10],
             };
-            let _ = client.observe("peer", remote, Duration::from_micros(rtt_us));
+            let _ = client.observe("peer", remote, Duration::from_micros(rtt_micros));
             prop_assert!(is_valid_coordinate(client.local()));
             prop_assert!(client.local().error <= Coordinate::ERROR_MAX);
             prop_assert!(client.local().height >= Coordinate::HEIGHT_MIN);

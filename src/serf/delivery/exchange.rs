@@ -1,9 +1,12 @@
 //! Builds sync requests and responses, and applies responses to the inbox.
 //!
-//! This is Scuttlebutt reconciliation (van Renesse et al., 2008): the request lists all cursors, and the response contains the
-//! events beyond them. For an origin without a cursor, the response starts shortly before the requester's horizon, and the
-//! requester decides which events are stale. A delay in transit can therefore make an event look newer, but can never hide an
-//! event.
+//! A *sync* fetches missed user events from a peer, by Scuttlebutt reconciliation (van Renesse et al., 2008). The
+//! request lists the requester's *cursors*: the last event that it has delivered from each *origin* (one run of a
+//! sender). The response contains the events after those cursors.
+//!
+//! If the requester has no cursor for an origin, the response starts shortly before the requester's *horizon*, the
+//! time before which events are stale. The requester then discards the stale events itself. Send times travel as
+//! ages, so a delay in transit can make a stale event look new, but can never hide a new event.
 
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet, BinaryHeap};
@@ -22,8 +25,9 @@ use crate::serf::message::UserEventMessage;
 /// Maximum size of the events in a response, in bytes. The last event may exceed the limit.
 pub(super) const BATCH_BYTES_MAX: usize = 256 * 1024;
 
-/// Builds a request with all cursors. It also asks for events up to `margin` before the horizon, which must cover the round-trip
-/// time of the sync.
+/// Builds a request with all cursors. For origins without a cursor, the request asks for the events since `margin`
+/// before the horizon. `margin` must exceed the round-trip time of the sync, so that the response reaches back to a
+/// stale event.
 pub(super) fn build_request(
     cx: &mut Context,
     inbox: &Inbox,
@@ -54,8 +58,9 @@ pub(super) fn is_behind(inbox: &Inbox, request: &SyncRequest) -> bool {
     cursors.any(|(id, seq)| inbox.log.cursor(*id) < Some(*seq))
 }
 
-/// Builds the response to a request: one offer for each origin at which this node is ahead, and a k-way merge of their events in
-/// Lamport order. `stall` is the last period during which this node did not run.
+/// Builds the response to a request. For each origin of which this node has newer events than the requester, the
+/// response has an `Offer` that describes the available range. The events themselves follow in Lamport order (a
+/// k-way merge), up to the size limit. `stall` is the last period during which this node was stalled or suspended.
 pub(super) fn build_response<'a>(
     cx: &Context,
     inbox: &'a Inbox,
@@ -65,9 +70,9 @@ pub(super) fn build_response<'a>(
 ) -> SyncResponse<'a> {
     let now = now_millis(cx);
     let cutoff = time_from_age(now, request.max_age);
-    // Events that waited in the socket buffer were sent at unknown times during the stall. If the requester's horizon falls
-    // within the stall, this node cannot tell which of them are stale.
-    let has_reliable_times = stall.is_none_or(|stall| !stall.contains(&cutoff));
+    // Events that waited in the socket buffer were sent at unknown times during the stall. If the requester's
+    // horizon falls within the stall, this node cannot tell which of them are stale.
+    let are_send_times_reliable = stall.is_none_or(|stall| !stall.contains(&cutoff));
     let mut response = SyncResponse {
         nonce: request.nonce,
         floors: history.recommended_floors(cx.now),
@@ -82,7 +87,7 @@ pub(super) fn build_response<'a>(
         let first_retained = origin.first_retained();
         let first_seq = match peer_cursor {
             Some(cursor) => first_retained.max(cursor + 1),
-            None if has_reliable_times || inbox.local_origin == Some(id) => {
+            None if are_send_times_reliable || inbox.local_origin == Some(id) => {
                 origin.first_seq_since(cutoff)
             }
             None => continue,
@@ -131,8 +136,8 @@ pub(super) fn build_response<'a>(
     response
 }
 
-/// Applies the response from `peer` to a request that was sent at `requested_at`. Returns whether it contained deliverable
-/// events.
+/// Applies the response from `peer` to a request that was sent at `requested_at`. Returns whether it contained
+/// deliverable events.
 pub(super) fn apply_response(
     cx: &mut Context,
     inbox: &mut Inbox,
@@ -205,8 +210,8 @@ pub(super) fn apply_response(
     for offer in &response.offers {
         inbox.update_state(cx, offer.origin);
     }
-    // A response without an offer for an origin is a NACK only if the gap was open when the request was sent.
-    // Otherwise the peer may have responded before the missing event existed.
+    // A response without an offer for an origin counts as a negative acknowledgment (NACK) only if the gap was open
+    // when the request was sent. Otherwise the peer may have responded before the missing event existed.
     let nacked_gaps = inbox.gaps.iter().filter(|(id, gap)| {
         let may_have_event = contiguous_origins.contains(id) || inconclusive_origins.contains(id);
         evictions.contains_key(id) || !may_have_event && gap.opened_at <= requested_at
@@ -217,8 +222,8 @@ pub(super) fn apply_response(
     has_progress
 }
 
-/// Records that `peer` lacks the next event of an origin. The gap is abandoned early if a quorum of peers lacks the event, the
-/// quorum includes the sender if it is alive, and at least one peer has confirmed an eviction.
+/// Records that `peer` lacks the next event of an origin. The gap is abandoned early if a quorum of peers lacks the
+/// event, the quorum includes the sender if it is alive, and at least one peer has confirmed an eviction.
 fn record_nack(
     cx: &Context,
     inbox: &mut Inbox,

@@ -1,8 +1,9 @@
-//! Retry state for a gap: a run of events that is missing from one origin.
+//! Retry state for a *gap*: consecutive user events of one sender that this node is missing, and must fetch from a
+//! peer.
 //!
-//! Repair attempts use truncated exponential backoff. A peer that responds to a sync without the next event counts as a negative
-//! acknowledgment (NACK). Abandoning a gap loses its events for good, so it takes either a quorum of NACKs with a confirmed
-//! eviction, or [`GAP_TIMEOUT`] without any progress.
+//! Repair attempts use truncated exponential backoff. A peer that responds to a sync without the next event counts
+//! as a negative acknowledgment (NACK). Abandoning a gap loses its events for good, so it takes either a quorum of
+//! NACKs with a confirmed eviction, or [`GAP_TIMEOUT`] without any progress.
 
 use std::time::{Duration, Instant};
 
@@ -11,8 +12,8 @@ use crate::model::NodeName;
 
 /// Maximum time for which a missing event delays the later events of its sender.
 pub(super) const GAP_TIMEOUT: Duration = Duration::from_secs(30);
-/// Replaces `GAP_TIMEOUT` on a node that has never had a peer, and so cannot sync. The wait is long enough for a
-/// cluster that still lists the node to probe it, which gives the node a peer.
+/// Replaces `GAP_TIMEOUT` on a node that has never had a peer, and so has nobody to fetch events from. If a cluster
+/// still lists this node as a member, some member probes the node within this time, and a repair becomes possible.
 pub(super) const GAP_TIMEOUT_WITHOUT_PEER: Duration = Duration::from_secs(4);
 /// Maximum delay between two repair attempts.
 const BACKOFF_MAX: Duration = Duration::from_secs(2);
@@ -21,11 +22,11 @@ pub(super) const NACK_QUORUM: usize = 3;
 /// Maximum number of NACKs that are stored per gap.
 const NACKS_MAX: usize = 16;
 
-/// The highest sequence number that a peer has evicted from its log.
+/// A peer's report that it has evicted the events up to `last_seq` from its log, and so can no longer supply them.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) struct Eviction {
     pub(super) last_seq: u64,
-    /// When that event was sent.
+    /// When event `last_seq` was sent.
     pub(super) sent_at: Millis,
 }
 
@@ -40,9 +41,10 @@ pub(super) struct Gap {
     /// Number of attempts without a response. Each failure rotates the choice to another peer.
     pub(super) failure_count: usize,
     /// The peers that have responded without the next event, oldest first.
-    nacked_by: Vec<NodeName>,
-    /// The lowest eviction that any peer has reported. A NACK alone is no evidence of loss, because the peer may only be
-    /// lagging: after a partition, all nodes on one side lack the same events.
+    nack_senders: Vec<NodeName>,
+    /// Of the evictions that peers have reported, the one with the lowest sequence number. A NACK alone is no
+    /// evidence of loss, because the peer may only be lagging: after a partition, all nodes on one side lack the
+    /// same events.
     pub(super) evicted: Option<Eviction>,
 }
 
@@ -54,32 +56,34 @@ impl Gap {
             retry_at: now + first_retry_delay,
             abandon_at: now + timeout,
             failure_count: 0,
-            nacked_by: Vec::new(),
+            nack_senders: Vec::new(),
             evicted: None,
         }
     }
 
-    /// Schedules the next attempt. The delay is proportional to the age of the gap, so it grows exponentially.
+    /// Schedules the next attempt after half the age of the gap, but at least `delay_min`. Each delay adds to the
+    /// age, so the delays grow exponentially until they reach `BACKOFF_MAX`.
     pub(super) fn back_off(&mut self, now: Instant, delay_min: Duration) {
         let age = now.saturating_duration_since(self.opened_at);
         self.retry_at = now + (age / 2).min(BACKOFF_MAX).max(delay_min);
     }
 
     pub(super) fn has_nack_from(&self, peer: &str) -> bool {
-        self.nacked_by.iter().any(|name| **name == *peer)
+        self.nack_senders.iter().any(|name| **name == *peer)
     }
 
     pub(super) const fn nack_count(&self) -> usize {
-        self.nacked_by.len()
+        self.nack_senders.len()
     }
 
-    /// Records that a peer does not have the next event. `evicted` is set if the peer had the event and has evicted it.
+    /// Records that a peer does not have the next event. `evicted` is set if the peer had the event and has evicted
+    /// it.
     pub(super) fn record_nack(&mut self, peer: &str, evicted: Option<Eviction>) {
         if !self.has_nack_from(peer) {
-            if self.nacked_by.len() == NACKS_MAX {
-                self.nacked_by.remove(0);
+            if self.nack_senders.len() == NACKS_MAX {
+                self.nack_senders.remove(0);
             }
-            self.nacked_by.push(peer.into());
+            self.nack_senders.push(peer.into());
         }
         self.evicted = self.evicted.into_iter().chain(evicted).min();
     }

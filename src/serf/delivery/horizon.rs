@@ -1,20 +1,23 @@
 //! The horizon: the time before which events are stale for this node, and are not delivered.
 //!
-//! The horizon starts as the node's start time, or as the value in its snapshot. While the node has never had a peer, a join
-//! moves the horizon to the start of that join. The first contact with another node fixes the horizon. After that, it advances
-//! only when an idle origin is evicted.
+//! The horizon keeps a new node from running handlers for the cluster's past events. It starts as the node's start
+//! time, or as the value in its snapshot. Until the node has had a peer, each join provisionally moves the horizon
+//! to the start of that join, and the first contact with another node makes the value final. After that, the horizon
+//! advances only when the node evicts the state of an idle sender, so that the sender's events cannot be delivered
+//! twice.
 
 use super::log::Millis;
 use crate::serf::context::Context;
 
 /// Allowance for the error in an event's estimated send time, in milliseconds.
-const TRANSIT_MARGIN: Millis = 1000;
-/// Clocks are assumed to drift apart by less than one part in this many.
-const DRIFT_DIVISOR: Millis = 1000;
+const TRANSIT_MARGIN_MILLIS: Millis = 1000;
+/// The clocks of two nodes are assumed to drift apart by less than the elapsed time divided by this number (0.1%).
+const CLOCK_DRIFT_DIVISOR: Millis = 1000;
 /// A time before any real event, yet far enough from the minimum that arithmetic cannot overflow.
 pub(super) const DISTANT_PAST: Millis = Millis::MIN / 4;
 
-/// The current time. Unlike `Instant`, it includes the time for which the machine was suspended.
+/// The current time, in milliseconds since this node started. Unlike `Instant`, it includes the time for which the
+/// machine was suspended.
 pub(super) fn now_millis(cx: &Context) -> Millis {
     Millis::try_from((cx.uptime() + cx.suspended_duration).as_millis()).unwrap_or(-DISTANT_PAST)
 }
@@ -51,14 +54,14 @@ impl Horizon {
         }
     }
 
-    /// The horizon of a node that returns to its cluster. If the snapshot has no usable horizon, as when Serf wrote it, the node
-    /// replays all events above the snapshot's Lamport floor.
-    pub(super) fn restored(saved: Option<Millis>, is_replaying: bool) -> Self {
+    /// The horizon of a node that returns to its cluster. If the snapshot has no usable horizon, as when Serf wrote
+    /// it, the node delivers all events with a higher Lamport time than the last event in the snapshot.
+    pub(super) fn restored(saved_horizon: Option<Millis>, is_replaying: bool) -> Self {
         Self {
-            time: saved.unwrap_or(0),
+            time: saved_horizon.unwrap_or(0),
             join_started_at: None,
             is_fixed: true,
-            is_replaying: is_replaying || saved.is_none(),
+            is_replaying: is_replaying || saved_horizon.is_none(),
         }
     }
 
@@ -66,7 +69,7 @@ impl Horizon {
         self.join_started_at.unwrap_or(self.time)
     }
 
-    /// Whether the node has ever had a peer.
+    /// Whether joins no longer move the horizon, which is the case once the node has had a peer.
     pub(super) const fn is_fixed(&self) -> bool {
         self.is_fixed
     }
@@ -99,7 +102,7 @@ impl Horizon {
     /// Advances the horizon past an event that was sent at `sent_at`. A margin is added, because transit delays and
     /// clock drift can make peers estimate a later send time for the same event.
     pub(super) fn advance_past(&mut self, now: Millis, sent_at: Millis) {
-        let margin = TRANSIT_MARGIN + (now - sent_at) / DRIFT_DIVISOR;
+        let margin = TRANSIT_MARGIN_MILLIS + (now - sent_at) / CLOCK_DRIFT_DIVISOR;
         self.time = self.time.max((sent_at + margin).min(now));
         self.is_replaying = false;
     }

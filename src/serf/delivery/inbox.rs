@@ -1,8 +1,9 @@
 //! Delivers the events of each origin in order, exactly once, and reports those that it has to skip.
 //!
-//! Every origin is in one of three states:
+//! An *origin* is one run of a sender, and its *cursor* is the sequence number of the last event that this node has
+//! delivered or skipped. Every origin is in one of three states:
 //!
-//! - *Current*: its cursor is at its *head*, the highest sequence number that this node has heard of.
+//! - *Current*: its cursor is at its *head*, the highest sequence number that is known to exist.
 //! - *Ready*: the event after its cursor has arrived, and waits for the next delivery batch.
 //! - Otherwise it has a [`Gap`], which a sync has to repair. An origin without a cursor always has a gap, because
 //!   only a sync can tell which of its events are newer than the horizon.
@@ -23,14 +24,16 @@ use crate::serf::context::Context;
 use crate::serf::history::History;
 use crate::serf::message::UserEventMessage;
 
-/// Maximum number of pending events that one call delivers. This is a count and not a time slice, because most of the cost of an
-/// event arises later, in its subscribers.
+/// Maximum number of pending events that one call delivers. This is a count and not a time slice, because most of
+/// the cost of an event arises later, in its subscribers.
 const DELIVERY_BATCH_MAX: usize = 256;
-/// Capacity of the origin table in a small cluster. In a larger cluster, the capacity is twice the number of members.
-const ORIGINS_MIN: usize = 1024;
+/// Minimum capacity of the origin table. The capacity is the larger of this value and twice the number of live
+/// members, up to `ORIGINS_MAX`.
+const ORIGIN_CAPACITY_MIN: usize = 1024;
 /// Lower bound on [`reorder_delay`].
 const REORDER_DELAY_MIN: Duration = Duration::from_millis(20);
-/// A cursor is listed in summaries for this many probe intervals after it has moved.
+/// For this many probe intervals after a cursor has advanced, the summaries that this node sends to peers list the
+/// cursor explicitly. Afterward, only their digest covers it.
 const HEAD_LIFETIME_PROBE_INTERVALS: u32 = 10;
 
 /// The receiving side of event delivery.
@@ -39,15 +42,15 @@ pub(super) struct Inbox {
     pub(super) log: EventLog,
     pub(super) horizon: Horizon,
     pub(super) gaps: BTreeMap<OriginId, Gap>,
-    /// The ready origins, ordered by the Lamport time of their next event, so that catch-up also preserves the order between
-    /// senders.
+    /// The ready origins, ordered by the Lamport time of their next event, so that catch-up also preserves the order
+    /// between senders.
     ready: BTreeSet<(u64, OriginId)>,
     /// The origin ID of this node's events, which is generated for the first event.
     pub(super) local_origin: Option<OriginId>,
     /// The origins whose cursors advanced most recently, newest first. Summaries list these cursors as heads.
     recently_advanced: VecDeque<(OriginId, Instant)>,
     /// Whether a cursor was opened since the origin table was last checked against its capacity.
-    needs_size_check: bool,
+    needs_capacity_check: bool,
     pub(super) losses: LossReporter,
 }
 
@@ -59,14 +62,14 @@ pub(super) fn reorder_delay(cx: &Context) -> Duration {
 }
 
 /// The capacity of the origin table, which scales with the cluster size.
-fn origins_max(cx: &Context) -> usize {
-    (2 * cx.gossip.live_count()).clamp(ORIGINS_MIN, ORIGINS_MAX)
+fn origin_capacity(cx: &Context) -> usize {
+    (2 * cx.gossip.live_count()).clamp(ORIGIN_CAPACITY_MIN, ORIGINS_MAX)
 }
 
 impl Inbox {
     pub(super) fn new(log: EventLog, horizon: Horizon) -> Self {
         Self {
-            needs_size_check: log.len() > 0,
+            needs_capacity_check: log.len() > 0,
             log,
             horizon,
             gaps: BTreeMap::new(),
@@ -86,7 +89,7 @@ impl Inbox {
         EventId { origin, seq }
     }
 
-    /// Delivers an event of this node, which has the ID from [`next_id`](Self::next_id).
+    /// Delivers an event that this node is sending. `id` must come from [`next_event_id`](Self::next_event_id).
     pub(super) fn deliver_local(
         &mut self,
         cx: &mut Context,
@@ -97,9 +100,9 @@ impl Inbox {
     ) {
         if id.seq == 1 {
             self.log.entry(id.origin).name = cx.config.name.as_str().into();
-            self.needs_size_check = true;
+            self.needs_capacity_check = true;
         }
-        self.deliver(cx, history, id, event, new_entry(cx, event, message));
+        self.deliver(cx, history, id, event, to_stored_event(cx, event, message));
     }
 
     /// Handles an event that arrived by gossip. Returns whether the event is new and should be forwarded.
@@ -123,7 +126,7 @@ impl Inbox {
             let name = decode_sender(event.extensions).unwrap_or_default();
             self.open_cursor(id.origin, 0, now_millis(cx), &name);
         }
-        let entry = new_entry(cx, event, message);
+        let entry = to_stored_event(cx, event, message);
         let origin = self.log.entry(id.origin);
         let is_next = origin.cursor() == Some(id.seq - 1) && origin.next_pending().is_none();
         let is_new = if is_next {
@@ -137,10 +140,10 @@ impl Inbox {
     }
 
     /// Raises the origin's head to `id.seq`, because that event is known to exist. Call
-    /// [`update_state`](Self::update_state) afterward. Returns `false` if the origin is unknown and the table is
-    /// full.
+    /// [`update_origin_state`](Self::update_origin_state) afterward. Returns `false` if the origin is unknown and
+    /// too many origins have gaps already.
     pub(super) fn record_head(&mut self, cx: &Context, id: EventId) -> bool {
-        if self.gaps.len() >= origins_max(cx) && self.log.get(id.origin).is_none() {
+        if self.gaps.len() >= origin_capacity(cx) && self.log.get(id.origin).is_none() {
             return false;
         }
         let origin = self.log.entry(id.origin);
@@ -156,8 +159,8 @@ impl Inbox {
         true
     }
 
-    /// Initializes an origin's cursor to `seq`, unless the origin already has a cursor. `sent_at` is the send time of event
-    /// `seq`.
+    /// Initializes an origin's cursor to `seq`, unless the origin already has a cursor. `sent_at` is the send time
+    /// of event `seq`.
     pub(super) fn open_cursor(&mut self, id: OriginId, seq: u64, sent_at: Millis, name: &str) {
         let origin = self.log.entry(id);
         if origin.name.is_empty() {
@@ -166,11 +169,12 @@ impl Inbox {
         if origin.cursor().is_none() {
             self.log.skip_to(id, seq, sent_at);
             self.gaps.remove(&id);
-            self.needs_size_check = true;
+            self.needs_capacity_check = true;
         }
     }
 
-    /// Moves the cursor to the next event, and emits the event unless it is from before the horizon.
+    /// Advances the cursor to the event, and stores the event for peers. The event is emitted unless an anonymous
+    /// copy was emitted before, or it precedes the horizon and the node is not replaying past events.
     fn deliver(
         &mut self,
         cx: &mut Context,
@@ -181,17 +185,17 @@ impl Inbox {
     ) {
         let origin = self.log.entry(id.origin);
         origin.is_past_horizon |= entry.sent_at >= self.horizon.time();
-        let is_replayed = self.horizon.is_replaying() && event.ltime >= history.event_floor();
-        let should_emit = origin.is_past_horizon || is_replayed;
+        let is_wanted_for_replay = self.horizon.is_replaying() && event.ltime >= history.event_floor();
+        let should_emit = origin.is_past_horizon || is_wanted_for_replay;
         if history.record_identified(event) && should_emit {
             cx.emit(Event::User(event.into()));
         }
         self.log.append(id.origin, id.seq, entry);
-        self.record_progress(cx.now, id.origin);
+        self.record_cursor_advance(cx.now, id.origin);
     }
 
     /// Closes an origin's gap after its cursor has advanced, and lists the origin first in summaries.
-    fn record_progress(&mut self, now: Instant, id: OriginId) {
+    fn record_cursor_advance(&mut self, now: Instant, id: OriginId) {
         self.gaps.remove(&id);
         self.recently_advanced
             .retain(|(listed_id, _)| *listed_id != id);
@@ -199,8 +203,8 @@ impl Inbox {
         self.recently_advanced.push_front((id, now));
     }
 
-    /// Recomputes whether an origin is current, ready or has a gap. Call it after any change to the origin's cursor, head or
-    /// pending events.
+    /// Recomputes whether an origin is current, ready or has a gap. Call it after any change to the origin's cursor,
+    /// head or pending events.
     pub(super) fn update_state(&mut self, cx: &mut Context, id: OriginId) {
         let Some(origin) = self.log.get(id) else {
             return;
@@ -231,7 +235,7 @@ impl Inbox {
         }
     }
 
-    /// Whether any pending event is deliverable now.
+    /// Whether any origin is ready, so that `deliver_ready` has events to deliver.
     pub(super) fn has_backlog(&self) -> bool {
         !self.ready.is_empty()
     }
@@ -271,8 +275,8 @@ impl Inbox {
         }
     }
 
-    /// Discards the pending events that fall outside the Lamport window. No peer knows their origin, so they may be replayed
-    /// packets.
+    /// Discards the pending events that fall outside the Lamport window. No peer knows their origin, so they may be
+    /// replayed packets.
     fn discard_replays(&mut self, history: &History, id: OriginId) {
         while let Some((seq, entry)) = self.log.get(id).and_then(|origin| origin.pending().next())
             && !history.accepts_event_at(entry.ltime)
@@ -289,30 +293,32 @@ impl Inbox {
             last_seq: seq - 1,
             sent_at: entry.sent_at,
         });
-        let Some(last_lost) = gap.evicted.into_iter().chain(before_first_pending).min() else {
-            // No event is pending, and no peer has confirmed the head. If the head is real, a later summary reveals it again.
+        let Some(skip_target) = gap.evicted.into_iter().chain(before_first_pending).min() else {
+            // No event is pending and no peer has reported an eviction, so the missing events may never have
+            // existed. Discard the head. If the events do exist, a later summary reopens the gap.
             match origin.cursor() {
                 Some(cursor) => origin.head = cursor,
                 None => self.log.remove(id),
             }
             return;
         };
-        // Also abandon the later gaps of this origin that have timed out or were evicted, so that their timeouts do not add up.
+        // Also abandon the later gaps of this origin that have timed out or were evicted, so that their timeouts do
+        // not add up.
         let last_pending_seq = origin.pending().next_back().map(|(seq, _)| seq);
         let timed_out_through = last_pending_seq.filter(|_| gap.opened_at + GAP_TIMEOUT <= cx.now);
         let evicted_through = gap.evicted.map(|eviction| eviction.last_seq);
         origin.abandoned_through = timed_out_through.max(evicted_through).unwrap_or(0);
         if origin.cursor().is_none() && !self.horizon.is_fixed() {
             // A node that has never had a peer cannot have lost any events.
-            self.open_cursor(id, last_lost.last_seq, last_lost.sent_at, "");
+            self.open_cursor(id, skip_target.last_seq, skip_target.sent_at, "");
         } else {
-            self.open_cursor(id, 0, last_lost.sent_at, "");
-            self.skip_events(cx, id, last_lost.last_seq, last_lost.sent_at);
+            self.open_cursor(id, 0, skip_target.sent_at, "");
+            self.skip_events(cx, id, skip_target.last_seq, skip_target.sent_at);
         }
     }
 
-    /// Advances the cursor to `last_seq`, and reports the missing events unless they precede the horizon. `sent_at` is the send
-    /// time of event `last_seq`.
+    /// Advances the cursor to `last_seq`, and reports the missing events unless they precede the horizon. `sent_at`
+    /// is the send time of event `last_seq`.
     fn skip_events(&mut self, cx: &mut Context, id: OriginId, last_seq: u64, sent_at: Millis) {
         let origin = self.log.entry(id);
         let count = last_seq.saturating_sub(origin.cursor().unwrap_or(0));
@@ -323,13 +329,13 @@ impl Inbox {
             self.losses.report(cx, origin.name.clone(), count);
         }
         self.log.skip_to(id, last_seq, sent_at);
-        self.record_progress(cx.now, id);
+        self.record_cursor_advance(cx.now, id);
     }
 
-    /// Evicts the least recently active origins while the table exceeds its capacity, and returns their IDs. The horizon
-    /// advances past their last events, so that those events cannot be delivered again.
+    /// Evicts the least recently active origins while the table exceeds its capacity, and returns their IDs. The
+    /// horizon advances past their last events, so that those events cannot be delivered again.
     pub(super) fn evict_idle_origins(&mut self, cx: &Context) -> Vec<OriginId> {
-        if !std::mem::take(&mut self.needs_size_check) || self.log.len() <= origins_max(cx) {
+        if !std::mem::take(&mut self.needs_capacity_check) || self.log.len() <= origin_capacity(cx) {
             return Vec::new();
         }
         let idle_origins = self.log.iter();
@@ -339,7 +345,7 @@ impl Inbox {
         let mut idle_origins: Vec<_> = idle_origins
             .map(|(id, origin)| (origin.last_sent_at(), id))
             .collect();
-        let excess_count = idle_origins.len().saturating_sub(origins_max(cx));
+        let excess_count = idle_origins.len().saturating_sub(origin_capacity(cx));
         if excess_count > 0 {
             idle_origins.select_nth_unstable(excess_count);
         }
@@ -386,7 +392,7 @@ impl Inbox {
     }
 }
 
-fn new_entry(cx: &Context, event: &UserEventMessage<'_>, message: &[u8]) -> StoredEvent {
+fn to_stored_event(cx: &Context, event: &UserEventMessage<'_>, message: &[u8]) -> StoredEvent {
     StoredEvent {
         sent_at: now_millis(cx),
         ltime: event.ltime,

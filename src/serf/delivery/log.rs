@@ -1,11 +1,12 @@
-//! The event log: a cursor per origin, the delivered events that are *retained* for peers, and the out-of-order events that are
-//! *pending*.
+//! The event log, which stores recent user events by *origin* (one run of a sender). For each origin, the log holds
+//! a *cursor*, the sequence number of the last delivered event. Delivered events are *retained* so that peers can
+//! fetch them, and events that arrived out of order are *pending*.
 //!
-//! The log only stores events. It accounts for their memory and maintains the digest of the cursors, but makes no delivery
-//! decisions.
+//! The log only stores events. It accounts for their memory and maintains the digest of the cursors, but makes no
+//! delivery decisions.
 //!
-//! Invariants: the retained events of an origin are consecutive, end at its cursor, and have nondecreasing send times. Pending
-//! events are beyond the cursor.
+//! Invariants: the retained events of an origin are consecutive, end at its cursor, and have nondecreasing send
+//! times. Pending events are beyond the cursor.
 
 use std::collections::{BTreeMap, VecDeque};
 
@@ -14,7 +15,8 @@ use crate::serf::lamport::PUSH_PULL_WINDOW;
 
 /// Identifies one run of a sender. It is drawn at random.
 pub(super) type OriginId = u64;
-/// Milliseconds since this node started, negative for earlier times. Other nodes only ever see ages, so clocks need not be synchronized.
+/// Milliseconds since this node started, negative for earlier times. Other nodes only ever see ages, so clocks need
+/// not be synchronized.
 pub(super) type Millis = i64;
 
 /// Memory overhead of a stored event: its queue slot and the allocator's bookkeeping.
@@ -22,9 +24,9 @@ pub(super) const ENTRY_OVERHEAD_BYTES: usize = 48;
 /// Minimum memory limit for pending events, in bytes. It applies even if the log's capacity is smaller, so that
 /// reordered packets never cause loss.
 const PENDING_BYTES_MIN: usize = 64 * 1024;
-/// Maximum extra memory for pending events that a sync has fetched in order, in bytes. The extra memory is also at
-/// most the regular limit.
-const CATCH_UP_BYTES_MAX: usize = 1024 * 1024;
+/// How many bytes the events that a sync has fetched in order may use beyond the regular limit for pending events. A
+/// regular limit below this value is only doubled.
+const CATCH_UP_EXTRA_BYTES_MAX: usize = 1024 * 1024;
 /// One eviction pass frees up to the capacity divided by this number, which amortizes the search for the largest
 /// origin.
 const EVICTION_BATCH_DIVISOR: usize = 64;
@@ -78,13 +80,15 @@ pub(super) struct Origin {
     pub(super) head: u64,
     /// Gaps up to this sequence number are skipped without another repair attempt.
     pub(super) abandoned_through: u64,
-    /// Whether all further events are newer than the horizon.
+    /// Whether the origin has sent an event since the horizon, the time before which events are stale. If so, none
+    /// of its later events can be stale.
     pub(super) is_past_horizon: bool,
-    /// The last event that was delivered or skipped. `None` until the node knows which event is the first after its horizon.
+    /// The last event that was delivered or skipped. `None` until the node knows which event is the first after its
+    /// horizon.
     cursor: Option<u64>,
     retained: RetainedEvents,
     /// An upper bound on the send time of the last event that is no longer retained.
-    evicted_sent_at: Millis,
+    last_evicted_sent_at: Millis,
     pending: BTreeMap<u64, StoredEvent>,
     /// Whether the origin is listed in [`EventLog::dirty`].
     is_dirty: bool,
@@ -115,7 +119,7 @@ impl Origin {
     /// When an event up to the cursor was sent. For events that are not retained, this is an upper bound.
     pub(super) fn sent_at_of(&self, seq: u64) -> Millis {
         self.retained(seq)
-            .map_or(self.evicted_sent_at, |entry| entry.sent_at)
+            .map_or(self.last_evicted_sent_at, |entry| entry.sent_at)
     }
 
     /// When the event at the cursor was sent.
@@ -151,8 +155,9 @@ pub(super) const fn mix_bits(mut value: u64) -> u64 {
 #[derive(Debug, Default)]
 pub(super) struct EventLog {
     origins: BTreeMap<OriginId, Origin>,
-    /// Events without an ID. They are kept only for push/pulls.
+    /// Events without an ID, such as those from Serf agents. They are retained only to be sent in push/pulls.
     anonymous: RetainedEvents,
+    /// The memory limit for retained and pending events together, in bytes.
     capacity: usize,
     retained_bytes: usize,
     pending_bytes: usize,
@@ -200,8 +205,8 @@ impl EventLog {
 
     /// A hash of the cursors of all origins except those in `excluded`.
     pub(super) fn digest(&self, excluded: impl Iterator<Item = OriginId>) -> u32 {
-        let terms = excluded.filter_map(|id| Some(self.get(id)?.digest(id)));
-        terms.fold(self.digest, u64::wrapping_sub) as u32
+        let excluded_digests = excluded.filter_map(|id| Some(self.get(id)?.digest(id)));
+        excluded_digests.fold(self.digest, u64::wrapping_sub) as u32
     }
 
     /// Returns the next origin whose cursor has changed since it was last returned.
@@ -228,11 +233,11 @@ impl EventLog {
         origin
     }
 
-    /// Sets the cursor to `seq`, and drops the retained events, which no longer end at the cursor. `sent_at` is the send time of
-    /// event `seq`.
+    /// Sets the cursor to `seq`, and drops the retained events, which no longer end at the cursor. `sent_at` is the
+    /// send time of event `seq`.
     pub(super) fn skip_to(&mut self, id: OriginId, seq: u64, sent_at: Millis) {
         let origin = self.set_cursor(id, seq);
-        origin.evicted_sent_at = sent_at;
+        origin.last_evicted_sent_at = sent_at;
         let retained = std::mem::take(&mut origin.retained);
         let still_pending = origin.pending.split_off(&(seq + 1));
         let skipped = std::mem::replace(&mut origin.pending, still_pending);
@@ -249,13 +254,15 @@ impl EventLog {
             entry.sent_at = entry.sent_at.max(previous.sent_at);
         }
         origin.retained.push(entry);
-        self.evict();
+        self.evict_to_capacity();
     }
 
-    /// Stores an event that cannot be delivered yet. Returns `false` if the event is a duplicate or exceeds the memory limit.
+    /// Stores an event that cannot be delivered yet. Returns `false` if the event is a duplicate or exceeds the
+    /// memory limit.
     ///
-    /// An event that does not fit is not lost, because a sync fetches it again. `is_catch_up` marks an event that a sync has
-    /// fetched in order. Such an event may exceed the limit, so that out-of-order events cannot block their own repair.
+    /// An event that does not fit is not lost, because a sync fetches it again. `is_catch_up` marks an event that a
+    /// sync has fetched in order. Such an event may exceed the limit, so that out-of-order events cannot block their
+    /// own repair.
     pub(super) fn insert_pending(
         &mut self,
         id: OriginId,
@@ -265,7 +272,7 @@ impl EventLog {
     ) -> bool {
         let mut limit = self.capacity.max(PENDING_BYTES_MIN);
         if is_catch_up {
-            limit = limit.saturating_add(limit.min(CATCH_UP_BYTES_MAX));
+            limit = limit.saturating_add(limit.min(CATCH_UP_EXTRA_BYTES_MAX));
         }
         let origin = self.origins.entry(id).or_default();
         if let Some(existing) = origin.pending.get_mut(&seq) {
@@ -277,7 +284,7 @@ impl EventLog {
         }
         self.pending_bytes += entry.bytes();
         origin.pending.insert(seq, entry);
-        self.evict();
+        self.evict_to_capacity();
         true
     }
 
@@ -298,7 +305,7 @@ impl EventLog {
         {
             self.retained_bytes -= self.anonymous.pop().map_or(0, |entry| entry.bytes());
         }
-        self.evict();
+        self.evict_to_capacity();
     }
 
     /// The retained events without an ID whose Lamport time is at least `ltime`.
@@ -329,15 +336,15 @@ impl EventLog {
         }
     }
 
-    /// Evicts events until the log fits its capacity. The origin with the most retained bytes loses its oldest events first, so
-    /// that a busy sender cannot displace the events of quiet senders.
-    fn evict(&mut self) {
+    /// Evicts events until the log fits its capacity. The origin with the most retained bytes loses its oldest
+    /// events first, so that a busy sender cannot displace the events of quiet senders.
+    fn evict_to_capacity(&mut self) {
         while self.bytes() > self.capacity && self.retained_bytes > 0 {
             let origins = self.origins.values_mut();
             let origins =
-                origins.map(|origin| (&mut origin.retained, Some(&mut origin.evicted_sent_at)));
+                origins.map(|origin| (&mut origin.retained, Some(&mut origin.last_evicted_sent_at)));
             let queues = origins.chain([(&mut self.anonymous, None)]);
-            let Some((retained, mut evicted_sent_at)) =
+            let Some((retained, mut last_evicted_sent_at)) =
                 queues.max_by_key(|(retained, _)| retained.bytes)
             else {
                 return;
@@ -348,8 +355,8 @@ impl EventLog {
                 && let Some(entry) = retained.pop()
             {
                 self.retained_bytes -= entry.bytes();
-                if let Some(evicted_sent_at) = &mut evicted_sent_at {
-                    **evicted_sent_at = entry.sent_at;
+                if let Some(last_evicted_sent_at) = &mut last_evicted_sent_at {
+                    **last_evicted_sent_at = entry.sent_at;
                 }
             }
         }

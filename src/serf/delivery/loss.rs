@@ -13,7 +13,7 @@ use crate::util::log_batch::LogBatch;
 /// Maximum number of senders that one log line lists.
 const LISTED_SENDERS_MAX: usize = 16;
 
-/// Numbers of lost events, by the name of their sender. The name is empty if it is unknown.
+/// The number of lost events for each sender name. Unknown senders are counted under the empty name.
 type LossCounts = BTreeMap<NodeName, u64>;
 
 /// Counts skipped events, and reports them to the application and the log.
@@ -22,7 +22,7 @@ pub(super) struct LossReporter {
     /// Upper bound on the number of events that were skipped since the node started.
     total: u64,
     /// The losses for the next log line.
-    unlogged: LogBatch<LossCounts>,
+    unlogged_losses: LogBatch<LossCounts>,
 }
 
 impl LossReporter {
@@ -34,7 +34,7 @@ impl LossReporter {
     pub(super) fn report(&mut self, cx: &mut Context, sender: NodeName, count: u64) {
         self.total = self.total.saturating_add(count);
         let unlogged_count = self
-            .unlogged
+            .unlogged_losses
             .current(cx.now)
             .entry(sender.clone())
             .or_default();
@@ -43,16 +43,16 @@ impl LossReporter {
     }
 
     pub(super) fn poll_timeout(&self) -> Option<Instant> {
-        self.unlogged.poll_timeout()
+        self.unlogged_losses.poll_timeout()
     }
 
     pub(super) fn handle_timeout(&mut self, now: Instant) {
-        self.unlogged.take_due(now).iter().for_each(log_losses);
+        self.unlogged_losses.take_due(now).iter().for_each(log_losses);
     }
 
     /// Logs the remaining losses, because the node is shutting down.
     pub(super) fn flush(&mut self) {
-        self.unlogged.take().iter().for_each(log_losses);
+        self.unlogged_losses.take().iter().for_each(log_losses);
     }
 }
 
@@ -66,7 +66,7 @@ fn log_losses(losses: &LossCounts) {
 /// Formats the total and the senders, as in `15 user events from web1 (12), web2 (3)`.
 fn format_losses(losses: &LossCounts) -> String {
     let total = losses.values().copied().fold(0, u64::saturating_add);
-    let listed = losses.iter().take(LISTED_SENDERS_MAX).map(|(name, count)| {
+    let listed_senders = losses.iter().take(LISTED_SENDERS_MAX).map(|(name, count)| {
         let name = if name.is_empty() {
             "an unknown node"
         } else {
@@ -79,7 +79,7 @@ fn format_losses(losses: &LossCounts) -> String {
     });
     let unlisted_count = losses.len().saturating_sub(LISTED_SENDERS_MAX);
     let suffix = (unlisted_count > 0).then(|| format!("and {unlisted_count} more nodes"));
-    let senders: Vec<_> = listed.chain(suffix).collect();
+    let senders: Vec<_> = listed_senders.chain(suffix).collect();
     format!("{total} user events from {}", senders.join(", "))
 }
 

@@ -1,14 +1,15 @@
 //! Reliable delivery of user events: no duplicates, per-sender FIFO order, catch-up, and no silent loss.
 //!
-//! Each run of a sender is an *origin* with a random ID, and numbers its events from 1. Gossip spreads the events on a best-effort
-//! basis. A receiver keeps one *cursor* per origin, delivers the next event and holds later ones. Anti-entropy repairs the rest:
+//! Each run of a sender is an *origin* with a random ID, and numbers its events from 1. Gossip spreads the events on
+//! a best-effort basis. A receiver keeps one *cursor* per origin, delivers the next event and holds later ones.
+//! Anti-entropy repairs the rest:
 //! *summaries* in acks and push/pulls reveal what is missing, and a *sync* over TCP fetches it from the log of another member.
 //!
 //! The technique is Scuttlebutt reconciliation (van Renesse et al., 2008) on top of best-effort multicast.
 //!
 //! | module | responsibility |
 //! |---|---|
-//! | [`inbox`] | delivery in order, and the bound on origins |
+//! | [`inbox`] | in-order delivery, and eviction of idle origins |
 //! | [`loss`] | reports of skipped events |
 //! | [`log`] | cursors and stored events, within `event_history_bytes` |
 //! | [`horizon`] | which events are too old for this node |
@@ -16,8 +17,9 @@
 //! | [`sync`], [`exchange`] | when to sync and with which member; the content of a sync |
 //! | [`wire`] | encodings |
 //!
-//! Events from Serf agents, and copies that Serf agents relay in push/pulls, have no ID. Such *anonymous* events are deduplicated by Lamport
-//! time, as in Serf (see [`History`]). `docs/guarantees.md` states the contract, and `docs/internals.md` explains the design.
+//! Events from Serf agents, and copies that Serf agents relay in push/pulls, have no ID. Such *anonymous* events are
+//! deduplicated by Lamport time, as in Serf (see [`History`]). `docs/guarantees.md` states the contract, and
+//! `docs/internals.md` explains the design.
 
 mod exchange;
 mod gap;
@@ -47,14 +49,15 @@ use crate::model::{ClusterError, Event, NodeName, StreamId};
 
 /// Minimum time between two refreshes of the summary that probe acks carry.
 const SUMMARY_INTERVAL: Duration = Duration::from_millis(20);
-/// A node with peers wakes up at least once per probe interval, so this many intervals without any input mean that it was
-/// stalled.
-const STALL_PROBE_INTERVALS: u32 = 2;
+/// A node with peers wakes up at least once per probe interval, so this many intervals without any input mean that
+/// it was stalled.
+const STALL_THRESHOLD_PROBE_INTERVALS: u32 = 2;
 
 /// Packets that are read within this many milliseconds after a stall are assumed to have waited in the socket buffer.
 const SOCKET_BACKLOG_MILLIS: Millis = 50;
 
-/// Draws a random ID from the operating system, so that clones of a machine draw different IDs.
+/// Generates a random 64-bit ID. The bits come from the source of encryption nonces and not from the seeded
+/// `cx.rng`, so that clones of a virtual machine generate different IDs.
 fn random_id(cx: &mut Context) -> u64 {
     u64::from(cx.gossip.random_nonce()) << 32 | u64::from(cx.gossip.random_nonce())
 }
@@ -119,19 +122,19 @@ pub(super) struct Delivery {
 
 /// Start, stop and persistence.
 impl Delivery {
-    /// Restores the cursors and the horizon from the snapshot, if there is one. `has_peers` is set if the snapshot lists other
-    /// nodes.
+    /// Restores the cursors and the horizon from the snapshot, if there is one. `has_peers` is set if the snapshot
+    /// lists other nodes.
     pub(super) fn new(config: &SerfConfig, recovered: Option<&Recovered>, has_peers: bool) -> Self {
         let started_unix_millis = config
             .wall_clock
             .and_then(|time| Millis::try_from(time.as_millis()).ok());
         // Converts a saved Unix time to a time relative to this start. A time in the future is discarded, because it
         // means that the wall clock was set back.
-        let from_unix = |unix_millis: u64| {
+        let from_unix_millis = |unix_millis: u64| {
             Some(Millis::try_from(unix_millis).ok()? - started_unix_millis?)
                 .filter(|time| *time <= 0)
         };
-        let saved_horizon = recovered.and_then(|recovered| from_unix(recovered.horizon?));
+        let saved_horizon = recovered.and_then(|recovered| from_unix_millis(recovered.horizon?));
         // A saved horizon shows that the node has had a peer, even if all its peers left before it stopped.
         let is_rejoining = has_peers || saved_horizon.is_some();
         let horizon = if is_rejoining {
@@ -141,7 +144,7 @@ impl Delivery {
         };
         let mut log = EventLog::new(config.event_history_bytes_max);
         for (id, saved) in recovered.iter().flat_map(|recovered| &recovered.cursors) {
-            let sent_at = from_unix(saved.unix_seconds.saturating_mul(1000));
+            let sent_at = from_unix_millis(saved.unix_seconds.saturating_mul(1000));
             log.skip_to(
                 *id,
                 saved.seq.min(wire::SEQ_MAX),
@@ -149,8 +152,8 @@ impl Delivery {
             );
             let origin = log.entry(*id);
             origin.name = saved.sender.clone();
-            // The previous run may have taken this cursor from a member that was lagging behind. If the event at the
-            // cursor precedes the horizon, the next events may be stale too.
+            // If the event at the cursor precedes the horizon, the events after it may be stale too, and must still
+            // be checked. This happens if the previous run adopted the cursor from a member that was lagging behind.
             origin.is_past_horizon = !is_rejoining || sent_at >= saved_horizon;
         }
         // The restored cursors are already in the snapshot, so they need not be written again.
@@ -188,7 +191,7 @@ impl Delivery {
             while self.inbox.log.pop_dirty().is_some() {}
             return;
         };
-        let to_unix =
+        let to_unix_millis =
             |time: Millis| u64::try_from(self.started_unix_millis?.saturating_add(time)).ok();
         evicted_origins
             .into_iter()
@@ -196,13 +199,13 @@ impl Delivery {
         while let Some((id, origin)) = self.inbox.log.pop_dirty() {
             let cursor = SavedCursor {
                 seq: origin.cursor().unwrap_or(0),
-                unix_seconds: to_unix(origin.last_sent_at()).unwrap_or(0) / 1000,
+                unix_seconds: to_unix_millis(origin.last_sent_at()).unwrap_or(0) / 1000,
                 sender: origin.name.clone(),
             };
             snapshot.handle_cursor(cx.now, id, cursor);
         }
         if self.inbox.horizon.is_fixed()
-            && let Some(horizon) = to_unix(self.inbox.horizon.time())
+            && let Some(horizon) = to_unix_millis(self.inbox.horizon.time())
         {
             snapshot.handle_horizon(cx.now, horizon);
         }
@@ -278,7 +281,8 @@ impl Delivery {
             history.quarantine.start_countdown(cx.now);
             let is_new = self.inbox.handle_event(cx, history, id, event, message);
             self.inbox.deliver_ready(cx, history);
-            // Do not forward an event that waited in the socket buffer, because receivers would mistake it for a recent event.
+            // Do not forward an event that waited in the socket buffer, because receivers would mistake it for a
+            // recent event.
             return is_new && self.socket_delay(cx).is_zero();
         }
         let is_new = history.record_anonymous(event);
@@ -293,8 +297,8 @@ impl Delivery {
         is_new
     }
 
-    /// The retained events with a Lamport time of at least `ltime`, in no particular order. Events with an ID are included only
-    /// if `with_identified` is set.
+    /// The retained events with a Lamport time of at least `ltime`, in no particular order. Events with an ID are
+    /// included only if `with_identified` is set.
     pub(super) fn events_since(
         &self,
         ltime: u64,
@@ -332,7 +336,7 @@ impl Delivery {
         self.inbox.horizon.handle_joins_finished();
     }
 
-    /// Whether this node has ever had a serfling peer.
+    /// Whether this node has ever been in contact with another serfling node, as opposed to only Serf agents.
     pub(super) const fn has_met_serfling(&self) -> bool {
         self.syncs.has_met_serfling()
     }
@@ -356,7 +360,8 @@ impl Delivery {
         }
     }
 
-    /// Keeps syncing until another member has confirmed this node's events. Call it after every input while the node is leaving.
+    /// Keeps syncing until another member has confirmed this node's events. Call it after every input while the node
+    /// is leaving.
     pub(super) fn drive_handover(&mut self, cx: &Context, has_failed_members: bool) -> Handover {
         let handover = self.handover(cx, has_failed_members);
         self.syncs.set_handover(cx.now, handover.is_in_progress);
@@ -396,7 +401,8 @@ impl Delivery {
         }
     }
 
-    /// Dispatches an event of a sync connection.
+    /// Handles progress on a sync connection: the connection is established, a request has arrived, or a reply has
+    /// arrived.
     pub(super) fn handle_sync(
         &mut self,
         cx: &mut Context,
@@ -436,7 +442,8 @@ impl Delivery {
         let is_summary_due = self
             .summary_encoded_at
             .is_none_or(|at| at + SUMMARY_INTERVAL <= cx.now);
-        // All inputs of one event loop iteration have the same time, and share one reading of the clock.
+        // Read the host's suspended time only once per event loop iteration. All inputs of one iteration have the
+        // same `cx.now`.
         if self.last_input_at.replace(cx.now) != Some(cx.now)
             && let Some(suspended_time) = cx.config.suspended_time
         {
@@ -444,12 +451,12 @@ impl Delivery {
             cx.suspended_duration = cx.suspended_duration.max(suspended);
         }
         let now = now_millis(cx);
-        let previous_input = std::mem::replace(&mut self.last_input_millis, now);
-        let stall_threshold = STALL_PROBE_INTERVALS * cx.gossip.timing().probe_interval;
+        let previous_input_millis = std::mem::replace(&mut self.last_input_millis, now);
+        let stall_threshold = STALL_THRESHOLD_PROBE_INTERVALS * cx.gossip.timing().probe_interval;
         if cx.gossip.live_count() > 1
-            && u128::from(now.abs_diff(previous_input)) > stall_threshold.as_millis()
+            && u128::from(now.abs_diff(previous_input_millis)) > stall_threshold.as_millis()
         {
-            self.syncs.handle_stall(cx, previous_input);
+            self.syncs.handle_stall(cx, previous_input_millis);
             self.inbox.restart_gaps(cx);
         }
         if is_summary_due {

@@ -1,8 +1,9 @@
 //! Schedules syncs, selects their peers, and drives their connections.
 //!
-//! A sync is one request and one response on a TCP connection. If the responder is also behind, it adds its own request, to
-//! which the initiator responds on a second connection. TCP connectivity in one direction is therefore enough to repair both
-//! nodes.
+//! A *sync* fetches missed user events from a peer, with one request and one response on a TCP connection. Nodes
+//! discover that they are behind from a *gap* in a sender's sequence numbers, or from a peer's *summary* of its
+//! delivery progress. If the responder is also behind, it adds its own request, to which the initiator responds on a
+//! second connection. TCP connectivity in one direction is therefore enough to repair both nodes.
 //!
 //! | trigger | peer |
 //! |---|---|
@@ -12,7 +13,8 @@
 //! | a response was truncated | the responder |
 //! | this node is leaving, and no member has confirmed its last event | as for a gap |
 //!
-//! A response is applied only if it echoes the nonce of an outstanding request, so a replayed response cannot skip events.
+//! A response is applied only if it echoes the nonce of an outstanding request, so a replayed response cannot skip
+//! events.
 
 use std::collections::VecDeque;
 use std::ops::RangeInclusive;
@@ -32,11 +34,11 @@ use crate::serf::history::{FloorTrust, History};
 
 /// Maximum number of concurrent sync connections. A further connection is opened only if the latest attempt is
 /// overdue (a hedged request).
-const CONCURRENT_ATTEMPTS_MAX: usize = 3;
+const CONCURRENT_SYNCS_MAX: usize = 3;
 /// Maximum number of outstanding requests.
 const OUTSTANDING_REQUESTS_MAX: usize = 32;
-/// The initial size limit for responses. It doubles after a fast sync and is halved after a slow sync, which adapts it to the
-/// link.
+/// The initial size limit for responses. It doubles after a fast sync and is halved after a slow sync, which adapts
+/// it to the link.
 const BATCH_BYTES_INITIAL: usize = 32 * 1024;
 const BATCH_BYTES_MIN: usize = 4 * 1024;
 
@@ -48,10 +50,12 @@ struct SyncAttempt {
     started_at: Instant,
     /// The peer's request, if the purpose of this connection is to respond to it.
     peer_request: Option<SyncRequest>,
-    /// Whether a request in the reply may lead to another connection. This keeps two nodes from syncing back and forth without
+    /// Whether this node opens another connection if the peer's reply contains a request of its own. False if this
+    /// connection has already carried a complete response. This keeps two nodes from syncing back and forth without
     /// progress.
-    may_continue: bool,
-    /// This node's last event when the request was written.
+    allows_follow_up: bool,
+    /// The last event that this node had sent when it wrote the request. The reply shows whether the peer has that
+    /// event.
     last_local_event: Option<EventId>,
 }
 
@@ -63,22 +67,23 @@ pub(super) struct SyncScheduler {
     outstanding_nonces: VecDeque<(u64, Instant)>,
     /// The member that sent the last summary. It is the first choice for repairs, because it was reachable a moment
     /// ago. It also changes with every probe, which spreads the load.
-    last_peer: Option<NodeName>,
+    last_summary_sender: Option<NodeName>,
     /// The member to sync with as soon as possible.
-    next_peer: Option<NodeName>,
+    next_sync_peer: Option<NodeName>,
     /// When a differing summary last triggered a sync, and the backoff until the next time.
-    digest_backoff: Option<(Instant, Duration)>,
+    digest_mismatch_backoff: Option<(Instant, Duration)>,
     /// The time from request to response in the last successful sync.
     last_round_trip: Duration,
     /// The current size limit for responses, in bytes.
     batch_bytes: usize,
     /// Whether the last attempt has failed, and no response has arrived since.
-    cannot_connect: bool,
-    /// The last period during which this node did not run.
+    has_connection_failed: bool,
+    /// The last period during which this node was stalled or suspended.
     stall: Option<RangeInclusive<Millis>>,
     /// The latest event of this node that another member is known to have received.
     last_confirmed_event: Option<EventId>,
-    /// The retry state of the handover sync while this node is leaving. It reuses the backoff and peer rotation of a gap.
+    /// While this node is leaving: the retry state for getting another member to confirm this node's last events.
+    /// `Gap` is reused for its backoff and peer rotation.
     handover: Option<Gap>,
     /// Number of syncs that this node has opened.
     pub(super) opened_count: u64,
@@ -99,12 +104,12 @@ impl SyncScheduler {
         Self {
             attempts: Vec::new(),
             outstanding_nonces: VecDeque::new(),
-            last_peer: None,
-            next_peer: None,
-            digest_backoff: None,
+            last_summary_sender: None,
+            next_sync_peer: None,
+            digest_mismatch_backoff: None,
             last_round_trip: Duration::ZERO,
             batch_bytes: BATCH_BYTES_INITIAL,
-            cannot_connect: false,
+            has_connection_failed: false,
             stall: None,
             last_confirmed_event: None,
             handover: None,
@@ -113,19 +118,20 @@ impl SyncScheduler {
         }
     }
 
-    /// Whether peers should open a sync with this node. That is the case if this node cannot open connections, or if its cluster
-    /// is encrypted and no nonce exchange has verified its Lamport floors yet.
+    /// Whether peers should open a sync with this node. That is the case if this node cannot open connections, or if
+    /// its cluster is encrypted and it still lacks verified floors (the lowest Lamport times to accept), which a
+    /// sync response supplies.
     pub(super) fn wants_sync(&self, cx: &Context, history: &History) -> bool {
-        self.cannot_connect || cx.gossip.keyring().is_some() && !history.has_verified_floors()
+        self.has_connection_failed || cx.gossip.keyring().is_some() && !history.has_verified_floors()
     }
 
     /// Whether any serfling node has ever sent this node a summary.
     pub(super) const fn has_met_serfling(&self) -> bool {
-        self.last_peer.is_some()
+        self.last_summary_sender.is_some()
     }
 
-    /// Compares a member's summary with the local cursors, and schedules a sync if they differ. A summary in a push/pull is
-    /// exempt from the backoff, because push/pulls follow joins and healed partitions.
+    /// Compares a member's summary with the local cursors, and schedules a sync if they differ. A summary in a
+    /// push/pull is exempt from the backoff, because push/pulls follow joins and healed partitions.
     pub(super) fn handle_summary(
         &mut self,
         cx: &mut Context,
@@ -134,7 +140,7 @@ impl SyncScheduler {
         summary: &CursorSummary,
         is_push_pull: bool,
     ) {
-        self.last_peer = Some(peer.clone());
+        self.last_summary_sender = Some(peer.clone());
         for head in &summary.heads {
             if inbox.record_head(cx, *head) {
                 inbox.update_state(cx, head.origin);
@@ -143,7 +149,7 @@ impl SyncScheduler {
         let timing = cx.gossip.timing();
         let listed_origins = summary.heads.iter().map(|head| head.origin);
         let is_backoff_expired = self
-            .digest_backoff
+            .digest_mismatch_backoff
             .is_none_or(|(at, backoff)| at + backoff <= cx.now);
         let is_digest_equal = inbox.log.digest(listed_origins) == summary.digest;
         // The summary confirms local events in two ways: explicitly, by listing a head for the local origin, or
@@ -160,25 +166,25 @@ impl SyncScheduler {
             }
         }
         if is_digest_equal {
-            self.digest_backoff = None;
+            self.digest_mismatch_backoff = None;
         } else if is_backoff_expired || is_push_pull {
             let backoff = self
-                .digest_backoff
+                .digest_mismatch_backoff
                 .map_or(timing.probe_interval, |(_, backoff)| 2 * backoff);
-            self.digest_backoff = Some((cx.now, backoff.min(timing.push_pull_interval)));
-            self.next_peer = Some(peer.clone());
+            self.digest_mismatch_backoff = Some((cx.now, backoff.min(timing.push_pull_interval)));
+            self.next_sync_peer = Some(peer.clone());
         }
         if summary.wants_sync {
-            self.next_peer = Some(peer.clone());
+            self.next_sync_peer = Some(peer.clone());
         }
     }
 
-    /// Records that this node was stalled from `started_at` until now. Outstanding requests are invalidated, because the ages in
-    /// their responses are out of date.
+    /// Records that this node was stalled from `started_at` until now. Outstanding requests are invalidated, because
+    /// the ages in their responses are out of date.
     pub(super) fn handle_stall(&mut self, cx: &Context, started_at: Millis) {
         self.stall = Some(started_at..=now_millis(cx));
         self.outstanding_nonces.clear();
-        self.digest_backoff = None;
+        self.digest_mismatch_backoff = None;
     }
 
     pub(super) const fn last_stall(&self) -> Option<&RangeInclusive<Millis>> {
@@ -220,12 +226,12 @@ impl SyncScheduler {
             .chain(&self.handover)
             .map(|gap| gap.retry_at);
         let deadline = retry_times
-            .chain(self.next_peer.as_ref().map(|_| cx.now))
+            .chain(self.next_sync_peer.as_ref().map(|_| cx.now))
             .min()?;
         let hedge_delay = 2 * (cx.gossip.timing().probe_interval + self.last_round_trip);
         match self.attempts.last() {
             None => Some(deadline),
-            Some(_) if self.attempts.len() >= CONCURRENT_ATTEMPTS_MAX => None,
+            Some(_) if self.attempts.len() >= CONCURRENT_SYNCS_MAX => None,
             Some(attempt) => Some(deadline.max(attempt.started_at + hedge_delay)),
         }
     }
@@ -239,7 +245,7 @@ impl SyncScheduler {
         {
             return;
         }
-        let peer = self.next_peer.take().or_else(|| {
+        let peer = self.next_sync_peer.take().or_else(|| {
             let gaps = inbox.gaps.iter();
             match gaps.min_by_key(|(_, gap)| gap.retry_at) {
                 Some((id, gap)) => {
@@ -267,7 +273,7 @@ impl SyncScheduler {
     ) -> Option<NodeName> {
         let random_peers = cx.gossip.pick_serfling_members(NACK_QUORUM);
         let random_peers = random_peers.iter().map(|node| &node.name);
-        let preferred = self.last_peer.iter().chain(sender);
+        let preferred = self.last_summary_sender.iter().chain(sender);
         let preferred =
             preferred.filter(|name| ***name != *cx.config.name && cx.gossip.is_serfling(name));
         let candidates = preferred
@@ -300,13 +306,13 @@ impl SyncScheduler {
             peer,
             started_at: cx.now,
             peer_request,
-            may_continue: true,
+            allows_follow_up: true,
             last_local_event: None,
         });
     }
 }
 
-/// Exchanges.
+/// Sending and handling sync messages.
 impl SyncScheduler {
     /// Builds a request, and remembers its nonce so that the response is accepted.
     fn new_request(&mut self, cx: &mut Context, inbox: &Inbox) -> SyncRequest {
@@ -323,8 +329,8 @@ impl SyncScheduler {
         request
     }
 
-    /// Sends the request on an outgoing connection. The message contains ages, so it is not encoded until the connection is
-    /// established.
+    /// Sends the request on an outgoing connection. The message contains ages, so it is not encoded until the
+    /// connection is established.
     pub(super) fn handle_connected(
         &mut self,
         cx: &mut Context,
@@ -344,7 +350,7 @@ impl SyncScheduler {
         let response = peer_request.map(|request| {
             exchange::build_response(cx, inbox, history, &request, self.stall.as_ref())
         });
-        attempt.may_continue = response
+        attempt.allows_follow_up = response
             .as_ref()
             .is_none_or(|response| response.is_truncated);
         attempt.last_local_event = last_local_event(inbox);
@@ -420,11 +426,11 @@ impl SyncScheduler {
         let attempt = self.attempts.remove(index);
         let reply = reply.and_then(SyncMessage::decode);
         let Some(reply) =
-            reply.filter(|reply| *reply.from == *attempt.peer && self.has_expected_nonce(reply))
+            reply.filter(|reply| *reply.from == *attempt.peer && self.responds_to_outstanding_request(reply))
         else {
             debug!("serf: Event sync with {} failed", attempt.peer);
             self.failed_count += 1;
-            self.cannot_connect = true;
+            self.has_connection_failed = true;
             for gap in inbox.gaps.values_mut().chain(&mut self.handover) {
                 gap.failure_count += 1;
             }
@@ -432,7 +438,7 @@ impl SyncScheduler {
         };
         let has_progress = self.handle_response(cx, inbox, history, &reply);
         if has_progress && reply.response.is_some_and(|response| response.is_truncated) {
-            self.next_peer = Some(attempt.peer.clone());
+            self.next_sync_peer = Some(attempt.peer.clone());
         }
         // A peer that sends no request of its own has all events of this node.
         let peer_has_event = |last_event: &EventId| {
@@ -442,20 +448,21 @@ impl SyncScheduler {
         if let Some(last_event) = attempt.last_local_event.filter(peer_has_event) {
             self.record_confirmation(last_event);
         }
-        if attempt.may_continue && reply.request.is_some() {
+        if attempt.allows_follow_up && reply.request.is_some() {
             self.open_connection(cx, attempt.peer, reply.request);
         }
     }
 
     /// Whether the message contains a response to an outstanding request.
-    fn has_expected_nonce(&self, message: &SyncMessage<'_>) -> bool {
+    fn responds_to_outstanding_request(&self, message: &SyncMessage<'_>) -> bool {
         let nonce = message.response.as_ref().map(|response| response.nonce);
         self.outstanding_nonces
             .iter()
             .any(|(expected, _)| Some(*expected) == nonce)
     }
 
-    /// Applies the response in a message if it echoes an outstanding nonce. Returns whether it contained deliverable events.
+    /// Applies the response in a message if it echoes an outstanding nonce. Returns whether it contained deliverable
+    /// events.
     fn handle_response(
         &mut self,
         cx: &mut Context,
@@ -474,7 +481,7 @@ impl SyncScheduler {
         else {
             return false;
         };
-        self.cannot_connect = false;
+        self.has_connection_failed = false;
         self.last_round_trip = cx
             .now
             .saturating_duration_since(requested_at)

@@ -1,4 +1,7 @@
 //! Wire formats of event delivery: event IDs, summaries and sync messages. `docs/protocol.md` specifies them.
+//!
+//! An *origin* is one run of a sender, and a node's *cursor* for an origin is the last event that the node has
+//! delivered from it. Nodes advertise a *summary* of their cursors, and fetch missed events in a *sync* over TCP.
 
 use std::borrow::Cow;
 
@@ -15,13 +18,14 @@ use crate::util::msgpack::frame::split_text;
 
 /// Higher sequence numbers are invalid, which rules out overflow.
 pub(super) const SEQ_MAX: u64 = u64::MAX / 2;
-/// Maximum number of heads in a summary.
+/// Maximum number of cursors that a summary lists explicitly.
 pub(super) const HEADS_MAX: usize = 8;
 /// Maximum number of origins that a node tracks, regardless of the cluster size.
 pub(super) const ORIGINS_MAX: usize = 8192;
 /// Maximum number of events in a response.
 pub(super) const RESPONSE_EVENTS_MAX: usize = 2048;
-/// Maximum number of items in a sync message: cursors, offers, events and headers.
+/// Maximum number of items in a sync message: a cursor and an offer per origin, the events, and 64 items for the
+/// headers and query samples.
 const ITEMS_MAX: usize = 2 * ORIGINS_MAX + RESPONSE_EVENTS_MAX + 64;
 
 /// Identifies an event: its origin, and its position among the origin's events, counted from 1.
@@ -41,11 +45,11 @@ impl EventId {
     }
 
     pub(super) fn decode(records: Extensions<'_>) -> Option<Self> {
-        Self::from_value(records.get(RecordType::EventId)?)
+        Self::decode_record_value(records.get(RecordType::EventId)?)
     }
 
     /// Decodes the value of an `EventId` or `Head` record.
-    fn from_value(value: &[u8]) -> Option<Self> {
+    fn decode_record_value(value: &[u8]) -> Option<Self> {
         let [origin, seq] = read_uints(value)?;
         (1..=SEQ_MAX).contains(&seq).then_some(Self { origin, seq })
     }
@@ -61,7 +65,8 @@ pub(in crate::serf) fn decode_sender(records: Extensions<'_>) -> Option<Cow<'_, 
     records.get(RecordType::Sender).map(lossless::from_bytes)
 }
 
-/// A summary of a node's cursors, which acks and push/pull states carry. It only ever triggers a sync, and moves no cursor.
+/// A summary of a node's cursors, which acks and push/pull states carry. A summary may be a replayed message, so the
+/// receiver uses it only to decide whether to sync.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub(super) struct CursorSummary {
     /// The cursors that have moved most recently.
@@ -90,7 +95,7 @@ impl CursorSummary {
         let heads = records.get_all(RecordType::Head).take(HEADS_MAX);
         let digest = records.get(RecordType::CursorDigest).and_then(read_uints);
         Self {
-            heads: heads.filter_map(EventId::from_value).collect(),
+            heads: heads.filter_map(EventId::decode_record_value).collect(),
             digest: digest.map_or(0, |[digest]| digest as u32),
             wants_sync: records.get(RecordType::SyncWanted).is_some(),
         }
@@ -117,8 +122,8 @@ impl SyncRequest {
     }
 }
 
-/// The range of events that the responder can supply for one origin. There is an offer for each origin at which the responder is
-/// ahead.
+/// The range of events that the responder can supply for one origin. A response has an offer for each origin of
+/// which the responder has newer events than the requester.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) struct Offer<'a> {
     pub(super) origin: OriginId,
@@ -126,12 +131,13 @@ pub(super) struct Offer<'a> {
     pub(super) last_seq: u64,
     /// The first event that the responder retains.
     pub(super) first_retained: u64,
-    /// The sequence number just before the first offered event. A requester without a cursor adopts `base` as its
-    /// cursor if event `base` is stale.
+    /// The sequence number just before the first offered event. A requester without a cursor adopts `base_seq` as its
+    /// cursor if event `base_seq` is stale.
     pub(super) base: u64,
-    /// A lower bound on the age of event `base`, in milliseconds.
+    /// A lower bound on the age of event `base_seq`, in milliseconds.
     pub(super) base_age: u64,
-    /// The sender's name. It is empty if the requester has a cursor.
+    /// The name of the node that sent the events. Omitted (empty) if the requester already has a cursor for the
+    /// origin.
     pub(super) name: Cow<'a, str>,
 }
 
@@ -171,15 +177,15 @@ mod item {
     pub(super) const RECENT_QUERY: u8 = 8;
 }
 
-/// Writes items. An item is a type byte followed by a MessagePack string, which contains integers and optionally a nested
-/// string.
-struct ItemWriter {
+/// Writes items. An item is a type byte followed by a MessagePack string, which contains integers and optionally a
+/// nested string.
+struct SyncItemWriter {
     out: Vec<u8>,
     /// Scratch buffer for the content of the current item.
     value: Vec<u8>,
 }
 
-impl ItemWriter {
+impl SyncItemWriter {
     fn push(&mut self, kind: u8, numbers: &[u64], string: Option<&[u8]>) {
         self.value.clear();
         let mut value = RawWriter(&mut self.value);
@@ -210,7 +216,7 @@ fn decode_node_name(bytes: &[u8]) -> Option<Cow<'_, str>> {
 impl<'a> SyncMessage<'a> {
     pub(super) fn encode(&self) -> Vec<u8> {
         let (out, value) = Default::default();
-        let mut writer = ItemWriter { out, value };
+        let mut writer = SyncItemWriter { out, value };
         writer.push(item::FROM, &[], Some(&lossless::to_bytes(&self.from)));
         writer.push(item::TO, &[], Some(&lossless::to_bytes(&self.to)));
         if let Some(request) = &self.request {
@@ -305,12 +311,12 @@ impl<'a> SyncMessage<'a> {
                 }
             }
             item::OFFER => {
-                let ([origin, last, first_retained, base, base_age], name) =
+                let ([origin, last_seq, first_retained, base, base_age], name) =
                     read_numbers_and_string(value)?;
-                let is_valid = base <= last && last <= SEQ_MAX && first_retained <= base + 1;
+                let is_valid = base <= last_seq && last_seq <= SEQ_MAX && first_retained <= base + 1;
                 let offer = Offer {
                     origin,
-                    last_seq: last,
+                    last_seq,
                     first_retained,
                     base,
                     base_age,

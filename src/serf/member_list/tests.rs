@@ -119,15 +119,14 @@ fn leave_intent_distinguishes_leave_from_failure() {
 fn status_records_start_time_and_reporter() {
     let mut fixture = Fixture::new();
     let last_change = |fixture: &Fixture| fixture.members.status_since("a");
-    let expected_status = |since, from| {
-        let why = None;
+    let status_change = |since, from| {
         Some(StatusChange {
             at: since,
             reported_by: from,
-            reason: why,
+            reason: None,
         })
     };
-    let alive_status = |since| expected_status(since, None);
+    let alive_status = |since| status_change(since, None);
     assert_eq!(last_change(&fixture), None);
     fixture.report_alive("a");
     assert_eq!(last_change(&fixture), alive_status(fixture.now));
@@ -137,7 +136,7 @@ fn status_records_start_time_and_reporter() {
         .members
         .handle_departure(failed_at, "a", false, from.clone());
     fixture.advance(Duration::from_secs(1));
-    assert_eq!(last_change(&fixture), expected_status(failed_at, from));
+    assert_eq!(last_change(&fixture), status_change(failed_at, from));
     fixture.report_alive("a");
     assert_eq!(last_change(&fixture), alive_status(fixture.now));
 }
@@ -153,7 +152,7 @@ fn gossip_leave_needs_no_intent() {
 }
 
 #[test]
-fn intents_are_rebroadcast_once() {
+fn only_new_and_plausible_intents_are_rebroadcast() {
     let mut fixture = Fixture::new();
     fixture.report_alive("a");
     assert_eq!(
@@ -178,7 +177,7 @@ fn intents_are_rebroadcast_once() {
 }
 
 #[test]
-fn join_wins_tie_with_leave() {
+fn lamport_tie_favors_join_over_leave() {
     let mut fixture = Fixture::new();
     fixture.report_alive("a").report_alive("b");
     assert_eq!(
@@ -409,8 +408,8 @@ fn join_intent_right_after_prune_readmits_node() {
     );
     fixture.join_intent("d", 5);
     assert_eq!(fixture.prune_intent("d", 5), Ignore);
-    // Another node sends the join intent on behalf of a Serf agent. The agent's own intent, which may be a refutation, arrives
-    // first.
+    // Another node sends the join intent on behalf of a Serf agent. The agent's own intent, which may be a
+    // refutation, arrives first.
     fixture.prune_intent("e", 5);
     assert_eq!(
         (

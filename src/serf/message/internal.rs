@@ -97,7 +97,7 @@ pub struct ConflictResponse {
 
 /// The fields of a [`WireMember`] that are needed to count a vote. The other fields are skipped when decoding.
 #[derive(Deserialize)]
-struct VoteAddress {
+struct WireMemberAddress {
     #[serde(rename = "Addr", with = "ip")]
     addr: IpAddr,
     #[serde(rename = "Port", default, deserialize_with = "or_zero")]
@@ -153,7 +153,7 @@ impl ConflictResponse {
     ///
     /// Returns [`DecodeError`] if the type byte does not match or the body is malformed.
     pub fn decode(bytes: &[u8]) -> Result<Self, DecodeError> {
-        let vote: Option<VoteAddress> = msgpack::decode(message_body(bytes, Self::TYPE)?)?;
+        let vote: Option<WireMemberAddress> = msgpack::decode(message_body(bytes, Self::TYPE)?)?;
         let addr = vote.map(|vote| SocketAddr::new(vote.addr, vote.port));
         Ok(Self { addr })
     }

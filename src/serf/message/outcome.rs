@@ -34,14 +34,16 @@ impl<'a> QueryMessage<'a> {
     /// The extensions of a query that requests outcomes.
     pub const OUTCOME_REQUEST: Extensions<'a> =
         Extensions::new(&[RecordType::OutcomeRequest as u8, 0]);
-    /// The extensions of a retransmitted query, which both requests the outcome and polls for it.
+    /// The extensions of a retransmitted query. A node that missed the original runs the query, and a node that
+    /// already has the query repeats its last reply.
     pub const RETRANSMISSION: Extensions<'a> = Extensions::new(&[
         RecordType::OutcomeRequest as u8,
         0,
         RecordType::OutcomePoll as u8,
         0,
     ]);
-    /// The extensions of a ping that only polls for the outcome.
+    /// The extensions of a *poll*: an internal ping that carries the ID of a query, and asks the receiver to repeat
+    /// its outcome for that query.
     pub const OUTCOME_POLL: Extensions<'a> = Extensions::new(&[RecordType::OutcomePoll as u8, 0]);
 
     /// Which outcomes the receiver must report.

@@ -21,7 +21,8 @@ use crate::util::msgpack;
 use crate::util::msgpack::RawWriter;
 use crate::util::msgpack::frame::{FrameScanner, parse_item_header, split_text};
 
-/// Maximum number of events read from a state, which equals the number of events that a node remembers.
+/// Maximum number of events that are read from a state. This equals the capacity of the deduplication index, and
+/// further events are skipped.
 const EVENTS_MAX: usize = 32 * 1024;
 /// Maximum number of names across all lists of a state. A member that has left appears in two lists, so a cluster
 /// of 100,000 members needs at most 200,000.
@@ -74,9 +75,9 @@ impl PushPullMessage<'_> {
     pub fn peek_extensions(bytes: &[u8]) -> Extensions<'_> {
         let first_entry = || {
             let mut offset = 1;
-            next_container_len(bytes, &mut offset).ok()?;
-            (next_str(bytes, &mut offset).ok()? == b"X")
-                .then(|| next_str(bytes, &mut offset).ok())?
+            read_container_header(bytes, &mut offset).ok()?;
+            (read_str(bytes, &mut offset).ok()? == b"X")
+                .then(|| read_str(bytes, &mut offset).ok())?
         };
         first_entry().map(Extensions::new).unwrap_or_default()
     }
@@ -174,7 +175,7 @@ pub struct StateReader {
     /// Total number of names declared by the lists opened so far.
     name_count: usize,
     /// Hashes of the names of members that have left.
-    left_hashes: HashSet<u64>,
+    left_name_hashes: HashSet<u64>,
     /// The Lamport time and byte offset of each event. Events are decoded only after the whole state has been
     /// scanned, when this list is sorted in descending order and popped from the end.
     event_offsets: Vec<(u64, usize)>,
@@ -190,14 +191,14 @@ impl StateReader {
     pub fn new(bytes: Vec<u8>) -> Result<Self, DecodeError> {
         message_body(&bytes, PushPullMessage::TYPE)?;
         let mut offset = 1;
-        let field_count = next_container_len(&bytes, &mut offset)? / 2;
+        let field_count = read_container_header(&bytes, &mut offset)? / 2;
         Ok(Self {
             bytes,
             offset,
             open_containers: vec![(Container::Fields, field_count)],
             times: LamportTimes::default(),
             name_count: 0,
-            left_hashes: HashSet::new(),
+            left_name_hashes: HashSet::new(),
             event_offsets: Vec::new(),
             current_slot: CurrentSlot::default(),
         })
@@ -213,12 +214,12 @@ impl StateReader {
         self.name_count == 1
     }
 
-    /// The extension records of the state.
+    /// The extension records that a serfling peer has added to the state. Absent if the peer is a Serf agent.
     pub fn extensions(&self) -> Extensions<'_> {
         PushPullMessage::peek_extensions(&self.bytes)
     }
 
-    /// Number of bytes that were read.
+    /// The offset of the next unread byte.
     pub const fn position(&self) -> usize {
         self.offset
     }
@@ -236,7 +237,7 @@ impl StateReader {
             open_containers,
             times,
             name_count,
-            left_hashes,
+            left_name_hashes,
             event_offsets,
             current_slot,
         } = self;
@@ -245,7 +246,7 @@ impl StateReader {
             let Some((ltime, mut offset)) = event_offsets.pop() else {
                 return Ok(None);
             };
-            let event = next_value(bytes, &mut offset)?;
+            let event = read_value(bytes, &mut offset)?;
             return Ok(Some(StateItem::Event(UserEventMessage { ltime, ..event })));
         };
         let container = *container;
@@ -262,7 +263,7 @@ impl StateReader {
                 }
             }
             if open_containers.is_empty() {
-                *left_hashes = HashSet::new();
+                *left_name_hashes = HashSet::new();
                 // Reverse before the stable sort, so that popping from the end returns events with equal times in
                 // their original order.
                 event_offsets.reverse();
@@ -274,14 +275,14 @@ impl StateReader {
         *remaining = decremented;
         match container {
             Container::LeftMembers => {
-                let name = next_str(bytes, offset)?;
-                left_hashes.insert(left_hashes.hasher().hash_one(name));
+                let name = read_str(bytes, offset)?;
+                left_name_hashes.insert(left_name_hashes.hasher().hash_one(name));
             }
             Container::Statuses => {
-                let name = next_str(bytes, offset)?;
-                let ltime = next_uint(bytes, offset)?;
-                let has_left = !left_hashes.is_empty()
-                    && left_hashes.contains(&left_hashes.hasher().hash_one(name));
+                let name = read_str(bytes, offset)?;
+                let ltime = read_uint(bytes, offset)?;
+                let has_left = !left_name_hashes.is_empty()
+                    && left_name_hashes.contains(&left_name_hashes.hasher().hash_one(name));
                 let node = lossless::from_bytes(name);
                 return Ok(Some(StateItem::Status {
                     node,
@@ -294,13 +295,13 @@ impl StateReader {
                     ltime: 0,
                     first_event_index: event_offsets.len(),
                 };
-                open_containers.push((Container::Slot, next_container_len(bytes, offset)? / 2));
+                open_containers.push((Container::Slot, read_container_header(bytes, offset)? / 2));
             }
             Container::Events => {
                 // Record only the event's offset, and decode it after the scan. Empty events (nil or an empty map)
                 // are not recorded, because each would turn one byte of input into a much larger entry.
                 let start = *offset;
-                let entry_count = next_container_len(bytes, &mut start.clone())? / 2;
+                let entry_count = read_container_header(bytes, &mut start.clone())? / 2;
                 if entry_count > EVENT_FIELDS_MAX {
                     return Err(DecodeError::MalformedState);
                 }
@@ -310,27 +311,27 @@ impl StateReader {
                 }
             }
             Container::Fields | Container::Slot => {
-                let field_name = next_str(bytes, offset)?;
+                let field_name = read_str(bytes, offset)?;
                 match (container, field_name) {
-                    (Container::Fields, b"EventLTime") => times.event = next_uint(bytes, offset)?,
-                    (Container::Fields, b"LTime") => times.member = next_uint(bytes, offset)?,
-                    (Container::Fields, b"QueryLTime") => times.query = next_uint(bytes, offset)?,
+                    (Container::Fields, b"EventLTime") => times.event = read_uint(bytes, offset)?,
+                    (Container::Fields, b"LTime") => times.member = read_uint(bytes, offset)?,
+                    (Container::Fields, b"QueryLTime") => times.query = read_uint(bytes, offset)?,
                     (Container::Fields, b"Events") => {
-                        open_containers.push((Container::Slots, next_container_len(bytes, offset)?))
+                        open_containers.push((Container::Slots, read_container_header(bytes, offset)?))
                     }
                     (Container::Fields, b"LeftMembers") => {
-                        let entry_count = next_container_len(bytes, offset)?;
+                        let entry_count = read_container_header(bytes, offset)?;
                         *name_count = name_count.saturating_add(entry_count);
                         open_containers.push((Container::LeftMembers, entry_count));
                     }
                     (Container::Fields, b"StatusLTimes") => {
-                        let entry_count = next_container_len(bytes, offset)? / 2;
+                        let entry_count = read_container_header(bytes, offset)? / 2;
                         *name_count = name_count.saturating_add(entry_count);
                         open_containers.push((Container::Statuses, entry_count));
                     }
-                    (_, b"LTime") => current_slot.ltime = next_uint(bytes, offset)?,
+                    (_, b"LTime") => current_slot.ltime = read_uint(bytes, offset)?,
                     (Container::Slot, b"Events") => open_containers
-                        .push((Container::Events, next_container_len(bytes, offset)?)),
+                        .push((Container::Events, read_container_header(bytes, offset)?)),
                     _ => skip_value(bytes, offset)?,
                 }
                 if *name_count > NAMES_MAX {
@@ -344,7 +345,7 @@ impl StateReader {
 
 /// Consumes the header of an array, a map or nil. Returns the number of values that follow, which is twice the
 /// number of entries for a map.
-fn next_container_len(bytes: &[u8], offset: &mut usize) -> Result<usize, DecodeError> {
+fn read_container_header(bytes: &[u8], offset: &mut usize) -> Result<usize, DecodeError> {
     let header = parse_item_header(bytes.get(*offset..).unwrap_or_default())
         .ok_or(DecodeError::MalformedState)?;
     *offset += header.len;
@@ -352,7 +353,7 @@ fn next_container_len(bytes: &[u8], offset: &mut usize) -> Result<usize, DecodeE
 }
 
 /// Consumes an unsigned integer, reading nil as 0.
-fn next_uint(bytes: &[u8], offset: &mut usize) -> Result<u64, DecodeError> {
+fn read_uint(bytes: &[u8], offset: &mut usize) -> Result<u64, DecodeError> {
     let value = bytes.get(*offset..).unwrap_or_default();
     let (uint, rest) = match value.split_first() {
         Some((&NIL, rest)) => (0, rest),
@@ -367,7 +368,7 @@ fn next_uint(bytes: &[u8], offset: &mut usize) -> Result<u64, DecodeError> {
 }
 
 /// Consumes a string.
-fn next_str<'a>(bytes: &'a [u8], offset: &mut usize) -> Result<&'a [u8], DecodeError> {
+fn read_str<'a>(bytes: &'a [u8], offset: &mut usize) -> Result<&'a [u8], DecodeError> {
     let input = bytes.get(*offset..).unwrap_or_default();
     let (string, rest) = split_text(input).ok_or(DecodeError::MalformedState)?;
     *offset = bytes.len() - rest.len();
@@ -375,7 +376,7 @@ fn next_str<'a>(bytes: &'a [u8], offset: &mut usize) -> Result<&'a [u8], DecodeE
 }
 
 /// Consumes and decodes a value.
-fn next_value<'a, T: Deserialize<'a>>(
+fn read_value<'a, T: Deserialize<'a>>(
     bytes: &'a [u8],
     offset: &mut usize,
 ) -> Result<T, DecodeError> {
@@ -484,7 +485,7 @@ mod tests {
             bytes.resize(bytes.len() + 2 * count as usize, 0xa0);
             let mut reader = StateReader::new(bytes).unwrap();
             assert!(reader.step().is_err());
-            assert_eq!(reader.left_hashes.capacity(), 0);
+            assert_eq!(reader.left_name_hashes.capacity(), 0);
         }
     }
 

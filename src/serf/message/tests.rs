@@ -148,7 +148,7 @@ fn conflict_response_carries_member_address() {
 }
 
 #[test]
-fn decode_dispatches_on_type_byte() {
+fn decode_dispatches_on_type_byte_and_rejects_unexpected_types() {
     let leave = LeaveMessage::default();
     assert_eq!(
         Message::decode(b"\x00\x80").expect("valid message"),

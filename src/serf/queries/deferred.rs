@@ -15,7 +15,7 @@ use crate::util::time_slice::TimeSlice;
 
 /// Maximum size of the queued queries, in bytes.
 const QUEUED_BYTES_MAX: usize = 256 * 1024;
-/// Number of sender queues whose capacity stays allocated after a flood.
+/// The capacity to which `sender_queues` shrinks after a flood from many senders.
 const RETAINED_SENDER_CAPACITY: usize = 16;
 
 /// An encoded query. Zeroized because it may contain an encryption key.
@@ -32,8 +32,9 @@ pub(in crate::serf) struct DeferredQueries {
 }
 
 impl DeferredQueries {
-    /// Offers a new time slice, at the start of an event loop iteration or on network input. While queries are
-    /// deferred, only a new iteration is granted a slice; otherwise every packet of a flood would get its own.
+    /// Starts a new time slice. Call this at the start of an event loop iteration, and on network input. While
+    /// queries are deferred, only a new iteration starts a slice, because otherwise every packet of a flood would
+    /// get a slice of its own.
     pub(in crate::serf) fn begin_slice(&mut self, slice: TimeSlice, is_new_iteration: bool) {
         if is_new_iteration || self.sender_queues.is_empty() {
             self.slice = Some(slice);

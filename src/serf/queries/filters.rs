@@ -59,7 +59,7 @@ impl QueryFilters {
         nodes: impl Iterator<Item = &'m Member>,
     ) -> Result<usize, FilterError> {
         let mut budget = Budget::for_query();
-        let match_count = count_matching(filters, nodes.collect(), &mut budget);
+        let match_count = apply_filters(filters, nodes.collect(), &mut budget);
         self.total_steps += budget.steps();
         match_count
     }
@@ -67,7 +67,7 @@ impl QueryFilters {
 
 /// Applies each filter in turn to the remaining candidates, and returns how many are left. Stops early when none is
 /// left.
-fn count_matching(
+fn apply_filters(
     filters: &[&[u8]],
     mut candidates: Vec<&Member>,
     budget: &mut Budget,

@@ -30,10 +30,10 @@ use crate::util::timer_wheel::{TimerKey, TimerWheel};
 const INTERNAL_QUERIES_MAX: usize = 1024;
 /// Longest time that a query is kept.
 pub(crate) const QUERY_LIFETIME_MAX: Duration = Duration::from_secs(60 * 60);
-/// One source node can use a quarter of the capacity.
-const SOURCE_QUOTA_DIVISOR: usize = 4;
-/// One sender address can use half of the capacity.
-const SENDER_QUOTA_DIVISOR: usize = 2;
+/// The queries that name the same source node may use the capacity divided by this number.
+const SOURCE_NODE_QUOTA_DIVISOR: usize = 4;
+/// The queries that arrive from the same address may use the capacity divided by this number.
+const SENDER_ADDRESS_QUOTA_DIVISOR: usize = 2;
 
 /// Where to send the responses to a query.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -50,6 +50,7 @@ pub(crate) struct IncomingQuery {
     deadline: Instant,
     timer: TimerKey,
     pub(crate) reply_to: ReplyTo,
+    /// Which outcomes the querying node has asked this node to report.
     pub(super) reporting: OutcomeReporting,
     /// Whether the application reports the outcome explicitly, so that a response does not imply success.
     pub(super) is_outcome_deferred: bool,
@@ -92,6 +93,7 @@ pub(crate) struct IncomingQueries {
     group_sizes: HashMap<QuotaGroupId, usize>,
     hasher: RandomState,
     next_sequence: u64,
+    /// Number of queries that were evicted before their deadline because a group had reached its limit.
     pub(crate) evicted_count: u64,
 }
 
@@ -196,8 +198,8 @@ impl IncomingQueries {
             self.capacity
         };
         let limits = [
-            capacity / SOURCE_QUOTA_DIVISOR,
-            capacity / SENDER_QUOTA_DIVISOR,
+            capacity / SOURCE_NODE_QUOTA_DIVISOR,
+            capacity / SENDER_ADDRESS_QUOTA_DIVISOR,
             capacity,
         ];
         let full_group = groups.into_iter().zip(limits).find(|(group, limit)| {

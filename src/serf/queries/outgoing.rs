@@ -18,14 +18,14 @@ use crate::util::timer_wheel::TimerKey;
 
 /// Maximum number of concurrent client queries.
 const CLIENT_QUERIES_MAX: usize = 64 * 1024;
-/// Maximum number of responders per query in a small cluster.
+/// Lower bound on the number of distinct responders that one query accepts.
 const RESPONDER_LIMIT_MIN: usize = 1024;
-/// In a large cluster, the limit on responders per query is this multiple of the member count.
+/// A query accepts this many distinct responders per member, or `RESPONDER_LIMIT_MIN` if that is more.
 const RESPONDERS_PER_MEMBER_MAX: usize = 4;
 /// Maximum number of replies from non-members, across all queries.
 const NON_MEMBER_REPLIES_MAX: usize = 8 * 1024;
 
-/// Bit flag for a response. The flags of all replies from one node are combined in a `u8`.
+/// Bit flag for a response. This flag and the next two are combined to record which kinds of replies a node has sent.
 const REPLY_KIND_RESPONSE: u8 = 1;
 const REPLY_KIND_ACK: u8 = 2;
 const REPLY_KIND_OUTCOME: u8 = 4;

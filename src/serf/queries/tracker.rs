@@ -29,7 +29,8 @@ use crate::util::timer_wheel::TimerKey;
 pub(super) const TRACKED_QUERIES_MAX: usize = 256;
 /// The maximum number of nodes contacted per round. Larger sets are served round-robin.
 const TARGETS_PER_ROUND_MAX: usize = 64;
-/// Exponential backoff: the interval between rounds is the query's age divided by this, and at least one gossip interval.
+/// Exponential backoff: the interval between rounds is the query's age divided by this, and at least one gossip
+/// interval.
 const BACKOFF_DIVISOR: u32 = 8;
 /// The maximum interval between rounds, in gossip intervals.
 const BACKOFF_GOSSIP_INTERVALS_MAX: u32 = 10;
@@ -40,17 +41,17 @@ enum TargetState {
     /// No reply has arrived.
     NoReply,
     /// A serfling agent has acknowledged the query and will report an outcome.
-    Running,
+    AckedBySerfling,
     /// A Serf agent has acknowledged the query. It never repeats a reply, so polling it is pointless.
-    RunningOnSerf,
+    AckedBySerfAgent,
     /// The outcome has been emitted.
     Finished,
 }
 
 /// Returns the nodes that `request` targets, sorted by name.
 ///
-/// Failed members are included, because a rollout that skips them is incomplete. Nodes that have left or are unknown are
-/// included only if the request lists them by name.
+/// Failed members are included, because a rollout that skips them is incomplete. Nodes that have left or are unknown
+/// are included only if the request lists them by name.
 pub(super) fn select_targets(
     request: &QueryRequest,
     members: &MemberList,
@@ -138,7 +139,8 @@ impl OutcomeTracker {
         self.pending_count += 1;
     }
 
-    /// Handles an ack, a response or an outcome. The caller bounds the number of distinct senders.
+    /// Handles an ack, a response or an outcome. Each new sender becomes a target, so the caller must limit the
+    /// number of distinct senders.
     pub(super) fn handle_reply(&mut self, cx: &mut Context, reply: &QueryResponseMessage<'_>) {
         let name = &*reply.from;
         // Track a responder that was not a target, because this node's member list can be stale. That node runs the
@@ -155,9 +157,9 @@ impl OutcomeTracker {
             self.finish_target(cx, name, QueryOutcome::ok().with_output(reply.payload));
         } else if let Some(state @ TargetState::NoReply) = self.targets.get_mut(name) {
             *state = if is_serf_agent {
-                TargetState::RunningOnSerf
+                TargetState::AckedBySerfAgent
             } else {
-                TargetState::Running
+                TargetState::AckedBySerfling
             };
         }
     }
@@ -169,17 +171,17 @@ impl OutcomeTracker {
         let Some((retransmission, poll)) = self.encode_retransmission_and_poll(age) else {
             return;
         };
-        let mut remaining_targets = self.pending_count.min(TARGETS_PER_ROUND_MAX);
-        while remaining_targets > 0
+        let mut remaining_target_count = self.pending_count.min(TARGETS_PER_ROUND_MAX);
+        while remaining_target_count > 0
             && let Some(name) = self.round_robin_queue.pop_front()
         {
             let message = match self.targets.get(&name) {
                 Some(TargetState::NoReply) => Some(&retransmission),
-                Some(TargetState::Running) => Some(&poll),
-                Some(TargetState::RunningOnSerf) => None,
+                Some(TargetState::AckedBySerfling) => Some(&poll),
+                Some(TargetState::AckedBySerfAgent) => None,
                 Some(TargetState::Finished) | None => continue,
             };
-            remaining_targets -= 1;
+            remaining_target_count -= 1;
             let member = members.get(&name);
             if let Some(reason) = member.and_then(|member| down_reason(member.status)) {
                 let reason = format!("{reason} during the query; the handler may have run");
@@ -227,11 +229,11 @@ impl OutcomeTracker {
             let (status, reason) = match state {
                 TargetState::Finished => continue,
                 TargetState::NoReply => (OutcomeStatus::Unreachable, "no reply before the timeout"),
-                TargetState::Running => (
+                TargetState::AckedBySerfling => (
                     OutcomeStatus::TimedOut,
                     "acknowledged, but no result before the timeout",
                 ),
-                TargetState::RunningOnSerf => (
+                TargetState::AckedBySerfAgent => (
                     OutcomeStatus::Unknown,
                     "acknowledged by a Serf agent, which reports only successes with output",
                 ),

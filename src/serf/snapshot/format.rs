@@ -1,6 +1,7 @@
 //! The format of the snapshot file, and its parser.
 //!
-//! The format is Serf's (`serf/snapshot.go`), so either agent can start from the other's file. Later lines override earlier ones.
+//! The format is Serf's (`serf/snapshot.go`), so either agent can start from the other's file. Later lines override
+//! earlier ones.
 //!
 //! ```text
 //! alive: NAME IP:PORT      not-alive: NAME
@@ -33,7 +34,7 @@ use crate::model::{NodeName, UserEvent};
 use crate::util::lossless;
 use crate::why::LastRun;
 
-/// Longer lines are invalid: the longest name that fits into a gossip packet is far shorter.
+/// Maximum length of a line without an event. Even a line with the longest node name is far shorter.
 const LINE_BYTES_MAX: usize = 4096;
 /// Maximum length of a line with an event. The event can be as large as a packet, and base64 expands it further.
 const EVENT_LINE_BYTES_MAX: usize = 2 * PACKET_BYTES_MAX;
@@ -45,8 +46,8 @@ pub(super) const START_MARKER: &str = "#run";
 pub(super) const SHUTDOWN_MARKER: &str = "#end";
 
 impl LastRun {
-    /// Determines how the last run ended from the last marker in the file. Lines after a shutdown marker were written by a Serf
-    /// agent.
+    /// Determines how the last run ended from the last marker in the file. Lines after a shutdown marker were
+    /// written by a Serf agent.
     pub(super) fn from_markers(content: &[u8]) -> Self {
         let mut lines = content.rsplit(|byte| *byte == b'\n');
         let mut trailing_lines = lines.by_ref().skip_while(|line| line.is_empty());
@@ -99,7 +100,7 @@ impl Clocks {
     }
 }
 
-/// How far the events of one origin have been delivered.
+/// The last user event that this node has delivered from one *origin* (one run of a sender).
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct SavedCursor {
     /// The sequence number of the last event.
@@ -115,7 +116,8 @@ pub struct SavedCursor {
 pub struct UnhandledEvent {
     /// The event.
     pub event: UserEvent,
-    /// The handlers that have already started for the event, and must not run again. The application chooses these IDs.
+    /// The handlers that have already started for the event, and must not run again. The application chooses these
+    /// IDs.
     pub started_handlers: Vec<u32>,
 }
 
@@ -158,7 +160,7 @@ impl UnhandledEvent {
     }
 }
 
-/// The content of a snapshot.
+/// The state that a snapshot file records.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Recovered {
     /// Nodes that were alive, including the local node.
@@ -176,7 +178,7 @@ pub struct Recovered {
     /// The event clock at the time when the cursors were last written. If the file has a higher event clock, a Serf
     /// agent has delivered events since, and the cursors are outdated.
     pub(super) cursor_clock: u64,
-    /// Number of other nodes that were alive when this node left, unless this node has joined a cluster since.
+    /// Number of other nodes that were alive when this node left. Zero if this node has joined a cluster since.
     pub left_behind: usize,
 }
 
@@ -187,10 +189,10 @@ impl Recovered {
         let (mut malformed_count, mut event_line_count) = (0, 0);
         for line in content.split_inclusive(|byte| *byte == b'\n') {
             // After a power failure, the file can contain megabytes of zeros.
-            let zero_count = line.iter().take_while(|byte| **byte == 0).count();
-            let (_, line) = line.split_at(zero_count);
-            let is_event = line.starts_with(UNHANDLED_KEY.as_bytes());
-            let bytes_max = if is_event {
+            let leading_zero_count = line.iter().take_while(|byte| **byte == 0).count();
+            let (_, line) = line.split_at(leading_zero_count);
+            let is_event_line = line.starts_with(UNHANDLED_KEY.as_bytes());
+            let bytes_max = if is_event_line {
                 EVENT_LINE_BYTES_MAX
             } else {
                 LINE_BYTES_MAX
@@ -199,14 +201,15 @@ impl Recovered {
                 && line
                     .strip_suffix(b"\n")
                     .is_some_and(|line| state.apply_line(&lossless::from_bytes(line), after_leave));
-            malformed_count += usize::from(!is_valid || zero_count > 0);
-            event_line_count += usize::from(is_event);
+            malformed_count += usize::from(!is_valid || leading_zero_count > 0);
+            event_line_count += usize::from(is_event_line);
         }
         // The local node is always listed, so a second entry means that the node has joined a cluster since it left.
         if state.alive.len() > 1 {
             state.left_behind = 0;
         }
-        // Serf keeps the comments when it appends to the file, but has then delivered events that the cursors do not cover.
+        // A Serf agent that uses the file advances the event clock, but leaves serfling's comment lines unchanged.
+        // The cursors then do not cover the events that the Serf agent has delivered.
         let is_outdated = state.has_delivery_state() && state.clocks.event > state.cursor_clock;
         if is_outdated {
             state.cursors.clear();
@@ -228,7 +231,8 @@ impl Recovered {
         )
     }
 
-    /// Whether there is any state that only holds for the event clock in `cursor_clock`.
+    /// Whether there is any state about event delivery: cursors, a horizon or unhandled events. This state is valid
+    /// only while the event clock does not exceed `cursor_clock`.
     pub(super) fn has_delivery_state(&self) -> bool {
         self.horizon.is_some() || !self.cursors.is_empty() || !self.unhandled.is_empty()
     }
@@ -246,7 +250,7 @@ impl Recovered {
     pub(super) fn apply_line(&mut self, line: &str, after_leave: AfterLeave) -> bool {
         let (key, value) = line.split_once(": ").unwrap_or((line, ""));
         match key {
-            "alive" | "#failed" => return self.apply_node(value, key == "alive"),
+            "alive" | "#failed" => return self.apply_node_line(value, key == "alive"),
             "not-alive" => {
                 self.alive.remove(value);
                 self.failed.remove(value);
@@ -268,7 +272,7 @@ impl Recovered {
                 let event = UnhandledEvent::parse(value);
                 return event.map(|event| self.unhandled.push(event)).is_some();
             }
-            "#cursor" => return self.apply_cursor(value).is_some(),
+            "#cursor" => return self.apply_cursor_line(value).is_some(),
             "#cursor-clock" => {
                 let result = value
                     .parse()
@@ -294,7 +298,7 @@ impl Recovered {
 
     /// Applies the value of a `#cursor` line. A cursor never moves backward. Returns `None` if the value is
     /// malformed.
-    fn apply_cursor(&mut self, value: &str) -> Option<()> {
+    fn apply_cursor_line(&mut self, value: &str) -> Option<()> {
         let mut fields = value.splitn(4, ' ');
         let origin = u64::from_str_radix(fields.next()?, 16).ok()?;
         let cursor = SavedCursor {
@@ -313,7 +317,7 @@ impl Recovered {
     }
 
     /// Applies the `NAME IP:PORT` value of an `alive` or `#failed` line. Returns whether the value is valid.
-    fn apply_node(&mut self, value: &str, is_alive: bool) -> bool {
+    fn apply_node_line(&mut self, value: &str, is_alive: bool) -> bool {
         // Split at the last space, because names can contain spaces but addresses cannot.
         let node = value.rsplit_once(' ');
         let node = node.filter(|(name, _)| !name.contains('\0'));

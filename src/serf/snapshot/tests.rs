@@ -134,7 +134,7 @@ fn markers_distinguish_a_crash_from_a_clean_shutdown() {
     fixture.snapshot.end(fixture.now);
     fixture.execute_commands();
     assert_eq!(last_run(&fixture), LastRun::CleanShutdown);
-    // Another agent has used the file since.
+    // A line after the shutdown marker shows that a Serf agent, which writes no markers, has used the file since.
     fixture.file.extend(b"alive: b 127.0.0.1:2\n");
     assert_eq!(last_run(&fixture), LastRun::Unknown);
 }
@@ -189,17 +189,17 @@ fn leave_voids_earlier_lines() {
 }
 
 #[test]
-fn left_behind_count_persists_until_rejoin() {
+fn former_peer_count_persists_from_leave_until_rejoin() {
     let mut text = b"alive: me 127.0.0.1:1\nalive: a 127.0.0.1:2\nalive: b 127.0.0.1:3\n".to_vec();
-    let mut left_behind_after = |line: &str| {
+    let mut former_peer_count_after = |line: &str| {
         text.extend_from_slice(line.as_bytes());
         recovered(&text).left_behind
     };
-    assert_eq!(left_behind_after(""), 0);
-    assert_eq!(left_behind_after("leave\n"), 2);
-    assert_eq!(left_behind_after("alive: me 127.0.0.1:1\nleave\n"), 2);
+    assert_eq!(former_peer_count_after(""), 0);
+    assert_eq!(former_peer_count_after("leave\n"), 2);
+    assert_eq!(former_peer_count_after("alive: me 127.0.0.1:1\nleave\n"), 2);
     assert_eq!(
-        left_behind_after("alive: me 127.0.0.1:1\nalive: a 127.0.0.1:2\n"),
+        former_peer_count_after("alive: me 127.0.0.1:1\nalive: a 127.0.0.1:2\n"),
         0
     );
 }
@@ -269,7 +269,7 @@ fn lines_that_are_too_long_are_ignored() {
 }
 
 #[test]
-fn events_are_appended_together_with_the_last_clocks() {
+fn member_events_and_latest_clocks_are_appended_in_one_write() {
     let mut fixture = Fixture::new(b"", AfterLeave::StayAway);
     fixture.record_members(&member_event(Join, "a", 1));
     fixture.record_members(&member_event(Join, "b b", 2));
@@ -301,7 +301,8 @@ fn long_flush_interval_defers_writes_but_not_the_shutdown() {
     assert_eq!(recovered(&fixture.file).clocks.event, 90);
 }
 
-/// A time that was only witnessed must not raise the floor, or a late event with that time would be rejected after a restart.
+/// A time that was only witnessed must not raise the floor, or a late event with that time would be rejected after a
+/// restart.
 #[test]
 fn witnessed_clock_is_persisted_separately() {
     let mut fixture = Fixture::new(b"", AfterLeave::StayAway);
@@ -361,7 +362,7 @@ fn failed_nodes_are_remembered_until_reaped() {
     let state = recovered(&fixture.file);
     assert_eq!(state.alive, node_map(&[("b", 2)]));
     assert_eq!(state.failed, node_map(&[("a", 1)]));
-    // Serf decodes the same, without failed nodes.
+    // Serf ignores comment lines, so it recovers the same live nodes, but no failed nodes.
     let without_comments: Vec<&str> = fixture
         .text()
         .lines()
@@ -470,7 +471,7 @@ fn changes_during_a_slow_write_are_written_together() {
     assert!(!fixture.snapshot.has_command());
     assert_eq!((fixture.append_count, fixture.replace_count), (1, 0));
     assert_eq!(recovered(&fixture.file).alive.len(), 3);
-    // Events after a delayed replacement are included in it.
+    // After a failed write, the rewrite also includes the events that arrived in the meantime.
     fixture.snapshot.handle_write_error(fixture.now);
     fixture
         .snapshot

@@ -34,15 +34,15 @@ fn advance_while_rival_acks(fixture: &mut Fixture) {
     }
 }
 
-fn drain_and_check_eviction(fixture: &mut Fixture) -> bool {
+fn drain_has_eviction(fixture: &mut Fixture) -> bool {
     let is_eviction = |output: &Output| matches!(output, Output::Evicted { .. });
     fixture.drain_outputs().iter().any(is_eviction)
 }
 
 /// Advances the clock by ten seconds while the rival acks its pings, and returns whether the local node was evicted.
-fn run_rival_and_check_eviction(fixture: &mut Fixture) -> bool {
+fn is_evicted_after_rival_acks(fixture: &mut Fixture) -> bool {
     advance_while_rival_acks(fixture);
-    drain_and_check_eviction(fixture)
+    drain_has_eviction(fixture)
 }
 
 #[test]
@@ -69,34 +69,34 @@ fn name_conflict_evicts_minority() {
                 .iter()
                 .all(|other| *other == query)
         );
-        assert_eq!(run_rival_and_check_eviction(&mut fixture), is_evicted);
+        assert_eq!(is_evicted_after_rival_acks(&mut fixture), is_evicted);
     }
 }
 
 #[test]
-fn unresponsive_winner_causes_no_eviction() {
+fn eviction_waits_until_the_winner_acks() {
     let mut fixture = Fixture::new();
     fixture.add_member("n2", 2);
     fixture.mark_verified("n2");
-    let first_vote = trigger_conflict(&mut fixture).expect("a vote starts");
+    let first_vote_query = trigger_conflict(&mut fixture).expect("a vote starts");
     fixture.receive_from(
         addr(2),
-        reply_encoder("n2", first_vote, &encode_vote_for(66), 0),
+        reply_encoder("n2", first_vote_query, &encode_vote_for(66), 0),
     );
-    // The winner's acks may have been lost, so another vote follows.
-    let second_vote = (0..100).find_map(|_| {
+    // The rival wins but does not ack. Its acks may have been lost, so the node holds another vote.
+    let second_vote_query = (0..100).find_map(|_| {
         fixture.advance(Duration::from_millis(100));
         drain_sent_queries(&mut fixture)
             .into_iter()
-            .find(|query| *query != first_vote)
+            .find(|query| *query != first_vote_query)
     });
-    let second_vote = second_vote.expect("another vote");
-    assert!(!drain_and_check_eviction(&mut fixture));
+    let second_vote_query = second_vote_query.expect("another vote");
+    assert!(!drain_has_eviction(&mut fixture));
     fixture.receive_from(
         addr(2),
-        reply_encoder("n2", second_vote, &encode_vote_for(66), 0),
+        reply_encoder("n2", second_vote_query, &encode_vote_for(66), 0),
     );
-    assert!(run_rival_and_check_eviction(&mut fixture));
+    assert!(is_evicted_after_rival_acks(&mut fixture));
 }
 
 #[test]
@@ -120,7 +120,7 @@ fn address_with_most_votes_wins() {
                 reply_encoder(&name, query, &encode_vote_for(voted_octet), 0),
             );
         }
-        assert_eq!(run_rival_and_check_eviction(&mut fixture), is_evicted);
+        assert_eq!(is_evicted_after_rival_acks(&mut fixture), is_evicted);
     }
 }
 
@@ -143,7 +143,7 @@ fn former_local_address_is_not_a_rival() {
         source_node: "me".into(),
         ..Ping::default()
     }));
-    assert!(!run_rival_and_check_eviction(&mut fixture));
+    assert!(!is_evicted_after_rival_acks(&mut fixture));
 }
 
 /// Drains the outputs, and returns the seeds through which the node reports having found its cluster.
@@ -222,7 +222,7 @@ fn minority_of_voters_causes_no_eviction() {
             reply_encoder(&name, query, &encode_vote_for(66), 0),
         );
     }
-    assert!(!run_rival_and_check_eviction(&mut fixture));
+    assert!(!is_evicted_after_rival_acks(&mut fixture));
 }
 
 #[test]
@@ -249,7 +249,7 @@ fn inconclusive_vote_is_repeated() {
                     reply_encoder(&name, query, &encode_vote_for(66), 0),
                 );
             }
-            assert!(run_rival_and_check_eviction(&mut fixture));
+            assert!(is_evicted_after_rival_acks(&mut fixture));
             return;
         }
     }
@@ -273,7 +273,7 @@ fn lone_node_is_evicted_if_rival_acks() {
             fixture.receive_gossip(&Message::Ack(Ack::new(seq, payload)));
         }
         fixture.advance(Duration::from_secs(10));
-        assert_eq!(drain_and_check_eviction(&mut fixture), rival_acks);
+        assert_eq!(drain_has_eviction(&mut fixture), rival_acks);
     }
 }
 
@@ -313,7 +313,7 @@ fn only_live_verified_members_vote_once() {
         fixture.receive_from(addr(3), reply_encoder("n3", query, &encode_vote_for(66), 0));
     }
     fixture.receive_from(addr(4), reply_encoder("n4", query, &encode_vote_for(1), 0));
-    assert!(!run_rival_and_check_eviction(&mut fixture));
+    assert!(!is_evicted_after_rival_acks(&mut fixture));
     // These are the 100 spoofed names and the 5 other ineligible votes. Duplicates are not counted.
     assert_eq!(read_stat(&fixture, "responses_ignored"), 105);
 }

@@ -49,7 +49,7 @@ fn send_event(fixture: &mut Fixture) -> [u64; 2] {
 }
 
 #[test]
-fn state_for_a_serf_agent_has_events_without_ids_that_serfling_ignores() {
+fn events_encoded_for_serf_agents_lack_ids_and_are_ignored_by_serfling() {
     let mut sender = Fixture::new();
     send_event(&mut sender);
     let state = sender.encode_local_state();
@@ -171,6 +171,7 @@ fn query_that_may_have_expired_during_a_stall_is_dropped() {
         let mut fixture = Fixture::new();
         fixture.add_member("n2", 2);
         fixture.drain_outputs();
+        // Simulate a stall: time passes, but no timer fires.
         fixture.now += Duration::from_secs(stall_secs);
         // The query may have waited in the socket buffer for the whole stall, and its timeout is 5 s.
         fixture.receive_query(&query_message("load", b"", 0));
@@ -184,7 +185,7 @@ fn query_that_may_have_expired_during_a_stall_is_dropped() {
 
 /// A laptop joins and sends an event as soon as it wakes up, before any timer or packet has revealed the suspend.
 #[test]
-fn horizon_and_event_times_count_a_suspend() {
+fn saved_join_and_event_times_include_a_suspend() {
     thread_local!(static SUSPENDED: Cell<Duration> = const { Cell::new(Duration::ZERO) });
     for is_joining in [false, true] {
         SUSPENDED.set(Duration::ZERO);
@@ -194,6 +195,7 @@ fn horizon_and_event_times_count_a_suspend() {
             config.suspended_time = Some(|| SUSPENDED.get());
         });
         fixture.serf.handle_timeout(fixture.now);
+        // The host sleeps for an hour, which the monotonic clock does not count.
         SUSPENDED.set(Duration::from_secs(3600));
         fixture.now += Duration::from_millis(1);
         let saved_state = |fixture: &Fixture| {
@@ -210,7 +212,8 @@ fn horizon_and_event_times_count_a_suspend() {
             let (addresses, replay) = (vec!["10.0.0.9".to_owned()], false);
             fixture.start(Operation::Join { addresses, replay });
             fixture.receive_encoded_state(true, &empty_state());
-            // The wall clock at startup (1000 s), plus the suspend (3600 s), plus 1 ms, in milliseconds.
+            // The horizon is the time of the join in Unix milliseconds: the wall clock at startup (1000 s), plus the
+            // suspend (3600 s), plus 1 ms.
             assert_eq!(saved_state(&fixture).horizon, Some(4_600_001));
         } else {
             let [origin, _] = send_event(&mut fixture);

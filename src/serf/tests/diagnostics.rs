@@ -27,7 +27,8 @@ fn request_report(fixture: &mut Fixture, subject: &str) -> Option<Report> {
 }
 
 fn latest_symptom(subject: &str, report: Report) -> Symptom {
-    // No peer responds in these tests, so the resulting isolation is discarded.
+    // No peer responds in these tests, so the node considers itself isolated. Reset the agent's state so that this
+    // does not mask the subject's symptom.
     let agent = AgentState::default();
     let mut findings = diagnose(subject, &[Report { agent, ..report }]);
     findings.swap_remove(0).symptom
@@ -84,14 +85,14 @@ fn truncated_report_keeps_latest_record_of_each_kind() {
     let mut fixture = Fixture::new();
     fixture.add_member("n2", 2);
     let now = fixture.now;
-    let refused = Observation::PushPullFailed(TcpOutcome::Refused);
+    let refused_push_pull = Observation::PushPullFailed(TcpOutcome::Refused);
     let suspicion = |number: u32| {
         let reporter = format!("a-name-of-typical-length-{number}");
         Observation::Suspected(reporter.into(), TcpOutcome::NotAttempted)
     };
     fixture
         .gossip_mut()
-        .record_observation(now, "n2", refused.clone());
+        .record_observation(now, "n2", refused_push_pull.clone());
     for number in 0..40 {
         fixture
             .gossip_mut()
@@ -99,7 +100,7 @@ fn truncated_report_keeps_latest_record_of_each_kind() {
     }
     let records = request_report(&mut fixture, "n2").unwrap().records;
     assert!((10..40).contains(&records.len()), "{}", records.len());
-    for expected in [refused, suspicion(39)] {
+    for expected in [refused_push_pull, suspicion(39)] {
         assert!(records.iter().any(|record| record.observation == expected));
     }
 }
@@ -118,6 +119,7 @@ fn reports_are_sent_only_to_members() {
             relay_factor: 1,
             ..query_message(PING_QUERY, &request, FLAG_ACK)
         });
+        // Every requester gets an ack, but only a member at its own address also gets the report.
         let sent = fixture.drain_sent_messages();
         let replies = sent.iter().filter(|(to, message)| {
             *to == addr(octet) && QueryResponseMessage::decode(message).is_ok()

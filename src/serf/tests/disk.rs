@@ -6,7 +6,7 @@ use super::*;
 use crate::util::time_slice::{Clock, slow_clock};
 
 #[test]
-fn tags_change_only_once_they_are_written() {
+fn tags_change_only_if_valid_and_written() {
     let mut fixture = Fixture::with_config(|config| config.tags_file = Some("tags".into()));
     let tags: Tags = [("role", "web")].into_iter().collect();
     let operation_id = fixture.start(Operation::SetTags(tags.clone()));
@@ -57,15 +57,15 @@ fn tag_changes_during_slow_write_are_batched() {
     // All four changes start from the same tags, because the first has not been written yet. The last fits the size
     // limit on its own, but not together with the first.
     let long_value = "x".repeat(100);
-    let add_op = start_set_tags(
+    let add_tag_id = start_set_tags(
         &mut fixture,
         &[("role", "web"), ("old", "1"), ("a", &long_value)],
     );
     assert!(fixture.serf.has_pending_file_write() && fixture.serf.poll_file().is_some());
-    let change_role_op = start_set_tags(&mut fixture, &[("role", "db"), ("old", "1")]);
-    let remove_op = start_set_tags(&mut fixture, &[("role", "web")]);
+    let change_role_id = start_set_tags(&mut fixture, &[("role", "db"), ("old", "1")]);
+    let remove_tag_id = start_set_tags(&mut fixture, &[("role", "web")]);
     let oversized_value = "x".repeat(META_BYTES_MAX - 100);
-    let oversized_op = start_set_tags(
+    let oversized_change_id = start_set_tags(
         &mut fixture,
         &[("role", "web"), ("old", "1"), ("l", &oversized_value)],
     );
@@ -73,7 +73,7 @@ fn tag_changes_during_slow_write_are_batched() {
     assert_eq!(fixture.serf.poll_file(), None);
     fixture.serf.handle_file_written(fixture.now, Ok(()));
     assert_eq!(
-        fixture.drain_outcome(add_op),
+        fixture.drain_outcome(add_tag_id),
         Some(OperationOutcome::Done(Ok(())))
     );
     let merged_tags = tags(&[("role", "db"), ("a", &long_value)]);
@@ -85,13 +85,13 @@ fn tag_changes_during_slow_write_are_batched() {
     let limit = META_BYTES_MAX;
     let rejection = OperationOutcome::Done(Err(ClusterError::TagsTooLarge(limit)));
     assert!(outputs.contains(&Output::Completed {
-        operation_id: oversized_op,
+        operation_id: oversized_change_id,
         outcome: rejection
     }));
     fixture.serf.handle_file_written(fixture.now, Ok(()));
     assert_eq!(fixture.serf.local().tags, merged_tags);
     let outputs = fixture.drain_outputs();
-    for operation_id in [change_role_op, remove_op] {
+    for operation_id in [change_role_id, remove_tag_id] {
         let outcome = OperationOutcome::Done(Ok(()));
         assert!(outputs.contains(&Output::Completed {
             operation_id,
@@ -144,7 +144,7 @@ fn tag_change_backlog_spans_multiple_writes() {
         written_tag_counts.push(tags.len());
         fixture.serf.handle_file_written(fixture.now, Ok(()));
     }
-    // With the slow clock, one time slice covers two changes.
+    // The slow clock makes the event loop's time slice expire after two changes, so each write adds two tags.
     assert_eq!(written_tag_counts, [2, 4]);
     let outputs = fixture.drain_outputs();
     for operation_id in operation_ids {

@@ -37,7 +37,7 @@ fn event_is_delivered_and_rebroadcast_once() {
 #[test]
 fn events_in_one_packet_are_delivered_in_send_order() {
     let mut fixture = Fixture::new();
-    // Senders put the newest message first.
+    // A sender packs its newest message first, so the packet is in reverse order.
     let events = [(13, "deploy 10"), (12, "deploy 9"), (11, "deploy 8")];
     let messages = events.map(|(ltime, name)| {
         let mut message = Vec::new();
@@ -92,7 +92,7 @@ fn connected_pair() -> (Fixture, Fixture) {
 }
 
 #[test]
-fn event_burst_arrives_complete_and_ordered() {
+fn event_burst_is_delivered_completely_and_in_order() {
     let (mut first, mut second) = connected_pair();
     // Send more events than fit into Serf's deduplication window of 512 Lamport times.
     let numbers = 0..3000;

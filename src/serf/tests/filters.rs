@@ -12,7 +12,7 @@ const FILTER_STEPS_MAX: u64 = 2 * 1024 * 1024;
 
 /// Creates a node with the tag `role=web` and four peers, so that all transmissions of a query fit into one gossip
 /// round.
-fn web_fixture() -> Fixture {
+fn fixture_with_web_role() -> Fixture {
     let mut fixture =
         Fixture::with_config(|config| config.tags = [("role", "web")].into_iter().collect());
     (2..6).for_each(|index| fixture.add_member(&format!("n{index}"), index));
@@ -48,8 +48,8 @@ fn receive_filtered_query(
 
 #[test]
 fn expensive_filters_are_bounded_and_still_rebroadcast() {
-    let mut fixture = web_fixture();
-    // The node fails the first filter, so the other 32 are not evaluated.
+    let mut fixture = fixture_with_web_role();
+    // The node does not match the first filter, so the other 32 are not evaluated.
     let filter = encode_tag_filter("role", r"\w{500}");
     assert_eq!(
         receive_filtered_query(&mut fixture, 1, &filter, 33),
@@ -84,8 +84,8 @@ fn expensive_filters_are_bounded_and_still_rebroadcast() {
 }
 
 #[test]
-fn query_with_invalid_regex_is_rebroadcast_but_ignored() {
-    let mut fixture = web_fixture();
+fn invalid_regex_is_rebroadcast_but_undecodable_filter_is_dropped() {
+    let mut fixture = fixture_with_web_role();
     for (index, expression) in ["(", r"\pX", "a**"].into_iter().enumerate() {
         let ltime = 1 + u64::try_from(index).unwrap();
         let filter = encode_tag_filter("role", expression);
@@ -164,7 +164,7 @@ fn over_budget_filters_disable_early_done() {
 
 #[test]
 fn queries_are_rebroadcast_immediately_but_processed_in_slices() {
-    let mut fixture = web_fixture();
+    let mut fixture = fixture_with_web_role();
     fixture.serf.set_clock(Clock::Real(slow_clock));
     let filter = encode_tag_filter("role", "^web$");
     let queries = (1..=3).map(|ltime| {
@@ -186,7 +186,8 @@ fn queries_are_rebroadcast_immediately_but_processed_in_slices() {
     };
     assert_eq!(drain_delivery_count(&mut fixture), 1);
     assert_eq!(read_stat(&fixture, "query_queue"), 3);
-    // With the slow clock, a time slice covers one query. Another packet does not grant a new slice.
+    // The slow clock makes the event loop's time slice expire after one query. The remaining queries wait for the
+    // next iteration, even if another packet arrives first.
     fixture.add_member("n7", 7);
     assert_eq!(drain_delivery_count(&mut fixture), 0);
     for _ in 0..2 {

@@ -22,15 +22,15 @@ fn cancel_stops_joins_and_queued_key_operations() {
         .map(|last_octet| format!("10.9.9.{last_octet}"))
         .collect();
     let replay = false;
-    let large_join = fixture.start(Operation::Join { addresses, replay });
-    let small_join = fixture.start(join_operation(&["10.0.0.8"]));
-    let running_key_op = fixture.start(Operation::Key(KeyOperation::List));
-    let [queued_key_op, canceled_key_op] =
+    let large_join_id = fixture.start(Operation::Join { addresses, replay });
+    let small_join_id = fixture.start(join_operation(&["10.0.0.8"]));
+    let running_key_op_id = fixture.start(Operation::Key(KeyOperation::List));
+    let [queued_key_op_id, canceled_key_op_id] =
         [(); 2].map(|()| fixture.start(Operation::Key(KeyOperation::List)));
-    fixture.serf.cancel(fixture.now, large_join);
-    fixture.serf.cancel(fixture.now, canceled_key_op);
+    fixture.serf.cancel(fixture.now, large_join_id);
+    fixture.serf.cancel(fixture.now, canceled_key_op_id);
     // A key operation that has already started is not canceled.
-    fixture.serf.cancel(fixture.now, running_key_op);
+    fixture.serf.cancel(fixture.now, running_key_op_id);
     let gauges = fixture.serf.gauges();
     // Only the small join, with its single address, is left.
     assert_eq!((gauges.gossip.joins, gauges.gossip.join_attempts), (1, 1));
@@ -45,22 +45,22 @@ fn cancel_stops_joins_and_queued_key_operations() {
         .filter_map(completed_id)
         .collect();
     completed_ids.sort_unstable();
-    assert_eq!(completed_ids, [small_join, running_key_op, queued_key_op]);
+    assert_eq!(completed_ids, [small_join_id, running_key_op_id, queued_key_op_id]);
     // Canceling again has no effect.
-    fixture.serf.cancel(fixture.now, large_join);
-    fixture.serf.cancel(fixture.now, small_join);
+    fixture.serf.cancel(fixture.now, large_join_id);
+    fixture.serf.cancel(fixture.now, small_join_id);
 }
 
 #[test]
-fn old_events_before_first_state_are_not_delivered() {
+fn joining_node_skips_past_events() {
     // The first state may come from the join itself, or from another peer's push/pull that overtakes it.
     for is_join in [true, false] {
         assert_old_events_are_skipped(is_join);
     }
 }
 
-/// Asserts that a joining node skips events from before the event clock in the first state that it receives, whether
-/// they arrive before or after that state.
+/// Asserts that a joining node skips the cluster's past events: those older than the event clock in the first
+/// push/pull state that it receives. It does not matter whether they arrive before or after that state.
 fn assert_old_events_are_skipped(is_join: bool) {
     let seed = "10.0.0.50:7946";
     let mut fixture = Fixture::isolated(|config| config.gossip.seeds = vec![seed.to_owned()]);

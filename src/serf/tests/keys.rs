@@ -4,7 +4,7 @@
 use super::*;
 
 #[test]
-fn keyring_is_written_only_when_changed_or_stale() {
+fn keyring_is_written_only_after_a_valid_change_or_failed_write() {
     let mut fixture = encrypted_fixture(true);
     let result_and_message = |response: Option<NodeKeyResponse>| {
         response.map(|response| (response.result, response.message))
@@ -95,11 +95,11 @@ fn key_operations_run_sequentially_and_count_responses() {
     let mut fixture = encrypted_fixture(false);
     fixture.add_member("n2", 2);
     fixture.drain_outputs();
-    let install_op = fixture.start(Operation::Key(KeyOperation::Install(
+    let install_id = fixture.start(Operation::Key(KeyOperation::Install(
         test_key(3).to_base64(),
     )));
-    let list_op = fixture.start(Operation::Key(KeyOperation::List));
-    assert_eq!(fixture.drain_outcome(install_op), None);
+    let list_id = fixture.start(Operation::Key(KeyOperation::List));
+    assert_eq!(fixture.drain_outcome(install_id), None);
     // The peer does not respond, so the first operation times out and the second starts.
     fixture.advance(Duration::from_secs(4));
     let outputs = fixture.drain_outputs();
@@ -115,7 +115,7 @@ fn key_operations_run_sequentially_and_count_responses() {
     let outcome = OperationOutcome::Keys { report, error };
     assert!(
         outputs.contains(&Output::Completed {
-            operation_id: install_op,
+            operation_id: install_id,
             outcome
         }),
         "{outputs:?}"
@@ -133,7 +133,7 @@ fn key_operations_run_sequentially_and_count_responses() {
     let Some(OperationOutcome::Keys {
         report,
         error: None,
-    }) = fixture.drain_outcome(list_op)
+    }) = fixture.drain_outcome(list_id)
     else {
         panic!("the second operation should have succeeded");
     };
@@ -212,6 +212,7 @@ fn key_report_counts_only_members_and_is_bounded() {
     };
     assert_eq!((report.nodes, report.responses, report.errors), (5, 5, 2));
     let keys = report.keys.unwrap();
+    // The report keeps at most 1024 keys. The longest valid key, 32 bytes, has 44 characters in base64.
     assert_eq!(keys.len(), 1024);
     assert!(keys.iter().all(|(key, _)| key.len() <= 44));
     let messages: Vec<_> = report
@@ -288,19 +289,19 @@ fn key_change_requires_confirmed_challenge() {
         challenge_payload.encode(&mut response);
         Some(response)
     };
-    // The node confirms a key query with a nonce challenge. A serfling requester responds with the ID of its running
-    // query, and a Serf agent with an empty payload.
-    let (serf_agent, serfling) = (Extensions::default(), Extensions::EMPTY);
+    // To rule out a replay, the node sends a nonce challenge to the requester before it changes a key. A serfling
+    // requester responds with the ID of its running query, and a Serf agent with an empty payload.
+    let (serf_extensions, serfling_extensions) = (Extensions::default(), Extensions::EMPTY);
     for (extensions, response, is_applied) in [
-        (serfling, challenge_response(Some(7)), true),
+        (serfling_extensions, challenge_response(Some(7)), true),
         // The requester is running a different operation, or none.
-        (serfling, challenge_response(Some(8)), false),
-        (serfling, challenge_response(None), false),
-        (serf_agent, challenge_response(None), false),
+        (serfling_extensions, challenge_response(Some(8)), false),
+        (serfling_extensions, challenge_response(None), false),
+        (serf_extensions, challenge_response(None), false),
         // An empty response comes from a Serf agent, so it confirms only a query without extensions.
-        (serfling, Some(Vec::new()), false),
-        (serf_agent, Some(Vec::new()), true),
-        (serf_agent, None, false),
+        (serfling_extensions, Some(Vec::new()), false),
+        (serf_extensions, Some(Vec::new()), true),
+        (serf_extensions, None, false),
     ] {
         let mut fixture = encrypted_fixture(false);
         let mut payload = Vec::new();

@@ -16,7 +16,7 @@ fn state_listing_as_left(node: &str, ltime: u64) -> PushPullMessage<'_> {
 }
 
 #[test]
-fn leave_intent_about_local_node_is_refuted() {
+fn local_node_refutes_false_leave_and_completes_real_leave() {
     let mut fixture = Fixture::new();
     fixture.add_member("n2", 2);
     fixture.receive_leave("me", 30, false);
@@ -157,12 +157,12 @@ fn only_latest_intent_per_node_is_queued() {
 }
 
 #[test]
-fn live_member_listed_as_left_by_peer_stays_alive() {
+fn live_nodes_listed_as_left_by_peer_stay_alive() {
     let mut fixture = Fixture::new();
     fixture.add_member("n2", 2);
     fixture.receive_state(false, &state_listing_as_left("n2", 7));
     assert_eq!(fixture.member_status("n2"), Some(MemberStatus::Alive));
-    // The local node refutes a claim that it has left.
+    // If a peer lists the local node as left, the node refutes that with a join intent.
     fixture.drain_sent_messages();
     fixture.receive_state(false, &state_listing_as_left("me", 9));
     fixture.advance(Duration::from_secs(1));
@@ -185,7 +185,7 @@ fn repeated_push_pull_does_not_advance_member_clock() {
     assert_eq!(fixture.member_status("n2"), Some(MemberStatus::Left));
     let member_time = |fixture: &Fixture| read_stat(fixture, "member_time");
     let initial_time = member_time(&fixture);
-    // Simulate a peer that learned the status from this node.
+    // A peer that learned the status from this node echoes it back in every push/pull.
     for _ in 0..3 {
         let ltime = initial_time - 1;
         fixture.receive_state(false, &state_listing_as_left("n2", ltime));

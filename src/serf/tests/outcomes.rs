@@ -8,7 +8,7 @@ use crate::model::{OutcomeStatus, QueryOutcome};
 use crate::serf::message::FLAG_NO_BROADCAST;
 
 /// The minimum time between rounds of retransmissions, which is the default gossip interval.
-const ROUND_INTERVAL: Duration = Duration::from_millis(200);
+const RETRANSMIT_INTERVAL: Duration = Duration::from_millis(200);
 /// The ID of the message that `query_message` builds.
 const RECEIVED_QUERY_ID: QueryId = QueryId { ltime: 9, id: 77 };
 
@@ -38,7 +38,7 @@ fn drain_outcomes(fixture: &mut Fixture) -> Vec<String> {
 }
 
 /// Drains the sent messages, and returns the recipient and query name of each retransmission or poll.
-fn drain_retries(fixture: &mut Fixture) -> Vec<(SocketAddr, String)> {
+fn drain_retransmissions_and_polls(fixture: &mut Fixture) -> Vec<(SocketAddr, String)> {
     let retries = fixture
         .drain_sent_messages()
         .into_iter()
@@ -105,16 +105,16 @@ fn sender_retransmits_until_acked_and_then_polls() {
     fixture.receive(reply_encoder("n5", id, b"deployed", 0));
     assert_eq!(drain_outcomes(&mut fixture), ["n5 ok"]);
 
-    fixture.advance(ROUND_INTERVAL + ROUND_INTERVAL / 2);
+    fixture.advance(RETRANSMIT_INTERVAL + RETRANSMIT_INTERVAL / 2);
     let expected = [(addr(2), "deploy".into()), (addr(3), "_serf_ping".into())];
-    assert_eq!(drain_retries(&mut fixture), expected);
+    assert_eq!(drain_retransmissions_and_polls(&mut fixture), expected);
 
     fixture.advance(Duration::from_secs(1));
     let expected = ["n2 unreachable", "n3 timed-out", "n4 unknown", "done"];
     assert_eq!(drain_outcomes(&mut fixture), expected);
     fixture.drain_sent_messages();
     fixture.advance(Duration::from_secs(1));
-    assert_eq!(drain_retries(&mut fixture), []);
+    assert_eq!(drain_retransmissions_and_polls(&mut fixture), []);
 }
 
 #[test]
@@ -126,7 +126,7 @@ fn query_completes_when_every_target_and_unexpected_responder_has_an_outcome() {
     receive_outcome(&mut fixture, "n2", id, &QueryOutcome::ok());
     receive_outcome(&mut fixture, "n2", id, &QueryOutcome::failed("duplicate"));
     fixture.receive_dead("n3");
-    fixture.advance(ROUND_INTERVAL + ROUND_INTERVAL / 2);
+    fixture.advance(RETRANSMIT_INTERVAL + RETRANSMIT_INTERVAL / 2);
     receive_outcome(&mut fixture, "n3", id, &QueryOutcome::ok());
     assert_eq!(drain_outcomes(&mut fixture), ["n2 ok", "n3 down"]);
     receive_outcome(&mut fixture, "n4", id, &QueryOutcome::no_handler());
@@ -139,7 +139,7 @@ fn abandoned_query_is_not_retransmitted() {
     let id = send_deploy_query(&mut fixture, &["n2"]).unwrap();
     fixture.serf.abandon_query(fixture.now, id);
     fixture.advance(Duration::from_secs(2));
-    assert_eq!(drain_retries(&mut fixture), []);
+    assert_eq!(drain_retransmissions_and_polls(&mut fixture), []);
     assert_eq!(drain_outcomes(&mut fixture), ["done"]);
 }
 
@@ -200,8 +200,9 @@ fn receiver_delivers_once_and_repeats_its_last_reply() {
         [Some(OutcomeStatus::Failed)]
     );
 
-    // A copy that arrives by gossip is not a poll, and a burst of polls gets one reply.
-    fixture.advance(ROUND_INTERVAL);
+    // A duplicate of the query that arrives through gossip gets no reply. A burst of retransmissions from the sender
+    // gets exactly one.
+    fixture.advance(RETRANSMIT_INTERVAL);
     receive_deploy_query(&mut fixture, FLAG_ACK, QueryMessage::OUTCOME_REQUEST);
     assert_eq!(drain_reply_statuses(&mut fixture), []);
     for _ in 0..3 {

@@ -19,7 +19,7 @@ fn fixture_with_pruned_node_reported_alive() -> Fixture {
     assert_eq!(
         fixture.member_status("n2"),
         None,
-        "an unverified claim is not enough"
+        "an unverified membership update is not enough"
     );
     fixture
 }
@@ -40,7 +40,7 @@ fn pruned_node_is_readmitted_on_ack() {
 }
 
 /// Advances the clock by `seconds` while `n2` acks every ping.
-fn ack_pings_for(fixture: &mut Fixture, seconds: u32) {
+fn advance_while_n2_acks(fixture: &mut Fixture, seconds: u32) {
     for _ in 0..10 * seconds {
         fixture.advance(Duration::from_millis(100));
         for seq in drain_sent_pings(fixture, addr(2)) {
@@ -57,7 +57,7 @@ fn node_pruned_while_running_stays_out_until_it_fails() {
     fixture.add_member("n2", 2);
     fixture.receive_leave("n2", 5, true);
     assert_eq!(fixture.member_status("n2"), None);
-    ack_pings_for(&mut fixture, 40);
+    advance_while_n2_acks(&mut fixture, 40);
     assert_eq!(fixture.member_status("n2"), None);
     fixture.receive_dead("n2");
     assert_eq!(
@@ -66,12 +66,12 @@ fn node_pruned_while_running_stays_out_until_it_fails() {
         "a non-member cannot fail"
     );
     fixture.receive_alive("n2", 2, 2);
-    ack_pings_for(&mut fixture, 40);
+    advance_while_n2_acks(&mut fixture, 40);
     assert_eq!(fixture.member_status("n2"), Some(MemberStatus::Alive));
 }
 
-/// The pruned node has rejoined, and only this node missed its join intent. A peer's state readmits the node, but
-/// not while the newer status could still stem from a refutation.
+/// The pruned node has rejoined, and only this node missed its join intent. A peer's push/pull state then readmits
+/// the node. Right after the prune it does not, because the peer may only have seen the pruned node's refutation.
 #[test]
 fn pruned_node_listed_by_peer_is_readmitted() {
     let mut fixture = Fixture::new();
@@ -88,7 +88,7 @@ fn pruned_node_listed_by_peer_is_readmitted() {
         None,
         "the newer status may stem from a refutation"
     );
-    ack_pings_for(&mut fixture, 10);
+    advance_while_n2_acks(&mut fixture, 10);
     fixture.receive_state(false, &state);
     assert_eq!(fixture.member_status("n2"), Some(MemberStatus::Alive));
 }

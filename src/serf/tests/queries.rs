@@ -46,6 +46,7 @@ fn relay_factor_sends_reply_through_other_members() {
         ..query_message("load", b"", FLAG_ACK)
     });
     let id = QueryId { ltime: 9, id: 77 };
+    // The ack goes directly to the requester `n2`, and is also relayed through both members.
     let (mut ack, mut relayed) = (Vec::new(), Vec::new());
     reply_encoder("me", id, b"", FLAG_ACK)(&mut ack);
     RelayMessage {
@@ -65,7 +66,7 @@ fn relay_factor_sends_reply_through_other_members() {
 }
 
 #[test]
-fn responses_are_deduplicated_and_stop_at_deadline() {
+fn duplicate_unknown_and_late_replies_are_ignored() {
     let mut fixture = Fixture::new();
     for last_octet in [2, 3] {
         fixture.add_member(&format!("n{last_octet}"), last_octet);

@@ -32,7 +32,7 @@ fn receive_query_flood(fixture: &mut Fixture, name: &str, source_name: impl Fn(u
     }
 }
 
-/// A frozen clock, so that no time slice ever ends.
+/// A frozen clock, which keeps the event loop's time slice from expiring, so that no query is deferred.
 fn frozen_now() -> Instant {
     static NOW: LazyLock<Instant> = LazyLock::new(Instant::now);
     *NOW
@@ -54,13 +54,13 @@ fn drain_delivered_queries(fixture: &mut Fixture) -> Vec<QueryEvent> {
 #[ignore = "slow"]
 fn query_flood_does_not_starve_other_senders() {
     // The flood either names one source node, or spoofs a new name for every query.
-    let source_namers: [fn(u32) -> String; 2] = [|_| "flooder".to_owned(), |id| format!("x{id}")];
-    for source_namer in source_namers {
+    let source_name_generators: [fn(u32) -> String; 2] = [|_| "flooder".to_owned(), |id| format!("x{id}")];
+    for source_name_for in source_name_generators {
         let mut fixture = encrypted_fixture(false);
         fixture.serf.set_clock(Clock::Real(frozen_now));
         fixture.add_member("n2", 2);
-        receive_query_flood(&mut fixture, "load", source_namer);
-        receive_query_flood(&mut fixture, "_serf_ping", source_namer);
+        receive_query_flood(&mut fixture, "load", source_name_for);
+        receive_query_flood(&mut fixture, "_serf_ping", source_name_for);
         // The table holds at most 8192 user queries and 1024 internal queries.
         assert!(read_stat(&fixture, "queries_received") <= 9 * 1024);
         drain_delivered_queries(&mut fixture);

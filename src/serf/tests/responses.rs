@@ -4,7 +4,7 @@ use super::*;
 use crate::gossip::codec::stream::encode_user;
 
 /// Sends a query that only `n2` matches.
-fn send_query(fixture: &mut Fixture, request_ack: bool) -> QueryId {
+fn send_query_to_n2(fixture: &mut Fixture, request_ack: bool) -> QueryId {
     let request = QueryRequest {
         filter_nodes: vec!["n2".into()],
         request_ack,
@@ -19,7 +19,7 @@ fn unrequested_query_ack_is_ignored() {
         let mut fixture = Fixture::new();
         fixture.add_member("n2", 2);
         fixture.drain_outputs();
-        let query_id = send_query(&mut fixture, request_ack);
+        let query_id = send_query_to_n2(&mut fixture, request_ack);
         fixture.receive(reply_encoder("n2", query_id, b"", FLAG_ACK));
         let outputs = fixture.drain_outputs();
         assert_eq!(outputs.len(), usize::from(request_ack), "{outputs:?}");
@@ -34,7 +34,7 @@ fn unrequested_query_ack_is_ignored() {
 fn spoofed_responders_are_bounded_and_released() {
     let mut fixture = Fixture::new();
     fixture.add_member("n2", 2);
-    let query_ids: Vec<QueryId> = (0..9).map(|_| send_query(&mut fixture, false)).collect();
+    let query_ids: Vec<QueryId> = (0..9).map(|_| send_query_to_n2(&mut fixture, false)).collect();
     fixture.drain_outputs();
     let accepted_counts = query_ids.iter().map(|query_id| {
         for number in 0..1100 {
@@ -58,7 +58,7 @@ fn spoofed_responders_are_bounded_and_released() {
 fn oversized_response_or_name_is_dropped() {
     let mut fixture = Fixture::new();
     fixture.add_member("n2", 2);
-    let query_id = send_query(&mut fixture, false);
+    let query_id = send_query_to_n2(&mut fixture, false);
     fixture.drain_outputs();
     // The first reply has an overlong node name, and the second a payload larger than a datagram. Both arrive over
     // TCP.
@@ -86,6 +86,7 @@ fn oversized_response_or_name_is_dropped() {
     assert_eq!(fixture.drain_outputs(), []);
     assert_eq!(
         (
+            // Each of the two rejections is recorded in a different counter.
             read_stat(&fixture, "invalid_messages"),
             read_stat(&fixture, "stream_malformed")
         ),

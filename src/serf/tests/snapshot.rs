@@ -5,7 +5,7 @@ use std::collections::BTreeSet;
 use super::*;
 
 #[test]
-fn node_keeps_reconnecting_to_peers_from_snapshot() {
+fn restarted_node_resumes_clock_and_keeps_contacting_saved_peers() {
     let now = Instant::now();
     // The snapshot lists the live peer `a` on port 1 and the failed peer `b` on port 2. Neither ever responds.
     let snapshot_contents =

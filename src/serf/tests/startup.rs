@@ -1,7 +1,7 @@
 //! Tests that a node that has just started delivers neither the cluster's past events nor replayed messages.
 //!
-//! A *floor* is the lowest Lamport time that a node accepts. Until a peer's state has set the floors, received
-//! messages are held in a *quarantine*.
+//! A *floor* is the lowest Lamport time that a node accepts. There is one floor for events and one for queries, both
+//! taken from the clocks in a peer's push/pull state. Until then, received messages are held in a *quarantine*.
 
 use super::*;
 
@@ -16,8 +16,8 @@ fn event_encoder(ltime: u64) -> impl FnOnce(&mut Vec<u8>) {
     }
 }
 
-/// Receives a query at `ltime`, and returns the number of query events emitted.
-fn receive_query_and_count(fixture: &mut Fixture, ltime: u64) -> usize {
+/// Receives a query at `ltime`, and returns how many queries the node delivers as a result.
+fn count_query_deliveries(fixture: &mut Fixture, ltime: u64) -> usize {
     let query = QueryMessage {
         ltime,
         ..query_message("load", b"", 0)
@@ -31,7 +31,7 @@ fn receive_query_and_count(fixture: &mut Fixture, ltime: u64) -> usize {
 fn only_local_messages_are_delivered_before_first_state() {
     let mut fixture = Fixture::isolated(|_| {});
     fixture.receive(event_encoder(4));
-    assert_eq!(receive_query_and_count(&mut fixture, 4), 0);
+    assert_eq!(count_query_deliveries(&mut fixture, 4), 0);
     let now = fixture.now;
     fixture.serf.user_event(now, "local", b"", false).unwrap();
     assert_eq!(fixture.drain_user_events(), [(1, "local".to_owned())]);
@@ -51,7 +51,7 @@ fn only_local_messages_are_delivered_before_first_state() {
             "{ltime}"
         );
         assert_eq!(
-            receive_query_and_count(&mut fixture, ltime),
+            count_query_deliveries(&mut fixture, ltime),
             usize::from(is_delivered),
             "{ltime}"
         );
@@ -68,7 +68,8 @@ fn state_with_members<'a>(names: &[&'a str], ltime: u64) -> PushPullMessage<'a> 
     }
 }
 
-fn receive_event_and_check_delivery(fixture: &mut Fixture, ltime: u64) -> bool {
+/// Receives a user event at `ltime`, and returns whether the node delivers it.
+fn is_event_delivered(fixture: &mut Fixture, ltime: u64) -> bool {
     fixture.receive(event_encoder(ltime));
     !fixture.drain_user_events().is_empty()
 }
@@ -87,14 +88,14 @@ fn unverified_floors_delay_delivery_until_quarantine_ends() {
     fixture.receive_state(true, &state_with_members(&["n2"], 5));
     fixture.receive(event_encoder(4));
     fixture.receive(event_encoder(5));
-    assert_eq!(receive_query_and_count(&mut fixture, 5), 0);
+    assert_eq!(count_query_deliveries(&mut fixture, 5), 0);
     fixture.advance(quarantine::QUARANTINE_DURATION_MAX);
     let delivered = fixture.drain_outputs();
     assert!(matches!(
         &delivered[..],
         [Output::Event(Event::User(user_event)), Output::Event(Event::Query(_))] if user_event.ltime == 5
     ));
-    assert_eq!(receive_query_and_count(&mut fixture, 6), 1);
+    assert_eq!(count_query_deliveries(&mut fixture, 6), 1);
 }
 
 #[test]
@@ -102,12 +103,12 @@ fn recent_quarantined_query_is_delivered_after_first_state() {
     let mut member = Fixture::new();
     // At the member, query 4 is ten seconds old and query 5 is recent. The restarted node receives both before the
     // member's state.
-    receive_query_and_count(&mut member, 4);
+    count_query_deliveries(&mut member, 4);
     member.advance(Duration::from_secs(10));
-    receive_query_and_count(&mut member, 5);
+    count_query_deliveries(&mut member, 5);
     let mut restarted = Fixture::isolated(|config| config.name = "n3".into());
     assert_eq!(
-        receive_query_and_count(&mut restarted, 4) + receive_query_and_count(&mut restarted, 5),
+        count_query_deliveries(&mut restarted, 4) + count_query_deliveries(&mut restarted, 5),
         0
     );
     restarted.receive_encoded_state(false, &member.encode_local_state());
@@ -121,7 +122,7 @@ fn joining_oneself_sets_no_floor() {
     fixture.receive_encoded_state(true, &fixture.encode_local_state());
     fixture.receive_state(false, &state_with_members(&["n2"], 5));
     assert_eq!(
-        [4, 5].map(|ltime| receive_event_and_check_delivery(&mut fixture, ltime)),
+        [4, 5].map(|ltime| is_event_delivered(&mut fixture, ltime)),
         [false, true]
     );
 }
@@ -133,7 +134,7 @@ fn join_skips_old_events_unless_cluster_lists_local_node() {
         start_join(&mut fixture);
         fixture.receive_state(true, &state_with_members(&names, 9));
         assert_eq!(
-            receive_event_and_check_delivery(&mut fixture, 8),
+            is_event_delivered(&mut fixture, 8),
             is_delivered,
             "{names:?}"
         );
@@ -148,7 +149,7 @@ fn join_after_snapshot_restart_delivers_missed_events() {
     start_join(&mut fixture);
     fixture.receive_state(true, &state_with_members(&["n2", "n3"], 9));
     assert_eq!(
-        [4, 5].map(|ltime| receive_event_and_check_delivery(&mut fixture, ltime)),
+        [4, 5].map(|ltime| is_event_delivered(&mut fixture, ltime)),
         [false, true]
     );
 }
@@ -179,7 +180,7 @@ fn replay_delivers_old_events_but_not_old_queries() {
         fixture.receive_state(false, &state);
         fixture.receive(event_encoder(4));
         assert_eq!(fixture.drain_user_events().len(), 1);
-        assert_eq!(receive_query_and_count(&mut fixture, 4), 0);
+        assert_eq!(count_query_deliveries(&mut fixture, 4), 0);
     }
 }
 

@@ -19,7 +19,7 @@ fn run_until_idle(fixture: &mut Fixture) -> usize {
 }
 
 /// Receives a peer's state on an open stream, without running the event loop iterations that would merge it.
-fn receive_unmerged_state(fixture: &mut Fixture, stream: StreamId, state: &PushPullMessage<'_>) {
+fn receive_state_without_merging(fixture: &mut Fixture, stream: StreamId, state: &PushPullMessage<'_>) {
     let mut user_state = Vec::new();
     state.encode(&mut user_state);
     let mut message = Vec::new();
@@ -66,7 +66,7 @@ fn large_state_is_merged_over_many_iterations() {
     let (stream, from) = (StreamId::inbound(0), addr(50));
     let accepted = NetworkEvent::Accepted { stream, from };
     fixture.serf.handle_network(fixture.now, accepted);
-    receive_unmerged_state(&mut fixture, stream, &large_state(&names));
+    receive_state_without_merging(&mut fixture, stream, &large_state(&names));
     // Queries are still handled during the merge.
     while fixture.serf.active_merge.is_none() {
         fixture.serf.handle_timeout(fixture.now);
@@ -95,7 +95,7 @@ fn join_completes_after_merge_and_honors_replay() {
         let stream = StreamId::outbound(0);
         let connected = NetworkEvent::Connected { stream };
         fixture.serf.handle_network(fixture.now, connected);
-        receive_unmerged_state(&mut fixture, stream, &large_state(&names));
+        receive_state_without_merging(&mut fixture, stream, &large_state(&names));
         while fixture.serf.active_merge.is_none() {
             fixture.serf.handle_timeout(fixture.now);
             assert_eq!(fixture.drain_outcome(operation_id), None);
@@ -134,7 +134,7 @@ fn states_are_merged_sequentially() {
         let (stream, from) = (StreamId::inbound(number), addr(50));
         let accepted = NetworkEvent::Accepted { stream, from };
         fixture.serf.handle_network(fixture.now, accepted);
-        receive_unmerged_state(&mut fixture, stream, &large_state(&names));
+        receive_state_without_merging(&mut fixture, stream, &large_state(&names));
     }
     run_until_idle(&mut fixture);
     assert_eq!(fixture.drain_user_events().len(), 500);
@@ -144,7 +144,7 @@ fn states_are_merged_sequentially() {
 }
 
 #[test]
-fn outage_lasts_until_most_members_recover() {
+fn outage_lasts_while_half_of_the_members_are_failed() {
     let mut fixture = Fixture::new();
     for last_octet in 2..=4 {
         let name = format!("n{last_octet}");

@@ -5,6 +5,7 @@
 
 use super::*;
 
+/// Drains the outputs, and returns how many members were reported as reaped, which is how evictions appear.
 fn drain_reaped_count(fixture: &mut Fixture) -> usize {
     let count_reaped = |output| match output {
         Output::Event(Event::Member(event)) if event.kind == MemberEventKind::Reap => {
@@ -27,7 +28,7 @@ fn evicted_members_are_reported_and_can_return() {
     let evicted_octet =
         (2..6).find(|last_octet| fixture.member_status(&format!("n{last_octet}")).is_none());
     let evicted_octet = evicted_octet.expect("two members were evicted");
-    // An evicted member can return, which evicts a third.
+    // An evicted member can return. That exceeds the limit again and causes a third eviction.
     fixture.add_member(&format!("n{evicted_octet}"), evicted_octet);
     assert_eq!(read_stat(&fixture, "members"), 3);
     let mut stats = Vec::new();

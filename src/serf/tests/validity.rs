@@ -64,6 +64,7 @@ fn invalid_messages() -> Vec<(&'static str, Vec<u8>)> {
     }
     let filters = vec![&b"\x00\x91\xa2me"[..]; FILTERS_MAX + 1];
     messages.push(("too many filters", encode_query("load", b"", filters)));
+    // The name is longer than `NAME_BYTES_MAX`.
     let long_name = "x".repeat(1401);
     messages.push((
         "overlong node name",

@@ -12,7 +12,7 @@ use crate::util::msgpack::frame::{FrameScanner, FrameTooLong};
 /// Maximum bytes of pipelined requests buffered while a client is paused.
 const INBOX_BYTES_MAX: usize = 64 * 1024;
 /// Maximum size of a header or body before the handshake and authentication complete, in bytes.
-const HANDSHAKE_BYTES_MAX: usize = 16 * 1024;
+const UNAUTHENTICATED_FRAME_BYTES_MAX: usize = 16 * 1024;
 
 impl Connections {
     /// Returns the outbox size, in bytes, at which a client's requests stop being processed. Once responses use more
@@ -64,8 +64,8 @@ impl Connections {
         Some(inbox.into())
     }
 
-    /// Buffers the input that remains after the first `consumed` bytes. `external_bytes` is the number of request
-    /// bytes that the protocol buffers itself.
+    /// Buffers the input that remains after the first `consumed` bytes. `external_bytes` is the amount of request
+    /// data held outside the inbox, such as a partial HTTP body, which also counts against the memory budget.
     ///
     /// If the client has reached end of stream and nothing is in progress, closes the connection instead.
     pub(crate) fn buffer_unprocessed(
@@ -115,7 +115,7 @@ impl Connections {
         let limit = match session.auth_state {
             AuthState::Authenticated => limit,
             AuthState::AwaitingHandshake | AuthState::AwaitingAuth => {
-                limit.min(HANDSHAKE_BYTES_MAX)
+                limit.min(UNAUTHENTICATED_FRAME_BYTES_MAX)
             }
         };
         // Resume scanning where the previous call stopped, so that a frame is scanned only once.
@@ -133,6 +133,7 @@ impl Connections {
         self.now = now;
         if let Some(session) = self.get_mut(id) {
             session.received_eof = true;
+            // A stream or blocking query could wait indefinitely, so end of stream is treated as a disconnect.
             if matches!(
                 session.pause_reason,
                 Some(PauseReason::Stream | PauseReason::BlockingQuery)
@@ -178,7 +179,7 @@ impl Connections {
         }
     }
 
-    /// Queues the client for [`pop_slow`](Self::pop_slow).
+    /// Queues a client whose next request is expensive for [`pop_slow`](Self::pop_slow).
     pub(crate) fn mark_slow(&mut self, id: SessionId) {
         if self.mark_scheduled(id) {
             self.slow_queue.push_back(id);

@@ -13,6 +13,7 @@ pub(crate) struct AccountedSlice<T> {
     items: Box<[T]>,
     /// Size of the items plus any associated overhead, in bytes.
     accounted_bytes: usize,
+    /// Number of live `UsageGuard`s. The slice counts against the budget while this is nonzero.
     guard_count: AtomicUsize,
     /// Total size of all in-use slices that share this counter, in bytes.
     total_bytes: Arc<AtomicUsize>,
@@ -89,12 +90,12 @@ mod tests {
         let slice = AccountedSlice::new(vec![0u16; 100], 5, &total_bytes);
         let charged_bytes = || total_bytes.load(Ordering::Relaxed);
         assert_eq!(charged_bytes(), 0);
-        let (first, second) = (UsageGuard::new(&slice), UsageGuard::new(&slice));
+        let (first_guard, second_guard) = (UsageGuard::new(&slice), UsageGuard::new(&slice));
         // 100 items of 2 bytes each, plus 5 bytes of overhead.
-        assert_eq!((charged_bytes(), first.len()), (205, 100));
-        drop((first, slice));
+        assert_eq!((charged_bytes(), first_guard.len()), (205, 100));
+        drop((first_guard, slice));
         assert_eq!(charged_bytes(), 205);
-        drop(second);
+        drop(second_guard);
         assert_eq!(charged_bytes(), 0);
     }
 }

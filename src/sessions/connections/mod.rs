@@ -107,6 +107,7 @@ pub struct Connections {
     ready_queue: VecDeque<SessionId>,
     /// Clients whose next request is expensive.
     slow_queue: VecDeque<SessionId>,
+    /// Clients whose sockets must be closed immediately, without flushing their output.
     close_queue: Vec<SessionId>,
     /// Clients waiting for memory to continue a response. `memory_timer` ensures that they eventually get it.
     waiting_for_memory: VecDeque<SessionId>,
@@ -205,7 +206,7 @@ impl Connections {
             Service::Metrics | Service::Dns => PUBLIC_CLIENTS_MAX,
         };
         log!(log_level(service, Level::Info), client = id.as_u64(); "agent.ipc: Accepted client: {peer}");
-        let unauthenticated = &mut self.unauthenticated[first_evictable_group(service)];
+        let unauthenticated = &mut self.unauthenticated[eviction_group(service)];
         unauthenticated.insert(id);
         if unauthenticated.len() > limit {
             self.evict_unauthenticated(service);
@@ -216,13 +217,13 @@ impl Connections {
     /// Whether a new connection can be accepted, either because there are fewer than `limit` connections or because
     /// an unauthenticated one can be evicted.
     pub(crate) fn can_accept(&self, service: Service, limit: usize) -> bool {
-        let mut groups = self.unauthenticated[first_evictable_group(service)..].iter();
+        let mut groups = self.unauthenticated[eviction_group(service)..].iter();
         self.client_count() < limit || groups.any(|group| !group.is_empty())
     }
 
     /// Evicts the oldest unauthenticated connection to make way for a new one.
     pub(crate) fn evict_unauthenticated(&mut self, service: Service) {
-        let mut groups = self.unauthenticated[first_evictable_group(service)..].iter_mut();
+        let mut groups = self.unauthenticated[eviction_group(service)..].iter_mut();
         if let Some(oldest) = groups.find_map(BTreeSet::pop_first) {
             self.counters.clients_evicted += 1;
             debug!(client = oldest.as_u64(); "agent.ipc: Closing the oldest unauthenticated connection to make room for a new one");
@@ -299,6 +300,7 @@ impl Connections {
         {
             return;
         }
+        // RPC clients have no idle timeout, so the timer that `pause` started for them is canceled below.
         self.set_has_more_output(id, false);
         if let Some(session) = self.get_mut(id)
             && session.service == Service::Rpc
@@ -338,7 +340,7 @@ impl Connections {
         if session.auth_state == AuthState::Authenticated {
             self.authenticated_count -= 1;
         } else {
-            self.unauthenticated[first_evictable_group(session.service)].remove(&id);
+            self.unauthenticated[eviction_group(session.service)].remove(&id);
         }
         if self.session_table.len() == 0 {
             // Release the capacity left over from a large number of clients.
@@ -411,12 +413,12 @@ impl Connections {
     pub(crate) fn handle_timeout(&mut self, now: Instant, mut slice: TimeSlice) {
         self.now = now;
         self.outbox_state.clear_pools();
-        // Timers left over when the time slice ends remain due.
+        // Timers that have not fired when the time slice expires stay in the wheel, and fire on the next call.
         while let Some(timer) = self.timers.pop_expired(now) {
             match timer {
                 Timer::StallCheck(id) => self.check_stall(id),
                 Timer::ReclaimMemory => self.reclaim_memory(),
-                Timer::Deadline(id) if self.handle_deadline(id) => {
+                Timer::Deadline(id) if self.keep_alive_at_deadline(id) => {
                     self.set_deadline(id, now + HEARTBEAT_INTERVAL)
                 }
                 Timer::Deadline(id) => self.close_queue.push(id),
@@ -428,9 +430,9 @@ impl Connections {
         self.resume_publishers();
     }
 
-    /// Handles a client's expired deadline and returns whether the client stays connected. Sends a heartbeat on idle
-    /// streams.
-    fn handle_deadline(&mut self, id: SessionId) -> bool {
+    /// Decides whether a client whose deadline timer has fired stays connected, and sends a heartbeat if its stream
+    /// is idle. Returns `false` if the client has timed out or was already closing.
+    fn keep_alive_at_deadline(&mut self, id: SessionId) -> bool {
         let Some(session) = self.get(id).filter(|session| session.is_open()) else {
             return false;
         };
@@ -467,9 +469,10 @@ const fn log_level(service: Service, rpc_level: Level) -> Level {
     }
 }
 
-/// Returns the first group of [unauthenticated clients](Connections::unauthenticated) that a new client of `service` may evict.
-/// A service can evict clients from its own group and later groups, but never from earlier groups.
-const fn first_evictable_group(service: Service) -> usize {
+/// Returns the index of the group of [unauthenticated clients](Connections::unauthenticated) that clients of
+/// `service` belong to. A new client can evict clients from its own group and later groups, but never from earlier
+/// groups.
+const fn eviction_group(service: Service) -> usize {
     match service {
         Service::Rpc | Service::Http => 0,
         Service::Metrics => 1,

@@ -19,18 +19,19 @@ use super::memory_accounting::{SharedResponsePart, UsageGuard};
 use super::pool::ObjectPool;
 use super::records::{RecordLog, RecordRun};
 
-/// Maximum bytes gathered for one write, although the last record may overshoot. Also the compaction threshold: sent bytes are
-/// removed from the front of a buffer once they reach this size and make up half of the buffer.
+/// Maximum number of bytes gathered for one write, although the last record may overshoot.
 const GATHER_BYTES_MAX: usize = 64 * 1024;
-/// Minimum gather size. Less is gathered for sockets that accept little per write, because copying bytes that the socket rejects
-/// is wasted work.
+/// Sent bytes are removed from the front of a buffer once they reach this size and make up half of the buffer.
+const COMPACTION_THRESHOLD_BYTES: usize = 64 * 1024;
+/// Lower bound on the gather limit. The limit shrinks for a socket that accepts little per write, because copying
+/// bytes that the socket then rejects is wasted work.
 const GATHER_BYTES_MIN: usize = 4 * 1024;
 /// Response parts of at least this size are written on their own, without copying.
 const BORROWED_BYTES_MIN: usize = 16 * 1024;
 /// Capacity retained when a queue shrinks.
 const QUEUE_CAPACITY_MIN: usize = 8;
 
-/// Size of one queue item, which is the cost of a reference to records, in bytes.
+/// The memory that an outbox needs to reference a run of records, in bytes: one queue item.
 pub(super) const REFERENCE_BYTES: usize = size_of::<QueueItem>();
 
 /// Memory usage by category, in bytes.
@@ -63,6 +64,7 @@ enum QueueItem {
     RecordTail(usize),
     /// A shared response part, and the number of its bytes already sent.
     SharedPart(UsageGuard<u8>, usize),
+    /// Consecutive records in the shared record log.
     Records(RecordRun),
 }
 
@@ -111,7 +113,7 @@ impl Queue {
     }
 
     /// Adds response data at the gap, or at the end of the queue if there is no gap.
-    fn insert(&mut self, item: QueueItem) {
+    fn insert_response(&mut self, item: QueueItem) {
         match &mut self.gap {
             None => self.items.push_back(item),
             Some(gap) => {
@@ -123,7 +125,7 @@ impl Queue {
 
     /// Returns the item before the insertion point for response data, so that it can be extended.
     #[inline]
-    fn last_response_item(&mut self) -> Option<&mut QueueItem> {
+    fn item_before_insertion_point(&mut self) -> Option<&mut QueueItem> {
         match self.gap {
             None => self.items.back_mut(),
             Some(gap) => self.items.get_mut(gap.index.checked_sub(1)?),
@@ -239,7 +241,8 @@ impl Queue {
                     out.extend(item_bytes.iter().take(limit - out.len()));
                     unsent = following_bytes;
                 }
-                // Copy the whole part, so that the next part can be borrowed.
+                // Copy the rest of the part even beyond the limit. The next write then starts at a part boundary,
+                // where it can borrow the bytes instead of copying them.
                 QueueItem::SharedPart(part, sent_len) => {
                     out.extend_from_slice(part.get(*sent_len..).unwrap_or_default());
                 }
@@ -283,7 +286,7 @@ impl Outbox {
 
     /// Applies `mutation` to the queue and updates the shared memory accounting. Also compacts the buffer, and
     /// returns an empty buffer or queue to its pool.
-    fn modify<R>(
+    fn with_queue<R>(
         &mut self,
         shared: &mut SharedOutboxState,
         mutation: impl FnOnce(&mut Queue, &mut SharedOutboxState) -> R,
@@ -291,20 +294,20 @@ impl Outbox {
         let memory_before = self.memory();
         let queue = self.0.get_or_insert_with(|| shared.queue_pool.take());
         let result = mutation(queue, shared);
-        self.finish_change(shared, memory_before);
+        self.compact_and_account(shared, memory_before);
         result
     }
 
     /// Releases what the queue no longer needs, and updates the shared memory accounting, given the usage `before`
-    /// the change. This is separate from [`modify`](Self::modify) to reduce code size, because `modify` is
+    /// the change. This is separate from [`with_queue`](Self::with_queue) to reduce code size, because `with_queue` is
     /// monomorphized dozens of times.
     #[inline(never)]
-    fn finish_change(&mut self, shared: &mut SharedOutboxState, before: MemoryUsage) {
+    fn compact_and_account(&mut self, shared: &mut SharedOutboxState, before: MemoryUsage) {
         let Some(queue) = &mut self.0 else { return };
         if queue.sent_offset == queue.buffer.len() {
             queue.sent_offset = 0;
             shared.recycle_buffer(std::mem::take(&mut queue.buffer));
-        } else if queue.sent_offset >= GATHER_BYTES_MAX
+        } else if queue.sent_offset >= COMPACTION_THRESHOLD_BYTES
             && queue.sent_offset * 2 >= queue.buffer.len()
         {
             queue.buffer.drain(..queue.sent_offset);
@@ -328,7 +331,7 @@ impl Outbox {
         shared: &mut SharedOutboxState,
         write_bytes: impl FnOnce(&mut Vec<u8>) -> R,
     ) -> R {
-        self.modify(shared, |queue, shared| {
+        self.with_queue(shared, |queue, shared| {
             if queue.buffer.capacity() == 0 {
                 queue.buffer = shared.buffer_pool.take();
             }
@@ -336,9 +339,9 @@ impl Outbox {
             let result = write_bytes(&mut queue.buffer);
             let added_len = queue.buffer.len() - old_len;
             queue.unsent_bytes += added_len;
-            match queue.last_response_item() {
+            match queue.item_before_insertion_point() {
                 Some(QueueItem::Owned(item_len)) => *item_len += added_len,
-                _ if added_len > 0 => queue.insert(QueueItem::Owned(added_len)),
+                _ if added_len > 0 => queue.insert_response(QueueItem::Owned(added_len)),
                 _ => {}
             }
             result
@@ -351,17 +354,17 @@ impl Outbox {
         shared: &mut SharedOutboxState,
         part: &SharedResponsePart,
     ) {
-        self.modify(shared, |queue, _| {
+        self.with_queue(shared, |queue, _| {
             queue.unsent_bytes += part.len();
             if !part.is_empty() {
-                queue.insert(QueueItem::SharedPart(UsageGuard::new(part), 0));
+                queue.insert_response(QueueItem::SharedPart(UsageGuard::new(part), 0));
             }
         });
     }
 
     /// Sets whether the current response has more parts to come. If so, new records queue behind it.
     pub(super) fn set_incomplete(&mut self, shared: &mut SharedOutboxState, is_incomplete: bool) {
-        self.modify(shared, |queue, _| {
+        self.with_queue(shared, |queue, _| {
             queue.gap = match queue.gap {
                 _ if !is_incomplete => None,
                 None => Some(ResponseGap {
@@ -375,7 +378,7 @@ impl Outbox {
 
     /// Appends a run of records, which must already have been [acquired](RecordLog::acquire_fresh) for this outbox.
     pub(super) fn push_run(&mut self, shared: &mut SharedOutboxState, run: RecordRun) {
-        self.modify(shared, |queue, _| {
+        self.with_queue(shared, |queue, _| {
             queue.unsent_bytes += run.bytes;
             // Runs must not be merged across the gap, because the rest of the response goes between them.
             let is_first_after_gap = queue.gap.as_mut().is_some_and(|gap| {
@@ -433,7 +436,7 @@ impl Outbox {
 
     /// Removes the first `count` bytes after they have been written.
     pub(super) fn consume(&mut self, shared: &mut SharedOutboxState, count: usize) {
-        self.modify(shared, |queue, shared| {
+        self.with_queue(shared, |queue, shared| {
             queue.consume(count, &mut shared.log);
         });
     }
@@ -444,15 +447,15 @@ impl Outbox {
         self.consume(shared, usize::MAX);
     }
 
-    /// Drops references to all records numbered below `cutoff`. Calls `on_lost` with the `Seq` and the number of
+    /// Drops references to all records numbered below `cutoff`. Calls `on_evicted` with the `Seq` and the number of
     /// dropped records for each affected run.
     pub(super) fn evict_records_before(
         &mut self,
         shared: &mut SharedOutboxState,
         cutoff: u64,
-        mut on_lost: impl FnMut(u64, u32),
+        mut on_evicted: impl FnMut(u64, u32),
     ) {
-        self.modify(shared, |queue, SharedOutboxState { log, .. }| {
+        self.with_queue(shared, |queue, SharedOutboxState { log, .. }| {
             let (unsent_bytes, gap) = (&mut queue.unsent_bytes, &mut queue.gap);
             let mut position = 0;
             let gap_index = gap.map_or(0, |gap| gap.index);
@@ -469,7 +472,7 @@ impl Outbox {
                 if evicted_count > 0 {
                     *unsent_bytes -= bytes_before - run.bytes;
                     log.release(start_number, evicted_count);
-                    on_lost(run.fields.seq, evicted_count);
+                    on_evicted(run.fields.seq, evicted_count);
                 }
                 if let Some(gap) = gap {
                     // Evicted bytes behind the gap no longer count as blocked. Removing an item before the gap moves
@@ -489,8 +492,9 @@ impl Outbox {
     }
 }
 
-/// Buffers larger than this many bytes are freed instead of pooled. A response with 1,000 members is well below the limit. At
-/// that size, mapping, zeroing and unmapping memory for each response would take longer than copying the data.
+/// Buffers larger than this many bytes are freed instead of pooled. The limit is high enough to pool the buffer for a
+/// list of 1,000 members, because allocating that much fresh memory for each response takes longer than copying the
+/// data.
 const POOLED_BUFFER_BYTES_MAX: usize = 512 * 1024;
 /// Queues with a larger capacity are freed instead of pooled.
 const POOLED_QUEUE_CAPACITY_MAX: usize = 32;

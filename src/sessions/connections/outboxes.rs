@@ -23,17 +23,19 @@ use crate::wire::encode::{push_error_header, push_header};
 
 /// How long a lagging subscriber may go without progress before it is considered stalled.
 const STALL_TIMEOUT: Duration = Duration::from_millis(500);
-/// A client that stalls with more than this many request bytes buffered is closed when other clients need the memory. The
-/// largest event is smaller than this.
+/// A client that stops sending with more than this many request bytes buffered is closed when other clients need the
+/// memory. The limit exceeds the largest event, so a single event never triggers it.
 const LARGE_REQUEST_BYTES: usize = 16 * 1024;
 /// Minimum number of bytes that a subscriber must read within [`STALL_TIMEOUT`] to count as making progress.
 const PROGRESS_BYTES_MIN: usize = 32 * 1024;
+/// Upper bound on the outbox size at which a subscriber counts as lagging.
+const LAG_THRESHOLD_BYTES_MAX: usize = 512 * 1024;
 
 /// Outbox size above which a subscriber is lagging. The threshold leaves headroom for the records that arrive before
 /// publishers are paused.
 #[inline]
 fn lag_threshold(outbox_bytes_max: usize) -> usize {
-    (outbox_bytes_max / 4).min(512 * 1024)
+    (outbox_bytes_max / 4).min(LAG_THRESHOLD_BYTES_MAX)
 }
 
 impl Connections {
@@ -344,16 +346,16 @@ impl Connections {
 
     /// Whether there is memory for another response part. One part is always allowed, which guarantees progress.
     pub(crate) fn has_memory_for_part(&self, bytes: usize) -> bool {
-        self.outbox_state.part_bytes.load(Ordering::Relaxed) == 0 || self.has_memory(bytes)
+        self.outbox_state.part_bytes.load(Ordering::Relaxed) == 0 || self.responses_can_grow_by(bytes)
     }
 
     /// Whether there is memory for another list snapshot. One snapshot is always allowed, which guarantees progress.
     pub(crate) fn has_memory_for_list(&self, bytes: usize) -> bool {
-        self.outbox_state.snapshot_bytes.load(Ordering::Relaxed) == 0 || self.has_memory(bytes)
+        self.outbox_state.snapshot_bytes.load(Ordering::Relaxed) == 0 || self.responses_can_grow_by(bytes)
     }
 
     /// Whether responses may grow by `bytes`. A quarter of the memory budget is reserved for records.
-    fn has_memory(&self, bytes: usize) -> bool {
+    fn responses_can_grow_by(&self, bytes: usize) -> bool {
         let budget = self.config.memory_bytes_max;
         self.outbox_state.response_bytes() + bytes <= budget - budget / 4
     }
@@ -378,7 +380,7 @@ impl Connections {
     /// Resumes one of the clients waiting for memory, if any memory is available.
     pub(crate) fn resume_memory_waiter(&mut self) {
         if !self.waiting_for_memory.is_empty()
-            && self.has_memory(0)
+            && self.responses_can_grow_by(0)
             && let Some(id) = self.waiting_for_memory.pop_front()
         {
             self.unpause_memory_waiter(id);
@@ -405,7 +407,7 @@ impl Connections {
             session.is_waiting_for_memory = false;
             session
                 .pause_reason
-                .take_if(|pause| *pause == PauseReason::Memory);
+                .take_if(|reason| *reason == PauseReason::Memory);
             self.mark_ready(id);
         }
     }
@@ -424,10 +426,10 @@ impl Connections {
         } else {
             STALL_TIMEOUT
         };
-        // Skip the scan if the last one ran at this same instant. Also skip it if the last one is recent, unless
-        // memory is urgently needed.
+        // Scanning visits every client, so skip it during the cooldown. Urgent memory pressure overrides the
+        // cooldown, but never causes two scans at the same instant.
         let can_skip_scan =
-            |(since, until)| now == since || !is_urgent && (since..until).contains(&now);
+            |(last_scan, next_scan)| now == last_scan || !is_urgent && (last_scan..next_scan).contains(&now);
         if is_target_met(self.memory()) || self.stall_scan_cooldown.is_some_and(can_skip_scan) {
             return;
         }
@@ -443,7 +445,7 @@ impl Connections {
             .map(|(id, session)| (session.last_progress + grace_period, id))
             .collect();
         sort::by(&mut candidates, Ord::cmp);
-        // Rate-limit this scan, because it visits every client.
+        // The cooldown lasts a fraction of the stall timeout, or until the next candidate's grace period ends.
         let mut next_scan = now + STALL_TIMEOUT / 8;
         for (stalls_at, id) in candidates {
             if stalls_at > now {

@@ -9,8 +9,8 @@
 //! A record is dropped along with its last reference. Under memory pressure the oldest records are evicted first,
 //! and clients that have not reached them lose them ([`RecordLog::eviction_cutoff`]).
 //!
-//! New records are *fresh* while they are being fanned out. Records with the same subscribers are delivered as a
-//! batch, so a burst costs each subscriber a single reference.
+//! A record is *fresh* from when it is appended until it has been offered to every subscriber (the *fan-out*).
+//! Records with the same subscribers are fanned out as a batch, so a burst costs each subscriber a single reference.
 //!
 //! Invariants:
 //! - A record's `ref_count` is the number of outboxes whose runs reference it, plus one while it is fresh. No run
@@ -39,7 +39,7 @@ pub(super) struct SubscriberFields {
 /// A range of consecutive records for one subscription. Query IDs within a run are consecutive too.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) struct RecordRun {
-    /// Sequence number of the first record.
+    /// Log position of the first record. Records are numbered consecutively in log order, independently of any `Seq`.
     pub(super) first_number: u64,
     pub(super) count: u32,
     /// Per-subscriber fields of the first record.
@@ -71,6 +71,7 @@ impl RecordRun {
     }
 }
 
+/// A message body, stored once for all subscribers. The header is added for each subscriber when sending.
 #[derive(Debug)]
 struct Record {
     body: Vec<u8>,
@@ -89,14 +90,15 @@ impl Record {
             .map_or(template_len, |id| template_len - 1 + uint_len(id))
     }
 
+    /// Appends the record as one subscriber receives it: a header with its `Seq`, then the body with its query ID.
     fn encode(&self, fields: SubscriberFields, out: &mut Vec<u8>) {
         push_header(out, fields.seq);
         match (fields.query_id, self.query_id_offset) {
             (Some(id), Some(offset)) => {
-                let (before, after) = self.body.split_at(offset as usize);
-                out.extend_from_slice(before);
+                let (before_id, from_placeholder) = self.body.split_at(offset as usize);
+                out.extend_from_slice(before_id);
                 push_uint(out, id);
-                out.extend_from_slice(after.get(1..).unwrap_or_default());
+                out.extend_from_slice(from_placeholder.get(1..).unwrap_or_default());
             }
             _ => out.extend_from_slice(&self.body),
         }
@@ -117,7 +119,7 @@ struct FreshBatch {
 #[derive(Debug, Default)]
 pub(super) struct RecordLog {
     records: VecDeque<Record>,
-    /// Sequence number of the first record in `records`.
+    /// Log position of the first record in `records`.
     first_number: u64,
     fresh_batch: FreshBatch,
     /// Total capacity of all record bodies, in bytes.
@@ -134,7 +136,7 @@ impl RecordLog {
         self.body_bytes + self.records.len() * size_of::<Record>()
     }
 
-    /// Sequence number of the oldest record.
+    /// Log position of the oldest record.
     pub(super) const fn oldest_number(&self) -> u64 {
         self.first_number
     }
@@ -144,6 +146,7 @@ impl RecordLog {
         self.live_count
     }
 
+    /// Number of records whose fan-out has not finished.
     pub(super) const fn fresh_count(&self) -> u32 {
         self.fresh_batch.count
     }

@@ -103,9 +103,9 @@ pub(crate) enum ExpectedFrame {
     expect(dead_code, reason = "some variants are only for HTTP")
 )]
 pub(crate) enum PauseReason {
-    /// An operation is in progress.
+    /// The client is waiting for the cluster to complete an operation, such as a join.
     Operation(OperationId),
-    /// A query over HTTP is in progress.
+    /// An HTTP client is waiting for its cluster query to complete.
     Query,
     /// The client's next event is waiting for lagging subscribers to catch up, or for capacity in the cluster.
     Backpressure,
@@ -115,7 +115,7 @@ pub(crate) enum PauseReason {
     Response,
     /// An HTTP blocking query is waiting for a membership change.
     BlockingQuery,
-    /// The connection has become a receive-only stream.
+    /// The connection carries a stream of server-sent events, and accepts no further requests.
     Stream,
 }
 
@@ -181,7 +181,8 @@ pub(crate) struct Session {
     pub(super) received_eof: bool,
     /// Number of failed authentication attempts.
     pub(crate) failed_auth_count: u8,
-    /// Whether the client supports serfling's protocol extensions.
+    /// Whether the client set `Extended` in its handshake, and therefore accepts records and fields that Serf's
+    /// protocol lacks, such as reports of dropped events.
     pub(crate) supports_extensions: bool,
     /// Whether the client is monitoring the log.
     pub(crate) has_monitor: bool,
@@ -189,7 +190,8 @@ pub(crate) struct Session {
     pub(crate) dropped_record_count: u64,
     /// Whether the client is in a flush queue.
     pub(super) needs_flush: bool,
-    /// Whether the client is in the ready queue or the slow queue.
+    /// Whether the client is waiting in a scheduling queue: the ready queue or, for expensive requests, the slow
+    /// queue.
     pub(super) is_scheduled: bool,
     /// Whether more output will be produced once the outbox drains.
     pub(super) has_more_output: bool,
@@ -197,7 +199,9 @@ pub(crate) struct Session {
     pub(super) is_waiting_for_memory: bool,
     /// Timer that closes the client if it times out.
     pub(super) deadline_timer: Option<TimerKey>,
-    /// The heartbeat to send while the connection is idle. For HTTP and DNS, `None` until the first request.
+    /// The bytes to send periodically while the connection is idle, which may be empty. `None` means that
+    /// `deadline_timer` enforces the handshake timeout rather than the idle timeout, as it does until the first
+    /// request of an HTTP or DNS client.
     pub(super) heartbeat: Option<&'static [u8]>,
     /// When the client last sent a request, read output, or had output queued into an empty outbox.
     pub(super) last_progress: Instant,

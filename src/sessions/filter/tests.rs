@@ -1,3 +1,5 @@
+//! Tests for member filters.
+
 use std::net::Ipv4Addr;
 
 use super::*;
@@ -40,7 +42,7 @@ fn patterns_are_anchored_at_both_ends() {
         matches_web_member(&request_by_role("web.*"))
             && !matches_web_member(&request_by_role("web"))
     );
-    // Serf anchors without grouping, as `^web|api$`, so its first alternative would match `webserver`.
+    // This differs from Serf, which builds `^web|api$` without a group, so that `^web` alone matches `webserver`.
     assert!(!matches_web_member(&request_by_role("web|api")));
     assert!(matches_web_member(&request_by_role("api|webserver")));
 }

@@ -64,6 +64,7 @@ impl FilterPass {
 
 /// A client's read position in a cached response.
 pub(super) struct ListCursor {
+    /// The response's key in `ListCache::entries`.
     slot: usize,
     /// Index of the first member of the next part.
     next_index: usize,
@@ -74,10 +75,12 @@ pub(super) struct ListCursor {
 /// A response shared by all clients that requested it.
 struct CachedList {
     members: Arc<AccountedSlice<Member>>,
-    /// Cached parts as `(first member index, part, next member index)`, sorted by first index.
+    /// The parts encoded so far, as `(index of the part's first member, part, index of the next part's first member)`.
+    /// Sorted by the first index.
     parts: Vec<(usize, SharedResponsePart, usize)>,
     /// Memory owned exclusively by this response, in bytes.
     owned_bytes: usize,
+    /// Number of open cursors. The response is not freed while any remain.
     reader_count: usize,
     last_used: Instant,
     /// Whether the response reflects the current members and can be served to new clients.
@@ -89,6 +92,7 @@ struct CachedList {
 pub(crate) struct ListCache {
     /// The member list version that `snapshot` and the current responses reflect.
     version: u64,
+    /// A copy of the member list, shared by all current responses. Taken when the first of them starts.
     snapshot: Option<Arc<AccountedSlice<Member>>>,
     entries: Slab<CachedList>,
     /// The slot in `entries` of each current response, by cache key.
@@ -140,6 +144,8 @@ impl ListCache {
         if self.slots_by_key.contains_key(cache_key) {
             return 0;
         }
+        // The first response needs a snapshot. A filter additionally needs its compiled patterns and, at worst, a
+        // second copy of the list.
         let list_bytes = cluster.member_count() * size_of::<Member>();
         let snapshot_bytes = if self.snapshot.is_none() {
             list_bytes
@@ -172,7 +178,7 @@ impl ListCache {
         let snapshot = Arc::clone(snapshot);
         let Some(filter) = filter else {
             let cursor = self.insert(connections, snapshot, 0);
-            self.publish(cache_key.into(), cursor.slot);
+            self.index_by_key(cache_key.into(), cursor.slot);
             return ListProgress::Sending(cursor);
         };
         let overhead_bytes = size_of_val(&**snapshot) + PROGRAM_BYTES_MAX;
@@ -205,7 +211,7 @@ impl ListCache {
         let cursor = self.insert(connections, members, owned_bytes);
         // If the members changed during the filter pass, the result is valid for this client only.
         if version == self.version && version == cluster.members_version() {
-            self.publish(cache_key, cursor.slot);
+            self.index_by_key(cache_key, cursor.slot);
         } else {
             self.evict(cursor.slot);
         }
@@ -287,8 +293,8 @@ impl ListCache {
     }
 
     /// Makes a response available to identical requests.
-    fn publish(&mut self, cache_key: Box<[u8]>, slot: usize) {
-        // Two clients may have made the same request concurrently.
+    fn index_by_key(&mut self, cache_key: Box<[u8]>, slot: usize) {
+        // If two clients made the same request concurrently, the later response replaces the earlier one.
         if let Some(replaced_slot) = self.slots_by_key.insert(cache_key, slot) {
             self.evict(replaced_slot);
         }

@@ -1,3 +1,5 @@
+//! Tests for streamed member lists: caching, filter budgets and snapshot consistency.
+
 use std::collections::BTreeSet;
 use std::net::Ipv4Addr;
 use std::sync::Arc;
@@ -17,6 +19,7 @@ pub(crate) fn cluster(peer_count: usize) -> FakeCluster {
     cluster
 }
 
+/// Returns a live member named after `index`, such as `node-000042`.
 pub(crate) fn member(index: usize) -> Member {
     Member::alive(format!("node-{index:06}"), Ipv4Addr::LOCALHOST.into(), 7946)
 }
@@ -28,6 +31,7 @@ fn request_by_name(pattern: &str) -> MembersFilteredRequest<'_> {
     }
 }
 
+/// A session table whose clients request member lists directly, without a protocol server.
 struct Fixture(Sessions);
 
 impl Fixture {
@@ -85,6 +89,7 @@ fn cached_list_is_reused_until_a_member_changes() {
             assert!(Arc::ptr_eq(first_part, &cached_part));
         }
         assert!(
+            // A cache hit skips the filter pass, which takes most of the event loop iterations.
             5 * cached_iterations < uncached_iterations,
             "{cached_iterations}, {uncached_iterations}"
         );
@@ -135,6 +140,7 @@ fn unused_cached_lists_expire_after_ttl() {
     let Fixture(sessions) = fixture;
     let mut cache = sessions.member_lists.cache;
     assert!(cache.entry_count() == 3 && cache.cached_bytes() > 100_000);
+    // The cache's TTL is 10 seconds.
     cache.handle_timeout(sessions.connections.now + std::time::Duration::from_secs(10));
     assert_eq!((cache.entry_count(), cache.cached_bytes()), (0, 0));
 }
@@ -142,6 +148,7 @@ fn unused_cached_lists_expire_after_ttl() {
 #[test]
 fn expensive_filter_on_large_cluster_is_rejected() {
     let (mut fixture, cluster) = (Fixture::new(), cluster(2000));
+    // The nested repetitions keep many matcher states active for every character of a name.
     let expensive_pattern = "((a|b|[a-z0-9-]){0,20}){1,20}!";
     let result = fixture
         .fetch_list(&cluster, &request_by_name(expensive_pattern))

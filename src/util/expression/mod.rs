@@ -35,7 +35,7 @@ pub const PROGRAM_BYTES_MAX: usize = 256 * 1024;
 /// the limit, compilation takes about 2 ms and cannot be interrupted.
 const ESTIMATED_SIZE_MAX: usize = 20 * 1024;
 /// Fixed memory overhead of a compiled pattern, excluding its states, in bytes.
-const PROGRAM_OVERHEAD_BYTES: usize = 1024;
+const NFA_OVERHEAD_BYTES: usize = 1024;
 /// Steps charged per pattern byte for parsing and compilation.
 const STEPS_PER_PATTERN_BYTE: usize = 256;
 /// Maximum nesting depth of groups, repetitions and character classes.
@@ -56,7 +56,7 @@ pub struct Budget {
     remaining_steps: u64,
     /// Memory that further compiled patterns may use, in bytes.
     remaining_bytes: usize,
-    /// What remains of `ESTIMATED_SIZE_MAX`.
+    /// The total estimated size that further patterns may have, counting down from `ESTIMATED_SIZE_MAX`.
     remaining_estimated_size: usize,
 }
 
@@ -113,7 +113,7 @@ impl Budget {
         self.remaining_bytes = 0;
     }
 
-    /// Charges a pattern's estimated size before compilation.
+    /// Charges a pattern's estimated size. This rejects an oversized pattern before any time is spent compiling it.
     fn charge_estimated_size(&mut self, size: usize) -> Result<(), ExpressionError> {
         let remaining = self.remaining_estimated_size.checked_sub(size);
         self.remaining_estimated_size = remaining.ok_or(ExpressionError::TooLarge)?;
@@ -190,7 +190,7 @@ impl Expression {
 
     /// Returns the memory used by the compiled pattern, in bytes.
     pub fn memory_usage(&self) -> usize {
-        PROGRAM_OVERHEAD_BYTES + self.nfa.memory_usage()
+        NFA_OVERHEAD_BYTES + self.nfa.memory_usage()
     }
 }
 
@@ -207,7 +207,7 @@ pub struct Matcher {
     next_states: Vec<StateID>,
     /// The generation in which each state was last visited. The generation advances with each input byte, so this
     /// set never needs clearing.
-    visited_generations: Vec<u64>,
+    last_visited_generations: Vec<u64>,
     generation: u64,
 }
 
@@ -225,10 +225,10 @@ impl Matcher {
         let text = lossless::to_display(text);
         let start = expression.nfa.start_anchored();
         let state_count = self
-            .visited_generations
+            .last_visited_generations
             .len()
             .max(expression.nfa.states().len());
-        self.visited_generations.resize(state_count, 0);
+        self.last_visited_generations.resize(state_count, 0);
         self.next_states.clear();
         for position in 0..=text.len() {
             std::mem::swap(&mut self.stack, &mut self.next_states);
@@ -262,7 +262,7 @@ impl Matcher {
         let mut matched = false;
         while let Some(id) = self.stack.pop() {
             steps += 1;
-            match self.visited_generations.get_mut(id.as_usize()) {
+            match self.last_visited_generations.get_mut(id.as_usize()) {
                 Some(generation) if *generation != self.generation => *generation = self.generation,
                 _ => continue,
             }

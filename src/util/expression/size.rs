@@ -3,8 +3,9 @@
 use regex_syntax::hir::{Class, Hir, HirKind};
 use regex_syntax::utf8::Utf8Sequences;
 
-/// Counts the literal bytes and the UTF-8 byte ranges of character classes, multiplied by their repetition counts. Each unit
-/// takes about 0.1 µs to compile.
+/// Estimates the size of the NFA for a parsed pattern. Each literal byte and each UTF-8 byte range of a character
+/// class counts as one unit, and a repetition multiplies the size of its operand. One unit takes about 0.1 µs to
+/// compile.
 pub(super) fn estimate(hir: &Hir) -> usize {
     let sum = |children: &[Hir]| children.iter().map(estimate).fold(0, usize::saturating_add);
     match hir.kind() {

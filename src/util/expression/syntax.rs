@@ -15,7 +15,7 @@ const CLASS_STEPS: usize = 2048;
 /// Steps charged for compiling a Unicode category or script without case folding.
 const UNICODE_CLASS_STEPS: usize = 32 * 1024;
 /// Steps charged for compiling a Unicode category or script with case folding.
-const FOLDED_UNICODE_CLASS_STEPS: usize = 192 * 1024;
+const CASE_FOLDED_UNICODE_CLASS_STEPS: usize = 192 * 1024;
 
 /// Valid class names in `[[:name:]]`.
 const POSIX_CLASS_NAMES: &str =
@@ -220,7 +220,7 @@ impl<'s> Translator<'s, '_> {
             return Ok(false);
         }
         let steps = if self.is_case_insensitive {
-            FOLDED_UNICODE_CLASS_STEPS
+            CASE_FOLDED_UNICODE_CLASS_STEPS
         } else {
             UNICODE_CLASS_STEPS
         };
@@ -309,7 +309,7 @@ impl<'s> Translator<'s, '_> {
     /// Tries to translate a POSIX class such as `[:alpha:]` after an inner `[`. Returns whether one was found.
     fn try_translate_posix_class(&mut self) -> Result<bool, ExpressionError> {
         let end = self.rest.find(":]");
-        // Charge for the search, which would otherwise be quadratic in a pattern with many `[:`.
+        // Charge for the bytes searched. A pattern with many `[:` repeats this search, which takes quadratic time.
         self.charge(end.unwrap_or(self.rest.len()))?;
         let Some(end) = end.filter(|end| *end > 0) else {
             return Ok(false);

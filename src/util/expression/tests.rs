@@ -25,15 +25,15 @@ fn matches_agree_with_recorded_serf_results() {
     for row in &rows {
         match &row[..] {
             [pattern, anchored, unanchored] => {
-                let match_row = |anchors| -> String {
+                let format_match_results = |anchors| -> String {
                     let inputs = inputs.iter();
                     let results = inputs.map(|input| is_match(pattern, anchors, input));
                     results
                         .map(|matched| if matched { 'x' } else { '.' })
                         .collect()
                 };
-                assert_eq!(match_row(Anchors::Both), *anchored, "{pattern}");
-                assert_eq!(match_row(Anchors::None), *unanchored, "{pattern}");
+                assert_eq!(format_match_results(Anchors::Both), *anchored, "{pattern}");
+                assert_eq!(format_match_results(Anchors::None), *unanchored, "{pattern}");
             }
             [pattern, expected] => {
                 let error = compile(pattern, Anchors::None)

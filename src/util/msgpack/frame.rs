@@ -1,11 +1,13 @@
 //! Incremental MessagePack framing: finds the end of an object without decoding it.
 //!
-//! Serf's protocols send objects back to back without delimiters, so an object's end must be found before decoding. [`FrameScanner`]
-//! accepts input split at arbitrary points. It reads each header byte once, skips string and binary contents, and resumes where
-//! it left off. The scanner never allocates, so an oversized declared length can only cause an error. Nesting needs no extra
-//! state here; [`decode`](super::decode) limits the depth.
+//! Serf's protocols send objects back to back without delimiters, so an object's end must be found before decoding.
+//! [`FrameScanner`] accepts input split at arbitrary points. It reads each header byte once, skips string and binary
+//! contents, and resumes where it left off. The scanner never allocates, so an oversized declared length can only
+//! cause an error. The scanner only counts the items that are still expected, so deep nesting costs it nothing. The
+//! nesting depth is limited later, by [`decode`](super::decode).
 //!
-//! Source: the MessagePack specification. The "raw" type of legacy encoders is the str family.
+//! The markers follow the MessagePack specification. The "raw" type of legacy encoders uses the same markers as str,
+//! so it needs no special handling.
 
 /// The object's actual or declared length exceeds the given limit, in bytes.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
@@ -66,7 +68,7 @@ impl FrameScanner {
 #[inline]
 pub fn parse_item_header(bytes: &[u8]) -> Option<ItemHeader> {
     let &marker = bytes.first()?;
-    let childless = |len| {
+    let leaf_item = |len| {
         Some(ItemHeader {
             len,
             child_count: 0,
@@ -78,7 +80,7 @@ pub fn parse_item_header(bytes: &[u8]) -> Option<ItemHeader> {
         Some(length_field.fold(0usize, |length, &byte| length << 8 | usize::from(byte)))
     };
     let length_prefixed = |width, extra_bytes: usize| {
-        childless(read_length(width)?.saturating_add(1 + width + extra_bytes))
+        leaf_item(read_length(width)?.saturating_add(1 + width + extra_bytes))
     };
     let container = |width, items_per_entry: usize| {
         let (len, child_count) = (
@@ -89,9 +91,9 @@ pub fn parse_item_header(bytes: &[u8]) -> Option<ItemHeader> {
     };
     match marker {
         // Fixints, nil and booleans. The reserved marker 0xc1 is rejected later, during decoding.
-        0x00..=0x7f | 0xe0..=0xff | 0xc0..=0xc3 => childless(1),
+        0x00..=0x7f | 0xe0..=0xff | 0xc0..=0xc3 => leaf_item(1),
         // Fixstr, then fixmap and fixarray. The low bits of the marker hold the length.
-        0xa0..=0xbf => childless(1 + usize::from(marker & 0x1f)),
+        0xa0..=0xbf => leaf_item(1 + usize::from(marker & 0x1f)),
         0x80..=0x9f => {
             let items_per_entry = if marker < 0x90 { 2 } else { 1 };
             let child_count = items_per_entry * usize::from(marker & 0x0f);
@@ -109,12 +111,12 @@ pub fn parse_item_header(bytes: &[u8]) -> Option<ItemHeader> {
         0xc8 => length_prefixed(2, 1),
         0xc9 => length_prefixed(4, 1),
         // Integers and floats of 1, 2, 4 and 8 bytes.
-        0xcc | 0xd0 => childless(2),
-        0xcd | 0xd1 => childless(3),
-        0xca | 0xce | 0xd2 => childless(5),
-        0xcb | 0xcf | 0xd3 => childless(9),
+        0xcc | 0xd0 => leaf_item(2),
+        0xcd | 0xd1 => leaf_item(3),
+        0xca | 0xce | 0xd2 => leaf_item(5),
+        0xcb | 0xcf | 0xd3 => leaf_item(9),
         // Fixed extensions: marker, type, then 1, 2, 4, 8 or 16 bytes.
-        0xd4..=0xd8 => childless(2 + (1 << (marker - 0xd4))),
+        0xd4..=0xd8 => leaf_item(2 + (1 << (marker - 0xd4))),
         // Array 16 and 32, then map 16 and 32.
         0xdc => container(2, 1),
         0xdd => container(4, 1),

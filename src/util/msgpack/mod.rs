@@ -62,12 +62,12 @@ pub fn write_raw<T: Serialize + ?Sized>(out: &mut Vec<u8>, value: &T) {
     // All gossip messages are representable, and writing to a `Vec` cannot fail.
     let result = rmp_serde::encode::write_named(out, value);
     debug_assert!(result.is_ok(), "{result:?}");
-    convert_to_raw(out, start);
+    convert_to_legacy_encoding(out, start);
 }
 
 /// Converts the strings and byte strings from offset `start` onward to the legacy encoding.
 #[inline(never)]
-fn convert_to_raw(out: &mut Vec<u8>, start: usize) {
+fn convert_to_legacy_encoding(out: &mut Vec<u8>, start: usize) {
     // `rmp_serde` writes the current format, so convert its str and bin items to the legacy raw type.
     rewrite_items(out, start, |out, item| {
         let mut bytes = item;
@@ -108,8 +108,8 @@ pub fn write_text(out: &mut Vec<u8>, text: &str) {
 /// Writes the legacy MessagePack encoding used by gossip, which has a single "raw" type for strings and bytes and lacks bin and
 /// str 8.
 ///
-/// Source: the default handle of go-msgpack, which memberlist and Serf use. That handle encodes structs as maps with sorted
-/// keys.
+/// The output matches go-msgpack with its default settings, which memberlist and Serf use. That library encodes a
+/// struct as a map with sorted keys, so callers must write fields in sorted order.
 #[derive(Debug)]
 pub struct RawWriter<'a>(pub &'a mut Vec<u8>);
 

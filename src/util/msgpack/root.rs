@@ -13,7 +13,7 @@ use serde::de::value::{BytesDeserializer, U64Deserializer};
 use serde::de::{self, DeserializeSeed, Deserializer, Expected, MapAccess, SeqAccess, Visitor};
 
 /// Maximum nesting depth. None of the supported protocols needs more than half of this.
-const DEPTH_MAX: usize = 16;
+const NESTING_DEPTH_MAX: usize = 16;
 
 type InnerDeserializer<'de> = rmp_serde::Deserializer<ReadRefReader<'de, [u8]>>;
 
@@ -31,7 +31,7 @@ pub(super) struct RootDeserializer<'de>(pub(super) &'de [u8]);
 macro_rules! forward_to_inner {
     ($($method:ident($($argument:ident: $type:ty),*))*) => {$(
         fn $method<V: Visitor<'de>>(self, $($argument: $type,)* visitor: V) -> Result<V::Value, Error> {
-            inner_deserializer(self.0, DEPTH_MAX).$method($($argument,)* visitor)
+            inner_deserializer(self.0, NESTING_DEPTH_MAX).$method($($argument,)* visitor)
         }
     )*};
 }
@@ -49,7 +49,7 @@ impl<'de> Deserializer<'de> for RootDeserializer<'de> {
             return Err(type_error(self.0, &visitor));
         };
         let mut fields = StructFields {
-            inner: inner_deserializer(body, DEPTH_MAX - 1),
+            inner: inner_deserializer(body, NESTING_DEPTH_MAX - 1),
             remaining: field_count,
         };
         let value = match layout {
@@ -102,9 +102,9 @@ fn read_struct_header(bytes: &[u8]) -> Option<(StructLayout, u32, &[u8])> {
 #[cold]
 fn type_error(bytes: &[u8], expected: &dyn Expected) -> Error {
     /// Accepts nothing, so that serde describes the value that was found.
-    struct Reject<'a>(&'a dyn Expected);
+    struct RejectingVisitor<'a>(&'a dyn Expected);
 
-    impl Visitor<'_> for Reject<'_> {
+    impl Visitor<'_> for RejectingVisitor<'_> {
         type Value = std::convert::Infallible;
 
         fn expecting(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
@@ -112,7 +112,7 @@ fn type_error(bytes: &[u8], expected: &dyn Expected) -> Error {
         }
     }
 
-    let Err(error) = inner_deserializer(bytes, DEPTH_MAX).deserialize_any(Reject(expected));
+    let Err(error) = inner_deserializer(bytes, NESTING_DEPTH_MAX).deserialize_any(RejectingVisitor(expected));
     error
 }
 
@@ -220,7 +220,7 @@ mod tests {
 
     /// Generates a scalar wrapped in nested arrays. The depth is either small or close to the limit, on either side.
     fn arbitrary_nested() -> impl Strategy<Value = Value> {
-        let depth = prop_oneof![0..2_usize, DEPTH_MAX - 3..=DEPTH_MAX];
+        let depth = prop_oneof![0..2_usize, NESTING_DEPTH_MAX - 3..=NESTING_DEPTH_MAX];
         (arbitrary_leaf(), depth)
             .prop_map(|(leaf, depth)| (0..depth).fold(leaf, |value, _| vec![value].into()))
     }
@@ -245,7 +245,7 @@ mod tests {
             for length in 0..=bytes.len() {
                 let input = &bytes[..length];
                 let actual = Message::deserialize(RootDeserializer(input));
-                let expected = Message::deserialize(&mut inner_deserializer(input, DEPTH_MAX));
+                let expected = Message::deserialize(&mut inner_deserializer(input, NESTING_DEPTH_MAX));
                 let [actual, expected] = [actual, expected].map(|result| result.map_err(|error| error.to_string()));
                 prop_assert_eq!(actual, expected);
             }

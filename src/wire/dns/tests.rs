@@ -6,9 +6,11 @@ use super::*;
 
 /// The type and class that follow the name in a question.
 const TYPE_A_CLASS_IN: [u8; 4] = [0, 1, 0, 1];
+/// The offset of the first question's name, which directly follows the header.
+const FIRST_NAME_OFFSET: u16 = 12;
 
 /// Builds a message with a single question for the given wire-format name.
-fn query_message(name: &[u8]) -> Vec<u8> {
+fn encode_query(name: &[u8]) -> Vec<u8> {
     // ID 7, the recursion desired flag, one question and no records.
     let header = [0, 7, 1, 0, 0, 1, 0, 0, 0, 0, 0, 0];
     [&header[..], name, &TYPE_A_CLASS_IN].concat()
@@ -34,7 +36,7 @@ fn name_length_limits_are_enforced() {
         (label(3), false),
         (vec![], false),
     ] {
-        let question = parse_question(&query_message(&name));
+        let question = parse_question(&encode_query(&name));
         assert_eq!(question.is_some(), is_valid, "{} bytes", name.len());
         if let Some(question) = question {
             assert_eq!(question.qname().as_slice(), name);
@@ -59,8 +61,8 @@ fn name_length_limits_are_enforced() {
 }
 
 #[test]
-fn compression_pointers_must_point_backward() {
-    let mut message = query_message(b"\x03web\x04serf\0");
+fn only_backward_pointers_in_short_chains_are_followed() {
+    let mut message = encode_query(b"\x03web\x04serf\0");
     let message_len = message.len() as u8;
     let mut parse_second_name = |name: &[u8]| {
         message.truncate(message_len.into());
@@ -99,11 +101,11 @@ fn compression_pointers_must_point_backward() {
         "neither label nor pointer"
     );
     // Build a chain in which each pointer refers to the previous pointer.
-    let mut chain = query_message(&[0]);
+    let mut chain = encode_query(&[0]);
     let first_pointer = chain.len() as u16;
     for index in 0..300 {
         let target = if index == 0 {
-            12
+            FIRST_NAME_OFFSET
         } else {
             first_pointer + 2 * (index - 1)
         };
@@ -115,6 +117,7 @@ fn compression_pointers_must_point_backward() {
         reader.0.seek(offset).unwrap();
         reader.read_question().map(Question::into_qname)
     };
+    // A chain of 11 pointers is followed, but the full chain of 300 is rejected.
     assert_eq!(name_at(usize::from(first_pointer) + 20), Some(Name::root()));
     assert_eq!(name_at(chain.len() - 2), None, "too many pointers");
 }
@@ -144,7 +147,7 @@ fn message_round_trips_and_parses_with_simple_dns() {
     for data in &records {
         let len_before = message.as_slice().len();
         message
-            .push(CompressedRecord::new(12, ttl, data).unwrap())
+            .push(CompressedRecord::new(usize::from(FIRST_NAME_OFFSET), ttl, data).unwrap())
             .unwrap();
         assert_eq!(
             message.as_slice().len() - len_before,

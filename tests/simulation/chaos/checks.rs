@@ -16,14 +16,15 @@ use crate::ledger::ProcessId;
 const RECOVERY_TIME_MAX: Duration = Duration::from_secs(900);
 /// Long enough for every query, suspicion and stream to time out.
 const DRAIN_TIME: Duration = Duration::from_secs(90);
-/// Maximum number of timers that an idle node may hold: a probe with its two deadlines, push/pull, gossip, reap and
-/// reconnect.
+/// Maximum number of timers that an idle node may hold. Seven are expected (the probe interval, two probe deadlines,
+/// push/pull, gossip, reap and reconnect), and one more is tolerated.
 const IDLE_TIMERS_MAX: usize = 8;
 /// Maximum number of streams that a node uses to reconnect to absent members.
 const RECONNECT_STREAMS_MAX: usize = 16;
 
-/// More events than this at one simulated instant indicate a burst or a catch-up, which may overflow a client's queue.
-const BURST_THRESHOLD: usize = 100;
+/// A node that emits more events than this at one simulated instant is handling a burst or catching up. Either may
+/// legitimately overflow the queue of a client.
+const BURST_EVENT_THRESHOLD: usize = 100;
 
 /// Invariants that are checked at every step.
 impl ChaosRun {
@@ -63,7 +64,7 @@ impl ChaosRun {
         let mut events = std::mem::take(&mut process.events);
         events.extend(process.take_events());
         let had_events = !events.is_empty();
-        if events.len() > BURST_THRESHOLD && process.core.sessions().rpc_stats().dropped > 0 {
+        if events.len() > BURST_EVENT_THRESHOLD && process.core.sessions().rpc_stats().dropped > 0 {
             // Simulated clients cannot read between the event loop iterations of one instant, so a long catch-up
             // overflows their queues.
             let clients = self.clients.values_mut();
@@ -77,6 +78,8 @@ impl ChaosRun {
         had_events
     }
 
+    /// Passes an event to the checkers, verifies that the fault profile can explain any reported loss or failure, and
+    /// schedules the operator's reaction.
     fn handle_node_event(&mut self, id: ProcessId, event: NodeEvent) {
         let delays = self.sim.stream_delays.get_or_insert_default();
         self.history.record_stream_delays(delays);
@@ -89,10 +92,10 @@ impl ChaosRun {
                 ));
                 // Packet loss alone must never lose events. Encrypted runs are exempt, because a failed key rotation
                 // isolates nodes and its repair restarts them.
-                let is_only_lossy =
+                let is_loss_the_only_fault =
                     self.profile == FaultProfile::Lossy && self.key_operator.is_none();
                 assert!(
-                    self.profile != FaultProfile::NoFaults && !is_only_lossy,
+                    self.profile != FaultProfile::NoFaults && !is_loss_the_only_fault,
                     "n{} has lost {count} events from {sender}, which a sync should have repaired",
                     id.0
                 );
@@ -218,7 +221,7 @@ impl ChaosRun {
         if self.deferred_actions.iter().any(is_stop) {
             return Some("a node has left but is still running".to_owned());
         }
-        let client_problem = |client: &SimClient| {
+        let find_client_problem = |client: &SimClient| {
             let process = self.sim.get(client.node);
             let dropped_count =
                 process.map_or(0, |process| process.core.sessions().rpc_stats().dropped);
@@ -227,7 +230,7 @@ impl ChaosRun {
                 .or_else(|| self.find_lagging_stream(client))
                 .map(|description| format!("a client of n{}: {description}", client.node))
         };
-        let problem = self.clients.values().find_map(client_problem);
+        let problem = self.clients.values().find_map(find_client_problem);
         let problem = problem.or_else(|| self.sim.find_disagreement());
         problem.or_else(|| self.history.find_unreported_loss())
     }

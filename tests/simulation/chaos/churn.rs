@@ -12,11 +12,11 @@ use serfling::cluster::Cluster as _;
 use super::{ChaosOptions, ChaosRun, ChaosSummary, DeferredAction, FaultProfile, TICK};
 
 /// Longest period of churn between two pauses. Short runs use a quarter of their duration instead.
-const CHURN_PERIOD: Duration = Duration::from_secs(45 * 60);
+const CHURN_PERIOD_MAX: Duration = Duration::from_secs(45 * 60);
 /// How long nodes retain failed and left members. It is short so that the simulation covers reaping.
 const RETENTION: Duration = Duration::from_secs(5 * 60);
 /// Extra time after `RETENTION`, long enough for nodes to reap members and expire buffered intents.
-const REAP_TIME: Duration = Duration::from_secs(6 * 60);
+const REAP_GRACE_PERIOD: Duration = Duration::from_secs(6 * 60);
 /// Allowed growth of resident memory, in bytes. Some growth is normal, because event buffers fill up and the heap
 /// fragments.
 const RSS_GROWTH_BYTES_MAX: usize = 16 * 1024 * 1024;
@@ -30,8 +30,8 @@ pub(crate) fn run(options: ChaosOptions) -> ChaosSummary {
     chaos.retention = Some(RETENTION);
     chaos.start_all_nodes();
     let start = chaos.sim.now;
-    let churn_period = CHURN_PERIOD.min(options.duration / 4);
-    let mut baseline = None;
+    let churn_period = CHURN_PERIOD_MAX.min(options.duration / 4);
+    let mut first_pause_rss = None;
     while chaos.sim.now < start + options.duration {
         let end = chaos.sim.now + churn_period;
         while chaos.sim.now < end {
@@ -50,7 +50,7 @@ pub(crate) fn run(options: ChaosOptions) -> ChaosSummary {
             chaos.summary.recovery_time.as_secs(),
             resident_bytes >> 10,
         );
-        let baseline_bytes = *baseline.get_or_insert(resident_bytes);
+        let baseline_bytes = *first_pause_rss.get_or_insert(resident_bytes);
         assert!(
             resident_bytes <= baseline_bytes + RSS_GROWTH_BYTES_MAX,
             "{resident_bytes} bytes are resident, up from {baseline_bytes} at the first pause"
@@ -71,6 +71,7 @@ impl ChaosRun {
             self.step_random_client();
         }
         self.drive_key_rotation();
+        // The width of each arm is the fault's probability per tick, in units of 1 in 100,000.
         match self.rng.random_range(0..100_000) {
             0..=79 => self.crash_random_node(),
             80..=139 => self.leave_random_node(),
@@ -133,7 +134,7 @@ impl ChaosRun {
         }
         self.heal_and_recover();
         self.assert_state_released();
-        self.advance(RETENTION + REAP_TIME);
+        self.advance(RETENTION + REAP_GRACE_PERIOD);
         self.assert_state_released();
         if let Some(problem) = self
             .sim

@@ -11,7 +11,8 @@ use super::workload::{COALESCED_EVENT_PREFIX, HANDLED_QUERY_PREFIX, HANDLER_TIME
 use crate::client::{EventStream, ServerMessage, SimClient, Subscription, map};
 
 impl ChaosRun {
-    fn clients_of(&self, node: usize) -> Vec<(usize, SessionId)> {
+    /// Returns the keys of the clients that are connected to `node`.
+    fn client_keys_of(&self, node: usize) -> Vec<(usize, SessionId)> {
         let is_on_node = |(client_node, _): &&(usize, SessionId)| *client_node == node;
         self.clients.keys().filter(is_on_node).copied().collect()
     }
@@ -20,7 +21,7 @@ impl ChaosRun {
     /// bytes were transferred.
     pub(super) fn pump_client_requests(&mut self, node: usize) -> bool {
         let now = self.sim.now;
-        let client_keys = self.clients_of(node);
+        let client_keys = self.client_keys_of(node);
         let Some(process) = self.sim.get_mut(node).filter(|process| !process.is_paused) else {
             return false;
         };
@@ -58,7 +59,7 @@ impl ChaosRun {
             });
             made_progress = true;
         }
-        for client_key in self.clients_of(node) {
+        for client_key in self.client_keys_of(node) {
             made_progress |= self.pump_responses_to(client_key);
         }
         made_progress
@@ -131,6 +132,8 @@ impl ChaosRun {
             } => {
                 self.summary.request_count += 1;
                 let delivered_count = self.ledger.record_mut(process_id).delivered_events.len();
+                // The response marks the latest point at which a stream can have started, and starts the timeout of a
+                // query.
                 match (command, client.subscriptions.get_mut(&seq)) {
                     (Command::Stream, Some(Subscription::Events(stream))) => {
                         stream.start_range.1 = delivered_count
@@ -169,6 +172,8 @@ impl ChaosRun {
             ServerMessage::Query { id, name } => {
                 self.summary.record_count += 1;
                 let is_for_clients = !name.starts_with(HANDLED_QUERY_PREFIX);
+                // Respond to some queries always and to the others at random, so that both complete and partial
+                // results occur.
                 if is_for_clients && (name.len().is_multiple_of(2) || self.rng.random()) {
                     let response = format!("{name} n{}", client_key.0);
                     let payload = Value::Binary(response.into_bytes());
@@ -208,21 +213,21 @@ impl ChaosRun {
     }
 }
 
-/// Asserts that a streamed event is the next event that its node delivered. With `may_drop`, gaps are allowed, but
+/// Asserts that a streamed event is the next event that its node delivered. With `allows_gaps`, skips are allowed, but
 /// duplicates and reordering are not.
 fn assert_stream_order(
     stream: &mut EventStream,
     delivered: &[(u64, String)],
     event: (u64, String),
-    may_drop: bool,
+    allows_gaps: bool,
 ) {
     let index = delivered.iter().rposition(|candidate| *candidate == event);
     let index = index.unwrap_or_else(|| panic!("{event:?} was streamed but never delivered"));
     match stream.next_index {
-        Some(next) if may_drop => assert!(index >= next, "{event:?} is reordered or duplicated"),
+        Some(next) if allows_gaps => assert!(index >= next, "{event:?} is reordered or duplicated"),
         Some(next) => assert_eq!(index, next, "{event:?} is not the next event"),
         None => assert!(
-            index >= stream.start_range.0 && (may_drop || index <= stream.start_range.1),
+            index >= stream.start_range.0 && (allows_gaps || index <= stream.start_range.1),
             "{event:?} has index {index}, expected within {:?}",
             stream.start_range
         ),

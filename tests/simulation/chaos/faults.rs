@@ -70,6 +70,8 @@ impl ChaosRun {
     /// Applies one of four kinds of partition, which heals after 2 to 90 seconds.
     pub(super) fn partition_network(&mut self) {
         let node_count = self.options.node_count;
+        // The match below describes the four kinds. `boundary` is the first node of the second side, or the first
+        // affected node.
         let partition_kind = self.rng.random_range(0..4);
         let boundary = self.rng.random_range(1..node_count);
         for node in 0..node_count {
@@ -85,10 +87,10 @@ impl ChaosRun {
                     .sim
                     .network
                     .set_partitions(node, 1 + u8::from(node > boundary)),
-                // A firewall that blocks UDP but not TCP.
+                // Kind 2 is a firewall that blocks one node's UDP traffic, but not its TCP traffic.
                 2 if node == boundary => self.sim.network.block_udp(node),
                 2 => {}
-                // All outbound traffic of up to three nodes is dropped.
+                // Kind 3 drops all outbound traffic of up to three nodes.
                 _ => (0..node_count)
                     .filter(|_| node >= boundary && node < boundary + 3)
                     .for_each(|peer| self.sim.network.block_link(node, peer)),
@@ -160,7 +162,8 @@ impl ChaosRun {
         self.schedule(downtime, DeferredAction::Start(node));
     }
 
-    /// With equal probability, leaves a crashed node's disk intact, tears its snapshot, or wipes the disk.
+    /// With equal probability, leaves a crashed node's disk intact, corrupts the unsynced end of its snapshot, or
+    /// wipes the disk.
     fn damage_disk(&mut self, node: usize) {
         let damage_kind = self.rng.random_range(0..3);
         let disk = self.sim.disks.entry(node).or_default();
@@ -169,6 +172,7 @@ impl ChaosRun {
             1 => disk.tear_snapshot(&mut self.rng),
             _ => disk.wipe(),
         }
+        // The snapshot may have lost records of deliveries, so the node may deliver those events again.
         self.history.record_exit(node, None);
     }
 

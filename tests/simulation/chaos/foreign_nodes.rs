@@ -19,6 +19,7 @@ const FOREIGN_NODE_COUNT: usize = 3;
 /// The addresses of nodes below this index are never reused. Seed lists and `retry_join` refer to these nodes, and
 /// would legitimately join whichever node took over their addresses.
 const FIRST_NON_SEED_NODE: usize = 4;
+/// The time within which a clone must lose the name conflict with its original.
 const CLONE_EVICTION_TIMEOUT: Duration = Duration::from_secs(60);
 
 impl ChaosRun {
@@ -39,6 +40,7 @@ impl ChaosRun {
 
     /// Schedules an address that `node` has released for reuse by a foreign node.
     pub(super) fn schedule_address_reuse(&mut self, node: usize, addr: SocketAddr) {
+        // `first_foreign_node` is `usize::MAX` in runs without a foreign cluster.
         if self.sim.first_foreign_node != usize::MAX && node >= FIRST_NON_SEED_NODE {
             let delay = self.random_duration(1, 30);
             self.schedule(delay, DeferredAction::ReuseAddress(addr));
@@ -102,8 +104,8 @@ impl ChaosRun {
         );
     }
 
-    /// Whether the named node may have received one of the cluster's queries. Foreign nodes may, once one of them
-    /// occupies an address that is still attributed to a member.
+    /// Whether the named node may have received one of the cluster's queries. A foreign node can receive a query only
+    /// after taking over an address that the cluster still attributes to a member.
     pub(super) fn may_receive_queries(&self, name: &str) -> bool {
         let index = name[1..].parse().expect("a number");
         let first_foreign = self.sim.first_foreign_node;

@@ -19,8 +19,11 @@ use crate::ledger::ProcessId;
 /// How long the operator waits for a step to complete before retrying it.
 const STEP_TIMEOUT: Duration = Duration::from_secs(60);
 /// The delay between a step's result and the next attempt.
-const RETRY_DELAY: Duration = Duration::from_secs(3);
+const NEXT_ATTEMPT_DELAY: Duration = Duration::from_secs(3);
+/// The ID of the encryption key with which the cluster starts. The value is arbitrary.
+const INITIAL_KEY_ID: u8 = 9;
 
+/// The steps of a rotation, in order. They correspond to `serf keys -install`, `-use` and `-remove`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum RotationStep {
     Install,
@@ -36,8 +39,8 @@ struct Rotation {
     step: RotationStep,
     /// The process and operation that are executing the current step.
     in_flight: Option<(ProcessId, OperationId)>,
-    /// The earliest time of the next attempt, or the start time of the attempt in flight.
-    not_before: Instant,
+    /// When the current attempt started or, if none is in flight, when the next attempt is due.
+    attempt_at: Instant,
 }
 
 /// The simulated operator's view of the keyring and of the rotation in progress.
@@ -45,6 +48,7 @@ struct Rotation {
 pub(super) struct KeyOperator {
     /// The current keyring, primary key first.
     keyring: Keyring,
+    /// Whether the operator retries each step until every running node has applied it.
     is_careful: bool,
     rotation: Option<Rotation>,
     last_key_id: u8,
@@ -59,10 +63,10 @@ fn test_key(id: u8) -> Key {
 impl KeyOperator {
     pub(super) fn new(rng: &mut StdRng, profile: FaultProfile) -> Self {
         Self {
-            keyring: Keyring::new(test_key(9)),
+            keyring: Keyring::new(test_key(INITIAL_KEY_ID)),
             is_careful: profile == FaultProfile::NoFaults || rng.random(),
             rotation: None,
-            last_key_id: 9,
+            last_key_id: INITIAL_KEY_ID,
         }
     }
 
@@ -82,7 +86,7 @@ impl KeyOperator {
             new_key,
             step: RotationStep::Install,
             in_flight: None,
-            not_before: now,
+            attempt_at: now,
         });
     }
 
@@ -132,8 +136,8 @@ impl ChaosRun {
             }
             return;
         };
-        if rotation.in_flight.is_some() && now < rotation.not_before + STEP_TIMEOUT
-            || now < rotation.not_before
+        if rotation.in_flight.is_some() && now < rotation.attempt_at + STEP_TIMEOUT
+            || now < rotation.attempt_at
         {
             return;
         }
@@ -153,7 +157,7 @@ impl ChaosRun {
             .as_mut()
             .and_then(|operator| operator.rotation.as_mut())
         {
-            (rotation.in_flight, rotation.not_before) = (in_flight, now);
+            (rotation.in_flight, rotation.attempt_at) = (in_flight, now);
         }
         self.pump_and_check(node);
     }
@@ -177,7 +181,7 @@ impl ChaosRun {
         if rotation.in_flight != Some((id, operation_id)) {
             return;
         }
-        (rotation.in_flight, rotation.not_before) = (None, now + RETRY_DELAY);
+        (rotation.in_flight, rotation.attempt_at) = (None, now + NEXT_ATTEMPT_DELAY);
         let succeeded = error.is_none() && report.nodes >= running_count;
         if (succeeded || !operator.is_careful) && operator.advance_step() {
             self.summary.key_rotations += 1;
@@ -187,8 +191,8 @@ impl ChaosRun {
         ));
     }
 
-    /// Updates a node's keyring file before it starts. A careless operator does this only at the end of the
-    /// simulation.
+    /// Updates a node's keyring file before it starts. A careless operator does this only if the node has no keyring
+    /// file yet, or once the faults have stopped.
     pub(super) fn provision_keyring(&mut self, node: usize) {
         let Some(operator) = &self.key_operator else {
             return;

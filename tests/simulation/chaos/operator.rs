@@ -30,16 +30,16 @@ impl ChaosRun {
         // Node 1 is in every seed list, so it may start without joining anyone and wait to be found. Node 0 always
         // keeps its seed list.
         let is_passive_seed = node == 1 && self.chance(0.5);
-        let rejoins_unaided =
-            !is_passive_seed && node != 0 && self.can_rejoin_unaided(node) && self.chance(0.5);
-        if rejoins_unaided || is_passive_seed {
+        let rejoins_from_snapshot =
+            !is_passive_seed && node != 0 && self.can_rejoin_from_snapshot(node) && self.chance(0.5);
+        if rejoins_from_snapshot || is_passive_seed {
             config.gossip.seeds.clear();
         }
         let mut rpc_config = rpc::Config::default();
         rpc_config.auth_key = self.auth_token.as_deref().map(Into::into);
         rpc_config.outbox_bytes_max = 128 * 1024;
         rpc_config.clients_max = CLIENTS_PER_NODE_MAX;
-        let uses_retry_join = !rejoins_unaided && !is_passive_seed && self.chance(0.4);
+        let uses_retry_join = !rejoins_from_snapshot && !is_passive_seed && self.chance(0.4);
         let agent_config = self.agent_config(node, uses_retry_join);
         let snapshot = config.snapshot.as_ref().expect("every node has a snapshot");
         let recovered = snapshot.recovered().clone();
@@ -52,7 +52,7 @@ impl ChaosRun {
         self.pump_and_check(node);
         if is_passive_seed {
             self.trace(format_args!("n{node} waits for its peers to reconnect"));
-        } else if rejoins_unaided {
+        } else if rejoins_from_snapshot {
             self.trace(format_args!("n{node} rejoins from its snapshot"));
             self.rejoining_unaided.insert(id);
             self.summary.snapshot_rejoins += 1;
@@ -113,7 +113,7 @@ impl ChaosRun {
     }
 
     /// Whether a process is running at any of the peer addresses in the node's snapshot.
-    fn can_rejoin_unaided(&self, node: usize) -> bool {
+    fn can_rejoin_from_snapshot(&self, node: usize) -> bool {
         let disk = &self.sim.disks[&node];
         let name = format!("n{node}");
         disk.peer_addrs(&name)
@@ -133,7 +133,7 @@ impl ChaosRun {
         }
     }
 
-    /// Joins a started agent to a random running node, retrying until the join succeeds.
+    /// Starts a join from process `id` to a random running node. A failed join is retried later as a deferred action.
     pub(super) fn join_random_peer(&mut self, id: ProcessId) {
         let (node, now) = (id.0, self.sim.now);
         let peers: Vec<_> = self

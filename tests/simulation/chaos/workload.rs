@@ -64,7 +64,7 @@ impl ChaosRun {
     }
 
     /// Sends a burst of user events from a random node, stopping early if the node applies backpressure. A burst can
-    /// be longer than Serf's window of 512 Lamport times.
+    /// exceed the 512 Lamport times for which Serf buffers events, so delivery must not depend on that buffer.
     pub(super) fn send_burst(&mut self) {
         let Some(node) = self.random_responsive_node() else {
             return;
@@ -85,6 +85,7 @@ impl ChaosRun {
         self.pump_and_check(node);
     }
 
+    /// Lets a random client, if any is connected, perform one random action.
     pub(super) fn step_random_client(&mut self) {
         let client_count = self.clients.len();
         if client_count > 0 {
@@ -102,7 +103,7 @@ impl ChaosRun {
     fn step_client(&mut self, client_key: (usize, SessionId)) {
         let now = self.sim.now;
         let (node, session_id) = client_key;
-        let roll = self.rng.random_range(0..100);
+        let action_roll = self.rng.random_range(0..100);
         let name_id = self.next_name_id;
         self.next_name_id += 1;
         let target = self.rng.random_range(0..self.options.node_count);
@@ -111,9 +112,9 @@ impl ChaosRun {
             return;
         };
         let process_id = (node, client.run);
-        match roll {
+        match action_roll {
             0..=24 => {
-                let coalesce = roll < 5;
+                let coalesce = action_roll < 5;
                 let name = format!(
                     "{}{name_id}",
                     if coalesce {
@@ -198,6 +199,7 @@ impl ChaosRun {
                 client.subscribe(delivered_count);
             }
             76..=79 => client.stop_stream(),
+            // Stop or resume reading from the connection.
             80..=86 => {
                 client.is_stalled = !client.is_stalled;
                 client.was_stalled = true;
@@ -220,6 +222,7 @@ impl ChaosRun {
         self.pump_and_check(node);
     }
 
+    /// Closes a client's connection abruptly, and stops waiting for the responses to its event requests.
     pub(super) fn disconnect_client(&mut self, client_key: (usize, SessionId)) {
         let now = self.sim.now;
         self.clients.remove(&client_key);

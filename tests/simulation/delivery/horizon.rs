@@ -49,7 +49,7 @@ fn node_that_joins_a_paused_member_gets_none_of_the_events_in_its_socket_buffer(
 
 #[test]
 #[cfg_attr(not(optimized), ignore = "slow")]
-fn node_that_joins_during_a_stream_gets_a_gapless_suffix() {
+fn node_that_joins_amid_events_delivers_later_ones_without_gaps() {
     let mut scenario = Scenario::new(16, 3);
     scenario.send_at_interval(&[0], 500, MILLISECOND);
     scenario.start_node(3);
@@ -79,6 +79,8 @@ fn restart_soon_after_a_join_delivers_no_old_events() {
     }
 }
 
+/// Node 2 joins through node 1, which has missed events, so its position in the sender's sequence (its cursor) starts
+/// too early. The events after that position still precede its horizon.
 #[test]
 fn cursor_from_a_lagging_member_brings_no_stale_events_after_a_restart() {
     let mut scenario = Scenario::new(23, 2);
@@ -132,8 +134,8 @@ fn quick_restart_without_a_snapshot_repeats_no_event_and_no_query() {
             |_| {}
         };
         let mut scenario = Scenario::with_config(seed, 5, configure);
-        // A sender's first event creates a cursor at each receiver, and later events only advance it. Seeds from 6
-        // on send an earlier event, so that both cases are covered.
+        // A sender's first event creates a cursor at each receiver, and later events only advance it. Runs with a
+        // random seed of 6 or more send an earlier event first, so that both cases are covered.
         scenario.send_at_interval(&[1], seed as usize / 6, 5 * SECOND);
         scenario.send_event(1);
         scenario.send_query(1);
@@ -150,7 +152,8 @@ fn quick_restart_without_a_snapshot_repeats_no_event_and_no_query() {
     }
 }
 
-/// A response that waits at the new node makes its events look newer than they are.
+/// A new node estimates when an event was sent from the age that the sync response reports. A delayed response
+/// therefore makes old events look newer than they are.
 #[test]
 #[cfg_attr(not(optimized), ignore = "slow")]
 fn slow_first_sync_delivers_no_old_events() {
@@ -172,10 +175,11 @@ fn slow_first_sync_delivers_no_old_events() {
     }
 }
 
-/// Each new node replaces an earlier one and joins the previous newcomer, so estimates of event times pass through many nodes.
+/// Each new node replaces an earlier one and joins through the previous new node. Estimates of when events were sent
+/// thus pass through many nodes, and their errors could add up.
 #[test]
 #[cfg_attr(not(optimized), ignore = "slow")]
-fn newcomers_on_a_lossy_network_deliver_no_stale_events() {
+fn new_nodes_on_a_lossy_network_deliver_no_stale_events() {
     for (seed, loss) in [(29, 0.0), (30, 0.01), (31, 0.01), (32, 0.1)] {
         let mut scenario = Scenario::new(seed, 6);
         scenario.sim.network.loss_rate = loss;

@@ -3,6 +3,8 @@
 
 use super::*;
 
+/// Node 2 cannot send packets and its peers cannot open connections, so the events survive only if node 2 itself
+/// transfers them over TCP.
 #[test]
 fn leaving_node_hands_over_events_that_no_packet_has_delivered() {
     let mut scenario = Scenario::new(14, 3);
@@ -28,8 +30,9 @@ fn leaving_node_hands_over_events_that_no_packet_has_delivered() {
 fn leave_during_a_partition_reports_the_events_since_the_partition() {
     // The leaving node either still lists its peers as alive, and times out, or knows that it is isolated.
     for partitioned_for in [Duration::ZERO, 60 * SECOND] {
-        // Probe acks confirm the first five events in one of two ways: by listing the cursor of a recently active
-        // sender, or through a digest once the sender has been idle for long.
+        // Peers confirm the first five events in their probe acks. An ack lists the peer's position in the sequence
+        // of each recently active sender, and covers idle senders with a digest. The two idle times exercise both
+        // forms.
         for idle_for in [3 * SECOND, 30 * SECOND] {
             let mut scenario = Scenario::new(25, 3);
             scenario.send_at_interval(&[2], 5, MILLISECOND);
@@ -67,11 +70,12 @@ fn leave_reports_nothing_if_no_member_lacks_events() {
     let mut scenario = Scenario::new(27, 3);
     scenario.send_at_interval(&[0, 1], 5, SECOND);
     scenario.run(3 * SECOND);
-    // Node 0 has sent nothing since it lost contact.
+    // Node 0 is isolated when it leaves, but its peers have already confirmed all of its events.
     scenario.sim.network.set_partitions(0, 2);
     scenario.run(60 * SECOND);
     assert_eq!(scenario.leave(0), OperationOutcome::Left);
 
+    // A node without peers has no member that could lack its events.
     let mut single_node = Scenario::new(28, 1);
     single_node.send_event(0);
     assert_eq!(single_node.leave(0), OperationOutcome::Left);

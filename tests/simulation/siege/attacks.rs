@@ -15,7 +15,12 @@ use serfling::wire::rpc::Command;
 use crate::client::map;
 use crate::simulator::Simulation;
 
+/// The name under which the attacker acts as a member.
 const ATTACKER_NAME: &str = "liar";
+/// The highest incarnation in the attacker's alive messages about itself.
+const ALIVE_INCARNATION_MAX: u32 = 800;
+/// The incarnation with which the attacker leaves. It must supersede all of the attacker's alive messages.
+const LEAVE_INCARNATION: u32 = 900;
 /// The query flag that requests an ack from every receiver.
 const QUERY_FLAG_ACK: u32 = 1;
 
@@ -87,17 +92,18 @@ impl Attacker {
         Message::Claim(alive).to_bytes()
     }
 
-    /// The message with which the attacker leaves. Its incarnation, 900, exceeds that of all the attacker's alive
-    /// messages.
+    /// Returns the message with which the attacker leaves. In memberlist, a node leaves by declaring itself dead.
     pub(super) fn leave_message(&self) -> Option<Vec<u8>> {
-        let dead = Claim::dead(ATTACKER_NAME, 900, ATTACKER_NAME);
+        let dead = Claim::dead(ATTACKER_NAME, LEAVE_INCARNATION, ATTACKER_NAME);
         Some(Message::Claim(dead).to_bytes())
     }
 
-    /// Forges a random message: a false claim, a spoofed member, an intent, an event, a query, or garbage.
+    /// Forges a random message: a false membership update, a spoofed member, an intent, an event, a query, or
+    /// garbage.
     pub(super) fn random_message(&mut self, rng: &mut StdRng) -> Vec<u8> {
         let id = self.next_id();
         let node = format!("n{}", rng.random_range(0..self.node_count));
+        // Usually forge a slowly increasing incarnation, and sometimes one near the maximum, which is hard to refute.
         let incarnation = match rng.random_range(0..10) {
             0 => u32::MAX - rng.random_range(0..3),
             _ => id / 100,
@@ -106,9 +112,9 @@ impl Attacker {
             0 => Message::Claim(Claim::dead(node.as_str(), incarnation, "x")).to_bytes(),
             1 => Message::Claim(Claim::suspect(node.as_str(), incarnation, "x")).to_bytes(),
             2 | 3 => self.spoofed_alive_message(&format!("spoofed-{id}"), 1, b""),
-            // Claim a real member's name for the attacker's address, which causes a name conflict.
+            // Advertise a real member's name at the attacker's address, which causes a name conflict.
             4 => self.spoofed_alive_message(&node, incarnation, b""),
-            5 => self.alive_message(1 + id % 800, &id.to_be_bytes()),
+            5 => self.alive_message(1 + id % ALIVE_INCARNATION_MAX, &id.to_be_bytes()),
             6 => encode_user_message(|out| {
                 let ltime = rng.random_range(1..200);
                 let (node, prune) = (node.as_str().into(), false);
@@ -260,6 +266,8 @@ pub(super) fn encode_expensive_requests(rng: &mut StdRng) -> Vec<u8> {
     let mut out = Vec::new();
     for _ in 0..rng.random_range(1..40) {
         let seq = rng.random_range(1..1_000_000);
+        // Each regular expression is expensive to compile, and contains `seq` so that it cannot be served from a
+        // cache.
         let filters = || {
             let filters = (0..20).map(|index| {
                 (

@@ -36,10 +36,11 @@ fn timing_options_override_a_profile_from_a_later_file() {
 #[test]
 fn event_history_grows_with_the_broadcast_rate_within_the_memory_budget() {
     const MIB: usize = 1024 * 1024;
-    for (budget, expected) in [(1024 * MIB, 32 * MIB), (20 * MIB, MIB)] {
+    // With a large budget, the history holds half a second of broadcasts. A small budget caps it.
+    for (budget, expected_history_bytes) in [(1024 * MIB, 32 * MIB), (20 * MIB, MIB)] {
         let rate = 64 * MIB;
         let json = format!(r#"{{"broadcast_rate": {rate}, "memory_budget_bytes": {budget}}}"#);
-        assert_eq!(load_valid(&json).event_history_bytes, expected);
+        assert_eq!(load_valid(&json).event_history_bytes, expected_history_bytes);
     }
 }
 
@@ -81,5 +82,6 @@ fn unset_limits_are_derived_from_the_memory_budget() {
     assert_eq!(config.rpc_memory_bytes, 512 * 1024);
     assert_eq!(config.rpc_max_clients, 64);
     assert_eq!(config.event_history_bytes, 256 * 1024);
+    // An explicit limit takes precedence over the derived one.
     assert_eq!(config.unverified_nodes_max, 3000);
 }

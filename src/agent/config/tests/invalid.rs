@@ -10,7 +10,7 @@ use super::super::{Config, PipePolicy, Settings};
 use super::{load, load_error, write_config_files};
 
 #[test]
-fn unreadable_file_error_includes_path() {
+fn missing_or_oversized_file_error_includes_path() {
     let files = ["/nonexistent/x.json".into()];
     let error = Config::load(Settings::default(), &files, PipePolicy::Read).unwrap_err();
     let message = error.to_string();
@@ -246,7 +246,7 @@ fn invalid_option_values_are_rejected() {
 }
 
 #[test]
-fn unusual_but_valid_values_cause_warnings() {
+fn unusual_values_cause_warnings_and_are_corrected() {
     for (json, expected) in [
         (
             r#"{"role": "web"}"#,
@@ -365,7 +365,7 @@ fn owned_paths_must_be_distinct_files() {
 }
 
 #[test]
-fn load_with_report_collects_all_errors() {
+fn errors_from_all_files_and_options_are_collected() {
     let (directory, paths) = write_config_files(&[
         r#"{"bogus": 1}"#,
         r#"{"profile": "x", "protocol": 9, "node_name": "a"}"#,

@@ -1,4 +1,4 @@
-//! Claims: statements that a node is alive, suspect, dead or has left.
+//! Membership updates: reports that a node is alive, suspect, dead or has left.
 //!
 //! memberlist has separate types for alive, suspect and dead messages and for the node entries of a push/pull. Their
 //! fields overlap, so [`Claim`] represents all of them.
@@ -48,21 +48,22 @@ impl NodeState {
     }
 }
 
-/// A claim about the state of a node.
+/// A report about the state of one node, received through gossip or in a push/pull.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Deserialize)]
 #[serde(default, rename_all = "PascalCase")]
 pub struct Claim<'a> {
-    /// The claimed state. Encoded only in push/pulls; elsewhere the message type implies the state.
+    /// The node's reported state. Encoded only in push/pulls; elsewhere the message type implies the state.
     #[serde(deserialize_with = "deserialize_state")]
     pub state: NodeState,
     /// The node's incarnation number, a version counter that the node increments to refute a suspicion. An alive
-    /// claim overrides claims with a lower incarnation.
+    /// update overrides any update with a lower incarnation.
     #[serde(deserialize_with = "or_zero")]
     pub incarnation: u32,
     /// Name of the node.
     #[serde(borrow, alias = "Name", deserialize_with = "deserialize_name")]
     pub node: Cow<'a, str>,
-    /// Name of the accusing node, which equals `node` for a graceful leave. Absent in push/pulls.
+    /// Name of the node that suspects `node` or has declared it dead. Equals `node` for a graceful leave. Absent in
+    /// push/pulls.
     #[serde(borrow, deserialize_with = "deserialize_name")]
     pub from: Cow<'a, str>,
     /// The node's address. This field, `port`, `meta` and `versions` appear only in push/pulls and alive messages.
@@ -87,13 +88,13 @@ pub struct Claim<'a> {
 pub struct ClaimExtensions {
     /// In suspect messages: the outcome of the TCP ping, so that every member can diagnose the failure.
     pub tcp: TcpOutcome,
-    /// In alive messages and push/pulls: the node runs serfling. Serf agents drop this mark when they pass a claim on, so its
-    /// absence proves nothing.
+    /// In alive messages and push/pulls: the node runs serfling. Serf agents drop the record when they forward an
+    /// update, so `false` does not imply that the node is a Serf agent.
     pub is_serfling: bool,
 }
 
 impl From<Extensions<'_>> for ClaimExtensions {
-    /// A TCP outcome from a later version reads as no outcome.
+    /// Parses the records. An unknown TCP outcome code, which a newer version may send, becomes `NotAttempted`.
     fn from(records: Extensions<'_>) -> Self {
         let code = records.get(RecordType::TcpOutcome).and_then(<[u8]>::first);
         Self {
@@ -112,7 +113,7 @@ impl<'de> Deserialize<'de> for ClaimExtensions {
 }
 
 impl<'a> Claim<'a> {
-    /// Creates a suspect claim on behalf of the node `from`.
+    /// Creates a suspect update on behalf of the node `from`.
     pub fn suspect(node: &'a str, incarnation: u32, from: &'a str) -> Self {
         Self {
             state: NodeState::Suspect,
@@ -123,7 +124,8 @@ impl<'a> Claim<'a> {
         }
     }
 
-    /// Creates a dead claim on behalf of the node `from`. If `from` is the node itself, the claim is a graceful leave.
+    /// Creates a dead update on behalf of the node `from`. If `from` is the node itself, the update is a graceful
+    /// leave.
     pub fn dead(node: &'a str, incarnation: u32, from: &'a str) -> Self {
         let state = if node == from {
             NodeState::Left
@@ -136,22 +138,22 @@ impl<'a> Claim<'a> {
         }
     }
 
-    /// Decodes the body of a message of this type.
+    /// Decodes the body of an alive, suspect or dead message, and derives the state from the message type `kind`.
     pub(in crate::gossip) fn decode_message(
         kind: MessageType,
         body: &'a [u8],
     ) -> Result<Self, WireError> {
-        let claim = Self::decode(kind, body)?;
+        let update = Self::decode(kind, body)?;
         let state = match kind {
             MessageType::Suspect => NodeState::Suspect,
-            MessageType::Dead if claim.node == claim.from => NodeState::Left,
+            MessageType::Dead if update.node == update.from => NodeState::Left,
             MessageType::Dead => NodeState::Dead,
             _ => NodeState::Alive,
         };
-        Ok(Self { state, ..claim })
+        Ok(Self { state, ..update })
     }
 
-    /// Appends the claim as a message, type byte included.
+    /// Appends the update as a message, type byte included.
     pub(in crate::gossip) fn encode(&self, out: &mut Vec<u8>) {
         let kind = match self.state {
             NodeState::Alive => {
@@ -186,24 +188,24 @@ impl<'a> Claim<'a> {
         Self::decode(MessageType::PushPull, bytes)
     }
 
-    /// Decodes a claim's map by the fast path if possible, and by the general decoder otherwise.
+    /// Decodes an update's map by the fast path if possible, and by the general decoder otherwise.
     fn decode(kind: MessageType, body: &'a [u8]) -> Result<Self, WireError> {
         match Self::decode_canonical(body) {
-            Some((claim, _)) => Ok(claim),
+            Some((update, _)) => Ok(update),
             None => decode_fields(kind, body),
         }
     }
 
     /// Fast path for the canonical encoding that agents produce: a small map with sorted keys and the usual value
-    /// types. Returns the claim and the remaining input.
+    /// types. Returns the update and the remaining input.
     ///
-    /// A push/pull contains one claim per node, and most claims change nothing, so decoding speed matters. Any other
-    /// encoding falls back to [`decode_fields`], which also reports errors.
+    /// A push/pull contains one update per node, and most of them change nothing, so decoding speed matters for a
+    /// merge. Any other encoding falls back to [`decode_fields`], which also reports errors.
     pub(in crate::gossip) fn decode_canonical(body: &'a [u8]) -> Option<(Self, &'a [u8])> {
         let (&marker, mut rest) = body.split_first()?;
         // A MessagePack fixmap marker is 0x80 plus the number of entries, up to 15.
         let entry_count = marker.checked_sub(0x80).filter(|count| *count <= 0x0f)?;
-        let (mut claim, mut previous_key) = (Self::default(), &b""[..]);
+        let (mut update, mut previous_key) = (Self::default(), &b""[..]);
         for _ in 0..entry_count {
             let (key, value) = split_text(rest)?;
             // Leave unsorted or duplicate keys to the general decoder. `Name` and `Node` are aliases, so they count
@@ -214,29 +216,29 @@ impl<'a> Claim<'a> {
             previous_key = key;
             rest = value;
             match key {
-                b"Incarnation" => claim.incarnation = read_int(&mut rest).ok()?,
-                b"Port" => claim.port = read_int(&mut rest).ok()?,
-                b"State" => claim.state = NodeState::from_number(read_int(&mut rest).ok()?)?,
+                b"Incarnation" => update.incarnation = read_int(&mut rest).ok()?,
+                b"Port" => update.port = read_int(&mut rest).ok()?,
+                b"State" => update.state = NodeState::from_number(read_int(&mut rest).ok()?)?,
                 _ => {
                     let bytes;
                     (bytes, rest) = split_text(value)?;
                     match key {
-                        b"Addr" => claim.addr = parse_addr(bytes)?,
-                        b"Meta" => claim.meta = bytes,
+                        b"Addr" => update.addr = parse_addr(bytes)?,
+                        b"Meta" => update.meta = bytes,
                         b"Name" | b"Node" if bytes.len() <= NAME_BYTES_MAX => {
-                            claim.node = lossless::from_bytes(bytes);
+                            update.node = lossless::from_bytes(bytes);
                         }
-                        b"Vsn" => claim.versions = Some(Versions::from_bytes(bytes)?),
-                        b"X" => claim.extensions = Extensions::new(bytes).into(),
+                        b"Vsn" => update.versions = Some(Versions::from_bytes(bytes)?),
+                        b"X" => update.extensions = Extensions::new(bytes).into(),
                         _ => return None,
                     }
                 }
             }
         }
-        (body.len() - rest.len() <= MESSAGE_BYTES_MAX).then_some((claim, rest))
+        (body.len() - rest.len() <= MESSAGE_BYTES_MAX).then_some((update, rest))
     }
 
-    /// Appends the claim as a node in a push/pull, which has no type byte.
+    /// Appends the update as a node in a push/pull, which has no type byte.
     pub fn encode_push_pull_node(&self, out: &mut Vec<u8>) {
         self.encode_node_fields(RawWriter(out), true);
     }
@@ -244,8 +246,9 @@ impl<'a> Claim<'a> {
     /// Writes the map of an alive message or of a push/pull node. The latter adds `State`, and has `Name` instead of
     /// `Node`.
     fn encode_node_fields(&self, mut writer: RawWriter<'_>, is_push_pull: bool) {
-        let is_marked = self.extensions.is_serfling;
-        writer.map(match (is_push_pull, is_marked) {
+        let is_serfling = self.extensions.is_serfling;
+        // Six fields are always present. `State` and the extension key `X` add one each.
+        writer.map(match (is_push_pull, is_serfling) {
             (false, false) => 6,
             (true, true) => 8,
             _ => 7,
@@ -267,12 +270,13 @@ impl<'a> Claim<'a> {
             Some(versions) => writer.bytes(&versions.to_bytes()),
             None => writer.nil(),
         };
-        if is_marked {
+        if is_serfling {
+            // A single record with an empty value: its type, and a length of 0.
             Extensions::new(&[RecordType::Serfling.into(), 0]).write(&mut writer);
         }
     }
 
-    /// Whether the claimed state is alive or suspect.
+    /// Whether the reported state is alive or suspect.
     pub(in crate::gossip) const fn is_live(&self) -> bool {
         matches!(self.state, NodeState::Alive | NodeState::Suspect)
     }
@@ -334,7 +338,7 @@ fn deserialize_versions<'de, D: Deserializer<'de>>(
     deserializer: D,
 ) -> Result<Option<Versions>, D::Error> {
     let bytes = deserialize_bytes(deserializer)?;
-    // Reject other lengths, because Serf agents read six bytes from any non-empty value.
+    // Accept only an empty value or exactly six bytes, because Serf agents read six bytes from any non-empty value.
     match Versions::from_bytes(bytes) {
         None if !bytes.is_empty() => Err(length_error("versions", bytes.len(), "none or 6")),
         versions => Ok(versions),
@@ -361,7 +365,7 @@ mod tests {
             (is_push_pull, is_serfling) in any::<(bool, bool)>(),
             mutation in proptest::option::of((any::<proptest::sample::Index>(), any::<u8>())),
         ) {
-            let claim = Claim {
+            let update = Claim {
                 incarnation,
                 port,
                 addr: Some(addr),
@@ -372,14 +376,14 @@ mod tests {
                 ..Claim::default()
             };
             let mut bytes = Vec::new();
-            claim.encode_node_fields(RawWriter(&mut bytes), is_push_pull);
-            prop_assert_eq!(Claim::decode_canonical(&bytes), Some((claim, &b""[..])));
+            update.encode_node_fields(RawWriter(&mut bytes), is_push_pull);
+            prop_assert_eq!(Claim::decode_canonical(&bytes), Some((update, &b""[..])));
             if let Some((index, byte)) = mutation {
                 let index = index.index(bytes.len());
                 bytes[index] = byte;
             }
-            if let Some((claim, _)) = Claim::decode_canonical(&bytes) {
-                prop_assert_eq!(decode_fields::<Claim<'_>>(MessageType::PushPull, &bytes).ok(), Some(claim));
+            if let Some((update, _)) = Claim::decode_canonical(&bytes) {
+                prop_assert_eq!(decode_fields::<Claim<'_>>(MessageType::PushPull, &bytes).ok(), Some(update));
             }
         }
     }
@@ -387,7 +391,7 @@ mod tests {
     /// The cases are, in order: both aliases of the name, a duplicate key, unsorted keys, an unknown key, a nil
     /// value, an unknown state, truncated versions, a truncated address, and a map16 header.
     #[test]
-    fn fast_path_declines_non_canonical_claims() {
+    fn fast_path_declines_non_canonical_encodings() {
         for bytes in [
             &b"\x82\xa4Name\xa1a\xa4Node\xa1b"[..],
             b"\x82\xa4Port\x01\xa4Port\x01",

@@ -1,3 +1,5 @@
+//! Tests of message encoding: round trips, non-canonical input, and the errors for invalid input.
+
 use proptest::prelude::*;
 
 use super::*;
@@ -18,7 +20,7 @@ fn ping_decodes_from_non_canonical_encoding() {
 }
 
 #[test]
-fn decode_errors_state_the_expected_value() {
+fn decode_errors_describe_the_invalid_input() {
     let error_message = |bytes: &[u8]| Message::decode(bytes).unwrap_err().to_string();
     assert_eq!(error_message(b""), "missing message type byte");
     assert_eq!(
@@ -29,6 +31,7 @@ fn decode_errors_state_the_expected_value() {
         error_message(b"\x63"),
         "message type 99 is not expected here"
     );
+    // A ping whose node name has 1,401 (0x0579) bytes.
     let long_name = [&b"\x00\x81\xa4Node\xda\x05\x79"[..], &[b'x'; 1401]].concat();
     assert!(error_message(&long_name).contains("a name of 1401 bytes, expected at most 1400"));
     assert!(
@@ -46,7 +49,7 @@ fn versions_must_be_six_bytes_or_empty() {
         let mut bytes = b"\x04\x81\xa3Vsn".to_vec();
         RawWriter(&mut bytes).bytes(version_bytes);
         match Message::decode(&bytes) {
-            Ok(Message::Claim(claim)) => Ok(claim.versions),
+            Ok(Message::Claim(update)) => Ok(update.versions),
             Ok(other) => panic!("{other:?}"),
             Err(error) => Err(error.to_string()),
         }
@@ -86,7 +89,7 @@ fn for_each_message_type(
     check: impl Fn(Message<'_>) -> Result<(), TestCaseError>,
 ) {
     let MessageFields {
-        number,
+        seq_or_incarnation,
         port,
         addr,
         node,
@@ -103,23 +106,23 @@ fn for_each_message_type(
     };
     let messages = [
         Message::Ping(Ping {
-            seq: *number,
+            seq: *seq_or_incarnation,
             node: node.into(),
             ..source.clone()
         }),
         Message::IndirectPing(Ping {
-            seq: *number,
+            seq: *seq_or_incarnation,
             target: *addr,
             port: *port,
             node: node.into(),
             nack: *nack,
             ..source
         }),
-        Message::Ack(Ack::new(*number, payload)),
-        Message::Nack(*number),
-        Message::Claim(Claim::suspect(node, *number, sender)),
+        Message::Ack(Ack::new(*seq_or_incarnation, payload)),
+        Message::Nack(*seq_or_incarnation),
+        Message::Claim(Claim::suspect(node, *seq_or_incarnation, sender)),
         Message::Claim(Claim {
-            incarnation: *number,
+            incarnation: *seq_or_incarnation,
             node: node.into(),
             addr: *addr,
             port: *port,
@@ -129,7 +132,7 @@ fn for_each_message_type(
                 .and_then(|versions| Versions::from_bytes(versions)),
             ..Claim::default()
         }),
-        Message::Claim(Claim::dead(node, *number, sender)),
+        Message::Claim(Claim::dead(node, *seq_or_incarnation, sender)),
         Message::User(payload),
     ];
     for message in messages {
@@ -137,10 +140,10 @@ fn for_each_message_type(
     }
 }
 
-/// Arbitrary values for the fields of all message types. `number` serves as the sequence number or the incarnation.
+/// Arbitrary values for the fields of all message types. Each message uses the fields that apply to it.
 #[derive(Debug)]
 struct MessageFields {
-    number: u32,
+    seq_or_incarnation: u32,
     port: u16,
     addr: Option<IpAddr>,
     node: String,
@@ -162,8 +165,8 @@ fn any_fields() -> impl Strategy<Value = MessageFields> {
         (".{0,40}", payload, versions, any::<bool>()),
     )
         .prop_map(
-            |((number, port, addr, node), (sender, payload, versions, nack))| MessageFields {
-                number,
+            |((seq_or_incarnation, port, addr, node), (sender, payload, versions, nack))| MessageFields {
+                seq_or_incarnation,
                 port,
                 addr,
                 node,
@@ -213,7 +216,7 @@ proptest! {
             addr: fields.addr,
             port: fields.port,
             meta: &fields.payload,
-            incarnation: fields.number,
+            incarnation: fields.seq_or_incarnation,
             state: NodeState::Dead,
             versions: None, ..Claim::default() };
         let mut bytes = Vec::new();
@@ -223,10 +226,10 @@ proptest! {
     }
 
     #[test]
-    fn truncated_messages_are_rejected(fields in any_fields(), cut in any::<proptest::sample::Index>()) {
+    fn truncated_messages_are_rejected(fields in any_fields(), truncation_point in any::<proptest::sample::Index>()) {
         for_each_message_type(&fields, |message| {
             let bytes = message.to_bytes();
-            let truncated = &bytes[..cut.index(bytes.len())];
+            let truncated = &bytes[..truncation_point.index(bytes.len())];
             prop_assert!(matches!(message, Message::User(_)) || Message::decode(truncated).is_err());
             Ok(())
         });

@@ -1,3 +1,5 @@
+//! Tests of packet framing: compounds, checksums, encryption, labels and the limits on nested messages.
+
 use proptest::prelude::*;
 use rand::SeedableRng;
 use rand::rngs::StdRng;
@@ -8,7 +10,7 @@ use super::super::keyring::{Key, Keyring};
 use super::*;
 
 /// The receiver's highest protocol version. Version 5 supports checksums.
-const PROTOCOL_MAX: u8 = 5;
+const RECEIVER_PROTOCOL_MAX: u8 = 5;
 
 fn keyring(byte: u8) -> Option<Keyring> {
     Some(Keyring::new(Key::new(&[byte; 32]).unwrap()))
@@ -41,7 +43,7 @@ fn seal(config: EnvelopeConfig, messages: &[&[u8]]) -> Vec<Vec<u8>> {
     let mut packets = Vec::new();
     let mut rng = StdRng::seed_from_u64(1);
     Envelope::new(config)
-        .seal_packets(messages, PROTOCOL_MAX, &mut rng, |packet| {
+        .seal_packets(messages, RECEIVER_PROTOCOL_MAX, &mut rng, |packet| {
             packets.push(packet);
         })
         .unwrap();
@@ -63,7 +65,7 @@ fn rejection_message(config: EnvelopeConfig, packet: &[u8]) -> String {
 }
 
 #[test]
-fn single_message_is_sent_without_compound() {
+fn single_message_has_no_compound_header_and_an_optional_checksum() {
     let [packet] = &seal(plain_config(), &[b"\x08hello"])[..] else {
         panic!("expected exactly one packet");
     };
@@ -75,7 +77,7 @@ fn single_message_is_sent_without_compound() {
     let mut packets = Vec::new();
     let mut rng = StdRng::seed_from_u64(1);
     Envelope::new(plain_config())
-        .seal_packets(&[b"\x08hello"], PROTOCOL_MAX - 1, &mut rng, |packet| {
+        .seal_packets(&[b"\x08hello"], RECEIVER_PROTOCOL_MAX - 1, &mut rng, |packet| {
             packets.push(packet)
         })
         .unwrap();
@@ -113,7 +115,7 @@ fn message_above_udp_limit_is_rejected() {
     let mut rng = StdRng::seed_from_u64(1);
     let result = Envelope::new(plain_config()).seal_packets(
         &[&b"\x08"[..], &message],
-        PROTOCOL_MAX,
+        RECEIVER_PROTOCOL_MAX,
         &mut rng,
         |_| {
             panic!("no packet should be sent");
@@ -124,7 +126,7 @@ fn message_above_udp_limit_is_rejected() {
 
 #[test]
 fn complete_messages_of_a_truncated_compound_are_decoded() {
-    // The compound declares messages of 2, 3 and 1 bytes, but only four bytes follow.
+    // The compound declares three messages of 2, 3 and 1 bytes, but only four bytes follow.
     let packet = b"\x07\x03\x00\x02\x00\x03\x00\x01\x08a\x08b";
     let (messages, truncated_count) = open(plain_config(), packet).unwrap();
     assert_eq!(messages, [b"\x08a"]);
@@ -203,7 +205,7 @@ fn verify_options_allow_migration_to_encryption() {
 }
 
 #[test]
-fn mismatched_label_is_rejected() {
+fn label_must_be_well_formed_and_match() {
     for config in [plain_config(), encrypted_config()] {
         let blue = with_label("blue", config.clone());
         let packet = seal(blue.clone(), &[b"\x08a"]).remove(0);
@@ -234,6 +236,7 @@ fn mismatched_label_is_rejected() {
 fn oversized_or_empty_decompression_is_rejected() {
     let bomb = compress(&vec![8; DECOMPRESSED_BYTES_MAX + 1], false).unwrap();
     assert!(rejection_message(plain_config(), &bomb).contains("larger than limit (65536)"));
+    // A compressed message whose LZW data consists of only the clear code and the end code.
     let empty = b"\x09\x82\xa4Algo\x00\xa3Buf\xa3\x00\x03\x02";
     assert!(rejection_message(plain_config(), empty).contains("decompressed message is empty"));
 }
@@ -309,7 +312,7 @@ fn nesting_is_bounded_in_depth_and_bytes() {
         results_by_depth[NESTED_DEPTH_MAX + 1],
         (Vec::new(), vec![too_deep])
     );
-    // Each message would expand to the full limit.
+    // Each of the 100 messages expands to the byte limit of the whole packet, so only the first is decoded.
     let bomb = compress(&vec![8; DECOMPRESSED_BYTES_MAX], false).unwrap();
     let packet = encode_compound(&vec![bomb; 100]);
     assert!(packet.len() < PACKET_BYTES_MAX);
@@ -328,10 +331,10 @@ fn any_config() -> impl Strategy<Value = EnvelopeConfig> {
         any::<bool>(),
     )
         .prop_map(
-            |(label, is_encrypted, compress, padded, verify_outgoing)| EnvelopeConfig {
+            |(label, is_encrypted, compress, is_padded, verify_outgoing)| EnvelopeConfig {
                 label: Label::new(&label).unwrap(),
                 keyring: keyring(1).filter(|_| is_encrypted),
-                encryption: if padded {
+                encryption: if is_padded {
                     EncryptionVersion::Padded
                 } else {
                     EncryptionVersion::Unpadded
@@ -383,7 +386,7 @@ proptest! {
             messages.push(message);
         }
         let mut lengths = Vec::new();
-        envelope.seal_packets(&messages, PROTOCOL_MAX, &mut rng, |packet| lengths.push(packet.len())).unwrap();
+        envelope.seal_packets(&messages, RECEIVER_PROTOCOL_MAX, &mut rng, |packet| lengths.push(packet.len())).unwrap();
         prop_assert_eq!(lengths.len(), 1);
         prop_assert!(lengths[0] <= PACKET_BYTES_BUDGET);
     }

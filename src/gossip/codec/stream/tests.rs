@@ -1,3 +1,5 @@
+//! Tests of stream framing: labels, encryption, size limits, and the incremental decoding of large messages.
+
 use proptest::prelude::*;
 use rand::SeedableRng;
 use rand::rngs::StdRng;
@@ -52,7 +54,7 @@ fn rejection_message(config: EnvelopeConfig, bytes: &[u8]) -> String {
 }
 
 /// A node that has left. Its metadata, `\xff\x80`, is Serf's encoding of an empty tag map.
-fn node_claim(name: &str) -> Claim<'_> {
+fn left_node(name: &str) -> Claim<'_> {
     Claim {
         node: name.into(),
         addr: Some([10, 0, 0, 1].into()),
@@ -67,7 +69,7 @@ fn node_claim(name: &str) -> Claim<'_> {
 
 fn encoded_push_pull(names: &[&str], user_state: &[u8]) -> Vec<u8> {
     let mut out = Vec::new();
-    let nodes = names.iter().map(|name| node_claim(name));
+    let nodes = names.iter().map(|name| left_node(name));
     encode_push_pull(true, nodes, user_state, &mut out);
     out
 }
@@ -91,13 +93,13 @@ fn push_pull_yields_nodes_lazily() {
     assert!(push_pull.is_join());
     let names: Vec<_> = push_pull.nodes().map(|node| node.unwrap().node).collect();
     assert_eq!(names, ["a", "b", "c"]);
-    assert_eq!(push_pull.next_node().unwrap().unwrap(), node_claim("a"));
-    assert_eq!(push_pull.next_node().unwrap().unwrap(), node_claim("b"));
+    assert_eq!(push_pull.next_node().unwrap().unwrap(), left_node("a"));
+    assert_eq!(push_pull.next_node().unwrap().unwrap(), left_node("b"));
     assert_eq!((push_pull.nodes_left(), push_pull.nodes().count()), (1, 1));
-    assert_eq!(push_pull.next_node().unwrap().unwrap(), node_claim("c"));
+    assert_eq!(push_pull.next_node().unwrap().unwrap(), left_node("c"));
     assert!(push_pull.next_node().is_none());
     push_pull.rewind();
-    assert_eq!(push_pull.next_node().unwrap().unwrap(), node_claim("a"));
+    assert_eq!(push_pull.next_node().unwrap().unwrap(), left_node("a"));
     assert_eq!(push_pull.user_state(), b"state");
     assert_eq!(push_pull.into_user_state(), b"state");
 }
@@ -110,14 +112,14 @@ fn malformed_node_does_not_affect_other_nodes() {
         ..PushPullHeader::default()
     };
     header.encode(&mut bytes);
-    node_claim("a").encode_push_pull_node(&mut bytes);
+    left_node("a").encode_push_pull_node(&mut bytes);
     RawWriter(&mut bytes).map(1).static_str("State").uint(9);
     let oversized_meta = vec![0; MESSAGE_BYTES_MAX];
     RawWriter(&mut bytes)
         .map(1)
         .static_str("Meta")
         .bytes(&oversized_meta);
-    node_claim("c").encode_push_pull_node(&mut bytes);
+    left_node("c").encode_push_pull_node(&mut bytes);
     let StreamMessage::PushPull(mut push_pull) = decode_inbound(plain_config(), &bytes).unwrap()
     else {
         panic!("expected a push/pull");
@@ -132,7 +134,7 @@ fn malformed_node_does_not_affect_other_nodes() {
 }
 
 #[test]
-fn stream_message_types_decode() {
+fn only_stream_message_types_are_accepted() {
     let mut user = Vec::new();
     encode_user(b"hello", &mut user);
     assert!(matches!(
@@ -161,7 +163,7 @@ fn stream_message_types_decode() {
 }
 
 #[test]
-fn stream_encryption_must_match_configuration() {
+fn encrypted_stream_must_match_configuration_and_be_authentic() {
     let bytes = seal(encrypted_config(), StreamEnd::Initiator, &encoded_ping());
     // Type 10 is an encrypted message.
     assert_eq!(bytes[0], 10);
@@ -238,6 +240,7 @@ fn empty_stream_is_valid_but_truncated_message_is_not() {
 
 #[test]
 fn declared_lengths_above_limits_are_rejected() {
+    // The header of an encrypted message that is one byte longer than 20 MiB.
     assert!(matches!(
         decode_inbound(encrypted_config(), b"\x0a\x01\x40\x00\x01"),
         Err(StreamError::TooLarge(STATE_BYTES_MAX))
@@ -263,6 +266,8 @@ fn declared_lengths_above_limits_are_rejected() {
         ),
         Err(StreamError::TooLarge(STATE_BYTES_MAX))
     ));
+    // The remaining cases declare -1 nodes, a user message of 2^64 - 1 bytes, 2 GiB of compressed data, and an
+    // array of 2^32 - 1 elements.
     assert!(matches!(
         decode_inbound(plain_config(), b"\x06\x81\xa5Nodes\xff"),
         Err(StreamError::Message(_))
@@ -339,8 +344,8 @@ fn nested_stream_compression_is_rejected() {
     };
     assert_eq!(push_pull.nodes_left(), 50);
     // Type 9 is a compressed message.
-    let twice = seal(config, StreamEnd::Initiator, &[9; 100]);
-    assert!(rejection_message(plain_config(), &twice).contains("type 9 is not expected"));
+    let nested_compression = seal(config, StreamEnd::Initiator, &[9; 100]);
+    assert!(rejection_message(plain_config(), &nested_compression).contains("type 9 is not expected"));
 }
 
 /// Passes a whole stream to a reader. Returns the message and the number of calls that it took.
@@ -438,6 +443,7 @@ fn each_key_is_tried_in_a_separate_call() {
 
 #[test]
 fn compressed_message_with_unexpected_structure_is_rejected() {
+    // The bodies are a map of 16 entries, a map whose `Buf` is an array, and an array.
     for body in [
         &b"\x09\xde\x00\x10"[..],
         b"\x09\x81\xa3Buf\x91\x00",
@@ -470,20 +476,20 @@ proptest! {
         config in any_config(),
         names in proptest::collection::vec("[a-z]{1,50}", 0..20),
         user_state in proptest::collection::vec(any::<u8>(), 0..500),
-        cuts in proptest::collection::vec(any::<proptest::sample::Index>(), 0..8),
+        chunk_boundaries in proptest::collection::vec(any::<proptest::sample::Index>(), 0..8),
     ) {
         let names: Vec<&str> = names.iter().map(String::as_str).collect();
         let envelope = Envelope::new(config);
         let message = encoded_push_pull(&names, &user_state);
         let bytes = envelope.seal_stream(StreamEnd::Initiator, &message, &mut StdRng::seed_from_u64(1));
-        let mut cuts: Vec<usize> = cuts.iter().map(|cut| cut.index(bytes.len())).collect();
-        cuts.sort_unstable();
+        let mut chunk_boundaries: Vec<usize> = chunk_boundaries.iter().map(|boundary| boundary.index(bytes.len())).collect();
+        chunk_boundaries.sort_unstable();
         let mut reader = StreamReader::new(StreamEnd::Initiator);
         let mut offset = 0;
-        for cut in cuts {
-            let partial_result = reader.handle_received(&envelope, &bytes[offset..cut]).unwrap();
+        for boundary in chunk_boundaries {
+            let partial_result = reader.handle_received(&envelope, &bytes[offset..boundary]).unwrap();
             prop_assert!(partial_result.is_none());
-            offset = cut;
+            offset = boundary;
         }
         let last_chunk = [&bytes[offset..], b"more"].concat();
         let Some(StreamMessage::PushPull(push_pull)) = reader.handle_received(&envelope, &last_chunk).unwrap() else {

@@ -95,6 +95,7 @@ fn only_the_first_ack_of_a_round_starts_a_join() {
 fn restart_resets_the_backoff() {
     let mut fixture = Fixture::new(0, &[]);
     fixture.fail_member(9);
+    // Let the backoff reach its ceiling.
     fixture.advance(600 * SECOND);
     assert!(fixture.advance(5 * SECOND).len() <= 1);
     fixture.reconnector.restart_schedules(fixture.cx.now);
@@ -115,7 +116,7 @@ fn departed_members_are_also_pinged_at_vacated_addresses() {
 }
 
 #[test]
-fn oldest_unverified_members_are_evicted() {
+fn oldest_unverified_members_are_evicted_and_stop_clears_all_targets() {
     let mut fixture = Fixture::new(1, &[]);
     fixture.fail_member(9);
     for index in 0..UNVERIFIED_LIMIT_MIN + 3 {
@@ -132,6 +133,8 @@ fn oldest_unverified_members_are_evicted() {
     let oldest = oldest.map(|index| GossipEvent::Evicted(format!("x{index}").as_str().into()));
     assert!(evicted.eq(oldest));
     assert_eq!(fixture.reconnector.target_addr("n9"), Some(addr(9)));
+
+    // A stopped reconnector drops its targets and accepts no new ones.
     fixture.reconnector.stop();
     fixture.fail_member(9);
     assert_eq!(fixture.reconnector.targets().count(), 0);

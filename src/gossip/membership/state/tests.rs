@@ -1,4 +1,4 @@
-//! Tests of how alive, suspect and dead claims change the membership table.
+//! Tests of how alive, suspect and dead updates change the membership table.
 //!
 //! The local node is named `me`, its peer is `n2`, and `x` is a third party that makes accusations.
 
@@ -52,8 +52,8 @@ impl Members {
         let (mut members, mut rng) = (Self::for_tests(), StdRng::seed_from_u64(1));
         for host in 2..2 + count {
             let name = format!("n{host}");
-            let claim = alive(&name, host, 1);
-            members.apply(Instant::now(), &mut rng, &claim, ClaimTrust::ThirdParty);
+            let update = alive(&name, host, 1);
+            members.apply(Instant::now(), &mut rng, &update, ClaimTrust::ThirdParty);
         }
         members
     }
@@ -78,12 +78,12 @@ impl Fixture {
         fixture
     }
 
-    fn apply(&mut self, claim: &Claim<'_>) -> ClaimOutcome {
-        self.apply_with_trust(claim, ClaimTrust::ThirdParty)
+    fn apply(&mut self, update: &Claim<'_>) -> ClaimOutcome {
+        self.apply_with_trust(update, ClaimTrust::ThirdParty)
     }
 
-    fn apply_with_trust(&mut self, claim: &Claim<'_>, trust: ClaimTrust) -> ClaimOutcome {
-        self.members.apply(self.now, &mut self.rng, claim, trust)
+    fn apply_with_trust(&mut self, update: &Claim<'_>, trust: ClaimTrust) -> ClaimOutcome {
+        self.members.apply(self.now, &mut self.rng, update, trust)
     }
 
     fn state_and_incarnation(&self, name: &str) -> (NodeState, u32) {
@@ -108,13 +108,13 @@ const JOINED_OR_REJOINED: ClaimOutcome = ClaimOutcome::Alive {
 };
 
 #[test]
-fn claims_follow_swim_precedence() {
+fn updates_follow_swim_precedence() {
     use NodeState::{Alive, Dead, Left, Suspect};
     let departed = |has_left| ClaimOutcome::Departed {
         id: N2_ID,
         has_left,
     };
-    // Each case lists an earlier claim, the claim under test, its expected outcome, and the expected state and
+    // Each case lists an earlier update, the update under test, its expected outcome, and the expected state and
     // incarnation of `n2`, which starts alive at incarnation 5.
     let cases = [
         (None, alive("n2", 2, 5), ClaimOutcome::Unchanged, (Alive, 5)),
@@ -189,20 +189,20 @@ fn claims_follow_swim_precedence() {
             (Left, 9),
         ),
     ];
-    for (earlier_claim, claim, expected_outcome, expected_state) in cases {
+    for (earlier_update, update, expected_outcome, expected_state) in cases {
         let mut fixture = Fixture::new();
-        earlier_claim
+        earlier_update
             .iter()
-            .for_each(|claim| _ = fixture.apply(claim));
+            .for_each(|update| _ = fixture.apply(update));
         assert_eq!(
-            fixture.apply(&claim),
+            fixture.apply(&update),
             expected_outcome,
-            "{earlier_claim:?}, then {claim:?}"
+            "{earlier_update:?}, then {update:?}"
         );
         assert_eq!(
             fixture.state_and_incarnation("n2"),
             expected_state,
-            "{earlier_claim:?}, then {claim:?}"
+            "{earlier_update:?}, then {update:?}"
         );
         let live_count = usize::from(matches!(expected_state.0, Alive | Suspect));
         assert_eq!(fixture.members.live_peer_count, live_count);
@@ -251,7 +251,7 @@ fn local_node_refutes_until_it_leaves() {
         meta: b"x",
         ..alive("me", 1, incarnation)
     };
-    for (claim, expected_outcome, incarnation) in [
+    for (update, expected_outcome, incarnation) in [
         (suspect("me", 0), ClaimOutcome::Unchanged, 1),
         (alive("me", 1, 1), ClaimOutcome::Unchanged, 1),
         (suspect("me", 1), ClaimOutcome::Refuted, 2),
@@ -259,7 +259,7 @@ fn local_node_refutes_until_it_leaves() {
         (with_other_meta(8), ClaimOutcome::Refuted, 9),
         (alive("me", 1, 11), ClaimOutcome::Refuted, 12),
     ] {
-        assert_eq!(fixture.apply(&claim), expected_outcome, "{claim:?}");
+        assert_eq!(fixture.apply(&update), expected_outcome, "{update:?}");
         assert_eq!(
             fixture.state_and_incarnation("me"),
             (NodeState::Alive, incarnation)
@@ -267,14 +267,14 @@ fn local_node_refutes_until_it_leaves() {
     }
     assert_eq!(fixture.members.leave(fixture.now), 12);
     assert!(fixture.members.has_left);
-    for claim in [suspect("me", 12), dead("me", "x", 12), alive("me", 1, 20)] {
-        assert_eq!(fixture.apply(&claim), ClaimOutcome::Unchanged, "{claim:?}");
+    for update in [suspect("me", 12), dead("me", "x", 12), alive("me", 1, 20)] {
+        assert_eq!(fixture.apply(&update), ClaimOutcome::Unchanged, "{update:?}");
         assert_eq!(fixture.state_and_incarnation("me").0, NodeState::Left);
     }
 }
 
 #[test]
-fn alive_claim_updates_protocol_versions() {
+fn alive_message_changes_protocol_versions() {
     let mut fixture = Fixture::new();
     let mut versions = Versions::CURRENT;
     versions.delegate.max += 1;
@@ -318,30 +318,30 @@ fn incarnation_jump_is_accepted_only_from_node_itself() {
 }
 
 proptest! {
-    /// For claims in any order, the number of live peers matches the table, and a repeated claim changes nothing.
+    /// For updates in any order, the number of live peers matches the table, and a repeated update changes nothing.
     #[test]
-    fn claims_are_idempotent_and_keep_counts_consistent(
-        claims in proptest::collection::vec((0u8..4, 2u8..6, 0u8..2, 0u32..8, 0u64..9), 1..80),
+    fn updates_are_idempotent_and_keep_counts_consistent(
+        updates in proptest::collection::vec((0u8..4, 2u8..6, 0u8..2, 0u32..8, 0u64..9), 1..80),
     ) {
         // Indexed by `node`, which is also the last octet of a peer's address.
         let names = ["", "", "n2", "n3", "n4", "me"];
         let mut fixture = Fixture::new();
-        for (kind, node, is_moved, incarnation, seconds) in claims {
+        for (kind, node, is_moved, incarnation, seconds) in updates {
             fixture.now += Duration::from_secs(seconds);
             let name = names[usize::from(node)];
             let host = if name == "me" { 1 } else { node };
-            let claim = match kind {
+            let update = match kind {
                 0 => alive(name, host + 100 * is_moved, incarnation),
                 1 => suspect(name, incarnation),
                 2 => dead(name, "x", incarnation),
                 _ => dead(name, name, incarnation),
             };
-            fixture.apply(&claim);
+            fixture.apply(&update);
             let before = fixture.members.get_by_name(name).map(|node| (node.state, node.incarnation));
-            let repeat_outcome = fixture.apply(&claim);
+            let repeat_outcome = fixture.apply(&update);
             let is_refuted = matches!(repeat_outcome, ClaimOutcome::Refuted);
             let after = fixture.members.get_by_name(name).map(|node| (node.state, node.incarnation));
-            prop_assert!(is_refuted || before == after, "{:?}: {:?}", claim, repeat_outcome);
+            prop_assert!(is_refuted || before == after, "{:?}: {:?}", update, repeat_outcome);
             let local_name = &*fixture.members.name;
             let peers = fixture.members.nodes.iter().filter(|node| &*node.info.name != local_name);
             prop_assert_eq!(fixture.members.live_peer_count, peers.filter(|node| !node.is_departed()).count());
@@ -349,8 +349,8 @@ proptest! {
     }
 }
 
-/// Builds a claim about `n2` from a kind (alive, dead or suspect) and an incarnation.
-fn claim_about_n2((kind, incarnation): (u8, u32)) -> Claim<'static> {
+/// Builds an update about `n2` from a kind (alive, dead or suspect) and an incarnation.
+fn update_about_n2((kind, incarnation): (u8, u32)) -> Claim<'static> {
     match kind {
         0 => alive("n2", 2, incarnation),
         1 => dead("n2", "x", incarnation),
@@ -359,18 +359,18 @@ fn claim_about_n2((kind, incarnation): (u8, u32)) -> Claim<'static> {
 }
 
 proptest! {
-    /// Suspect claims are excluded, because a dead node ignores them at any incarnation.
+    /// Suspect updates are excluded, because a dead node ignores them at any incarnation.
     #[test]
-    fn alive_and_dead_claims_commute(
-        claims in proptest::collection::vec((0u8..2, 5u32..11), 1..20),
+    fn alive_and_dead_updates_commute(
+        updates in proptest::collection::vec((0u8..2, 5u32..11), 1..20),
         seed in any::<u64>(),
     ) {
         use rand::seq::SliceRandom;
-        let mut shuffled = claims.clone();
+        let mut shuffled = updates.clone();
         shuffled.shuffle(&mut StdRng::seed_from_u64(seed));
-        let [original_result, shuffled_result] = [claims, shuffled].map(|claims| {
+        let [original_result, shuffled_result] = [updates, shuffled].map(|updates| {
             let mut fixture = Fixture::new();
-            claims.into_iter().for_each(|claim| _ = fixture.apply(&claim_about_n2(claim)));
+            updates.into_iter().for_each(|update| _ = fixture.apply(&update_about_n2(update)));
             (fixture.state_and_incarnation("n2"), fixture.members.live_peer_count)
         });
         prop_assert_eq!(original_result, shuffled_result);
@@ -379,15 +379,15 @@ proptest! {
     /// As in memberlist, only the order of incarnations counts, not their values.
     #[test]
     fn precedence_is_independent_of_incarnation_offset(
-        claims in proptest::collection::vec((0u8..3, 0u32..12), 1..20),
+        updates in proptest::collection::vec((0u8..3, 0u32..12), 1..20),
         base in prop_oneof![Just(0), Just(u32::MAX - 12), 0..u32::MAX - 12],
     ) {
         let (mut low, mut high) = (Fixture::new(), Fixture::new());
         let n2 = high.members.nodes.get_mut(N2_ID).unwrap();
         n2.incarnation += base;
-        for (kind, incarnation) in claims {
-            let outcome = low.apply(&claim_about_n2((kind, incarnation)));
-            prop_assert_eq!(high.apply(&claim_about_n2((kind, base + incarnation))), outcome);
+        for (kind, incarnation) in updates {
+            let outcome = low.apply(&update_about_n2((kind, incarnation)));
+            prop_assert_eq!(high.apply(&update_about_n2((kind, base + incarnation))), outcome);
             let (state, incarnation) = low.state_and_incarnation("n2");
             prop_assert_eq!(high.state_and_incarnation("n2"), (state, base + incarnation));
         }
@@ -395,11 +395,11 @@ proptest! {
 }
 
 #[test]
-fn claim_beyond_incarnation_distance_is_rejected() {
+fn alive_update_must_be_newer_and_within_incarnation_distance() {
     let implausible = ClaimOutcome::Implausible {
         authority: Some(N2_ID),
     };
-    for (known_incarnation, claimed_incarnation, expected) in [
+    for (known_incarnation, reported_incarnation, expected) in [
         (5, 5, ClaimOutcome::Unchanged),
         (5, 6, STILL_ALIVE),
         (5, 4, ClaimOutcome::Unchanged),
@@ -413,10 +413,10 @@ fn claim_beyond_incarnation_distance_is_rejected() {
     ] {
         let mut fixture = Fixture::new();
         fixture.members.nodes.get_mut(N2_ID).unwrap().incarnation = known_incarnation;
-        let outcome = fixture.apply(&alive("n2", 2, claimed_incarnation));
+        let outcome = fixture.apply(&alive("n2", 2, reported_incarnation));
         assert_eq!(
             outcome, expected,
-            "{known_incarnation} {claimed_incarnation}"
+            "{known_incarnation} {reported_incarnation}"
         );
     }
 }

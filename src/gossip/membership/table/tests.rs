@@ -89,7 +89,7 @@ fn removing_nodes_keeps_the_order_of_probes() {
 }
 
 #[test]
-fn lone_node_has_no_probe_target() {
+fn lone_node_has_no_probe_target_and_is_never_reaped() {
     let (now, mut rng) = (Instant::now(), StdRng::seed_from_u64(3));
     let mut table = table_with_nodes(&mut rng, 1);
     assert_eq!(table.next_to_probe(now, &mut rng, RETENTION), None);

@@ -44,7 +44,7 @@ enum Step {
     Burst {
         body_lens: Vec<usize>,
         recipients: [Option<u64>; CLIENT_COUNT],
-        capacity: [usize; CLIENT_COUNT],
+        record_limits: [usize; CLIENT_COUNT],
     },
     /// The socket accepts some of the pending bytes.
     Write {
@@ -72,7 +72,7 @@ fn arb_step() -> impl Strategy<Value = Step> {
         6 => (arb_size(), any::<bool>(), [arb_seq(), arb_seq(), arb_seq(), arb_seq()])
             .prop_map(|(body_len, is_query, recipients)| Step::Publish { body_len, is_query, recipients }),
         3 => (proptest::collection::vec(arb_size(), 1..6), [arb_seq(), arb_seq(), arb_seq(), arb_seq()], [0..9usize, 0..9, 0..9, 0..9])
-            .prop_map(|(body_lens, recipients, capacity)| Step::Burst { body_lens, recipients, capacity }),
+            .prop_map(|(body_lens, recipients, record_limits)| Step::Burst { body_lens, recipients, record_limits }),
         3 => (0..CLIENT_COUNT, any::<Index>()).prop_map(|(client, fraction)| Step::Write { client, fraction }),
         1 => any::<Index>().prop_map(Step::Evict),
         1 => (0..CLIENT_COUNT).prop_map(|client| Step::Reconnect { client }),
@@ -88,6 +88,7 @@ struct ModelEntry {
     is_partially_sent: bool,
 }
 
+/// A client's real outbox, paired with the model of what the outbox should send.
 #[derive(Debug, Default)]
 struct Client {
     outbox: Outbox,
@@ -103,6 +104,7 @@ impl Client {
         model.map(|entry| entry.bytes.len()).sum()
     }
 
+    /// Adds an entry to the model. A response goes before the gap, if there is one, and a record goes at the end.
     fn enqueue(&mut self, record: Option<(u64, u64)>, bytes: Vec<u8>) {
         if bytes.is_empty() {
             return;
@@ -200,15 +202,15 @@ impl Simulation {
             Step::Burst {
                 body_lens,
                 recipients,
-                capacity,
-            } => self.publish(&body_lens, false, recipients, capacity),
+                record_limits,
+            } => self.publish(&body_lens, false, recipients, record_limits),
             Step::Write { client, fraction } => {
                 self.write(client, |pending| 1 + fraction.index(pending))
             }
             Step::Evict(fraction) => {
                 let cutoff = fraction.index(self.last_record_number as usize + 1) as u64;
                 for client in &mut self.clients {
-                    let mut lost_seqs = Vec::new();
+                    let mut evicted_seqs = Vec::new();
                     let evicted_record = |entry: &ModelEntry| {
                         entry
                             .record
@@ -217,8 +219,8 @@ impl Simulation {
                     let expected = client.model.iter().filter_map(evicted_record);
                     let expected: Vec<u64> = expected.map(|(_, seq)| seq).collect();
                     if let Some(gap) = &mut client.gap_index {
-                        let before = client.model.iter().take(*gap);
-                        *gap -= before
+                        let entries_before_gap = client.model.iter().take(*gap);
+                        *gap -= entries_before_gap
                             .filter(|entry| evicted_record(entry).is_some())
                             .count();
                     }
@@ -227,9 +229,9 @@ impl Simulation {
                     client
                         .outbox
                         .evict_records_before(shared, cutoff, |seq, count| {
-                            lost_seqs.extend((0..count).map(|_| seq));
+                            evicted_seqs.extend((0..count).map(|_| seq));
                         });
-                    assert_eq!(lost_seqs, expected);
+                    assert_eq!(evicted_seqs, expected);
                 }
             }
             Step::Reconnect { client } => {
@@ -257,25 +259,26 @@ impl Simulation {
         }
     }
 
+    /// Publishes one record for each of `body_lens`. Each client accepts at most its entry in `record_limits`.
     fn publish(
         &mut self,
         body_lens: &[usize],
         is_query: bool,
         recipients: [Option<u64>; CLIENT_COUNT],
-        capacity: [usize; CLIENT_COUNT],
+        record_limits: [usize; CLIENT_COUNT],
     ) {
-        let id_offset = body_lens[0] / 2;
+        let query_id_offset = body_lens[0] / 2;
         let mut bodies = Vec::new();
         for body_len in body_lens {
             let mut body = self.generate_bytes(*body_len);
             if is_query {
-                body[id_offset] = 0;
+                body[query_id_offset] = 0;
             }
-            self.shared.log.append(&body, is_query.then_some(id_offset));
+            self.shared.log.append(&body, is_query.then_some(query_id_offset));
             bodies.push(body);
         }
         let mut first_number = None;
-        for ((client, seq), capacity) in self.clients.iter_mut().zip(recipients).zip(capacity) {
+        for ((client, seq), record_limit) in self.clients.iter_mut().zip(recipients).zip(record_limits) {
             let Some(seq) = seq else { continue };
             let query_id = is_query.then(|| {
                 client.query_count += 1;
@@ -283,14 +286,14 @@ impl Simulation {
                 // tested.
                 client.query_count + 120
             });
-            let encoded = bodies.iter().take(capacity).map(|body| {
+            let encoded = bodies.iter().take(record_limit).map(|body| {
                 let mut copy = Vec::new();
                 push_header(&mut copy, seq);
                 match query_id {
                     Some(id) => {
-                        copy.extend_from_slice(&body[..id_offset]);
+                        copy.extend_from_slice(&body[..query_id_offset]);
                         push_uint(&mut copy, id);
-                        copy.extend_from_slice(&body[id_offset + 1..]);
+                        copy.extend_from_slice(&body[query_id_offset + 1..]);
                     }
                     None => copy.extend_from_slice(body),
                 }
@@ -386,7 +389,7 @@ fn sent_bytes_are_freed_while_outbox_stays_nonempty() {
 }
 
 #[test]
-fn undelivered_records_use_no_memory() {
+fn records_that_no_client_accepts_use_no_memory() {
     let mut sim = Simulation::default();
     sim.publish(
         &[500],
@@ -394,25 +397,26 @@ fn undelivered_records_use_no_memory() {
         [Some(1), None, None, None],
         [1; CLIENT_COUNT],
     );
-    let before = sim.shared.log.memory_bytes();
+    let initial_bytes = sim.shared.log.memory_bytes();
     for _ in 0..1000 {
+        // The first record has no subscribers, and the second has subscribers whose outboxes are full.
         sim.publish(&[500], false, [None; CLIENT_COUNT], [1; CLIENT_COUNT]);
         sim.publish(&[500], false, [Some(1); CLIENT_COUNT], [0; CLIENT_COUNT]);
     }
-    assert_eq!(sim.shared.log.memory_bytes(), before);
+    assert_eq!(sim.shared.log.memory_bytes(), initial_bytes);
 }
 
 #[test]
 fn buffer_pool_is_bounded_and_freed() {
     let mut shared = SharedOutboxState::default();
-    let cycle_buffers = |shared: &mut SharedOutboxState, count: usize| {
+    let use_and_recycle_buffers = |shared: &mut SharedOutboxState, count: usize| {
         let taken: Vec<_> = (0..count).map(|_| shared.buffer_pool.take()).collect();
         for mut buffer in taken {
             buffer.resize(40 * 1024, 0);
             shared.recycle_buffer(buffer);
         }
     };
-    cycle_buffers(&mut shared, 200);
+    use_and_recycle_buffers(&mut shared, 200);
     assert!(
         shared.buffer_pool.objects.len() > 20 && shared.buffer_pool.total_bytes <= POOL_BYTES_MAX
     );
