@@ -53,9 +53,7 @@ const BATCH_COUNT: usize = 64;
 /// only the RPC layer. `serf-*` workloads use a real gossiping node.
 const WORKLOADS: [(&str, fn()); 14] = [
     ("frame-scanner", measure_frame_scanner),
-    ("session-members", || {
-        measure_command(1, Command::Members)
-    }),
+    ("session-members", || measure_command(1, Command::Members)),
     ("session-members-of-1000", || {
         measure_command(1000, Command::Members)
     }),

@@ -32,14 +32,22 @@ pub(crate) const CASES: &[Case] = &[
     ("dns-labels", 60, |n| {
         measure_lookup(
             1,
-            &encode_message(QUERY_FLAGS, &[encode_question(&b"\x01a".repeat(n), TYPE_PTR)], &[]),
+            &encode_message(
+                QUERY_FLAGS,
+                &[encode_question(&b"\x01a".repeat(n), TYPE_PTR)],
+                &[],
+            ),
         );
     }),
     // Overlong names are invalid and must cost no more than their first 255 bytes.
     ("dns-overlong-name", 16_000, |n| {
         measure_lookup(
             1,
-            &encode_message(QUERY_FLAGS, &[encode_question(&b"\x01a".repeat(n), TYPE_PTR)], &[]),
+            &encode_message(
+                QUERY_FLAGS,
+                &[encode_question(&b"\x01a".repeat(n), TYPE_PTR)],
+                &[],
+            ),
         );
     }),
     ("dns-members", 800, |n| {
@@ -77,7 +85,10 @@ pub(crate) const CASES: &[Case] = &[
     ("mdns-questions-pointers", 16, |n| {
         let compressed_question = [FIRST_NAME_POINTER, &[0, TYPE_PTR, 0, 1]].concat();
         let first_question = encode_question(&b"\x01a".repeat(120), TYPE_PTR);
-        measure_mdns(&[vec![first_question], vec![compressed_question; n]].concat(), &[]);
+        measure_mdns(
+            &[vec![first_question], vec![compressed_question; n]].concat(),
+            &[],
+        );
     }),
     ("mdns-records", 32, |n| {
         let service = b"\x08_serf_zz\x04_tcp\x05local";
@@ -136,7 +147,8 @@ fn measure_mdns(questions: &[Vec<u8>], records: &[Vec<u8>]) {
         Mdns::new(now, "zz", "me", ([10, 0, 0, 1], 7946).into(), [1; 32]).expect("a valid name");
     // Start a discovery round, because responses are ignored outside one.
     mdns.handle_timeout(now);
-    let packets = [QUERY_FLAGS, RESPONSE_FLAGS].map(|flags| encode_message(flags, questions, records));
+    let packets =
+        [QUERY_FLAGS, RESPONSE_FLAGS].map(|flags| encode_message(flags, questions, records));
     measured(&mut || {
         for packet in &packets {
             mdns.handle_packet(now, SocketKind::Group, ([10, 0, 0, 2], 4000).into(), packet);

@@ -84,8 +84,12 @@ fn main() -> ExitCode {
     let thread_count = thread_count.min(selected_cases.len());
     let all_linear = std::thread::scope(|scope| {
         // Interleave the cases, so that each CPU gets a similar mix.
-        let batches =
-            (0..thread_count).map(|thread_index| selected_cases.iter().skip(thread_index).step_by(thread_count));
+        let batches = (0..thread_count).map(|thread_index| {
+            selected_cases
+                .iter()
+                .skip(thread_index)
+                .step_by(thread_count)
+        });
         let workers =
             batches.map(|batch| scope.spawn(move || check_linear_growth(batch.copied().collect())));
         let workers: Vec<_> = workers.collect();

@@ -108,7 +108,10 @@ fn run_benchmark(benchmark: &Benchmark) {
                 "{}",
                 benchmark.name
             );
-            for (samples, timing) in samples_by_implementation[*implementation_index].iter_mut().zip(timings) {
+            for (samples, timing) in samples_by_implementation[*implementation_index]
+                .iter_mut()
+                .zip(timings)
+            {
                 samples.push(timing.as_secs_f64() * 1e3);
             }
         }

@@ -303,7 +303,8 @@ impl AgentCore {
         } else if new_tags.is_none() {
             info!("agent: Reloaded the configuration; no reloadable setting changed");
         }
-        let mut options_requiring_restart = self.config.settings.differing_options(&new_config.settings);
+        let mut options_requiring_restart =
+            self.config.settings.differing_options(&new_config.settings);
         options_requiring_restart.retain(|option| !RELOADABLE_OPTIONS.contains(option));
         if !options_requiring_restart.is_empty() {
             warn!(

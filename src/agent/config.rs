@@ -423,9 +423,10 @@ fn clamp_unusable_values(settings: &mut Settings, report: &mut ConfigReport) {
             .parse::<usize>()
             .is_ok_and(|bytes| bytes > PACKET_BYTES_MAX);
         let (reason, clamped) = match parse_duration(text) {
-            Ok(duration) if duration < RETRY_AND_BROADCAST_DURATION_MIN => {
-                ("is too low", format_duration(RETRY_AND_BROADCAST_DURATION_MIN))
-            }
+            Ok(duration) if duration < RETRY_AND_BROADCAST_DURATION_MIN => (
+                "is too low",
+                format_duration(RETRY_AND_BROADCAST_DURATION_MIN),
+            ),
             _ if is_too_large => (
                 "bytes does not fit in a UDP packet",
                 PACKET_BYTES_MAX.to_string(),

@@ -27,6 +27,7 @@ use super::agent_core::{AgentCommand, AgentCore, ExitReason};
 use super::config::{CLIENT_AUTH_ENV, Config, PipePolicy, RPC_AUTH_ENV, Settings};
 #[cfg(feature = "mdns")]
 use super::discovery::Discovery;
+use super::error::FD_LIMIT_MIN;
 use super::heap::HeapTrimmer;
 use super::log::{Logger, install_logger};
 use super::metrics::{self, MetricsReporter};
@@ -53,10 +54,6 @@ const SIGPWR: i32 = rustix::process::Signal::POWER.as_raw();
 /// The real-time signals to discard. The first one (34) is left out because it also terminates the Serf agent.
 #[cfg(target_os = "linux")]
 const REAL_TIME_SIGNALS: std::ops::RangeInclusive<i32> = 35..=64;
-
-/// Minimum file descriptor limit. With fewer descriptors, the agent could not open its sockets and files and still
-/// serve clients.
-pub(super) const FD_LIMIT_MIN: u64 = 32;
 
 /// Runs the agent until it exits.
 ///

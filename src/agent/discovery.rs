@@ -231,7 +231,9 @@ fn infer_interface_name(
         .into_iter()
         .find(|interface| interface.ip() == interface_ip)
         .map(|interface| interface.name)
-        .ok_or(StartError::Multicast(MulticastError::NoInterface(interface_ip)))
+        .ok_or(StartError::Multicast(MulticastError::NoInterface(
+            interface_ip,
+        )))
 }
 
 /// The source address that the system uses for the mDNS multicast groups.

@@ -6,14 +6,16 @@ use std::net::{IpAddr, SocketAddr};
 use std::path::PathBuf;
 
 use super::config::{ConfigFileError, OptionError};
-use super::daemon::FD_LIMIT_MIN;
-use super::serf_config::TagsFileError;
 use crate::gossip::KeyringFileError;
 use crate::model::InvalidField;
 use crate::node::ServerError;
 use crate::reactor::bind;
 use crate::serf::SerfError;
 use crate::util::address::HostPort;
+
+/// Minimum file descriptor limit. With fewer descriptors, the agent could not open its sockets and files and still
+/// serve clients.
+pub(super) const FD_LIMIT_MIN: u64 = 32;
 
 /// An error that prevents the agent from starting, or makes it exit.
 ///
@@ -181,4 +183,13 @@ fn iface_flag_advice(address: &HostPort, is_interface: bool) -> String {
     } else {
         String::new()
     }
+}
+
+/// Why a tags file could not be loaded.
+#[derive(Debug, thiserror::Error)]
+pub enum TagsFileError {
+    #[error("cannot be read: {0}")]
+    Read(io::Error),
+    #[error("is not a JSON object of strings: {0}")]
+    Parse(serde_json::Error),
 }

@@ -186,7 +186,10 @@ impl HandlerScheduler {
 
     /// Logs the events whose handlers will never run, or may not finish, because the agent is exiting.
     pub(super) fn log_unhandled(&mut self) {
-        self.unlogged_drops.take().into_iter().for_each(log_dropped_events);
+        self.unlogged_drops
+            .take()
+            .into_iter()
+            .for_each(log_dropped_events);
         let (queued, running) = (self.queued_count(), self.counters.running);
         if running > 0 && !self.is_drained() {
             warn!(
@@ -268,7 +271,9 @@ impl HandlerScheduler {
             if self.blocking_job.is_some() {
                 let Some(query) = query_candidate else { break };
                 let start_at = forced_query_start_time(now, &query.event);
-                let start_at = self.forced_query_start_at.map_or(start_at, |at| at.min(start_at));
+                let start_at = self
+                    .forced_query_start_at
+                    .map_or(start_at, |at| at.min(start_at));
                 if now < start_at {
                     self.forced_query_start_at = Some(start_at);
                     return;

@@ -182,7 +182,8 @@ impl ProcessSample {
             taken_at: Instant::now(),
             cpu_time: cpu_time(),
             descriptor_limit: descriptor_limit(),
-            start_time: start.start_unix_secs(local_time().timestamp().as_second(), system_uptime()),
+            start_time: start
+                .start_unix_secs(local_time().timestamp().as_second(), system_uptime()),
         }
     }
 }
@@ -246,7 +247,8 @@ impl MetricsReporter {
         let spawn_collector = |(protocol, address): &(CollectorProtocol, HostPort)| {
             let (sender, reports) = sync_channel(1);
             let (protocol, address) = (*protocol, address.clone());
-            thread::Builder::new().spawn(move || run_report_sender(protocol, &address, &reports))?;
+            thread::Builder::new()
+                .spawn(move || run_report_sender(protocol, &address, &reports))?;
             Ok(sender)
         };
         Ok(Self {

@@ -13,6 +13,7 @@ use log::{info, warn};
 use super::StartError;
 use super::addresses::{bind_ip_on_interface, choose_advertise_ip, interface_addresses};
 use super::config::{Config, decode_utf8_lossy};
+use super::error::TagsFileError;
 use super::keys;
 use crate::gossip::codec::envelope::EnvelopeConfig;
 use crate::gossip::codec::keyring::Keyring;
@@ -148,7 +149,10 @@ pub(super) fn advertised_address(
         0 => local_addr.port(),
         port => port,
     };
-    Ok(SocketAddr::new(advertise_ip_for(advertise.ip())?, advertise_port))
+    Ok(SocketAddr::new(
+        advertise_ip_for(advertise.ip())?,
+        advertise_port,
+    ))
 }
 
 /// The IP address to advertise for a bind address. For a wildcard, chooses an address that other nodes can probably
@@ -188,15 +192,6 @@ pub(super) fn load_tags(config: &Config) -> Result<Tags, StartError> {
         }
         None => Ok(config.tags.clone()),
     }
-}
-
-/// Why a tags file could not be loaded.
-#[derive(Debug, thiserror::Error)]
-pub enum TagsFileError {
-    #[error("cannot be read: {0}")]
-    Read(io::Error),
-    #[error("is not a JSON object of strings: {0}")]
-    Parse(serde_json::Error),
 }
 
 /// Reads a tags file. As in Serf, a missing file or a JSON `null` means no tags.

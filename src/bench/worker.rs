@@ -485,7 +485,8 @@ impl<'a> Worker<'a> {
         let recorder = &mut self.recorder;
         recorder.totals.errors += 1;
         let first_error = recorder.first_error.get_or_insert(error);
-        if recorder.all_samples.completed_count == 0 && recorder.totals.errors >= ERRORS_BEFORE_SUCCESS_MAX
+        if recorder.all_samples.completed_count == 0
+            && recorder.totals.errors >= ERRORS_BEFORE_SUCCESS_MAX
         {
             return Err(ClientError::Agent(first_error.clone()));
         }

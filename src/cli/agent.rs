@@ -102,9 +102,7 @@ fn settings_from_flags(arguments: &Arguments, flag_errors: &mut Vec<CliError>) -
         // A boolean flag inverts its option's default: if the option defaults to true, the flag disables it.
         let (flag, enabled_value) = (option.flag, option.default != "true");
         let values = match option.kind {
-            ValueKind::Boolean if arguments.is_enabled(flag) => {
-                Ok(vec![enabled_value.to_string()])
-            }
+            ValueKind::Boolean if arguments.is_enabled(flag) => Ok(vec![enabled_value.to_string()]),
             ValueKind::Boolean => Ok(Vec::new()),
             // Serf treats a negative number as unset, which is represented as zero here.
             ValueKind::Number => {

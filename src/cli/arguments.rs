@@ -113,7 +113,11 @@ impl Arguments {
     }
 
     /// Parses a flag whose first dash has been stripped, consuming the next argument if the flag needs a value.
-    fn parse_flag(&mut self, flag: &str, remaining_args: &mut std::slice::Iter<'_, OsString>) -> Result {
+    fn parse_flag(
+        &mut self,
+        flag: &str,
+        remaining_args: &mut std::slice::Iter<'_, OsString>,
+    ) -> Result {
         let undashed = flag.strip_prefix('-').unwrap_or(flag);
         if undashed.is_empty() || undashed.starts_with(['-', '=']) {
             return usage_error(UsageError::FlagSyntax(flag.to_owned()));

@@ -8,8 +8,7 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use super::hints;
-use super::messages::{binary_name, expand_binary_name, with_hint};
-use super::output::summarize_names;
+use super::messages::{binary_name, expand_binary_name, summarize_names, with_hint};
 use crate::agent::config::format_duration;
 use crate::client::ClientError;
 use crate::util::address::AddrError;

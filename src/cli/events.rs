@@ -10,9 +10,8 @@ use std::time::Duration;
 
 use super::arguments::Arguments;
 use super::error::{CommandError, OverbroadFilter};
-use super::output::{
-    Format, is_stdout_open, print, print_error, print_with_escape, summarize_names, to_json,
-};
+use super::messages::summarize_names;
+use super::output::{Format, is_stdout_open, print, print_error, print_with_escape, to_json};
 use super::printable::{escape_line, quote_like_go};
 use super::rpc::{
     POLL_INTERVAL, QueryReplies, connect, parse_name_and_payload, register_interrupt_flag,
@@ -88,7 +87,10 @@ pub(super) fn query(arguments: &Arguments) -> Result {
     // which just means that the query has no handler.
     let has_acked_without_response =
         |name: &&String| !responses.contains_key(*name) && !replies.outcomes.contains_key(*name);
-    let ack_only_nodes = acks.keys().filter(has_acked_without_response).map(String::as_str);
+    let ack_only_nodes = acks
+        .keys()
+        .filter(has_acked_without_response)
+        .map(String::as_str);
     let ack_only_nodes: Vec<&str> = ack_only_nodes.collect();
     if !responses.is_empty() && !ack_only_nodes.is_empty() && std::io::stderr().is_terminal() {
         let names = summarize_names(ack_only_nodes.into_iter());

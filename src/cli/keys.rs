@@ -5,7 +5,8 @@ use rand::RngExt;
 
 use super::arguments::Arguments;
 use super::error::{CommandError, UsageError};
-use super::output::{format_columns, print, print_error, summarize_names, wait_with_progress};
+use super::messages::summarize_names;
+use super::output::{format_columns, print, print_error, wait_with_progress};
 use super::rpc::{connect, rpc_error};
 use super::{CliError, Result, fail, usage_error};
 use crate::client::Client;
@@ -209,7 +210,11 @@ fn rotate_keys(client: &mut Client) -> Result {
 
 /// Verifies that all members, including any that joined in the meantime, have `key` installed or, with
 /// `expect_primary`, use it as their primary key.
-fn verify_key_on_all_members(client: &mut Client, key: &str, expect_primary: bool) -> Result<KeyReport> {
+fn verify_key_on_all_members(
+    client: &mut Client,
+    key: &str,
+    expect_primary: bool,
+) -> Result<KeyReport> {
     let report = execute_operation(client, &KeyOperation::List)?;
     // Serf agents do not report primary keys. With such an agent, only the key's installation can be verified.
     let (count, verb) = if expect_primary && !report.primary_keys.is_empty() {

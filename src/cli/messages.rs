@@ -7,6 +7,10 @@ use std::ffi::OsStr;
 use std::path::Path;
 
 use crate::agent::config::similar_names;
+use crate::util::printable;
+
+/// Maximum number of names listed in one message.
+const LISTED_NAMES_MAX: usize = 16;
 
 /// Returns the name that the binary was invoked as: `serf` or `serfling`.
 pub(super) fn binary_name() -> &'static str {
@@ -45,6 +49,19 @@ pub(super) fn did_you_mean(names: &[&str], fallback: &str) -> String {
     match names {
         [] => fallback.to_owned(),
         names => format!("did you mean {}?", names.join(" or ")),
+    }
+}
+
+/// Joins up to `LISTED_NAMES_MAX` names with commas, and abbreviates the rest as "and N more".
+pub(super) fn summarize_names<'a>(names: impl ExactSizeIterator<Item = &'a str>) -> String {
+    let omitted_count = names.len().saturating_sub(LISTED_NAMES_MAX);
+    let listed: Vec<_> = names
+        .take(LISTED_NAMES_MAX)
+        .map(printable::escape_line)
+        .collect();
+    match omitted_count {
+        0 => listed.join(", "),
+        omitted_count => format!("{} and {omitted_count} more", listed.join(", ")),
     }
 }
 

@@ -19,9 +19,6 @@ use super::{Result, fail, printable};
 use crate::client::{Client, ClientError, Pending};
 use crate::util::lossless;
 
-/// Maximum number of names listed in one message.
-const LISTED_NAMES_MAX: usize = 16;
-
 /// Prints `text` and a newline to standard output.
 pub(super) fn print(text: &str) {
     print_with_escape("", text);
@@ -132,19 +129,6 @@ fn escape_json_like_go(json: &str) -> String {
         escaped.extend(chunk.invalid().iter().map(|_| "\\ufffd"));
     }
     escaped
-}
-
-/// Joins up to `LISTED_NAMES_MAX` names with commas, and abbreviates the rest as "and N more".
-pub(super) fn summarize_names<'a>(names: impl ExactSizeIterator<Item = &'a str>) -> String {
-    let omitted_count = names.len().saturating_sub(LISTED_NAMES_MAX);
-    let listed: Vec<_> = names
-        .take(LISTED_NAMES_MAX)
-        .map(printable::escape_line)
-        .collect();
-    match omitted_count {
-        0 => listed.join(", "),
-        omitted_count => format!("{} and {omitted_count} more", listed.join(", ")),
-    }
 }
 
 /// Aligns rows in columns, two spaces apart, without trailing spaces. Each row stays on one line.

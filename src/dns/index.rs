@@ -49,10 +49,13 @@ impl NameIndex {
         }
         // `None` means that no member has this hash. `Some(None)` means that several members share the hash, so that
         // a scan is needed.
-        let indexed_member = self.names_by_hash.get(&self.hash_ignoring_case(name)).map(|entry| {
-            let unique_name = entry.as_ref()?;
-            cluster.member(unique_name)
-        });
+        let indexed_member = self
+            .names_by_hash
+            .get(&self.hash_ignoring_case(name))
+            .map(|entry| {
+                let unique_name = entry.as_ref()?;
+                cluster.member(unique_name)
+            });
         // A name without a live member still exists in DNS if it is the parent of a live member's name, as `b` is of
         // `a.b`. Only a full scan can establish that.
         let is_conclusive = |member: &Member| {

@@ -335,7 +335,13 @@ impl DnsServer {
         let mailbox = qualified_name("hostmaster.", &self.domain)?;
         let serial = Serial(cluster.members_version() as u32);
         Some(Soa::new(
-            server, mailbox, serial, SOA_SECONDARY_INTERVAL, SOA_SECONDARY_INTERVAL, SOA_SECONDARY_INTERVAL, self.ttl,
+            server,
+            mailbox,
+            serial,
+            SOA_SECONDARY_INTERVAL,
+            SOA_SECONDARY_INTERVAL,
+            SOA_SECONDARY_INTERVAL,
+            self.ttl,
         ))
     }
 }

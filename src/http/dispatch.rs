@@ -38,7 +38,10 @@ impl HttpServer {
         let PendingRequest { head, route, .. } = request;
         let (argument, parameters) = (route.argument, &route.parameters);
         // HTTP has no sequence numbers, because a client has only one request in progress.
-        let requester = RequestId { session: id, seq: 0 };
+        let requester = RequestId {
+            session: id,
+            seq: 0,
+        };
         let operation = match route.endpoint {
             Endpoint::Join => {
                 let replay = parameters.flag("replay")?;

@@ -294,7 +294,8 @@ impl HttpServer {
                 (request.route.endpoint, request.blocking)
         {
             let members_version = cluster.members_version();
-            let index = blocking::list_index(self.config.run_id, list_kind, members_version, uptime_secs);
+            let index =
+                blocking::list_index(self.config.run_id, list_kind, members_version, uptime_secs);
             let (now, connections) = (sessions.now(), &mut sessions.connections);
             if self.blocking_queries.park_if_unchanged(
                 now,

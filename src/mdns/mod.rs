@@ -235,7 +235,8 @@ impl Mdns {
                 .multicast_response
                 .last_sent_at
                 .map(|last_sent_at| last_sent_at + MULTICAST_RESPONSE_INTERVAL);
-            let deadline = next_allowed_at.map_or(now + delay, |allowed_at| allowed_at.max(now + delay));
+            let deadline =
+                next_allowed_at.map_or(now + delay, |allowed_at| allowed_at.max(now + delay));
             // Keep an existing deadline, so that a stream of queries cannot postpone the response.
             self.multicast_response.deadline.get_or_insert(deadline);
         }

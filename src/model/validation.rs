@@ -91,7 +91,10 @@ pub(crate) fn check_address(field: &'static str, addr: SocketAddr) -> Result<(),
 
 /// Checks that an auth token, if set, is not empty.
 #[cfg(feature = "reactor")]
-pub(crate) fn check_auth_token(field: &'static str, auth_token: Option<&str>) -> Result<(), InvalidField> {
+pub(crate) fn check_auth_token(
+    field: &'static str,
+    auth_token: Option<&str>,
+) -> Result<(), InvalidField> {
     if auth_token.is_some_and(str::is_empty) {
         let reason = "must not be empty; use None to disable authentication";
         return Err(InvalidField::new(field, reason));

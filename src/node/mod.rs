@@ -393,7 +393,12 @@ impl<C: Cluster> Node<C> {
 
     /// Passes input to the client's protocol. Returns the number of bytes consumed, or `None` if the request is incomplete or
     /// deferred.
-    fn process_next_request(&mut self, id: SessionId, service: Service, input: &[u8]) -> Option<usize> {
+    fn process_next_request(
+        &mut self,
+        id: SessionId,
+        service: Service,
+        input: &[u8],
+    ) -> Option<usize> {
         let (sessions, cluster) = (&mut self.sessions, &mut self.cluster);
         match service {
             Service::Rpc => self.rpc.process_input(sessions, cluster, id, input),

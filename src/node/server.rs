@@ -414,9 +414,11 @@ impl<C: Cluster> Server<C> {
     /// Fails if the signal handlers cannot be installed.
     pub fn watch_signals(&mut self, signals: &[i32]) -> io::Result<()> {
         let mut signal_source = Signals::new(signals)?;
-        self.poll
-            .registry()
-            .register(&mut signal_source, SIGNALS_TOKEN, mio::Interest::READABLE)?;
+        self.poll.registry().register(
+            &mut signal_source,
+            SIGNALS_TOKEN,
+            mio::Interest::READABLE,
+        )?;
         self.signals = Some(signal_source);
         Ok(())
     }

@@ -118,7 +118,9 @@ impl ChildEntry {
     fn write_input(&mut self) {
         while let Some(stdin) = &mut self.stdin {
             match try_io(|| stdin.write(&self.pending_stdin)) {
-                IoOutcome::Transferred(written_len @ 1..) => drop(self.pending_stdin.drain(..written_len)),
+                IoOutcome::Transferred(written_len @ 1..) => {
+                    drop(self.pending_stdin.drain(..written_len))
+                }
                 IoOutcome::WouldBlock => break,
                 // Either all input has been written or the child has closed its end.
                 _ => self.stdin = None,
@@ -342,7 +344,12 @@ impl ChildProcesses {
     }
 
     /// Reads once from a pipe. Returns the number of bytes read, or `None` if no data is available.
-    fn read_pipe(&mut self, slot: usize, output_index: usize, read_buffer: &mut [u8]) -> Option<usize> {
+    fn read_pipe(
+        &mut self,
+        slot: usize,
+        output_index: usize,
+        read_buffer: &mut [u8],
+    ) -> Option<usize> {
         let child = self.children.get_mut(slot)?;
         let pipe_slot = child.output_pipes.get_mut(output_index)?;
         let pipe = pipe_slot.as_mut()?;

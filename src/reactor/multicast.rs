@@ -57,7 +57,9 @@ impl MulticastPort {
     /// Fails if none of the interface's address families can be used.
     pub fn open(interface: &MulticastInterface) -> io::Result<Self> {
         let ipv4_result = interface.ipv4_addr.map(open_ipv4_sockets);
-        let ipv6_result = interface.use_ipv6.then(|| open_ipv6_sockets(interface.index));
+        let ipv6_result = interface
+            .use_ipv6
+            .then(|| open_ipv6_sockets(interface.index));
         let mut sockets = Vec::new();
         let mut last_error = None;
         for (ip_version, open_result) in [("IPv4", ipv4_result), ("IPv6", ipv6_result)] {

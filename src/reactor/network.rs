@@ -127,7 +127,12 @@ impl NetworkDriver {
     }
 
     /// Reads packets for at most one time slice.
-    pub(crate) fn read_packets(&mut self, clock: Clock, sink: NetworkSink<'_>, read_buffer: &mut [u8]) {
+    pub(crate) fn read_packets(
+        &mut self,
+        clock: Clock,
+        sink: NetworkSink<'_>,
+        read_buffer: &mut [u8],
+    ) {
         if !self.has_packets() {
             return;
         }
@@ -347,7 +352,10 @@ impl NetworkDriver {
                 return self.mark_ready(id);
             }
             let (front, _) = stream.send_buffer.as_slices();
-            match stream.socket.write(front.get(..write_budget).unwrap_or(front)) {
+            match stream
+                .socket
+                .write(front.get(..write_budget).unwrap_or(front))
+            {
                 IoOutcome::Transferred(written_len) => {
                     write_budget -= written_len;
                     stream.send_buffer.drain(..written_len);

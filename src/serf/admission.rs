@@ -53,10 +53,22 @@ impl AdmissionControl {
     pub(super) fn new(now: Instant, history_bytes_max: usize, broadcast_rate: usize) -> Self {
         let event_bytes_per_second = (history_bytes_max / 2).max(EVENT_BYTES_PER_SECOND_MIN);
         Self {
-            event_bytes_bucket: TokenBucket::new(now, event_bytes_per_second, EVENT_BYTES_BURST_DURATION),
+            event_bytes_bucket: TokenBucket::new(
+                now,
+                event_bytes_per_second,
+                EVENT_BYTES_BURST_DURATION,
+            ),
             response_bytes_bucket: TokenBucket::new(now, broadcast_rate, RESPONSE_BURST_DURATION),
-            serf_event_bucket: TokenBucket::new(now, SERF_AGENT_MESSAGES_PER_SECOND, SERF_AGENT_BURST_DURATION),
-            serf_query_bucket: TokenBucket::new(now, SERF_AGENT_MESSAGES_PER_SECOND, SERF_AGENT_BURST_DURATION),
+            serf_event_bucket: TokenBucket::new(
+                now,
+                SERF_AGENT_MESSAGES_PER_SECOND,
+                SERF_AGENT_BURST_DURATION,
+            ),
+            serf_query_bucket: TokenBucket::new(
+                now,
+                SERF_AGENT_MESSAGES_PER_SECOND,
+                SERF_AGENT_BURST_DURATION,
+            ),
         }
     }
 

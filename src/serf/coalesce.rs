@@ -301,10 +301,13 @@ impl Coalescer {
 
     /// When to call [`handle_timeout`](Self::handle_timeout) next.
     pub fn poll_timeout(&self) -> Option<Instant> {
-        [self.member_event_window.deadline(), self.user_event_window.deadline()]
-            .into_iter()
-            .flatten()
-            .min()
+        [
+            self.member_event_window.deadline(),
+            self.user_event_window.deadline(),
+        ]
+        .into_iter()
+        .flatten()
+        .min()
     }
 
     /// Returns the next event to emit.

@@ -415,7 +415,8 @@ pub(super) fn execute_key_query(
     response.persisted = (response.result && supports_extensions).then_some(has_keyring_file);
     // If the last write failed, repeating the query writes the file again.
     let is_file_outdated = new_keyring.is_some() || files.is_keyring_stale();
-    let needs_write = response.result && name != "list-keys" && has_keyring_file && is_file_outdated;
+    let needs_write =
+        response.result && name != "list-keys" && has_keyring_file && is_file_outdated;
     if needs_write && let Some(failure) = files.keyring_backlog_error() {
         error!("serf: {failure}");
         response.result = false;

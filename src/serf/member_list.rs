@@ -639,7 +639,8 @@ impl MemberList {
     /// Returns `true` if more members may have expired, in which case call it again in the next event loop
     /// iteration.
     pub fn reap(&mut self, now: Instant, config: &SerfConfig) -> bool {
-        let (failed_member_timeout, left_member_timeout) = (config.reconnect_timeout, config.tombstone_timeout);
+        let (failed_member_timeout, left_member_timeout) =
+            (config.reconnect_timeout, config.tombstone_timeout);
         let prune_delay = config.broadcast_timeout + LEAVE_PROPAGATE_DELAY;
         let timeout_override = config.reconnect_timeout_override.as_deref();
         let is_expired = |state: &MemberState, default_timeout| {

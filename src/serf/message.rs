@@ -442,7 +442,12 @@ pub struct QueryMessage<'a> {
     pub timeout: u64,
     /// Extension records, which are present only if the sender is a serfling agent. They request outcomes; see
     /// [`reporting`](Self::reporting).
-    #[serde(rename = "X", borrow, default, skip_serializing_if = "has_no_extensions")]
+    #[serde(
+        rename = "X",
+        borrow,
+        default,
+        skip_serializing_if = "has_no_extensions"
+    )]
     pub extensions: Extensions<'a>,
 }
 

@@ -58,7 +58,8 @@ impl Sessions {
                     .map(|(_, deadline)| deadline),
             )
             .min();
-        self.next_watchdog_check = next_check.map(|next_check| next_check.max(now + CHECK_INTERVAL_MIN));
+        self.next_watchdog_check =
+            next_check.map(|next_check| next_check.max(now + CHECK_INTERVAL_MIN));
         let time_limit = cluster.operation_timeout().unwrap_or_default();
         let query_outputs = overdue_queries.into_iter().map(|(query, _)| {
             warn!("agent: The backend did not complete a query by its deadline");

@@ -20,7 +20,9 @@ pub(crate) struct LogBatch<T> {
 impl<T: Default> LogBatch<T> {
     /// Returns the batch to add an occurrence to. The first batch after a quiet period is due immediately.
     pub(crate) fn current(&mut self, now: Instant) -> &mut T {
-        let deadline = self.last_logged_at.map_or(now, |at| now.max(at + LOG_INTERVAL_MIN));
+        let deadline = self
+            .last_logged_at
+            .map_or(now, |at| now.max(at + LOG_INTERVAL_MIN));
         &mut self
             .pending
             .get_or_insert_with(|| (T::default(), deadline))

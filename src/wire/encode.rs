@@ -63,7 +63,11 @@ pub(crate) const fn uint_len(value: u64) -> usize {
 /// Appends the record of a user event.
 pub(crate) fn push_user_event(out: &mut Vec<u8>, event: &UserEvent) {
     out.extend_from_slice(b"\x85\xa8Coalesce");
-    out.push(if event.coalesce { TRUE_MARKER } else { FALSE_MARKER });
+    out.push(if event.coalesce {
+        TRUE_MARKER
+    } else {
+        FALSE_MARKER
+    });
     out.extend_from_slice(b"\xa5Event\xa4user\xa5LTime");
     push_uint(out, event.ltime);
     out.extend_from_slice(b"\xa4Name");

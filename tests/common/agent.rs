@@ -143,7 +143,9 @@ impl Agent {
         let script = format!("{}\nexec \"$@\"", options.shell_prelude);
         command.args(["-c", &script, "sh"]);
         if let [wrapper, wrapper_args @ ..] = options.wrapper {
-            command.arg(prerequisites::find_binary(wrapper)).args(wrapper_args);
+            command
+                .arg(prerequisites::find_binary(wrapper))
+                .args(wrapper_args);
         }
         command.args([kind.binary(), "agent", "-node=n1"]);
         command

@@ -23,7 +23,8 @@ impl MemoryCgroup {
                 .find_map(|line| Some(line.split_once(marker)?.1))
         };
         // In cgroup v1, the `memsw` limit covers memory plus swap. In v2, swap has a separate limit.
-        let (parent_path, limit_file, swap_file, swap_limit) = match cgroup_path_after(":memory:/") {
+        let (parent_path, limit_file, swap_file, swap_limit) = match cgroup_path_after(":memory:/")
+        {
             Some(path) => (
                 format!("memory/{path}"),
                 "memory.limit_in_bytes",

@@ -31,7 +31,8 @@ pub(crate) fn free_port() -> u16 {
     let reservations = reservations.get_or_insert_with(|| Reservations {
         // Start at an offset derived from the process ID, so that concurrent test binaries rarely compete for the
         // same ports.
-        next_port: PORT_RANGE_START + (std::process::id() % PORT_BLOCK_COUNT) as u16 * PORTS_PER_BLOCK,
+        next_port: PORT_RANGE_START
+            + (std::process::id() % PORT_BLOCK_COUNT) as u16 * PORTS_PER_BLOCK,
         lock_files: Vec::new(),
     });
     for _ in PORT_RANGE_START..PORT_RANGE_END {

@@ -432,9 +432,9 @@ fn encrypted_server_receives_events_from_short_lived_nodes_behind_nat() {
         scenario.sim.join(short_lived_node, 0);
         scenario.send_at_interval(&[short_lived_node], 3, Duration::ZERO);
         scenario.send_query(short_lived_node);
-        scenario
-            .sim
-            .with_serf(short_lived_node, |serf, now| serf.start(now, Operation::Leave));
+        scenario.sim.with_serf(short_lived_node, |serf, now| {
+            serf.start(now, Operation::Leave)
+        });
         scenario.run(4 * SECOND);
         scenario.destroy_node(short_lived_node);
         assert_eq!(scenario.history.delivered_count(0), 3 * short_lived_node);
@@ -535,7 +535,8 @@ fn measure_sync_rate() {
     for rate in [1, 10, 100] {
         let syncs_before = total_syncs(&scenario);
         scenario.send_at_interval(&[0], (rate * MEASUREMENT_SECS) as usize, SECOND / rate);
-        let syncs_per_second = (total_syncs(&scenario) - syncs_before) as f64 / f64::from(MEASUREMENT_SECS);
+        let syncs_per_second =
+            (total_syncs(&scenario) - syncs_before) as f64 / f64::from(MEASUREMENT_SECS);
         println!(
             "{node_count} nodes, {rate} events per second: {syncs_per_second} syncs per second in total"
         );

@@ -59,9 +59,15 @@ fn run_key_operation(
     };
     sim.run_until(60 * SECOND, |sim| {
         let events = &sim.get(node).unwrap().events;
-        events.iter().any(|event| extract_key_result(event).is_some())
+        events
+            .iter()
+            .any(|event| extract_key_result(event).is_some())
     });
-    sim.node(node).events.iter().find_map(extract_key_result).unwrap()
+    sim.node(node)
+        .events
+        .iter()
+        .find_map(extract_key_result)
+        .unwrap()
 }
 
 fn install_key_op(id: u8) -> KeyOperation {

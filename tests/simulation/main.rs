@@ -69,7 +69,11 @@ fn delivery_counts(sim: &mut Simulation, name: &str) -> Vec<usize> {
 fn failure_count(sim: &mut Simulation, node: usize, subject: usize) -> usize {
     let name = format!("n{subject}");
     let is_failure_report = |event: &&NodeEvent| matches!(event, NodeEvent::Event(Event::Member(event)) if event.kind == MemberEventKind::Failed && event.members.iter().any(|member| *member.name == *name));
-    sim.node(node).events.iter().filter(is_failure_report).count()
+    sim.node(node)
+        .events
+        .iter()
+        .filter(is_failure_report)
+        .count()
 }
 
 /// Whether a node was evicted after losing a name conflict.

@@ -119,8 +119,9 @@ fn measure_push_pulls_under_churn() {
             .map(|node| push_pull_count(&sim, node))
             .sum();
         // Divide by 4 because the run lasts two minutes and each exchange is counted on both sides.
-        let rate =
-            (killed_node_push_pulls + running_node_push_pulls - push_pulls_before) as f64 / 4.0 / node_count as f64;
+        let rate = (killed_node_push_pulls + running_node_push_pulls - push_pulls_before) as f64
+            / 4.0
+            / node_count as f64;
         println!(
             "one node replaced every {period_secs} s: {rate:.2} push/pulls per node and minute"
         );

@@ -131,7 +131,10 @@ fn crash_is_detected_within_profile_limit() {
     for (timing, detection_time_max) in [(Timing::METERED, 240 * SECOND), (Timing::FAST, SECOND)] {
         for (seed, node_count) in [(1, 2), (2, 5), (3, 5), (4, 20)] {
             let elapsed = measure_detection_time(seed, node_count, &timing);
-            assert!(elapsed < detection_time_max, "{node_count} nodes: {elapsed:?}");
+            assert!(
+                elapsed < detection_time_max,
+                "{node_count} nodes: {elapsed:?}"
+            );
         }
     }
 }

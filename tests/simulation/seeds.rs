@@ -122,7 +122,12 @@ fn cluster_recovers_from_asymmetric_partition() {
     for rng_seed in 1..4 {
         let mut sim = Simulation::new(rng_seed);
         for node in 0..8 {
-            start_with_seeds(&mut sim, node, &[&initial_addr_string(0), &initial_addr_string(1)], |_| {});
+            start_with_seeds(
+                &mut sim,
+                node,
+                &[&initial_addr_string(0), &initial_addr_string(1)],
+                |_| {},
+            );
         }
         sim.run_until(CONVERGENCE_TIMEOUT, Simulation::is_converged);
         for peer in 1..8 {
@@ -209,7 +214,12 @@ fn hundred_nodes_started_together_converge() {
     for stagger_ms in [0, 30] {
         let mut sim = Simulation::new(6);
         for node in 0..100 {
-            start_with_seeds(&mut sim, node, &[&initial_addr_string(0), &initial_addr_string(1)], |_| {});
+            start_with_seeds(
+                &mut sim,
+                node,
+                &[&initial_addr_string(0), &initial_addr_string(1)],
+                |_| {},
+            );
             sim.run(Duration::from_millis(stagger_ms));
         }
         let elapsed = sim.run_until(10 * SECOND, Simulation::is_converged);
@@ -463,7 +473,11 @@ fn run_and_stop_evicted(sim: &mut Simulation, duration: Duration) -> Vec<usize> 
 
 #[test]
 fn name_conflict_keeps_the_first_node() {
-    let seeds = [initial_addr_string(0), initial_addr_string(1), initial_addr_string(2)];
+    let seeds = [
+        initial_addr_string(0),
+        initial_addr_string(1),
+        initial_addr_string(2),
+    ];
     let seeds: Vec<&str> = seeds.iter().map(String::as_str).collect();
     for (rng_seed, stagger_secs) in [(1, 0), (2, 0), (3, 5), (4, 60)] {
         for start_order in [[0, 1, 2], [2, 1, 0]] {

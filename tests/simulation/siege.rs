@@ -350,7 +350,8 @@ impl AttackRun {
                     && self.sim.network.is_encrypted
                 {
                     let response_count = report.responses;
-                    self.key_listings_completed += u64::from(response_count > NODE_COUNT as u64 / 2);
+                    self.key_listings_completed +=
+                        u64::from(response_count > NODE_COUNT as u64 / 2);
                     assert!(
                         !self.has_recovered || response_count == NODE_COUNT as u64,
                         "only {response_count} nodes listed their keys after recovery"

@@ -115,8 +115,11 @@ impl TagReload {
     pub(super) fn new(kind: AgentKind) -> Self {
         let observer = start_cluster(kind, 1, &[]);
         let join_flag = format!("-join=127.0.0.1:{}", observer[0].gossip_port);
-        let agent =
-            Agent::start_with_config(kind, &["-node=n2", &join_flag], Some(&config_with_change_tag(0)));
+        let agent = Agent::start_with_config(
+            kind,
+            &["-node=n2", &join_flag],
+            Some(&config_with_change_tag(0)),
+        );
         let mut subscriber = Subscriber::new(connect(&observer[0]), "member-join,member-update");
         // Member events are coalesced for a second before delivery, so this subscription is early enough to see the
         // join.

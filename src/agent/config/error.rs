@@ -7,7 +7,6 @@ use std::fmt::Display;
 use std::path::PathBuf;
 use std::time::Duration;
 
-use super::table::ParseError;
 use super::{NODE_NAME_BYTES_MAX, format_duration};
 use crate::agent::syslog::UnknownFacility;
 use crate::model::MemoryBudget;
@@ -158,3 +157,6 @@ fn message_without_position(error: &serde_json::Error) -> String {
     let position = format!(" at line {} column {}", error.line(), error.column());
     error.to_string().replace(&position, "")
 }
+
+/// The error of any option's parser. Each parser has its own error type, and the report only displays it.
+pub(super) type ParseError = Box<dyn std::error::Error + Send + Sync>;

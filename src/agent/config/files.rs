@@ -86,7 +86,8 @@ pub(super) fn read_and_merge(
     let (mut parsed_files, mut ignored_entries) = (Vec::new(), Vec::new());
     for path in paths {
         if path.is_dir() {
-            let entries = ConfigDirEntries::scan(path).map_err(|error| unreadable_config_error(path, error));
+            let entries =
+                ConfigDirEntries::scan(path).map_err(|error| unreadable_config_error(path, error));
             let entries = report.record_error(entries).unwrap_or_default();
             ignored_entries.extend(entries.ignored);
             let files = entries.config_files.into_iter();

@@ -139,7 +139,10 @@ mod tests {
     #[test]
     fn missing_or_malformed_files_mean_no_limit() {
         assert_eq!(limit_in_fake_cgroup_fs("0::/a\n", &[]), None);
-        assert_eq!(limit_in_fake_cgroup_fs("0::/a\n", &[("a/memory.max", "")]), None);
+        assert_eq!(
+            limit_in_fake_cgroup_fs("0::/a\n", &[("a/memory.max", "")]),
+            None
+        );
         assert_eq!(
             limit_in_fake_cgroup_fs("malformed\n", &[("memory.max", "700\n")]),
             None

@@ -82,7 +82,9 @@ impl Settings {
             let Ok(identity) = FileIdentity::of_path(&path) else {
                 continue;
             };
-            if let Some((other_option, _)) = files_in_use.iter().find(|(_, other)| *other == identity) {
+            if let Some((other_option, _)) =
+                files_in_use.iter().find(|(_, other)| *other == identity)
+            {
                 report.reject(option, OptionError::SameFile(other_option));
             }
             files_in_use.push((option, identity));

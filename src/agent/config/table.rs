@@ -24,7 +24,7 @@ use std::time::Duration;
 
 use serde_json::json;
 
-use super::error::OptionError;
+use super::error::{OptionError, ParseError};
 use super::profile::Profile;
 use super::{
     CollectorProtocol, ConfigReport, DURATION_MIN, EventScript, ValueError, format_duration,
@@ -569,9 +569,6 @@ impl<T> HasValueKind for Vec<T> {
 impl<T: HasValueKind> HasValueKind for Option<T> {
     const KIND: ValueKind = T::KIND;
 }
-
-/// The error of any option's parser. Each parser has its own error type, and the report only displays it.
-pub(super) type ParseError = Box<dyn std::error::Error + Send + Sync>;
 
 /// A field type that can be parsed from settings.
 trait FromOptionValues: Sized {

@@ -74,7 +74,10 @@ pub(in crate::agent) fn build_child_spec(event: &Event, local_member: &Member) -
         |key: &str, value: &str| environment.push((key.to_owned(), value.replace('\0', "")));
     set_var("SERF_EVENT", event_type(event));
     set_var("SERF_SELF_NAME", &local_member.name);
-    set_var("SERF_SELF_ROLE", local_member.tags.get("role").unwrap_or_default());
+    set_var(
+        "SERF_SELF_ROLE",
+        local_member.tags.get("role").unwrap_or_default(),
+    );
     // Serf does not set these two variables.
     set_var("SERF_SELF_IP", &local_member.addr.to_string());
     set_var("SERF_SELF_PORT", &local_member.port.to_string());

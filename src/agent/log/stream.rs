@@ -138,7 +138,8 @@ impl OutputStream {
         let mut lines = lines.as_bytes();
         let mut buffer = lock_ignoring_poison(&self.0.buffer);
         // Write directly only if no earlier lines or notices are waiting, to preserve the order.
-        if buffer.pending_bytes() == 0 && buffer.drops_before_lines + buffer.drops_after_lines == 0 {
+        if buffer.pending_bytes() == 0 && buffer.drops_before_lines + buffer.drops_after_lines == 0
+        {
             let written = self.0.direct_writer.write(&self.0.file, lines);
             lines = lines.get(written..).unwrap_or_default();
         }

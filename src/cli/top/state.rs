@@ -13,7 +13,7 @@ use ratatui::crossterm::event::KeyCode;
 
 use super::backlog::PastEvent;
 use crate::cli::members;
-use crate::cli::output::summarize_names;
+use crate::cli::messages::summarize_names;
 use crate::client::{Stats, StreamEvent};
 use crate::model::{Coordinate, Member, MemberEventKind, MemberStatus, NodeName};
 use crate::util::sort;
@@ -441,7 +441,9 @@ fn format_name_and_payload(name: &str, payload: &[u8]) -> String {
     if payload.is_empty() {
         return name.to_owned();
     }
-    let prefix = payload.get(..DISPLAYED_PAYLOAD_BYTES_MAX).unwrap_or(payload);
+    let prefix = payload
+        .get(..DISPLAYED_PAYLOAD_BYTES_MAX)
+        .unwrap_or(payload);
     let is_truncated = prefix.len() < payload.len();
     let ellipsis = if is_truncated { "…" } else { "" };
     format!("{name} {}{ellipsis}", String::from_utf8_lossy(prefix))

@@ -12,7 +12,7 @@ use super::port_check::PortState;
 use super::timeline::{TimelineEntry, build_timeline, format_time};
 use crate::agent::config::format_duration;
 use crate::cli::messages::expand_binary_name;
-use crate::cli::output::summarize_names;
+use crate::cli::messages::summarize_names;
 use crate::gossip::diagnostics::journal::Observation;
 use crate::model::{Member, MemberStatus};
 use crate::util::printable;

@@ -158,7 +158,9 @@ pub(super) fn build_timeline(
             describe_port(state)
         ),
     });
-    let recent = merged.iter().skip(merged.len().saturating_sub(TIMELINE_ENTRIES_MAX));
+    let recent = merged
+        .iter()
+        .skip(merged.len().saturating_sub(TIMELINE_ENTRIES_MAX));
     recent
         .map(|record| record.to_entry(now))
         .chain(port_check_entry)

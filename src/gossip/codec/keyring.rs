@@ -292,8 +292,9 @@ impl Keyring {
     pub fn to_json(&self) -> String {
         // Allocate up front, because reallocation would leave copies of keys in freed memory. The two additional
         // entries cover the seed and the field names.
-        let mut json =
-            String::with_capacity(JSON_ENTRY_BYTES_MAX * (2 + self.keys.len() + self.removed_fingerprints.len()));
+        let mut json = String::with_capacity(
+            JSON_ENTRY_BYTES_MAX * (2 + self.keys.len() + self.removed_fingerprints.len()),
+        );
         if let Some(seed_fingerprint) = &self.seed_fingerprint {
             let quoted_fingerprints = self
                 .removed_fingerprints

@@ -163,7 +163,9 @@ impl<'a> PacketMessages<'a> {
     /// defers the rest to two LIFO queues, so alive messages follow in reverse order, and then all remaining messages
     /// in reverse order.
     pub fn in_processing_order(self) -> impl Iterator<Item = &'a [u8]> {
-        let has_priority = |message: &[u8], priority: ProcessingPriority| ProcessingPriority::of(message) == priority;
+        let has_priority = |message: &[u8], priority: ProcessingPriority| {
+            ProcessingPriority::of(message) == priority
+        };
         let immediate = self
             .clone()
             .filter(move |message| has_priority(message, ProcessingPriority::Immediate));

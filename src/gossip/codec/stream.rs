@@ -352,15 +352,17 @@ impl StreamReader {
             DecodeStage::DetectEncryption => Ok(DecodeStep::Next(DecodeStage::DetectCompression)),
             DecodeStage::Decrypt(decryption) => {
                 let payload_bytes = self.bytes.len() - self.start;
-                let (is_authentic, cost) = match std::mem::replace(&mut self.task_state, TaskState::Idle)
-                {
-                    TaskState::Completed { is_authentic } => (is_authentic, 0),
-                    _ if payload_bytes > DECODE_BYTES_PER_CALL => return Ok(DecodeStep::Offload),
-                    _ => (
-                        decryption.attempt()(&mut self.bytes),
-                        payload_bytes + KEY_ATTEMPT_COST_BYTES,
-                    ),
-                };
+                let (is_authentic, cost) =
+                    match std::mem::replace(&mut self.task_state, TaskState::Idle) {
+                        TaskState::Completed { is_authentic } => (is_authentic, 0),
+                        _ if payload_bytes > DECODE_BYTES_PER_CALL => {
+                            return Ok(DecodeStep::Offload);
+                        }
+                        _ => (
+                            decryption.attempt()(&mut self.bytes),
+                            payload_bytes + KEY_ATTEMPT_COST_BYTES,
+                        ),
+                    };
                 let Some(plaintext_range) = decryption.record_attempt(is_authentic, &self.bytes)?
                 else {
                     return Ok(DecodeStep::Repeat(cost));
@@ -370,9 +372,11 @@ impl StreamReader {
                 self.extend_scan_window();
                 Ok(DecodeStep::Next(DecodeStage::DetectCompression))
             }
-            DecodeStage::DetectCompression if kind == MessageType::Compress as u8 => Ok(
-                DecodeStep::Next(DecodeStage::ScanCompressed(FrameScanner::new(self.bytes_max))),
-            ),
+            DecodeStage::DetectCompression if kind == MessageType::Compress as u8 => {
+                Ok(DecodeStep::Next(DecodeStage::ScanCompressed(
+                    FrameScanner::new(self.bytes_max),
+                )))
+            }
             DecodeStage::DetectCompression => begin_message(kind),
             DecodeStage::ScanCompressed(_) | DecodeStage::Decompress(_) => self.decompress(kind),
             _ => self.read_message(kind),
@@ -726,7 +730,9 @@ pub fn encode_extended_push_pull<'a>(
 ) {
     // Preallocate to avoid repeated copying.
     let (_, upper_bound) = nodes.size_hint();
-    let capacity = upper_bound.unwrap_or_default().saturating_mul(NODE_BYTES_ESTIMATE);
+    let capacity = upper_bound
+        .unwrap_or_default()
+        .saturating_mul(NODE_BYTES_ESTIMATE);
     let mut encoded_nodes = Vec::with_capacity(capacity.min(NODE_STATES_BYTES_MAX));
     let mut node_count = 0;
     for node in nodes {

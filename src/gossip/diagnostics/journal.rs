@@ -460,7 +460,10 @@ mod tests {
         }
         // Losses of large and small packets are recorded separately.
         assert_eq!(repeat_counts(&journal, "n3"), [2, 3, 1]);
-        let observations: Vec<_> = journal.entries("n3").map(|entry| &entry.observation).collect();
+        let observations: Vec<_> = journal
+            .entries("n3")
+            .map(|entry| &entry.observation)
+            .collect();
         let [small, large] = [80, 1200].map(|bytes| degraded_probe(AckPath::Relayed, bytes));
         assert_eq!(
             observations,

@@ -179,7 +179,8 @@ mod tests {
     fn counts_are_kept_per_source_transport_and_reason() {
         let (mut rejections, start) = (Rejections::default(), Instant::now());
         let later = start + Duration::from_secs(1);
-        let [first_source, second_source] = [1, 2].map(|octet| SocketAddr::from(([10, 0, 0, octet], 7946)));
+        let [first_source, second_source] =
+            [1, 2].map(|octet| SocketAddr::from(([10, 0, 0, octet], 7946)));
         rejections.add(start, first_source, Transport::Packet, Reason::Decrypt);
         rejections.add(later, first_source, Transport::Packet, Reason::Decrypt);
         rejections.add(later, first_source, Transport::Stream, Reason::Decrypt);

@@ -636,7 +636,8 @@ fn check_incarnation(
     trust: ClaimTrust,
 ) -> Result<(), ClaimOutcome> {
     let (known_incarnation, reported_incarnation) = (node.incarnation, alive.incarnation);
-    let is_implausible = known_incarnation.abs_diff(reported_incarnation) > INCARNATION_DISTANCE_MAX;
+    let is_implausible =
+        known_incarnation.abs_diff(reported_incarnation) > INCARNATION_DISTANCE_MAX;
     // A jump is accepted in two cases: the update comes from the node itself, or it revives a departed node. If the
     // revival is forged, the incarnation in the node's genuine updates will be implausibly low, which triggers a
     // push/pull with the node and corrects the value.

@@ -421,7 +421,9 @@ impl NodeTable {
                 .get(id)
                 .is_some_and(|node| (node.implementation, node.is_marked) != new_values)
         {
-            self.update(id, |node| (node.implementation, node.is_marked) = new_values);
+            self.update(id, |node| {
+                (node.implementation, node.is_marked) = new_values
+            });
         }
     }
 

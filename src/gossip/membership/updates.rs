@@ -187,7 +187,8 @@ impl Gossip {
 
     fn record_suspicion(&mut self, update: &Claim<'_>) {
         let observation = Observation::Suspected((&*update.from).into(), update.extensions.tcp);
-        self.cx.record_in_journal(&self.members, &update.node, observation);
+        self.cx
+            .record_in_journal(&self.members, &update.node, observation);
     }
 
     fn record_address_change(&mut self, name: &str, id: NodeId, old_addr: SocketAddr) {
@@ -392,7 +393,8 @@ impl Gossip {
             self.mark_verified(&update.node);
         }
         if let Some(implementation) = remote.implementation {
-            self.members.set_implementation(&update.node, implementation);
+            self.members
+                .set_implementation(&update.node, implementation);
         }
     }
 }

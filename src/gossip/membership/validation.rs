@@ -202,7 +202,9 @@ impl ClaimValidator {
                 cx.queue_action(Action::ApplyClaim(update.message));
                 cx.queue_action(Action::MarkVerified(name));
             }
-            ChallengeGoal::NewAddress(update) => cx.queue_action(Action::ApplyClaim(update.message)),
+            ChallengeGoal::NewAddress(update) => {
+                cx.queue_action(Action::ApplyClaim(update.message))
+            }
             ChallengeGoal::PushPull => {
                 _ = cx.open_stream(addr, StreamPurpose::PushPull(PushPullKind::Periodic(name)))
             }

@@ -21,7 +21,9 @@ pub(super) fn advance_and_find_refutation(fixture: &mut Fixture) -> Option<u32> 
         .drain_messages()
         .iter()
         .find_map(|(_, message)| match Message::decode(message) {
-            Ok(Message::Claim(update)) if update.state == NodeState::Alive && update.node == "me" => {
+            Ok(Message::Claim(update))
+                if update.state == NodeState::Alive && update.node == "me" =>
+            {
                 Some(update.incarnation)
             }
             _ => None,

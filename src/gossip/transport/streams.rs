@@ -304,7 +304,8 @@ impl StreamTable {
                 stream.is_write_pending = true;
             }
         }
-        self.compression_queue.push_back((compression, ids.to_vec()));
+        self.compression_queue
+            .push_back((compression, ids.to_vec()));
     }
 
     /// Compresses for one time slice, or until one message is complete and written.
@@ -520,7 +521,12 @@ impl StreamTable {
     ///
     /// The largest inbound streams are closed first, because any peer can open them. That keeps this node's own
     /// push/pulls working during an attack.
-    fn shed_over_budget(&mut self, cx: &mut Context, receiving_id: StreamId, push_pull_bytes: usize) {
+    fn shed_over_budget(
+        &mut self,
+        cx: &mut Context,
+        receiving_id: StreamId,
+        push_pull_bytes: usize,
+    ) {
         while self.buffered_bytes() + push_pull_bytes > cx.memory.stream_bytes() {
             let inbound = self.streams.iter().filter(|(id, _)| id.is_inbound());
             let sizes = inbound.map(|(id, stream)| (stream.reader.buffered_bytes(), *id));

@@ -200,12 +200,18 @@ fn client_over_limit_gets_429_until_slot_frees() {
     let rejected_client = fixture.connect();
     let mut statuses = Vec::new();
     for _ in 0..3 {
-        fixture.send(rejected_client, format_request(GET_MEMBERS, "", "").as_bytes());
+        fixture.send(
+            rejected_client,
+            format_request(GET_MEMBERS, "", "").as_bytes(),
+        );
         statuses.push(parse_responses(&fixture.drain_output(rejected_client))[0].status);
     }
     assert_eq!(statuses, [429; 3]);
     fixture.node.handle_disconnect(fixture.now, admitted_client);
-    fixture.send(rejected_client, format_request(GET_MEMBERS, "", "").as_bytes());
+    fixture.send(
+        rejected_client,
+        format_request(GET_MEMBERS, "", "").as_bytes(),
+    );
     assert_eq!(
         parse_responses(&fixture.drain_output(rejected_client))[0].status,
         200

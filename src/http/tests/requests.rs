@@ -267,7 +267,8 @@ fn blocking_query_returns_when_index_changes() {
             last_index
         );
         let separator = if path.contains('?') { '&' } else { '?' };
-        let blocking_request_line = |wait: &str| format!("GET {path}{separator}index={last_index}{wait}");
+        let blocking_request_line =
+            |wait: &str| format!("GET {path}{separator}index={last_index}{wait}");
         let (short_waiter, long_waiter) = (
             fixture.start_request(&blocking_request_line("&wait=10s"), "", ""),
             fixture.start_request(&blocking_request_line(""), "", ""),

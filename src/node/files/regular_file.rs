@@ -82,8 +82,8 @@ pub(crate) fn world_readable_warning(path: &Path) -> Option<String> {
     const WORLD_SEARCHABLE: u32 = 0o001;
     let mut ancestors = canonical.ancestors().skip(1);
     // Other users need read permission on the file, and search permission on every directory above it.
-    let is_world_readable =
-        has_mode_bits(&canonical, WORLD_READABLE) && ancestors.all(|dir| has_mode_bits(dir, WORLD_SEARCHABLE));
+    let is_world_readable = has_mode_bits(&canonical, WORLD_READABLE)
+        && ancestors.all(|dir| has_mode_bits(dir, WORLD_SEARCHABLE));
     is_world_readable.then(|| {
         let (display_path, quoted_path) = (path.display(), shell_quote(path));
         format!(

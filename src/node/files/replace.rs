@@ -179,7 +179,10 @@ fn create_temp_sibling(
     access: FileAccess,
 ) -> io::Result<(OsString, File)> {
     let suffix: u32 = system_random().random();
-    resolved.create_sibling(&format!(".{suffix:08x}.{TEMP_FILE_EXTENSION}"), access.mode())
+    resolved.create_sibling(
+        &format!(".{suffix:08x}.{TEMP_FILE_EXTENSION}"),
+        access.mode(),
+    )
 }
 
 /// Copies the owner, extended attributes and permissions of the original to the new file.

@@ -74,7 +74,10 @@ fn repeated_auth_failures_close_connection() {
         );
     }
     assert!(fixture.flush_and_check_closing(id));
-    assert_eq!(fixture.node.sessions().rpc_stats().auth_failures, u64::from(FAILED_AUTHS_MAX));
+    assert_eq!(
+        fixture.node.sessions().rpc_stats().auth_failures,
+        u64::from(FAILED_AUTHS_MAX)
+    );
 }
 
 #[test]

@@ -115,7 +115,10 @@ fn idle_connections_do_not_lock_out_clients() {
     let closed: Vec<_> =
         std::iter::from_fn(|| fixture.node.connections_mut().poll_close()).collect();
     assert!(!closed.contains(&first_client) && !closed.contains(&second_client));
-    assert_eq!(fixture.call_for_error(first_client, "stop", 1, json!({})), "");
+    assert_eq!(
+        fixture.call_for_error(first_client, "stop", 1, json!({})),
+        ""
+    );
 }
 
 #[test]

@@ -84,7 +84,10 @@ fn response_shape_matches_command_for_every_outcome() {
     };
     for (outcome, expected_error) in [
         (OperationOutcome::Done(Ok(())), ""),
-        (OperationOutcome::Done(Err(backend_error())), "backend error"),
+        (
+            OperationOutcome::Done(Err(backend_error())),
+            "backend error",
+        ),
         (OperationOutcome::Left, ""),
         (OperationOutcome::LeftUnconfirmed { events: 3 }, ""),
         // A join that reaches at least one address is reported as a success.

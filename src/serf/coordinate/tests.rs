@@ -190,11 +190,7 @@ fn new_client() -> CoordinateClient {
     CoordinateClient::new(StdRng::seed_from_u64(7))
 }
 
-fn try_observe(
-    client: &mut CoordinateClient,
-    remote: Coordinate,
-    rtt: Duration,
-) -> bool {
+fn try_observe(client: &mut CoordinateClient, remote: Coordinate, rtt: Duration) -> bool {
     client.observe("peer", remote, rtt).is_ok()
 }
 
@@ -211,10 +207,7 @@ fn out_of_range_coordinates_are_rejected() {
         for corrupt in corruptions {
             let (mut client, mut remote) = (new_client(), Coordinate::default());
             corrupt(&mut remote, invalid);
-            assert!(
-                !try_observe(&mut client, remote, rtt),
-                "{invalid}"
-            );
+            assert!(!try_observe(&mut client, remote, rtt), "{invalid}");
             assert_eq!(*client.local(), Coordinate::default());
             assert_eq!(client.peer("peer"), None);
         }
@@ -231,11 +224,7 @@ fn wrong_dimensions_and_long_rtts_are_rejected() {
     let rtt = Duration::from_millis(10);
     assert!(!try_observe(&mut new_client(), origin(7), rtt));
     let (mut client, remote) = (new_client(), Coordinate::default());
-    assert!(try_observe(
-        &mut client,
-        remote.clone(),
-        RTT_MAX
-    ));
+    assert!(try_observe(&mut client, remote.clone(), RTT_MAX));
     let too_long = RTT_MAX + Duration::from_nanos(1);
     assert!(!try_observe(&mut client, remote, too_long));
 }

@@ -185,7 +185,8 @@ impl Inbox {
     ) {
         let origin = self.log.entry(id.origin);
         origin.is_past_horizon |= entry.sent_at >= self.horizon.time();
-        let is_wanted_for_replay = self.horizon.is_replaying() && event.ltime >= history.event_floor();
+        let is_wanted_for_replay =
+            self.horizon.is_replaying() && event.ltime >= history.event_floor();
         let should_emit = origin.is_past_horizon || is_wanted_for_replay;
         if history.record_identified(event) && should_emit {
             cx.emit(Event::User(event.into()));
@@ -335,7 +336,8 @@ impl Inbox {
     /// Evicts the least recently active origins while the table exceeds its capacity, and returns their IDs. The
     /// horizon advances past their last events, so that those events cannot be delivered again.
     pub(super) fn evict_idle_origins(&mut self, cx: &Context) -> Vec<OriginId> {
-        if !std::mem::take(&mut self.needs_capacity_check) || self.log.len() <= origin_capacity(cx) {
+        if !std::mem::take(&mut self.needs_capacity_check) || self.log.len() <= origin_capacity(cx)
+        {
             return Vec::new();
         }
         let idle_origins = self.log.iter();

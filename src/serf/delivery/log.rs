@@ -341,8 +341,8 @@ impl EventLog {
     fn evict_to_capacity(&mut self) {
         while self.bytes() > self.capacity && self.retained_bytes > 0 {
             let origins = self.origins.values_mut();
-            let origins =
-                origins.map(|origin| (&mut origin.retained, Some(&mut origin.last_evicted_sent_at)));
+            let origins = origins
+                .map(|origin| (&mut origin.retained, Some(&mut origin.last_evicted_sent_at)));
             let queues = origins.chain([(&mut self.anonymous, None)]);
             let Some((retained, mut last_evicted_sent_at)) =
                 queues.max_by_key(|(retained, _)| retained.bytes)

@@ -47,7 +47,10 @@ impl LossReporter {
     }
 
     pub(super) fn handle_timeout(&mut self, now: Instant) {
-        self.unlogged_losses.take_due(now).iter().for_each(log_losses);
+        self.unlogged_losses
+            .take_due(now)
+            .iter()
+            .for_each(log_losses);
     }
 
     /// Logs the remaining losses, because the node is shutting down.

@@ -122,7 +122,8 @@ impl SyncScheduler {
     /// its cluster is encrypted and it still lacks verified floors (the lowest Lamport times to accept), which a
     /// sync response supplies.
     pub(super) fn wants_sync(&self, cx: &Context, history: &History) -> bool {
-        self.has_connection_failed || cx.gossip.keyring().is_some() && !history.has_verified_floors()
+        self.has_connection_failed
+            || cx.gossip.keyring().is_some() && !history.has_verified_floors()
     }
 
     /// Whether any serfling node has ever sent this node a summary.
@@ -425,9 +426,9 @@ impl SyncScheduler {
         };
         let attempt = self.attempts.remove(index);
         let reply = reply.and_then(SyncMessage::decode);
-        let Some(reply) =
-            reply.filter(|reply| *reply.from == *attempt.peer && self.responds_to_outstanding_request(reply))
-        else {
+        let Some(reply) = reply.filter(|reply| {
+            *reply.from == *attempt.peer && self.responds_to_outstanding_request(reply)
+        }) else {
             debug!("serf: Event sync with {} failed", attempt.peer);
             self.failed_count += 1;
             self.has_connection_failed = true;

@@ -313,7 +313,8 @@ impl<'a> SyncMessage<'a> {
             item::OFFER => {
                 let ([origin, last_seq, first_retained, base, base_age], name) =
                     read_numbers_and_string(value)?;
-                let is_valid = base <= last_seq && last_seq <= SEQ_MAX && first_retained <= base + 1;
+                let is_valid =
+                    base <= last_seq && last_seq <= SEQ_MAX && first_retained <= base + 1;
                 let offer = Offer {
                     origin,
                     last_seq,

@@ -316,9 +316,8 @@ impl StateReader {
                     (Container::Fields, b"EventLTime") => times.event = read_uint(bytes, offset)?,
                     (Container::Fields, b"LTime") => times.member = read_uint(bytes, offset)?,
                     (Container::Fields, b"QueryLTime") => times.query = read_uint(bytes, offset)?,
-                    (Container::Fields, b"Events") => {
-                        open_containers.push((Container::Slots, read_container_header(bytes, offset)?))
-                    }
+                    (Container::Fields, b"Events") => open_containers
+                        .push((Container::Slots, read_container_header(bytes, offset)?)),
                     (Container::Fields, b"LeftMembers") => {
                         let entry_count = read_container_header(bytes, offset)?;
                         *name_count = name_count.saturating_add(entry_count);

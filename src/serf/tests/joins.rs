@@ -45,7 +45,10 @@ fn cancel_stops_joins_and_queued_key_operations() {
         .filter_map(completed_id)
         .collect();
     completed_ids.sort_unstable();
-    assert_eq!(completed_ids, [small_join_id, running_key_op_id, queued_key_op_id]);
+    assert_eq!(
+        completed_ids,
+        [small_join_id, running_key_op_id, queued_key_op_id]
+    );
     // Canceling again has no effect.
     fixture.serf.cancel(fixture.now, large_join_id);
     fixture.serf.cancel(fixture.now, small_join_id);

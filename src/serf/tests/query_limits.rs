@@ -54,7 +54,8 @@ fn drain_delivered_queries(fixture: &mut Fixture) -> Vec<QueryEvent> {
 #[ignore = "slow"]
 fn query_flood_does_not_starve_other_senders() {
     // The flood either names one source node, or spoofs a new name for every query.
-    let source_name_generators: [fn(u32) -> String; 2] = [|_| "flooder".to_owned(), |id| format!("x{id}")];
+    let source_name_generators: [fn(u32) -> String; 2] =
+        [|_| "flooder".to_owned(), |id| format!("x{id}")];
     for source_name_for in source_name_generators {
         let mut fixture = encrypted_fixture(false);
         fixture.serf.set_clock(Clock::Real(frozen_now));

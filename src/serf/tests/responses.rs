@@ -34,7 +34,9 @@ fn unrequested_query_ack_is_ignored() {
 fn spoofed_responders_are_bounded_and_released() {
     let mut fixture = Fixture::new();
     fixture.add_member("n2", 2);
-    let query_ids: Vec<QueryId> = (0..9).map(|_| send_query_to_n2(&mut fixture, false)).collect();
+    let query_ids: Vec<QueryId> = (0..9)
+        .map(|_| send_query_to_n2(&mut fixture, false))
+        .collect();
     fixture.drain_outputs();
     let accepted_counts = query_ids.iter().map(|query_id| {
         for number in 0..1100 {

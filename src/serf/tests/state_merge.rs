@@ -19,7 +19,11 @@ fn run_until_idle(fixture: &mut Fixture) -> usize {
 }
 
 /// Receives a peer's state on an open stream, without running the event loop iterations that would merge it.
-fn receive_state_without_merging(fixture: &mut Fixture, stream: StreamId, state: &PushPullMessage<'_>) {
+fn receive_state_without_merging(
+    fixture: &mut Fixture,
+    stream: StreamId,
+    state: &PushPullMessage<'_>,
+) {
     let mut user_state = Vec::new();
     state.encode(&mut user_state);
     let mut message = Vec::new();

@@ -346,12 +346,14 @@ impl Connections {
 
     /// Whether there is memory for another response part. One part is always allowed, which guarantees progress.
     pub(crate) fn has_memory_for_part(&self, bytes: usize) -> bool {
-        self.outbox_state.part_bytes.load(Ordering::Relaxed) == 0 || self.responses_can_grow_by(bytes)
+        self.outbox_state.part_bytes.load(Ordering::Relaxed) == 0
+            || self.responses_can_grow_by(bytes)
     }
 
     /// Whether there is memory for another list snapshot. One snapshot is always allowed, which guarantees progress.
     pub(crate) fn has_memory_for_list(&self, bytes: usize) -> bool {
-        self.outbox_state.snapshot_bytes.load(Ordering::Relaxed) == 0 || self.responses_can_grow_by(bytes)
+        self.outbox_state.snapshot_bytes.load(Ordering::Relaxed) == 0
+            || self.responses_can_grow_by(bytes)
     }
 
     /// Whether responses may grow by `bytes`. A quarter of the memory budget is reserved for records.
@@ -428,8 +430,9 @@ impl Connections {
         };
         // Scanning visits every client, so skip it during the cooldown. Urgent memory pressure overrides the
         // cooldown, but never causes two scans at the same instant.
-        let can_skip_scan =
-            |(last_scan, next_scan)| now == last_scan || !is_urgent && (last_scan..next_scan).contains(&now);
+        let can_skip_scan = |(last_scan, next_scan)| {
+            now == last_scan || !is_urgent && (last_scan..next_scan).contains(&now)
+        };
         if is_target_met(self.memory()) || self.stall_scan_cooldown.is_some_and(can_skip_scan) {
             return;
         }

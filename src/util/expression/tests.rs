@@ -33,7 +33,11 @@ fn matches_agree_with_recorded_serf_results() {
                         .collect()
                 };
                 assert_eq!(format_match_results(Anchors::Both), *anchored, "{pattern}");
-                assert_eq!(format_match_results(Anchors::None), *unanchored, "{pattern}");
+                assert_eq!(
+                    format_match_results(Anchors::None),
+                    *unanchored,
+                    "{pattern}"
+                );
             }
             [pattern, expected] => {
                 let error = compile(pattern, Anchors::None)

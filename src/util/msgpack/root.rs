@@ -112,7 +112,8 @@ fn type_error(bytes: &[u8], expected: &dyn Expected) -> Error {
         }
     }
 
-    let Err(error) = inner_deserializer(bytes, NESTING_DEPTH_MAX).deserialize_any(RejectingVisitor(expected));
+    let Err(error) =
+        inner_deserializer(bytes, NESTING_DEPTH_MAX).deserialize_any(RejectingVisitor(expected));
     error
 }
 

@@ -30,8 +30,10 @@ impl ChaosRun {
         // Node 1 is in every seed list, so it may start without joining anyone and wait to be found. Node 0 always
         // keeps its seed list.
         let is_passive_seed = node == 1 && self.chance(0.5);
-        let rejoins_from_snapshot =
-            !is_passive_seed && node != 0 && self.can_rejoin_from_snapshot(node) && self.chance(0.5);
+        let rejoins_from_snapshot = !is_passive_seed
+            && node != 0
+            && self.can_rejoin_from_snapshot(node)
+            && self.chance(0.5);
         if rejoins_from_snapshot || is_passive_seed {
             config.gossip.seeds.clear();
         }

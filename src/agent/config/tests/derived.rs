@@ -40,7 +40,10 @@ fn event_history_grows_with_the_broadcast_rate_within_the_memory_budget() {
     for (budget, expected_history_bytes) in [(1024 * MIB, 32 * MIB), (20 * MIB, MIB)] {
         let rate = 64 * MIB;
         let json = format!(r#"{{"broadcast_rate": {rate}, "memory_budget_bytes": {budget}}}"#);
-        assert_eq!(load_valid(&json).event_history_bytes, expected_history_bytes);
+        assert_eq!(
+            load_valid(&json).event_history_bytes,
+            expected_history_bytes
+        );
     }
 }
 

@@ -165,15 +165,17 @@ fn any_fields() -> impl Strategy<Value = MessageFields> {
         (".{0,40}", payload, versions, any::<bool>()),
     )
         .prop_map(
-            |((seq_or_incarnation, port, addr, node), (sender, payload, versions, nack))| MessageFields {
-                seq_or_incarnation,
-                port,
-                addr,
-                node,
-                sender,
-                payload,
-                versions,
-                nack,
+            |((seq_or_incarnation, port, addr, node), (sender, payload, versions, nack))| {
+                MessageFields {
+                    seq_or_incarnation,
+                    port,
+                    addr,
+                    node,
+                    sender,
+                    payload,
+                    versions,
+                    nack,
+                }
             },
         )
 }

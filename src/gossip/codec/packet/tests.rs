@@ -77,9 +77,12 @@ fn single_message_has_no_compound_header_and_an_optional_checksum() {
     let mut packets = Vec::new();
     let mut rng = StdRng::seed_from_u64(1);
     Envelope::new(plain_config())
-        .seal_packets(&[b"\x08hello"], RECEIVER_PROTOCOL_MAX - 1, &mut rng, |packet| {
-            packets.push(packet)
-        })
+        .seal_packets(
+            &[b"\x08hello"],
+            RECEIVER_PROTOCOL_MAX - 1,
+            &mut rng,
+            |packet| packets.push(packet),
+        )
         .unwrap();
     assert_eq!(packets, [b"\x08hello"]);
 }

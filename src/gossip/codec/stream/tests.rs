@@ -345,7 +345,9 @@ fn nested_stream_compression_is_rejected() {
     assert_eq!(push_pull.nodes_left(), 50);
     // Type 9 is a compressed message.
     let nested_compression = seal(config, StreamEnd::Initiator, &[9; 100]);
-    assert!(rejection_message(plain_config(), &nested_compression).contains("type 9 is not expected"));
+    assert!(
+        rejection_message(plain_config(), &nested_compression).contains("type 9 is not expected")
+    );
 }
 
 /// Passes a whole stream to a reader. Returns the message and the number of calls that it took.

@@ -268,7 +268,11 @@ fn local_node_refutes_until_it_leaves() {
     assert_eq!(fixture.members.leave(fixture.now), 12);
     assert!(fixture.members.has_left);
     for update in [suspect("me", 12), dead("me", "x", 12), alive("me", 1, 20)] {
-        assert_eq!(fixture.apply(&update), ClaimOutcome::Unchanged, "{update:?}");
+        assert_eq!(
+            fixture.apply(&update),
+            ClaimOutcome::Unchanged,
+            "{update:?}"
+        );
         assert_eq!(fixture.state_and_incarnation("me").0, NodeState::Left);
     }
 }

@@ -274,11 +274,15 @@ impl Simulation {
             if is_query {
                 body[query_id_offset] = 0;
             }
-            self.shared.log.append(&body, is_query.then_some(query_id_offset));
+            self.shared
+                .log
+                .append(&body, is_query.then_some(query_id_offset));
             bodies.push(body);
         }
         let mut first_number = None;
-        for ((client, seq), record_limit) in self.clients.iter_mut().zip(recipients).zip(record_limits) {
+        for ((client, seq), record_limit) in
+            self.clients.iter_mut().zip(recipients).zip(record_limits)
+        {
             let Some(seq) = seq else { continue };
             let query_id = is_query.then(|| {
                 client.query_count += 1;
