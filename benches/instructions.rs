@@ -302,7 +302,7 @@ fn measure_timer_wheel() {
 /// Measures receiving 200 typical compressed gossip packets.
 fn measure_packets() {
     let packets = gossip::typical_packets(gossip::EnvelopeKind::Compressed, 200);
-    let mut serf = gossip::joined_serf(gossip::EnvelopeKind::Compressed.envelope());
+    let mut serf = gossip::joined_serf(gossip::EnvelopeKind::Compressed.config());
     measured(&mut || gossip::receive_packets(&mut serf, &packets));
 }
 

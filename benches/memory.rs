@@ -23,7 +23,7 @@ use rand::SeedableRng;
 use rand::rngs::StdRng;
 use serfling::cluster::Cluster;
 use serfling::gossip::BroadcastKind;
-use serfling::gossip::internals::{Ack, Envelope, EnvelopeConfig, Message, StreamEnd};
+use serfling::gossip::internals::{Ack, Envelope, EnvelopeConfig, Message, StreamRole};
 use serfling::model::{NetworkCommand, NetworkEvent, Operation};
 use serfling::serf::{Serf, SerfConfig};
 
@@ -144,7 +144,7 @@ fn join_cluster(serf: &mut Serf, member_count: u32) {
     while serf.poll_network().is_some() {}
     let mut rng = StdRng::seed_from_u64(1);
     let bytes = Envelope::new(uncompressed_envelope()).seal_stream(
-        StreamEnd::Acceptor,
+        StreamRole::Acceptor,
         encode_push_pull_message(member_count),
         &mut rng,
     );

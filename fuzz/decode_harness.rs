@@ -16,8 +16,8 @@ use serfling::agent::config::{
     Config, ConfigReport, EventScript, PipePolicy, Settings, format_duration, parse_duration,
 };
 use serfling::gossip::internals::{
-    Envelope, EnvelopeConfig, Key, Keyring, Label, Message, PacketScratch, StreamEnd,
-    StreamMessage, StreamReader, decode_base64, encode_push_pull, encode_request, encode_user,
+    Envelope, EnvelopeConfig, Key, Keyring, Label, Message, PacketScratch, StreamMessage,
+    StreamReader, StreamRole, decode_base64, encode_push_pull, encode_request, encode_user_message,
 };
 use serfling::model::EventFilter;
 use serfling::model::JoinAddress;
@@ -150,9 +150,9 @@ pub(crate) fn stream(data: &[u8]) {
     };
     let envelope = build_envelope(*flags);
     let sender = if flags & 16 == 0 {
-        StreamEnd::Initiator
+        StreamRole::Initiator
     } else {
-        StreamEnd::Acceptor
+        StreamRole::Acceptor
     };
     let unfragmented = read_stream(&envelope, sender, bytes, usize::MAX);
     let fragmented = read_stream(
@@ -177,7 +177,7 @@ pub(crate) fn stream(data: &[u8]) {
 /// Decodes a stream's message and re-encodes it. Returns `None` if the message is rejected or incomplete.
 fn read_stream(
     envelope: &Envelope,
-    sender: StreamEnd,
+    sender: StreamRole,
     bytes: &[u8],
     fragment_len: usize,
 ) -> Option<Vec<u8>> {
@@ -193,7 +193,7 @@ fn read_stream(
             if let Some(task) = reader.take_task() {
                 reader.handle_task_output(task.run());
             }
-            if !reader.is_busy() {
+            if !reader.has_pending_work() {
                 break;
             }
             input = &[];
@@ -226,7 +226,7 @@ fn encode_stream_message(message: StreamMessage) -> Option<Vec<u8>> {
         }
         StreamMessage::User(message) => {
             serf_message(&message);
-            encode_user(&message, &mut out);
+            encode_user_message(&message, &mut out);
         }
         StreamMessage::Request(message) => return Some(encode_request(&message)),
         StreamMessage::Ping { .. } | StreamMessage::Ack { .. } | StreamMessage::Error(_) => {

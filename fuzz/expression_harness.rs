@@ -57,9 +57,9 @@ fn try_match(expression: &Expression, text: &str) -> Option<bool> {
     let matched = Matcher::default().matches(expression, text, &mut budget);
     let steps_max = (text.len() + 1) * expression.memory_usage();
     assert!(
-        budget.steps() <= steps_max as u64,
+        budget.charged_steps() <= steps_max as u64,
         "{} steps",
-        budget.steps()
+        budget.charged_steps()
     );
     matched.ok()
 }

@@ -21,7 +21,7 @@ use rand::SeedableRng;
 use rand::rngs::StdRng;
 use serfling::cluster::{Cluster, Output};
 use serfling::gossip::internals::{
-    Ack, Claim, Key, Keyring, Message, NodeState, Ping, Versions, encode_push_pull,
+    Ack, Key, Keyring, MembershipUpdate, Message, NodeState, Ping, Versions, encode_push_pull,
 };
 use serfling::model::{
     Event, KeyOperation, MemberStatus, NetworkCommand, NetworkEvent, Operation, OperationId,
@@ -146,7 +146,7 @@ impl Fixture {
         config.tags_file = (flags & 2 != 0).then(|| "tags".into());
         config.early_done = flags & 4 != 0;
         if flags & 8 != 0 {
-            config.snapshot = Some(Snapshot::new(now, b"", AfterLeave::StayAway));
+            config.snapshot = Some(Snapshot::new(now, b"", AfterLeave::DoNotRejoin));
         }
         if flags & 16 != 0 {
             let key = Key::new(&[7; 16]).expect("the key length is valid");
@@ -213,18 +213,18 @@ impl Fixture {
         let message = match input.byte() % 4 {
             0 | 1 => {
                 let claimed_addr = node_addr(usize::from(input.byte() % 8));
-                Message::Claim(Claim {
+                Message::Update(MembershipUpdate {
                     incarnation,
                     node: node.into(),
                     addr: Some(claimed_addr.ip()),
                     port: claimed_addr.port(),
                     meta: input.choose(&[&b""[..], b"\xff\x81\xa4role\xa3web", b"\xff\xc1", b"db"]),
                     versions: input.choose(&[Some(Versions::CURRENT), None]),
-                    ..Claim::default()
+                    ..MembershipUpdate::default()
                 })
             }
-            2 => Message::Claim(Claim::suspect(node, incarnation, from)),
-            _ => Message::Claim(Claim::dead(node, incarnation, from)),
+            2 => Message::Update(MembershipUpdate::suspect(node, incarnation, from)),
+            _ => Message::Update(MembershipUpdate::dead(node, incarnation, from)),
         };
         self.receive_packet(&message.to_bytes());
     }
@@ -372,8 +372,8 @@ impl Fixture {
     /// Receives a push/pull from a peer. One time in four, the message is cut off after three quarters of its
     /// length.
     fn receive_push_pull(&mut self, input: &mut FuzzInput<'_>) {
-        let nodes: Vec<Claim<'_>> = (0..input.byte() % 6)
-            .map(|_| Claim {
+        let nodes: Vec<MembershipUpdate<'_>> = (0..input.byte() % 6)
+            .map(|_| MembershipUpdate {
                 node: input.choose(&NODE_NAMES).into(),
                 addr: Some(node_addr(usize::from(input.byte() % 8)).ip()),
                 port: 7946,
@@ -386,7 +386,7 @@ impl Fixture {
                     NodeState::Left,
                 ]),
                 versions: input.choose(&[Some(Versions::CURRENT), None]),
-                ..Claim::default()
+                ..MembershipUpdate::default()
             })
             .collect();
         let mut serf_state = Vec::new();

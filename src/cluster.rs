@@ -278,7 +278,7 @@ pub trait Cluster {
 
     /// Returns when a member's status last changed, which member reported the change, and the cause of a failure, if
     /// known.
-    fn status_since(&self, node: &str) -> Option<StatusChange> {
+    fn last_status_change(&self, node: &str) -> Option<StatusChange> {
         None
     }
 

@@ -13,8 +13,8 @@ use rand::rngs::StdRng;
 use rand::seq::SliceRandom;
 use serfling::cluster::Cluster;
 use serfling::gossip::internals::{
-    Claim, Envelope, EnvelopeConfig, Key, Keyring, Message, NodeState, PacketScratch, Ping,
-    StreamEnd, Versions, encode_push_pull,
+    Envelope, EnvelopeConfig, Key, Keyring, MembershipUpdate, Message, NodeState, PacketScratch,
+    Ping, StreamRole, Versions, encode_push_pull,
 };
 use serfling::model::{NetworkCommand, NetworkEvent, StreamId};
 use serfling::serf::internals::{PushPullMessage, QueryMessage, UserEventMessage};
@@ -62,7 +62,7 @@ pub(crate) enum EnvelopeKind {
 }
 
 impl EnvelopeKind {
-    pub(crate) fn envelope(self) -> EnvelopeConfig {
+    pub(crate) fn config(self) -> EnvelopeConfig {
         let mut config = EnvelopeConfig::default();
         config.keyring =
             matches!(self, Self::Encrypted).then(|| Keyring::new(Key::new(&[7; 32]).unwrap()));
@@ -76,7 +76,7 @@ const PROTOCOL_VERSION: u8 = 5;
 
 /// Builds typical gossip packets, each with a ping, eight alive messages, a user event and a suspect message.
 pub(crate) fn typical_packets(envelope_kind: EnvelopeKind, packet_count: u32) -> Vec<Vec<u8>> {
-    let envelope = Envelope::new(envelope_kind.envelope());
+    let envelope = Envelope::new(envelope_kind.config());
     let mut rng = StdRng::seed_from_u64(1);
     let mut packets = Vec::new();
     for index in 0..packet_count {
@@ -93,7 +93,7 @@ pub(crate) fn typical_packets(envelope_kind: EnvelopeKind, packet_count: u32) ->
         for offset in 0..8 {
             let name = format!("node-{:04}", (index * 8 + offset) % 1000);
             messages.push(
-                Message::Claim(Claim {
+                Message::Update(MembershipUpdate {
                     // 125 packets cover all 1,000 names. The incarnation then increases, so that the messages remain
                     // updates.
                     incarnation: 1 + index / 125,
@@ -102,7 +102,7 @@ pub(crate) fn typical_packets(envelope_kind: EnvelopeKind, packet_count: u32) ->
                     port: 7946,
                     meta: b"\xff\x81\xa4role\xa3web",
                     versions: Some(Versions::CURRENT),
-                    ..Claim::default()
+                    ..MembershipUpdate::default()
                 })
                 .to_bytes(),
             );
@@ -117,8 +117,8 @@ pub(crate) fn typical_packets(envelope_kind: EnvelopeKind, packet_count: u32) ->
         }
         .encode(&mut event);
         messages.push(Message::User(&event).to_bytes());
-        let suspect = Claim::suspect("node-0000", 0, "node-0001");
-        messages.push(Message::Claim(suspect).to_bytes());
+        let suspect = MembershipUpdate::suspect("node-0000", 0, "node-0001");
+        messages.push(Message::Update(suspect).to_bytes());
         envelope
             .seal_packets(&messages, PROTOCOL_VERSION, &mut rng, |packet| {
                 packets.push(packet);
@@ -135,16 +135,19 @@ pub(crate) fn encode_push_pull_message(member_count: u32) -> Vec<u8> {
         .map(|index| format!("node-{index:05}"))
         .collect();
     names.shuffle(&mut StdRng::seed_from_u64(2));
-    let nodes = names.iter().enumerate().map(|(index, name)| Claim {
-        node: name.into(),
-        addr: Some(node_addr(index as u32 + 1).ip()),
-        port: 7946,
-        meta: b"\xff\x82\xa2dc\xa4east\xa4role\xa3web",
-        incarnation: 1,
-        state: NodeState::Alive,
-        versions: Some(Versions::CURRENT),
-        ..Claim::default()
-    });
+    let nodes = names
+        .iter()
+        .enumerate()
+        .map(|(index, name)| MembershipUpdate {
+            node: name.into(),
+            addr: Some(node_addr(index as u32 + 1).ip()),
+            port: 7946,
+            meta: b"\xff\x82\xa2dc\xa4east\xa4role\xa3web",
+            incarnation: 1,
+            state: NodeState::Alive,
+            versions: Some(Versions::CURRENT),
+            ..MembershipUpdate::default()
+        });
     let serf_state = PushPullMessage {
         ltime: 10,
         status_ltimes: names.iter().map(|name| ((&**name).into(), 1)).collect(),
@@ -205,7 +208,7 @@ pub(crate) fn merge_push_pull(serf: &mut Serf, stream_id: u64, bytes: &[u8]) {
 pub(crate) fn sealed_push_pull(envelope: EnvelopeConfig, member_count: u32) -> Vec<u8> {
     let mut rng = StdRng::seed_from_u64(1);
     Envelope::new(envelope).seal_stream(
-        StreamEnd::Initiator,
+        StreamRole::Initiator,
         encode_push_pull_message(member_count),
         &mut rng,
     )

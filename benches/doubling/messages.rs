@@ -9,7 +9,7 @@ use rand::SeedableRng;
 use rand::rngs::StdRng;
 use serfling::cluster::Cluster;
 use serfling::gossip::internals::{
-    Ack, Claim, Envelope, EnvelopeConfig, Key, Keyring, Message, Ping, Versions,
+    Ack, Envelope, EnvelopeConfig, Key, Keyring, MembershipUpdate, Message, Ping, Versions,
 };
 use serfling::model::{KeyOperation, Operation};
 use serfling::serf::Serf;
@@ -81,7 +81,7 @@ pub(crate) const CASES: &[Case] = &[
     ("suspects", 500, |n| {
         measure_messages_per_member(n, |i| {
             let (node, from, incarnation) = (&*format!("node-{i:05}"), "node-00000", 1);
-            Message::Claim(Claim::suspect(node, incarnation, from))
+            Message::Update(MembershipUpdate::suspect(node, incarnation, from))
                 .to_bytes()
                 .to_vec()
         });
@@ -89,7 +89,7 @@ pub(crate) const CASES: &[Case] = &[
     ("deads", 1000, |n| {
         measure_messages_per_member(n, |i| {
             let (node, from, incarnation) = (&*format!("node-{i:05}"), "node-00000", 1);
-            Message::Claim(Claim::dead(node, incarnation, from))
+            Message::Update(MembershipUpdate::dead(node, incarnation, from))
                 .to_bytes()
                 .to_vec()
         });
@@ -99,7 +99,7 @@ pub(crate) const CASES: &[Case] = &[
         let mut serf = serf_with_members(n);
         let suspects = (0..n).map(|i| {
             let (node, from, incarnation) = (&*format!("node-{i:05}"), "node-00000", 1);
-            Message::Claim(Claim::suspect(node, incarnation, from))
+            Message::Update(MembershipUpdate::suspect(node, incarnation, from))
                 .to_bytes()
                 .to_vec()
         });
@@ -270,11 +270,11 @@ pub(crate) const CASES: &[Case] = &[
             .for_each(|i| meta.extend([0xa2, b'a' + (i / 26) as u8, b'a' + (i % 26) as u8, 0xa0]));
         measure_messages(200, |i| {
             let node = &*format!("node-{i:05}");
-            let tagged_update = Claim {
+            let tagged_update = MembershipUpdate {
                 meta: &meta,
                 ..alive_update(node, i, 1)
             };
-            Message::Claim(tagged_update).to_bytes()
+            Message::Update(tagged_update).to_bytes()
         });
     }),
     // A response to `list-keys` that contains `n` encryption keys.
@@ -346,20 +346,20 @@ pub(crate) const CASES: &[Case] = &[
 ];
 
 /// Builds an alive update for `node` with the tag `role=web`. `index` selects its address.
-fn alive_update(node: &str, index: usize, incarnation: u32) -> Claim<'_> {
-    Claim {
+fn alive_update(node: &str, index: usize, incarnation: u32) -> MembershipUpdate<'_> {
+    MembershipUpdate {
         incarnation,
         node: node.into(),
         addr: Some(gossip::node_addr(1 + index as u32).ip()),
         port: 7946,
         meta: b"\xff\x81\xa4role\xa3web",
         versions: Some(Versions::CURRENT),
-        ..Claim::default()
+        ..MembershipUpdate::default()
     }
 }
 
 fn encode_alive(node: &str, index: usize, incarnation: u32) -> Vec<u8> {
-    Message::Claim(alive_update(node, index, incarnation)).to_bytes()
+    Message::Update(alive_update(node, index, incarnation)).to_bytes()
 }
 
 /// Wraps the Serf message that `encode` writes in a memberlist user message.

@@ -10,7 +10,7 @@ use rand::SeedableRng;
 use rand::rngs::StdRng;
 use serfling::cluster::Cluster;
 use serfling::gossip::internals::{
-    Envelope, EnvelopeConfig, StreamEnd, encode_push_pull, encode_user,
+    Envelope, EnvelopeConfig, StreamRole, encode_push_pull, encode_user_message,
 };
 use serfling::model::{NetworkEvent, StreamId};
 use serfling::serf::Serf;
@@ -38,18 +38,18 @@ pub(crate) const CASES: &[Case] = &[
     }),
     // The push/pull arrives in fragments of 7 bytes.
     ("push-pull-fragmented", 500, |n| {
-        let bytes = gossip::sealed_push_pull(EnvelopeKind::Plain.envelope(), n as u32);
-        let mut serf = gossip::new_serf(EnvelopeKind::Plain.envelope());
+        let bytes = gossip::sealed_push_pull(EnvelopeKind::Plain.config(), n as u32);
+        let mut serf = gossip::new_serf(EnvelopeKind::Plain.config());
         measure_serf(&mut serf, &mut |serf| receive_fragmented(serf, &bytes, 7));
     }),
     ("push-pull-fragmented-compressed", 500, |n| {
-        let bytes = gossip::sealed_push_pull(EnvelopeKind::Compressed.envelope(), n as u32);
-        let mut serf = gossip::new_serf(EnvelopeKind::Compressed.envelope());
+        let bytes = gossip::sealed_push_pull(EnvelopeKind::Compressed.config(), n as u32);
+        let mut serf = gossip::new_serf(EnvelopeKind::Compressed.config());
         measure_serf(&mut serf, &mut |serf| receive_fragmented(serf, &bytes, 7));
     }),
     // A node with `n` members sends its own state in response to small push/pulls.
     ("push-pull-response", 1000, |n| {
-        let plain_config = EnvelopeKind::Plain.envelope();
+        let plain_config = EnvelopeKind::Plain.config();
         let mut serf = gossip::new_serf(plain_config.clone());
         gossip::merge_push_pull(
             &mut serf,
@@ -130,7 +130,7 @@ pub(crate) const CASES: &[Case] = &[
         }
         .encode(&mut query);
         let mut message = Vec::new();
-        encode_user(&query, &mut message);
+        encode_user_message(&query, &mut message);
         measure_stream(&message);
     }),
     ("stream-event-payload", 20_000, |n| {
@@ -146,12 +146,12 @@ pub(crate) const CASES: &[Case] = &[
         }
         .encode(&mut event);
         let mut message = Vec::new();
-        encode_user(&event, &mut message);
+        encode_user_message(&event, &mut message);
         measure_stream(&message);
     }),
     // `n` inbound streams are open at the same time.
     ("streams", 200, |n| {
-        let mut serf = gossip::new_serf(EnvelopeKind::Plain.envelope());
+        let mut serf = gossip::new_serf(EnvelopeKind::Plain.config());
         let now = gossip::frozen_now();
         let from = gossip::node_addr(9);
         measure_serf(&mut serf, &mut |serf| {
@@ -169,8 +169,8 @@ pub(crate) const CASES: &[Case] = &[
 
 /// Measures merging a push/pull twice: first when all members are new, and then when all are known.
 fn measure_merge(envelope_kind: EnvelopeKind, member_count: usize) {
-    let bytes = gossip::sealed_push_pull(envelope_kind.envelope(), member_count as u32);
-    let mut serf = gossip::new_serf(envelope_kind.envelope());
+    let bytes = gossip::sealed_push_pull(envelope_kind.config(), member_count as u32);
+    let mut serf = gossip::new_serf(envelope_kind.config());
     measure_serf(&mut serf, &mut |serf| {
         gossip::merge_push_pull(serf, 0, &bytes);
         gossip::merge_push_pull(serf, 1, &bytes);
@@ -198,7 +198,7 @@ fn measure_stream(message: &[u8]) {
     let envelope = EnvelopeConfig::default();
     let mut rng = StdRng::seed_from_u64(1);
     let bytes =
-        Envelope::new(envelope.clone()).seal_stream(StreamEnd::Initiator, message, &mut rng);
+        Envelope::new(envelope.clone()).seal_stream(StreamRole::Initiator, message, &mut rng);
     let mut serf = gossip::new_serf(envelope);
     measure_serf(&mut serf, &mut |serf| {
         gossip::merge_push_pull(serf, 0, &bytes);

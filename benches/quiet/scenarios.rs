@@ -68,7 +68,7 @@ pub(crate) const BENCHMARKS: &[Benchmark] = &[
         metric_labels: &["event to handler completion"],
         round_count: 15,
         instance_count: 1,
-        create_scenario: |kind| Box::new(single_node::EventHandler::new(kind)),
+        create_scenario: |kind| Box::new(single_node::EventHandlerScenario::new(kind)),
     },
     Benchmark {
         name: "event-stream",
@@ -82,14 +82,14 @@ pub(crate) const BENCHMARKS: &[Benchmark] = &[
         metric_labels: &["`tags` with a tags file, request to response"],
         round_count: 15,
         instance_count: 1,
-        create_scenario: |kind| Box::new(single_node::TagsFile::new(kind)),
+        create_scenario: |kind| Box::new(single_node::TagsFileScenario::new(kind)),
     },
     Benchmark {
         name: "install-key",
         metric_labels: &["`install-key` with a keyring file, request to response"],
         round_count: 15,
         instance_count: 1,
-        create_scenario: |kind| Box::new(single_node::InstallKey::new(kind)),
+        create_scenario: |kind| Box::new(single_node::InstallKeyScenario::new(kind)),
     },
     Benchmark {
         name: "sighup",
@@ -103,7 +103,7 @@ pub(crate) const BENCHMARKS: &[Benchmark] = &[
         metric_labels: &["`-retry-join -retry-interval=1s`, start of the seed to its stream"],
         round_count: 9,
         instance_count: 1,
-        create_scenario: |kind| Box::new(joins::LateSeed::new(kind)),
+        create_scenario: |kind| Box::new(joins::LateSeedScenario::new(kind)),
     },
     Benchmark {
         name: "retry-max",
@@ -128,7 +128,7 @@ pub(crate) const BENCHMARKS: &[Benchmark] = &[
         ],
         round_count: 9,
         instance_count: 1,
-        create_scenario: |kind| Box::new(joins::Join::new(kind)),
+        create_scenario: |kind| Box::new(joins::JoinScenario::new(kind)),
     },
     Benchmark {
         name: "leave",
@@ -138,7 +138,7 @@ pub(crate) const BENCHMARKS: &[Benchmark] = &[
         ],
         round_count: 9,
         instance_count: 2,
-        create_scenario: |kind| Box::new(shutdown::Leave::new(kind)),
+        create_scenario: |kind| Box::new(shutdown::LeaveScenario::new(kind)),
     },
     Benchmark {
         name: "sigint",

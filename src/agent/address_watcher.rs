@@ -210,7 +210,7 @@ impl AdvertisedHostname {
     fn poll_changed_ip(&mut self, now: Instant, server: &Server<Serf>) -> Option<IpAddr> {
         if self.next_resolve_at <= now {
             self.next_resolve_at = now + RESOLVE_INTERVAL;
-            if !self.resolver.is_busy() {
+            if !self.resolver.has_outstanding_jobs() {
                 // Only one lookup runs at a time, so its ID is arbitrary.
                 self.resolver.resolve(0, self.host.clone());
             }

@@ -114,12 +114,12 @@ impl AgentCore {
             config,
             ..Self::default()
         };
-        let unhandled = node.with_cluster(now, |serf| serf.take_unhandled(now));
+        let unhandled = node.with_cluster(now, |serf| serf.take_unhandled_events(now));
         if !unhandled.is_empty() {
             let count = unhandled.len();
             info!("agent: Restored {count} events that were waiting for handlers at shutdown");
         }
-        agent_core.handlers.restore(now, unhandled);
+        agent_core.handlers.restore_unhandled_events(now, unhandled);
         agent_core.sync_config_to_node(node);
         agent_core
     }
@@ -219,20 +219,20 @@ impl AgentCore {
 
     /// During shutdown, moves the user events that are still queued after `SAVE_UNHANDLED_DELAY` into the snapshot,
     /// so that their handlers run after a restart. Call this after every event loop iteration.
-    pub(super) fn save_unhandled(&mut self, now: Instant, node: &mut Node<Serf>) {
+    pub(super) fn save_unhandled_events(&mut self, now: Instant, node: &mut Node<Serf>) {
         if !self.is_stopping
             || self.save_unhandled_at.is_some()
-            || !node.cluster().can_save_unhandled()
+            || !node.cluster().can_save_unhandled_events()
         {
             return;
         }
-        let events = self.handlers.take_unhandled();
+        let events = self.handlers.take_unhandled_events();
         if !events.is_empty() {
             let count = events.len();
             info!(
                 "agent: Saving {count} events in the snapshot; their handlers run after the restart"
             );
-            node.with_cluster(now, |serf| serf.save_unhandled(now, events));
+            node.with_cluster(now, |serf| serf.save_unhandled_events(now, events));
         }
     }
 
@@ -243,7 +243,7 @@ impl AgentCore {
 
     /// Logs the events whose handlers will never run, or may not finish.
     pub(super) fn log_unhandled_events(&mut self) {
-        self.handlers.log_unhandled();
+        self.handlers.log_unhandled_events();
     }
 
     fn stop_abruptly(&mut self) {
@@ -404,7 +404,7 @@ impl AgentCore {
                 }
                 self.handlers.handle_event(now, event);
             }
-            NodeEvent::Child(job_id, event) => self.handlers.handle_child(now, job_id, event),
+            NodeEvent::Child(job_id, event) => self.handlers.handle_child_event(now, job_id, event),
             NodeEvent::Output(Output::Evicted { reason }) => {
                 error!(
                     "agent: {reason}: restart this agent with a different name (-node=NAME), or stop the other agent"
@@ -417,7 +417,7 @@ impl AgentCore {
             }) => {
                 #[cfg(feature = "mdns")]
                 if let Some(discovery) = &mut self.discovery {
-                    discovery.handle_completed(operation_id, &outcome);
+                    discovery.log_join_outcome(operation_id, &outcome);
                 }
                 if self
                     .startup_joins

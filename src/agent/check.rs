@@ -47,7 +47,7 @@ pub fn check_config(config_paths: &[PathBuf], flags: &Settings) -> ConfigReport 
     // in for the address that the user intended. Binding it could cause a misleading error, so it is skipped.
     let (has_errors, defaults) = (!report.errors.is_empty(), Settings::defaults());
     let should_check_address =
-        |option: &str| !has_errors || config.settings.text(option) != defaults.text(option);
+        |option: &str| !has_errors || config.settings.scalar(option) != defaults.scalar(option);
     report.errors.append(&mut report.tolerated_errors);
     report.run_checks(&config, &should_check_address);
     report
@@ -70,14 +70,14 @@ impl ConfigReport {
     fn run_checks(&mut self, config: &Config, should_check_address: &dyn Fn(&str) -> bool) {
         // Exceeding the file size limit raises SIGXFSZ, which must not kill the check.
         self.record_error(daemon::catch_unused_signals());
-        self.record_error(daemon::raise_fd_limit());
+        self.record_error(daemon::ensure_descriptor_limit());
         if let Some(facility) = config.syslog {
             let result = Syslog::connect(facility);
             self.record_error(result);
         }
         // An invalid key has already been reported.
         let is_key_invalid =
-            config.encrypt_key.is_none() && config.settings.text("encrypt_key").is_some();
+            config.encrypt_key.is_none() && config.settings.scalar("encrypt_key").is_some();
         let keyring = (!is_key_invalid).then(|| keys::load_keyring(config, &mut self.warnings));
         let keyring = keyring.and_then(|keyring| self.record_error(keyring));
         let tags = self.record_error(serf_config::load_tags(config));

@@ -58,7 +58,7 @@ const NODE_NAME_BYTES_MAX: usize = 128;
 /// this long to reach other nodes.
 const RETRY_AND_BROADCAST_DURATION_MIN: Duration = Duration::from_secs(1);
 /// The shortest positive duration. It is substituted for negative durations, which Serf accepts.
-const DURATION_MIN: Duration = Duration::from_nanos(1);
+const POSITIVE_DURATION_MIN: Duration = Duration::from_nanos(1);
 
 /// The standard statsd port, which statsite uses too.
 const DEFAULT_STATSD_PORT: u16 = 8125;
@@ -286,7 +286,7 @@ impl Config {
     /// The setting is replaced with a hash, which lets a reload detect that the key has changed.
     pub(super) fn discard_encrypt_key(&mut self, hasher: &RandomState) {
         self.encrypt_key = None;
-        if let Some(encoded_key) = self.settings.text("encrypt_key") {
+        if let Some(encoded_key) = self.settings.scalar("encrypt_key") {
             let hash = hasher.hash_one(encoded_key).to_string();
             self.settings.set_scalar("encrypt_key", hash);
         }
@@ -332,7 +332,7 @@ impl Config {
             ("metrics_addr", cfg!(feature = "http")),
             ("dns_addr", cfg!(feature = "dns")),
         ] {
-            if !is_compiled_in && self.settings.text(option).is_some() {
+            if !is_compiled_in && self.settings.scalar(option).is_some() {
                 report.reject(option, OptionError::FeatureDisabled);
             }
         }
@@ -400,7 +400,7 @@ impl Config {
             ("reconnect_timeout", self.reconnect_timeout),
             ("tombstone_timeout", self.tombstone_timeout),
         ] {
-            if duration == DURATION_MIN {
+            if duration == POSITIVE_DURATION_MIN {
                 report.warn(format!(
                     "{option} is not positive, so nodes are removed immediately"
                 ));
@@ -418,7 +418,7 @@ fn clamp_unusable_values(settings: &mut Settings, report: &mut ConfigReport) {
         "retry_interval",
         "broadcast_timeout",
     ] {
-        let text = settings.text(option).unwrap_or_default();
+        let text = settings.scalar(option).unwrap_or_default();
         let is_too_large = text
             .parse::<usize>()
             .is_ok_and(|bytes| bytes > PACKET_BYTES_MAX);

@@ -33,7 +33,7 @@ use super::log::{Logger, install_logger};
 use super::metrics::{self, MetricsReporter};
 use super::serf_config;
 use super::systemd::notify_service_manager;
-use crate::node::files::{FileAccess, replace};
+use crate::node::files::{FileAccess, write_atomically};
 use crate::node::{NodeEvent, RunError, Server};
 use crate::reactor::helpers::HelperPool;
 use crate::reactor::{descriptor_limit, raise_descriptor_limit};
@@ -74,7 +74,7 @@ pub fn run(
     let log = install_logger(&config)?;
     log.print_status("==> Starting Serf agent...");
     info!("agent: Serf agent starting");
-    raise_fd_limit()?;
+    ensure_descriptor_limit()?;
     for warning in flag_warnings.iter().chain(&warnings) {
         warn!("agent: {warning}");
     }
@@ -87,7 +87,7 @@ pub fn run(
     let after_leave = if config.rejoin_after_leave {
         AfterLeave::Rejoin
     } else {
-        AfterLeave::StayAway
+        AfterLeave::DoNotRejoin
     };
     let (rpc_server_config, log_ring) = (rpc_config(&config), Arc::clone(&log.ring));
     let server = Server::serf_with_port(
@@ -98,7 +98,8 @@ pub fn run(
         log_ring,
     );
     let mut server = server?;
-    server.node_mut().owner_stats_mut().process = Some(metrics::process_stats_source(log, &config));
+    server.node_mut().owner_stats_mut().process =
+        Some(metrics::process_stats_callback(log, &config));
     let mut agent_core = AgentCore::new(Instant::now(), config.clone(), server.node_mut());
     if !config.collectors.is_empty() {
         agent_core.metrics_reporter =
@@ -135,7 +136,7 @@ pub fn run(
     server.watch_signals(&HANDLED_SIGNALS)?;
     if let (Some(path), Some(rpc_addr)) = (&config.rpc_addr_file, &rpc_addr) {
         // Write atomically, because other processes wait for this file to appear.
-        let result = replace(path, format!("{rpc_addr}\n").as_bytes(), FileAccess::Public);
+        let result = write_atomically(path, format!("{rpc_addr}\n").as_bytes(), FileAccess::Public);
         result.map_err(|source| StartError::RpcAddressFile {
             path: path.clone(),
             source,
@@ -165,7 +166,7 @@ pub fn run(
 /// # Errors
 ///
 /// Fails if the resulting limit is below `FD_LIMIT_MIN`.
-pub(super) fn raise_fd_limit() -> Result<(), StartError> {
+pub(super) fn ensure_descriptor_limit() -> Result<(), StartError> {
     if let Err(error) = raise_descriptor_limit() {
         warn!("agent: Failed to raise the file descriptor limit: {error}");
     }
@@ -410,7 +411,7 @@ impl Daemon {
                 None => break,
             }
         }
-        agent_core.save_unhandled(now, server.node_mut());
+        agent_core.save_unhandled_events(now, server.node_mut());
     }
 }
 

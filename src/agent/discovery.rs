@@ -174,7 +174,7 @@ impl Discovery {
     }
 
     /// Logs the result of a join that discovery started.
-    pub(super) fn handle_completed(
+    pub(super) fn log_join_outcome(
         &mut self,
         operation_id: OperationId,
         outcome: &OperationOutcome,

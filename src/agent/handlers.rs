@@ -32,7 +32,9 @@ use signal_hook::consts::{SIGKILL, SIGTERM};
 pub(super) use self::invocation::build_child_spec;
 pub(crate) use self::invocation::format_tags;
 pub use self::invocation::{EventScript, InvalidHandler};
-use self::job::{Job, JobRun, OUTPUT_BYTES_MAX, OutputTail, TimerAction, is_busy};
+use self::job::{
+    Job, JobRun, OUTPUT_BYTES_MAX, OutputTail, TimerAction, must_wait_for_running_job,
+};
 use self::outcomes::{PendingOutcomes, outcome_from_exit};
 use self::queue::{HandlerQueue, ReadyCommand, matching_commands};
 use crate::model::{Event, HandlerStats, Histogram, MemoryBudget, QueryId, QueryOutcome};
@@ -164,12 +166,12 @@ impl HandlerScheduler {
     /// may outlive the agent, as in Serf.
     pub(super) fn is_drained(&self) -> bool {
         let mut jobs = self.jobs.range(self.first_awaited_job_id.unwrap_or(0)..);
-        self.stats().queued == 0 && !jobs.any(|(_, job)| job.running().is_some())
+        self.stats().queued == 0 && !jobs.any(|(_, job)| job.active_run().is_some())
     }
 
     /// Removes the queued user events, so that the next run of the agent can [restore](Self::restore) them. Shutdown
     /// then waits for all running commands, because the restored events must not overtake them.
-    pub(super) fn take_unhandled(&mut self) -> Vec<UnhandledEvent> {
+    pub(super) fn take_unhandled_events(&mut self) -> Vec<UnhandledEvent> {
         let events = self.events.take_user_events();
         if !events.is_empty() {
             self.first_awaited_job_id = Some(0);
@@ -178,14 +180,14 @@ impl HandlerScheduler {
     }
 
     /// Queues the events that the previous run of the agent has left unhandled.
-    pub(super) fn restore(&mut self, now: Instant, events: Vec<UnhandledEvent>) {
+    pub(super) fn restore_unhandled_events(&mut self, now: Instant, events: Vec<UnhandledEvent>) {
         for saved in events {
             self.enqueue(now, Event::User(saved.event), saved.started_handlers);
         }
     }
 
     /// Logs the events whose handlers will never run, or may not finish, because the agent is exiting.
-    pub(super) fn log_unhandled(&mut self) {
+    pub(super) fn log_unhandled_events(&mut self) {
         self.unlogged_drops
             .take()
             .into_iter()
@@ -241,7 +243,7 @@ impl HandlerScheduler {
                     .push_back(HandlerCommand::Outcome(query.id, outcome));
             }
             self.counters.dropped += 1;
-            *self.unlogged_drops.current(now) += 1;
+            *self.unlogged_drops.pending_mut(now) += 1;
         }
         self.start_ready_commands(now);
     }
@@ -266,7 +268,8 @@ impl HandlerScheduler {
         while self.queued_count() > 0 {
             self.expire_blocking_job(now);
             let jobs = &self.jobs;
-            let is_command_busy = |command: &str, event: &Event| is_busy(jobs, command, event);
+            let is_command_busy =
+                |command: &str, event: &Event| must_wait_for_running_job(jobs, command, event);
             let query_candidate = self.queries.find_ready(&self.scripts, is_command_busy);
             if self.blocking_job.is_some() {
                 let Some(query) = query_candidate else { break };
@@ -301,7 +304,7 @@ impl HandlerScheduler {
     fn expire_blocking_job(&mut self, now: Instant) {
         if let Some((job_id, _)) = self.blocking_job.take_if(|(_, deadline)| *deadline <= now)
             && let Some(job) = self.jobs.get(&job_id)
-            && let Some(run) = job.running()
+            && let Some(run) = job.active_run()
         {
             warn!(
                 "agent: Script '{}' is still running after {:.1?}: other handlers no longer wait for it",
@@ -351,13 +354,13 @@ impl HandlerScheduler {
     fn background_wait(&self, job_id: u64, command: &str) -> Duration {
         let other_jobs = self.jobs.iter().filter(|(other, _)| **other != job_id);
         let lingering =
-            other_jobs.filter(|(_, job)| *job.command == *command && job.running().is_none());
+            other_jobs.filter(|(_, job)| *job.command == *command && job.active_run().is_none());
         // Cap the shift so that the `u32` divisor cannot overflow.
         BACKGROUND_WAIT / (1 << lingering.count().min(31))
     }
 
     /// Handles an event from a command's process.
-    pub fn handle_child(&mut self, now: Instant, job_id: u64, event: ChildEvent) {
+    pub fn handle_child_event(&mut self, now: Instant, job_id: u64, event: ChildEvent) {
         let run = self.jobs.get_mut(&job_id).and_then(|job| job.run.as_mut());
         match (event, run) {
             (ChildEvent::Stdout(bytes), Some(run)) => run.output.extend(&bytes),
@@ -373,7 +376,7 @@ impl HandlerScheduler {
         let job = self
             .jobs
             .get_mut(&job_id)
-            .filter(|job| job.running().is_some());
+            .filter(|job| job.active_run().is_some());
         let Some(Job {
             command,
             run: Some(run),

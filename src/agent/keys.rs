@@ -18,7 +18,7 @@ use zeroize::Zeroizing;
 use super::StartError;
 use super::config::Config;
 use crate::gossip::codec::keyring::{Key, Keyring};
-use crate::node::files::{FileAccess, regular_file, replace};
+use crate::node::files::{FileAccess, regular_file, write_atomically};
 use crate::reactor::bind;
 
 /// Returns the initial keyring, or `None` if encryption is off. Problems that do not prevent startup are appended to
@@ -36,7 +36,7 @@ pub(super) fn load_keyring(
         (Ok(keyring), None) => keyring,
         (Ok(keyring), Some(key)) => reconcile_with_encrypt_key(keyring, key, &path, warnings)?,
         (Err(error), Some(key)) if error.io_kind() == Some(io::ErrorKind::NotFound) => {
-            return Ok(Some(Keyring::seeded(key)));
+            return Ok(Some(Keyring::from_configured_key(key)));
         }
         (Err(error), _) => return Err(error),
     };
@@ -101,7 +101,7 @@ pub(super) fn persist_keyring(config: &Config, keyring: &Keyring) -> Option<Path
     {
         return Some(path);
     }
-    match replace(&path, json.as_bytes(), FileAccess::Secret) {
+    match write_atomically(&path, json.as_bytes(), FileAccess::Secret) {
         Ok(()) => Some(path),
         Err(error) => {
             let (path, reason) = (path.display(), bind::os_error_message(&error));

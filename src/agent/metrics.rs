@@ -190,7 +190,7 @@ impl ProcessSample {
 
 /// Returns a callback that reports the `process` section of `stats`. `start_time` is a Unix timestamp in seconds,
 /// and `cpu_millis` is the CPU time used so far.
-pub(super) fn process_stats_source(log: &'static Logger, config: &Config) -> ProcessStatsFn {
+pub(super) fn process_stats_callback(log: &'static Logger, config: &Config) -> ProcessStatsFn {
     let domain = config.dns_domain.trim_end_matches('.').to_ascii_lowercase();
     let domain = config.dns_addr.as_ref().map(|_| domain);
     let start = ProcessStartTime::now();

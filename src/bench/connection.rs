@@ -13,7 +13,7 @@ use crate::reactor::socket::{IoOutcome, StreamSocket};
 
 /// The sequence number (`Seq`) of a client's first request. MessagePack encodes every `u32` from this value on in
 /// five bytes, so all headers have the same length.
-const FIRST_SEQ: u32 = 65_536;
+const FIRST_REQUEST_SEQ: u32 = 65_536;
 
 /// A request that is awaiting its response. Times are in nanoseconds since the start of the run.
 #[derive(Debug, Clone, Copy)]
@@ -67,7 +67,7 @@ impl ConnectionRole {
     pub(super) fn client(index: usize) -> Self {
         Self::Client(Box::new(ClientState {
             index,
-            next_seq: FIRST_SEQ,
+            next_seq: FIRST_REQUEST_SEQ,
             in_flight: VecDeque::new(),
             open_queries: HashMap::new(),
             sent_events: SentEvents::default(),

@@ -142,7 +142,7 @@ pub(super) struct EventStamp {
     /// The event's sequence number at that client.
     pub(super) seq: u32,
     /// When the event was due, in nanoseconds since the start of the run.
-    pub(super) due_nanos: u64,
+    pub(super) due_at_nanos: u64,
 }
 
 impl EventStamp {
@@ -151,7 +151,7 @@ impl EventStamp {
         payload[..4].copy_from_slice(&self.run_id.to_be_bytes());
         payload[4..8].copy_from_slice(&self.client_index.to_be_bytes());
         payload[8..12].copy_from_slice(&self.seq.to_be_bytes());
-        payload[12..STAMP_BYTES].copy_from_slice(&self.due_nanos.to_be_bytes());
+        payload[12..STAMP_BYTES].copy_from_slice(&self.due_at_nanos.to_be_bytes());
     }
 
     fn read(payload: &[u8]) -> Option<Self> {
@@ -162,7 +162,7 @@ impl EventStamp {
             run_id: u32::from_be_bytes(*run_id),
             client_index: u32::from_be_bytes(*client_index),
             seq: u32::from_be_bytes(*seq),
-            due_nanos: u64::from_be_bytes(*rest.first_chunk()?),
+            due_at_nanos: u64::from_be_bytes(*rest.first_chunk()?),
         })
     }
 }
@@ -279,7 +279,7 @@ mod tests {
             run_id: 1,
             client_index: 2,
             seq: 3,
-            due_nanos: 4,
+            due_at_nanos: 4,
         };
         let mut payload = vec![0; 300];
         stamp.write(&mut payload);

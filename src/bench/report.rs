@@ -108,7 +108,7 @@ pub(super) struct Recorder {
     workload_samples: Vec<Samples>,
     /// Service times, measured from when each request was sent. Only recorded in an open loop.
     service_latencies: Option<LatencyHistogram>,
-    pub(super) totals: RunCounters,
+    pub(super) counters: RunCounters,
     /// The first error response.
     pub(super) first_error: Option<String>,
     /// The times of the first and the last completed request.
@@ -129,7 +129,7 @@ impl Recorder {
             interval_samples: plan.interval.map(|_| Samples::default()),
             workload_samples: workload_samples.map(|_| Samples::default()).collect(),
             service_latencies: plan.rate.map(|_| LatencyHistogram::default()),
-            totals: RunCounters::default(),
+            counters: RunCounters::default(),
             first_error: None,
             completion_span: None,
             ended_at: 0,
@@ -162,7 +162,7 @@ impl Recorder {
         match kind {
             SampleKind::Completed => self.completion_span.get_or_insert((now, now)).1 = now,
             SampleKind::Delivered => {}
-            SampleKind::TimedOut => return self.totals.unanswered += count,
+            SampleKind::TimedOut => return self.counters.unanswered += count,
         }
         self.ended_at = now;
     }
@@ -188,7 +188,7 @@ impl Recorder {
         {
             merged.merge(other);
         }
-        self.totals.merge(&other.totals);
+        self.counters.merge(&other.counters);
         self.first_error = self.first_error.take().or(other.first_error);
         let spans = self
             .completion_span
@@ -213,10 +213,10 @@ impl Recorder {
                 .max(1) as f64
                 / 1e9;
             let achieved = self.all_samples.completed_count as f64 / seconds;
-            let totals = &self.totals;
-            let scheduled_count = totals
+            let counters = &self.counters;
+            let scheduled_count = counters
                 .sent
-                .max(self.all_samples.completed_count + totals.unanswered);
+                .max(self.all_samples.completed_count + counters.unanswered);
             // Poisson arrivals and short runs can offer less than the nominal rate, so compare with the rate that
             // was actually scheduled.
             let offered_rate =
@@ -251,7 +251,7 @@ impl Recorder {
             plan,
             total: self.all_samples.summarize(0, self.ended_at),
             setup_seconds: setup_time.as_secs_f64(),
-            totals: self.totals,
+            totals: self.counters,
             generator_utilization: self.utilization,
             service: self
                 .service_latencies
@@ -376,7 +376,7 @@ pub struct Report {
     /// Why the run ended early, if it did. The report covers the time until then.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub ended: Option<String>,
-    /// The distribution behind `overall.response`.
+    /// The distribution behind `total.response`.
     #[serde(skip)]
     pub latencies: LatencyHistogram,
 }
@@ -391,8 +391,8 @@ impl Report {
     /// Whether the agents sustained the load: at the planned rate, without errors, losses or duplicates, and with a 99th
     /// percentile latency within the bound.
     pub fn is_sustained(&self, p99_bound: Duration) -> bool {
-        let totals = &self.totals;
-        let failures = totals.errors + totals.unanswered + totals.lost + totals.duplicates;
+        let counters = &self.totals;
+        let failures = counters.errors + counters.unanswered + counters.lost + counters.duplicates;
         let is_complete = self.ended.is_none() && failures == 0 && self.has_reached_rate();
         is_complete && self.total.response.p99 <= p99_bound.as_secs_f64() * 1e6
     }
@@ -419,7 +419,7 @@ mod tests {
             ..Plan::new(agent, Workload::Members)
         };
         let mut recorder = Recorder::new(&plan);
-        recorder.totals.sent = 1000;
+        recorder.counters.sent = 1000;
         recorder.utilization = utilization;
         recorder.record(first_completion_at, 0, SampleKind::Completed, None, 1);
         recorder.record(last_completion_at, 0, SampleKind::Completed, None, 999);

@@ -282,7 +282,7 @@ impl<'a> Coordinator<'a, '_> {
     fn build_report(mut self, workers: Vec<Worker<'_>>, setup_time: Duration) -> Report {
         let plan = &self.context.plan;
         let mut recorder = Recorder::new(plan);
-        recorder.totals.lost = count_lost_events(plan, &workers);
+        recorder.counters.lost = count_lost_events(plan, &workers);
         let load_end = workers.iter().map(Worker::load_end).max().unwrap_or(0);
         for worker in workers {
             if let Some(samples) = &worker.recorder.interval_samples {

@@ -58,14 +58,14 @@ impl Schedule {
     }
 
     /// When the next request is due, which may be in the past; `None` if there are no more.
-    pub(super) fn peek(&self, now: u64) -> Option<u64> {
+    pub(super) fn peek_due_time(&self, now: u64) -> Option<u64> {
         let due_at = self.mean_gap_nanos.map_or(now, |_| self.next_due_at as u64);
         (self.remaining_requests > 0 && due_at < self.end).then_some(due_at)
     }
 
     /// Takes the next request if it is due, and returns the time at which it became due.
     pub(super) fn pop_due(&mut self, now: u64) -> Option<u64> {
-        let due_at = self.peek(now).filter(|due_at| *due_at <= now)?;
+        let due_at = self.peek_due_time(now).filter(|due_at| *due_at <= now)?;
         self.remaining_requests -= 1;
         if self.remaining_requests == 0 {
             self.end = due_at;
@@ -133,7 +133,7 @@ mod tests {
         assert_eq!(backlog[0].0, 2_000_000);
         let unsent: u64 = backlog.iter().map(|(_, count)| count).sum();
         assert_eq!(unsent, 2_998_000);
-        assert_eq!(schedule.peek(u64::MAX), None);
+        assert_eq!(schedule.peek_due_time(u64::MAX), None);
     }
 
     #[test]

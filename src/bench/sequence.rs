@@ -55,15 +55,16 @@ impl SequenceTracker {
 
     /// The number of events that the agent accepted and this subscriber did not receive.
     pub(super) fn lost_count(&self, sent: &SentEvents) -> u64 {
-        let limit = u64::from(sent.acked_count);
-        let gaps = self.gaps.range(..limit);
-        let missing_in_gaps: u64 = gaps.map(|(start, end)| limit.min(*end) - start).sum();
+        let acked_count = u64::from(sent.acked_count);
+        let gaps = self.gaps.range(..acked_count);
+        let missing_in_gaps: u64 = gaps.map(|(start, end)| acked_count.min(*end) - start).sum();
         let rejected = sent.rejected_seqs.iter().map(|seq| u64::from(*seq));
         let missing_rejected_seqs =
             rejected.filter(|seq| *seq >= self.next_seq || self.gap_containing(*seq).is_some());
         // Acknowledged events are missing either in a gap or after the highest one received. Rejected events were
         // never broadcast, so they do not count as lost.
-        missing_in_gaps + limit.saturating_sub(self.next_seq) - missing_rejected_seqs.count() as u64
+        missing_in_gaps + acked_count.saturating_sub(self.next_seq)
+            - missing_rejected_seqs.count() as u64
     }
 }
 

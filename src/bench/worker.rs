@@ -231,7 +231,8 @@ impl<'a> Worker<'a> {
 
     fn status(&self, now: u64) -> WorkerStatus {
         let load_end = self.load_end();
-        let is_sending = now < load_end || self.slot_count > 0 && self.schedule.peek(now).is_some();
+        let is_sending =
+            now < load_end || self.slot_count > 0 && self.schedule.peek_due_time(now).is_some();
         WorkerStatus {
             completed_count: self.recorder.all_samples.completed_count,
             delivered_count: self.recorder.all_samples.delivered_count,
@@ -260,7 +261,7 @@ impl<'a> Worker<'a> {
         let sleep_start = self.now();
         let next_due = self
             .schedule
-            .peek(sleep_start)
+            .peek_due_time(sleep_start)
             .filter(|_| self.can_send_request(sleep_start));
         let deadlines = [next_due, self.interval_end()].into_iter().flatten();
         let deadline = deadlines.fold(deadline, u64::min);
@@ -336,14 +337,14 @@ impl<'a> Worker<'a> {
                 run_id: self.context.run_id,
                 client_index: client.index as u32,
                 seq: client.sent_events.sent_count,
-                due_nanos: due_at,
+                due_at_nanos: due_at,
             };
             client.sent_events.sent_count += 1;
             // The payload is the last field of the request.
             let payload_offset = buffer.len() - plan.payload_bytes;
             stamp.write(&mut buffer[payload_offset..]);
         }
-        self.recorder.totals.sent += 1;
+        self.recorder.counters.sent += 1;
         Ok(())
     }
 
@@ -353,12 +354,12 @@ impl<'a> Worker<'a> {
             let bytes_read = match self.connections[token].read(scratch) {
                 Err(_) if self.context.plan.has_workload(Workload::Idle) => {
                     self.connections[token].socket = None;
-                    self.recorder.totals.lost += 1;
+                    self.recorder.counters.lost += 1;
                     return Ok(());
                 }
                 result => result?,
             };
-            self.recorder.totals.received_bytes += bytes_read as u64;
+            self.recorder.counters.received_bytes += bytes_read as u64;
             let now = self.handle_received_bytes(token, &scratch[..bytes_read])?;
             self.send_due_requests(now)?;
             self.connections[token].flush()?;
@@ -403,7 +404,7 @@ impl<'a> Worker<'a> {
                 ConnectionRole::Responder => self.handle_query(token, body)?,
                 ConnectionRole::Monitor => {
                     let body_len = object_length(body)?;
-                    self.recorder.totals.log_lines += u64::from(body_len.is_some());
+                    self.recorder.counters.log_lines += u64::from(body_len.is_some());
                     body_len
                 }
                 ConnectionRole::Idle => object_length(body)?,
@@ -483,10 +484,10 @@ impl<'a> Worker<'a> {
     /// requests without accepting any.
     fn handle_rejection(&mut self, token: usize, error: String) -> Result<()> {
         let recorder = &mut self.recorder;
-        recorder.totals.errors += 1;
+        recorder.counters.errors += 1;
         let first_error = recorder.first_error.get_or_insert(error);
         if recorder.all_samples.completed_count == 0
-            && recorder.totals.errors >= ERRORS_BEFORE_SUCCESS_MAX
+            && recorder.counters.errors >= ERRORS_BEFORE_SUCCESS_MAX
         {
             return Err(ClientError::Agent(first_error.clone()));
         }
@@ -538,7 +539,7 @@ impl<'a> Worker<'a> {
         };
         match &*record.r#type {
             "response" if query.responders.iter().any(|name| *name == *record.from) => {
-                self.recorder.totals.duplicates += 1;
+                self.recorder.counters.duplicates += 1;
             }
             "response" => {
                 query.responders.push(record.from.into_owned());
@@ -551,7 +552,7 @@ impl<'a> Worker<'a> {
                 let missing_responses = expected_responses.saturating_sub(query.responders.len());
                 client.open_queries.remove(&seq);
                 if missing_responses > 0 {
-                    self.recorder.totals.lost += missing_responses as u64;
+                    self.recorder.counters.lost += missing_responses as u64;
                     self.free_slots.push_back(token);
                 }
             }
@@ -582,15 +583,15 @@ impl<'a> Worker<'a> {
             && let Some(workload_index) = self.stamped_workload_index
         {
             let (arrival, recorder) = (tracker.record_arrival(stamp.seq), &mut self.recorder);
-            recorder.totals.reordered += u64::from(arrival == ArrivalOrder::Reordered);
+            recorder.counters.reordered += u64::from(arrival == ArrivalOrder::Reordered);
             if arrival == ArrivalOrder::Duplicate {
-                recorder.totals.duplicates += 1;
+                recorder.counters.duplicates += 1;
             } else {
                 recorder.record(
                     now,
                     workload_index,
                     SampleKind::Delivered,
-                    Some(stamp.due_nanos),
+                    Some(stamp.due_at_nanos),
                     1,
                 );
             }

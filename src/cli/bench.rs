@@ -21,7 +21,7 @@ pub(super) use self::error::{BenchFailure, BenchUsageError};
 use self::threshold::Threshold;
 use super::arguments::{Arguments, invalid_flag_value};
 use super::error::{CommandError, UsageError};
-use super::output::{Format, Progress, print, print_error, to_json};
+use super::output::{Format, StatusLine, print, print_error, to_json};
 use super::rpc::{client_options, fetch_local_name, register_signal_flag, rpc_error};
 use super::{CliError, Result, fail, usage_error};
 use crate::bench::{self, BenchError, Plan, Report, Workload};
@@ -211,7 +211,7 @@ impl BenchSession {
 
     /// Runs one plan and displays its progress.
     fn run_plan(&self, plan: &Plan) -> Result<Report> {
-        let progress_line = Progress::new();
+        let progress_line = StatusLine::new();
         let report = bench::run(plan, &mut |progress| {
             if let (Some(interval), ReportFormat::Text) = (progress.interval, self.format) {
                 progress_line.clear();
@@ -321,7 +321,7 @@ fn build_plan(arguments: &Arguments, agent: &Options) -> Result<Plan> {
                 .collect::<Result<_, _>>()?
         }
         _ => {
-            return usage_error(BenchUsageError::SeveralMixes);
+            return usage_error(BenchUsageError::TooManyArguments);
         }
     }
     for (name, setting) in [
@@ -373,5 +373,5 @@ fn parse_mix_entry(entry: &str) -> Result<(Workload, u32)> {
 /// Returns the value of an integer flag as an unsigned type, or `None` if the flag is absent.
 fn unsigned_flag<T: TryFrom<i64>>(arguments: &Arguments, name: &str) -> Result<Option<T>> {
     let number = arguments.integer(name).map(T::try_from).transpose();
-    number.or_else(|_| usage_error(BenchUsageError::Negative(name.to_owned())))
+    number.or_else(|_| usage_error(BenchUsageError::NegativeNumber(name.to_owned())))
 }

@@ -76,20 +76,20 @@ pub(super) enum UsageError {
     )]
     TooManyPayloads,
     #[error("At least one address to join must be specified.")]
-    JoinArguments,
+    MissingJoinAddress,
     #[error("A node name must be specified to force leave. Expected one name, got {0}.")]
-    ForceLeaveArguments(usize),
+    ForceLeaveArgumentCount(usize),
     #[error("At least one of -set=KEY=VALUE and -delete=KEY must be given.")]
-    TagsArguments,
+    MissingTagChanges,
     #[error("One of -install=KEY, -use=KEY, -remove=KEY, -list and -rotate must be given.")]
-    KeysArguments,
+    MissingKeyOperation,
     #[error("One or two node names must be specified")]
-    RttArguments,
+    RttArgumentCount,
     #[cfg(feature = "dns")]
     #[error("One name must be specified")]
-    ResolveArguments,
+    ResolveArgumentCount,
     #[error("Specify one node name, or none to diagnose the whole cluster.")]
-    WhyArguments,
+    WhyArgumentCount,
     #[error("Specify a shell (bash, zsh or fish) or -install=PATH.")]
     MissingShell,
     #[error("Unsupported shell {0:?}. Completions are available for bash, zsh and fish.")]
@@ -114,7 +114,7 @@ pub(super) enum CommandError {
     #[error("Interrupted")]
     Interrupted,
     #[error("Error watching for signals: {0}")]
-    Signals(#[source] io::Error),
+    SignalRegistration(#[source] io::Error),
     #[error("Error writing {}: {source}", .path.display())]
     WriteFile { path: PathBuf, source: io::Error },
     #[error("Encoding error: {0}")]
@@ -193,7 +193,7 @@ pub(super) enum CommandError {
     #[error("Error: {0}")]
     WhyUnsupported(#[source] ClientError),
     #[error("Error: no member has any record of {}", quote_like_go(.name))]
-    NoRecord { name: String, hint: String },
+    NoRecordOfNode { name: String, hint: String },
     #[cfg(feature = "dns")]
     #[error(transparent)]
     Resolve(#[from] super::info::ResolveFailure),
@@ -255,7 +255,7 @@ impl CommandError {
             Self::WhyUnsupported(_) => {
                 "this command requires a serfling agent; use -rpc-addr to connect to one"
             }
-            Self::NoRecord { hint, .. } => hint,
+            Self::NoRecordOfNode { hint, .. } => hint,
             #[cfg(feature = "dns")]
             Self::Resolve(failure) => failure.hint(),
             #[cfg(feature = "bench")]

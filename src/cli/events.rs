@@ -11,7 +11,9 @@ use std::time::Duration;
 use super::arguments::Arguments;
 use super::error::{CommandError, OverbroadFilter};
 use super::messages::summarize_names;
-use super::output::{Format, is_stdout_open, print, print_error, print_with_escape, to_json};
+use super::output::{
+    Format, is_stdout_open, print, print_error, print_with_control_prefix, to_json,
+};
 use super::printable::{escape_line, quote_like_go};
 use super::rpc::{
     POLL_INTERVAL, QueryReplies, connect, parse_name_and_payload, register_interrupt_flag,
@@ -212,11 +214,11 @@ fn print_streams(
     while writes_succeeded && is_stdout_open() && !interrupted.load(Ordering::Relaxed) {
         client.wait(Some(POLL_INTERVAL))?;
         while let Some(line) = client.next(log_lines, Some(Duration::ZERO))? {
-            writes_succeeded &= print_with_escape("", &line);
+            writes_succeeded &= print_with_control_prefix("", &line);
         }
         while let Some(event) = client.next(events, Some(Duration::ZERO))? {
             let text = format!("Event Info:{}", format_event(&event));
-            writes_succeeded &= print_with_escape("", &text);
+            writes_succeeded &= print_with_control_prefix("", &text);
         }
     }
     Ok(())

@@ -40,7 +40,7 @@ pub(super) fn rtt(arguments: &Arguments) -> Result {
     let (source, target) = match &nodes[..] {
         [source] => (source, None),
         [source, target] => (source, Some(target.clone())),
-        _ => return usage_error(UsageError::RttArguments),
+        _ => return usage_error(UsageError::RttArgumentCount),
     };
     let mut client = connect(arguments)?;
     let target = target.map_or_else(|| fetch_local_name(&mut client), Ok)?;
@@ -102,7 +102,7 @@ pub(super) fn resolve(arguments: &Arguments) -> Result {
     use crate::dns::name::{self, NameTarget, QueryName};
     use crate::model::{Member, MemberStatus};
     let [name] = &arguments.positional_strings()[..] else {
-        return usage_error(UsageError::ResolveArguments);
+        return usage_error(UsageError::ResolveArgumentCount);
     };
     let mut client = connect(arguments)?;
     let stats = client.stats()?;

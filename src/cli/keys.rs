@@ -48,7 +48,7 @@ pub(super) fn run(arguments: &Arguments) -> Result {
         [operation] if !is_rotation => Some(operation),
         [] if is_rotation => None,
         [] => {
-            return usage_error(UsageError::KeysArguments);
+            return usage_error(UsageError::MissingKeyOperation);
         }
         _ => return fail(CommandError::ConflictingKeyOperations),
     };

@@ -17,8 +17,8 @@ use serde::Serialize;
 use super::arguments::Arguments;
 use super::error::CommandError;
 use super::output::{
-    Format, Progress, format_columns, is_stdout_open, print, print_error, print_with_escape,
-    to_json, to_json_line,
+    Format, StatusLine, format_columns, is_stdout_open, print, print_error,
+    print_with_control_prefix, to_json, to_json_line,
 };
 use super::rpc::{POLL_INTERVAL, connect};
 use super::{Result, fail};
@@ -220,7 +220,7 @@ fn wait_for_members(
     let timeout = arguments.duration("timeout")?;
     let timeout = timeout.unwrap_or(DEFAULT_WAIT_TIMEOUT);
     let started_at = Instant::now();
-    let progress = Progress::new();
+    let progress = StatusLine::new();
     let mut connection = None;
     loop {
         let is_expired = started_at.elapsed() >= timeout;
@@ -292,7 +292,7 @@ fn watch(arguments: &Arguments, options: &ListOptions<'_>) -> Result {
                 Format::Text if last_output.is_some() => "\n",
                 _ => "",
             };
-            if !print_with_escape(escape_sequence, &output) {
+            if !print_with_control_prefix(escape_sequence, &output) {
                 return Ok(());
             }
             last_output = Some(output);

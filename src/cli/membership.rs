@@ -14,7 +14,7 @@ use crate::util::printable::quote_like_go;
 pub(super) fn join(arguments: &Arguments) -> Result {
     let addresses = arguments.positional_strings();
     if addresses.is_empty() {
-        return usage_error(UsageError::JoinArguments);
+        return usage_error(UsageError::MissingJoinAddress);
     }
     let mut client = connect(arguments)?;
     let pending = client.begin_join(&addresses, arguments.is_enabled("replay"))?;
@@ -60,7 +60,7 @@ pub(super) fn leave(arguments: &Arguments) -> Result {
 pub(super) fn force_leave(arguments: &Arguments) -> Result {
     let nodes = arguments.positional_strings();
     let [node] = &nodes[..] else {
-        return usage_error(UsageError::ForceLeaveArguments(nodes.len()));
+        return usage_error(UsageError::ForceLeaveArgumentCount(nodes.len()));
     };
     let (mut client, quoted_name) = (connect(arguments)?, quote_like_go(node));
     let previous_status = fetch_member_status(&mut client, node)?;
@@ -100,7 +100,7 @@ pub(super) fn update_tags(arguments: &Arguments) -> Result {
         arguments.values(&["delete"]),
     );
     if tags_to_set.is_empty() && tags_to_delete.is_empty() {
-        return usage_error(UsageError::TagsArguments);
+        return usage_error(UsageError::MissingTagChanges);
     }
     let tags_to_set: Vec<_> = tags_to_set
         .iter()

@@ -9,7 +9,7 @@
 use std::ops::ControlFlow;
 
 use super::error::CommandError;
-use super::output::{Format, Progress, print, to_json};
+use super::output::{Format, StatusLine, print, to_json};
 use super::rpc::{QueryReplies, rpc_error, run_query};
 use super::{CliError, Result, fail, printable};
 use crate::client::{Client, QueryReply};
@@ -26,7 +26,7 @@ const NAME_WIDTH_MAX: usize = 40;
 /// Sends the query and prints each node's outcome. With JSON output, nothing is printed until the query completes.
 pub(super) fn run(client: &mut Client, request: &QueryRequest, format: Format) -> Result {
     require_serfling_agent(client)?;
-    let progress = Progress::new();
+    let progress = StatusLine::new();
     let mut name_width = 0;
     let replies = run_query(client, request, |reply, replies| {
         match reply {

@@ -21,7 +21,7 @@ use crate::util::lossless;
 
 /// Prints `text` and a newline to standard output.
 pub(super) fn print(text: &str) {
-    print_with_escape("", text);
+    print_with_control_prefix("", text);
 }
 
 /// The last write error on standard output, other than a broken pipe.
@@ -30,7 +30,7 @@ static WRITE_ERROR: Mutex<Option<std::io::Error>> = Mutex::new(None);
 /// Prints `escape_sequence` verbatim, followed by the escaped `text` and a newline.
 ///
 /// Returns `false` if the write failed, in which case a streaming command must exit.
-pub(super) fn print_with_escape(escape_sequence: &str, text: &str) -> bool {
+pub(super) fn print_with_control_prefix(escape_sequence: &str, text: &str) -> bool {
     let mut stdout = std::io::stdout().lock();
     let result = writeln!(
         stdout,
@@ -165,13 +165,13 @@ const CLEAR_LINE: &str = "\r\x1b[K";
 
 /// A status line on standard error that shows what the command is waiting for and the elapsed time. The line is
 /// erased on drop.
-pub(super) struct Progress {
+pub(super) struct StatusLine {
     started_at: Instant,
     /// Whether standard error is a terminal. If it is not, nothing is drawn.
     is_visible: bool,
 }
 
-impl Progress {
+impl StatusLine {
     pub(super) fn new() -> Self {
         Self {
             started_at: Instant::now(),
@@ -195,7 +195,7 @@ impl Progress {
     }
 }
 
-impl Drop for Progress {
+impl Drop for StatusLine {
     fn drop(&mut self) {
         self.clear();
     }
@@ -207,7 +207,7 @@ pub(super) fn wait_with_progress<T>(
     pending: &Pending<T>,
     activity: &str,
 ) -> Result<T, ClientError> {
-    let progress = Progress::new();
+    let progress = StatusLine::new();
     loop {
         progress.show(activity);
         if let Some(response) = client.next(pending, Some(PROGRESS_INTERVAL))? {

@@ -9,7 +9,7 @@ use std::ops::ControlFlow;
 use std::time::Instant;
 
 use super::arguments::Arguments;
-use super::output::{Progress, print};
+use super::output::{StatusLine, print};
 use super::printable::escape_line;
 use super::rpc::{connect, rpc_error, run_query};
 use super::{CliError, Result};
@@ -47,7 +47,7 @@ pub(super) fn run(arguments: &Arguments) -> Result {
     };
     let started_at = Instant::now();
     let mut last_ack_at = started_at;
-    let progress = Progress::new();
+    let progress = StatusLine::new();
     let replies = run_query(&mut client, &request, |reply, replies| {
         if let Some(QueryReply::Ack { from }) = reply {
             progress.clear();

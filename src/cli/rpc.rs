@@ -112,7 +112,7 @@ pub(super) fn register_signal_flag(signals: &[i32]) -> Result<Arc<AtomicBool>> {
     let signaled = Arc::new(AtomicBool::new(false));
     for signal in signals {
         signal_hook::flag::register(*signal, Arc::clone(&signaled))
-            .map_err(CommandError::Signals)?;
+            .map_err(CommandError::SignalRegistration)?;
     }
     Ok(signaled)
 }

@@ -21,7 +21,7 @@ use self::port_check::{PortState, check_ports};
 use super::arguments::Arguments;
 use super::error::{CommandError, UsageError};
 use super::messages::{did_you_mean, summarize_names};
-use super::output::{Format, Progress, print, to_json};
+use super::output::{Format, StatusLine, print, to_json};
 use super::rpc::{client_options, connect, fetch_unrejoined_nodes, rpc_error, run_query};
 use super::{CliError, Result, fail, usage_error};
 use crate::agent::config::similar_names;
@@ -50,7 +50,7 @@ pub(super) fn run(arguments: &Arguments) -> Result {
     let is_down = match &names[..] {
         [] => diagnose_cluster(&mut client, &members, is_agent_local, format)?,
         [name] => diagnose_member(&mut client, name, &members, is_agent_local, format)?,
-        _ => return usage_error(UsageError::WhyArguments),
+        _ => return usage_error(UsageError::WhyArgumentCount),
     };
     if is_down {
         return Err(CliError::ExitCode(MEMBER_DOWN_EXIT_CODE));
@@ -245,7 +245,7 @@ fn query_members(
         relay_factor: RELAY_FACTOR,
         ..QueryRequest::default()
     };
-    let progress = Progress::new();
+    let progress = StatusLine::new();
     let mut arrival_times = BTreeMap::new();
     let mut grace_period_start = None;
     let replies = run_query(client, &request, |reply, replies| {
@@ -320,7 +320,7 @@ fn fail_with_unknown_member(client: &mut Client, name: &str, members: &[Member])
         format!("the node may be one of those that the agent is rejecting: {sources}")
     };
     let name = name.to_owned();
-    fail(CommandError::NoRecord { name, hint })
+    fail(CommandError::NoRecordOfNode { name, hint })
 }
 
 /// Describes a `stats` key of the form `ADDRESS TRANSPORT REASON`, if the reason is a configuration mismatch.

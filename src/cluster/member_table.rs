@@ -91,8 +91,10 @@ impl MemberTable {
         if existing == Some(&member) {
             return;
         }
-        let kind =
-            MemberEventKind::of_transition(existing.map(|existing| existing.status), member.status);
+        let kind = MemberEventKind::from_transition(
+            existing.map(|existing| existing.status),
+            member.status,
+        );
         if member.name == self.local.name {
             self.local = member.clone();
         } else {

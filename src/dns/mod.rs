@@ -253,7 +253,7 @@ impl DnsServer {
             // lookup has to detect an ambiguous name, and a service lookup has to find any service-specific port.
             if lookup.is_truncated
                 && node_pattern.is_none()
-                && (lookup.has_service_ports || !query_name.has_service())
+                && (lookup.has_service_specific_port || !query_name.has_service())
             {
                 return;
             }
@@ -271,15 +271,15 @@ impl DnsServer {
             // Members with a port for this service take precedence over members with only the generic `port` tag. The
             // first such member therefore discards the records collected so far.
             match query_name.port(member) {
-                Some((_, true)) if !lookup.has_service_ports => {
+                Some((_, true)) if !lookup.has_service_specific_port => {
                     (
-                        lookup.has_service_ports,
+                        lookup.has_service_specific_port,
                         lookup.is_truncated,
                         remaining_bytes,
                     ) = (true, false, bytes_max);
                     lookup.records.clear();
                 }
-                Some((_, false)) if lookup.has_service_ports => return,
+                Some((_, false)) if lookup.has_service_specific_port => return,
                 _ => {}
             }
             for rdata in member_records(request, query_name, member, &self.domain) {
@@ -352,7 +352,7 @@ struct LookupResult {
     /// Whether the name exists, even if it has no records of the requested type. If not, the response is NXDOMAIN.
     name_exists: bool,
     /// Whether any member has a service-specific port tag. If so, members that have only the generic `port` tag are excluded.
-    has_service_ports: bool,
+    has_service_specific_port: bool,
     /// Records, each with the address of its member.
     records: Vec<(Rdata, IpAddr)>,
     /// Whether the records were truncated. The selection is deterministic, so that a load balancer that does not retry over TCP

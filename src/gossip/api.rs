@@ -62,10 +62,10 @@ impl Gossip {
         options: BroadcastOptions,
     ) {
         self.cx.now = now;
-        if options.direct && kind.is_transient() && self.unidentified_count() > 0 {
+        if options.direct && kind.is_transient() && self.unknown_implementation_count() > 0 {
             // Direct sends are slowed down while any member may be a Serf agent. Ping the members whose
             // implementation is unknown, because their acks show whether they run Serf or serfling.
-            self.greeter.identify_members(&mut self.cx, &self.members);
+            self.announcer.identify_members(&mut self.cx, &self.members);
         }
         let message = SharedMessage::user(message);
         self.dissemination
@@ -94,7 +94,7 @@ impl Gossip {
         self.cx.now = now;
         let is_oversized = self.cx.is_oversized(message);
         let needs_stream = is_oversized || self.paths.udp_path_to(to) != UdpPath::Direct;
-        let use_stream = needs_stream && self.members.find_at(name, to).is_some();
+        let use_stream = needs_stream && self.members.find_by_name_and_addr(name, to).is_some();
         if use_stream {
             self.reliable_sender.send(&mut self.cx, message, &[to]);
         }
@@ -167,7 +167,7 @@ impl Gossip {
     pub fn verify_member(&mut self, start: Instant, name: &str) {
         if let Some(id) = self.members.mark_unverified(name) {
             self.validator
-                .check_liveness(&mut self.cx, &self.members, start, id);
+                .verify_member(&mut self.cx, &self.members, start, id);
         }
     }
 
@@ -220,7 +220,7 @@ impl Gossip {
         self.cx.now = now;
         let (cx, members) = (&mut self.cx, &self.members);
         if let Some(node) = members.live_member(name) {
-            let kind = PushPullKind::Periodic(node.info.name.clone());
+            let kind = PushPullKind::AntiEntropy(node.info.name.clone());
             let purpose =
                 nonce_challenge::wrap_in_challenge(cx, members, StreamPurpose::PushPull(kind));
             cx.open_stream(node.info.socket_addr(), purpose);
@@ -231,8 +231,8 @@ impl Gossip {
     /// Sets the payload of this node's responses to nonce challenges. `encode` appends the payload to an empty
     /// buffer.
     pub fn set_challenge_payload(&mut self, encode: impl FnOnce(&mut Vec<u8>)) {
-        self.streams.challenge_payload.clear();
-        encode(&mut self.streams.challenge_payload);
+        self.streams.challenge_response_payload.clear();
+        encode(&mut self.streams.challenge_response_payload);
     }
 
     /// Sets the payload of this node's acks.
@@ -249,8 +249,8 @@ impl Gossip {
 
     /// Sets the delegate's part of the digest. Nodes whose values keep differing start a push/pull, so the value must
     /// be equal on two nodes that have merged each other's state.
-    pub const fn set_state_digest(&mut self, digest: u32) {
-        self.responder.delegate_digest = digest;
+    pub const fn set_delegate_hash(&mut self, digest: u32) {
+        self.responder.delegate_hash = digest;
     }
 
     /// Picks up to `count` random live members that are known to run serfling. Verified members are preferred.
@@ -307,8 +307,8 @@ impl Gossip {
     }
 
     /// Number of live members that are not known yet to be either Serf agents or serfling nodes. Takes constant time.
-    pub const fn unidentified_count(&self) -> usize {
-        self.members.nodes.unidentified_count()
+    pub const fn unknown_implementation_count(&self) -> usize {
+        self.members.nodes.unknown_implementation_count()
     }
 
     /// Returns the member with this name, unless it has failed or left.
@@ -337,7 +337,7 @@ impl Gossip {
 
     /// Describes each live member that this node cannot reach over direct UDP or over TCP, as in `no TCP to web-1`.
     pub fn broken_paths(&self) -> impl Iterator<Item = String> + '_ {
-        self.paths.describe_broken()
+        self.paths.describe_broken_paths()
     }
 
     /// The diagnostic history of the members.

@@ -44,17 +44,17 @@ pub(crate) enum ChallengeGoal {
     Relay(RelayRequester),
     /// Whether a member runs Serf or serfling. The ping may be part of a [join
     /// announcement](super::join::announcement).
-    Greeting,
+    JoinAnnouncement,
     /// Whether a departed member can be [joined again](super::join::reconnect).
     Reconnect,
     /// Whether a member that other nodes report as alive really exists.
-    Liveness,
+    VerifyMember,
     /// Whether a member that failed without ever acking has really rejoined, as an alive message reports.
-    Rejoin(PendingClaim),
+    Rejoin(PendingUpdate),
     /// Whether a member that has reportedly moved still acks at its known address.
-    OldAddress(PendingClaim),
+    OldAddress(PendingUpdate),
     /// Whether a member that is unresponsive at its known address acks at the reported new address.
-    NewAddress(PendingClaim),
+    NewAddress(PendingUpdate),
     /// Whether a member is still at its address, before a push/pull with that member.
     PushPull,
     /// Whether another node really uses this node's name.
@@ -75,7 +75,7 @@ pub(crate) struct RelayRequester {
 
 /// An alive message that is applied only if a challenge confirms it.
 #[derive(Debug)]
-pub(crate) struct PendingClaim {
+pub(crate) struct PendingUpdate {
     pub(crate) incarnation: u32,
     /// The address in the message.
     pub(crate) addr: SocketAddr,
@@ -219,7 +219,7 @@ impl ChallengeTable {
     }
 
     /// Number of outstanding challenges whose goal is the same variant as `goal`.
-    pub(crate) fn count(&self, goal: &ChallengeGoal) -> usize {
+    pub(crate) fn count_with_goal(&self, goal: &ChallengeGoal) -> usize {
         let mut goal_counts = self.goal_counts.iter();
         let entry = goal_counts.find(|(kind, _)| *kind == discriminant(goal));
         entry.map_or(0, |(_, count)| *count)
@@ -307,7 +307,7 @@ mod tests {
         let (now, mut table) = (Instant::now(), ChallengeTable::default());
         table.insert(
             7,
-            challenge(ChallengeGoal::Liveness),
+            challenge(ChallengeGoal::VerifyMember),
             PingSchedule::Retried { start: now },
         );
         let expected = [
@@ -319,7 +319,7 @@ mod tests {
             (1000, "expired"),
         ];
         assert_eq!(run_until_empty(&mut table, now), expected);
-        assert_eq!(table.count(&ChallengeGoal::Liveness), 0);
+        assert_eq!(table.count_with_goal(&ChallengeGoal::VerifyMember), 0);
     }
 
     #[test]

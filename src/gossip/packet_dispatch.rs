@@ -15,7 +15,7 @@ use zeroize::Zeroizing;
 
 use super::Gossip;
 use super::challenge::{Challenge, ChallengeEvent, ChallengeGoal};
-use super::codec::message::{Ack, Claim, Message, NodeState, Ping};
+use super::codec::message::{Ack, MembershipUpdate, Message, NodeState, Ping};
 use super::codec::packet::{NestingBudget, PacketError, PacketMessages};
 use super::diagnostics::journal::Observation;
 use super::diagnostics::rejections::{Reason, Transport};
@@ -23,10 +23,10 @@ use super::event::GossipEvent;
 use super::failure_detector::probe::send_indirect_pings;
 use super::failure_detector::responder::PingResponder;
 use super::join::reconnect::Reconnector;
-use super::membership::state::{ClaimTrust, Members};
+use super::membership::state::{Members, UpdateTrust};
 use super::membership::table::Implementation;
 use super::membership::updates::RebroadcastPolicy;
-use super::membership::validation::ClaimValidator;
+use super::membership::validation::UpdateValidator;
 use crate::model::NodeName;
 
 /// What the messages of a packet have revealed about its sender so far.
@@ -41,7 +41,7 @@ struct PacketSender {
 
 impl PacketSender {
     /// Whether an update from this sender is plausibly about this node's cluster.
-    fn is_plausible_update(&self, members: &Members, update: &Claim<'_>) -> bool {
+    fn is_plausible_update(&self, members: &Members, update: &MembershipUpdate<'_>) -> bool {
         update.state != NodeState::Alive
             || self.has_pinged_by_name
             || members.get_by_name(&update.node).is_some()
@@ -81,7 +81,7 @@ impl Gossip {
         scratch.wipe();
         self.scratch = scratch;
         if let Some((name, addr, implementation)) = sender.unknown_source
-            && let Some(id) = self.members.find_at(&name, addr)
+            && let Some(id) = self.members.find_by_name_and_addr(&name, addr)
         {
             self.members.nodes.set_implementation(id, implementation);
         }
@@ -155,12 +155,12 @@ impl Gossip {
             }
             Ok(Message::Ack(ack)) => self.handle_ack(from, &ack),
             Ok(Message::Nack(nonce)) => self.prober.handle_nack(cx, nonce),
-            Ok(Message::Claim(update)) if sender.is_plausible_update(members, &update) => {
-                self.handle_claim(&update, ClaimTrust::ThirdParty, RebroadcastPolicy::All);
+            Ok(Message::Update(update)) if sender.is_plausible_update(members, &update) => {
+                self.handle_update(&update, UpdateTrust::ThirdParty, RebroadcastPolicy::All);
             }
             // Drop the update, but let anti-entropy repair the loss: the sender may be a member behind NAT, whose
             // packets do not come from its advertised address.
-            Ok(Message::Claim(_)) => self.push_pull_scheduler.handle_dropped_update(),
+            Ok(Message::Update(_)) => self.push_pull_scheduler.record_dropped_update(),
             Ok(Message::User(body)) => cx.emit_message(from, body),
             Err(error) => self.reject_packet(from, &error.into()),
         }
@@ -181,17 +181,17 @@ impl Gossip {
         sender.has_pinged_by_name |= !ping.node.is_empty();
         let (name, addr) = (&*ping.source_node, ping.reply_addr(sender.addr));
         let implementation = Implementation::from_extensions(ping.extensions);
-        let member_id = members.find_at(name, addr);
+        let member_id = members.find_by_name_and_addr(name, addr);
         if let Some(id) = member_id {
             members.nodes.set_implementation(id, implementation);
             if sender.has_pinged_by_name {
-                self.greeter.handle_ping(cx, members);
+                self.announcer.handle_ping(cx, members);
             }
         } else if !name.is_empty() && members.get_by_name(name).is_none() {
             // A node that is alone pings an unknown sender back and then joins it. Known names are excluded, because
             // a member that has just left may ping one last time and must not be rejoined.
             self.reconnector
-                .handle_unknown_pinger(cx, members, name, addr);
+                .handle_ping_from_non_member(cx, members, name, addr);
             sender.unknown_source = Some((name.into(), addr, implementation));
         }
         // Record pings from members that are not considered alive, to diagnose one-way connectivity. Match by name if
@@ -200,7 +200,7 @@ impl Gossip {
         if known_node.is_some_and(|node| node.state != NodeState::Alive) {
             cx.record_in_journal(members, name, Observation::HeardFrom(sender.addr));
         }
-        self.prober.handle_ping(cx);
+        self.prober.record_incoming_ping(cx);
         self.responder
             .handle_ping(cx, members, (addr, member_id), ping);
     }
@@ -214,26 +214,26 @@ impl Gossip {
         let Some(challenge) = cx.challenges.take(ack.seq) else {
             return;
         };
-        self.prober.handle_response(cx);
+        self.prober.record_response(cx);
         let Challenge { goal, name, addr } = &challenge;
         match goal {
             ChallengeGoal::Probe => self.prober.handle_ack(cx, members, from, ack),
             ChallengeGoal::Relay(requester) => {
                 self.responder.relay_ack(cx, members, requester);
-                if let Some(id) = members.find_at(name, *addr) {
+                if let Some(id) = members.find_by_name_and_addr(name, *addr) {
                     self.dissemination.record_relayed_ack(cx, members, id);
                 }
             }
-            ChallengeGoal::Greeting => {
-                self.greeter.fill_window(cx, members);
-                if members.find_at(name, *addr).is_some() {
+            ChallengeGoal::JoinAnnouncement => {
+                self.announcer.fill_window(cx, members);
+                if members.find_by_name_and_addr(name, *addr).is_some() {
                     members
                         .set_implementation(name, Implementation::from_extensions(ack.extensions));
                     self.mark_verified(name);
                 }
             }
             ChallengeGoal::Reconnect => Reconnector::handle_ack(cx, name, *addr),
-            _ => ClaimValidator::handle_ack(cx, challenge),
+            _ => UpdateValidator::handle_ack(cx, challenge),
         }
     }
 
@@ -259,7 +259,7 @@ impl Gossip {
                 ChallengeEvent::Expired(challenge) => match &challenge.goal {
                     ChallengeGoal::Probe | ChallengeGoal::Reconnect => {}
                     ChallengeGoal::Relay(requester) => PingResponder::relay_nack(cx, requester),
-                    ChallengeGoal::Greeting => self.greeter.fill_window(cx, members),
+                    ChallengeGoal::JoinAnnouncement => self.announcer.fill_window(cx, members),
                     _ => self.validator.handle_timeout(cx, members, challenge),
                 },
             }

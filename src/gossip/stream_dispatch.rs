@@ -34,7 +34,7 @@ impl Gossip {
         let (cx, members) = (&mut self.cx, &self.members);
         match (purpose, message) {
             (Some(StreamPurpose::PushPull(kind)), StreamMessage::PushPull(state)) => {
-                if let PushPullKind::Periodic(name) = &kind {
+                if let PushPullKind::AntiEntropy(name) = &kind {
                     self.paths.record_push_pull(name, from, true);
                 }
                 self.enqueue_merge(state, kind, Some(from));
@@ -68,7 +68,7 @@ impl Gossip {
             }
             (None, StreamMessage::Ping { seq, node }) => {
                 if node.is_empty() || *node == *members.name {
-                    let payload = &*self.streams.challenge_payload;
+                    let payload = &*self.streams.challenge_response_payload;
                     let ack = Message::Ack(Ack::new(seq, payload)).to_bytes();
                     self.streams.write(cx, stream, &ack);
                 } else {
@@ -127,12 +127,12 @@ impl Gossip {
             } => StreamPurpose::PushPull(kind),
             purpose => purpose,
         };
-        if let StreamPurpose::PushPull(PushPullKind::Periodic(name)) = &purpose {
+        if let StreamPurpose::PushPull(PushPullKind::AntiEntropy(name)) = &purpose {
             cx.record_in_journal(members, name, Observation::PushPullFailed(tcp_outcome));
         }
         match purpose {
             StreamPurpose::PushPull(kind) => {
-                if let PushPullKind::Periodic(name) = &kind
+                if let PushPullKind::AntiEntropy(name) = &kind
                     && received_nothing
                     && members.live_member(name).is_some()
                 {
@@ -183,11 +183,11 @@ impl Gossip {
         match kind {
             PushPullKind::Join(attempt_id) => self
                 .joins
-                .handle_dial_failed(cx, members, attempt_id, &error),
+                .handle_attempt_failed(cx, members, attempt_id, &error),
             PushPullKind::FirstContact { .. } => self.push_pull_server.finish_first_contact(),
-            PushPullKind::Periodic(name) => {
+            PushPullKind::AntiEntropy(name) => {
                 error!("memberlist: Push/Pull with {name} failed: {error}");
-                self.push_pull_server.handle_failed_pull();
+                self.push_pull_server.record_failed_pull();
             }
             PushPullKind::Incoming(from) => {
                 error!("memberlist: Failed push/pull merge: {error} from={from}");
@@ -211,7 +211,7 @@ impl Gossip {
             is_new_contact |= self.reconnector.handle_joined(cx, members, entry);
         }
         if joined_count > 0 {
-            self.greeter.handle_joined(cx, members);
+            self.announcer.handle_joined(cx, members);
         }
         if rejoin_reason.is_none() || is_new_contact {
             cx.emit(GossipEvent::Joined {
@@ -241,10 +241,11 @@ impl Gossip {
         can_share: impl Fn(&[u8]) -> bool,
     ) {
         self.cx.now = now;
-        let request = self.push_pull_server.request(stream);
+        let request = self.push_pull_server.request_state(stream);
         let is_serfling = request.is_some_and(|request| request.extensions().is_present());
         let is_join_request = self.push_pull_server.is_join(stream);
-        let Some(is_join) = is_join_request.or_else(|| self.streams.is_join(stream)) else {
+        let Some(is_join) = is_join_request.or_else(|| self.streams.push_pull_is_join(stream))
+        else {
             return;
         };
         let encoded_state = encode_state(&self.members, is_join, user_state);
@@ -276,8 +277,8 @@ impl Gossip {
     /// delegate can choose an encoding that the peer understands.
     pub fn push_pull_peer(&self, stream: StreamId) -> PushPullPeer<'_> {
         match (
-            self.push_pull_server.request(stream),
-            self.streams.peer_name(stream),
+            self.push_pull_server.request_state(stream),
+            self.streams.periodic_push_pull_peer(stream),
         ) {
             (Some(request), _) if request.extensions().is_present() => {
                 PushPullPeer::SerflingInitiator(request.user_state())

@@ -226,7 +226,7 @@ impl Timing {
 
     /// Number of transmissions of a broadcast for a cluster size.
     pub fn retransmit_limit(&self, cluster_size: usize) -> u32 {
-        self.retransmit_mult * log10_ceil(cluster_size)
+        self.retransmit_mult * decimal_digit_count(cluster_size)
     }
 
     /// Time between push/pulls for a cluster size. Above 32 nodes, each doubling adds one interval.
@@ -240,7 +240,7 @@ impl Timing {
 
 /// Returns the number of decimal digits in `cluster_size`. This equals memberlist's `ceil(log10(cluster_size + 1))`,
 /// but needs no floating point.
-pub fn log10_ceil(cluster_size: usize) -> u32 {
+pub fn decimal_digit_count(cluster_size: usize) -> u32 {
     let mut digit_count = 0;
     let mut power = 1usize;
     while power <= cluster_size {
@@ -267,7 +267,7 @@ pub(crate) enum Timer {
     /// A suspicion timeout expires.
     Suspicion(NodeId),
     /// First step of an address change for Serf agents: broadcast an alive message with the former address.
-    ClaimFormerAddr,
+    AnnounceFormerAddr,
     /// Second step of an address change: leave at the former address.
     LeaveFormerAddr,
     /// Last step of an address change: rejoin at the new address.

@@ -8,7 +8,7 @@ use super::queries::{self, QueryReplies};
 use super::request::Fields;
 use super::response::{Response, bad_request, media_type, push_stream_head};
 use super::router::Endpoint;
-use super::streams::{EventStream, FILTERS_MAX};
+use super::streams::{EventStream, FILTERS_PER_STREAM_MAX};
 use super::view::{JsonMetrics, LossyStr, MemberView, status_page, with_payload};
 use super::{ActiveResponse, HttpServer, PendingRequest, SSE_HEARTBEAT, blocking, lists};
 use crate::cluster::Cluster;
@@ -81,7 +81,7 @@ impl HttpServer {
             Endpoint::EventStream => {
                 let replay = parameters.flag("replay")?;
                 let next_event_number = match head.headers.get("last-event-id") {
-                    Some(last_event_id) => self.event_log.number_after(last_event_id),
+                    Some(last_event_id) => self.event_log.resume_number_after(last_event_id),
                     None if replay => self.event_log.oldest_number(),
                     None => self.event_log.next_number(),
                 };
@@ -285,8 +285,8 @@ fn agent_self_response<C: Cluster>(sessions: &Sessions, cluster: &C) -> Response
     }
     let local = cluster.local();
     let coordinate = cluster.coordinate(&local.name);
-    let last_change = cluster.status_since(&local.name);
-    let member = MemberView::from(local).with_status_since(sessions.now(), last_change);
+    let last_change = cluster.last_status_change(&local.name);
+    let member = MemberView::from(local).with_status_change(sessions.now(), last_change);
     let datacenter = local.tags.get("dc").unwrap_or_default();
     config.insert("NodeName".to_owned(), json!(LossyStr(&local.name)));
     config.insert("Datacenter".to_owned(), json!(LossyStr(datacenter)));
@@ -342,9 +342,9 @@ fn parse_event_filters(parameters: &Fields) -> Result<Vec<EventFilter>, Response
     let filter_lists: Vec<&str> = parameters.get_all("event").collect();
     let filters = EventFilter::parse_list(&filter_lists.join(","));
     let filters = filters.map_err(|error| bad_request(error.to_string()))?;
-    if filters.len() > FILTERS_MAX {
+    if filters.len() > FILTERS_PER_STREAM_MAX {
         return Err(bad_request(format!(
-            "too many filters; the limit is {FILTERS_MAX} per stream"
+            "too many filters; the limit is {FILTERS_PER_STREAM_MAX} per stream"
         )));
     }
     Ok(filters)

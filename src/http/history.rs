@@ -133,7 +133,7 @@ impl EventLog {
 
     /// Returns the sequence number at which to resume after the event whose ID (`RUN-NUMBER`) a client sent as
     /// `Last-Event-ID`. Returns 0 for an ID from another run, for which the number of missed events is unknown.
-    pub(super) fn number_after(&self, event_id: &str) -> u64 {
+    pub(super) fn resume_number_after(&self, event_id: &str) -> u64 {
         let parse_number = |(run_id, number): (&str, &str)| {
             let is_current_run = run_id.parse() == Ok(self.run_id);
             number.parse::<u64>().ok().filter(|_| is_current_run)

@@ -131,10 +131,10 @@ impl MemberListResponse {
     fn encode_member(&self, cluster: &dyn Cluster, member: &model::Member, out: &mut Vec<u8>) {
         match self.list_kind {
             ListKind::Members => {
-                let last_change = cluster.status_since(&member.name);
+                let last_change = cluster.last_status_change(&member.name);
                 push_json(
                     out,
-                    &MemberView::from(member).with_status_since(self.as_of, last_change),
+                    &MemberView::from(member).with_status_change(self.as_of, last_change),
                 );
             }
             ListKind::Coordinates => {

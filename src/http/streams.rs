@@ -13,7 +13,7 @@ use crate::model::EventFilter;
 use crate::sessions::{RequestId, SessionId, Sessions, SharedResponsePart, Subscriptions};
 
 /// Maximum number of filters per stream.
-pub(super) const FILTERS_MAX: usize = 64;
+pub(super) const FILTERS_PER_STREAM_MAX: usize = 64;
 /// Approximate size of a batch of events, in bytes. A stream gets the next batch once it has read the previous one.
 const BATCH_TARGET_BYTES: usize = 8 * 1024;
 /// Maximum number of batches cached for reuse by other streams.
@@ -82,9 +82,9 @@ impl EventStreams {
             seq: 0,
         };
         // This cannot fail, because a client has only one stream and its filter count was already checked.
-        let _ = self
-            .subscriptions
-            .open(subscriber, stream.filters.to_vec(), FILTERS_MAX);
+        let _ =
+            self.subscriptions
+                .open(subscriber, stream.filters.to_vec(), FILTERS_PER_STREAM_MAX);
     }
 
     /// Removes a client's stream.

@@ -70,7 +70,7 @@ pub(super) struct MemberView<'a> {
 
 impl MemberView<'_> {
     /// Adds the time, reporter and cause of the member's last status change.
-    pub(super) fn with_status_since(mut self, now: Instant, change: Option<StatusChange>) -> Self {
+    pub(super) fn with_status_change(mut self, now: Instant, change: Option<StatusChange>) -> Self {
         if let Some(StatusChange {
             at: changed_at,
             reported_by: reporter,

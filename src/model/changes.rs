@@ -33,7 +33,7 @@ impl MemberDiffer {
             if old_member.as_ref() != Some(&member) {
                 let old_status = old_member.map(|old_member| old_member.status);
                 changes.push((
-                    MemberEventKind::of_transition(old_status, member.status),
+                    MemberEventKind::from_transition(old_status, member.status),
                     member.clone(),
                 ));
             }
@@ -48,7 +48,7 @@ impl MemberDiffer {
 
 impl MemberEventKind {
     /// Classifies a member's change from the status `before` (`None` for a new member) to the status `after`.
-    pub(crate) fn of_transition(before: Option<MemberStatus>, after: MemberStatus) -> Self {
+    pub(crate) fn from_transition(before: Option<MemberStatus>, after: MemberStatus) -> Self {
         // A leaving member is still part of the cluster, so it does not join again if it aborts the leave.
         let was_present = matches!(before, Some(MemberStatus::Alive | MemberStatus::Leaving));
         match after {

@@ -22,7 +22,7 @@ mod resolve;
 pub(crate) use self::regular_file::error_with_path;
 #[cfg(feature = "cli")]
 pub(crate) use self::replace::check_replaceable;
-pub(crate) use self::replace::{FileAccess, replace};
+pub(crate) use self::replace::{FileAccess, write_atomically};
 #[cfg(feature = "cli")]
 pub(crate) use self::resolve::FileIdentity;
 use self::resolve::ResolvedPath;
@@ -93,8 +93,8 @@ impl NodeFiles {
         // Wipe the buffer after use, because it may contain encryption keys.
         let contents = Zeroizing::new(contents);
         self.disk_worker.start(move |spawn_result| {
-            let result =
-                spawn_result.and_then(|()| replace(&path, contents.as_bytes(), FileAccess::Secret));
+            let result = spawn_result
+                .and_then(|()| write_atomically(&path, contents.as_bytes(), FileAccess::Secret));
             (None, result.map_err(|error| error_with_path(&path, &error)))
         });
     }
@@ -135,7 +135,7 @@ impl Persistence<Serf> for NodeFiles {
         let deadline = now + SHUTDOWN_FLUSH_TIMEOUT;
         serf.flush_snapshot(now);
         self.drive_writes(now, serf);
-        while self.disk_worker.is_busy() {
+        while self.disk_worker.has_outstanding_jobs() {
             let Some(completed) = self.disk_worker.wait(Some(deadline)) else {
                 let seconds = SHUTDOWN_FLUSH_TIMEOUT.as_secs();
                 log::error!(
@@ -228,7 +228,7 @@ impl SnapshotFile {
             // Take the lock first, because another agent may be using the file by now.
             self.file = Some(open_locked(&self.path)?);
         }
-        replace(&self.path, lines, FileAccess::Secret)?;
+        write_atomically(&self.path, lines, FileAccess::Secret)?;
         // Replacing by rename creates a new inode, which must be opened and locked again.
         if self.file_if_still_linked().is_err() {
             self.file = Some(open_locked(&self.path)?);

@@ -122,7 +122,7 @@ pub struct Node<C> {
     /// Whether the node has left the cluster gracefully.
     has_left: bool,
     /// Number of user events that no member had confirmed when the node left.
-    unconfirmed_events: u64,
+    unconfirmed_event_count: u64,
     /// The reason for the node's eviction, if it was evicted.
     eviction_reason: Option<String>,
     /// Whether a client requested the leave.
@@ -151,7 +151,7 @@ impl<C: Cluster> Node<C> {
             offered_event_count: 0,
             dropped_event_count: 0,
             has_left: false,
-            unconfirmed_events: 0,
+            unconfirmed_event_count: 0,
             eviction_reason: None,
             leave_requested_by_client: false,
             rpc_address: None,
@@ -632,7 +632,7 @@ impl<C: Cluster> Node<C> {
                 ..
             } => {
                 self.leave_requested_by_client |= requester.is_some();
-                self.unconfirmed_events = events;
+                self.unconfirmed_event_count = events;
                 self.push_event(NodeEvent::Output(output));
                 self.push_event(NodeEvent::Left);
             }

@@ -216,7 +216,7 @@ impl Server<Serf> {
         Self::serf_with_port(
             gossip_port,
             config,
-            AfterLeave::StayAway,
+            AfterLeave::DoNotRejoin,
             rpc_config,
             Arc::default(),
         )
@@ -582,7 +582,7 @@ impl<C: Cluster> Server<C> {
                 }
             }
         }
-        Ok(match self.node.unconfirmed_events {
+        Ok(match self.node.unconfirmed_event_count {
             _ if !self.node.has_left => ExitReason::Stopped,
             0 => ExitReason::Left,
             events => ExitReason::LeftUnconfirmed { events },

@@ -331,7 +331,7 @@ impl ChildProcesses {
     }
 
     /// Reads from the pipes that may have output available.
-    pub(crate) fn read(&mut self, read_buffer: &mut [u8]) {
+    pub(crate) fn read_output(&mut self, read_buffer: &mut [u8]) {
         let mut read_budget = ITERATION_READ_BYTES_MAX;
         while read_budget > 0
             && let Some((slot, output_index)) = self.readable_pipes.pop_front()
@@ -434,7 +434,7 @@ impl ChildProcesses {
             matching_child.is_none()
         });
         // With no spawn in progress, the unclaimed exits can only belong to processes that are not tracked here.
-        if !self.spawner.is_busy() {
+        if !self.spawner.has_outstanding_jobs() {
             self.unclaimed_exits = Vec::new();
         }
         exited
@@ -482,7 +482,7 @@ impl Drop for ChildProcesses {
             .iter_mut()
             .for_each(|(_, child)| child.write_input());
         let deadline = Instant::now() + SHUTDOWN_SPAWN_TIMEOUT;
-        while self.spawner.is_busy() && self.spawner.wait(Some(deadline)).is_some() {}
+        while self.spawner.has_outstanding_jobs() && self.spawner.wait(Some(deadline)).is_some() {}
         let children = self.children.drain();
         for output in children.flat_map(|child| child.output_pipes).flatten() {
             let _ = spawn_pipe_drainer(output);

@@ -83,7 +83,7 @@ impl<T: Send + 'static> HelperPool<T> {
     }
 
     /// Whether any job's result has yet to be collected.
-    pub(crate) const fn is_busy(&self) -> bool {
+    pub(crate) const fn has_outstanding_jobs(&self) -> bool {
         self.running_count > 0
     }
 
@@ -95,7 +95,7 @@ impl<T: Send + 'static> HelperPool<T> {
     /// Returns the next result, blocking until `deadline` at most. Without a deadline, this does not block.
     pub(crate) fn wait(&mut self, deadline: Option<Instant>) -> Option<T> {
         // This runs on every iteration and there are usually no jobs, so avoid taking the lock.
-        if !self.is_busy() {
+        if !self.has_outstanding_jobs() {
             return None;
         }
         let timeout = deadline.map_or(Duration::ZERO, |deadline| {
@@ -206,6 +206,9 @@ mod tests {
             job_indexes.push(job_index);
         }
         job_indexes.sort_unstable();
-        assert_eq!((job_indexes, pool.is_busy()), (vec![0, 1, 2], false));
+        assert_eq!(
+            (job_indexes, pool.has_outstanding_jobs()),
+            (vec![0, 1, 2], false)
+        );
     }
 }

@@ -81,7 +81,7 @@ impl StreamSocket {
     }
 
     /// Sets the kernel buffer sizes of a TCP socket, which disables buffer autotuning.
-    pub(crate) fn set_buffer_bytes(&self, bytes: usize) {
+    pub(crate) fn set_buffer_sizes(&self, bytes: usize) {
         if let Self::Tcp(stream) = self {
             let socket = socket2::SockRef::from(stream);
             // Errors are ignored because the connection works with any buffer size.

@@ -26,7 +26,7 @@ use crate::sessions::{
 };
 use crate::util::log_ring::parse_level;
 use crate::util::sort;
-use crate::wire::encode::{push_error_header, push_header};
+use crate::wire::encode::{push_error_header, push_success_header};
 use crate::wire::rpc::{
     AuthRequest, Command, CoordinateRequest, CoordinateResponse, EventRequest, ForceLeaveRequest,
     HandshakeRequest, JoinRequest, JoinResponse, KeyRequest, KeyResponse, KeyringsInfo,
@@ -479,7 +479,7 @@ impl RpcServer {
                     };
                     push_value(out, &header);
                 }
-                (None, _) => push_header(out, seq),
+                (None, _) => push_success_header(out, seq),
             }
             match (body_kind, outcome) {
                 (ResponseBodyKind::None, _) => {}

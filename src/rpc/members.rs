@@ -6,7 +6,7 @@ use crate::model::Member;
 use crate::sessions::filter::{FilterError, MemberFilter};
 use crate::sessions::member_lists::encode_members;
 use crate::sessions::{Connections, RequestId, Sessions};
-use crate::wire::encode::{push_error_header, push_header, push_member};
+use crate::wire::encode::{push_error_header, push_member, push_success_header};
 use crate::wire::rpc::MembersFilteredRequest;
 
 /// `{"Members": []}`, the response body for a rejected `members-filtered` request.
@@ -39,8 +39,9 @@ impl RpcServer {
             match part {
                 Ok(part) => {
                     if part.is_first {
-                        connections
-                            .append(requester.session, |out| push_header(out, requester.seq));
+                        connections.append(requester.session, |out| {
+                            push_success_header(out, requester.seq)
+                        });
                     }
                     connections.append_part(requester.session, &part.bytes);
                 }

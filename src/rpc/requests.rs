@@ -64,7 +64,7 @@ impl RpcServer {
             // A deferred command without a body is being retried. Its header was already consumed, so there is
             // nothing more to read.
             ExpectedFrame::Body { command, .. } if !command.request_has_body() => Ok(Some(0)),
-            _ => sessions.connections.next_frame(id, input),
+            _ => sessions.connections.next_frame_len(id, input),
         };
         let frame_len = match frame_len {
             Ok(frame_len) => frame_len?,

@@ -12,7 +12,9 @@ use super::RpcServer;
 use crate::cluster::Cluster;
 use crate::model::{Event, QueryEvent};
 use crate::sessions::{OUTBOX_HIGH_WATER_BYTES, OverflowPolicy, RequestId, SessionId, Sessions};
-use crate::wire::encode::{header_len, push_member_event, push_query_event, push_user_event};
+use crate::wire::encode::{
+    push_member_event, push_query_event, push_user_event, success_header_len,
+};
 use crate::wire::rpc::{MissingEventsRecord, Text, push_value};
 
 /// The fan-out quota: the maximum bytes of records queued per event loop iteration, summed over all subscribers.
@@ -202,12 +204,12 @@ impl RpcServer {
             .connections
             .add_record(&self.record_buf, query_id_offset);
         self.event_batch.bytes += self.record_buf.len();
-        self.fan_out_bytes += subscriber_count * (header_len(0) + self.record_buf.len());
+        self.fan_out_bytes += subscriber_count * (success_header_len(0) + self.record_buf.len());
     }
 
     /// Queues the current batch for its streams. A query always forms a batch of its own.
     pub(crate) fn flush_batch(&mut self, sessions: &mut Sessions, query: Option<&QueryEvent>) {
-        if sessions.connections.undelivered_count() > 0 {
+        if sessions.connections.undelivered_record_count() > 0 {
             let subscribers = std::mem::take(&mut self.event_batch.subscribers);
             self.deliver_stored_records(sessions, &subscribers, query);
             self.event_batch.subscribers = subscribers;
@@ -244,7 +246,7 @@ impl RpcServer {
         subscribers: &[RequestId],
         query: Option<&QueryEvent>,
     ) {
-        let record_count = sessions.connections.undelivered_count();
+        let record_count = sessions.connections.undelivered_record_count();
         self.event_batch.bytes = 0;
         for subscriber in subscribers {
             let now = sessions.connections.now;

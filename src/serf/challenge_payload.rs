@@ -31,7 +31,7 @@ pub(super) struct LamportFloors {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) struct QuerySample {
     /// Time since the query arrived, in milliseconds.
-    pub(super) age: u64,
+    pub(super) age_ms: u64,
     pub(super) ltime: u64,
 }
 
@@ -42,7 +42,7 @@ impl LamportFloors {
             push_uint_record(
                 records,
                 RecordType::RecentQuery,
-                &[sample.age, sample.ltime],
+                &[sample.age_ms, sample.ltime],
             );
         }
     }
@@ -57,7 +57,7 @@ impl LamportFloors {
             event,
             query,
             recent_queries: samples
-                .map(|[age, ltime]| QuerySample { age, ltime })
+                .map(|[age, ltime]| QuerySample { age_ms: age, ltime })
                 .collect(),
         })
     }
@@ -66,7 +66,8 @@ impl LamportFloors {
     /// but none that the node's previous run may have executed.
     pub(super) fn query_floor(&self, uptime: Duration) -> u64 {
         let mut samples = self.recent_queries.iter();
-        let first_since_start = samples.find(|sample| Duration::from_millis(sample.age) <= uptime);
+        let first_since_start =
+            samples.find(|sample| Duration::from_millis(sample.age_ms) <= uptime);
         first_since_start.map_or(self.query, |sample| sample.ltime.min(self.query))
     }
 }
@@ -122,7 +123,10 @@ mod tests {
                 floors: Some(LamportFloors {
                     event: 5,
                     query: u64::MAX,
-                    recent_queries: vec![QuerySample { age: 3, ltime: 4 }],
+                    recent_queries: vec![QuerySample {
+                        age_ms: 3,
+                        ltime: 4,
+                    }],
                 }),
                 key_query_id,
             };

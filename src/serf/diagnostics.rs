@@ -43,7 +43,7 @@ pub(super) fn record_member_event(
         }
         (MemberEventKind::Failed, _) => {
             let reporter = members
-                .status_since(name)
+                .last_status_change(name)
                 .and_then(|status| status.reported_by);
             Observation::Failed(reporter.map(|reporter| (&*reporter).into()))
         }
@@ -59,7 +59,7 @@ pub(super) fn record_member_event(
 /// Records a join intent from a long-standing member, because the intent suggests that the member has restarted
 /// without being detected as failed.
 pub(super) fn record_join_intent(cx: &mut Context, members: &MemberList, name: &str) {
-    let status = members.status_since(name);
+    let status = members.last_status_change(name);
     let membership_age_ms = status.map_or(0, |status| age_millis(cx.now, status.at));
     if membership_age_ms >= to_millis(INITIAL_JOIN_INTENT_WINDOW) && *name != *cx.config.name {
         let observation = Observation::JoinIntent(membership_age_ms);

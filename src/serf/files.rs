@@ -173,7 +173,7 @@ impl FileWriteQueue {
             log::error!("serf: Failed to update snapshot: {error}");
             if let Some(snapshot) = &mut self.snapshot {
                 snapshot.handle_write_error(now);
-                let unhandled_count = snapshot.recovered().unhandled.len();
+                let unhandled_count = snapshot.recovered().unhandled_events.len();
                 if unhandled_count > 0 {
                     log::error!(
                         "serf: {unhandled_count} events that wait for handlers will be lost unless the snapshot can be written"

@@ -92,7 +92,7 @@ pub struct DedupIndex {
 
 impl DedupIndex {
     /// The highest Lamport time in the index, or 0 if the index is empty.
-    pub fn last(&self) -> u64 {
+    pub fn latest_ltime(&self) -> u64 {
         let last = self.messages.last_key_value();
         last.map_or(0, |((ltime, _), _)| *ltime)
     }
@@ -117,7 +117,7 @@ impl DedupIndex {
 
     /// Records a message without an ID, and returns whether it is new. `content` distinguishes messages with the
     /// same Lamport time, and `description` identifies the message in the log.
-    pub fn receive(
+    pub fn record_anonymous(
         &mut self,
         description: fmt::Arguments<'_>,
         ltime: u64,
@@ -180,7 +180,7 @@ mod tests {
     }
 
     fn receive(index: &mut DedupIndex, ltime: u64, content: &str) -> bool {
-        index.receive(format_args!("message"), ltime, content)
+        index.record_anonymous(format_args!("message"), ltime, content)
     }
 
     #[test]
@@ -287,7 +287,7 @@ mod tests {
             for (step, content) in messages {
                 // Spread the times over more than `DEDUP_WINDOW`, so that messages get evicted.
                 let ltime = 50 * step;
-                if index.receive(format_args!("event"), ltime, content) {
+                if index.record_anonymous(format_args!("event"), ltime, content) {
                     prop_assert!(accepted.insert((ltime, content)));
                     prop_assert!(index.messages.keys().all(|(indexed, _)| *indexed >= index.oldest_accepted_ltime()));
                 }

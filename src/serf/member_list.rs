@@ -424,7 +424,7 @@ impl MemberList {
 
     /// When a member entered its current status, and which node reported the change. The `reason` field is left for
     /// the caller to fill in.
-    pub fn status_since(&self, name: &str) -> Option<StatusChange> {
+    pub fn last_status_change(&self, name: &str) -> Option<StatusChange> {
         let state = self.members.get(name)?;
         let departure = state.departure.as_ref();
         let alive_status = || StatusChange {
@@ -445,7 +445,7 @@ impl MemberList {
 
     /// Clears the tombstone of a node that has acked a ping, unless the node has been running since the prune.
     /// Returns whether a tombstone was cleared.
-    pub fn remove_tombstone(&mut self, name: &str) -> bool {
+    pub fn clear_tombstone_on_ack(&mut self, name: &str) -> bool {
         let has_returned = self.has_tombstone(name) && !self.was_pruned_alive(name);
         let name_hash = self.name_hash(name);
         if has_returned && let Some(buffered) = self.buffered_intents.get_mut(&name_hash) {
@@ -590,7 +590,7 @@ impl MemberList {
 
     /// Lowers the minimum capacity for buffered intents and tombstones, to fit a small memory budget. Values above
     /// the default have no effect.
-    pub fn set_intent_capacity(&mut self, capacity_min: usize) {
+    pub fn set_intent_capacity_min(&mut self, capacity_min: usize) {
         self.intent_capacity_min = capacity_min.min(INTENT_CAPACITY_MIN);
     }
 

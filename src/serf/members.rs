@@ -71,7 +71,7 @@ impl Members {
     /// Handles a node that has been verified by an ack to a ping, which shows that the node is really running. A
     /// pruned node that has returned is readmitted.
     pub(super) fn handle_verified(&mut self, cx: &Context, name: &str) {
-        if self.list.remove_tombstone(name) {
+        if self.list.clear_tombstone_on_ack(name) {
             self.readmit(cx, name);
         }
     }

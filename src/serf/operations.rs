@@ -145,7 +145,7 @@ impl Operations {
     /// Whether to skip the events in a peer's state, because a join without replay is in progress. This is false
     /// while a node rejoins from a snapshot: it still wants the events that it missed, even if the cluster has
     /// reaped it.
-    pub(super) fn skips_events(&self) -> bool {
+    pub(super) fn skips_past_events(&self) -> bool {
         self.is_join_announced && self.joins.values().any(|(_, replay)| !replay)
     }
 
@@ -325,7 +325,7 @@ impl Operations {
         members.list.is_leaving = true;
         cx.gossip.stop_discovery();
         if let Some(snapshot) = &mut files.snapshot {
-            snapshot.handle_leave(cx.now);
+            snapshot.record_leave(cx.now);
         }
         if cx.gossip.is_flushed(BroadcastKind::Events) {
             return self.announce_leave(cx, members, operation_id);

@@ -27,7 +27,7 @@ pub const FLUSH_INTERVAL: Duration = Duration::from_millis(500);
 /// Delay before the next attempt after a failed write.
 pub const RETRY_INTERVAL: Duration = Duration::from_secs(30);
 /// The file is compacted when it is larger than this, and larger than twice its size after the last compaction.
-pub const COMPACT_BYTES_MIN: u64 = 128 * 1024;
+pub const COMPACTION_THRESHOLD_MIN: u64 = 128 * 1024;
 
 /// An operation on the snapshot file.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -91,7 +91,7 @@ impl Snapshot {
             flush_at: needs_rewrite.then_some(now),
             needs_rewrite,
             file_bytes: content.len() as u64,
-            compaction_threshold: COMPACT_BYTES_MIN,
+            compaction_threshold: COMPACTION_THRESHOLD_MIN,
             is_write_due: false,
             is_sync_due: false,
             is_replacing: false,
@@ -114,12 +114,12 @@ impl Snapshot {
     }
 
     /// Appends the startup marker, so that the next run can tell a crash from a clean shutdown.
-    pub fn start(&mut self, now: Instant) {
+    pub fn record_startup(&mut self, now: Instant) {
         self.modify_unless_leaving(now, |snapshot| snapshot.write_marker(START_MARKER));
     }
 
     /// Appends the marker for a clean shutdown, and flushes the file.
-    pub fn end(&mut self, now: Instant) {
+    pub fn record_shutdown(&mut self, now: Instant) {
         self.write_marker(SHUTDOWN_MARKER);
         self.flush(now);
     }
@@ -130,8 +130,8 @@ impl Snapshot {
     }
 
     /// Records a member event. Nothing is recorded after a leave.
-    pub fn handle_members(&mut self, now: Instant, event: &MemberEvent) {
-        self.modify_unless_leaving(now, |snapshot| snapshot.record_members(event));
+    pub fn record_member_event(&mut self, now: Instant, event: &MemberEvent) {
+        self.modify_unless_leaving(now, |snapshot| snapshot.write_member_lines(event));
     }
 
     /// Removes a node that the snapshot lists, but that has not been a member during this run.
@@ -147,7 +147,7 @@ impl Snapshot {
     }
 
     /// Records the latest Lamport times. A time that is lower than the recorded time is ignored.
-    pub fn handle_clocks(&mut self, now: Instant, mut clocks: Clocks) {
+    pub fn record_clocks(&mut self, now: Instant, mut clocks: Clocks) {
         self.modify_if_resumable(now, |snapshot| {
             let saved = snapshot.state.clocks.fields_by_key().into_iter();
             for ((_, saved), (_, latest)) in saved.zip(clocks.fields_by_key()) {
@@ -158,7 +158,7 @@ impl Snapshot {
 
     /// Records the *cursor* of an origin (one run of a sender): the last of its user events that this node has
     /// delivered.
-    pub fn handle_cursor(&mut self, now: Instant, origin: u64, mut cursor: SavedCursor) {
+    pub fn record_cursor(&mut self, now: Instant, origin: u64, mut cursor: SavedCursor) {
         // Names are untrusted, and a line break in a name would inject lines into the file.
         if cursor.sender.contains(['\n', '\0']) {
             cursor.sender = NodeName::default();
@@ -176,7 +176,7 @@ impl Snapshot {
     }
 
     /// Records the horizon, the time before which events are stale, in milliseconds since the Unix epoch.
-    pub fn handle_horizon(&mut self, now: Instant, horizon: u64) {
+    pub fn record_horizon(&mut self, now: Instant, horizon: u64) {
         self.modify_if_resumable(now, |snapshot| snapshot.state.horizon = Some(horizon));
     }
 
@@ -187,20 +187,20 @@ impl Snapshot {
     }
 
     /// Saves events for the next run. Only a compaction writes them, so this forces a rewrite of the file.
-    pub fn save_unhandled(&mut self, now: Instant, events: Vec<UnhandledEvent>) {
+    pub fn save_unhandled_events(&mut self, now: Instant, events: Vec<UnhandledEvent>) {
         self.modify_if_resumable(now, |snapshot| {
             snapshot.needs_rewrite |= !events.is_empty();
-            snapshot.state.unhandled.extend(events);
+            snapshot.state.unhandled_events.extend(events);
         });
     }
 
     /// Returns the events that the previous run has saved, and removes them from the file immediately.
-    pub fn take_unhandled(&mut self, now: Instant) -> Vec<UnhandledEvent> {
-        if !self.state.unhandled.is_empty() {
+    pub fn take_unhandled_events(&mut self, now: Instant) -> Vec<UnhandledEvent> {
+        if !self.state.unhandled_events.is_empty() {
             self.needs_rewrite = true;
             self.flush_at = Some(now);
         }
-        std::mem::take(&mut self.state.unhandled)
+        std::mem::take(&mut self.state.unhandled_events)
     }
 
     /// Applies a change and schedules a write, unless this node is leaving.
@@ -231,12 +231,12 @@ impl Snapshot {
 
     /// Records that this node is leaving. The next run ignores all earlier lines, unless the node is configured to
     /// rejoin.
-    pub fn handle_leave(&mut self, now: Instant) {
+    pub fn record_leave(&mut self, now: Instant) {
         if self.is_leaving {
             return;
         }
         self.is_leaving = true;
-        if self.after_leave == AfterLeave::StayAway {
+        if self.after_leave == AfterLeave::DoNotRejoin {
             self.state.alive.clear();
             self.state.failed.clear();
         }
@@ -300,7 +300,7 @@ impl Snapshot {
         self.needs_rewrite = true;
     }
 
-    fn record_members(&mut self, event: &MemberEvent) {
+    fn write_member_lines(&mut self, event: &MemberEvent) {
         for member in &event.members {
             let name = &member.name;
             let addr = member.socket_addr();
@@ -359,7 +359,7 @@ impl Snapshot {
         {
             let SavedCursor {
                 seq,
-                unix_seconds: sent_at,
+                sent_at_unix_seconds: sent_at,
                 sender,
             } = cursor;
             let _ = writeln!(
@@ -417,7 +417,7 @@ impl Snapshot {
         self.dirty_cursors = self.state.cursors.keys().copied().collect();
         (self.last_written_horizon, self.state.cursor_clock) = (None, 0);
         self.write_cursors_and_clocks();
-        for event in &self.state.unhandled {
+        for event in &self.state.unhandled_events {
             event.write(&mut self.unwritten_lines);
         }
         if self.is_leaving {
@@ -429,7 +429,7 @@ impl Snapshot {
         self.needs_rewrite = false;
         let lines = self.take_lines();
         self.file_bytes = lines.len() as u64;
-        self.compaction_threshold = COMPACT_BYTES_MIN.max(2 * self.file_bytes);
+        self.compaction_threshold = COMPACTION_THRESHOLD_MIN.max(2 * self.file_bytes);
         lines
     }
 }

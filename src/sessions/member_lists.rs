@@ -91,7 +91,7 @@ impl MemberLists {
         if let Some(reader) = self.readers.remove(&id)
             && let ListProgress::Sending(cursor) = reader.progress
         {
-            self.cache.close(now, &cursor);
+            self.cache.close_cursor(now, &cursor);
         }
     }
 }
@@ -129,7 +129,7 @@ impl Sessions {
         let cache = &mut self.member_lists.cache;
         let reader = ListReader {
             requester,
-            progress: cache.open(cluster, &self.connections, cache_key, filter),
+            progress: cache.open_cursor(cluster, &self.connections, cache_key, filter),
             slice: None,
         };
         self.member_lists.readers.insert(requester.session, reader);
@@ -181,7 +181,7 @@ impl Sessions {
         };
         let part = cache.next_part(&self.connections, &mut cursor, encode_part);
         if part.as_ref().is_some_and(|part| part.is_last) {
-            cache.close(self.connections.now, &cursor);
+            cache.close_cursor(self.connections.now, &cursor);
             return part.map(Ok);
         }
         reader.progress = ListProgress::Sending(cursor);

@@ -72,7 +72,7 @@ pub struct Sessions {
     /// Whether the current client may run one expensive request, such as a filtered member list. Expensive requests
     /// first wait in the slow queue (see `requests`). The flag is set when a client leaves that queue, and cleared
     /// when its request runs.
-    may_run_expensive: bool,
+    may_run_expensive_request: bool,
     /// Whether a client has published an event that has not been dispatched to local subscribers yet.
     pub(crate) has_undispatched_event: bool,
 }
@@ -96,7 +96,7 @@ impl Sessions {
             member_lists: MemberLists::default(),
             owner_stats: OwnerStats::default(),
             clock: Clock::default(),
-            may_run_expensive: false,
+            may_run_expensive_request: false,
             has_undispatched_event: false,
         })
     }
@@ -131,7 +131,7 @@ impl Sessions {
 
     /// Starts an event loop iteration, revoking any unused permission to run an expensive request.
     pub(crate) const fn begin_iteration(&mut self) {
-        self.may_run_expensive = false;
+        self.may_run_expensive_request = false;
     }
 }
 

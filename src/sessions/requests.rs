@@ -97,9 +97,9 @@ impl Sessions {
     /// Moves the client to the slow queue so that cheap requests run first, and returns `true`. Returns `false` if
     /// the client was just taken from that queue, in which case its expensive request may run now.
     pub(crate) fn defer_to_slow_queue(&mut self, id: SessionId) -> bool {
-        let must_defer = !std::mem::take(&mut self.may_run_expensive);
+        let must_defer = !std::mem::take(&mut self.may_run_expensive_request);
         if must_defer {
-            self.connections.mark_slow(id);
+            self.connections.push_slow_queue(id);
         }
         must_defer
     }
@@ -115,7 +115,7 @@ impl Sessions {
     /// requests that follow.
     pub(crate) fn poll_slow_client(&mut self) -> Option<SessionId> {
         let next_client = self.connections.pop_slow();
-        self.may_run_expensive = next_client.is_some();
+        self.may_run_expensive_request = next_client.is_some();
         next_client
     }
 

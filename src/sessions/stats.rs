@@ -68,7 +68,7 @@ impl Sessions {
         RpcStats {
             streams: self.subscriptions.len() as u64,
             active_queries: self.queries.issued_count() as u64,
-            pending_queries: self.queries.pending_count(self.connections.now) as u64,
+            pending_queries: self.queries.awaiting_response_count(self.connections.now) as u64,
             ..self.connections.stats()
         }
     }
@@ -181,7 +181,7 @@ fn visit_failed_members<C: Cluster>(now: Instant, cluster: &C, emit: &mut Sectio
     cluster.visit_members(&mut |member| {
         if member.status == MemberStatus::Failed
             && listed_count < MEMBERS_LISTED_MAX
-            && let Some(change) = cluster.status_since(&member.name)
+            && let Some(change) = cluster.last_status_change(&member.name)
         {
             listed_count += 1;
             let seconds = now.saturating_duration_since(change.at).as_secs();

@@ -243,7 +243,7 @@ impl QueryTable {
 
     /// Number of delivered queries that clients can still respond to. Uses a binary search, so the count is exact
     /// only if the queries were delivered in deadline order.
-    pub(crate) fn pending_count(&self, now: Instant) -> usize {
+    pub(crate) fn awaiting_response_count(&self, now: Instant) -> usize {
         let queues = self.clients.values().map(|client| &client.received);
         let is_expired = |(_, deadline): &(_, Instant)| *deadline <= now;
         let pending_counts = queues.map(|queue| queue.len() - queue.partition_point(is_expired));
@@ -363,7 +363,7 @@ mod tests {
                 client_query_id
             );
         }
-        assert_eq!(queries.pending_count(now), RECEIVED_QUERIES_MAX);
+        assert_eq!(queries.awaiting_response_count(now), RECEIVED_QUERIES_MAX);
         let lookup_ltime =
             |client_query_id| Some(queries.lookup_received(now, client, client_query_id)?.ltime);
         assert_eq!(
@@ -374,7 +374,7 @@ mod tests {
             queries.lookup_received(event.deadline, client, last_client_query_id),
             None
         );
-        assert_eq!(queries.pending_count(event.deadline), 0);
+        assert_eq!(queries.awaiting_response_count(event.deadline), 0);
         // Expired queries are removed as new queries arrive.
         queries.register_delivery(event.deadline, client, &event);
         assert_eq!(

@@ -19,7 +19,7 @@ pub(crate) struct LogBatch<T> {
 
 impl<T: Default> LogBatch<T> {
     /// Returns the batch to add an occurrence to. The first batch after a quiet period is due immediately.
-    pub(crate) fn current(&mut self, now: Instant) -> &mut T {
+    pub(crate) fn pending_mut(&mut self, now: Instant) -> &mut T {
         let deadline = self
             .last_logged_at
             .map_or(now, |at| now.max(at + LOG_INTERVAL_MIN));
@@ -61,7 +61,7 @@ mod tests {
         let mut logged = 0;
         for step in 0..10_000 {
             let now = start + step * Duration::from_millis(30);
-            *batch.current(now) += 1;
+            *batch.pending_mut(now) += 1;
             if let Some(count) = batch.take_due(now)
                 && ring.admit(now, &record).is_some()
             {

@@ -37,9 +37,9 @@ pub struct TimerKey {
 struct Entry<T> {
     generation: u32,
     /// The tick at which the timer expires.
-    tick: u64,
+    expiry_tick: u64,
     /// Index of this entry within its slot.
-    position: usize,
+    position_in_slot: usize,
     value: T,
 }
 
@@ -54,7 +54,7 @@ pub struct TimerWheel<T> {
     /// so on. Grows on demand up to the highest slot used.
     slots: Vec<Vec<usize>>,
     /// Bitmap of the occupied slots at each level.
-    occupied: [u64; LEVEL_COUNT],
+    occupied_slots: [u64; LEVEL_COUNT],
     /// Incremented for each new timer, to distinguish timers that reuse the same slab index.
     generation: u32,
 }
@@ -67,7 +67,7 @@ impl<T> TimerWheel<T> {
             tick: 0,
             entries: Slab::new(),
             slots: Vec::new(),
-            occupied: [0; LEVEL_COUNT],
+            occupied_slots: [0; LEVEL_COUNT],
             generation: 0,
         }
     }
@@ -90,8 +90,8 @@ impl<T> TimerWheel<T> {
         let generation = self.generation;
         let index = self.entries.insert(Entry {
             generation,
-            tick: tick.max(self.tick),
-            position: 0,
+            expiry_tick: tick.max(self.tick),
+            position_in_slot: 0,
             value,
         });
         self.link(index);
@@ -119,7 +119,7 @@ impl<T> TimerWheel<T> {
                 return Some(self.unlink(index));
             }
             // The current tick has reached a slot at a higher level, so cascade its timers to lower levels.
-            self.occupied[slot / SLOTS_PER_LEVEL] &= !(1 << (slot % SLOTS_PER_LEVEL));
+            self.occupied_slots[slot / SLOTS_PER_LEVEL] &= !(1 << (slot % SLOTS_PER_LEVEL));
             for index in std::mem::take(&mut self.slots[slot]) {
                 self.link(index);
             }
@@ -137,15 +137,18 @@ impl<T> TimerWheel<T> {
         let timers = &self.slots[slot];
         let mut tick = slot_start;
         if timers.len() <= SCANNED_TIMERS_MAX {
-            tick = timers.iter().map(|index| self.entries[*index].tick).min()?;
+            tick = timers
+                .iter()
+                .map(|index| self.entries[*index].expiry_tick)
+                .min()?;
         }
         self.start.checked_add(Duration::from_millis(tick))
     }
 
     /// Returns the index of the first occupied slot and the tick at which that slot starts.
     fn first_occupied_slot(&self) -> Option<(usize, u64)> {
-        let level = self.occupied.iter().position(|bitmap| *bitmap != 0)?;
-        let slot = self.occupied[level].trailing_zeros() as usize;
+        let level = self.occupied_slots.iter().position(|bitmap| *bitmap != 0)?;
+        let slot = self.occupied_slots[level].trailing_zeros() as usize;
         let shift = SLOT_BITS * level as u32;
         // The slot's start tick shares its higher digits with the current tick, and its lower digits are zero.
         let rotation_start = self.tick >> shift & !(SLOTS_PER_LEVEL as u64 - 1);
@@ -164,30 +167,30 @@ impl<T> TimerWheel<T> {
 
     /// Adds an entry to its slot.
     fn link(&mut self, index: usize) {
-        let slot = self.slot_for_tick(self.entries[index].tick);
+        let slot = self.slot_for_tick(self.entries[index].expiry_tick);
         if slot >= self.slots.len() {
             self.slots.resize_with(slot + 1, Vec::new);
         }
-        self.occupied[slot / SLOTS_PER_LEVEL] |= 1 << (slot % SLOTS_PER_LEVEL);
-        self.entries[index].position = self.slots[slot].len();
+        self.occupied_slots[slot / SLOTS_PER_LEVEL] |= 1 << (slot % SLOTS_PER_LEVEL);
+        self.entries[index].position_in_slot = self.slots[slot].len();
         self.slots[slot].push(index);
     }
 
     /// Removes an entry, moving the slot's last entry into its position.
     fn unlink(&mut self, index: usize) -> T {
         let Entry {
-            tick,
-            position,
+            expiry_tick: tick,
+            position_in_slot: position,
             value,
             ..
         } = self.entries.remove(index);
         let slot = self.slot_for_tick(tick);
         self.slots[slot].swap_remove(position);
         if let Some(moved_index) = self.slots[slot].get(position) {
-            self.entries[*moved_index].position = position;
+            self.entries[*moved_index].position_in_slot = position;
         }
         if self.slots[slot].is_empty() {
-            self.occupied[slot / SLOTS_PER_LEVEL] &= !(1 << (slot % SLOTS_PER_LEVEL));
+            self.occupied_slots[slot / SLOTS_PER_LEVEL] &= !(1 << (slot % SLOTS_PER_LEVEL));
         }
         if self.entries.is_empty() && self.entries.capacity() > IDLE_CAPACITY_MAX {
             // Keys remain unique because the generation counter is not reset.

@@ -30,7 +30,7 @@ pub(crate) fn push_uint(out: &mut Vec<u8>, value: u64) {
 }
 
 /// Appends the header of a successful response.
-pub(crate) fn push_header(out: &mut Vec<u8>, seq: u64) {
+pub(crate) fn push_success_header(out: &mut Vec<u8>, seq: u64) {
     out.extend_from_slice(SUCCESS_HEADER_PREFIX);
     push_uint(out, seq);
 }
@@ -44,7 +44,7 @@ pub(crate) fn push_error_header(out: &mut Vec<u8>, seq: u64, error: &str) {
 }
 
 /// Returns the length of the header of a successful response, in bytes.
-pub(crate) const fn header_len(seq: u64) -> usize {
+pub(crate) const fn success_header_len(seq: u64) -> usize {
     SUCCESS_HEADER_PREFIX.len() + uint_len(seq)
 }
 
@@ -226,7 +226,7 @@ mod tests {
         ] {
             let mut actual = Vec::new();
             if error.is_empty() {
-                push_header(&mut actual, seq);
+                push_success_header(&mut actual, seq);
             } else {
                 push_error_header(&mut actual, seq, error);
             }
@@ -250,8 +250,8 @@ mod tests {
                 push_uint(&mut bytes, value);
                 assert_eq!(bytes.len(), uint_len(value), "{value}");
                 bytes.clear();
-                push_header(&mut bytes, value);
-                assert_eq!(bytes.len(), header_len(value), "{value}");
+                push_success_header(&mut bytes, value);
+                assert_eq!(bytes.len(), success_header_len(value), "{value}");
             }
         }
     }

@@ -5,7 +5,7 @@ use std::net::UdpSocket;
 use std::os::unix::fs::FileExt;
 
 use rmpv::Value;
-use serfling::gossip::internals::{Claim, Message, Versions, decode_base64};
+use serfling::gossip::internals::{MembershipUpdate, Message, Versions, decode_base64};
 
 use crate::common::agent::{Agent, AgentKind, LaunchOptions, free_port};
 use crate::common::raw::{RawClient, encode_request, map, str_field, u64_field};
@@ -182,14 +182,14 @@ fn forged_gossip_without_the_key_changes_nothing() {
     let mut client = agent.raw_client();
     assert_eq!(authenticate(&mut client, AUTH_TOKEN), "");
     let attacker = UdpSocket::bind("127.0.0.1:0").unwrap();
-    let forged_claim = Message::Claim(Claim {
+    let forged_claim = Message::Update(MembershipUpdate {
         incarnation: 1,
         node: "attacker".into(),
         addr: Some([127, 0, 0, 1].into()),
         port: 1,
         meta: b"",
         versions: Some(Versions::CURRENT),
-        ..Claim::default()
+        ..MembershipUpdate::default()
     })
     .to_bytes();
     // Send the claim both as plaintext and behind the version byte that starts an encrypted packet.

@@ -14,7 +14,7 @@ use rand::SeedableRng;
 use rand::rngs::StdRng;
 use rmpv::Value;
 use serfling::gossip::internals::{
-    Envelope, EnvelopeConfig, Key, Keyring, StreamEnd, decode_base64,
+    Envelope, EnvelopeConfig, Key, Keyring, StreamRole, decode_base64,
 };
 
 use crate::common::agent::{Agent, AgentKind, LaunchOptions, free_port};
@@ -305,12 +305,12 @@ pub(crate) fn seal(envelope: &Envelope, message: &[u8]) -> Vec<u8> {
 
 /// Encodes a stream message from the connecting side.
 pub(crate) fn seal_stream(envelope: &Envelope, message: &[u8]) -> Vec<u8> {
-    envelope.seal_stream(StreamEnd::Initiator, message, &mut rng())
+    envelope.seal_stream(StreamRole::Initiator, message, &mut rng())
 }
 
 /// Encodes a stream message from the accepting side.
 pub(crate) fn seal_stream_reply(envelope: &Envelope, message: &[u8]) -> Vec<u8> {
-    envelope.seal_stream(StreamEnd::Acceptor, message, &mut rng())
+    envelope.seal_stream(StreamRole::Acceptor, message, &mut rng())
 }
 
 /// Connects to `port`, sends `bytes` and discards the response.

@@ -12,7 +12,7 @@ use rustix::process::Signal;
 use serde_json::{Value, json};
 use serfling::client::StreamEvent;
 use serfling::gossip::internals::{
-    Ack, Claim, Envelope, EnvelopeConfig, Message, PacketScratch, Versions,
+    Ack, Envelope, EnvelopeConfig, MembershipUpdate, Message, PacketScratch, Versions,
 };
 use serfling::model::MemberStatus;
 
@@ -51,7 +51,7 @@ impl ProbeOnlyMember {
             .unwrap();
         let weak_socket = Arc::downgrade(&socket);
         std::thread::spawn(move || Self::ack_probes(&weak_socket));
-        let alive = Message::Claim(Claim {
+        let alive = Message::Update(MembershipUpdate {
             incarnation: 1,
             node: name.into(),
             addr: Some(Ipv4Addr::LOCALHOST.into()),
@@ -59,7 +59,7 @@ impl ProbeOnlyMember {
             // Serf's magic byte for tags, followed by an empty map.
             meta: b"\xff\x80",
             versions: Some(Versions::CURRENT),
-            ..Claim::default()
+            ..MembershipUpdate::default()
         });
         let mut client = agent.connect();
         wait_for("the member is listed", || {

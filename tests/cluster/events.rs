@@ -8,7 +8,7 @@ use std::process::{Command, Stdio};
 use std::time::{Duration, Instant};
 
 use serfling::client::{QueryReply, StreamEvent, Subscription};
-use serfling::gossip::internals::{Claim, Message, Versions, encode_push_pull};
+use serfling::gossip::internals::{MembershipUpdate, Message, Versions, encode_push_pull};
 use serfling::model::QueryRequest;
 use serfling::serf::internals::{PushPullMessage, UserEventMessage};
 
@@ -396,13 +396,13 @@ fn replayed_push_pull_does_not_revive_old_events() {
 
     let (mut state, mut push_pull) = (Vec::new(), Vec::new());
     PushPullMessage::default().encode(&mut state);
-    let claim = Claim {
+    let claim = MembershipUpdate {
         node: "member".into(),
         addr: Some([127, 0, 0, 1].into()),
         port: member.agent.gossip_port,
         incarnation: 1,
         versions: Some(Versions::CURRENT),
-        ..Claim::default()
+        ..MembershipUpdate::default()
     };
     encode_push_pull(true, iter::once(claim), &state, &mut push_pull);
     let mut connection = TcpStream::connect(newcomer.gossip_addr()).unwrap();

@@ -6,8 +6,9 @@ use std::convert::Infallible;
 
 use rand::{TryCryptoRng, TryRng};
 use serfling::gossip::internals::{
-    Claim, Envelope, EnvelopeConfig, ErrorMessage, Key, Keyring, Message, MessageType, NodeState,
-    PacketScratch, StreamEnd, StreamMessage, StreamReader, decode_base64, encode_push_pull,
+    Envelope, EnvelopeConfig, ErrorMessage, Key, Keyring, MembershipUpdate, Message, MessageType,
+    NodeState, PacketScratch, StreamMessage, StreamReader, StreamRole, decode_base64,
+    encode_push_pull,
 };
 use serfling::model::Tags;
 use serfling::serf::internals::{
@@ -120,7 +121,7 @@ fn check_message(bytes: &[u8], seen_types: &mut SeenTypes) {
     seen_types.insert(format!("{message_type:?}"));
     match message {
         Message::User(body) => check_serf_message(body, seen_types),
-        Message::Claim(alive) if alive.state == NodeState::Alive => check_tags(alive.meta),
+        Message::Update(alive) if alive.state == NodeState::Alive => check_tags(alive.meta),
         Message::Ack(ack) if !ack.payload.is_empty() => {
             let coordinate =
                 decode_payload(ack.payload).expect("the coordinate has an unknown version");
@@ -225,7 +226,7 @@ fn check_filter(bytes: &[u8], seen_types: &mut SeenTypes) {
 /// Asserts that a stream message round-trips. The bytes are fed in small chunks to exercise incremental decoding.
 fn check_stream(capture: &Capture, bytes: &[u8], seen_types: &mut SeenTypes) {
     let envelope = capture.envelope();
-    let mut reader = StreamReader::new(StreamEnd::Initiator);
+    let mut reader = StreamReader::new(StreamRole::Initiator);
     let mut chunks = bytes.chunks(7);
     let message = chunks.find_map(|chunk| {
         let result = reader.handle_received(&envelope, chunk);
@@ -234,7 +235,8 @@ fn check_stream(capture: &Capture, bytes: &[u8], seen_types: &mut SeenTypes) {
     let mut plaintext = Vec::new();
     match message.expect("a message") {
         StreamMessage::PushPull(push_pull) => {
-            let nodes: Vec<Claim<'_>> = push_pull.nodes().map(|node| node.unwrap()).collect();
+            let nodes: Vec<MembershipUpdate<'_>> =
+                push_pull.nodes().map(|node| node.unwrap()).collect();
             for node in &nodes {
                 seen_types.insert(format!("Node {:?}", node.state));
                 check_tags(node.meta);
@@ -264,7 +266,7 @@ fn check_stream(capture: &Capture, bytes: &[u8], seen_types: &mut SeenTypes) {
     }
     // In an encrypted stream, the nonce follows the type byte, the 4-byte length and the version byte.
     let mut nonce_rng = FixedNonceRng(bytes.get(6..).unwrap_or_default());
-    let sealed = envelope.seal_stream(StreamEnd::Initiator, &plaintext, &mut nonce_rng);
+    let sealed = envelope.seal_stream(StreamRole::Initiator, &plaintext, &mut nonce_rng);
     assert_eq!(sealed, bytes);
 }
 

@@ -8,8 +8,8 @@ use std::time::Duration;
 use rustix::process::Signal;
 use serfling::client::StreamEvent;
 use serfling::gossip::internals::{
-    Claim, Envelope, EnvelopeConfig, Extensions, Key, Keyring, Message, StreamEnd, Versions,
-    encode_push_pull,
+    Envelope, EnvelopeConfig, Extensions, Key, Keyring, MembershipUpdate, Message, StreamRole,
+    Versions, encode_push_pull,
 };
 use serfling::model::KeyOperation;
 use serfling::reactor::system_random;
@@ -33,7 +33,7 @@ fn cluster_envelope() -> Envelope {
     Envelope::new(config)
 }
 
-fn seal_stream(sender: StreamEnd, message: &[u8]) -> Vec<u8> {
+fn seal_stream(sender: StreamRole, message: &[u8]) -> Vec<u8> {
     cluster_envelope().seal_stream(sender, message, &mut system_random())
 }
 
@@ -50,13 +50,13 @@ fn replay_packet(message: &[u8], target: &Node) {
 fn encode_stale_push_pull(members: &[(&str, SocketAddr)]) -> Vec<u8> {
     let (mut state, mut push_pull) = (Vec::new(), Vec::new());
     PushPullMessage::default().encode(&mut state);
-    let claims = members.iter().map(|(name, addr)| Claim {
+    let claims = members.iter().map(|(name, addr)| MembershipUpdate {
         node: (*name).into(),
         addr: Some(addr.ip()),
         port: addr.port(),
         incarnation: 1,
         versions: Some(Versions::CURRENT),
-        ..Claim::default()
+        ..MembershipUpdate::default()
     });
     encode_push_pull(true, claims, &state, &mut push_pull);
     push_pull
@@ -81,7 +81,7 @@ fn replayed_response_of_former_member_does_not_revive_old_events() {
             ("former", former_member.local_addr().unwrap()),
             ("member", member.gossip_addr().parse().unwrap()),
         ];
-        let response = seal_stream(StreamEnd::Acceptor, &encode_stale_push_pull(&members));
+        let response = seal_stream(StreamRole::Acceptor, &encode_stale_push_pull(&members));
         // The attacker listens at the former member's address and replays its push/pull response to every
         // connection.
         std::thread::spawn(move || {
@@ -91,7 +91,7 @@ fn replayed_response_of_former_member_does_not_revive_old_events() {
                 let _ = stream.write_all(&response);
             }
         });
-        let request = seal_stream(StreamEnd::Initiator, &encode_stale_push_pull(&members));
+        let request = seal_stream(StreamRole::Initiator, &encode_stale_push_pull(&members));
         let mut stream = TcpStream::connect(newcomer.gossip_addr()).unwrap();
         stream.write_all(&request).unwrap();
         stream.read_to_end(&mut Vec::new()).unwrap();

@@ -104,7 +104,10 @@ fn graceful_leave_delivers_all_accepted_events() {
     assert!(accepted_count >= 600, "{accepted_count}");
     sim.with_serf(0, |serf, now| serf.start(now, Operation::Leave));
     assert_eq!(send_event(&mut sim, 0, "late"), Err(ClusterError::Leaving));
-    let has_left = |sim: &Simulation| sim.get(0).is_none_or(|process| process.core.has_exited());
+    let has_left = |sim: &Simulation| {
+        sim.process(0)
+            .is_none_or(|process| process.core.has_exited())
+    };
     sim.run_until(10 * SECOND, has_left);
     sim.kill(0);
     assert_eq!(delivery_counts(&mut sim, "last"), [accepted_count; 4]);
@@ -212,7 +215,7 @@ fn query_overload_is_rejected_and_every_accepted_query_is_acknowledged() {
 fn query_is_not_gossiped_after_its_timeout() {
     let mut sim = warmed_up_cluster(10, 5);
     // Isolate node 1 until the query has expired, so that only late gossip could still reach it.
-    sim.network.set_partitions(1, 2);
+    sim.network.set_partition_mask(1, 2);
     let mut request = QueryRequest::default();
     request.name = "load".into();
     request.timeout = Some(10 * MILLISECOND);

@@ -29,7 +29,7 @@ pub(crate) use churn::run as run_churn;
 
 use crate::client::SimClient;
 use crate::history::HistoryChecker;
-use crate::ledger::{Ledger, ProcessId};
+use crate::ledger::{DeliveryLedger, ProcessId};
 use crate::simulator::Simulation;
 
 use self::key_rotation::KeyOperator;
@@ -128,7 +128,7 @@ pub(crate) struct ChaosRun {
     /// The connected clients, keyed by node and session.
     clients: BTreeMap<(usize, SessionId), SimClient>,
     /// The events that each process has delivered, against which its clients' streams are checked.
-    ledger: Ledger,
+    ledger: DeliveryLedger,
     /// Checks the cluster-wide delivery guarantees for user events.
     history: HistoryChecker,
     deferred_actions: Vec<(Instant, DeferredAction)>,
@@ -141,7 +141,7 @@ pub(crate) struct ChaosRun {
     /// Key rotation state, if encryption is enabled.
     key_operator: Option<KeyOperator>,
     /// Processes that must rejoin using only their snapshot.
-    rejoining_unaided: BTreeSet<ProcessId>,
+    rejoining_from_snapshot: BTreeSet<ProcessId>,
     /// Processes that are exempt from the checks on files and handlers, because they have had a slow or full disk,
     /// have been paused, or are leaving.
     disrupted_processes: BTreeSet<ProcessId>,
@@ -180,7 +180,7 @@ pub(crate) fn run(options: ChaosOptions) -> ChaosSummary {
     chaos.heal_and_recover();
     chaos.assert_clone_is_evicted();
     chaos.assert_state_released();
-    chaos.record_traffic();
+    chaos.copy_traffic_to_summary();
     chaos.summary
 }
 
@@ -204,14 +204,14 @@ impl ChaosRun {
             options,
             profile,
             clients: BTreeMap::new(),
-            ledger: Ledger::default(),
+            ledger: DeliveryLedger::default(),
             history: HistoryChecker::new(TRANSIT_MAX),
             deferred_actions: Vec::new(),
             pending_joins: BTreeSet::new(),
             pending_leaves: BTreeSet::new(),
             pending_events: BTreeMap::new(),
             key_operator: is_encrypted.then(|| KeyOperator::new(&mut rng, profile)),
-            rejoining_unaided: BTreeSet::new(),
+            rejoining_from_snapshot: BTreeSet::new(),
             disrupted_processes: BTreeSet::new(),
             auth_token,
             retired_nodes: BTreeSet::new(),
@@ -227,7 +227,7 @@ impl ChaosRun {
     }
 
     /// Copies the simulator's traffic counters into the summary.
-    fn record_traffic(&mut self) {
+    fn copy_traffic_to_summary(&mut self) {
         self.summary.packets_sent = self.sim.packets_sent;
         self.summary.bytes_sent = self.sim.bytes_sent;
     }
@@ -274,7 +274,9 @@ impl ChaosRun {
 
     /// Identifies the node's current process, or returns `None` if the node is stopped.
     fn process_id(&self, node: usize) -> Option<ProcessId> {
-        self.sim.get(node).map(|process| (node, process.run))
+        self.sim
+            .process(node)
+            .map(|process| (node, process.run_number))
     }
 
     /// Whether this particular run of a node is still alive.
@@ -284,7 +286,9 @@ impl ChaosRun {
 
     /// Whether a node is running and not paused.
     fn is_responsive(&self, node: usize) -> bool {
-        self.sim.get(node).is_some_and(|process| !process.is_paused)
+        self.sim
+            .process(node)
+            .is_some_and(|process| !process.is_paused)
     }
 
     fn random_responsive_node(&mut self) -> Option<usize> {
@@ -324,7 +328,7 @@ impl ChaosRun {
                 }
             }
             DeferredAction::Start(node) => {
-                if self.sim.get(node).is_none()
+                if self.sim.process(node).is_none()
                     && !self.is_recovering
                     && !self.retired_nodes.contains(&node)
                 {

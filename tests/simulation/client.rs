@@ -59,7 +59,7 @@ pub(crate) enum Subscription {
 pub(crate) struct EventStream {
     /// The inclusive range of positions at which the stream may start. The subscription takes effect at some point
     /// between the request and its response.
-    pub(crate) start_range: (usize, usize),
+    pub(crate) start_index_range: (usize, usize),
     /// The position of the next expected user event. `None` until the first record arrives.
     pub(crate) next_index: Option<usize>,
 }
@@ -106,7 +106,7 @@ pub(crate) enum ServerMessage {
 #[derive(Debug)]
 pub(crate) struct SimClient {
     pub(crate) node: usize,
-    pub(crate) run: u32,
+    pub(crate) run_number: u32,
     read_buffer: Vec<u8>,
     /// Encoded requests that the server has not read yet.
     pub(crate) write_buffer: Vec<u8>,
@@ -122,10 +122,10 @@ pub(crate) struct SimClient {
 
 impl SimClient {
     /// Creates a client with its handshake already queued.
-    pub(crate) fn new(node: usize, run: u32) -> Self {
+    pub(crate) fn new(node: usize, run_number: u32) -> Self {
         let mut client = Self {
             node,
-            run,
+            run_number,
             read_buffer: Vec::new(),
             write_buffer: Vec::new(),
             pending_requests: VecDeque::new(),
@@ -161,9 +161,9 @@ impl SimClient {
     pub(crate) fn subscribe(&mut self, delivered_count: usize) {
         let body = map([("Type", "*".into())]);
         let seq = self.send_request(Command::Stream, Some(body));
-        let start_range = (delivered_count, usize::MAX);
+        let start_index_range = (delivered_count, usize::MAX);
         let stream = EventStream {
-            start_range,
+            start_index_range,
             next_index: None,
         };
         self.subscriptions.insert(seq, Subscription::Events(stream));
@@ -217,7 +217,7 @@ impl SimClient {
     }
 
     /// Number of requests without a response.
-    pub(crate) fn pending_count(&self) -> usize {
+    pub(crate) fn pending_request_count(&self) -> usize {
         self.pending_requests.len()
     }
 

@@ -5,7 +5,7 @@ use std::time::Duration;
 use serfling::cluster::Cluster;
 
 use super::simulator::Simulation;
-use super::{SECOND, converged_cluster, delivery_counts, failure_count};
+use super::{SECOND, converged_cluster, delivery_counts, reported_failure_count};
 
 /// A node is unreachable for two seconds while an event is sent. By the time the node is reachable again, gossip has
 /// stopped retransmitting the event.
@@ -18,7 +18,7 @@ fn event_missed_during_short_outage_arrives_soon_after() {
         // periodic timers.
         sim.run(40 * SECOND + Duration::from_millis(170) * seed as u32);
         // Isolate node 1 by moving it to a second partition.
-        sim.network.set_partitions(1, 2);
+        sim.network.set_partition_mask(1, 2);
         sim.run(SECOND);
         sim.with_serf(0, |serf, now| {
             serf.user_event(now, "deploy", b"", false).unwrap();
@@ -26,7 +26,7 @@ fn event_missed_during_short_outage_arrives_soon_after() {
         sim.run(SECOND);
         sim.network.heal();
         let elapsed = sim.run_until(3 * SECOND, |sim| {
-            let events = &sim.get(1).unwrap().events;
+            let events = &sim.process(1).unwrap().events;
             events
                 .iter()
                 .any(|event| format!("{event:?}").contains("deploy"))
@@ -48,7 +48,7 @@ fn send_only_node_does_not_flap() {
         sim.join(4, 0);
         sim.run(300 * SECOND);
         for node in 0..4 {
-            let reported_failures = failure_count(&mut sim, node, 4);
+            let reported_failures = reported_failure_count(&mut sim, node, 4);
             assert!(
                 reported_failures <= 1,
                 "n{node} reported n4 as failed {reported_failures} times"

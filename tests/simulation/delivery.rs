@@ -87,7 +87,7 @@ impl Scenario {
             AgentDriver::default_config(),
         );
         self.history
-            .record_start((node, self.sim.node(node).run), now, &recovered);
+            .record_start((node, self.sim.node(node).run_number), now, &recovered);
     }
 
     /// Shuts a node down without leaving the cluster, as SIGTERM does. Its snapshot is flushed.
@@ -118,9 +118,9 @@ impl Scenario {
             if matches!(entry.event, NodeEvent::Event(Event::Query(_))) {
                 self.query_receivers.push(entry.node);
             }
-            let run = self.sim.node(entry.node).run;
+            let run = self.sim.node(entry.node).run_number;
             self.history
-                .record_node_event((entry.node, run), entry.at, &entry.event);
+                .check_delivery_guarantees((entry.node, run), entry.at, &entry.event);
         }
     }
 
@@ -234,7 +234,7 @@ fn small_event_does_not_overtake_a_large_one() {
 fn both_sides_of_a_partition_catch_up() {
     let mut scenario = Scenario::new(3, 8);
     scenario.send_event(0);
-    (0..4).for_each(|node| scenario.sim.network.set_partitions(node, 2));
+    (0..4).for_each(|node| scenario.sim.network.set_partition_mask(node, 2));
     // Node 7 sends its first event during the partition.
     scenario.send_at_interval(&[0, 7], 1200, 50 * MILLISECOND);
     scenario.sim.network.heal();
@@ -263,7 +263,7 @@ fn tail_loss_is_repaired() {
     let mut scenario = Scenario::new(5, 5);
     scenario.send_event(0);
     scenario.run(SECOND);
-    scenario.sim.network.set_partitions(4, 2);
+    scenario.sim.network.set_partition_mask(4, 2);
     scenario.send_event(0);
     scenario.run(3 * SECOND);
     scenario.sim.network.heal();
@@ -363,10 +363,10 @@ fn unrepairable_gap_blocks_only_its_sender_for_30_seconds() {
     let mut scenario = Scenario::new(10, 3);
     scenario.send_at_interval(&[0, 1], 1, SECOND);
     (0..3).for_each(|node| scenario.sim.network.block_outbound_tcp(node));
-    scenario.sim.network.set_partitions(2, 2);
+    scenario.sim.network.set_partition_mask(2, 2);
     scenario.send_event(0);
     scenario.run(3 * SECOND);
-    scenario.sim.network.set_partitions(2, 1);
+    scenario.sim.network.set_partition_mask(2, 1);
     let (delayed, unaffected) = (scenario.send_event(0), scenario.send_event(1));
     scenario.run(SECOND);
     assert!(scenario.history.delivered_at(2, &unaffected).is_some());
@@ -383,10 +383,10 @@ fn unrepairable_gap_blocks_only_its_sender_for_30_seconds() {
 fn node_that_cannot_open_connections_catches_up() {
     let mut scenario = Scenario::with_config(11, 4, enable_encryption);
     scenario.sim.network.block_outbound_tcp(0);
-    scenario.sim.network.set_partitions(0, 2);
+    scenario.sim.network.set_partition_mask(0, 2);
     scenario.send_at_interval(&[1], 1000, 2 * MILLISECOND);
     scenario.run(SECOND);
-    scenario.sim.network.set_partitions(0, 1);
+    scenario.sim.network.set_partition_mask(0, 1);
     scenario.assert_complete_after(20 * SECOND);
 }
 

@@ -67,7 +67,7 @@ impl Disk {
 
     /// Returns the addresses of all nodes in the snapshot except `local_name`.
     pub(crate) fn peer_addrs(&self, local_name: &str) -> Vec<SocketAddr> {
-        let snapshot = Snapshot::new(Instant::now(), &self.snapshot, AfterLeave::StayAway);
+        let snapshot = Snapshot::new(Instant::now(), &self.snapshot, AfterLeave::DoNotRejoin);
         let recovered = snapshot.recovered();
         let members = recovered.alive.iter().chain(&recovered.failed);
         members
@@ -92,7 +92,7 @@ impl Disk {
 
     /// Loads the snapshot, keyring and tags into `config`, as the agent does at startup.
     pub(crate) fn load_into_config(&self, now: Instant, config: &mut SerfConfig) {
-        let snapshot = Snapshot::new(now, &self.snapshot, AfterLeave::StayAway);
+        let snapshot = Snapshot::new(now, &self.snapshot, AfterLeave::DoNotRejoin);
         config.snapshot = Some(snapshot);
         config.keyring_file = Some("keyring".into());
         config.tags_file = Some("tags".into());

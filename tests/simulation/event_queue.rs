@@ -60,7 +60,7 @@ impl<T> EventQueue<T> {
     }
 
     /// Removes the next event if it is due by `deadline`.
-    pub(crate) fn pop(&mut self, deadline: Instant) -> Option<T> {
+    pub(crate) fn pop_due(&mut self, deadline: Instant) -> Option<T> {
         self.next_deadline().filter(|at| *at <= deadline)?;
         self.entries.pop().map(|entry| entry.event)
     }

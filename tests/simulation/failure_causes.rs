@@ -18,7 +18,7 @@ fn failure_cause_is_reported_by_all_members_for_hours() {
     let cases: [(InjectFault, &str); 2] = [
         (|sim| sim.kill(FAILED_NODE), "refused connections"),
         (
-            |sim| sim.network.set_partitions(FAILED_NODE, 2),
+            |sim| sim.network.set_partition_mask(FAILED_NODE, 2),
             "both UDP and TCP",
         ),
     ];
@@ -30,7 +30,9 @@ fn failure_cause_is_reported_by_all_members_for_hours() {
         for extra_minutes in [1, 4, 175] {
             sim.run(extra_minutes * MINUTE);
             for node in (0..NODE_COUNT).filter(|node| *node != FAILED_NODE) {
-                let status_change = sim.serf(node).status_since(&format!("n{FAILED_NODE}"));
+                let status_change = sim
+                    .serf(node)
+                    .last_status_change(&format!("n{FAILED_NODE}"));
                 let cause = status_change
                     .and_then(|change| change.reason)
                     .unwrap_or_default();

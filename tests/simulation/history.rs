@@ -193,7 +193,7 @@ impl HistoryChecker {
     }
 
     /// Records and checks a node event that `process` emitted. Coalesced user events are exempt from the guarantees.
-    pub(crate) fn record_node_event(
+    pub(crate) fn check_delivery_guarantees(
         &mut self,
         process: ProcessId,
         now: Instant,

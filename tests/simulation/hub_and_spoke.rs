@@ -2,13 +2,13 @@
 //! spoke can reach the hub, but no other spoke.
 
 use serfling::cluster::{Cluster, Output};
-use serfling::gossip::internals::{Claim, Message};
+use serfling::gossip::internals::{MembershipUpdate, Message};
 use serfling::model::{MemberStatus, Operation, QueryRequest, StatValue};
 use serfling::node::NodeEvent;
 use serfling::rpc;
 
 use super::simulator::{AgentDriver, Simulation};
-use super::{SECOND, delivery_counts, failure_count, is_evicted, reported_any_failure};
+use super::{SECOND, delivery_counts, is_evicted, reported_any_failure, reported_failure_count};
 
 /// Starts a cluster in which node 0 is the hub and all other nodes are spokes.
 fn hub_and_spoke_cluster(seed: u64, node_count: usize) -> Simulation {
@@ -53,13 +53,13 @@ fn flapping_spoke_is_readmitted() {
         let mut sim = hub_and_spoke_cluster(seed, 4);
         sim.run(60 * SECOND);
         let inject_dead_update = |sim: &mut Simulation, incarnation| {
-            let dead_update = Message::Claim(Claim::dead("n3", incarnation, "n2"));
+            let dead_update = Message::Update(MembershipUpdate::dead("n3", incarnation, "n2"));
             sim.inject_packet(0, Simulation::initial_addr(2), dead_update.to_bytes());
             // The update that declares node 3 dead and its refutation each wait for a gossip round.
             sim.run(SECOND / 2);
         };
         (1..=4).for_each(|incarnation| inject_dead_update(&mut sim, incarnation));
-        assert!(failure_count(&mut sim, 1, 3) >= 2);
+        assert!(reported_failure_count(&mut sim, 1, 3) >= 2);
         sim.run_until(60 * SECOND, Simulation::is_converged);
     }
 }
@@ -89,7 +89,7 @@ fn events_and_queries_reach_all_spokes() {
                 vec![1; node_count],
                 "{node_count}: {event_name}"
             );
-            let events = &sim.get(sender).unwrap().events;
+            let events = &sim.process(sender).unwrap().events;
             let is_ack = |event: &&_| matches!(event, NodeEvent::Output(Output::QueryAck { .. }));
             let ack_count = events.iter().filter(is_ack).count();
             // The sender's event list is never cleared, so it holds one ack per node for each query that this sender

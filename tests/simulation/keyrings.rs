@@ -58,7 +58,7 @@ fn run_key_operation(
         _ => None,
     };
     sim.run_until(60 * SECOND, |sim| {
-        let events = &sim.get(node).unwrap().events;
+        let events = &sim.process(node).unwrap().events;
         events
             .iter()
             .any(|event| extract_key_result(event).is_some())
@@ -188,7 +188,7 @@ fn assert_stays_isolated(sim: &mut Simulation, isolated_node: usize) {
 #[cfg_attr(not(optimized), ignore = "slow")]
 fn node_partitioned_during_rotation_needs_new_key_to_rejoin() {
     let mut sim = encrypted_cluster(4);
-    sim.network.set_partitions(6, 2);
+    sim.network.set_partition_mask(6, 2);
     sim.run_until(60 * SECOND, |sim| {
         sim.status(0, 6) == Some(MemberStatus::Failed)
     });

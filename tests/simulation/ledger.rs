@@ -23,13 +23,13 @@ pub(crate) struct ProcessRecord {
 
 /// The records of all running processes.
 #[derive(Debug, Default)]
-pub(crate) struct Ledger {
+pub(crate) struct DeliveryLedger {
     pub(crate) processes: BTreeMap<ProcessId, ProcessRecord>,
 }
 
-impl Ledger {
+impl DeliveryLedger {
     /// Returns the record of a process. Panics if the process is not running.
-    pub(crate) fn record_mut(&mut self, id: ProcessId) -> &mut ProcessRecord {
+    pub(crate) fn process_record_mut(&mut self, id: ProcessId) -> &mut ProcessRecord {
         self.processes.get_mut(&id).expect("the process is running")
     }
 
@@ -42,7 +42,7 @@ impl Ledger {
     }
 
     /// Records a user event that a process has delivered. Other kinds of events are ignored.
-    pub(crate) fn record_event(&mut self, id: ProcessId, event: &Event) {
+    pub(crate) fn record_user_event(&mut self, id: ProcessId, event: &Event) {
         let Event::User(UserEvent {
             ltime,
             name,
@@ -52,7 +52,7 @@ impl Ledger {
         else {
             return;
         };
-        let record = self.record_mut(id);
+        let record = self.process_record_mut(id);
         assert!(
             !coalesce || record.coalesced_names.insert(name.clone()),
             "duplicate: {id:?} delivers {name} again"
@@ -71,7 +71,7 @@ impl Ledger {
                 clocks[index] = ltime;
             }
         });
-        let previous = std::mem::replace(&mut self.record_mut(id).clocks, clocks);
+        let previous = std::mem::replace(&mut self.process_record_mut(id).clocks, clocks);
         for ((name, previous), current) in CLOCK_NAMES.iter().zip(previous).zip(clocks) {
             assert!(
                 current >= previous,

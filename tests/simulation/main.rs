@@ -66,7 +66,7 @@ fn delivery_counts(sim: &mut Simulation, name: &str) -> Vec<usize> {
 }
 
 /// How many times `node` has reported `subject` as failed.
-fn failure_count(sim: &mut Simulation, node: usize, subject: usize) -> usize {
+fn reported_failure_count(sim: &mut Simulation, node: usize, subject: usize) -> usize {
     let name = format!("n{subject}");
     let is_failure_report = |event: &&NodeEvent| matches!(event, NodeEvent::Event(Event::Member(event)) if event.kind == MemberEventKind::Failed && event.members.iter().any(|member| *member.name == *name));
     sim.node(node)
@@ -78,7 +78,7 @@ fn failure_count(sim: &mut Simulation, node: usize, subject: usize) -> usize {
 
 /// Whether a node was evicted after losing a name conflict.
 fn is_evicted(sim: &Simulation, node: usize) -> bool {
-    let mut events = sim.get(node).unwrap().events.iter();
+    let mut events = sim.process(node).unwrap().events.iter();
     events.any(|event| matches!(event, NodeEvent::Output(Output::Evicted { .. })))
 }
 
@@ -219,7 +219,7 @@ fn healed_partition_converges_within_the_reconnect_interval() {
         [(6, 40, 20, 1), (7, 20, 3, 10), (8, 12, 6, 2)]
     {
         let mut sim = converged_cluster(seed, node_count);
-        (0..isolated_count).for_each(|node| sim.network.set_partitions(node, 2));
+        (0..isolated_count).for_each(|node| sim.network.set_partition_mask(node, 2));
         sim.run(minutes * 60 * SECOND);
         assert_eq!(sim.status(0, node_count - 1), Some(MemberStatus::Failed));
         assert_eq!(sim.status(node_count - 1, 0), Some(MemberStatus::Failed));

@@ -34,7 +34,7 @@ fn run_until_member_count(sim: &mut Simulation, member_count: usize) -> Duration
 /// Number of member failures reported by the nodes with index `first_node` or higher.
 fn failure_report_count(sim: &Simulation, first_node: usize) -> usize {
     let nodes = sim.running_nodes().filter(|node| *node >= first_node);
-    let events = nodes.flat_map(|node| &sim.get(node).unwrap().events);
+    let events = nodes.flat_map(|node| &sim.process(node).unwrap().events);
     let failed_counts = events.map(|event| match event {
         NodeEvent::Event(Event::Member(event)) if event.kind == MemberEventKind::Failed => {
             event.members.len()
@@ -80,7 +80,7 @@ fn measure_partition_recovery() {
     for (seed, isolated_count) in [(1, node_count / 2), (1, 1), (2, 1), (3, 1)] {
         let mut sim = converged_cluster(seed, node_count);
         sim.run(30 * SECOND);
-        (0..isolated_count).for_each(|node| sim.network.set_partitions(node, 2));
+        (0..isolated_count).for_each(|node| sim.network.set_partition_mask(node, 2));
         sim.run(60 * SECOND);
         sim.network.heal();
         let reports_before = failure_report_count(&sim, isolated_count);

@@ -29,7 +29,7 @@ fn join_propagates_within_a_few_round_trips() {
     assert!(sim.all_report_status(60, MemberStatus::Alive));
     // Every member has already acked a ping from the new node, which also reveals whether it runs Serf or serfling.
     assert_eq!(sim.serf(60).gossip().unverified_count(), 0);
-    assert_eq!(sim.serf(60).gossip().unidentified_count(), 0);
+    assert_eq!(sim.serf(60).gossip().unknown_implementation_count(), 0);
 }
 
 #[test]
@@ -70,7 +70,7 @@ fn digest_repairs_an_update_that_gossip_missed() {
         let mut sim = converged_cluster(seed, 20);
         sim.run(60 * SECOND);
         // Isolate the node in both directions, but too briefly for it to be declared failed.
-        sim.network.set_partitions(5, 2);
+        sim.network.set_partition_mask(5, 2);
         let tags = Tags::from([("version", "2")]);
         sim.with_serf(0, |serf, now| serf.start(now, Operation::SetTags(tags)));
         sim.run(2 * SECOND);
@@ -87,7 +87,7 @@ fn healed_isolation_causes_no_false_failures() {
         let node_count = 40;
         let mut sim = converged_cluster(seed, node_count);
         sim.run(20 * SECOND);
-        sim.network.set_partitions(0, 2);
+        sim.network.set_partition_mask(0, 2);
         sim.run(isolation_secs * SECOND);
         assert_eq!(sim.status(1, 0), Some(MemberStatus::Failed));
         let events_before: Vec<_> = (0..node_count)

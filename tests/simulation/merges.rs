@@ -74,7 +74,7 @@ fn cluster_merge_loses_no_events_or_queries() {
         }
         sim.run(40 * SECOND);
         for node in 0..node_count {
-            let events = &sim.get(node).unwrap().events;
+            let events = &sim.process(node).unwrap().events;
             let events: Vec<_> = events.iter().map(|event| format!("{event:?}")).collect();
             for name in &names {
                 // Each name must appear twice: once as an event and once as a query.

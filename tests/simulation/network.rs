@@ -77,7 +77,7 @@ impl Network {
 
     /// Assigns a node to the partitions whose bits are set in `mask`. All nodes start with mask 1, so mask 2 moves a
     /// node to the other side of a partition and mask 3 makes it a bridge between both sides.
-    pub(crate) fn set_partitions(&mut self, node: usize, mask: u8) {
+    pub(crate) fn set_partition_mask(&mut self, node: usize, mask: u8) {
         if self.partition_masks.len() <= node {
             self.partition_masks.resize(node + 1, 1);
         }

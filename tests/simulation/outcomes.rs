@@ -48,7 +48,7 @@ fn send_query(sim: &mut Simulation, request_outcomes: bool) -> QueryId {
 
 /// The outputs of the sender, node 0.
 fn sender_outputs(sim: &Simulation) -> impl Iterator<Item = &Output> {
-    let events = sim.get(0).unwrap().events.iter();
+    let events = sim.process(0).unwrap().events.iter();
     events.filter_map(|event| match event {
         NodeEvent::Output(output) => Some(output),
         _ => None,
@@ -78,7 +78,7 @@ fn collect_outcomes(sim: &mut Simulation, id: QueryId) -> BTreeMap<String, Outco
 
 /// How often the current process of a node has delivered the query to its handlers.
 fn delivery_count(sim: &Simulation, node: usize, id: QueryId) -> usize {
-    let events = sim.get(node).unwrap().events.iter();
+    let events = sim.process(node).unwrap().events.iter();
     events
         .filter(|event| matches!(event, NodeEvent::Event(Event::Query(query)) if query.id == id))
         .count()

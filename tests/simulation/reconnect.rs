@@ -159,7 +159,7 @@ fn nonexistent_seed_names_cost_one_lookup_per_interval() {
     let mut sim = Simulation::new(1);
     let seeds = ["host-0", "a", "b", "c", "d", "e", "f", "g"];
     start_nodes(&mut sim, 0..3, &seeds, |_| {});
-    let rate = steady_state_rate(&mut sim, |sim| sim.lookup_count);
+    let rate = steady_state_rate(&mut sim, |sim| sim.dns_lookup_count);
     assert!((6.0..9.0).contains(&rate), "{rate} lookups per 30 s");
 }
 
@@ -169,7 +169,7 @@ fn departed_members_cost_about_one_ping_per_interval() {
     for (survivor_count, rate_max) in [(1, 7.0), (3, 21.0), (20, 30.0)] {
         let mut sim = super::converged_cluster(1, survivor_count + 20);
         (survivor_count..survivor_count + 20).for_each(|node| sim.kill(node));
-        let rate = steady_state_rate(&mut sim, |sim| sim.sends_to_dead_addrs);
+        let rate = steady_state_rate(&mut sim, |sim| sim.sends_to_vacant_addrs);
         assert!(
             (3.0..rate_max).contains(&rate),
             "{survivor_count} nodes: {rate} attempts per 30 s"
@@ -186,7 +186,7 @@ fn dead_seed_costs_one_attempt_per_interval_of_the_profile() {
         start_nodes(&mut sim, 0..5, &[&seeds[0], &seeds[1]], |config| {
             config.gossip.timing = timing.clone();
         });
-        let rate = steady_state_rate(&mut sim, |sim| sim.sends_to_dead_addrs);
+        let rate = steady_state_rate(&mut sim, |sim| sim.sends_to_vacant_addrs);
         assert!(expected_rate.contains(&rate), "{rate} attempts per 30 s");
     }
 }
@@ -199,7 +199,7 @@ fn partition_heals_in_a_fraction_of_its_duration() {
             let mut slowest_heal = Duration::ZERO;
             for rng_seed in 0..3 {
                 let mut sim = super::converged_cluster(rng_seed, node_count);
-                (0..isolated_count).for_each(|node| sim.network.set_partitions(node, 2));
+                (0..isolated_count).for_each(|node| sim.network.set_partition_mask(node, 2));
                 sim.run(partition_secs * SECOND);
                 sim.network.heal();
                 slowest_heal =
@@ -235,7 +235,7 @@ fn expired_snapshot_members_are_not_retried_after_restart() {
         let mut config = sim.config(0);
         sim.disks[&0].load_into_config(sim.now, &mut config);
         config.reconnect_timeout = MINUTE;
-        let attempts_before = sim.sends_to_dead_addrs;
+        let attempts_before = sim.sends_to_vacant_addrs;
         sim.spawn_with(
             0,
             config,
@@ -243,7 +243,7 @@ fn expired_snapshot_members_are_not_retried_after_restart() {
             AgentDriver::default_config(),
         );
         sim.run(2 * MINUTE);
-        assert_eq!(sim.sends_to_dead_addrs > attempts_before, should_retry);
+        assert_eq!(sim.sends_to_vacant_addrs > attempts_before, should_retry);
         sim.kill(0);
     }
 }

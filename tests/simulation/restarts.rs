@@ -83,7 +83,7 @@ fn full_restart_converges_in_ten_seconds_with_monotonic_clocks() {
 fn partitioned_halves_reconnect_after_full_outage() {
     let mut sim = cluster_with_snapshots(8);
     let half = NODE_COUNT / 2;
-    (0..half).for_each(|node| sim.network.set_partitions(node, 2));
+    (0..half).for_each(|node| sim.network.set_partition_mask(node, 2));
     sim.run_until(90 * SECOND, |sim| {
         let sees_failed = |node, peer| sim.status(node, peer) == Some(MemberStatus::Failed);
         (0..half).all(|node| {
@@ -200,7 +200,7 @@ fn event_missing_from_snapshot_is_redelivered() {
         serf.user_event(now, "unsaved", b"", false).unwrap()
     });
     sim.run_until(3 * SECOND, |sim| {
-        let events = &sim.get(5).unwrap().events;
+        let events = &sim.process(5).unwrap().events;
         events
             .iter()
             .any(|event| format!("{event:?}").contains("unsaved"))
@@ -210,7 +210,7 @@ fn event_missing_from_snapshot_is_redelivered() {
     sim.run(SECOND);
     sim.spawn_from_disk(5);
     sim.run_until(60 * SECOND, |sim| {
-        let events = &sim.get(5).unwrap().events;
+        let events = &sim.process(5).unwrap().events;
         events
             .iter()
             .any(|event| format!("{event:?}").contains("unsaved"))
@@ -258,7 +258,7 @@ fn node_without_snapshot_ignores_old_events_and_queries() {
         sim.run(3 * SECOND);
     };
     let delivery_count = |sim: &Simulation, node: usize, name: &str| {
-        let events = &sim.get(node).unwrap().events;
+        let events = &sim.process(node).unwrap().events;
         events
             .iter()
             .filter(|event| format!("{event:?}").contains(name))

@@ -7,7 +7,7 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 use serfling::cluster::Cluster;
-use serfling::gossip::internals::{Claim, Key, Keyring, Label, Message, Ping, Versions};
+use serfling::gossip::internals::{Key, Keyring, Label, MembershipUpdate, Message, Ping, Versions};
 use serfling::model::{MemberStatus, Operation, Tags};
 use serfling::rpc;
 use serfling::serf::SerfConfig;
@@ -80,7 +80,7 @@ fn cluster_started_partitioned_converges_after_healing() {
     let seeds: Vec<&str> = seeds.iter().map(String::as_str).collect();
     for rng_seed in 1..5 {
         let mut sim = Simulation::new(rng_seed);
-        (0..2).for_each(|node| sim.network.set_partitions(node, 2));
+        (0..2).for_each(|node| sim.network.set_partition_mask(node, 2));
         for node in 0..4 {
             start_with_seeds(&mut sim, node, &seeds, |_| {});
         }
@@ -107,7 +107,7 @@ fn partition_longer_than_every_timeout_heals() {
         );
     }
     sim.run_until(CONVERGENCE_TIMEOUT, Simulation::is_converged);
-    (0..6).for_each(|node| sim.network.set_partitions(node, 2));
+    (0..6).for_each(|node| sim.network.set_partition_mask(node, 2));
     sim.run(300 * SECOND);
     assert_eq!((sim.status(0, 11), sim.status(11, 0)), (None, None));
     sim.network.heal();
@@ -152,7 +152,7 @@ fn seed_with_several_targets_heals_a_partition_with_few_streams() {
         sim.load_balancer =
             Some((Simulation::initial_addr(99), (0..4).collect())).filter(|_| is_load_balanced);
         // Start as two partitioned pairs.
-        (0..2).for_each(|node| sim.network.set_partitions(node, 2));
+        (0..2).for_each(|node| sim.network.set_partition_mask(node, 2));
         for node in 0..4 {
             // Once a seed address has led to a member, it is retried only if a label or an encryption key prevents
             // joining the wrong cluster.
@@ -304,18 +304,18 @@ fn two_reused_addresses_do_not_merge_clusters() {
         sim.spawn_from_disk(foreign_node);
     }
     sim.run(SECOND);
-    let stray_alive_update = Claim {
+    let stray_alive_update = MembershipUpdate {
         incarnation: 9,
         node: "n3".into(),
         addr: Some(Simulation::initial_addr(3).ip()),
         port: Simulation::initial_addr(3).port(),
         versions: Some(Versions::CURRENT),
-        ..Claim::default()
+        ..MembershipUpdate::default()
     };
     sim.inject_packet(
         6,
         Simulation::initial_addr(0),
-        Message::Claim(stray_alive_update).to_bytes(),
+        Message::Update(stray_alive_update).to_bytes(),
     );
     sim.run(10 * SECOND);
     assert_clusters_separate(&sim);

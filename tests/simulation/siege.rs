@@ -274,7 +274,7 @@ impl AttackRun {
     }
 
     fn drain_node_events(&mut self, node: usize) {
-        let Some(process) = self.sim.get_mut(node) else {
+        let Some(process) = self.sim.process_mut(node) else {
             return;
         };
         let mut events = std::mem::take(&mut process.events);

@@ -42,7 +42,7 @@ use crate::event_queue::EventQueue;
 use crate::network::Network;
 
 pub(crate) use self::agent_driver::AgentDriver;
-use self::streams::StreamEnd;
+use self::streams::StreamEndpoint;
 
 /// The gossip port of all nodes.
 const GOSSIP_PORT: u16 = 7946;
@@ -116,7 +116,7 @@ pub(crate) struct Process {
     pub(crate) core: Node<Serf>,
     driver: AgentDriver,
     /// How many times the node has been started, including this process.
-    pub(crate) run: u32,
+    pub(crate) run_number: u32,
     /// The events that the node has emitted. Stays empty if the simulation has a `journal`.
     pub(crate) events: Vec<NodeEvent>,
     /// Whether the process is suspended, so that it receives no input and its timers do not fire.
@@ -195,15 +195,15 @@ pub(crate) struct Simulation {
     pub(crate) load_balancer: Option<(SocketAddr, Vec<usize>)>,
     queue: EventQueue<ScheduledEvent>,
     /// The open stream ends, keyed by the owning node and that node's ID for the stream.
-    streams: HashMap<(usize, StreamId), StreamEnd>,
+    streams: HashMap<(usize, StreamId), StreamEndpoint>,
     /// Number of streams accepted so far. Also serves as the ID of the next inbound stream.
     pub(crate) accepted_stream_count: u64,
     /// Maps host names to the nodes that they resolve to.
     pub(crate) dns_records: HashMap<&'static str, usize>,
     /// Number of DNS lookups so far.
-    pub(crate) lookup_count: u64,
+    pub(crate) dns_lookup_count: u64,
     /// Number of packets and connection attempts to addresses at which no node runs.
-    pub(crate) sends_to_dead_addrs: u64,
+    pub(crate) sends_to_vacant_addrs: u64,
     pub(crate) packets_sent: u64,
     pub(crate) bytes_sent: u64,
     /// A node that the test itself impersonates. Packets sent to it are appended to `captured_packets` as `(sender,
@@ -242,8 +242,8 @@ impl Simulation {
             streams: HashMap::new(),
             accepted_stream_count: 0,
             dns_records: HashMap::new(),
-            lookup_count: 0,
-            sends_to_dead_addrs: 0,
+            dns_lookup_count: 0,
+            sends_to_vacant_addrs: 0,
             packets_sent: 0,
             bytes_sent: 0,
             attacker_node: None,
@@ -291,13 +291,13 @@ impl Simulation {
 
     /// Gives a stopped node an address that another node has released or is about to release.
     pub(crate) fn assign_address(&mut self, node: usize, addr: SocketAddr) {
-        assert!(self.get(node).is_none(), "n{node} is still running");
+        assert!(self.process(node).is_none(), "n{node} is still running");
         self.assigned_addrs.insert(node, addr);
     }
 
     /// Moves a stopped node to a fresh address. Addresses repeat only after 256 moves.
     pub(crate) fn change_address(&mut self, node: usize) {
-        assert!(self.get(node).is_none(), "n{node} is still running");
+        assert!(self.process(node).is_none(), "n{node} is still running");
         let change_count = self.address_change_count(node).wrapping_add(1);
         self.address_changes
             .insert(node, (change_count, self.current_run(node)));
@@ -306,7 +306,7 @@ impl Simulation {
     /// Whether a process is currently running at `addr`.
     pub(crate) fn is_running_at(&self, addr: SocketAddr) -> bool {
         self.node_at(addr)
-            .is_some_and(|node| self.get(node).is_some())
+            .is_some_and(|node| self.process(node).is_some())
     }
 
     /// Returns the node that currently owns the address `to`, whether or not that node is running.
@@ -398,7 +398,7 @@ impl Simulation {
         let process = Process {
             core,
             driver,
-            run: *run,
+            run_number: *run,
             events: Vec::new(),
             is_paused: false,
             buffered_inputs: Vec::new(),
@@ -445,25 +445,25 @@ impl Simulation {
 
     /// The end of the node's message delay, if one is in effect.
     fn delayed_until(&self, node: usize) -> Option<Instant> {
-        let until = self.get(node)?.delayed_until?;
+        let until = self.process(node)?.delayed_until?;
         (until > self.now).then_some(until)
     }
 
     /// Returns the process of a node. Panics if the node is not running.
     pub(crate) fn node(&mut self, node: usize) -> &mut Process {
-        self.get_mut(node).expect("the node is not running")
+        self.process_mut(node).expect("the node is not running")
     }
 
-    pub(crate) fn get_mut(&mut self, node: usize) -> Option<&mut Process> {
+    pub(crate) fn process_mut(&mut self, node: usize) -> Option<&mut Process> {
         self.nodes.get_mut(node)?.as_deref_mut()
     }
 
-    pub(crate) fn get(&self, node: usize) -> Option<&Process> {
+    pub(crate) fn process(&self, node: usize) -> Option<&Process> {
         self.nodes.get(node)?.as_deref()
     }
 
     pub(crate) fn serf(&self, node: usize) -> &Serf {
-        self.get(node)
+        self.process(node)
             .expect("the node is not running")
             .core
             .cluster()
@@ -478,7 +478,7 @@ impl Simulation {
     }
 
     /// Number of open stream ends. An established connection has two.
-    pub(crate) fn stream_end_count(&self) -> usize {
+    pub(crate) fn stream_endpoint_count(&self) -> usize {
         self.streams.len()
     }
 
@@ -570,7 +570,7 @@ impl Simulation {
             let mut mismatch = None;
             self.serf(node).visit_members(&mut |member| {
                 let index = member.name[1..].parse().expect("a number");
-                let is_correct = match (self.get(index), member.status) {
+                let is_correct = match (self.process(index), member.status) {
                     (Some(process), MemberStatus::Alive) => {
                         alive_count += 1;
                         process.core.cluster().local() == member
@@ -624,7 +624,7 @@ impl Simulation {
     pub(crate) fn step(&mut self, deadline: Instant) -> Option<usize> {
         let at = self.queue.next_deadline().filter(|at| *at <= deadline)?;
         self.now = self.now.max(at);
-        match self.queue.pop(deadline)? {
+        match self.queue.pop_due(deadline)? {
             ScheduledEvent::Input(node, run, input) => {
                 // Packets to a node's old address do not reach its new one.
                 let has_moved = self
@@ -653,7 +653,7 @@ impl Simulation {
     /// Runs the event loop of a node that has due timers or pending work.
     fn run_event_loop(&mut self, node: usize) {
         let now = self.now;
-        let Some(process) = self.get_mut(node) else {
+        let Some(process) = self.process_mut(node) else {
             return;
         };
         // Wakeups are never removed from the queue, so ignore those that have been superseded.
@@ -666,7 +666,7 @@ impl Simulation {
         }
         self.assert_no_missed_deadline(node);
         let mut iteration_count = 0;
-        while let Some(process) = self.get_mut(node)
+        while let Some(process) = self.process_mut(node)
             && process.is_due(now)
         {
             process.core.handle_timeout(now);
@@ -685,7 +685,7 @@ impl Simulation {
     /// Checks that a waking process did not go to sleep with work pending, and did not oversleep a deadline.
     fn assert_no_missed_deadline(&mut self, node: usize) {
         let now = self.now;
-        let Some(process) = self.get_mut(node) else {
+        let Some(process) = self.process_mut(node) else {
             return;
         };
         let was_paused = std::mem::take(&mut process.was_paused);
@@ -712,7 +712,7 @@ impl Simulation {
     /// Schedules a node's next wakeup, unless an earlier one is already scheduled.
     fn schedule_wakeup(&mut self, node: usize) {
         let now = self.now;
-        let Some(process) = self.get_mut(node).filter(|process| !process.is_paused) else {
+        let Some(process) = self.process_mut(node).filter(|process| !process.is_paused) else {
             return;
         };
         process.sleep_deadline = process.earliest_deadline(now);
@@ -888,12 +888,12 @@ impl Simulation {
     fn execute_network_command(&mut self, node: usize, command: NetworkCommand) {
         if let NetworkCommand::SendPacket { to, .. } | NetworkCommand::Connect { to, .. } = &command
         {
-            self.sends_to_dead_addrs += u64::from(!self.is_running_at(*to));
+            self.sends_to_vacant_addrs += u64::from(!self.is_running_at(*to));
         }
         match command {
             NetworkCommand::SendPacket { to, payload } => self.send_packet(node, to, payload),
             NetworkCommand::Resolve { request, host } => {
-                self.lookup_count += 1;
+                self.dns_lookup_count += 1;
                 let mapped_node = self.dns_records.get(&*host);
                 let host = mapped_node.map_or(host, |node| format!("host-{node}"));
                 // Node N has the host name `host-N`. A name such as `host-0-1` resolves to several addresses.
@@ -947,7 +947,7 @@ impl Simulation {
             self.captured_packets.push((node, payload));
             return;
         }
-        if self.get(peer).is_none() {
+        if self.process(peer).is_none() {
             if self.rng.random::<f64>() < UNREACHABLE_ERROR_RATE {
                 self.deliver_after(node, self.network.delay_range.1, Input::Unreachable(to));
             }

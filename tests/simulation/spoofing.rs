@@ -1,7 +1,7 @@
 //! Forged and replayed messages from non-members. False membership updates about a live member are refuted, and event
 //! delivery is unaffected.
 
-use serfling::gossip::internals::{Claim, Message, Ping, Versions};
+use serfling::gossip::internals::{MembershipUpdate, Message, Ping, Versions};
 use serfling::serf::internals::{LeaveMessage, UserEventMessage};
 
 use super::simulator::Simulation;
@@ -33,20 +33,26 @@ fn live_member_refutes_forged_updates() {
     }
     .encode(&mut leave_intent);
     // The metadata is Serf's tag marker (`0xff`) followed by the MessagePack map `{"role": "web"}`.
-    let forged_tags_update = Claim {
+    let forged_tags_update = MembershipUpdate {
         incarnation: 2,
         node: "n1".into(),
         addr: Some(Simulation::initial_addr(1).ip()),
         port: Simulation::initial_addr(1).port(),
         meta: b"\xff\x81\xa4role\xa3web",
         versions: Some(Versions::CURRENT),
-        ..Claim::default()
+        ..MembershipUpdate::default()
     };
     for (case, message) in [
-        ("dead update", Message::Claim(Claim::dead("n1", 1, "n0"))),
-        ("left update", Message::Claim(Claim::dead("n1", 1, "n1"))),
+        (
+            "dead update",
+            Message::Update(MembershipUpdate::dead("n1", 1, "n0")),
+        ),
+        (
+            "left update",
+            Message::Update(MembershipUpdate::dead("n1", 1, "n1")),
+        ),
         ("leave intent", Message::User(&leave_intent)),
-        ("tag change", Message::Claim(forged_tags_update)),
+        ("tag change", Message::Update(forged_tags_update)),
     ] {
         for (seed, node_count) in [(31, 3), (32, 20)] {
             let mut sim = converged_cluster(seed, node_count);

@@ -11,7 +11,7 @@ use super::{Input, Simulation};
 use crate::network::{SEGMENT_RTO, SYN_RTO};
 
 /// One endpoint of a simulated TCP connection, with the state of the data that it sends.
-pub(super) struct StreamEnd {
+pub(super) struct StreamEndpoint {
     /// The node and stream ID of the other end. `None` while the connection is being established.
     peer: Option<(usize, StreamId)>,
     /// The arrival time of the last chunk that was sent. Later chunks must not arrive earlier.
@@ -35,7 +35,7 @@ impl Simulation {
         last_arrival: Instant,
     ) {
         let is_broken = false;
-        let end = StreamEnd {
+        let end = StreamEndpoint {
             peer,
             last_arrival,
             is_broken,

@@ -14,13 +14,13 @@ const SEED_START_DELAY: Duration = Duration::from_millis(300);
 
 /// A node uses `-retry-join` with a seed that is not running yet. Measures the time from starting the seed until the
 /// seed reports the join.
-pub(super) struct LateSeed {
+pub(super) struct LateSeedScenario {
     kind: AgentKind,
     seed_port: u16,
     joiner: Option<Agent>,
 }
 
-impl LateSeed {
+impl LateSeedScenario {
     pub(super) fn new(kind: AgentKind) -> Self {
         Self {
             kind,
@@ -30,7 +30,7 @@ impl LateSeed {
     }
 }
 
-impl Scenario for LateSeed {
+impl Scenario for LateSeedScenario {
     fn prepare(&mut self) {
         self.seed_port = free_port();
         let retry_join_flag = format!("-retry-join=127.0.0.1:{}", self.seed_port);
@@ -65,13 +65,13 @@ impl Scenario for LateSeed {
 
 /// A client asks one of two standalone nodes to join the other. Measures the time until the response, and until the
 /// other node reports the join.
-pub(super) struct Join {
+pub(super) struct JoinScenario {
     kind: AgentKind,
     agents: Option<[Agent; 2]>,
     clients: Option<(Client, Subscriber)>,
 }
 
-impl Join {
+impl JoinScenario {
     pub(super) fn new(kind: AgentKind) -> Self {
         Self {
             kind,
@@ -81,7 +81,7 @@ impl Join {
     }
 }
 
-impl Scenario for Join {
+impl Scenario for JoinScenario {
     fn prepare(&mut self) {
         let agents = ["-node=n1", "-node=n2"].map(|name| Agent::start(self.kind, &[name]));
         let subscriber = Subscriber::new(connect(&agents[1]), "member-join");

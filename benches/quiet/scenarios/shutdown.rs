@@ -34,12 +34,12 @@ impl Scenario for RetryExhaustion {
 }
 
 /// One of two nodes leaves at a client's request. Measures the time until the response, and until the process exits.
-pub(super) struct Leave {
+pub(super) struct LeaveScenario {
     kind: AgentKind,
     fixture: Option<(Vec<Agent>, Client)>,
 }
 
-impl Leave {
+impl LeaveScenario {
     pub(super) fn new(kind: AgentKind) -> Self {
         Self {
             kind,
@@ -48,7 +48,7 @@ impl Leave {
     }
 }
 
-impl Scenario for Leave {
+impl Scenario for LeaveScenario {
     fn prepare(&mut self) {
         let agents = start_cluster(self.kind, 2, &[]);
         let client = connect(&agents[0]);

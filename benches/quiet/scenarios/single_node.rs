@@ -17,13 +17,13 @@ fn base64_key(byte: u8) -> String {
 }
 
 /// Measures the time from publishing a user event until its handler reports completion through a named pipe.
-pub(super) struct EventHandler {
+pub(super) struct EventHandlerScenario {
     client: Client,
     fifo: Fifo,
     _agent: Agent,
 }
 
-impl EventHandler {
+impl EventHandlerScenario {
     pub(super) fn new(kind: AgentKind) -> Self {
         let fifo = Fifo::new();
         let agent = Agent::start(kind, &[&fifo.handler_flag("user:x", "done")]);
@@ -35,7 +35,7 @@ impl EventHandler {
     }
 }
 
-impl Scenario for EventHandler {
+impl Scenario for EventHandlerScenario {
     fn measure(&mut self) -> Vec<Duration> {
         let start = Instant::now();
         self.client.user_event("x", b"", false).unwrap();
@@ -45,14 +45,14 @@ impl Scenario for EventHandler {
 }
 
 /// Measures the response time of a tag update that the agent persists to its tags file.
-pub(super) struct TagsFile {
+pub(super) struct TagsFileScenario {
     client: Client,
     change_count: u32,
     _dir: tempfile::TempDir,
     _agent: Agent,
 }
 
-impl TagsFile {
+impl TagsFileScenario {
     pub(super) fn new(kind: AgentKind) -> Self {
         let dir = tempfile::tempdir().unwrap();
         let file_flag = format!("-tags-file={}", dir.path().join("tags").display());
@@ -66,7 +66,7 @@ impl TagsFile {
     }
 }
 
-impl Scenario for TagsFile {
+impl Scenario for TagsFileScenario {
     fn measure(&mut self) -> Vec<Duration> {
         self.change_count += 1;
         let value = self.change_count.to_string();
@@ -77,14 +77,14 @@ impl Scenario for TagsFile {
 }
 
 /// Measures the response time of an `install-key` request, which the agent persists to its keyring file.
-pub(super) struct InstallKey {
+pub(super) struct InstallKeyScenario {
     client: Client,
     installed_count: u8,
     _dir: tempfile::TempDir,
     _agent: Agent,
 }
 
-impl InstallKey {
+impl InstallKeyScenario {
     pub(super) fn new(kind: AgentKind) -> Self {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("keys");
@@ -100,7 +100,7 @@ impl InstallKey {
     }
 }
 
-impl Scenario for InstallKey {
+impl Scenario for InstallKeyScenario {
     fn measure(&mut self) -> Vec<Duration> {
         self.installed_count += 1;
         let key = base64_key(self.installed_count);

@@ -14,12 +14,14 @@ use crate::rpc;
 /// An invalid profile or memory budget is ignored here, and is reported later when the options are parsed.
 pub(super) fn derive_defaults(explicit: &Settings) -> Settings {
     let mut defaults = Settings::defaults();
-    let profile = explicit.text("profile").and_then(|name| name.parse().ok());
+    let profile = explicit
+        .scalar("profile")
+        .and_then(|name| name.parse().ok());
     apply_profile_defaults(&mut defaults, profile.unwrap_or_default());
-    let budget_bytes = explicit.text("memory_budget_bytes");
+    let budget_bytes = explicit.scalar("memory_budget_bytes");
     let budget_bytes = budget_bytes.and_then(|text| text.parse().ok());
     let budget = budget_bytes.map_or_else(default_budget, MemoryBudget::new);
-    let broadcast_rate = explicit.text("broadcast_rate");
+    let broadcast_rate = explicit.scalar("broadcast_rate");
     let broadcast_rate = broadcast_rate.and_then(|text| text.parse().ok());
     apply_budget_defaults(&mut defaults, budget, broadcast_rate.unwrap_or_default());
     defaults

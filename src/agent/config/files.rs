@@ -150,7 +150,9 @@ fn warn_if_secret_overridden(
     report: &mut ConfigReport,
 ) {
     for option in SECRET_OPTIONS {
-        let values = earlier.text(option).zip(parsed_file.settings.text(option));
+        let values = earlier
+            .scalar(option)
+            .zip(parsed_file.settings.scalar(option));
         if values.is_some_and(|(earlier, later)| earlier != later) {
             let path = parsed_file.path.display();
             report.warn(format!(
@@ -245,7 +247,7 @@ fn read_file(path: &Path, pipes: PipePolicy, report: &mut ConfigReport) -> Setti
     let settings = Settings::from_json(path, &bytes, report);
     if SECRET_OPTIONS
         .iter()
-        .any(|option| settings.text(option).is_some())
+        .any(|option| settings.scalar(option).is_some())
     {
         report.warnings.extend(world_readable_secrets_warning(path));
     }
@@ -341,7 +343,7 @@ impl Settings {
             let nested_prefix = format!("{path}.");
             let result = match all_options().find(|option| option.path.eq_ignore_ascii_case(&path))
             {
-                Some(option) if self.text(option.path).is_some() => {
+                Some(option) if self.scalar(option.path).is_some() => {
                     Err(ConfigFileError::DuplicateOption(option.path))
                 }
                 Some(option) => {

@@ -18,9 +18,9 @@ impl Settings {
     /// Returns the path of the keyring file: `keyring_file`, or else the default path if `encrypt_key` is set.
     /// Returns `None` if encryption is off or there is nowhere to save keys.
     pub(in crate::agent) fn keyring_path(&self) -> Option<PathBuf> {
-        let configured = self.text("keyring_file").map(PathBuf::from);
+        let configured = self.scalar("keyring_file").map(PathBuf::from);
         configured.or_else(|| {
-            self.text("encrypt_key")?;
+            self.scalar("encrypt_key")?;
             self.default_keyring_path()
         })
     }
@@ -28,17 +28,17 @@ impl Settings {
     /// Returns the default keyring path, which is `snapshot_path` plus `.keyring`, or `None` if there is no
     /// snapshot.
     pub(in crate::agent) fn default_keyring_path(&self) -> Option<PathBuf> {
-        Some(format!("{}.keyring", self.text("snapshot_path")?).into())
+        Some(format!("{}.keyring", self.scalar("snapshot_path")?).into())
     }
 
     /// Returns each owned path with the name of the option that sets it.
     fn owned_paths(&self) -> Vec<(&'static str, PathBuf)> {
-        let file_path = |option| Some((option, self.text(option)?.into()));
-        let socket_path = |option| match RpcAddr::parse(self.text(option)?) {
+        let file_path = |option| Some((option, self.scalar(option)?.into()));
+        let socket_path = |option| match RpcAddr::parse(self.scalar(option)?) {
             Ok(RpcAddr::Unix(path)) => Some((option, path)),
             _ => None,
         };
-        let keyring_path = || match self.text("keyring_file") {
+        let keyring_path = || match self.scalar("keyring_file") {
             None => Some((DEFAULT_KEYRING_LABEL, self.keyring_path()?)),
             Some(path) => Some(("keyring_file", path.into())),
         };

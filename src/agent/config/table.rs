@@ -27,8 +27,9 @@ use serde_json::json;
 use super::error::{OptionError, ParseError};
 use super::profile::Profile;
 use super::{
-    CollectorProtocol, ConfigReport, DURATION_MIN, EventScript, ValueError, format_duration,
-    parse_duration, parse_encrypt_key, parse_gossip_addr, parse_log_level, parse_rpc_addr,
+    CollectorProtocol, ConfigReport, EventScript, POSITIVE_DURATION_MIN, ValueError,
+    format_duration, parse_duration, parse_encrypt_key, parse_gossip_addr, parse_log_level,
+    parse_rpc_addr,
 };
 use crate::agent::syslog::Facility;
 use crate::gossip::codec::envelope::Label;
@@ -397,7 +398,7 @@ impl OptionSpec {
     pub fn normalize_duration(&self, text: &str) -> Result<String, ValueError> {
         let magnitude = text.strip_prefix('-').filter(|_| self.since.is_empty());
         let duration = match magnitude.map(parse_duration) {
-            Some(Ok(duration)) => duration.min(DURATION_MIN),
+            Some(Ok(duration)) => duration.min(POSITIVE_DURATION_MIN),
             _ => parse_duration(text)?,
         };
         Ok(format_duration(duration))
@@ -448,7 +449,7 @@ impl Settings {
     }
 
     /// Returns the value of a scalar option, or `None` if it is not set.
-    pub(in crate::agent) fn text(&self, path: &str) -> Option<&str> {
+    pub(in crate::agent) fn scalar(&self, path: &str) -> Option<&str> {
         self.0.get(path)?.last().map(Secret::as_str)
     }
 

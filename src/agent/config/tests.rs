@@ -309,7 +309,7 @@ fn zero_and_false_are_ordinary_values_of_string_options() {
         let config = load_valid(&format!(r#"{{"node_name": "{text}"}}"#));
         assert_eq!(config.node_name, text);
         let settings = parse_settings(&format!(r#"{{"rpc_auth": "{text}"}}"#));
-        assert_eq!(settings.text("rpc_auth"), Some(text));
+        assert_eq!(settings.scalar("rpc_auth"), Some(text));
     }
 }
 

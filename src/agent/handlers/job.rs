@@ -74,7 +74,7 @@ pub(super) enum TimerAction {
 
 impl Job {
     /// The run, while the command's process is alive.
-    pub(super) fn running(&self) -> Option<&JobRun> {
+    pub(super) fn active_run(&self) -> Option<&JobRun> {
         self.run.as_ref().filter(|run| run.result.is_none())
     }
 }
@@ -85,10 +85,14 @@ impl Job {
 /// - A user or member event waits while the same command is handling another user or member event.
 /// - A query waits while any command is handling a query with the same name.
 /// - A query also waits while the same command is handling `CONCURRENT_QUERIES_MAX` queries.
-pub(super) fn is_busy(jobs: &BTreeMap<u64, Job>, command: &str, event: &Event) -> bool {
+pub(super) fn must_wait_for_running_job(
+    jobs: &BTreeMap<u64, Job>,
+    command: &str,
+    event: &Event,
+) -> bool {
     let mut running_query_count = 0;
     jobs.values().any(|job| {
-        let Some(run) = job.running() else {
+        let Some(run) = job.active_run() else {
             return false;
         };
         let is_same_command = *job.command == *command;

@@ -85,7 +85,7 @@ impl HandlerQueue {
         commands: Option<VecDeque<Arc<str>>>,
         started_ids: Vec<u32>,
     ) {
-        self.bytes += event_bytes(&event);
+        self.bytes += queued_event_bytes(&event);
         self.entries.push_back(QueuedEvent {
             sequence,
             event: Arc::new(event),
@@ -101,7 +101,7 @@ impl HandlerQueue {
             let Event::User(event) = &*queued.event else {
                 return true;
             };
-            self.bytes -= event_bytes(&queued.event);
+            self.bytes -= queued_event_bytes(&queued.event);
             user_events.push(UnhandledEvent {
                 event: event.clone(),
                 started_handlers: std::mem::take(&mut queued.started_ids),
@@ -173,7 +173,7 @@ impl HandlerQueue {
 
     fn remove(&mut self, index: usize) {
         if let Some(queued) = self.entries.remove(index) {
-            self.bytes -= event_bytes(&queued.event);
+            self.bytes -= queued_event_bytes(&queued.event);
         }
     }
 }
@@ -190,7 +190,7 @@ pub(super) fn matching_commands(scripts: &[EventScript], event: &Event) -> VecDe
 }
 
 /// The approximate memory that an event holds while it is queued.
-pub(super) fn event_bytes(event: &Event) -> usize {
+pub(super) fn queued_event_bytes(event: &Event) -> usize {
     let content_bytes = match event {
         Event::Member(event) => {
             let tag_bytes = |(key, value): (&str, &str)| key.len() + value.len();

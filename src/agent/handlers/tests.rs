@@ -106,7 +106,7 @@ impl Fixture {
 
     fn emit_stdout(&mut self, job: u64, text: &str) {
         let event = ChildEvent::Stdout(text.into());
-        self.handlers.handle_child(self.now, job, event);
+        self.handlers.handle_child_event(self.now, job, event);
     }
 
     /// The command's process exits while background jobs keep its output open.
@@ -391,7 +391,7 @@ fn queued_event_size_includes_names_and_tags() {
     let event_size = |name: &str, tags: &[(&str, &str)]| {
         let member = Member::alive(name, [127, 0, 0, 1].into(), 7946);
         let member = member.with_tags(tags.iter().copied().collect());
-        queue::event_bytes(&Event::Member(MemberEvent {
+        queue::queued_event_bytes(&Event::Member(MemberEvent {
             kind: MemberEventKind::Join,
             members: vec![member],
         }))
@@ -456,7 +456,7 @@ fn restored_events_run_only_the_handlers_that_have_not_started() {
     before_restart.receive_user_event("a");
     before_restart.receive_user_event("b");
     before_restart.handlers.start_draining();
-    let unhandled = before_restart.handlers.take_unhandled();
+    let unhandled = before_restart.handlers.take_unhandled_events();
     assert_eq!(before_restart.handlers.queued_bytes(), 0);
     assert!(!before_restart.handlers.is_drained());
     before_restart.finish(0);
@@ -465,7 +465,9 @@ fn restored_events_run_only_the_handlers_that_have_not_started() {
 
     // The order of the configuration has changed meanwhile.
     let mut after_restart = Fixture::new(&["user=last", "user=twice", "user=twice"]);
-    after_restart.handlers.restore(after_restart.now, unhandled);
+    after_restart
+        .handlers
+        .restore_unhandled_events(after_restart.now, unhandled);
     after_restart.receive_user_event("c");
     (0..5).for_each(|job| after_restart.finish(job));
     let expected = [

@@ -12,9 +12,9 @@ pub(in crate::cli) enum BenchUsageError {
     #[error("-{0} cannot be combined with -{1}")]
     ConflictingFlags(&'static str, &'static str),
     #[error("invalid value for flag -{0}: the number must not be negative")]
-    Negative(String),
+    NegativeNumber(String),
     #[error("Too many command line arguments. Write a mix as one argument: members:3,event:1")]
-    SeveralMixes,
+    TooManyArguments,
     /// The mix names an unknown workload. The message is adapted from serde's, which lists the valid names.
     #[error("{}", .0.to_string().replace("variant", "workload"))]
     UnknownWorkload(serde::de::value::Error),

@@ -110,7 +110,7 @@ impl DashboardState {
     }
 
     /// Returns the filtered, sorted members and the index of the selection.
-    pub(super) fn members(&self) -> (Vec<&MemberRow>, usize) {
+    pub(super) fn filtered_members(&self) -> (Vec<&MemberRow>, usize) {
         let rows = self.displayed_view().members.values();
         let is_match = |row: &&MemberRow| {
             self.matches_filter(&members::member_row(&row.member, false).join(" "))
@@ -128,7 +128,7 @@ impl DashboardState {
     }
 
     /// Returns the filtered log lines, oldest first, and the index of the selection.
-    pub(super) fn log(&self) -> (Vec<&LogLine>, usize) {
+    pub(super) fn filtered_log(&self) -> (Vec<&LogLine>, usize) {
         let lines = self.displayed_view().log.iter();
         let is_match =
             |line: &&LogLine| self.matches_filter(&format!("{} {}", line.kind, line.text));
@@ -206,7 +206,7 @@ impl DashboardState {
     /// Moves the selection down by `offset` lines, or up if negative.
     fn scroll(&mut self, offset: isize) {
         if self.is_log_focused {
-            let (log, selected_index) = self.log();
+            let (log, selected_index) = self.filtered_log();
             let target_index = selected_index.saturating_add_signed(offset);
             // An older line stays selected as new events arrive. Reaching the last line resumes following the newest
             // event.
@@ -215,7 +215,7 @@ impl DashboardState {
                 .filter(|_| target_index + 1 < log.len());
             self.selected_log_seq = pinned_line.map(|line| line.seq);
         } else {
-            let (members, selected_index) = self.members();
+            let (members, selected_index) = self.filtered_members();
             let row = members.get(selected_index.saturating_add_signed(offset));
             let row = row.or_else(|| members.last());
             self.selected_member = row.map(|row| row.member.name.clone());

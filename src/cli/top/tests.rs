@@ -147,7 +147,7 @@ fn press_keys(state: &mut DashboardState, keys: &str) -> bool {
 }
 
 fn displayed_names(state: &DashboardState) -> Vec<String> {
-    let (members, _) = state.members();
+    let (members, _) = state.filtered_members();
     members
         .iter()
         .map(|row| row.member.name.to_string())
@@ -655,7 +655,7 @@ proptest! {
                 }
                 Step::Draw(width, height) => {
                     render(&mut state, now, width, height);
-                    let ((members, member_index), (log, line_index)) = (state.members(), state.log());
+                    let ((members, member_index), (log, line_index)) = (state.filtered_members(), state.filtered_log());
                     prop_assert!(member_index <= members.len() && line_index <= log.len());
                 }
             }

@@ -230,7 +230,7 @@ type CellRenderer<'a> = &'a dyn Fn(&MemberRow) -> Span<'static>;
 
 /// Renders the member table. Columns are sized to their visible content, and narrow terminals omit some columns.
 fn draw_members(frame: &mut Frame<'_>, state: &DashboardState, area: Rect) {
-    let (rows, selected) = state.members();
+    let (rows, selected) = state.filtered_members();
     // The pane title and the column headers take two lines.
     let (start, visible_rows) = visible_window(&rows, selected, area.height.saturating_sub(2));
     let reversed_suffix = if state.is_reversed { ", reversed" } else { "" };
@@ -316,7 +316,7 @@ fn format_millis(rtt: Duration) -> String {
 
 /// Renders the selected member's details, followed by the member's most recent events.
 fn draw_details(frame: &mut Frame<'_>, state: &DashboardState, area: Rect, now: Instant) {
-    let (rows, selected) = state.members();
+    let (rows, selected) = state.filtered_members();
     let Some(MemberRow { member, rtt }) = rows.get(selected) else {
         return;
     };
@@ -364,7 +364,7 @@ fn draw_details(frame: &mut Frame<'_>, state: &DashboardState, area: Rect, now: 
 
 /// Renders the part of the event log that surrounds the selected line.
 fn draw_log(frame: &mut Frame<'_>, state: &DashboardState, area: Rect, now: Instant) {
-    let (lines, selected) = state.log();
+    let (lines, selected) = state.filtered_log();
     let (start, visible_lines) = visible_window(&lines, selected, area.height.saturating_sub(1));
     let title = format!(
         "Events {} of {}",

@@ -178,7 +178,7 @@ impl Diagnosis {
             findings: (self.findings.iter())
                 .map(|finding| FindingJson::new(finding, now))
                 .collect(),
-            failures: self.failures().count,
+            failures: self.failure_history().count,
             evidence: build_timeline(&self.reports, self.port_check, now),
             reported_by: (self.reports.iter())
                 .map(|report| report.reporter.clone())
@@ -188,7 +188,7 @@ impl Diagnosis {
     }
 
     /// The highest failure count that any member has recorded.
-    fn failures(&self) -> FailureHistory {
+    fn failure_history(&self) -> FailureHistory {
         let failures_per_reporter = self.reports.iter().map(|report| report.failures);
         failures_per_reporter
             .max_by_key(|failures| failures.count)
@@ -213,7 +213,7 @@ impl Diagnosis {
                 text.push_str(&format!(" The agent has been running since {since}."));
             }
         }
-        let FailureHistory { count, first_age } = self.failures();
+        let FailureHistory { count, first_age } = self.failure_history();
         if count >= FLAPPING_FAILURES_MIN {
             let period = format_age(first_age);
             text.push_str(&format!(" It failed {count} times within {period}."));

@@ -48,12 +48,12 @@ struct MergedRecord {
     /// For an unacked probe, the members that were asked to probe indirectly.
     relays: BTreeSet<String>,
     /// For an unacked probe, the outcome of the fallback ping over TCP.
-    tcp: TcpOutcome,
+    tcp_outcome: TcpOutcome,
     stage: Stage,
     /// Milliseconds since the first occurrence.
-    first_age: u32,
+    first_age_ms: u32,
     /// Milliseconds since the last occurrence.
-    last_age: u32,
+    last_age_ms: u32,
     /// The highest number of occurrences that any one member recorded.
     count: u32,
 }
@@ -61,7 +61,7 @@ struct MergedRecord {
 impl MergedRecord {
     fn new(reporter: &str, record: &Record) -> Self {
         let (stage, actor, action) = describe_observation(reporter, &record.observation);
-        let (relays, tcp) = match &record.observation {
+        let (relays, tcp_outcome) = match &record.observation {
             Observation::DegradedProbe(probe) if probe.ack == AckPath::None => {
                 let relays = probe.relays.iter().map(ToString::to_string).collect();
                 (relays, probe.tcp)
@@ -72,10 +72,10 @@ impl MergedRecord {
             actors: actor.map(str::to_owned).into_iter().collect(),
             action,
             relays,
-            tcp,
+            tcp_outcome,
             stage,
-            first_age: record.first_age,
-            last_age: record.last_age,
+            first_age_ms: record.first_age,
+            last_age_ms: record.last_age,
             count: record.count,
         }
     }
@@ -83,13 +83,13 @@ impl MergedRecord {
     /// Merges `other` into this record if both describe the same occurrence. Returns whether it did.
     fn try_merge(&mut self, other: &Self) -> bool {
         let is_equivalent = self.action == other.action
-            && self.tcp == other.tcp
-            && self.first_age.abs_diff(other.first_age) <= SETTLE_TIME_MILLIS;
+            && self.tcp_outcome == other.tcp_outcome
+            && self.first_age_ms.abs_diff(other.first_age_ms) <= SETTLE_TIME_MILLIS;
         if is_equivalent {
             self.actors.extend(other.actors.iter().cloned());
             self.relays.extend(other.relays.iter().cloned());
-            self.first_age = self.first_age.max(other.first_age);
-            self.last_age = self.last_age.min(other.last_age);
+            self.first_age_ms = self.first_age_ms.max(other.first_age_ms);
+            self.last_age_ms = self.last_age_ms.min(other.last_age_ms);
             self.count = self.count.max(other.count);
         }
         is_equivalent
@@ -109,16 +109,16 @@ impl MergedRecord {
                 _ => text.push_str(&format_names(&relays)),
             }
         }
-        if self.tcp != TcpOutcome::NotAttempted {
-            text.push_str(&format!(", {}", describe_tcp(self.tcp)));
+        if self.tcp_outcome != TcpOutcome::NotAttempted {
+            text.push_str(&format!(", {}", describe_tcp(self.tcp_outcome)));
         }
         if self.count > 1 {
-            let (count, until) = (self.count, format_time(now, self.last_age));
+            let (count, until) = (self.count, format_time(now, self.last_age_ms));
             text.push_str(&format!(" ({count} times until {until})"));
         }
         TimelineEntry {
-            time: format_time(now, self.first_age),
-            seconds_ago: self.first_age / 1000,
+            time: format_time(now, self.first_age_ms),
+            seconds_ago: self.first_age_ms / 1000,
             text,
         }
     }
@@ -148,7 +148,10 @@ pub(super) fn build_timeline(
         }
     }
     sort::by_key(&mut merged, |record| {
-        (Reverse(record.first_age / RESOLUTION_MILLIS), record.stage)
+        (
+            Reverse(record.first_age_ms / RESOLUTION_MILLIS),
+            record.stage,
+        )
     });
     let port_check_entry = port_check.map(|(addr, state)| TimelineEntry {
         time: format_time(now, 0),
@@ -167,17 +170,17 @@ pub(super) fn build_timeline(
         .collect()
 }
 
-/// Whether any member recorded a problem within `SETTLE_TIME_MILLIS` of the moment `age` milliseconds ago.
-fn has_problem_near(reports: &[Report], age: u32) -> bool {
+/// Whether any member recorded a problem within `SETTLE_TIME_MILLIS` of the moment `age_ms` milliseconds ago.
+fn has_problem_near(reports: &[Report], age_ms: u32) -> bool {
     let mut records = reports.iter().flat_map(|report| &report.records);
     records.any(|record| {
-        record.observation.is_problem() && record.last_age.abs_diff(age) <= SETTLE_TIME_MILLIS
+        record.observation.is_problem() && record.last_age.abs_diff(age_ms) <= SETTLE_TIME_MILLIS
     })
 }
 
-/// Formats the time `age` milliseconds ago, including the date if it is not today.
-pub(super) fn format_time(now: &ZonedDateTime, age: u32) -> String {
-    let at = now - Duration::from_millis(age.into());
+/// Formats the time `age_ms` milliseconds ago, including the date if it is not today.
+pub(super) fn format_time(now: &ZonedDateTime, age_ms: u32) -> String {
+    let at = now - Duration::from_millis(age_ms.into());
     let format = if at.date() == now.date() {
         "%H:%M:%S"
     } else {

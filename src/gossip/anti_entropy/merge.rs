@@ -14,7 +14,7 @@ use std::collections::VecDeque;
 use std::net::SocketAddr;
 
 use crate::gossip::action::PushPullKind;
-use crate::gossip::codec::message::{Claim, NodeState};
+use crate::gossip::codec::message::{MembershipUpdate, NodeState};
 use crate::gossip::codec::stream::RemoteState;
 use crate::gossip::config::AdmissionError;
 use crate::gossip::context::Context;
@@ -65,7 +65,7 @@ pub(crate) struct Merge {
 
 /// One entry of a received state, ready to be applied to the membership table.
 pub(crate) struct RemoteNode<'a> {
-    pub(crate) update: Claim<'a>,
+    pub(crate) update: MembershipUpdate<'a>,
     /// Whether the entry describes the member that this node chose for a periodic push/pull. That member is the
     /// authority on its own state.
     pub(crate) is_authoritative: bool,
@@ -184,7 +184,7 @@ impl MergeQueue {
                 was_alone: known_count == 1,
             };
             // The node count in the header is untrusted, so estimate the count from the bytes received.
-            let node_count = merge.state.node_bytes() / NODE_BYTES_MIN;
+            let node_count = merge.state.encoded_nodes_len() / NODE_BYTES_MIN;
             let node_count = node_count.min(known_count + members.unverified_limits.count);
             members.nodes.reserve_index(node_count);
         }
@@ -255,7 +255,7 @@ impl Merge {
             && self.dialed_addr.is_some()
             && update.socket_addr() == self.dialed_addr;
         MergeStep::Apply(RemoteNode {
-            is_authoritative: matches!(&self.kind, PushPullKind::Periodic(name) if **name == *update.node),
+            is_authoritative: matches!(&self.kind, PushPullKind::AntiEntropy(name) if **name == *update.node),
             is_verified,
             implementation: (is_sender || is_verified).then_some(implementation),
             update,

@@ -98,7 +98,7 @@ impl PushPullServer {
 
     /// Records that a state has been merged completely. A state that this node requested completes the first
     /// contact.
-    pub(crate) const fn handle_merged(&mut self, kind: &PushPullKind) {
+    pub(crate) const fn record_merge(&mut self, kind: &PushPullKind) {
         if !matches!(kind, PushPullKind::Incoming(_)) {
             self.trusts_unsolicited_state = true;
             self.finish_first_contact();
@@ -126,7 +126,7 @@ impl PushPullServer {
 
     /// Handles a failed push/pull with a member that acks pings. A node without outgoing TCP eventually has to trust
     /// unsolicited states.
-    pub(crate) const fn handle_failed_pull(&mut self) {
+    pub(crate) const fn record_failed_pull(&mut self) {
         self.failed_pull_count = self.failed_pull_count.saturating_add(1);
         if self.failed_pull_count >= FAILED_PULLS_MAX {
             self.trusts_unsolicited_state = true;
@@ -189,7 +189,7 @@ impl PushPullServer {
         // periodic push/pull that does not list this node was meant for the previous owner of this address.
         let is_for_any_node = state.is_join() || state.nodes_left() == 0;
         if !is_for_any_node
-            && state.node_bytes() <= NAME_SEARCH_BYTES_MAX
+            && state.encoded_nodes_len() <= NAME_SEARCH_BYTES_MAX
             && !state.contains_node(&members.name)
         {
             let error = "the request is meant for a node that previously used this address";
@@ -251,7 +251,7 @@ impl PushPullServer {
     }
 
     /// The peer's state in the inbound push/pull on this stream.
-    pub(crate) fn request(&self, stream: StreamId) -> Option<&RemoteState> {
+    pub(crate) fn request_state(&self, stream: StreamId) -> Option<&RemoteState> {
         self.requests.get(&stream).map(|request| &request.state)
     }
 
@@ -261,7 +261,7 @@ impl PushPullServer {
         predicate: impl FnOnce(&RemoteState) -> bool,
     ) -> Option<StreamId> {
         let next_stream = *self.waiting_streams.back()?;
-        predicate(self.request(next_stream)?).then(|| self.waiting_streams.pop_back())?
+        predicate(self.request_state(next_stream)?).then(|| self.waiting_streams.pop_back())?
     }
 }
 
@@ -291,7 +291,7 @@ pub(crate) fn encode_state(members: &Members, is_join: bool, user_state: &[u8]) 
     let nodes = nodes.filter(|node| node.info.name != members.name && node.has_versions());
     let nodes = std::iter::once(members.nodes.local())
         .chain(nodes)
-        .map(Node::claim);
+        .map(Node::to_update);
     let mut state = Vec::new();
     encode_extended_push_pull(is_join, Extensions::EMPTY, nodes, user_state, &mut state);
     state

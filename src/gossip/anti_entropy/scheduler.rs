@@ -34,7 +34,7 @@ const COUNT_TOLERANCE_DIVISOR: u16 = 8;
 #[derive(Debug, Default)]
 pub(crate) struct PushPullScheduler {
     /// Whether [`Timer::PushPull`] is running.
-    is_armed: bool,
+    is_timer_running: bool,
     /// Whether the periodic timer has fired, and the push/pull waits for the next ack.
     is_periodic_due: bool,
     /// Number of periodic push/pulls that were skipped since the last push/pull.
@@ -50,8 +50,8 @@ pub(crate) struct PushPullScheduler {
 
 impl PushPullScheduler {
     /// Starts the periodic timer, with a random phase, if it is not running.
-    pub(crate) fn arm(&mut self, cx: &mut Context) {
-        if !std::mem::replace(&mut self.is_armed, true) {
+    pub(crate) fn start_timer(&mut self, cx: &mut Context) {
+        if !std::mem::replace(&mut self.is_timer_running, true) {
             let deadline = cx.now + cx.jitter(cx.timing.push_pull_interval);
             cx.timers.insert(deadline, Timer::PushPull);
         }
@@ -61,9 +61,9 @@ impl PushPullScheduler {
     /// node is alone or has left.
     pub(crate) fn handle_timeout(&mut self, cx: &mut Context, members: &Members) {
         self.repair_tokens_spent = self.repair_tokens_spent.saturating_sub(1);
-        self.is_armed = !members.has_left && members.live_peer_count > 0;
-        self.is_periodic_due = self.is_armed;
-        if self.is_armed {
+        self.is_timer_running = !members.has_left && members.live_peer_count > 0;
+        self.is_periodic_due = self.is_timer_running;
+        if self.is_timer_running {
             let interval = cx.timing.push_pull_interval(members.nodes.len());
             cx.timers.insert(cx.now + interval, Timer::PushPull);
         }
@@ -72,7 +72,7 @@ impl PushPullScheduler {
     /// Records that this node has dropped an update that may have been valid. If the next ack carries a digest, the
     /// comparison shows whether anything is missing. Serf agents send no digest, so after such an ack the scheduler
     /// assumes the worst and starts a repair.
-    pub(crate) const fn handle_dropped_update(&mut self) {
+    pub(crate) const fn record_dropped_update(&mut self) {
         self.has_dropped_update = true;
     }
 
@@ -204,7 +204,7 @@ mod tests {
     fn dropped_update_is_repaired_if_the_peer_sends_no_digest() {
         for (remote, expected) in [(None, true), (Some(LOCAL_DIGEST), false)] {
             let mut scheduler = PushPullScheduler::default();
-            scheduler.handle_dropped_update();
+            scheduler.record_dropped_update();
             assert_eq!(scheduler.try_start(LOCAL_DIGEST, remote, true), expected);
             assert!(!scheduler.try_start(LOCAL_DIGEST, None, true));
         }

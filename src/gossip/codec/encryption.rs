@@ -316,7 +316,9 @@ impl Decryption {
     /// Returns a function that tries the next key on the buffer. If the tag is correct, the function decrypts the
     /// payload and returns true. Otherwise the buffer stays unchanged. Pass the result to
     /// [`record_attempt`](Self::record_attempt).
-    pub(in crate::gossip) fn attempt(&self) -> impl Fn(&mut [u8]) -> bool + Send + Sync + use<> {
+    pub(in crate::gossip) fn next_attempt(
+        &self,
+    ) -> impl Fn(&mut [u8]) -> bool + Send + Sync + use<> {
         let cipher = self.candidates.last().cloned();
         let (nonce, tag) = (self.layout.nonce.into(), self.layout.tag.into());
         let (ciphertext_range, aad) = (self.ciphertext_range.clone(), self.aad.clone());
@@ -327,8 +329,8 @@ impl Decryption {
     }
 
     /// Wraps the next [attempt](Self::attempt) in a task that owns the buffer.
-    pub(in crate::gossip) fn task(&self, buffer: Vec<u8>) -> Task {
-        let attempt = self.attempt();
+    pub(in crate::gossip) fn next_attempt_task(&self, buffer: Vec<u8>) -> Task {
+        let attempt = self.next_attempt();
         Task::new(buffer, move |buffer| {
             let is_authentic = attempt(buffer);
             wipe_stack();
@@ -397,7 +399,7 @@ mod tests {
         let mut buffer = [b"before", payload].concat();
         let mut decryption = Decryption::new(ciphers, aad.to_vec(), payload, b"before".len())?;
         loop {
-            let output = decryption.task(buffer).run();
+            let output = decryption.next_attempt_task(buffer).run();
             buffer = output.bytes;
             if let Some(plaintext) = decryption.record_attempt(output.succeeded, &buffer)? {
                 return Ok(buffer[plaintext].to_vec());

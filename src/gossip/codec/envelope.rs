@@ -77,7 +77,7 @@ impl Label {
     }
 
     /// Size of the label header in bytes: the type byte, the length byte and the label, or 0 for the empty label.
-    pub(in crate::gossip) fn overhead(&self) -> usize {
+    pub(in crate::gossip) fn header_len(&self) -> usize {
         if self.0.is_empty() {
             0
         } else {
@@ -155,7 +155,7 @@ impl Envelope {
     }
 
     /// Whether a label or a required encryption key keeps out the traffic of other clusters.
-    pub(crate) fn identifies_cluster(&self) -> bool {
+    pub(crate) fn rejects_other_clusters(&self) -> bool {
         let requires_key = self.ciphers.is_some() && self.config.verify_incoming;
         requires_key || !self.config.label.as_str().is_empty()
     }

@@ -123,7 +123,7 @@ impl Keyring {
 
     /// Creates a keyring from a configured key. The keyring file stores the key's fingerprint, so that after a
     /// restart a key rotation in the cluster can be distinguished from a configuration change.
-    pub fn seeded(key: Key) -> Self {
+    pub fn from_configured_key(key: Key) -> Self {
         Self {
             seed_fingerprint: fingerprint(key.as_bytes()),
             ..Self::new(key)
@@ -153,7 +153,7 @@ impl Keyring {
             Some(_) if self.seed_fingerprint == key_fingerprint => {}
             Some(_) if is_installed => self.make_primary(key.as_bytes())?,
             Some(_) if was_removed => {}
-            Some(_) => return Ok(Self::seeded(key)),
+            Some(_) => return Ok(Self::from_configured_key(key)),
             None if is_installed => {}
             None => return Err(KeyringError::NotInstalled),
         }
@@ -448,7 +448,9 @@ mod tests {
         };
         let round_trip = |keyring: &Keyring| Keyring::from_json(&keyring.to_json()).unwrap();
         // The cluster rotates from key 1 to 5 to 2, and then installs 3.
-        let mut keyring = Keyring::seeded(key(1)).reconcile(key(1)).unwrap();
+        let mut keyring = Keyring::from_configured_key(key(1))
+            .reconcile(key(1))
+            .unwrap();
         for (old, new) in [(1, 5), (5, 2)] {
             keyring.install(key(new)).unwrap();
             keyring.make_primary(&[new; 16]).unwrap();

@@ -340,7 +340,7 @@ impl Envelope {
         let encryption_overhead = self
             .outgoing_ciphers()
             .map_or(0, |_| self.config.encryption.overhead());
-        let label_overhead = self.config.label.overhead();
+        let label_overhead = self.config.label.header_len();
         self.config.packet_bytes
             - label_overhead
             - encryption_overhead
@@ -363,11 +363,11 @@ impl Envelope {
         rng: &mut R,
         send: impl FnMut(Vec<u8>),
     ) -> Result<(), MessageTooLarge> {
-        self.seal_packets_with(messages, receiver_protocol_max, true, rng, send)
+        self.seal_packets_with_compression(messages, receiver_protocol_max, true, rng, send)
     }
 
     /// Like [`seal_packets`](Self::seal_packets), but compresses only if `may_compress` is set.
-    pub(crate) fn seal_packets_with<M: AsRef<[u8]>, R: CryptoRng + ?Sized>(
+    pub(crate) fn seal_packets_with_compression<M: AsRef<[u8]>, R: CryptoRng + ?Sized>(
         &self,
         messages: &[M],
         receiver_protocol_max: u8,
@@ -413,7 +413,7 @@ impl Envelope {
         let message = compressed.as_deref().unwrap_or(message);
         let label = &self.config.label;
         let encryption_overhead = self.config.encryption.overhead();
-        let overhead = label.overhead() + encryption_overhead + CHECKSUM_HEADER_BYTES;
+        let overhead = label.header_len() + encryption_overhead + CHECKSUM_HEADER_BYTES;
         let mut out = Vec::with_capacity(message.len() + overhead);
         label.write_header(&mut out);
         let write_with_checksum = |out: &mut Vec<u8>| {

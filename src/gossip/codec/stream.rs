@@ -22,7 +22,8 @@ use super::encryption::{DecryptError, Decryption};
 use super::envelope::{DecompressError, Decompression, Envelope, LabelError, compress};
 use super::extension::Extensions;
 use super::message::{
-    Claim, ErrorMessage, Message, MessageType, PushPullHeader, UserHeader, WireError, decode_fields,
+    ErrorMessage, MembershipUpdate, Message, MessageType, PushPullHeader, UserMessageHeader,
+    WireError, decode_fields,
 };
 use super::packet::PACKET_BYTES_MAX;
 use crate::model::{Task, TaskOutput};
@@ -43,14 +44,16 @@ const LZW_DECODER_BYTES: usize = 64 * 1024;
 const KEY_ATTEMPT_COST_BYTES: usize = 512;
 /// Maximum size of an encrypted message, or of a delegate's state, that a node accepts from a peer, in bytes
 /// (memberlist's `maxPushStateBytes`).
-pub const STATE_BYTES_MAX: usize = 20 * 1024 * 1024;
+pub const INBOUND_STATE_BYTES_MAX: usize = 20 * 1024 * 1024;
 /// Maximum size of the delegate's state that this node sends in a push/pull, in bytes.
-pub const USER_STATE_BYTES_MAX: usize = 8 * 1024 * 1024;
+pub const OUTBOUND_USER_STATE_BYTES_MAX: usize = 8 * 1024 * 1024;
 /// Maximum size of the node list in an outbound push/pull, in bytes. Together with the delegate's state, the list
 /// must stay below the size that peers accept, which the assertion below checks.
-pub const NODE_STATES_BYTES_MAX: usize = 11 * 1024 * 1024;
-const _: () =
-    assert!(USER_STATE_BYTES_MAX + NODE_STATES_BYTES_MAX + NODE_BYTES_MAX <= STATE_BYTES_MAX);
+pub const OUTBOUND_NODES_BYTES_MAX: usize = 11 * 1024 * 1024;
+const _: () = assert!(
+    OUTBOUND_USER_STATE_BYTES_MAX + OUTBOUND_NODES_BYTES_MAX + NODE_BYTES_MAX
+        <= INBOUND_STATE_BYTES_MAX
+);
 /// Maximum number of nodes in a push/pull (memberlist's `maxPushStateNodes`).
 pub const NODES_MAX: u64 = 1024 * 1024;
 /// Maximum size of a node entry in a push/pull, in bytes. A larger entry fails the whole stream. An entry between the
@@ -67,7 +70,7 @@ const ENCRYPTED_HEADER_BYTES: usize = 5;
 
 /// A node's role on a stream, which determines whether the node sends a label header.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum StreamEnd {
+pub enum StreamRole {
     /// The node that opened the stream. Only this node sends the label header.
     Initiator,
     /// The node that accepted the stream.
@@ -82,7 +85,7 @@ pub enum StreamError {
     Label(#[from] LabelError),
     /// The stream is encrypted, but this node has no keys.
     #[error("Remote state is encrypted and encryption is not configured")]
-    Encrypted,
+    UnexpectedEncryption,
     /// The stream is unencrypted, but this node requires encryption.
     #[error("Encryption is configured but remote state is not encrypted")]
     NotEncrypted,
@@ -150,7 +153,7 @@ pub struct StreamReader {
     /// The current layer is complete, so no more bytes will be added to it.
     is_layer_complete: bool,
     /// Whether the last call ran out of budget before it had processed all input.
-    is_busy: bool,
+    has_pending_work: bool,
     task_state: TaskState,
     /// Maximum message size, before and after decompression.
     bytes_max: usize,
@@ -210,30 +213,30 @@ enum DecodeStep {
 
 impl StreamReader {
     /// Creates a reader for the bytes that `sender` writes.
-    pub fn new(sender: StreamEnd) -> Self {
+    pub fn new(sender: StreamRole) -> Self {
         Self::with_limit(sender, STREAM_BYTES_MAX)
     }
 
     /// Creates a reader that rejects messages longer than `bytes_max`, or than [`STREAM_BYTES_MAX`] if that is less.
-    pub fn with_limit(sender: StreamEnd, bytes_max: usize) -> Self {
+    pub fn with_limit(sender: StreamRole, bytes_max: usize) -> Self {
         Self {
             stage: match sender {
-                StreamEnd::Initiator => DecodeStage::Label,
-                StreamEnd::Acceptor => DecodeStage::DetectEncryption,
+                StreamRole::Initiator => DecodeStage::Label,
+                StreamRole::Acceptor => DecodeStage::DetectEncryption,
             },
             bytes: Vec::new(),
             start: 0,
             scan_end: 0,
             is_layer_complete: false,
-            is_busy: false,
+            has_pending_work: false,
             task_state: TaskState::Idle,
             bytes_max: bytes_max.min(STREAM_BYTES_MAX),
         }
     }
 
     /// Whether there are bytes left to process. If so, call [`Self::handle_received`] again without new bytes.
-    pub const fn is_busy(&self) -> bool {
-        self.is_busy
+    pub const fn has_pending_work(&self) -> bool {
+        self.has_pending_work
     }
 
     /// Whether decoding is blocked on a decryption task. See [`Self::take_task`].
@@ -246,7 +249,7 @@ impl StreamReader {
     pub fn take_task(&mut self) -> Option<Task> {
         match &self.stage {
             DecodeStage::Decrypt(decryption) if self.awaits_task() && !self.bytes.is_empty() => {
-                Some(decryption.task(std::mem::take(&mut self.bytes)))
+                Some(decryption.next_attempt_task(std::mem::take(&mut self.bytes)))
             }
             _ => None,
         }
@@ -257,7 +260,7 @@ impl StreamReader {
         if self.awaits_task() {
             let is_authentic = output.succeeded;
             self.task_state = TaskState::Completed { is_authentic };
-            (self.bytes, self.is_busy) = (output.bytes, true);
+            (self.bytes, self.has_pending_work) = (output.bytes, true);
         }
     }
 
@@ -271,7 +274,7 @@ impl StreamReader {
     }
 
     /// Adds received bytes, and returns the message once it is complete. Further bytes are dropped. A large message
-    /// takes several calls: see [`Self::is_busy`] and [`Self::awaits_task`].
+    /// takes several calls: see [`Self::has_pending_work`] and [`Self::awaits_task`].
     ///
     /// # Errors
     /// Returns a [`StreamError`] if the input is invalid or exceeds a limit. The reader cannot be used after that.
@@ -288,7 +291,7 @@ impl StreamReader {
         }
         self.extend_scan_window();
         let mut budget = DECODE_BYTES_PER_CALL;
-        self.is_busy = loop {
+        self.has_pending_work = loop {
             match self.step(envelope)? {
                 DecodeStep::Next(stage) => self.stage = stage,
                 DecodeStep::Repeat(cost) if cost < budget => budget -= cost,
@@ -308,7 +311,8 @@ impl StreamReader {
                 DecodeStep::Done(message) => {
                     // Wipe the buffer, because a user message may contain an encryption key.
                     zeroize_bytes(&mut self.bytes);
-                    (self.stage, self.bytes, self.is_busy) = (DecodeStage::Done, Vec::new(), false);
+                    (self.stage, self.bytes, self.has_pending_work) =
+                        (DecodeStage::Done, Vec::new(), false);
                     return Ok(Some(message));
                 }
             }
@@ -359,7 +363,7 @@ impl StreamReader {
                             return Ok(DecodeStep::Offload);
                         }
                         _ => (
-                            decryption.attempt()(&mut self.bytes),
+                            decryption.next_attempt()(&mut self.bytes),
                             payload_bytes + KEY_ATTEMPT_COST_BYTES,
                         ),
                     };
@@ -385,13 +389,15 @@ impl StreamReader {
 
     /// Waits until the encrypted payload is complete, and then prepares its decryption.
     fn begin_decryption(&mut self, envelope: &Envelope) -> Result<DecodeStep, StreamError> {
-        let ciphers = envelope.ciphers().ok_or(StreamError::Encrypted)?;
+        let ciphers = envelope
+            .ciphers()
+            .ok_or(StreamError::UnexpectedEncryption)?;
         let received = self.bytes.get(self.start..).unwrap_or_default();
         let Some((header, rest)) = received.split_first_chunk::<ENCRYPTED_HEADER_BYTES>() else {
             return Ok(DecodeStep::NeedMore);
         };
         let [_, declared_len @ ..] = *header;
-        let bytes_max = self.bytes_max.min(STATE_BYTES_MAX);
+        let bytes_max = self.bytes_max.min(INBOUND_STATE_BYTES_MAX);
         let payload_len = check_declared_len(u32::from_be_bytes(declared_len).into(), bytes_max)?;
         let Some(payload) = rest.get(..payload_len) else {
             return Ok(DecodeStep::NeedMore);
@@ -460,7 +466,7 @@ impl StreamReader {
                     *remaining -= 1;
                     *scanner = FrameScanner::new(NODE_BYTES_MAX);
                 }
-                let bytes_max = self.bytes_max.min(STATE_BYTES_MAX);
+                let bytes_max = self.bytes_max.min(INBOUND_STATE_BYTES_MAX);
                 let end =
                     state.user_state_start + check_declared_len(state.user_state_len, bytes_max)?;
                 Ok(DecodeStep::Next(DecodeStage::UserState(
@@ -514,13 +520,13 @@ impl StreamReader {
                 ))
             }
             Some(kind @ MessageType::User) => {
-                let header: UserHeader = decode_fields(kind, body)?;
+                let header: UserMessageHeader = decode_fields(kind, body)?;
                 // Apply the same size limit as in a packet. Serf itself never sends user messages over streams.
                 let message_len = check_declared_len(header.len, PACKET_BYTES_MAX)?;
                 DecodeStep::Next(DecodeStage::Payload(end, end + message_len))
             }
             Some(kind @ MessageType::Request) => {
-                let header: UserHeader = decode_fields(kind, body)?;
+                let header: UserMessageHeader = decode_fields(kind, body)?;
                 DecodeStep::Next(DecodeStage::Payload(
                     end,
                     end + check_declared_len(header.len, REQUEST_BYTES_MAX)?,
@@ -628,7 +634,7 @@ impl RemoteState {
     }
 
     /// Returns the next node. A malformed node does not affect the following nodes.
-    pub fn next_node(&mut self) -> Option<Result<Claim<'_>, WireError>> {
+    pub fn next_node(&mut self) -> Option<Result<MembershipUpdate<'_>, WireError>> {
         self.nodes_left = self.nodes_left.checked_sub(1)?;
         let node;
         (node, self.node_cursor) =
@@ -647,7 +653,7 @@ impl RemoteState {
     }
 
     /// Iterates over the remaining nodes without consuming them.
-    pub fn nodes(&self) -> impl Iterator<Item = Result<Claim<'_>, WireError>> {
+    pub fn nodes(&self) -> impl Iterator<Item = Result<MembershipUpdate<'_>, WireError>> {
         self.nodes_within(usize::MAX)
     }
 
@@ -655,7 +661,7 @@ impl RemoteState {
     pub fn nodes_within(
         &self,
         max_len: usize,
-    ) -> impl Iterator<Item = Result<Claim<'_>, WireError>> {
+    ) -> impl Iterator<Item = Result<MembershipUpdate<'_>, WireError>> {
         let mut offset = self.node_cursor;
         let end = self.user_state_start.min(offset.saturating_add(max_len));
         (0..self.nodes_left).map_while(move |_| {
@@ -690,7 +696,7 @@ impl RemoteState {
     }
 
     /// Total size of the encoded nodes, in bytes.
-    pub const fn node_bytes(&self) -> usize {
+    pub const fn encoded_nodes_len(&self) -> usize {
         self.user_state_start - self.nodes_start
     }
 }
@@ -699,20 +705,26 @@ impl RemoteState {
 fn decode_node_at(
     bytes: &[u8],
     range: Range<usize>,
-) -> Option<(Result<Claim<'_>, WireError>, usize)> {
+) -> Option<(Result<MembershipUpdate<'_>, WireError>, usize)> {
     let (start, end) = (range.start, range.end);
-    if let Some((update, rest)) = bytes.get(range.clone()).and_then(Claim::decode_canonical) {
+    if let Some((update, rest)) = bytes
+        .get(range.clone())
+        .and_then(MembershipUpdate::decode_canonical)
+    {
         return Some((Ok(update), end - rest.len()));
     }
     let end = scan_object(bytes, range, &mut FrameScanner::new(NODE_BYTES_MAX));
     let end = end.ok().flatten()?;
-    Some((Claim::decode_push_pull_node(bytes.get(start..end)?), end))
+    Some((
+        MembershipUpdate::decode_push_pull_node(bytes.get(start..end)?),
+        end,
+    ))
 }
 
 /// Appends a push/pull without extensions, as a Serf agent sends it.
 pub fn encode_push_pull<'a>(
     is_join: bool,
-    nodes: impl Iterator<Item = Claim<'a>>,
+    nodes: impl Iterator<Item = MembershipUpdate<'a>>,
     user_state: &[u8],
     out: &mut Vec<u8>,
 ) {
@@ -720,11 +732,11 @@ pub fn encode_push_pull<'a>(
 }
 
 /// Appends a push/pull, type byte included, for [`Envelope::seal_stream`]. The node list is truncated once it
-/// exceeds [`NODE_STATES_BYTES_MAX`].
+/// exceeds [`OUTBOUND_NODES_BYTES_MAX`].
 pub fn encode_extended_push_pull<'a>(
     is_join: bool,
     extensions: Extensions<'_>,
-    nodes: impl Iterator<Item = Claim<'a>>,
+    nodes: impl Iterator<Item = MembershipUpdate<'a>>,
     user_state: &[u8],
     out: &mut Vec<u8>,
 ) {
@@ -733,10 +745,10 @@ pub fn encode_extended_push_pull<'a>(
     let capacity = upper_bound
         .unwrap_or_default()
         .saturating_mul(NODE_BYTES_ESTIMATE);
-    let mut encoded_nodes = Vec::with_capacity(capacity.min(NODE_STATES_BYTES_MAX));
+    let mut encoded_nodes = Vec::with_capacity(capacity.min(OUTBOUND_NODES_BYTES_MAX));
     let mut node_count = 0;
     for node in nodes {
-        if encoded_nodes.len() > NODE_STATES_BYTES_MAX {
+        if encoded_nodes.len() > OUTBOUND_NODES_BYTES_MAX {
             break;
         }
         node.encode_push_pull_node(&mut encoded_nodes);
@@ -755,16 +767,16 @@ pub fn encode_extended_push_pull<'a>(
 }
 
 /// Appends a user message for streams, type byte included.
-pub fn encode_user(message: &[u8], out: &mut Vec<u8>) {
+pub fn encode_user_message(message: &[u8], out: &mut Vec<u8>) {
     let len = message.len() as u64;
-    UserHeader { len }.encode(out);
+    UserMessageHeader { len }.encode(out);
     out.extend_from_slice(message);
 }
 
 /// Encodes a request of the delegate or its reply, type byte included.
 pub fn encode_request(message: &[u8]) -> Vec<u8> {
     let (len, mut out) = (message.len() as u64, Vec::new());
-    UserHeader { len }.encode_as(MessageType::Request, &mut out);
+    UserMessageHeader { len }.encode_as(MessageType::Request, &mut out);
     out.extend_from_slice(message);
     out
 }
@@ -776,7 +788,7 @@ impl Envelope {
     /// `rng` must be cryptographically secure.
     pub fn seal_stream<'m, R: CryptoRng + ?Sized>(
         &self,
-        sender: StreamEnd,
+        sender: StreamRole,
         message: impl Into<Cow<'m, [u8]>>,
         rng: &mut R,
     ) -> Vec<u8> {
@@ -795,7 +807,7 @@ impl Envelope {
     /// event loop.
     pub(in crate::gossip) fn seal_stream_task<R: CryptoRng + ?Sized>(
         &self,
-        sender: StreamEnd,
+        sender: StreamRole,
         message: &[u8],
         rng: &mut R,
     ) -> Option<Task> {
@@ -808,9 +820,9 @@ impl Envelope {
     }
 
     /// The label header that `sender` sends, which may be empty.
-    fn stream_label(&self, sender: StreamEnd) -> Vec<u8> {
+    fn stream_label(&self, sender: StreamRole) -> Vec<u8> {
         let mut out = Vec::new();
-        if sender == StreamEnd::Initiator {
+        if sender == StreamRole::Initiator {
             self.config.label.write_header(&mut out);
         }
         out

@@ -85,12 +85,12 @@ impl Reason {
     }
 
     /// Classifies a stream error.
-    pub(crate) const fn of(error: &StreamError) -> Self {
+    pub(crate) const fn from_stream_error(error: &StreamError) -> Self {
         match error {
             StreamError::Label(_) => Self::Label,
-            StreamError::Encrypted | StreamError::NotEncrypted | StreamError::Decrypt(_) => {
-                Self::Decrypt
-            }
+            StreamError::UnexpectedEncryption
+            | StreamError::NotEncrypted
+            | StreamError::Decrypt(_) => Self::Decrypt,
             StreamError::TooLarge(_) | StreamError::TooManyNodes(_) => Self::TooLarge,
             StreamError::Truncated => Self::Unfinished,
             StreamError::Decompress(_) | StreamError::Frame(_) | StreamError::Message(_) => {

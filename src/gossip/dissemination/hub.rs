@@ -77,23 +77,23 @@ mod tests {
     use rand::RngExt;
 
     use super::*;
-    use crate::gossip::codec::message::{Claim, Versions};
-    use crate::gossip::membership::state::ClaimTrust;
+    use crate::gossip::codec::message::{MembershipUpdate, Versions};
+    use crate::gossip::membership::state::UpdateTrust;
 
     /// Creates the state of a node that has `peer_count` other members, whose IDs start at 1.
     fn cluster_with_peers(peer_count: u16) -> (Context, Members) {
         let (mut cx, mut members) = (Context::for_tests(), Members::for_tests());
         for index in 0..peer_count {
             let [high, low] = index.to_be_bytes();
-            let alive = Claim {
+            let alive = MembershipUpdate {
                 incarnation: 1,
                 node: format!("x{index}").into(),
                 addr: Some([10, 1, high, low].into()),
                 port: 7946,
                 versions: Some(Versions::CURRENT),
-                ..Claim::default()
+                ..MembershipUpdate::default()
             };
-            members.apply(cx.now, &mut cx.rng, &alive, ClaimTrust::ThirdParty);
+            members.apply(cx.now, &mut cx.rng, &alive, UpdateTrust::ThirdParty);
         }
         (cx, members)
     }

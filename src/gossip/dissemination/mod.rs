@@ -135,13 +135,13 @@ impl Dissemination {
     }
 
     /// The time of the next gossip round.
-    pub(crate) const fn next_round(&self) -> Option<Instant> {
+    pub(crate) const fn next_round_at(&self) -> Option<Instant> {
         self.rumors.poll_timeout()
     }
 
     /// The time of the next direct send. This time stays in the past while a backlog drains, so unlike a late timer
     /// it does not indicate a stall.
-    pub(crate) const fn next_direct_send(&self) -> Option<Instant> {
+    pub(crate) const fn next_direct_send_at(&self) -> Option<Instant> {
         self.direct.poll_timeout()
     }
 

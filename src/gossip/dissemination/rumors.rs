@@ -51,7 +51,7 @@ pub(super) struct RumorMonger {
     recent_targets: VecDeque<NodeId>,
     /// When the next gossip round is due. The timer runs only while there are rumors, so that an idle node does not
     /// wake up.
-    next_round: Option<Instant>,
+    next_round_at: Option<Instant>,
 }
 
 impl RumorMonger {
@@ -64,7 +64,7 @@ impl RumorMonger {
                 BroadcastKind::Events,
             ],
             recent_targets: VecDeque::new(),
-            next_round: None,
+            next_round_at: None,
         }
     }
 
@@ -122,21 +122,21 @@ impl RumorMonger {
 
     /// Starts the gossip timer if there are rumors and other nodes.
     pub(super) fn schedule_round(&mut self, cx: &mut Context, members: &Members) {
-        if self.next_round.is_none() && self.len() > 0 && members.nodes.len() > 1 {
+        if self.next_round_at.is_none() && self.len() > 0 && members.nodes.len() > 1 {
             // Start at a random point of the interval, as if memberlist's free-running ticker had never stopped.
-            self.next_round = Some(cx.now + cx.jitter(cx.timing.gossip_interval));
+            self.next_round_at = Some(cx.now + cx.jitter(cx.timing.gossip_interval));
         }
     }
 
     /// When to call [`handle_timeout`](Self::handle_timeout) next.
     pub(super) const fn poll_timeout(&self) -> Option<Instant> {
-        self.next_round
+        self.next_round_at
     }
 
     /// Runs a gossip round if one is due.
     pub(super) fn handle_timeout(&mut self, cx: &mut Context, members: &Members) {
         if self
-            .next_round
+            .next_round_at
             .take_if(|deadline| *deadline <= cx.now)
             .is_none()
         {
@@ -168,7 +168,7 @@ impl RumorMonger {
                 cx.queue_action(Action::SendToMany { ids, messages });
             }
         }
-        self.next_round = Some(cx.now + cx.timing.gossip_interval);
+        self.next_round_at = Some(cx.now + cx.timing.gossip_interval);
     }
 
     /// Sends a message to a member, and piggybacks as many rumors as fit.
@@ -296,8 +296,8 @@ impl RumorMonger {
 
 /// Encodes the suspect or dead message about a member. Returns `None` if the member is alive.
 fn encode_accusation(members: &Members, id: NodeId) -> Option<SharedMessage> {
-    let update = members.get(id)?.accusation(&members.name)?;
-    Some(Message::Claim(update).to_bytes().as_slice().into())
+    let update = members.get(id)?.to_accusation(&members.name)?;
+    Some(Message::Update(update).to_bytes().as_slice().into())
 }
 
 fn retransmit_limit(cx: &Context, members: &Members) -> usize {

@@ -41,7 +41,7 @@ struct PathStatus {
 /// The partially broken paths from this node. Only live members have entries, which bounds the table.
 #[derive(Debug, Default)]
 pub(crate) struct PathTracker {
-    broken: HashMap<SocketAddr, PathStatus>,
+    broken_paths: HashMap<SocketAddr, PathStatus>,
     /// Number of consecutive probes that were acked over TCP only.
     consecutive_tcp_only_acks: u32,
 }
@@ -70,24 +70,27 @@ impl PathTracker {
 
     /// Modifies a path, and keeps the entry only while the path is broken.
     fn update(&mut self, name: &NodeName, addr: SocketAddr, modify: impl FnOnce(&mut PathStatus)) {
-        let mut path = self.broken.remove(&addr).unwrap_or_else(|| PathStatus {
-            name: name.clone(),
-            udp: UdpPath::Direct,
-            consecutive_indirect_acks: 0,
-            has_received_packet: false,
-            is_tcp_blocked: false,
-        });
+        let mut path = self
+            .broken_paths
+            .remove(&addr)
+            .unwrap_or_else(|| PathStatus {
+                name: name.clone(),
+                udp: UdpPath::Direct,
+                consecutive_indirect_acks: 0,
+                has_received_packet: false,
+                is_tcp_blocked: false,
+            });
         modify(&mut path);
         if path.udp != UdpPath::Direct || path.is_tcp_blocked {
-            self.broken.insert(addr, path);
+            self.broken_paths.insert(addr, path);
         }
     }
 
     /// Records that a packet has arrived from this address, which shows that the reverse path works.
     pub(crate) fn record_packet(&mut self, from: SocketAddr) {
         // Skip hashing in the common case that no path is broken.
-        if !self.broken.is_empty()
-            && let Some(path) = self.broken.get_mut(&from)
+        if !self.broken_paths.is_empty()
+            && let Some(path) = self.broken_paths.get_mut(&from)
         {
             path.has_received_packet = true;
         }
@@ -95,7 +98,7 @@ impl PathTracker {
 
     /// Removes the path to a node that has failed, left or moved.
     pub(crate) fn remove(&mut self, addr: SocketAddr) {
-        self.broken.remove(&addr);
+        self.broken_paths.remove(&addr);
     }
 
     /// The UDP status of the path to this address.
@@ -103,27 +106,27 @@ impl PathTracker {
         if self.consecutive_tcp_only_acks >= TCP_ONLY_ACK_THRESHOLD {
             return UdpPath::Blocked;
         }
-        let path = self.broken.get(&addr);
+        let path = self.broken_paths.get(&addr);
         path.map_or(UdpPath::Direct, |path| path.udp)
     }
 
     /// Whether this address is reachable only through indirect probes.
     pub(crate) fn is_indirect_only(&self, addr: SocketAddr) -> bool {
-        let path = self.broken.get(&addr);
+        let path = self.broken_paths.get(&addr);
         path.is_some_and(|path| path.consecutive_indirect_acks >= INDIRECT_ACK_THRESHOLD)
     }
 
     /// For an address to which direct UDP fails, whether packets arrive in the opposite direction. Returns `None` if
     /// direct UDP works.
     pub(crate) fn receives_packets_from(&self, addr: SocketAddr) -> Option<bool> {
-        let path = self.broken.get(&addr);
+        let path = self.broken_paths.get(&addr);
         let path = path.filter(|path| path.udp != UdpPath::Direct);
         path.map(|path| path.has_received_packet)
     }
 
     /// Returns a human-readable description of each broken path, without the local node's name.
-    pub(crate) fn describe_broken(&self) -> impl Iterator<Item = String> + '_ {
-        self.broken.values().flat_map(|path| {
+    pub(crate) fn describe_broken_paths(&self) -> impl Iterator<Item = String> + '_ {
+        self.broken_paths.values().flat_map(|path| {
             let name = &path.name;
             let udp = match path.udp {
                 UdpPath::Direct => None,
@@ -145,7 +148,7 @@ mod tests {
     }
 
     fn sorted_descriptions(paths: &PathTracker) -> Vec<String> {
-        let mut descriptions: Vec<_> = paths.describe_broken().collect();
+        let mut descriptions: Vec<_> = paths.describe_broken_paths().collect();
         descriptions.sort();
         descriptions
     }
@@ -159,7 +162,7 @@ mod tests {
             assert_eq!(paths.udp_path_to(addr(2)), udp);
             assert_eq!(paths.udp_path_to(addr(3)), UdpPath::Direct);
         }
-        assert!(paths.broken.is_empty());
+        assert!(paths.broken_paths.is_empty());
     }
 
     #[test]

@@ -81,9 +81,9 @@ impl Probe {
     }
 
     /// Returns the name of the member at `addr`, if that member is one of this probe's relays.
-    fn relay_at(&self, members: &Members, addr: SocketAddr) -> Option<NodeName> {
+    fn relay_name_at(&self, members: &Members, addr: SocketAddr) -> Option<NodeName> {
         let mut relays = self.fallback.iter().flat_map(|fallback| &fallback.relays);
-        let id = relays.find_map(|name| members.find_at(name, addr))?;
+        let id = relays.find_map(|name| members.find_by_name_and_addr(name, addr))?;
         Some(members.get(id)?.info.name.clone())
     }
 }
@@ -102,16 +102,16 @@ struct Isolation {
 pub(crate) struct Prober {
     probe: Option<Probe>,
     /// The last failed probe, whose ack may still arrive late.
-    last_failed: Option<Probe>,
+    last_failed_probe: Option<Probe>,
     isolation: Option<Isolation>,
     /// When the last isolation ended.
-    reconnected_at: Option<Instant>,
+    isolation_ended_at: Option<Instant>,
     /// When a ping last arrived.
     last_pinged_at: Option<Instant>,
     /// Whether [`Timer::Probe`] is running.
-    is_armed: bool,
+    is_timer_running: bool,
     /// Whether the next probe became due during the current one.
-    is_deferred: bool,
+    is_next_probe_deferred: bool,
     round_trips: Histogram,
 }
 
@@ -137,21 +137,21 @@ impl Prober {
     pub(crate) fn was_isolated_since(&self, cx: &Context, since: Instant) -> bool {
         self.isolation(cx.now, cx.timing.probe_timeout).is_some()
             || self
-                .reconnected_at
-                .is_some_and(|reconnected_at| reconnected_at >= since)
+                .isolation_ended_at
+                .is_some_and(|isolation_ended_at| isolation_ended_at >= since)
     }
 
     /// Records that another node has responded to this node, which ends any isolation.
-    pub(crate) fn handle_response(&mut self, cx: &Context) {
+    pub(crate) fn record_response(&mut self, cx: &Context) {
         if self.isolation(cx.now, cx.timing.probe_timeout).is_some() {
-            self.reconnected_at = Some(cx.now);
+            self.isolation_ended_at = Some(cx.now);
         }
         self.isolation = None;
     }
 
     /// Records that a ping has arrived. That does not end an isolation, because this node may be able to receive but
     /// not to send.
-    pub(crate) const fn handle_ping(&mut self, cx: &Context) {
+    pub(crate) const fn record_incoming_ping(&mut self, cx: &Context) {
         self.last_pinged_at = Some(cx.now);
     }
 }
@@ -164,8 +164,8 @@ impl Prober {
     }
 
     /// Starts the probe timer, with a random phase, if it is not running.
-    pub(crate) fn arm(&mut self, cx: &mut Context) {
-        if !std::mem::replace(&mut self.is_armed, true) {
+    pub(crate) fn start_timer(&mut self, cx: &mut Context) {
+        if !std::mem::replace(&mut self.is_timer_running, true) {
             let deadline = cx.now + cx.jitter(cx.timing.probe_interval);
             cx.timers.insert(deadline, Timer::Probe);
         }
@@ -174,17 +174,17 @@ impl Prober {
     /// Prevents probes by pretending that the timer is already running. For tests of other components.
     #[cfg(test)]
     pub(crate) fn disable(&mut self) {
-        self.is_armed = true;
+        self.is_timer_running = true;
     }
 
     /// Starts the next probe, or defers it until the current one has ended.
     pub(crate) fn handle_probe_timer(&mut self, cx: &mut Context, members: &mut Members) {
-        self.is_armed = !members.has_left && members.live_peer_count > 0;
-        if self.is_armed {
+        self.is_timer_running = !members.has_left && members.live_peer_count > 0;
+        if self.is_timer_running {
             let next_probe_at = cx.now + cx.timing.probe_interval;
             cx.timers.insert(next_probe_at, Timer::Probe);
-            self.is_deferred = self.probe.is_some();
-            if !self.is_deferred {
+            self.is_next_probe_deferred = self.probe.is_some();
+            if !self.is_next_probe_deferred {
                 self.start_probe(cx, members);
             }
         }
@@ -267,7 +267,10 @@ impl Prober {
         ack: &Ack<'_>,
     ) {
         let Some(probe) = self.take_probe(cx, Some(ack.seq)) else {
-            if let Some(probe) = self.last_failed.take_if(|probe| probe.nonce == ack.seq) {
+            if let Some(probe) = self
+                .last_failed_probe
+                .take_if(|probe| probe.nonce == ack.seq)
+            {
                 probe.record_in_journal(cx, members, AckPath::Late);
             }
             return;
@@ -307,7 +310,7 @@ impl Prober {
             self.complete_with_ack(cx, members, probe, UdpPath::Direct);
         } else {
             // The relay wrote this ack, so the digest is the relay's.
-            if let Some(relay) = digest.and_then(|_| probe.relay_at(members, from)) {
+            if let Some(relay) = digest.and_then(|_| probe.relay_name_at(members, from)) {
                 cx.queue_action(Action::CompareDigest(relay, from, digest));
             }
             self.complete_with_ack(cx, members, probe, UdpPath::Indirect);
@@ -328,12 +331,12 @@ impl Prober {
             udp_path,
             packet_bytes: probe.packet_bytes,
         });
-        self.start_deferred(cx, members);
+        self.start_deferred_probe(cx, members);
     }
 
     /// Starts the next probe immediately if the last one took longer than the interval.
-    fn start_deferred(&mut self, cx: &mut Context, members: &mut Members) {
-        if std::mem::replace(&mut self.is_deferred, false) && !members.has_left {
+    fn start_deferred_probe(&mut self, cx: &mut Context, members: &mut Members) {
+        if std::mem::replace(&mut self.is_next_probe_deferred, false) && !members.has_left {
             self.start_probe(cx, members);
         }
     }
@@ -345,7 +348,7 @@ impl Prober {
 
     /// Handles a nack, with which a relay reports that the target has not acked its ping either.
     pub(crate) fn handle_nack(&mut self, cx: &Context, nonce: u32) {
-        self.handle_response(cx);
+        self.record_response(cx);
         if let Some(fallback) = self.fallback_mut(nonce) {
             fallback.nacks_received = fallback.nacks_expected.min(fallback.nacks_received + 1);
         }
@@ -355,7 +358,7 @@ impl Prober {
     /// arrive and show that UDP is not blocked.
     pub(crate) fn handle_tcp_outcome(&mut self, cx: &Context, nonce: u32, outcome: TcpOutcome) {
         if reached_host(outcome) {
-            self.handle_response(cx);
+            self.record_response(cx);
         }
         if let Some(fallback) = self.fallback_mut(nonce) {
             fallback.tcp_outcome = outcome;
@@ -373,12 +376,12 @@ impl Prober {
         if let Some(probe) = self.probe.as_mut().filter(|probe| probe.addr == to) {
             probe.packet_bytes = 0;
             let nonce = probe.nonce;
-            self.handle_timeout(cx, members, paths, nonce);
+            self.start_fallback(cx, members, paths, nonce);
         }
     }
 
     /// Starts the indirect probes and the TCP ping of the probe with this nonce.
-    pub(crate) fn handle_timeout(
+    pub(crate) fn start_fallback(
         &mut self,
         cx: &mut Context,
         members: &Members,
@@ -471,8 +474,8 @@ impl Prober {
                 SWEEP_COUNT_PER_PROBE
             },
         });
-        self.last_failed = Some(probe);
-        self.start_deferred(cx, members);
+        self.last_failed_probe = Some(probe);
+        self.start_deferred_probe(cx, members);
     }
 }
 
@@ -550,7 +553,7 @@ mod tests {
     #[test]
     fn relayed_ack_marks_path_as_indirect() {
         let (mut cx, mut members, mut prober, nonce) = probing_fixture();
-        prober.handle_timeout(&mut cx, &members, &PathTracker::default(), nonce);
+        prober.start_fallback(&mut cx, &members, &PathTracker::default(), nonce);
         assert!(matches!(cx.drain_actions()[..], [Action::OpenStream(..)]));
         let relay = ([10, 0, 0, 3], 7946).into();
         prober.handle_ack(&mut cx, &mut members, relay, &Ack::new(nonce, &[]));
@@ -581,7 +584,7 @@ mod tests {
     fn isolation_lasts_until_any_response() {
         let (mut cx, mut members, mut prober, nonce) = probing_fixture();
         let (sent_at, grace_period) = (cx.now, cx.timing.probe_timeout);
-        prober.handle_timeout(&mut cx, &members, &PathTracker::default(), nonce);
+        prober.start_fallback(&mut cx, &members, &PathTracker::default(), nonce);
         prober.handle_probe_end(&mut cx, &mut members, nonce);
         assert_eq!(prober.isolation(sent_at, grace_period), None);
         cx.now += grace_period;

@@ -28,7 +28,7 @@ pub(crate) struct PingResponder {
     /// The delegate's extension records for acks to serfling members.
     pub(crate) ack_records: Vec<u8>,
     /// The delegate's part of the digest.
-    pub(crate) delegate_digest: u32,
+    pub(crate) delegate_hash: u32,
     /// Bytes that may still be sent in reply to the current packet.
     amplification_budget: usize,
 }
@@ -39,7 +39,7 @@ impl PingResponder {
         Digest {
             member_count: u16::try_from(members.live_peer_count + 1).unwrap_or(u16::MAX),
             members_hash: members.nodes.members_hash(),
-            delegate_hash: self.delegate_digest,
+            delegate_hash: self.delegate_hash,
         }
     }
 
@@ -88,7 +88,7 @@ impl PingResponder {
         };
         let requester_addr = request.reply_addr(from);
         let is_member = members
-            .find_at(&request.source_node, requester_addr)
+            .find_by_name_and_addr(&request.source_node, requester_addr)
             .is_some();
         // If neither the requester nor the target is known, the request was meant for the previous owner of this
         // address. Serving it would introduce this node to another cluster.
@@ -117,7 +117,12 @@ impl PingResponder {
             return debug!("memberlist: Too many concurrent indirect pings, from={from}");
         };
         let ping = members.encode_ping(nonce, &request.node);
-        self.send_and_charge(cx, addr, members.find_at(&request.node, addr), ping);
+        self.send_and_charge(
+            cx,
+            addr,
+            members.find_by_name_and_addr(&request.node, addr),
+            ping,
+        );
     }
 
     /// Notifies the requester of an indirect probe that the target has acked.

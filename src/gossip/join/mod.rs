@@ -11,7 +11,7 @@
 //!
 //! This module runs a join once. [`reconnect`] decides when to try again.
 
-pub(crate) mod greeting;
+pub(crate) mod announcement;
 pub(crate) mod nonce_challenge;
 pub(crate) mod reconnect;
 mod retry;
@@ -157,7 +157,7 @@ pub(crate) struct JoinTable {
     next_attempt_id: u64,
     joins: BTreeMap<u64, Join>,
     /// The attempts that have started, by attempt ID.
-    running: HashMap<u64, JoinAttempt>,
+    running_attempts: HashMap<u64, JoinAttempt>,
     /// Attempts that are ready to dial or to finish.
     ready_attempts: VecDeque<u64>,
     /// The pool of each lookup that has not returned, by attempt ID.
@@ -172,18 +172,18 @@ impl JoinTable {
 
     /// Number of running attempts.
     pub(crate) fn running_count(&self) -> usize {
-        self.running.len()
+        self.running_attempts.len()
     }
 
     /// Whether an attempt for this address or host name is running.
     pub(crate) fn is_attempting(&self, entry: &str) -> bool {
-        self.running
+        self.running_attempts
             .values()
             .any(|attempt| attempt.entry_text == entry)
     }
 
     fn record_failure(&mut self, attempt_id: u64, error: &dyn Display) {
-        let Some(attempt) = self.running.get(&attempt_id) else {
+        let Some(attempt) = self.running_attempts.get(&attempt_id) else {
             return;
         };
         let message = match attempt.dialed_addr {
@@ -280,7 +280,7 @@ impl JoinTable {
     /// Cancels a join and its attempts without reporting a result.
     pub(crate) fn cancel(&mut self, cx: &mut Context, members: &Members, join_id: u64) {
         let belongs_to_join = |_: &u64, attempt: &mut JoinAttempt| attempt.join_id == join_id;
-        let attempts: Vec<_> = self.running.extract_if(belongs_to_join).collect();
+        let attempts: Vec<_> = self.running_attempts.extract_if(belongs_to_join).collect();
         for (attempt_id, attempt) in attempts {
             if let Some(timer) = attempt.lookup_timer {
                 cx.timers.cancel(timer);
@@ -319,7 +319,7 @@ impl JoinTable {
             let Some(attempt_id) = self.ready_attempts.pop_front() else {
                 return;
             };
-            self.dial(cx, members, attempt_id);
+            self.advance_attempt(cx, members, attempt_id);
             if slice.is_expired() {
                 return;
             }
@@ -377,7 +377,7 @@ impl JoinTable {
             } else {
                 self.ready_attempts.push_back(attempt_id);
             }
-            self.running.insert(attempt_id, attempt);
+            self.running_attempts.insert(attempt_id, attempt);
         }
     }
 
@@ -391,7 +391,7 @@ impl JoinTable {
         attempt_id: u64,
         result: Option<Result<Vec<IpAddr>, ResolveError>>,
     ) {
-        let attempt = self.running.get_mut(&attempt_id);
+        let attempt = self.running_attempts.get_mut(&attempt_id);
         let waiting = attempt.and_then(|attempt| Some((attempt.lookup_timer.take()?, attempt)));
         // The slot is freed when the lookup returns, or when the timer fires with no attempt waiting, which abandons
         // the lookup. After the first timeout, the lookup keeps its slot.
@@ -425,15 +425,15 @@ impl JoinTable {
     }
 
     /// Dials the address of an attempt, or finishes the attempt if there is nothing left to dial.
-    fn dial(&mut self, cx: &mut Context, members: &Members, attempt_id: u64) {
-        let Some(attempt) = self.running.get_mut(&attempt_id) else {
+    fn advance_attempt(&mut self, cx: &mut Context, members: &Members, attempt_id: u64) {
+        let Some(attempt) = self.running_attempts.get_mut(&attempt_id) else {
             return;
         };
         let join = self.joins.get_mut(&attempt.join_id);
         attempt.stream = None;
         let Some(ip) = attempt.ip.take() else {
             let join_id = attempt.join_id;
-            self.running.remove(&attempt_id);
+            self.running_attempts.remove(&attempt_id);
             if let Some(join) = join {
                 join.running_count -= 1;
             }
@@ -455,19 +455,19 @@ impl JoinTable {
 
     /// Records the stream for an attempt's push/pull, which starts after the peer has passed the nonce challenge.
     pub(crate) fn handle_challenge_passed(&mut self, attempt_id: u64, stream: StreamId) {
-        if let Some(attempt) = self.running.get_mut(&attempt_id) {
+        if let Some(attempt) = self.running_attempts.get_mut(&attempt_id) {
             attempt.stream = Some(stream);
         }
     }
 
     /// Handles the success of an attempt's push/pull.
-    pub(crate) fn handle_push_pull_result(
+    pub(crate) fn handle_attempt_succeeded(
         &mut self,
         cx: &mut Context,
         members: &Members,
         attempt_id: u64,
     ) {
-        if let Some(attempt) = self.running.get(&attempt_id)
+        if let Some(attempt) = self.running_attempts.get(&attempt_id)
             && let Some(join) = self.joins.get_mut(&attempt.join_id)
         {
             join.joined_count += 1;
@@ -480,7 +480,7 @@ impl JoinTable {
     }
 
     /// Handles the failure of an attempt's push/pull.
-    pub(crate) fn handle_dial_failed(
+    pub(crate) fn handle_attempt_failed(
         &mut self,
         cx: &mut Context,
         members: &Members,

@@ -27,7 +27,7 @@ pub(crate) fn wrap_in_challenge(
 ) -> StreamPurpose {
     let name = match &purpose {
         StreamPurpose::PushPull(
-            PushPullKind::Periodic(name) | PushPullKind::FirstContact { name, .. },
+            PushPullKind::AntiEntropy(name) | PushPullKind::FirstContact { name, .. },
         ) => name.clone(),
         // A joining node does not know the peer's name yet. Any node acks a ping with an empty name.
         StreamPurpose::PushPull(PushPullKind::Join(_)) => "".into(),

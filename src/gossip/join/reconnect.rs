@@ -72,9 +72,9 @@ pub(crate) struct Reconnector {
     unverified_count: usize,
     /// Former addresses of members that returned at another address, oldest first.
     vacated_addrs: VecDeque<SocketAddr>,
-    next_round: Option<Instant>,
+    next_round_at: Option<Instant>,
     /// No round starts before this time.
-    earliest_round: Instant,
+    earliest_round_at: Instant,
     /// Whether the next round restarts all schedules.
     is_restart_pending: bool,
     /// The earliest time at which [`handle_ping_from_non_member`](Self::handle_ping_from_non_member) may ping another
@@ -88,12 +88,12 @@ impl Reconnector {
     pub(crate) fn new(cx: &mut Context, seeds: &[String]) -> Self {
         let seeds: Vec<Seed> = seeds.iter().map(|entry| Seed::new(cx, entry)).collect();
         Self {
-            next_round: seeds.iter().map(|seed| seed.retry.deadline()).min(),
+            next_round_at: seeds.iter().map(|seed| seed.retry.deadline()).min(),
             seeds,
             departed: BTreeMap::new(),
             unverified_count: 0,
             vacated_addrs: VecDeque::new(),
-            earliest_round: cx.now,
+            earliest_round_at: cx.now,
             is_restart_pending: false,
             next_ping_back_at: cx.now,
             is_stopped: false,
@@ -106,7 +106,7 @@ impl Reconnector {
         self.seeds = Vec::new();
         self.departed = BTreeMap::new();
         self.unverified_count = 0;
-        self.next_round = None;
+        self.next_round_at = None;
     }
 
     /// The departed members that this node tries to reconnect to.
@@ -209,7 +209,7 @@ impl Reconnector {
 
     /// Restarts all schedules, because this node was suspended or its network changed.
     pub(crate) fn restart_schedules(&mut self, now: Instant) {
-        if self.next_round.is_some() {
+        if self.next_round_at.is_some() {
             self.is_restart_pending = true;
             self.schedule_round(now);
         }
@@ -218,8 +218,11 @@ impl Reconnector {
     /// Schedules a round for `deadline`, or as soon after it as the rate limit allows, unless an earlier round is
     /// scheduled.
     fn schedule_round(&mut self, deadline: Instant) {
-        let deadline = deadline.max(self.earliest_round);
-        self.next_round = Some(self.next_round.map_or(deadline, |next| next.min(deadline)));
+        let deadline = deadline.max(self.earliest_round_at);
+        self.next_round_at = Some(
+            self.next_round_at
+                .map_or(deadline, |next| next.min(deadline)),
+        );
     }
 
     fn retries_mut(&mut self) -> impl Iterator<Item = &mut RetrySchedule> {
@@ -233,7 +236,7 @@ impl Reconnector {
 impl Reconnector {
     /// When to call [`handle_timeout`](Self::handle_timeout) next.
     pub(crate) const fn poll_timeout(&self) -> Option<Instant> {
-        self.next_round
+        self.next_round_at
     }
 
     /// Runs a round: makes the attempts that are due.
@@ -251,8 +254,8 @@ impl Reconnector {
             }
         }
         self.ping_departed(cx, members, live_count);
-        self.earliest_round = cx.now + round_interval(cx);
-        self.next_round = None;
+        self.earliest_round_at = cx.now + round_interval(cx);
+        self.next_round_at = None;
         if let Some(deadline) = self.retries_mut().map(|retry| retry.deadline()).min() {
             self.schedule_round(deadline);
         }
@@ -320,7 +323,7 @@ impl Reconnector {
 
     /// Handles a ping from a node that is not in the membership table. If this node is alone, the sender probably
     /// knows this node from before a restart, so the sender is pinged back and joined like a departed member.
-    pub(crate) fn handle_unknown_pinger(
+    pub(crate) fn handle_ping_from_non_member(
         &mut self,
         cx: &mut Context,
         members: &Members,
@@ -363,7 +366,7 @@ impl Reconnector {
         let Some(seed) = self
             .seeds
             .iter_mut()
-            .find(|seed| seed.matches_entry(&entry.address))
+            .find(|seed| seed.is_configured_as(&entry.address))
         else {
             return false;
         };

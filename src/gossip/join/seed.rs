@@ -71,7 +71,7 @@ impl Seed {
     }
 
     /// Whether this seed was configured as `entry`.
-    pub(super) fn matches_entry(&self, entry: &str) -> bool {
+    pub(super) fn is_configured_as(&self, entry: &str) -> bool {
         *self.entry == *entry
     }
 
@@ -92,7 +92,7 @@ impl Seed {
     /// Starts a join if the seed's state calls for one. See the table in the module documentation.
     pub(super) fn start_attempt(&self, cx: &mut Context, members: &Members) {
         let has_departed = self.departed_members(members).next().is_some();
-        let is_cluster_identified = cx.envelope.identifies_cluster();
+        let is_cluster_identified = cx.envelope.rejects_other_clusters();
         // `None` joins all addresses. An empty list only resolves the seed, so that departed members can be pinged.
         let allowed_addrs = if !self.is_reached
             || members.live_peer_count == 0
@@ -133,7 +133,7 @@ impl Seed {
         let was_reached = self.is_reached;
         let (mut found_members, mut unresponsive_addrs) = (Vec::new(), Vec::new());
         for addr in entry.resolved_addrs.iter().take(TRACKED_PER_SEED_MAX) {
-            match members.name_at(*addr) {
+            match members.live_member_name_at(*addr) {
                 Some(name) => found_members.push((name, *addr)),
                 None if entry.joined_addrs.contains(addr) => {}
                 None => unresponsive_addrs.push(*addr),

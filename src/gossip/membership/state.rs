@@ -25,7 +25,9 @@ use std::time::Instant;
 use rand::rngs::StdRng;
 
 use crate::gossip::codec::extension::Extensions;
-use crate::gossip::codec::message::{Claim, META_BYTES_MAX, Message, NodeState, Ping, Versions};
+use crate::gossip::codec::message::{
+    META_BYTES_MAX, MembershipUpdate, Message, NodeState, Ping, Versions,
+};
 use crate::gossip::config::{AdmissionControl, AdmissionError, UnverifiedLimits};
 use crate::gossip::membership::table::{Implementation, LOCAL_ID, Node, NodeId, NodeTable};
 use crate::model::{NodeInfo, NodeInfoInterner, NodeName, VersionRange, check_address};
@@ -45,7 +47,7 @@ const NO_VERSIONS: Versions = {
 
 /// How far an alive update can be trusted, given where it came from.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum ClaimTrust {
+pub(crate) enum UpdateTrust {
     /// The update came from an arbitrary node.
     ThirdParty,
     /// The update came from the node itself, over an outbound stream to the known address. Such an update overrides
@@ -57,7 +59,7 @@ pub(crate) enum ClaimTrust {
 
 /// The result of applying an update.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(crate) enum ClaimOutcome {
+pub(crate) enum UpdateOutcome {
     /// No change: the update is a duplicate or stale.
     Unchanged,
     /// No change: the update contains invalid values.
@@ -192,7 +194,7 @@ impl Members {
     }
 
     /// Finds the member with this name, provided that its address is `addr`.
-    pub(crate) fn find_at(&self, name: &str, addr: SocketAddr) -> Option<NodeId> {
+    pub(crate) fn find_by_name_and_addr(&self, name: &str, addr: SocketAddr) -> Option<NodeId> {
         let id = self.nodes.find(name)?;
         let node = self.nodes.get(id)?;
         (node.info.socket_addr() == addr).then_some(id)
@@ -269,7 +271,7 @@ impl Members {
     }
 
     /// The name of the live member at an address, which may be the local node.
-    pub(crate) fn name_at(&self, addr: SocketAddr) -> Option<&NodeName> {
+    pub(crate) fn live_member_name_at(&self, addr: SocketAddr) -> Option<&NodeName> {
         let mut nodes = self.nodes.iter();
         let node = nodes.find(|node| !node.is_departed() && node.info.socket_addr() == addr)?;
         Some(&node.info.name)
@@ -287,9 +289,9 @@ impl Members {
         &mut self,
         now: Instant,
         rng: &mut StdRng,
-        update: &Claim<'_>,
-        trust: ClaimTrust,
-    ) -> ClaimOutcome {
+        update: &MembershipUpdate<'_>,
+        trust: UpdateTrust,
+    ) -> UpdateOutcome {
         let outcome = match update.state {
             NodeState::Alive => self.apply_alive(now, rng, update, trust),
             NodeState::Suspect => self.apply_suspect(now, update),
@@ -304,33 +306,34 @@ impl Members {
         &mut self,
         now: Instant,
         rng: &mut StdRng,
-        alive: &Claim<'_>,
-        trust: ClaimTrust,
-    ) -> Result<ClaimOutcome, ClaimOutcome> {
+        alive: &MembershipUpdate<'_>,
+        trust: UpdateTrust,
+    ) -> Result<UpdateOutcome, UpdateOutcome> {
         let known_id = self.nodes.find(&alive.node);
         let node = known_id.and_then(|id| self.nodes.get(id));
         // Fast path for push/pulls and join storms, where most updates are duplicates.
-        if node.is_some_and(|node| node.claim() == *alive) {
-            return Err(ClaimOutcome::Unchanged);
+        if node.is_some_and(|node| node.to_update() == *alive) {
+            return Err(UpdateOutcome::Unchanged);
         }
-        let addr = self.validated_addr(alive).ok_or(ClaimOutcome::Invalid)?;
+        let addr = self.validated_addr(alive).ok_or(UpdateOutcome::Invalid)?;
         let ip = addr.ip();
         let meta = alive.meta;
         self.admission
             .check_ip(ip)
-            .map_err(ClaimOutcome::Rejected)?;
+            .map_err(UpdateOutcome::Rejected)?;
         let Some(id) = known_id else {
             let versions = alive.versions.unwrap_or(NO_VERSIONS);
             let info = self.build_node_info((&*alive.node).into(), addr, meta, versions);
             self.admission
                 .check_node(&info)
-                .map_err(ClaimOutcome::Rejected)?;
+                .map_err(UpdateOutcome::Rejected)?;
             self.live_peer_count += 1;
             let mut node = Node::new(info, alive.incarnation);
             node.has_ipv4_mapped_addr = alive.has_ipv4_mapped_addr();
             let id = self.nodes.insert(rng, node);
-            self.nodes.set_marked(id, alive.extensions.is_serfling);
-            return Ok(ClaimOutcome::Alive {
+            self.nodes
+                .set_serfling_mark(id, alive.extensions.is_serfling);
+            return Ok(UpdateOutcome::Alive {
                 id,
                 is_new_or_rejoined: true,
                 is_meta_changed: false,
@@ -345,9 +348,9 @@ impl Members {
         if alive.extensions.is_serfling && node.is_some_and(is_current) {
             // The update is otherwise a duplicate, but it says that the node runs serfling. An earlier copy may have
             // come through a Serf agent, which strips that mark when it forwards an update.
-            self.nodes.set_marked(id, true);
+            self.nodes.set_serfling_mark(id, true);
         }
-        let node = self.nodes.get(id).ok_or(ClaimOutcome::Unchanged)?;
+        let node = self.nodes.get(id).ok_or(UpdateOutcome::Unchanged)?;
         let was_departed = node.is_departed();
         let known_addr = node.info.socket_addr();
         let has_moved = known_addr != addr;
@@ -368,7 +371,7 @@ impl Members {
         if let Some(info) = info {
             self.admission
                 .check_node(&info)
-                .map_err(ClaimOutcome::Rejected)?;
+                .map_err(UpdateOutcome::Rejected)?;
             self.nodes.set_info(id, info);
         }
         if has_moved {
@@ -376,15 +379,16 @@ impl Members {
         }
         if let Some(node) = self.nodes.get_mut(id) {
             node.has_ipv4_mapped_addr = alive.has_ipv4_mapped_addr();
-            node.has_unconfirmed_return |= has_failed && trust == ClaimTrust::ThirdParty;
+            node.has_unconfirmed_return |= has_failed && trust == UpdateTrust::ThirdParty;
         }
         // The node may have been downgraded from serfling to Serf since its last incarnation, so take the serfling
         // mark from this update only.
-        self.nodes.set_marked(id, alive.extensions.is_serfling);
+        self.nodes
+            .set_serfling_mark(id, alive.extensions.is_serfling);
         self.nodes.set_incarnation(id, alive.incarnation);
         self.nodes.set_state(now, id, NodeState::Alive);
         self.live_peer_count += usize::from(was_departed);
-        Ok(ClaimOutcome::Alive {
+        Ok(UpdateOutcome::Alive {
             id,
             is_new_or_rejoined: was_departed,
             is_meta_changed,
@@ -393,7 +397,10 @@ impl Members {
     }
 
     /// Consults the merge delegate about a node in a state that was received during a join.
-    pub(crate) fn check_admission(&self, alive: &Claim<'_>) -> Result<(), AdmissionError> {
+    pub(crate) fn check_admission(
+        &self,
+        alive: &MembershipUpdate<'_>,
+    ) -> Result<(), AdmissionError> {
         let addr = self.validated_addr(alive);
         let Some(addr) = addr.filter(|_| *alive.node != *self.name) else {
             return Ok(());
@@ -405,7 +412,7 @@ impl Members {
 
     /// The address in an alive message, or `None` if the message is invalid or its protocol versions are
     /// incompatible.
-    pub(crate) fn validated_addr(&self, alive: &Claim<'_>) -> Option<SocketAddr> {
+    pub(crate) fn validated_addr(&self, alive: &MembershipUpdate<'_>) -> Option<SocketAddr> {
         let ip = alive.addr?.to_canonical();
         let port = match alive.port {
             0 => self.default_port,
@@ -439,11 +446,11 @@ impl Members {
     /// Refutes an alive message about this node if it differs from what this node advertises.
     fn apply_local_alive(
         &mut self,
-        alive: &Claim<'_>,
+        alive: &MembershipUpdate<'_>,
         reported_addr: SocketAddr,
-    ) -> Result<ClaimOutcome, ClaimOutcome> {
+    ) -> Result<UpdateOutcome, UpdateOutcome> {
         if self.has_left {
-            return Err(ClaimOutcome::Unchanged);
+            return Err(UpdateOutcome::Unchanged);
         }
         let node = self.nodes.local();
         let local_addr = self.advertise_addr;
@@ -452,10 +459,10 @@ impl Members {
             addr == reported_addr && alive.incarnation <= last_incarnation
         };
         if self.former_addr.is_some_and(is_stale_former_addr) {
-            return Err(ClaimOutcome::Unchanged);
+            return Err(UpdateOutcome::Unchanged);
         }
         if local_addr != reported_addr {
-            return Err(ClaimOutcome::Conflict {
+            return Err(UpdateOutcome::Conflict {
                 existing: local_addr,
                 conflicting: reported_addr,
                 state,
@@ -466,10 +473,10 @@ impl Members {
         if alive.incarnation < node.incarnation
             || (alive.incarnation == node.incarnation && is_identical)
         {
-            return Err(ClaimOutcome::Unchanged);
+            return Err(UpdateOutcome::Unchanged);
         }
         if !self.is_plausible_local_incarnation(node.incarnation, alive.incarnation) {
-            return Err(ClaimOutcome::Implausible { authority: None });
+            return Err(UpdateOutcome::Implausible { authority: None });
         }
         Ok(self.refute(alive.incarnation))
     }
@@ -483,25 +490,29 @@ impl Members {
     fn apply_suspect(
         &mut self,
         now: Instant,
-        suspect: &Claim<'_>,
-    ) -> Result<ClaimOutcome, ClaimOutcome> {
+        suspect: &MembershipUpdate<'_>,
+    ) -> Result<UpdateOutcome, UpdateOutcome> {
         let id = self.find_accused(suspect)?;
-        let node = self.nodes.get(id).ok_or(ClaimOutcome::Unchanged)?;
+        let node = self.nodes.get(id).ok_or(UpdateOutcome::Unchanged)?;
         Ok(match node.state {
-            NodeState::Dead | NodeState::Left => ClaimOutcome::Unchanged,
-            NodeState::Suspect => ClaimOutcome::SuspicionConfirmed(id),
+            NodeState::Dead | NodeState::Left => UpdateOutcome::Unchanged,
+            NodeState::Suspect => UpdateOutcome::SuspicionConfirmed(id),
             NodeState::Alive if id == LOCAL_ID => self.refute(suspect.incarnation),
             NodeState::Alive => {
                 self.nodes.set_incarnation(id, suspect.incarnation);
                 self.nodes.set_state(now, id, NodeState::Suspect);
-                ClaimOutcome::Suspected(id)
+                UpdateOutcome::Suspected(id)
             }
         })
     }
 
-    fn apply_dead(&mut self, now: Instant, dead: &Claim<'_>) -> Result<ClaimOutcome, ClaimOutcome> {
+    fn apply_dead(
+        &mut self,
+        now: Instant,
+        dead: &MembershipUpdate<'_>,
+    ) -> Result<UpdateOutcome, UpdateOutcome> {
         let id = self.find_accused(dead)?;
-        let node = self.nodes.get(id).ok_or(ClaimOutcome::Unchanged)?;
+        let node = self.nodes.get(id).ok_or(UpdateOutcome::Unchanged)?;
         if id == LOCAL_ID && !node.is_departed() {
             return Ok(self.refute(dead.incarnation));
         }
@@ -512,47 +523,47 @@ impl Members {
         if was_departed {
             let is_newer = dead.incarnation > known_incarnation && state == NodeState::Dead;
             return Ok(if is_newer {
-                ClaimOutcome::DeclaredDeadAgain(id)
+                UpdateOutcome::DeclaredDeadAgain(id)
             } else {
-                ClaimOutcome::Unchanged
+                UpdateOutcome::Unchanged
             });
         }
         self.nodes.set_state(now, id, dead.state);
         self.live_peer_count -= 1;
         let has_left = dead.state == NodeState::Left;
-        Ok(ClaimOutcome::Departed { id, has_left })
+        Ok(UpdateOutcome::Departed { id, has_left })
     }
 
     /// Finds the node that a suspect or dead message is about. Fails if the node is unknown, or if the update's
     /// incarnation is stale or implausibly high.
-    fn find_accused(&self, update: &Claim<'_>) -> Result<NodeId, ClaimOutcome> {
+    fn find_accused(&self, update: &MembershipUpdate<'_>) -> Result<NodeId, UpdateOutcome> {
         let id = self
             .nodes
             .find(&update.node)
-            .ok_or(ClaimOutcome::Unchanged)?;
-        let node = self.nodes.get(id).ok_or(ClaimOutcome::Unchanged)?;
+            .ok_or(UpdateOutcome::Unchanged)?;
+        let node = self.nodes.get(id).ok_or(UpdateOutcome::Unchanged)?;
         let (known_incarnation, reported_incarnation) = (node.incarnation, update.incarnation);
         if reported_incarnation < known_incarnation {
-            Err(ClaimOutcome::Unchanged)
+            Err(UpdateOutcome::Unchanged)
         } else if reported_incarnation - known_incarnation <= INCARNATION_DISTANCE_MAX
             || id == LOCAL_ID
                 && self.is_plausible_local_incarnation(known_incarnation, reported_incarnation)
         {
             Ok(id)
         } else {
-            Err(ClaimOutcome::Implausible { authority: None })
+            Err(UpdateOutcome::Implausible { authority: None })
         }
     }
 
     /// Raises this node's incarnation above the one in the update.
-    fn refute(&mut self, reported_incarnation: u32) -> ClaimOutcome {
+    fn refute(&mut self, reported_incarnation: u32) -> UpdateOutcome {
         if reported_incarnation.saturating_sub(self.nodes.local().incarnation)
             > INCARNATION_DISTANCE_MAX
         {
             self.allows_incarnation_jump = false;
         }
         self.raise_incarnation(reported_incarnation);
-        ClaimOutcome::Refuted
+        UpdateOutcome::Refuted
     }
 
     /// Raises this node's incarnation above its current value and above `floor`. Returns the new value.
@@ -577,13 +588,13 @@ impl Members {
     }
 
     /// An alive update for the local node at its former address.
-    pub(crate) fn former_addr_claim(&self) -> Option<Claim<'_>> {
+    pub(crate) fn alive_at_former_addr(&self) -> Option<MembershipUpdate<'_>> {
         let (former_addr, incarnation) = self.former_addr.filter(|_| !self.has_left)?;
-        Some(Claim {
+        Some(MembershipUpdate {
             incarnation,
             addr: Some(former_addr.ip()),
             port: former_addr.port(),
-            ..self.nodes.local().claim()
+            ..self.nodes.local().to_update()
         })
     }
 
@@ -615,13 +626,13 @@ fn are_compatible(local: VersionRange, remote: VersionRange) -> bool {
 /// Checks that a node may change its address: either the update is trusted, or the node has left.
 fn check_move(
     node: &Node,
-    trust: ClaimTrust,
+    trust: UpdateTrust,
     reported_addr: SocketAddr,
-) -> Result<(), ClaimOutcome> {
-    if trust != ClaimTrust::ThirdParty || node.state == NodeState::Left {
+) -> Result<(), UpdateOutcome> {
+    if trust != UpdateTrust::ThirdParty || node.state == NodeState::Left {
         return Ok(());
     }
-    Err(ClaimOutcome::Conflict {
+    Err(UpdateOutcome::Conflict {
         existing: node.info.socket_addr(),
         conflicting: reported_addr,
         state: node.state,
@@ -632,25 +643,25 @@ fn check_move(
 fn check_incarnation(
     id: NodeId,
     node: &Node,
-    alive: &Claim<'_>,
-    trust: ClaimTrust,
-) -> Result<(), ClaimOutcome> {
+    alive: &MembershipUpdate<'_>,
+    trust: UpdateTrust,
+) -> Result<(), UpdateOutcome> {
     let (known_incarnation, reported_incarnation) = (node.incarnation, alive.incarnation);
     let is_implausible =
         known_incarnation.abs_diff(reported_incarnation) > INCARNATION_DISTANCE_MAX;
     // A jump is accepted in two cases: the update comes from the node itself, or it revives a departed node. If the
     // revival is forged, the incarnation in the node's genuine updates will be implausibly low, which triggers a
     // push/pull with the node and corrects the value.
-    let may_jump = trust == ClaimTrust::Authoritative
+    let may_jump = trust == UpdateTrust::Authoritative
         || reported_incarnation > known_incarnation && node.is_departed();
     if is_implausible && !may_jump {
-        Err(ClaimOutcome::Implausible {
+        Err(UpdateOutcome::Implausible {
             authority: Some(id),
         })
     } else if is_implausible || reported_incarnation > known_incarnation {
         Ok(())
     } else {
-        Err(ClaimOutcome::Unchanged)
+        Err(UpdateOutcome::Unchanged)
     }
 }
 

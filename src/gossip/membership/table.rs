@@ -22,7 +22,7 @@ use rand::seq::SliceRandom;
 use slab::Slab;
 
 use crate::gossip::codec::extension::Extensions;
-use crate::gossip::codec::message::{Claim, ClaimExtensions, NodeState, Versions};
+use crate::gossip::codec::message::{MembershipUpdate, NodeState, UpdateExtensions, Versions};
 use crate::model::NodeInfo;
 use crate::util::lossless;
 
@@ -82,7 +82,7 @@ pub(crate) struct Node {
     /// Whether the node's alive messages carry the *serfling mark*, a flag that says that the node runs serfling.
     /// Unlike `implementation`, which requires direct contact, the mark spreads by gossip, so it is also known for
     /// nodes that this node cannot reach.
-    is_marked: bool,
+    has_serfling_mark: bool,
     /// Whether the node has acked a challenge from the local node, or is the local node. Unverified nodes may be
     /// spoofed.
     pub(crate) is_verified: bool,
@@ -104,7 +104,7 @@ impl Node {
             incarnation,
             state: NodeState::Alive,
             implementation: Implementation::Unknown,
-            is_marked: false,
+            has_serfling_mark: false,
             is_verified: false,
             first_broadcast_sequence: 0,
             has_unconfirmed_return: false,
@@ -143,7 +143,7 @@ impl Node {
     }
 
     /// Whether the node is live, and its implementation is not known yet.
-    pub(crate) fn is_unidentified(&self) -> bool {
+    pub(crate) fn has_unknown_implementation(&self) -> bool {
         self.implementation == Implementation::Unknown && !self.is_departed()
     }
 
@@ -152,14 +152,14 @@ impl Node {
     const fn may_be_serf_agent(&self) -> bool {
         match self.implementation {
             _ if self.is_departed() => false,
-            Implementation::Unknown => !self.is_marked,
+            Implementation::Unknown => !self.has_serfling_mark,
             Implementation::Serf => true,
             Implementation::Serfling => false,
         }
     }
 
     /// The node's contribution to the [digest](crate::gossip::anti_entropy::digest); 0 if the node has departed.
-    pub(crate) fn hash(&self) -> u32 {
+    pub(crate) fn digest_hash(&self) -> u32 {
         if self.is_departed() {
             return 0;
         }
@@ -196,8 +196,8 @@ impl Node {
     }
 
     /// The node's current state as an update.
-    pub(crate) fn claim(&self) -> Claim<'_> {
-        Claim {
+    pub(crate) fn to_update(&self) -> MembershipUpdate<'_> {
+        MembershipUpdate {
             state: self.state,
             incarnation: self.incarnation,
             node: Cow::Borrowed(&self.info.name),
@@ -205,22 +205,22 @@ impl Node {
             port: self.info.port,
             meta: self.info.meta(),
             versions: Some(self.versions()),
-            extensions: ClaimExtensions {
-                is_serfling: self.is_marked,
-                ..ClaimExtensions::default()
+            extensions: UpdateExtensions {
+                is_serfling: self.has_serfling_mark,
+                ..UpdateExtensions::default()
             },
-            ..Claim::default()
+            ..MembershipUpdate::default()
         }
     }
 
     /// The suspect or dead message about this node, with `from` as the accuser; `None` if the node is alive.
-    pub(crate) fn accusation<'a>(&'a self, from: &'a str) -> Option<Claim<'a>> {
+    pub(crate) fn to_accusation<'a>(&'a self, from: &'a str) -> Option<MembershipUpdate<'a>> {
         let (name, incarnation) = (&*self.info.name, self.incarnation);
         match self.state {
             NodeState::Alive => None,
-            NodeState::Suspect => Some(Claim::suspect(name, incarnation, from)),
-            NodeState::Dead => Some(Claim::dead(name, incarnation, from)),
-            NodeState::Left => Some(Claim::dead(name, incarnation, name)),
+            NodeState::Suspect => Some(MembershipUpdate::suspect(name, incarnation, from)),
+            NodeState::Dead => Some(MembershipUpdate::dead(name, incarnation, from)),
+            NodeState::Left => Some(MembershipUpdate::dead(name, incarnation, name)),
         }
     }
 }
@@ -233,9 +233,9 @@ struct NodeTotals {
     /// Live members that are known to be Serf agents.
     serf_agent_count: usize,
     /// Live members whose implementation is unknown.
-    unidentified_count: usize,
+    unknown_implementation_count: usize,
     /// Live members that may be Serf agents.
-    possible_serf_agents: usize,
+    possible_serf_agent_count: usize,
     /// Wrapping sum of [`Node::digest_hash`].
     hash: u32,
 }
@@ -252,9 +252,9 @@ impl NodeTotals {
             serf_agent_count: usize::from(
                 node.implementation == Implementation::Serf && !node.is_departed(),
             ),
-            unidentified_count: usize::from(node.is_unidentified()),
-            possible_serf_agents: usize::from(node.may_be_serf_agent()),
-            hash: node.hash(),
+            unknown_implementation_count: usize::from(node.has_unknown_implementation()),
+            possible_serf_agent_count: usize::from(node.may_be_serf_agent()),
+            hash: node.digest_hash(),
         }
     }
 
@@ -263,10 +263,12 @@ impl NodeTotals {
         self.unverified_count = self.unverified_count + new.unverified_count - old.unverified_count;
         self.unverified_bytes = self.unverified_bytes + new.unverified_bytes - old.unverified_bytes;
         self.serf_agent_count = self.serf_agent_count + new.serf_agent_count - old.serf_agent_count;
-        self.unidentified_count =
-            self.unidentified_count + new.unidentified_count - old.unidentified_count;
-        self.possible_serf_agents =
-            self.possible_serf_agents + new.possible_serf_agents - old.possible_serf_agents;
+        self.unknown_implementation_count = self.unknown_implementation_count
+            + new.unknown_implementation_count
+            - old.unknown_implementation_count;
+        self.possible_serf_agent_count = self.possible_serf_agent_count
+            + new.possible_serf_agent_count
+            - old.possible_serf_agent_count;
         self.hash = self.hash.wrapping_add(new.hash).wrapping_sub(old.hash);
     }
 }
@@ -323,7 +325,7 @@ impl NodeTable {
         let mut local = Node::new(info, 1);
         local.is_verified = true;
         local.implementation = Implementation::Serfling;
-        local.is_marked = true;
+        local.has_serfling_mark = true;
         Self {
             totals: NodeTotals::from_node(&local),
             local,
@@ -403,14 +405,14 @@ impl NodeTable {
     }
 
     /// Number of live members whose implementation is not known yet.
-    pub(crate) const fn unidentified_count(&self) -> usize {
-        self.totals.unidentified_count
+    pub(crate) const fn unknown_implementation_count(&self) -> usize {
+        self.totals.unknown_implementation_count
     }
 
     /// Whether a live member is a Serf agent, or may be one: its implementation is unknown, and its alive messages
     /// lack the serfling mark.
     pub(crate) const fn may_have_serf_agents(&self) -> bool {
-        self.totals.possible_serf_agents > 0
+        self.totals.possible_serf_agent_count > 0
     }
 
     /// Records which implementation a remote node runs.
@@ -419,19 +421,20 @@ impl NodeTable {
         if id != LOCAL_ID
             && self
                 .get(id)
-                .is_some_and(|node| (node.implementation, node.is_marked) != new_values)
+                .is_some_and(|node| (node.implementation, node.has_serfling_mark) != new_values)
         {
             self.update(id, |node| {
-                (node.implementation, node.is_marked) = new_values
+                (node.implementation, node.has_serfling_mark) = new_values
             });
         }
     }
 
     /// Records whether the latest alive message about a remote node carried the serfling mark. The mark is ignored if
     /// the node's own messages have shown that it is a Serf agent.
-    pub(crate) fn set_marked(&mut self, id: NodeId, is_marked: bool) {
+    pub(crate) fn set_serfling_mark(&mut self, id: NodeId, has_serfling_mark: bool) {
         self.update(id, |node| {
-            node.is_marked = is_marked && node.implementation != Implementation::Serf;
+            node.has_serfling_mark =
+                has_serfling_mark && node.implementation != Implementation::Serf;
         });
     }
 

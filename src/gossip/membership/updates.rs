@@ -11,11 +11,11 @@ use log::{debug, info, warn};
 
 use crate::gossip::action::PushPullKind;
 use crate::gossip::anti_entropy::merge::{Merge, MergeStep, RemoteNode, StopReason};
-use crate::gossip::codec::message::{Claim, Message, NodeState};
+use crate::gossip::codec::message::{MembershipUpdate, Message, NodeState};
 use crate::gossip::codec::stream::RemoteState;
 use crate::gossip::diagnostics::journal::{Observation, TcpOutcome};
 use crate::gossip::dissemination::{BroadcastKind, BroadcastOptions, BroadcastToken};
-use crate::gossip::membership::state::{ClaimOutcome, ClaimTrust};
+use crate::gossip::membership::state::{UpdateOutcome, UpdateTrust};
 use crate::gossip::membership::table::{LOCAL_ID, Node, NodeId};
 use crate::gossip::timing::Timer;
 use crate::gossip::{Gossip, GossipEvent};
@@ -38,15 +38,15 @@ pub(crate) enum RebroadcastPolicy {
 /// Applying membership updates.
 impl Gossip {
     /// Applies an update about a node to the membership table, and propagates the outcome to the other components.
-    pub(crate) fn handle_claim(
+    pub(crate) fn handle_update(
         &mut self,
-        update: &Claim<'_>,
-        trust: ClaimTrust,
+        update: &MembershipUpdate<'_>,
+        trust: UpdateTrust,
         rebroadcast: RebroadcastPolicy,
     ) {
         // Flap damping: a member that can send but not receive would fail and return indefinitely. If a member failed
         // without acking any ping since it joined or returned, it must therefore ack one before it is revived.
-        if trust == ClaimTrust::ThirdParty
+        if trust == UpdateTrust::ThirdParty
             && let Some(unconfirmed_addr) = self.reconnector.unresponsive_addr(&update.node)
             && self.validator.defer_rejoin_until_ack(
                 &mut self.cx,
@@ -62,20 +62,20 @@ impl Gossip {
         let now = self.cx.now;
         let rng = &mut self.cx.rng;
         match self.members.apply(now, rng, update, trust) {
-            ClaimOutcome::Unchanged => self.repeat_refutation(update),
-            ClaimOutcome::Invalid => self.cx.counters.malformed += 1,
-            ClaimOutcome::Rejected(reason) => {
+            UpdateOutcome::Unchanged => self.repeat_refutation(update),
+            UpdateOutcome::Invalid => self.cx.counters.malformed += 1,
+            UpdateOutcome::Rejected(reason) => {
                 warn!(
                     "memberlist: ignoring alive message for '{}': {reason}",
                     update.node
                 );
             }
-            ClaimOutcome::Conflict {
+            UpdateOutcome::Conflict {
                 existing,
                 conflicting,
                 state,
             } => self.handle_conflict(update, (existing, conflicting), state),
-            ClaimOutcome::Implausible { authority } => {
+            UpdateOutcome::Implausible { authority } => {
                 self.cx.counters.implausible_updates += 1;
                 warn!(
                     "memberlist: Ignoring an update about {} with incarnation {}: too far ahead of the known incarnation",
@@ -83,11 +83,11 @@ impl Gossip {
                 );
                 if let Some(id) = authority {
                     self.validator
-                        .pull_from_member(&mut self.cx, &self.members, id);
+                        .confirm_by_push_pull(&mut self.cx, &self.members, id);
                 }
             }
-            ClaimOutcome::Refuted => self.broadcast_refutation(update),
-            ClaimOutcome::Alive {
+            UpdateOutcome::Refuted => self.broadcast_refutation(update),
+            UpdateOutcome::Alive {
                 id,
                 is_new_or_rejoined,
                 is_meta_changed,
@@ -115,7 +115,7 @@ impl Gossip {
                 }
                 self.evict_excess_unverified();
             }
-            ClaimOutcome::Suspected(id) => {
+            UpdateOutcome::Suspected(id) => {
                 self.cx.counters.suspect += 1;
                 self.record_suspicion(update);
                 let cluster_size = self.members.nodes.len();
@@ -123,13 +123,13 @@ impl Gossip {
                     .start(&mut self.cx, cluster_size, id, &update.from);
                 self.rebroadcast_update(id, update);
             }
-            ClaimOutcome::SuspicionConfirmed(id) => {
+            UpdateOutcome::SuspicionConfirmed(id) => {
                 if self.suspicions.confirm(&mut self.cx, id, &update.from) {
                     self.record_suspicion(update);
                     self.rebroadcast_update(id, update);
                 }
             }
-            ClaimOutcome::Departed { id, has_left } => {
+            UpdateOutcome::Departed { id, has_left } => {
                 self.cx.counters.dead += 1;
                 self.suspicions.cancel(&mut self.cx, id);
                 if let Some(node) = self.members.get(id) {
@@ -142,14 +142,14 @@ impl Gossip {
                 }
                 self.emit_departed(id, has_left, self.shared_name(&update.from));
             }
-            ClaimOutcome::DeclaredDeadAgain(id) => self.rebroadcast_update(id, update),
+            UpdateOutcome::DeclaredDeadAgain(id) => self.rebroadcast_update(id, update),
         }
     }
 
     /// Handles an alive message whose address differs from the known one.
     fn handle_conflict(
         &mut self,
-        update: &Claim<'_>,
+        update: &MembershipUpdate<'_>,
         (existing, conflicting): (SocketAddr, SocketAddr),
         state: NodeState,
     ) {
@@ -157,7 +157,7 @@ impl Gossip {
         self.validator
             .check_address_change(&mut self.cx, &self.members, update);
         if *name == *self.members.name {
-            self.greeter.handle_name_conflict();
+            self.announcer.handle_name_conflict();
         }
         // A failed node has probably restarted at a new address, so no conflict is reported.
         if state == NodeState::Dead {
@@ -181,11 +181,11 @@ impl Gossip {
             && state == NodeState::Alive
         {
             self.validator
-                .pull_from_member(&mut self.cx, &self.members, id);
+                .confirm_by_push_pull(&mut self.cx, &self.members, id);
         }
     }
 
-    fn record_suspicion(&mut self, update: &Claim<'_>) {
+    fn record_suspicion(&mut self, update: &MembershipUpdate<'_>) {
         let observation = Observation::Suspected((&*update.from).into(), update.extensions.tcp);
         self.cx
             .record_in_journal(&self.members, &update.node, observation);
@@ -207,8 +207,8 @@ impl Gossip {
         if self.members.live_peer_count == 0 || self.members.has_left {
             return;
         }
-        self.prober.arm(&mut self.cx);
-        self.push_pull_scheduler.arm(&mut self.cx);
+        self.prober.start_timer(&mut self.cx);
+        self.push_pull_scheduler.start_timer(&mut self.cx);
         self.dissemination
             .resume_gossip(&mut self.cx, &self.members);
     }
@@ -239,12 +239,12 @@ impl Gossip {
     }
 
     /// Logs an update that this node has refuted, and broadcasts the refutation.
-    fn broadcast_refutation(&mut self, update: &Claim<'_>) {
+    fn broadcast_refutation(&mut self, update: &MembershipUpdate<'_>) {
         self.cx.counters.refuted += 1;
         if update.state != NodeState::Alive {
             self.record_suspicion(update);
         }
-        let Claim { node, from, .. } = update;
+        let MembershipUpdate { node, from, .. } = update;
         match update.state {
             NodeState::Alive => warn!("memberlist: Refuting an alive message for '{node}'"),
             NodeState::Suspect => {
@@ -261,7 +261,7 @@ impl Gossip {
 
     /// Repeats this node's refutation if an outdated accusation arrives after the last retransmission. This matters
     /// in a hub-and-spoke network, where a spoke reaches only the hub and most of its transmissions are lost.
-    fn repeat_refutation(&mut self, update: &Claim<'_>) {
+    fn repeat_refutation(&mut self, update: &MembershipUpdate<'_>) {
         let members = &self.members;
         if update.state != NodeState::Alive
             && *update.node == *members.name
@@ -275,9 +275,9 @@ impl Gossip {
     /// Suspects a remote node, with the local node as the accuser.
     pub(crate) fn suspect_member(&mut self, name: &str, incarnation: u32, tcp_outcome: TcpOutcome) {
         let local_name = self.members.name.clone();
-        let mut update = Claim::suspect(name, incarnation, &local_name);
+        let mut update = MembershipUpdate::suspect(name, incarnation, &local_name);
         update.extensions.tcp = tcp_outcome;
-        self.handle_claim(&update, ClaimTrust::ThirdParty, RebroadcastPolicy::All);
+        self.handle_update(&update, UpdateTrust::ThirdParty, RebroadcastPolicy::All);
     }
 
     /// Declares a member failed because its suspicion has timed out.
@@ -297,13 +297,13 @@ impl Gossip {
             "memberlist: Marking {name} as failed, suspect timeout reached ({confirmation_count} peer confirmations)"
         );
         let local_name = self.members.name.clone();
-        let dead = Claim::dead(&name, incarnation, &local_name);
+        let dead = MembershipUpdate::dead(&name, incarnation, &local_name);
         let rebroadcast = if self.prober.was_isolated_since(&self.cx, suspected_at) {
             RebroadcastPolicy::ExceptFailures
         } else {
             RebroadcastPolicy::All
         };
-        self.handle_claim(&dead, ClaimTrust::ThirdParty, rebroadcast);
+        self.handle_update(&dead, UpdateTrust::ThirdParty, rebroadcast);
     }
 }
 
@@ -353,7 +353,7 @@ impl Gossip {
     /// Passes the user state of a merged push/pull to the delegate, and completes the join attempt, if any.
     fn finish_merge(&mut self, kind: PushPullKind, state: RemoteState) {
         self.cx.counters.push_pulls += 1;
-        self.push_pull_server.handle_merged(&kind);
+        self.push_pull_server.record_merge(&kind);
         let is_join = state.is_join() || matches!(kind, PushPullKind::Join(_));
         let user_state = state.into_user_state();
         let is_unsolicited = matches!(kind, PushPullKind::Incoming(_))
@@ -367,7 +367,7 @@ impl Gossip {
         }
         if let PushPullKind::Join(attempt_id) = kind {
             let (cx, members) = (&mut self.cx, &self.members);
-            self.joins.handle_push_pull_result(cx, members, attempt_id);
+            self.joins.handle_attempt_succeeded(cx, members, attempt_id);
         }
     }
 
@@ -376,9 +376,9 @@ impl Gossip {
         let local_name = self.members.name.clone();
         let mut update = remote.update;
         let trust = if remote.is_authoritative {
-            ClaimTrust::Authoritative
+            UpdateTrust::Authoritative
         } else {
-            ClaimTrust::ThirdParty
+            UpdateTrust::ThirdParty
         };
         match update.state {
             NodeState::Alive => {}
@@ -388,7 +388,7 @@ impl Gossip {
                 (update.state, update.from) = (NodeState::Suspect, Cow::Borrowed(&*local_name));
             }
         }
-        self.handle_claim(&update, trust, rebroadcast);
+        self.handle_update(&update, trust, rebroadcast);
         if remote.is_verified {
             self.mark_verified(&update.node);
         }
@@ -436,15 +436,15 @@ impl Gossip {
         self.broadcast_alive(LOCAL_ID, BroadcastOptions::default());
         self.emit_node_event(LOCAL_ID, GossipEvent::Updated);
         let deadline = now + self.cx.timing.probe_timeout * ADDRESS_CHANGE_PROBE_TIMEOUTS;
-        self.cx.timers.insert(deadline, Timer::ClaimFormerAddr);
+        self.cx.timers.insert(deadline, Timer::AnnounceFormerAddr);
         self.execute_actions();
     }
 
     /// First step of an address change for Serf agents: broadcasts an alive message with the former address, because
     /// memberlist ignores the leave of a node that it considers failed.
-    pub(crate) fn claim_former_addr(&mut self) {
-        if let Some(former_alive) = self.members.former_addr_claim() {
-            let alive = Message::Claim(former_alive).to_bytes();
+    pub(crate) fn announce_former_addr(&mut self) {
+        if let Some(former_alive) = self.members.alive_at_former_addr() {
+            let alive = Message::Update(former_alive).to_bytes();
             self.queue_membership_broadcast(LOCAL_ID, alive, BroadcastOptions::default());
             self.schedule_address_change_step(Timer::LeaveFormerAddr);
         }
@@ -452,7 +452,7 @@ impl Gossip {
 
     /// Second step of an address change: broadcasts a leave for the former address.
     pub(crate) fn leave_former_addr(&mut self) {
-        if let Some(former_alive) = self.members.former_addr_claim() {
+        if let Some(former_alive) = self.members.alive_at_former_addr() {
             self.broadcast_leave(former_alive.incarnation, None);
             self.schedule_address_change_step(Timer::RejoinAtNewAddr);
         }
@@ -493,7 +493,8 @@ impl Gossip {
 
     fn broadcast_leave(&mut self, incarnation: u32, token: Option<BroadcastToken>) {
         let local_name = &self.members.name;
-        let leave = Message::Claim(Claim::dead(local_name, incarnation, local_name)).to_bytes();
+        let leave =
+            Message::Update(MembershipUpdate::dead(local_name, incarnation, local_name)).to_bytes();
         let options = BroadcastOptions {
             token,
             direct: true,
@@ -507,13 +508,13 @@ impl Gossip {
 impl Gossip {
     fn broadcast_alive(&mut self, id: NodeId, options: BroadcastOptions) {
         if let Some(node) = self.members.get(id) {
-            let message = Message::Claim(node.claim()).to_bytes();
+            let message = Message::Update(node.to_update()).to_bytes();
             self.queue_membership_broadcast(id, message, options);
         }
     }
 
-    fn rebroadcast_update(&mut self, id: NodeId, update: &Claim<'_>) {
-        let message = Message::Claim(update.clone()).to_bytes();
+    fn rebroadcast_update(&mut self, id: NodeId, update: &MembershipUpdate<'_>) {
+        let message = Message::Update(update.clone()).to_bytes();
         self.queue_membership_broadcast(id, message, BroadcastOptions::default());
     }
 

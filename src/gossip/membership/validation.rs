@@ -17,8 +17,8 @@ use std::net::SocketAddr;
 use std::time::Instant;
 
 use crate::gossip::action::{Action, PushPullKind, StreamPurpose};
-use crate::gossip::challenge::{Challenge, ChallengeGoal, PendingClaim, PingSchedule};
-use crate::gossip::codec::message::{Claim, Message, NodeState};
+use crate::gossip::challenge::{Challenge, ChallengeGoal, PendingUpdate, PingSchedule};
+use crate::gossip::codec::message::{MembershipUpdate, Message, NodeState};
 use crate::gossip::context::Context;
 use crate::gossip::diagnostics::journal::TcpOutcome;
 use crate::gossip::event::GossipEvent;
@@ -32,14 +32,14 @@ const SWEEP_CHALLENGES_MAX: usize = 64;
 
 /// Starts validations and acts on their results.
 #[derive(Debug, Default)]
-pub(crate) struct ClaimValidator {
+pub(crate) struct UpdateValidator {
     /// The earliest time at which [`confirm_by_push_pull`](Self::confirm_by_push_pull) may start another push/pull.
     next_push_pull_at: Option<Instant>,
     is_stopped: bool,
 }
 
 /// Starting validations.
-impl ClaimValidator {
+impl UpdateValidator {
     /// Schedules a challenge for `start`. If one with the same goal and name is outstanding, only its pending update
     /// is updated. Returns whether the node is being challenged.
     fn start_challenge(
@@ -70,7 +70,7 @@ impl ClaimValidator {
     }
 
     /// Checks, beginning at `start`, whether a member really exists, even if other nodes report it as alive.
-    pub(crate) fn check_liveness(
+    pub(crate) fn verify_member(
         &self,
         cx: &mut Context,
         members: &Members,
@@ -78,7 +78,7 @@ impl ClaimValidator {
         id: NodeId,
     ) {
         if let Some(node) = members.get(id).filter(|node| !node.is_departed()) {
-            self.start_challenge(cx, ChallengeGoal::Liveness, name_and_addr(node), start);
+            self.start_challenge(cx, ChallengeGoal::VerifyMember, name_and_addr(node), start);
         }
     }
 
@@ -89,14 +89,15 @@ impl ClaimValidator {
     /// another, which removes them within minutes. The sweep stops by itself once the checked members ack.
     pub(crate) fn sweep_unverified(&self, cx: &mut Context, members: &Members, count: usize) {
         let count = count.min(
-            SWEEP_CHALLENGES_MAX.saturating_sub(cx.challenges.count(&ChallengeGoal::Liveness)),
+            SWEEP_CHALLENGES_MAX
+                .saturating_sub(cx.challenges.count_with_goal(&ChallengeGoal::VerifyMember)),
         );
         if count == 0 {
             return;
         }
         let is_unverified = |_, node: &Node| !node.is_verified && node.state == NodeState::Alive;
         for id in members.nodes.pick(&mut cx.rng, count, is_unverified) {
-            self.check_liveness(cx, members, cx.now, id);
+            self.verify_member(cx, members, cx.now, id);
         }
     }
 
@@ -122,7 +123,7 @@ impl ClaimValidator {
 
     /// Pings a member and starts a push/pull once it acks, because the member is the authority on its own incarnation
     /// and address. The rate is limited to one per probe interval.
-    pub(crate) fn pull_from_member(&mut self, cx: &mut Context, members: &Members, id: NodeId) {
+    pub(crate) fn confirm_by_push_pull(&mut self, cx: &mut Context, members: &Members, id: NodeId) {
         let is_allowed = self.next_push_pull_at.is_none_or(|next| next <= cx.now);
         if let Some(node) = members.get(id).filter(|_| is_allowed) {
             self.next_push_pull_at = Some(cx.now + cx.timing.probe_interval);
@@ -136,7 +137,7 @@ impl ClaimValidator {
         &self,
         cx: &mut Context,
         members: &Members,
-        update: &Claim<'_>,
+        update: &MembershipUpdate<'_>,
     ) {
         let (Some(addr), Some(node)) = (
             members.validated_addr(update),
@@ -166,7 +167,7 @@ impl ClaimValidator {
         &self,
         cx: &mut Context,
         members: &Members,
-        update: &Claim<'_>,
+        update: &MembershipUpdate<'_>,
         addr: SocketAddr,
     ) -> bool {
         let is_revived_by_update =
@@ -193,20 +194,23 @@ impl ClaimValidator {
 }
 
 /// Handling the results of validations.
-impl ClaimValidator {
+impl UpdateValidator {
     /// Handles the ack of a validation challenge.
     pub(crate) fn handle_ack(cx: &mut Context, Challenge { goal, name, addr }: Challenge) {
         match goal {
-            ChallengeGoal::Liveness => cx.queue_action(Action::MarkVerified(name)),
+            ChallengeGoal::VerifyMember => cx.queue_action(Action::MarkVerified(name)),
             ChallengeGoal::Rejoin(update) => {
-                cx.queue_action(Action::ApplyClaim(update.message));
+                cx.queue_action(Action::ApplyUpdate(update.message));
                 cx.queue_action(Action::MarkVerified(name));
             }
             ChallengeGoal::NewAddress(update) => {
-                cx.queue_action(Action::ApplyClaim(update.message))
+                cx.queue_action(Action::ApplyUpdate(update.message))
             }
             ChallengeGoal::PushPull => {
-                _ = cx.open_stream(addr, StreamPurpose::PushPull(PushPullKind::Periodic(name)))
+                _ = cx.open_stream(
+                    addr,
+                    StreamPurpose::PushPull(PushPullKind::AntiEntropy(name)),
+                )
             }
             ChallengeGoal::NameConflict => cx.emit(GossipEvent::NameConflictLost(addr)),
             _ => {}
@@ -217,7 +221,7 @@ impl ClaimValidator {
     pub(crate) fn handle_timeout(&self, cx: &mut Context, members: &Members, challenge: Challenge) {
         let Challenge { goal, name, .. } = challenge;
         match goal {
-            ChallengeGoal::Liveness => {
+            ChallengeGoal::VerifyMember => {
                 let node = members.get_by_name(&name);
                 if let Some(node) = node.filter(|node| node.state == NodeState::Alive) {
                     cx.queue_action(Action::Suspect {
@@ -243,16 +247,16 @@ fn name_and_addr(node: &Node) -> (NodeName, SocketAddr) {
     (node.info.name.clone(), node.info.socket_addr())
 }
 
-fn pending_update(update: &Claim<'_>, addr: SocketAddr) -> PendingClaim {
-    PendingClaim {
+fn pending_update(update: &MembershipUpdate<'_>, addr: SocketAddr) -> PendingUpdate {
+    PendingUpdate {
         incarnation: update.incarnation,
         addr,
-        message: Message::Claim(update.clone()).to_bytes(),
+        message: Message::Update(update.clone()).to_bytes(),
     }
 }
 
 /// Replaces the pending update if the candidate has a higher incarnation.
-fn keep_newer(pending: &mut PendingClaim, candidate: PendingClaim) {
+fn keep_newer(pending: &mut PendingUpdate, candidate: PendingUpdate) {
     if candidate.incarnation > pending.incarnation {
         *pending = candidate;
     }

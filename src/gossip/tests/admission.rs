@@ -7,8 +7,8 @@ use super::exchanges::{
     accept_stream, alive_node, decode_stream, receive_bytes, sealed_push_pull, written_bytes,
 };
 use super::*;
-use crate::gossip::codec::message::Claim;
-use crate::gossip::codec::stream::{StreamEnd, StreamMessage};
+use crate::gossip::codec::message::MembershipUpdate;
+use crate::gossip::codec::stream::{StreamMessage, StreamRole};
 use crate::model::StreamId;
 
 /// Rejects nodes whose metadata is `wrong`.
@@ -48,14 +48,14 @@ fn member_names(fixture: &Fixture) -> Vec<String> {
 }
 
 /// Joins `n9`, which responds with these nodes. Returns the join's errors.
-fn join_with_remote_state(fixture: &mut Fixture, nodes: &[Claim<'_>]) -> Vec<String> {
+fn join_with_remote_state(fixture: &mut Fixture, nodes: &[MembershipUpdate<'_>]) -> Vec<String> {
     let (client, addresses) = (JoinOrigin::Client, ["10.0.0.9".into()]);
     fixture.gossip.join(fixture.now, client, &addresses);
     let stream = StreamId::outbound(0);
     let connected = NetworkEvent::Connected { stream };
     fixture.handle_network(connected);
     fixture.gossip.send_state(fixture.now, stream, b"mine");
-    let remote_state = sealed_push_pull(fixture, StreamEnd::Acceptor, true, nodes);
+    let remote_state = sealed_push_pull(fixture, StreamRole::Acceptor, true, nodes);
     receive_bytes(fixture, stream, &remote_state);
     fixture.advance(Duration::ZERO);
     drain_join_failures(fixture)
@@ -76,22 +76,22 @@ fn drain_join_failures(fixture: &mut Fixture) -> Vec<String> {
 #[test]
 fn rejected_node_stays_unknown_until_accepted() {
     let mut fixture = fixture_with_merge_delegate();
-    let with_meta = |incarnation, meta| Claim {
+    let with_meta = |incarnation, meta| MembershipUpdate {
         meta,
         ..alive("n2", 2, incarnation)
     };
-    fixture.receive(&Message::Claim(with_meta(1, b"wrong")));
+    fixture.receive(&Message::Update(with_meta(1, b"wrong")));
     assert_eq!(
         (member_names(&fixture), fixture.drain_events()),
         (vec!["me".into()], vec![])
     );
-    fixture.receive(&Message::Claim(with_meta(2, b"right")));
+    fixture.receive(&Message::Update(with_meta(2, b"right")));
     assert!(matches!(
         &fixture.drain_events()[..],
         [GossipEvent::Alive(_)]
     ));
     // A member keeps its old metadata if the change is rejected.
-    fixture.receive(&Message::Claim(with_meta(3, b"wrong")));
+    fixture.receive(&Message::Update(with_meta(3, b"wrong")));
     assert_eq!(fixture.drain_events(), []);
     let node = fixture.gossip.members.get_by_name("n2").unwrap();
     assert_eq!((node.info.meta(), node.incarnation), (&b"right"[..], 2));
@@ -99,7 +99,7 @@ fn rejected_node_stays_unknown_until_accepted() {
 
 #[test]
 fn rejected_node_aborts_join_but_not_periodic_push_pull() {
-    let rejected_node = || Claim {
+    let rejected_node = || MembershipUpdate {
         meta: b"wrong",
         ..alive_node("n8", 8)
     };
@@ -122,18 +122,18 @@ fn rejected_node_aborts_join_but_not_periodic_push_pull() {
     ] {
         let mut fixture = fixture_with_merge_delegate();
         if is_freshly_started {
-            fixture = Fixture::freshly_started(set_merge_delegate, StdRng::seed_from_u64(1));
+            fixture = Fixture::before_first_contact(set_merge_delegate, StdRng::seed_from_u64(1));
         }
         let stream = accept_stream(&mut fixture, 0);
         let nodes = [alive_node("n9", 9), rejected_node()];
-        let remote_state = sealed_push_pull(&fixture, StreamEnd::Initiator, is_join, &nodes);
+        let remote_state = sealed_push_pull(&fixture, StreamRole::Initiator, is_join, &nodes);
         receive_bytes(&mut fixture, stream, &remote_state);
         if is_freshly_started {
             let pull_stream = StreamId::outbound(0);
             fixture.handle_network(NetworkEvent::Connected {
                 stream: pull_stream,
             });
-            let response = sealed_push_pull(&fixture, StreamEnd::Acceptor, false, &nodes);
+            let response = sealed_push_pull(&fixture, StreamRole::Acceptor, false, &nodes);
             receive_bytes(&mut fixture, pull_stream, &response);
             fixture.advance(Duration::ZERO);
             assert_eq!(member_names(&fixture), expected_names);
@@ -147,7 +147,7 @@ fn rejected_node_aborts_join_but_not_periodic_push_pull() {
 #[test]
 fn stale_update_about_local_node_does_not_abort_join() {
     let mut fixture = fixture_with_merge_delegate();
-    let local_entry = Claim {
+    let local_entry = MembershipUpdate {
         meta: b"wrong",
         ..alive_node("me", 1)
     };
@@ -169,8 +169,8 @@ fn nodes_outside_allowed_networks_are_ignored() {
         ),
         [""; 0]
     );
-    fixture.receive(&Message::Claim(alive("n201", 201, 1)));
-    fixture.receive(&Message::Claim(alive("n9", 209, 2)));
+    fixture.receive(&Message::Update(alive("n201", 201, 1)));
+    fixture.receive(&Message::Update(alive("n9", 209, 2)));
     assert_eq!(member_names(&fixture), ["me", "n9"]);
     assert_eq!(
         fixture
@@ -187,7 +187,7 @@ fn nodes_outside_allowed_networks_are_ignored() {
 #[test]
 fn traffic_outside_allowed_networks_is_blocked() {
     let mut fixture = fixture_with_allowed_cidr();
-    let payload = Message::Claim(alive("n2", 2, 1)).to_bytes();
+    let payload = Message::Update(alive("n2", 2, 1)).to_bytes();
     let from = addr(128);
     let packet = NetworkEvent::Packet {
         from,
@@ -201,7 +201,7 @@ fn traffic_outside_allowed_networks_is_blocked() {
     let commands = fixture.drain_commands();
     let StreamMessage::Error(error) = decode_stream(
         &fixture,
-        StreamEnd::Acceptor,
+        StreamRole::Acceptor,
         &written_bytes(&commands, stream),
     ) else {
         panic!("{commands:?}");

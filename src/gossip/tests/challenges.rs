@@ -9,7 +9,7 @@ use super::states::node_status;
 use super::*;
 use crate::gossip::codec::extension::Extensions;
 use crate::gossip::codec::message::NodeState;
-use crate::gossip::codec::stream::StreamEnd;
+use crate::gossip::codec::stream::StreamRole;
 
 const SECOND: Duration = Duration::from_secs(1);
 
@@ -42,12 +42,12 @@ fn receive_packet(fixture: &mut Fixture, from: SocketAddr, messages: &[Message<'
 }
 
 /// Joins the node at 10.0.0.9, which responds with these nodes.
-fn join_with_remote_state(fixture: &mut Fixture, nodes: &[Claim<'_>]) {
+fn join_with_remote_state(fixture: &mut Fixture, nodes: &[MembershipUpdate<'_>]) {
     let stream = StreamId::outbound(fixture.gossip.counters().streams_opened);
     fixture.join(&["10.0.0.9"]);
     fixture.handle_network(NetworkEvent::Connected { stream });
     fixture.gossip.send_state(fixture.now, stream, b"");
-    let state = sealed_push_pull(fixture, StreamEnd::Acceptor, true, nodes);
+    let state = sealed_push_pull(fixture, StreamRole::Acceptor, true, nodes);
     receive_bytes(fixture, stream, &state);
     fixture.advance(Duration::ZERO);
 }
@@ -60,7 +60,7 @@ fn drain_join_announcements(fixture: &mut Fixture) -> Vec<(SocketAddr, u32)> {
         Message::decode(&pair[0].1),
         Message::decode(&pair[1].1),
     ) {
-        (Ok(Message::Ping(ping)), Ok(Message::Claim(update))) if update.node == "me" => {
+        (Ok(Message::Ping(ping)), Ok(Message::Update(update))) if update.node == "me" => {
             assert!(!ping.node.is_empty());
             Some((pair[0].0, ping.seq))
         }
@@ -120,7 +120,7 @@ fn address_change_uses_newest_update_if_only_new_address_acks() {
     ] {
         let mut fixture = Fixture::with_unprobed_peers(2);
         for incarnation in [10, 14, 5] {
-            fixture.receive(&Message::Claim(alive("n2", 9, incarnation)));
+            fixture.receive(&Message::Update(alive("n2", 9, incarnation)));
             advance_with_acks(&mut fixture, SECOND / 5, responsive);
         }
         advance_with_acks(&mut fixture, 3 * SECOND, responsive);
@@ -183,7 +183,7 @@ fn only_first_join_is_announced_to_every_member() {
     assert_eq!(drain_join_announcements(&mut fixture), []);
     fixture.send_direct(b"event");
     advance_with_acks(&mut fixture, SECOND / 10, &[addr(200)]);
-    assert_eq!(fixture.gossip.unidentified_count(), 0);
+    assert_eq!(fixture.gossip.unknown_implementation_count(), 0);
 }
 
 #[test]
@@ -226,7 +226,7 @@ fn unknown_node_is_accepted_from_a_member_host_or_with_a_ping_by_name() {
             ..Ping::default()
         };
         let mut messages = Vec::from_iter(ping_target.map(|name| ping(name, source)));
-        messages.push(Message::Claim(alive("n9", 9, 1)));
+        messages.push(Message::Update(alive("n9", 9, 1)));
         receive_packet(&mut fixture, from, &messages);
         assert_eq!(
             node_status(&fixture, "n9").is_some(),

@@ -134,7 +134,7 @@ fn fan_out_to_unverified_members_is_bounded_and_spread_over_iterations() {
     for index in 0..1100 {
         let name = format!("x{index}");
         let port = 10_000 + index;
-        fixture.receive(&Message::Claim(Claim {
+        fixture.receive(&Message::Update(MembershipUpdate {
             port,
             ..alive(&name, 1, 1)
         }));

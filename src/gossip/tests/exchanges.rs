@@ -7,8 +7,8 @@ use super::*;
 use crate::gossip::action::{PushPullKind, StreamPurpose};
 use crate::gossip::anti_entropy::merge::{MEMBER_EVENTS_PER_ITERATION_MAX, PUSH_PULLS_MAX};
 use crate::gossip::challenge::ChallengeGoal;
-use crate::gossip::codec::message::{Claim, NodeState, PushPullHeader};
-use crate::gossip::codec::stream::{StreamEnd, StreamMessage, StreamReader, encode_push_pull};
+use crate::gossip::codec::message::{MembershipUpdate, NodeState, PushPullHeader};
+use crate::gossip::codec::stream::{StreamMessage, StreamReader, StreamRole, encode_push_pull};
 use crate::gossip::transport::streams::INBOUND_STREAMS_MAX;
 use crate::model::StreamId;
 use crate::util::time_slice::{Clock, slow_clock};
@@ -17,8 +17,8 @@ use crate::util::time_slice::{Clock, slow_clock};
 const PUSH_PULL_TYPE_BYTE: u8 = 6;
 
 /// An alive node at 10.0.0.`host`, as a peer lists it in a push/pull.
-pub(super) fn alive_node(name: &str, host: u8) -> Claim<'_> {
-    Claim {
+pub(super) fn alive_node(name: &str, host: u8) -> MembershipUpdate<'_> {
+    MembershipUpdate {
         node: name.into(),
         addr: Some(addr(host).ip()),
         port: 7946,
@@ -26,7 +26,7 @@ pub(super) fn alive_node(name: &str, host: u8) -> Claim<'_> {
         incarnation: 1,
         state: NodeState::Alive,
         versions: Some(Versions::CURRENT),
-        ..Claim::default()
+        ..MembershipUpdate::default()
     }
 }
 
@@ -34,12 +34,12 @@ pub(super) fn alive_node(name: &str, host: u8) -> Claim<'_> {
 /// otherwise reject the request as meant for another cluster.
 pub(super) fn sealed_push_pull(
     fixture: &Fixture,
-    sender: StreamEnd,
+    sender: StreamRole,
     is_join: bool,
-    nodes: &[Claim<'_>],
+    nodes: &[MembershipUpdate<'_>],
 ) -> Vec<u8> {
-    let lists_local_node = sender == StreamEnd::Initiator && !is_join && !nodes.is_empty();
-    let local_entry = lists_local_node.then(|| Claim {
+    let lists_local_node = sender == StreamRole::Initiator && !is_join && !nodes.is_empty();
+    let local_entry = lists_local_node.then(|| MembershipUpdate {
         incarnation: 0,
         ..alive_node("me", 1)
     });
@@ -50,9 +50,9 @@ pub(super) fn sealed_push_pull(
 /// Encodes a push/pull that lists exactly these nodes.
 fn sealed_push_pull_with_exact_nodes(
     fixture: &Fixture,
-    sender: StreamEnd,
+    sender: StreamRole,
     is_join: bool,
-    nodes: &[Claim<'_>],
+    nodes: &[MembershipUpdate<'_>],
 ) -> Vec<u8> {
     let mut message = Vec::new();
     encode_push_pull(is_join, nodes.iter().cloned(), b"state", &mut message);
@@ -81,10 +81,10 @@ pub(super) fn written_bytes(commands: &[NetworkCommand], id: StreamId) -> Vec<u8
     bytes.flatten().collect()
 }
 
-pub(super) fn decode_stream(fixture: &Fixture, sender: StreamEnd, bytes: &[u8]) -> StreamMessage {
+pub(super) fn decode_stream(fixture: &Fixture, sender: StreamRole, bytes: &[u8]) -> StreamMessage {
     let mut reader = StreamReader::new(sender);
     let mut message = reader.handle_received(&fixture.envelope, bytes).unwrap();
-    while message.is_none() && reader.is_busy() {
+    while message.is_none() && reader.has_pending_work() {
         message = reader.handle_received(&fixture.envelope, &[]).unwrap();
     }
     message.unwrap()
@@ -119,7 +119,8 @@ fn join_runs_push_pull_and_reports_result() {
     );
     fixture.gossip.send_state(fixture.now, stream, b"my state");
     let sent = written_bytes(&fixture.drain_commands(), stream);
-    let StreamMessage::PushPull(local_state) = decode_stream(&fixture, StreamEnd::Initiator, &sent)
+    let StreamMessage::PushPull(local_state) =
+        decode_stream(&fixture, StreamRole::Initiator, &sent)
     else {
         panic!("expected a push/pull");
     };
@@ -128,7 +129,7 @@ fn join_runs_push_pull_and_reports_result() {
     assert_eq!(local_state.nodes().count(), 1);
     let remote_state = sealed_push_pull(
         &fixture,
-        StreamEnd::Acceptor,
+        StreamRole::Acceptor,
         true,
         &[alive_node("n9", 9), alive_node("n8", 8)],
     );
@@ -171,7 +172,7 @@ fn join_two_node_cluster(fixture: &mut Fixture, stream_index: u64) {
     fixture.handle_network(connected);
     fixture.gossip.send_state(fixture.now, stream, b"mine");
     let nodes = [alive_node("n9", 9), alive_node("n8", 8)];
-    let remote_state = sealed_push_pull(fixture, StreamEnd::Acceptor, true, &nodes);
+    let remote_state = sealed_push_pull(fixture, StreamRole::Acceptor, true, &nodes);
     receive_bytes(fixture, stream, &remote_state);
     fixture.advance(Duration::ZERO);
     assert!(fixture.gossip.live_count() >= 3);
@@ -183,7 +184,7 @@ fn newcomer_does_not_rebroadcast_joined_members() {
     join_two_node_cluster(&mut fixture, 0);
     assert_eq!(fixture.gossip.queue_len(BroadcastKind::Membership), 0);
     // Later updates are rebroadcast.
-    fixture.receive(&Message::Claim(alive("n7", 7, 1)));
+    fixture.receive(&Message::Update(alive("n7", 7, 1)));
     assert_eq!(fixture.gossip.queue_len(BroadcastKind::Membership), 1);
 }
 
@@ -197,7 +198,7 @@ fn established_node_rebroadcasts_joined_members() {
     // A peer that has already received this node's state may not know the new members yet.
     let mut fixture = Fixture::new();
     let stream = accept_stream(&mut fixture, 0);
-    let remote_state = sealed_push_pull(&fixture, StreamEnd::Initiator, true, &[]);
+    let remote_state = sealed_push_pull(&fixture, StreamRole::Initiator, true, &[]);
     receive_bytes(&mut fixture, stream, &remote_state);
     fixture.gossip.send_state(fixture.now, stream, b"mine");
     join_two_node_cluster(&mut fixture, 0);
@@ -213,7 +214,7 @@ fn seed_broadcasts_the_newcomer() {
         let stream = accept_stream(&mut fixture, 0);
         let remote_state = sealed_push_pull(
             &fixture,
-            StreamEnd::Initiator,
+            StreamRole::Initiator,
             is_join,
             &[alive_node("n9", 9)],
         );
@@ -310,9 +311,9 @@ fn lookups_and_dials_time_out() {
 fn large_push_pull_gets_response_then_merges_incrementally() {
     let mut fixture = Fixture::new();
     let names: Vec<String> = (0..3000).map(|index| format!("x{index}")).collect();
-    let nodes: Vec<Claim<'_>> = names.iter().map(|name| alive_node(name, 9)).collect();
+    let nodes: Vec<MembershipUpdate<'_>> = names.iter().map(|name| alive_node(name, 9)).collect();
     let stream = accept_stream(&mut fixture, 0);
-    let bytes = sealed_push_pull(&fixture, StreamEnd::Initiator, false, &nodes);
+    let bytes = sealed_push_pull(&fixture, StreamRole::Initiator, false, &nodes);
     receive_bytes(&mut fixture, stream, &bytes);
     // A large request gets its response in a separate iteration.
     assert_eq!(fixture.drain_events(), []);
@@ -325,7 +326,7 @@ fn large_push_pull_gets_response_then_merges_incrementally() {
     assert_eq!(commands.last(), Some(&NetworkCommand::Close { stream }));
     let response = decode_stream(
         &fixture,
-        StreamEnd::Acceptor,
+        StreamRole::Acceptor,
         &written_bytes(&commands, stream),
     );
     assert!(matches!(response, StreamMessage::PushPull(response) if !response.is_join()));
@@ -357,7 +358,8 @@ fn large_push_pull_gets_response_then_merges_incrementally() {
     // A large state is compressed in the next iteration.
     fixture.gossip.handle_timeout(fixture.now);
     let response = written_bytes(&fixture.drain_commands(), stream);
-    let StreamMessage::PushPull(response) = decode_stream(&fixture, StreamEnd::Acceptor, &response)
+    let StreamMessage::PushPull(response) =
+        decode_stream(&fixture, StreamRole::Acceptor, &response)
     else {
         panic!("expected a push/pull");
     };
@@ -379,7 +381,7 @@ fn dead_node_in_push_pull_is_only_suspected() {
     let mut dead = alive_node("n2", 2);
     dead.state = NodeState::Dead;
     let stream = accept_stream(&mut fixture, 0);
-    let bytes = sealed_push_pull(&fixture, StreamEnd::Initiator, false, &[dead]);
+    let bytes = sealed_push_pull(&fixture, StreamRole::Initiator, false, &[dead]);
     receive_bytes(&mut fixture, stream, &bytes);
     fixture.gossip.send_state(fixture.now, stream, b"");
     fixture.advance(Duration::ZERO);
@@ -403,7 +405,7 @@ fn stalled_stream_is_reset_and_invalid_stream_gets_error() {
     let commands = fixture.drain_commands();
     let response = decode_stream(
         &fixture,
-        StreamEnd::Acceptor,
+        StreamRole::Acceptor,
         &written_bytes(&commands, stream),
     );
     assert!(matches!(response, StreamMessage::Error(_)));
@@ -416,7 +418,7 @@ fn stalled_stream_is_reset_and_invalid_stream_gets_error() {
 fn stream_timeout_to_live_member_marks_path_broken() {
     for is_alive in [true, false] {
         let mut fixture = Fixture::with_unprobed_peers(2);
-        let purpose = StreamPurpose::PushPull(PushPullKind::Periodic("n2".into()));
+        let purpose = StreamPurpose::PushPull(PushPullKind::AntiEntropy("n2".into()));
         fixture.gossip.cx.open_stream(addr(2), purpose);
         fixture.gossip.execute_actions();
         if !is_alive {
@@ -445,7 +447,7 @@ fn stream_limit_evicts_idle_streams_first() {
         let stream = StreamId::inbound(evicted_index);
         assert_eq!(fixture.drain_commands(), [NetworkCommand::Reset { stream }]);
         assert_eq!(fixture.gossip.counters().streams_refused, 1);
-        let bytes = sealed_push_pull(&fixture, StreamEnd::Initiator, false, &[]);
+        let bytes = sealed_push_pull(&fixture, StreamRole::Initiator, false, &[]);
         receive_bytes(&mut fixture, new_stream, &bytes);
         assert_eq!(
             fixture.drain_events(),
@@ -463,7 +465,7 @@ fn push_pull_that_omits_local_node_is_rejected() {
         let stream = accept_stream(&mut fixture, 0);
         let bytes = sealed_push_pull_with_exact_nodes(
             &fixture,
-            StreamEnd::Initiator,
+            StreamRole::Initiator,
             is_join,
             &[alive_node("n9", 9)],
         );
@@ -528,7 +530,7 @@ fn push_pull_targets_only_responsive_members() {
 fn ack_that_waited_during_a_stall_starts_no_push_pull() {
     let start_verification = |fixture: &mut Fixture, stall: Duration| {
         // An implausibly high incarnation makes the node verify the update with a push/pull.
-        fixture.receive(&Message::Claim(alive("n2", 2, 9_000)));
+        fixture.receive(&Message::Update(alive("n2", 2, 9_000)));
         fixture.advance(Duration::ZERO);
         fixture.now += stall;
     };
@@ -547,7 +549,12 @@ fn ack_that_waited_during_a_stall_starts_no_push_pull() {
     let start_reconnect = |fixture: &mut Fixture, stall: Duration| {
         let gossip = &mut fixture.gossip;
         gossip.start_reconnecting(fixture.now, "n9".into(), addr(9), false, Some(true));
-        while gossip.cx.challenges.count(&ChallengeGoal::Reconnect) == 0 {
+        while gossip
+            .cx
+            .challenges
+            .count_with_goal(&ChallengeGoal::Reconnect)
+            == 0
+        {
             fixture.now = gossip.poll_timeout().unwrap().max(fixture.now);
             gossip.handle_timeout(fixture.now);
         }
@@ -577,7 +584,7 @@ fn push_pull_overload_serves_newest_first() {
     let mut fixture = Fixture::new();
     let bytes = sealed_push_pull(
         &fixture,
-        StreamEnd::Initiator,
+        StreamRole::Initiator,
         false,
         &[alive_node("n9", 9)],
     );
@@ -630,14 +637,14 @@ fn push_pull_overload_serves_newest_first() {
 fn ack_challenge(fixture: &mut Fixture, stream: StreamId, nonce_offset: u32) -> StreamId {
     fixture.handle_network(NetworkEvent::Connected { stream });
     let request = written_bytes(&fixture.drain_commands(), stream);
-    let StreamMessage::Ping { seq, .. } = decode_stream(fixture, StreamEnd::Initiator, &request)
+    let StreamMessage::Ping { seq, .. } = decode_stream(fixture, StreamRole::Initiator, &request)
     else {
         panic!("expected a ping");
     };
     let ack = Message::Ack(Ack::new(seq.wrapping_add(nonce_offset), b"now"));
     let sealed = fixture
         .envelope
-        .seal_stream(StreamEnd::Acceptor, ack.to_bytes(), &mut rng());
+        .seal_stream(StreamRole::Acceptor, ack.to_bytes(), &mut rng());
     receive_bytes(fixture, stream, &sealed);
     StreamId::outbound(1)
 }
@@ -682,7 +689,7 @@ fn unsolicited_state_is_trusted_after_failed_pulls() {
         let inbound = accept_stream(&mut fixture, index);
         let request = sealed_push_pull(
             &fixture,
-            StreamEnd::Initiator,
+            StreamRole::Initiator,
             false,
             &[alive_node("n50", 50)],
         );
@@ -727,12 +734,12 @@ fn large_encrypted_state_is_decoded_after_peer_closes() {
         ..EnvelopeConfig::default()
     });
     let names: Vec<String> = (0..10_000).map(|index| format!("x{index}")).collect();
-    let nodes: Vec<Claim<'_>> = names.iter().map(|name| alive_node(name, 9)).collect();
+    let nodes: Vec<MembershipUpdate<'_>> = names.iter().map(|name| alive_node(name, 9)).collect();
     fixture.join(&["10.0.0.9"]);
     let stream = ack_challenge(&mut fixture, StreamId::outbound(0), 0);
     fixture.handle_network(NetworkEvent::Connected { stream });
     fixture.gossip.send_state(fixture.now, stream, b"");
-    let bytes = sealed_push_pull(&fixture, StreamEnd::Acceptor, true, &nodes);
+    let bytes = sealed_push_pull(&fixture, StreamRole::Acceptor, true, &nodes);
     receive_bytes(&mut fixture, stream, &bytes);
     let error = None;
     fixture.handle_network(NetworkEvent::Closed { stream, error });
@@ -802,22 +809,22 @@ fn outbound_state_stays_within_peer_limit() {
     let meta = [9; 512];
     for index in 0..8_000u32 {
         let name = format!("{index:01300}");
-        let alive = Claim {
+        let alive = MembershipUpdate {
             meta: &meta,
             ..alive(&name, 9, 1)
         };
-        fixture.receive(&Message::Claim(alive));
+        fixture.receive(&Message::Update(alive));
     }
     fixture.drain_events();
     let stream = accept_stream(&mut fixture, 0);
-    let bytes = sealed_push_pull(&fixture, StreamEnd::Initiator, false, &[]);
+    let bytes = sealed_push_pull(&fixture, StreamRole::Initiator, false, &[]);
     receive_bytes(&mut fixture, stream, &bytes);
-    let state = vec![7; codec::stream::USER_STATE_BYTES_MAX];
+    let state = vec![7; codec::stream::OUTBOUND_USER_STATE_BYTES_MAX];
     fixture.gossip.send_state(fixture.now, stream, &state);
     let sent = written_bytes(&fixture.drain_commands(), stream);
     // Leave a margin for the encryption overhead.
-    assert!(sent.len() + 100 < codec::stream::STATE_BYTES_MAX);
-    let mut reader = StreamReader::new(StreamEnd::Acceptor);
+    assert!(sent.len() + 100 < codec::stream::INBOUND_STATE_BYTES_MAX);
+    let mut reader = StreamReader::new(StreamRole::Acceptor);
     let mut message = reader.handle_received(&fixture.envelope, &sent).unwrap();
     while message.is_none() {
         message = reader.handle_received(&fixture.envelope, &[]).unwrap();
@@ -834,10 +841,10 @@ fn outbound_state_stays_within_peer_limit() {
 #[test]
 fn new_node_pulls_state_before_first_response() {
     for is_responsive in [true, false] {
-        let mut fixture = Fixture::freshly_started(|_| {}, StdRng::seed_from_u64(1));
+        let mut fixture = Fixture::before_first_contact(|_| {}, StdRng::seed_from_u64(1));
         let inbound = accept_stream(&mut fixture, 0);
         let nodes = [alive_node("n9", 9), alive_node("n50", 50)];
-        let request = sealed_push_pull(&fixture, StreamEnd::Initiator, true, &nodes);
+        let request = sealed_push_pull(&fixture, StreamRole::Initiator, true, &nodes);
         receive_bytes(&mut fixture, inbound, &request);
         let pull_stream = StreamId::outbound(0);
         let to = addr(50);
@@ -853,7 +860,7 @@ fn new_node_pulls_state_before_first_response() {
         });
         let pull_request = written_bytes(&fixture.drain_commands(), pull_stream);
         let StreamMessage::PushPull(pull_request) =
-            decode_stream(&fixture, StreamEnd::Initiator, &pull_request)
+            decode_stream(&fixture, StreamRole::Initiator, &pull_request)
         else {
             panic!("expected a push/pull");
         };
@@ -864,7 +871,7 @@ fn new_node_pulls_state_before_first_response() {
         fixture.advance(Duration::from_millis(500));
         assert_eq!(fixture.drain_events(), []);
         if is_responsive {
-            let response = sealed_push_pull(&fixture, StreamEnd::Acceptor, false, &nodes);
+            let response = sealed_push_pull(&fixture, StreamRole::Acceptor, false, &nodes);
             receive_bytes(&mut fixture, pull_stream, &response);
             let state = b"state".to_vec();
             let expected_event = GossipEvent::RemoteState {

@@ -23,13 +23,13 @@ fn n2_classification(fixture: &Fixture) -> (bool, usize) {
 #[test]
 fn direct_ack_updates_member_implementation() {
     let mut fixture = Fixture::with_peers(1);
-    assert_eq!(fixture.gossip.unidentified_count(), 1);
+    assert_eq!(fixture.gossip.unknown_implementation_count(), 1);
     let (to, seq) = advance_to_next_probe(&mut fixture);
     // One record of the unassigned type 200, with the one-byte value 7.
     receive_ack_from(&mut fixture, to, seq, Extensions::new(&[200, 1, 7]));
     assert_eq!(n2_classification(&fixture), (true, 0));
     assert_eq!(fixture.gossip.pick_serfling_members(3).len(), 1);
-    assert_eq!(fixture.gossip.unidentified_count(), 0);
+    assert_eq!(fixture.gossip.unknown_implementation_count(), 0);
     let events = fixture.drain_events();
     assert!(matches!(&events[..], [GossipEvent::Acked { records, .. }] if records == &[200, 1, 7]));
 
@@ -83,7 +83,7 @@ fn serfling_record_in_alive_update_counts_until_contradicted() {
     let receive_alive = |fixture: &mut Fixture, incarnation, has_serfling_record| {
         let mut update = alive("n2", 2, incarnation);
         update.extensions.is_serfling = has_serfling_record;
-        fixture.receive(&Message::Claim(update));
+        fixture.receive(&Message::Update(update));
         fixture.gossip.may_have_serf_agents()
     };
     // Serf agents drop the serfling record when they forward an update, so one copy with the record outweighs copies

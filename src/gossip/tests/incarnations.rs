@@ -5,19 +5,19 @@ use proptest::prelude::*;
 use super::exchanges::{alive_node, receive_bytes, sealed_push_pull};
 use super::states::{advance_and_find_refutation, local_incarnation, node_status};
 use super::*;
-use crate::gossip::codec::message::{Claim, NodeState};
-use crate::gossip::codec::stream::StreamEnd;
+use crate::gossip::codec::message::{MembershipUpdate, NodeState};
+use crate::gossip::codec::stream::StreamRole;
 use crate::gossip::membership::state::{INCARNATION_DISTANCE_MAX, INCARNATION_HEADROOM};
 use crate::model::StreamId;
 
 const INCARNATION_MAX: u32 = u32::MAX;
 
 /// Responds to an outbound push/pull with these nodes.
-fn respond_with_state(fixture: &mut Fixture, stream: StreamId, nodes: &[Claim<'_>]) {
+fn respond_with_state(fixture: &mut Fixture, stream: StreamId, nodes: &[MembershipUpdate<'_>]) {
     let connected = NetworkEvent::Connected { stream };
     fixture.handle_network(connected);
     fixture.gossip.send_state(fixture.now, stream, b"");
-    let bytes = sealed_push_pull(fixture, StreamEnd::Acceptor, false, nodes);
+    let bytes = sealed_push_pull(fixture, StreamRole::Acceptor, false, nodes);
     receive_bytes(fixture, stream, &bytes);
     fixture.advance(Duration::ZERO);
 }
@@ -42,7 +42,7 @@ fn accusations_with_implausible_incarnations_are_ignored() {
     ] {
         fixture.receive(&dead("me", "x", incarnation));
         fixture.receive(&suspect("me", incarnation));
-        fixture.receive(&Message::Claim(alive("me", 1, incarnation)));
+        fixture.receive(&Message::Update(alive("me", 1, incarnation)));
     }
     assert_eq!(
         node_status(&fixture, "n2"),
@@ -68,7 +68,7 @@ fn incarnation_from_previous_run_is_accepted_once() {
     fixture.receive(&dead("me", "x", 5_000_000));
     assert_eq!(advance_and_find_refutation(&mut fixture), Some(5_000_001));
     fixture.receive(&dead("me", "x", 9_000_000));
-    fixture.receive(&Message::Claim(alive("me", 1, 9_000_000)));
+    fixture.receive(&Message::Update(alive("me", 1, 9_000_000)));
     assert_eq!(local_incarnation(&fixture), 5_000_001);
     fixture.receive(&dead("me", "x", 5_000_002));
     assert_eq!(local_incarnation(&fixture), 5_000_003);
@@ -78,7 +78,7 @@ fn incarnation_from_previous_run_is_accepted_once() {
 fn incarnation_jump_triggers_push_pull_with_node() {
     let mut fixture = Fixture::with_unprobed_peers(2);
     for _ in 0..100 {
-        fixture.receive(&Message::Claim(alive("n2", 2, 9_000)));
+        fixture.receive(&Message::Update(alive("n2", 2, 9_000)));
     }
     assert_eq!(
         node_status(&fixture, "n2"),
@@ -90,7 +90,7 @@ fn incarnation_jump_triggers_push_pull_with_node() {
     };
     assert_eq!(to, addr(2));
     // The response may raise the peer's own incarnation by any amount, but not the incarnation of `n3`.
-    let state_entry = |name, host, incarnation| Claim {
+    let state_entry = |name, host, incarnation| MembershipUpdate {
         incarnation,
         ..alive_node(name, host)
     };
@@ -119,7 +119,7 @@ fn forged_maximum_incarnation_is_corrected() {
             fixture.receive(&dead("n2", "x", 1));
         }
         let (name, host) = if is_known { ("n2", 2) } else { ("n9", 9) };
-        fixture.receive(&Message::Claim(alive(name, host, INCARNATION_MAX)));
+        fixture.receive(&Message::Update(alive(name, host, INCARNATION_MAX)));
         assert_eq!(
             node_status(&fixture, name),
             Some((NodeState::Alive, INCARNATION_MAX, addr(host)))
@@ -128,7 +128,7 @@ fn forged_maximum_incarnation_is_corrected() {
         fixture.drain_commands();
         // The real node announces itself with a low incarnation, which triggers a push/pull with it.
         let (incarnation, meta) = (3, &b"theirs"[..]);
-        fixture.receive(&Message::Claim(Claim {
+        fixture.receive(&Message::Update(MembershipUpdate {
             meta,
             ..alive(name, host, incarnation)
         }));
@@ -136,7 +136,7 @@ fn forged_maximum_incarnation_is_corrected() {
         let [(stream, _)] = connects[..] else {
             panic!("{connects:?}");
         };
-        let entry = Claim {
+        let entry = MembershipUpdate {
             incarnation,
             ..alive_node(name, host)
         };
@@ -149,7 +149,7 @@ fn forged_maximum_incarnation_is_corrected() {
         assert_eq!(node.unwrap().info.meta(), b"theirs");
         // From now on, the node is treated like any other node.
         fixture.receive(&suspect(name, 3));
-        fixture.receive(&Message::Claim(alive(name, host, 4)));
+        fixture.receive(&Message::Update(alive(name, host, 4)));
         assert_eq!(
             node_status(&fixture, name),
             Some((NodeState::Alive, 4, addr(host)))
@@ -166,7 +166,7 @@ proptest! {
             let incarnation_before = local_incarnation(&fixture);
             let incarnation = if random_incarnation % 2 == 0 { random_incarnation } else { incarnation_before.saturating_add(offset) };
             match kind {
-                0 => fixture.receive(&Message::Claim(Claim { meta: b"other", ..alive("me", 1, incarnation) })),
+                0 => fixture.receive(&Message::Update(MembershipUpdate { meta: b"other", ..alive("me", 1, incarnation) })),
                 1 => fixture.receive(&suspect("me", incarnation)),
                 _ => fixture.receive(&dead("me", "x", incarnation)),
             }

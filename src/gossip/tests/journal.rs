@@ -19,7 +19,7 @@ fn probe_outcomes(fixture: &Fixture, addr: SocketAddr) -> Vec<(AckPath, TcpOutco
 
 /// Frames `message` as a response from the peer that accepted the stream.
 fn seal_response(fixture: &Fixture, message: &[u8]) -> Vec<u8> {
-    let sender = codec::stream::StreamEnd::Acceptor;
+    let sender = codec::stream::StreamRole::Acceptor;
     fixture.envelope.seal_stream(sender, message, &mut rng())
 }
 

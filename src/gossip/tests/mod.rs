@@ -26,7 +26,7 @@ use rand::rngs::StdRng;
 use rand::{CryptoRng, SeedableRng};
 
 use crate::gossip::codec::envelope::{Envelope, EnvelopeConfig};
-use crate::gossip::codec::message::{Ack, Claim, Message, Ping, Versions};
+use crate::gossip::codec::message::{Ack, MembershipUpdate, Message, Ping, Versions};
 use crate::gossip::codec::packet::PacketScratch;
 use crate::gossip::dissemination::BroadcastOptions;
 use crate::gossip::membership::table::{Implementation, NodeTable};
@@ -57,14 +57,14 @@ impl Fixture {
     }
 
     fn with_config(configure: impl FnOnce(&mut GossipConfig)) -> Self {
-        let mut fixture = Self::freshly_started(configure, StdRng::seed_from_u64(1));
+        let mut fixture = Self::before_first_contact(configure, StdRng::seed_from_u64(1));
         // Skip the first contact, the state pull that a freshly started node makes before it serves a push/pull.
         fixture.gossip.push_pull_server.finish_first_contact();
         fixture
     }
 
     /// Creates a freshly started node, which has not made its first contact yet, with this random number generator.
-    fn freshly_started(
+    fn before_first_contact(
         configure: impl FnOnce(&mut GossipConfig),
         secure_rng: impl CryptoRng + Send + 'static,
     ) -> Self {
@@ -98,7 +98,7 @@ impl Fixture {
         let mut fixture = self;
         for host in 2..2 + count {
             let name = format!("n{host}");
-            fixture.receive(&Message::Claim(alive(&name, host, 1)));
+            fixture.receive(&Message::Update(alive(&name, host, 1)));
         }
         fixture.drain_events();
         fixture.drain_messages();
@@ -236,25 +236,25 @@ impl Fixture {
 }
 
 /// Builds an alive update for the node `name` at 10.0.0.`host`.
-fn alive(name: &str, host: u8, incarnation: u32) -> Claim<'_> {
-    Claim {
+fn alive(name: &str, host: u8, incarnation: u32) -> MembershipUpdate<'_> {
+    MembershipUpdate {
         incarnation,
         node: name.into(),
         addr: Some(addr(host).ip()),
         port: 7946,
         meta: b"",
         versions: Some(Versions::CURRENT),
-        ..Claim::default()
+        ..MembershipUpdate::default()
     }
 }
 
 fn suspect(node: &str, incarnation: u32) -> Message<'_> {
-    Message::Claim(Claim::suspect(node, incarnation, "somebody"))
+    Message::Update(MembershipUpdate::suspect(node, incarnation, "somebody"))
 }
 
 /// Builds a message in which `from` declares `node` dead. If both are equal, the message is a graceful leave.
 fn dead<'a>(node: &'a str, from: &'a str, incarnation: u32) -> Message<'a> {
-    Message::Claim(Claim::dead(node, incarnation, from))
+    Message::Update(MembershipUpdate::dead(node, incarnation, from))
 }
 
 /// Builds a ping for `node` with the sequence number 7. The sender's fields are taken from `source`.

@@ -46,7 +46,7 @@ fn newcomer_is_not_sent_events_or_queries_from_before_it_joined() {
     fixture.send_direct(b"local");
     fixture.broadcast(BroadcastKind::Events, b"forwarded");
     fixture.broadcast(BroadcastKind::Queries, b"query");
-    fixture.receive(&Message::Claim(alive("n3", 3, 1)));
+    fixture.receive(&Message::Update(alive("n3", 3, 1)));
     fixture.send_direct(b"new");
     fixture.advance(Duration::from_secs(20));
     let mut received = drain_user_messages_to(&mut fixture, 3);
@@ -61,7 +61,7 @@ fn incoming_messages_are_processed_in_memberlist_order() {
     let messages = [
         dead("n2", "n2", 1).to_bytes(),
         Message::User(b"2").to_bytes(),
-        Message::Claim(alive("n4", 4, 1)).to_bytes(),
+        Message::Update(alive("n4", 4, 1)).to_bytes(),
         Message::User(b"1").to_bytes(),
     ];
     let mut packets = Vec::new();

@@ -32,7 +32,7 @@ fn dead_nodes_receive_only_their_own_dead_message() {
     // Let the dead messages finish broadcasting.
     fixture.advance(Duration::from_secs(5));
     fixture.drain_messages();
-    fixture.receive(&Message::Claim(alive("n5", 5, 1)));
+    fixture.receive(&Message::Update(alive("n5", 5, 1)));
     fixture.broadcast(BroadcastKind::Events, b"event");
     fixture.advance(Duration::from_secs(5));
     let sent = fixture.drain_messages();
@@ -54,7 +54,7 @@ fn dead_nodes_receive_only_their_own_dead_message() {
         .chain(fixture.drain_messages())
         .filter(|(to, _)| ![addr(2), addr(5)].contains(to))
         .map(|(to, message)| match Message::decode(&message) {
-            Ok(Message::Claim(dead)) if dead.state == NodeState::Dead => {
+            Ok(Message::Update(dead)) if dead.state == NodeState::Dead => {
                 (to, dead.node.to_string())
             }
             Ok(Message::Ack(_)) => (to, String::new()),
@@ -90,7 +90,7 @@ fn packet_with_ping_for_another_node_is_dropped() {
     for (ping_target, is_accepted) in [("me", true), ("other", false)] {
         let mut fixture = Fixture::with_peers(1);
         let ping = ping(ping_target, Ping::default());
-        let messages = [ping, Message::Claim(alive("n9", 9, 1))].map(|message| message.to_bytes());
+        let messages = [ping, Message::Update(alive("n9", 9, 1))].map(|message| message.to_bytes());
         let mut packets = Vec::new();
         let collect = |packet| packets.push(packet);
         fixture
@@ -112,7 +112,7 @@ fn piggybacking_fills_packet_exactly_to_the_limit() {
         ..EnvelopeConfig::default()
     });
     for host in 10..100 {
-        fixture.receive(&Message::Claim(alive(&format!("n{host}"), host, 1)));
+        fixture.receive(&Message::Update(alive(&format!("n{host}"), host, 1)));
     }
     fixture.drain_commands();
     // The queued broadcasts all have the same length, so one of these payload lengths makes the ack and its
@@ -275,7 +275,7 @@ fn unresponsive_receiver_loses_its_oldest_messages_and_delays_no_other_receiver(
 fn member_address_must_be_unicast() {
     let mut fixture = Fixture::new();
     for ip in [[0, 0, 0, 0], [224, 0, 0, 251]] {
-        fixture.receive(&Message::Claim(Claim {
+        fixture.receive(&Message::Update(MembershipUpdate {
             addr: Some(ip.into()),
             ..alive("n2", 2, 1)
         }));
@@ -335,7 +335,8 @@ fn vm_rollback_repeats_no_nonce() {
             is_rolled_back: Arc::clone(&is_rolled_back),
             seeded: StdRng::seed_from_u64(1),
         };
-        let fixture = Fixture::freshly_started(|config| config.envelope = envelope, secure_rng);
+        let fixture =
+            Fixture::before_first_contact(|config| config.envelope = envelope, secure_rng);
         let mut fixture = fixture.add_peers(20);
         is_rolled_back.store(true, Ordering::Relaxed);
         fixture.advance(Duration::from_secs(20));
@@ -361,7 +362,7 @@ fn vm_rollback_repeats_no_nonce() {
 fn nested_messages_are_handled() {
     let mut fixture = Fixture::new();
     // The outer compound holds a ping and an inner compound, which holds an alive message and a malformed message.
-    let alive = Message::Claim(alive("n2", 2, 1)).to_bytes();
+    let alive = Message::Update(alive("n2", 2, 1)).to_bytes();
     let ping = ping("me", Ping::default()).to_bytes();
     let packet = compound(&[compound(&[alive, vec![7]]), ping]);
     fixture.handle_packet(&packet);
@@ -382,7 +383,7 @@ fn count_dead_message_transmissions(fixture: &mut Fixture, node: &str, host: u8)
     fixture.advance(Duration::from_secs(2));
     let messages = fixture.drain_messages();
     let dead_messages = messages.iter().filter(|(to, message)| {
-        let is_dead_message = matches!(Message::decode(message), Ok(Message::Claim(update)) if update.node == node && update.state != NodeState::Alive);
+        let is_dead_message = matches!(Message::decode(message), Ok(Message::Update(update)) if update.node == node && update.state != NodeState::Alive);
         is_dead_message && *to != addr(host)
     });
     dead_messages.count()

@@ -152,7 +152,7 @@ fn tcp_ack_completes_probe_and_switches_events_to_streams() {
     let bytes =
         &fixture
             .envelope
-            .seal_stream(codec::stream::StreamEnd::Acceptor, &ack_bytes, &mut rng())[..];
+            .seal_stream(codec::stream::StreamRole::Acceptor, &ack_bytes, &mut rng())[..];
     fixture.handle_network(NetworkEvent::Received { stream, bytes });
     fixture.advance(Duration::from_millis(700));
     assert_eq!(node_state(&fixture, host_of(target)), NodeState::Alive);
@@ -221,7 +221,7 @@ fn suspicion_expires_sooner_when_confirmed() {
         let mut fixture = Fixture::with_unprobed_peers(5);
         fixture.receive(&suspect("n2", 1));
         for from in ["a", "b", "b", "c"].into_iter().filter(|_| is_confirmed) {
-            fixture.receive(&Message::Claim(Claim::suspect("n2", 1, from)));
+            fixture.receive(&Message::Update(MembershipUpdate::suspect("n2", 1, from)));
         }
         fixture.advance(Duration::from_millis(timeout_secs * 1000 - 100));
         assert_eq!(node_state(&fixture, 2), NodeState::Suspect);
@@ -247,7 +247,7 @@ fn local_stall_extends_suspicions() {
 fn ack_goes_to_reply_address_with_payload_only_for_members() {
     let mut fixture = Fixture::with_peers(1);
     fixture.gossip.set_ack_payload(b"payload".to_vec());
-    fixture.receive(&Message::Claim(alive("n5", 5, 1)));
+    fixture.receive(&Message::Update(alive("n5", 5, 1)));
     fixture.drain_messages();
     let source = Ping {
         source_addr: Some(addr(5).ip()),
@@ -332,7 +332,7 @@ fn indirect_ping_relays_ack_or_sends_nack() {
 fn address_change_is_accepted_once_old_address_stops_acking() {
     for (old_address_acks, expected_addr) in [(false, addr(7)), (true, addr(2))] {
         let mut fixture = Fixture::with_unprobed_peers(2);
-        fixture.receive(&Message::Claim(alive("n2", 7, 2)));
+        fixture.receive(&Message::Update(alive("n2", 7, 2)));
         fixture.advance(Duration::ZERO);
         let current_addr = |fixture: &Fixture| {
             fixture
@@ -363,7 +363,7 @@ fn lone_node_sets_no_timers_and_defers_broadcasts() {
     fixture.broadcast(BroadcastKind::Intents, b"x");
     assert_eq!(fixture.gossip.poll_timeout(), None);
     // Queued broadcasts are sent as soon as there is another member.
-    fixture.receive(&Message::Claim(alive("n2", 2, 1)));
+    fixture.receive(&Message::Update(alive("n2", 2, 1)));
     fixture.advance(Duration::from_secs(3));
     assert!(
         fixture
@@ -387,7 +387,7 @@ fn probe_carries_source_and_pending_suspicion() {
                 Ok(Message::Ping(ping)) => {
                     sources.push((ping.source_node.to_string(), ping.source_addr));
                 }
-                Ok(Message::Claim(update)) => has_suspicion |= update.from == "me",
+                Ok(Message::Update(update)) => has_suspicion |= update.from == "me",
                 _ => {}
             }
         }

@@ -21,7 +21,7 @@ pub(super) fn advance_and_find_refutation(fixture: &mut Fixture) -> Option<u32> 
         .drain_messages()
         .iter()
         .find_map(|(_, message)| match Message::decode(message) {
-            Ok(Message::Claim(update))
+            Ok(Message::Update(update))
                 if update.state == NodeState::Alive && update.node == "me" =>
             {
                 Some(update.incarnation)
@@ -41,7 +41,7 @@ fn accusations_against_local_node_are_refuted() {
     assert_eq!(fixture.gossip.counters().refuted, 2);
     assert_eq!(fixture.gossip.health_score(), 2);
     // Another node remembers an earlier run of this node.
-    fixture.receive(&Message::Claim(alive("me", 1, 40)));
+    fixture.receive(&Message::Update(alive("me", 1, 40)));
     assert_eq!(advance_and_find_refutation(&mut fixture), Some(41));
     assert_eq!(
         node_status(&fixture, "me"),
@@ -85,7 +85,7 @@ fn packet_to_accused_node_includes_accusation() {
         let sent_messages = fixture.drain_messages();
         let accusation = sent_messages.iter().find_map(|(to, message)| {
             let update = match Message::decode(message) {
-                Ok(Message::Claim(update)) if *to == addr(2) => update,
+                Ok(Message::Update(update)) if *to == addr(2) => update,
                 _ => return None,
             };
             Some((update.node.to_string(), update.state, update.incarnation))
@@ -98,7 +98,7 @@ fn packet_to_accused_node_includes_accusation() {
 fn invalid_updates_are_ignored_but_omitted_port_and_versions_are_accepted() {
     let mut fixture = Fixture::new();
     let oversized_meta = vec![0; 513];
-    let with_versions = |versions| Claim {
+    let with_versions = |versions| MembershipUpdate {
         versions: Some(versions),
         ..alive("n2", 2, 1)
     };
@@ -107,11 +107,11 @@ fn invalid_updates_are_ignored_but_omitted_port_and_versions_are_accepted() {
     let mut inverted_versions = Versions::CURRENT;
     inverted_versions.protocol.min = 6;
     for alive in [
-        Claim {
+        MembershipUpdate {
             addr: None,
             ..alive("n2", 2, 1)
         },
-        Claim {
+        MembershipUpdate {
             meta: &oversized_meta,
             ..alive("n2", 2, 1)
         },
@@ -119,7 +119,7 @@ fn invalid_updates_are_ignored_but_omitted_port_and_versions_are_accepted() {
         with_versions(zero_min_versions),
         with_versions(inverted_versions),
     ] {
-        fixture.receive(&Message::Claim(alive));
+        fixture.receive(&Message::Update(alive));
     }
     assert_eq!(
         (fixture.drain_events(), fixture.gossip.counters().malformed),
@@ -127,7 +127,7 @@ fn invalid_updates_are_ignored_but_omitted_port_and_versions_are_accepted() {
     );
     // Port 0 means the default port; missing versions mean unknown ones.
     let (port, versions) = (0, None);
-    fixture.receive(&Message::Claim(Claim {
+    fixture.receive(&Message::Update(MembershipUpdate {
         port,
         versions,
         ..alive("n2", 2, 1)
@@ -181,14 +181,14 @@ fn node_without_versions_is_not_gossiped() {
     use super::exchanges::{
         accept_stream, alive_node, decode_stream, receive_bytes, sealed_push_pull, written_bytes,
     };
-    use crate::gossip::codec::stream::{StreamEnd, StreamMessage};
+    use crate::gossip::codec::stream::{StreamMessage, StreamRole};
     let mut fixture = Fixture::with_unprobed_peers(1);
     fixture.advance(Duration::from_secs(5));
-    let unversioned = Claim {
+    let unversioned = MembershipUpdate {
         versions: None,
         ..alive("n9", 9, 1)
     };
-    fixture.receive(&Message::Claim(unversioned));
+    fixture.receive(&Message::Update(unversioned));
     fixture.receive(&suspect("n9", 1));
     assert_eq!(
         node_status(&fixture, "n9").map(|(state, ..)| state),
@@ -199,14 +199,14 @@ fn node_without_versions_is_not_gossiped() {
     let stream = accept_stream(&mut fixture, 0);
     let bytes = sealed_push_pull(
         &fixture,
-        StreamEnd::Initiator,
+        StreamRole::Initiator,
         false,
         &[alive_node("n3", 3)],
     );
     receive_bytes(&mut fixture, stream, &bytes);
     fixture.gossip.send_state(fixture.now, stream, b"mine");
     let sent = written_bytes(&fixture.drain_commands(), stream);
-    let StreamMessage::PushPull(sent) = decode_stream(&fixture, StreamEnd::Acceptor, &sent) else {
+    let StreamMessage::PushPull(sent) = decode_stream(&fixture, StreamRole::Acceptor, &sent) else {
         panic!("expected a push/pull");
     };
     let mut names: Vec<_> = sent.nodes().map(|node| node.unwrap().node).collect();
@@ -233,14 +233,14 @@ fn dead_node_is_sent_the_newest_accusation() {
         .drain_messages()
         .into_iter()
         .find_map(|(to, message)| match Message::decode(&message) {
-            Ok(Message::Claim(dead)) if dead.state == NodeState::Dead && to == addr(2) => {
+            Ok(Message::Update(dead)) if dead.state == NodeState::Dead && to == addr(2) => {
                 Some(dead.incarnation)
             }
             _ => None,
         });
     assert_eq!(accusation, Some(40));
     fixture.drain_events();
-    fixture.receive(&Message::Claim(alive("n2", 2, 41)));
+    fixture.receive(&Message::Update(alive("n2", 2, 41)));
     assert!(matches!(
         fixture.drain_events()[..],
         [GossipEvent::Alive(_)]
@@ -259,7 +259,7 @@ fn address_change_leaves_old_address_then_rejoins() {
         .iter()
         .filter_map(|(_, message)| match Message::decode(message) {
             // A leave has no address.
-            Ok(Message::Claim(update)) if update.node == "me" => {
+            Ok(Message::Update(update)) if update.node == "me" => {
                 Some((update.incarnation, update.addr))
             }
             _ => None,
@@ -279,9 +279,9 @@ fn address_change_leaves_old_address_then_rejoins() {
         ]
     );
     // A stale update for the former address is not a name conflict.
-    fixture.receive(&Message::Claim(alive("me", 1, initial_incarnation)));
+    fixture.receive(&Message::Update(alive("me", 1, initial_incarnation)));
     assert_eq!(fixture.drain_events(), []);
-    fixture.receive(&Message::Claim(alive("me", 1, initial_incarnation + 4)));
+    fixture.receive(&Message::Update(alive("me", 1, initial_incarnation + 4)));
     assert!(matches!(
         fixture.drain_events()[..],
         [GossipEvent::Conflict { .. }]

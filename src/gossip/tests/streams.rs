@@ -5,7 +5,7 @@ use super::exchanges::{
 };
 use super::*;
 use crate::gossip::codec::keyring::{Key, Keyring};
-use crate::gossip::codec::stream::{StreamEnd, StreamMessage, encode_push_pull};
+use crate::gossip::codec::stream::{StreamMessage, StreamRole, encode_push_pull};
 use crate::model::{MemoryBudget, Task};
 use crate::util::time_slice::{Clock, slow_clock};
 
@@ -33,7 +33,7 @@ fn advance_and_check_state_requested(fixture: &mut Fixture, stream: StreamId) ->
 #[test]
 fn large_state_is_compressed_incrementally_before_stream_closes() {
     let mut fixture = Fixture::new();
-    let request = sealed_push_pull(&fixture, StreamEnd::Initiator, false, &[]);
+    let request = sealed_push_pull(&fixture, StreamRole::Initiator, false, &[]);
     let stream = accept_stream(&mut fixture, 0);
     receive_bytes(&mut fixture, stream, &request);
     let state = b"deploy v1.2.3 ".repeat(5000);
@@ -50,7 +50,7 @@ fn large_state_is_compressed_incrementally_before_stream_closes() {
     assert_eq!(commands.last(), Some(&NetworkCommand::Close { stream }));
     let sent = written_bytes(&commands, stream);
     assert!(sent.len() < state.len() / 10, "{}", sent.len());
-    let StreamMessage::PushPull(sent) = decode_stream(&fixture, StreamEnd::Acceptor, &sent) else {
+    let StreamMessage::PushPull(sent) = decode_stream(&fixture, StreamRole::Acceptor, &sent) else {
         panic!("expected a push/pull");
     };
     assert_eq!(sent.user_state(), state);
@@ -123,7 +123,7 @@ fn unsent_responses_are_bounded() {
         config.envelope.compress = false;
     });
     let limit = fixture.gossip.memory().unsent_stream_bytes();
-    let request = sealed_push_pull(&fixture, StreamEnd::Initiator, false, &[]);
+    let request = sealed_push_pull(&fixture, StreamRole::Initiator, false, &[]);
     let state = vec![7; limit / 4];
     for index in 0..20 {
         let stream = accept_stream(&mut fixture, index);
@@ -163,7 +163,7 @@ fn encrypted_join_request(key: Key, user_state_len: usize) -> Vec<u8> {
         ..EnvelopeConfig::default()
     });
     envelope.seal_stream(
-        StreamEnd::Initiator,
+        StreamRole::Initiator,
         join_request(user_state_len),
         &mut StdRng::seed_from_u64(1),
     )

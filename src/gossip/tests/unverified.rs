@@ -27,11 +27,11 @@ fn receive_spoofed_members(
 ) {
     for index in indices {
         let name = name_for_index(index);
-        let alive = Claim {
+        let alive = MembershipUpdate {
             addr: Some(spoofed_addr(index).ip()),
             ..alive(&name, 9, 1)
         };
-        fixture.receive(&Message::Claim(alive));
+        fixture.receive(&Message::Update(alive));
     }
 }
 
@@ -197,7 +197,7 @@ fn spoofed_members_do_not_dilute_gossip() {
         }
         for index in 0..spoofed_count {
             let name = format!("spoofed{index}");
-            fixture.receive(&Message::Claim(alive(&name, 77, 1)));
+            fixture.receive(&Message::Update(alive(&name, 77, 1)));
         }
         fixture.drain_messages();
         fixture.drain_events();
@@ -227,11 +227,11 @@ fn unresponsive_member_returns_only_after_ack() {
         .gossip
         .start_reconnecting(now, name, addr(2), false, None);
     for incarnation in [2, 3] {
-        fixture.receive(&Message::Claim(alive("n2", 2, incarnation)));
+        fixture.receive(&Message::Update(alive("n2", 2, incarnation)));
         fixture.advance(Duration::from_secs(3));
         assert_eq!(fixture.drain_events(), []);
     }
-    fixture.receive(&Message::Claim(alive("n2", 2, 4)));
+    fixture.receive(&Message::Update(alive("n2", 2, 4)));
     advance_with_acks(&mut fixture, Duration::from_secs(1), |to| to == addr(2));
     assert!(matches!(
         fixture.drain_events()[..],

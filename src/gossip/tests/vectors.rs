@@ -4,15 +4,15 @@ use super::exchanges::{accept_stream, alive_node, receive_bytes, sealed_push_pul
 use super::*;
 use crate::gossip::anti_entropy::digest::Digest;
 use crate::gossip::codec::extension::{Extensions, test_vector};
-use crate::gossip::codec::message::ClaimExtensions;
-use crate::gossip::codec::stream::StreamEnd;
+use crate::gossip::codec::message::UpdateExtensions;
+use crate::gossip::codec::stream::StreamRole;
 use crate::gossip::diagnostics::journal::TcpOutcome;
 
 #[test]
 fn ack_carries_the_documented_digest() {
     let mut fixture = Fixture::with_unprobed_peers(1);
     // The value is opaque to gossip. It must match the state digest in the `ack` test vector.
-    fixture.gossip.set_state_digest(0x0003_0005);
+    fixture.gossip.set_delegate_hash(0x0003_0005);
     let source = Ping {
         source_node: "n2".into(),
         extensions: Extensions::EMPTY,
@@ -38,12 +38,12 @@ fn unknown_records_and_trailing_bytes_are_skipped() {
 
 #[test]
 fn suspicion_carries_the_tcp_outcome() {
-    let message = Message::Claim(Claim {
-        extensions: ClaimExtensions {
+    let message = Message::Update(MembershipUpdate {
+        extensions: UpdateExtensions {
             tcp: TcpOutcome::Refused,
             is_serfling: false,
         },
-        ..Claim::suspect("n2", 1, "me")
+        ..MembershipUpdate::suspect("n2", 1, "me")
     });
     let bytes = test_vector("suspect");
     assert_eq!(message.to_bytes(), bytes);
@@ -53,11 +53,12 @@ fn suspicion_carries_the_tcp_outcome() {
 /// Before a freshly started node serves its first push/pull, it pulls the peer's state without pushing its own.
 #[test]
 fn first_contact_sends_a_pull_only_request() {
-    let mut fixture = Fixture::freshly_started(|config| config.envelope.compress = false, rng());
+    let mut fixture =
+        Fixture::before_first_contact(|config| config.envelope.compress = false, rng());
     let inbound = accept_stream(&mut fixture, 0);
     let request = sealed_push_pull(
         &fixture,
-        StreamEnd::Initiator,
+        StreamRole::Initiator,
         true,
         &[alive_node("n50", 50)],
     );

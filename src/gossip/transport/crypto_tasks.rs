@@ -40,7 +40,7 @@ impl CryptoTaskQueue {
 
     /// Returns the next task for the driver, unless one is running. `take_task` returns `None` for a stream that has
     /// closed.
-    pub(super) fn start(
+    pub(super) fn start_next(
         &mut self,
         mut take_task: impl FnMut(StreamId, CryptoOperation) -> Option<Task>,
     ) -> Option<Task> {
@@ -55,7 +55,7 @@ impl CryptoTaskQueue {
     }
 
     /// Marks the running task as complete, and returns its stream and operation.
-    pub(super) fn complete(&mut self) -> Option<(StreamId, CryptoOperation)> {
+    pub(super) fn complete_running(&mut self) -> Option<(StreamId, CryptoOperation)> {
         self.running
             .take()
             .map(|(id, operation, _)| (id, operation))

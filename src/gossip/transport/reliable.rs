@@ -20,7 +20,7 @@ use zeroize::Zeroizing;
 
 use crate::gossip::action::StreamPurpose;
 use crate::gossip::codec::shared_message::SharedMessage;
-use crate::gossip::codec::stream::encode_user;
+use crate::gossip::codec::stream::encode_user_message;
 use crate::gossip::context::Context;
 use crate::model::StreamId;
 
@@ -74,7 +74,7 @@ impl ReliableSender {
         }
         // Reserve capacity for the header, because reallocation would leave a copy of the message in freed memory.
         let mut encoded = Zeroizing::new(Vec::with_capacity(message.len() + HEADER_BYTES_MAX));
-        encode_user(message, &mut encoded);
+        encode_user_message(message, &mut encoded);
         let total_bytes = encoded.len() + receiver_addrs.len() * ENTRY_OVERHEAD_BYTES;
         self.evict_to_fit(cx, total_bytes);
         self.buffered_bytes += total_bytes;

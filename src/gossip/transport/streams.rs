@@ -25,7 +25,7 @@ use crate::gossip::codec::envelope::Compression;
 use crate::gossip::codec::extension::Extensions;
 use crate::gossip::codec::message::{ErrorMessage, PushPullHeader};
 use crate::gossip::codec::stream::{
-    COMPRESS_BYTES_PER_CALL, StreamEnd, StreamMessage, StreamReader,
+    COMPRESS_BYTES_PER_CALL, StreamMessage, StreamReader, StreamRole,
 };
 use crate::gossip::config::AdmissionControl;
 use crate::gossip::context::Context;
@@ -110,7 +110,7 @@ pub(crate) struct StreamTable {
     crypto_tasks: CryptoTaskQueue,
     /// The data that the delegate (the layer above gossip) attaches to every TCP ack. A peer obtains it with a nonce
     /// challenge, a ping whose random sequence number proves that the ack is not a replay.
-    pub(crate) challenge_payload: Vec<u8>,
+    pub(crate) challenge_response_payload: Vec<u8>,
 }
 
 impl StreamTable {
@@ -155,7 +155,7 @@ impl StreamTable {
     }
 
     /// Whether the outbound push/pull on this stream is a join; `None` if the stream is not an outbound push/pull.
-    pub(crate) fn is_join(&self, id: StreamId) -> Option<bool> {
+    pub(crate) fn push_pull_is_join(&self, id: StreamId) -> Option<bool> {
         match &self.streams.get(&id)?.state {
             StreamState::AwaitingResponse(StreamPurpose::PushPull(kind)) => {
                 Some(matches!(kind, PushPullKind::Join(_)))
@@ -165,9 +165,9 @@ impl StreamTable {
     }
 
     /// The peer's name, if this stream is an outbound periodic push/pull.
-    pub(crate) fn peer_name(&self, id: StreamId) -> Option<&str> {
+    pub(crate) fn periodic_push_pull_peer(&self, id: StreamId) -> Option<&str> {
         match &self.streams.get(&id)?.state {
-            StreamState::AwaitingResponse(StreamPurpose::PushPull(PushPullKind::Periodic(
+            StreamState::AwaitingResponse(StreamPurpose::PushPull(PushPullKind::AntiEntropy(
                 name,
             ))) => Some(name),
             _ => None,
@@ -190,9 +190,9 @@ impl StreamTable {
         let deadline = cx.now + cx.timing.stream_timeout;
         let is_inbound = id.is_inbound();
         let peer_role = if is_inbound {
-            StreamEnd::Initiator
+            StreamRole::Initiator
         } else {
-            StreamEnd::Acceptor
+            StreamRole::Acceptor
         };
         let stream = Stream {
             state,
@@ -274,7 +274,7 @@ impl StreamTable {
             cx.queue_command(NetworkCommand::Close { stream: id });
         }
         // Replace the reader to free its buffer. A closing stream reads nothing more.
-        stream.reader = StreamReader::new(StreamEnd::Acceptor);
+        stream.reader = StreamReader::new(StreamRole::Acceptor);
         Some(std::mem::replace(&mut stream.state, StreamState::Closing))
     }
 
@@ -309,7 +309,7 @@ impl StreamTable {
     }
 
     /// Compresses for one time slice, or until one message is complete and written.
-    pub(crate) fn continue_writing(&mut self, cx: &mut Context) {
+    pub(crate) fn continue_compressing(&mut self, cx: &mut Context) {
         let Some((mut compression, mut ids)) = self.compression_queue.pop_front() else {
             return;
         };
@@ -354,7 +354,7 @@ impl StreamTable {
 
     /// Hands the next encryption or decryption to the driver, unless one is running.
     fn start_task(&mut self, cx: &mut Context) {
-        let task = self.crypto_tasks.start(|id, operation| {
+        let task = self.crypto_tasks.start_next(|id, operation| {
             let stream = self.streams.get_mut(&id)?;
             match operation {
                 CryptoOperation::Encrypt => stream.encryption_task.take(),
@@ -373,7 +373,7 @@ impl StreamTable {
         output: TaskOutput,
         push_pull_bytes: usize,
     ) {
-        if let Some((id, operation)) = self.crypto_tasks.complete()
+        if let Some((id, operation)) = self.crypto_tasks.complete_running()
             && let Some(stream) = self.streams.get_mut(&id)
         {
             match operation {
@@ -481,7 +481,7 @@ impl StreamTable {
             }
             Ok(Some(message)) => self.dispatch_message(cx, id, message),
             Ok(None) => {
-                if stream.reader.is_busy() && !self.pending_reads.contains(&id) {
+                if stream.reader.has_pending_work() && !self.pending_reads.contains(&id) {
                     self.pending_reads.push_back(id);
                 }
                 if stream.reader.awaits_task() {
@@ -496,7 +496,7 @@ impl StreamTable {
                 self.write_bytes(cx, id, HTTP_WRONG_PORT_RESPONSE.as_bytes().to_vec());
                 let message =
                     "received an HTTP request on the gossip port; HTTP is served on http_addr";
-                self.fail(cx, id, Reason::of(&error), message);
+                self.fail(cx, id, Reason::from_stream_error(&error), message);
             }
             // An RPC client that has dialed the gossip port gets a hint. Leave it to the client to close the stream,
             // because Serf's client may miss the response if the server closes immediately.
@@ -505,12 +505,17 @@ impl StreamTable {
                     Some(response) => {
                         // Respond only once, and replace the reader so that the rejected input is freed.
                         let bytes_max = cx.memory.stream_message_bytes();
-                        stream.reader = StreamReader::with_limit(StreamEnd::Initiator, bytes_max);
+                        stream.reader = StreamReader::with_limit(StreamRole::Initiator, bytes_max);
                         if stream.written_bytes == 0 {
                             self.write_bytes(cx, id, response);
                         }
                     }
-                    None => self.fail(cx, id, Reason::of(&error), &error.to_string()),
+                    None => self.fail(
+                        cx,
+                        id,
+                        Reason::from_stream_error(&error),
+                        &error.to_string(),
+                    ),
                 }
             }
         }
@@ -638,7 +643,7 @@ impl StreamTable {
         let Some(stream) = self.streams.get(&id) else {
             return;
         };
-        let is_drained = !stream.reader.is_busy() && !stream.reader.awaits_task();
+        let is_drained = !stream.reader.has_pending_work() && !stream.reader.awaits_task();
         let Some(error) = stream.close_status.as_ref().filter(|_| is_drained) else {
             return;
         };
@@ -733,11 +738,11 @@ impl StreamTable {
 }
 
 /// This node's end of a stream.
-const fn local_role(id: StreamId) -> StreamEnd {
+const fn local_role(id: StreamId) -> StreamRole {
     if id.is_inbound() {
-        StreamEnd::Acceptor
+        StreamRole::Acceptor
     } else {
-        StreamEnd::Initiator
+        StreamRole::Initiator
     }
 }
 

@@ -59,7 +59,7 @@ impl FileAccess {
 /// # Errors
 /// Fails if the path does not refer to a regular file or a system call fails. The file then keeps its old contents, barring a
 /// disk failure.
-pub(crate) fn replace(path: &Path, bytes: &[u8], access: FileAccess) -> io::Result<()> {
+pub(crate) fn write_atomically(path: &Path, bytes: &[u8], access: FileAccess) -> io::Result<()> {
     let resolved = ResolvedPath::resolve(path)?;
     let original = resolved.open_existing()?;
     if original
@@ -285,13 +285,13 @@ mod tests {
     fn new_file_is_private_and_existing_mode_is_kept() {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("keyring.json");
-        replace(&path, b"old", FileAccess::Secret).unwrap();
+        write_atomically(&path, b"old", FileAccess::Secret).unwrap();
         assert_eq!((mode(&path), entry_count(dir.path())), (0o600, 1));
         for permissions in [0o640, 0o666, 0o444] {
             fs::set_permissions(&path, Permissions::from_mode(permissions)).unwrap();
             let old_inode = fs::metadata(&path).unwrap().ino();
             let content = permissions.to_string().into_bytes();
-            replace(&path, &content, FileAccess::Secret).unwrap();
+            write_atomically(&path, &content, FileAccess::Secret).unwrap();
             assert_eq!(fs::read(&path).unwrap(), content);
             assert_eq!((mode(&path), entry_count(dir.path())), (permissions, 1));
             assert_ne!(
@@ -301,7 +301,7 @@ mod tests {
             );
         }
         let public = dir.path().join("address");
-        replace(&public, b"127.0.0.1:7373\n", FileAccess::Public).unwrap();
+        write_atomically(&public, b"127.0.0.1:7373\n", FileAccess::Public).unwrap();
         // The umask may clear additional bits.
         assert_eq!(mode(&public) & !0o644, 0);
     }
@@ -311,7 +311,7 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("tags");
         let [initial_inode, unchanged_inode, changed_inode] = [b"a", b"a", b"b"].map(|content| {
-            replace(&path, content, FileAccess::Secret).unwrap();
+            write_atomically(&path, content, FileAccess::Secret).unwrap();
             path.metadata().unwrap().ino()
         });
         assert_eq!(initial_inode, unchanged_inode);
@@ -327,14 +327,14 @@ mod tests {
         symlink("volume/tags", &link).unwrap();
         symlink(&link, &link_to_link).unwrap();
         for (path, text) in [(&link, "one"), (&link_to_link, "two")] {
-            replace(path, text.as_bytes(), FileAccess::Secret).unwrap();
+            write_atomically(path, text.as_bytes(), FileAccess::Secret).unwrap();
             assert_eq!(fs::read_to_string(volume.join("tags")).unwrap(), text);
             assert!(fs::symlink_metadata(path).unwrap().is_symlink());
         }
         assert_eq!((entry_count(&volume), entry_count(dir.path())), (1, 3));
         let cycle = dir.path().join("cycle");
         symlink(&cycle, &cycle).unwrap();
-        assert!(replace(&cycle, b"", FileAccess::Secret).is_err());
+        assert!(write_atomically(&cycle, b"", FileAccess::Secret).is_err());
     }
 
     #[test]
@@ -347,9 +347,9 @@ mod tests {
         fs::write(&long_name, "old").unwrap();
         fs::hard_link(&first_link, &second_link).unwrap();
         for text in ["longer than before", "short", "", "again"] {
-            replace(&long_name, text.as_bytes(), FileAccess::Secret).unwrap();
+            write_atomically(&long_name, text.as_bytes(), FileAccess::Secret).unwrap();
             assert_eq!(fs::read_to_string(&long_name).unwrap(), text);
-            replace(&first_link, text.as_bytes(), FileAccess::Secret).unwrap();
+            write_atomically(&first_link, text.as_bytes(), FileAccess::Secret).unwrap();
             assert_eq!(fs::read_to_string(&second_link).unwrap(), text);
         }
         assert_eq!(entry_count(dir.path()), 3);
@@ -360,11 +360,11 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("directory");
         fs::create_dir(&path).unwrap();
-        let error = replace(&path, b"new", FileAccess::Secret).unwrap_err();
+        let error = write_atomically(&path, b"new", FileAccess::Secret).unwrap_err();
         assert_eq!(error.to_string(), "it is a directory, not a regular file");
         assert_eq!(entry_count(dir.path()), 1);
-        assert!(replace(&path.join("x".repeat(255)), b"new", FileAccess::Secret).is_err());
-        assert!(replace(Path::new("/dev/full"), b"new", FileAccess::Secret).is_err());
+        assert!(write_atomically(&path.join("x".repeat(255)), b"new", FileAccess::Secret).is_err());
+        assert!(write_atomically(Path::new("/dev/full"), b"new", FileAccess::Secret).is_err());
     }
 
     #[test]
@@ -379,7 +379,7 @@ mod tests {
         let link_target = dir.path().join("elsewhere");
         fs::write(&link_target, "elsewhere").unwrap();
         symlink(&link_target, &link).unwrap();
-        replace(&path, b"secret", FileAccess::Secret).unwrap();
+        write_atomically(&path, b"secret", FileAccess::Secret).unwrap();
         assert_eq!(fs::read(&leftover).unwrap(), b"leftover");
         assert_eq!(fs::read(&link_target).unwrap(), b"elsewhere");
         assert_eq!(entry_count(dir.path()), 4);

@@ -8,7 +8,7 @@ use crate::model::{
     Member, MemberEvent, MemberEventKind, Operation, OperationId, OperationOutcome,
 };
 use crate::reactor::system_random;
-use crate::serf::snapshot::{COMPACT_BYTES_MIN, FLUSH_INTERVAL, RETRY_INTERVAL};
+use crate::serf::snapshot::{COMPACTION_THRESHOLD_MIN, FLUSH_INTERVAL, RETRY_INTERVAL};
 
 /// Creates a node that keeps its tags and its snapshot in `dir`.
 fn open_node(dir: &Path) -> (NodeFiles, Serf) {
@@ -17,7 +17,7 @@ fn open_node(dir: &Path) -> (NodeFiles, Serf) {
     let mut config = SerfConfig::new("me".to_owned(), address);
     config.tags_file = Some(dir.join("tags"));
     config.snapshot_path = Some(dir.join("snapshot"));
-    let files = NodeFiles::open(now, &mut config, AfterLeave::StayAway).unwrap();
+    let files = NodeFiles::open(now, &mut config, AfterLeave::DoNotRejoin).unwrap();
     (files, Serf::new(now, config, system_random()).unwrap())
 }
 
@@ -40,7 +40,7 @@ fn find_outcome(serf: &mut Serf, operation_id: OperationId) -> Option<OperationO
 /// Waits for the write in progress, if there is one, and reports its result to the node.
 fn complete_pending_write(files: &mut NodeFiles, serf: &mut Serf) {
     let deadline = Instant::now() + Duration::from_secs(60);
-    if files.disk_worker.is_busy() {
+    if files.disk_worker.has_outstanding_jobs() {
         let completed = files.disk_worker.wait(Some(deadline)).unwrap();
         files.complete_write(Instant::now(), serf, completed);
     }
@@ -108,7 +108,7 @@ fn join_event(name: &str) -> MemberEvent {
 /// Returns the names of the alive members that a restarted node would recover from the snapshot.
 fn recovered_member_names(path: &Path) -> Vec<String> {
     let content = fs::read(path).expect("the snapshot should be readable");
-    let snapshot = Snapshot::new(Instant::now(), &content, AfterLeave::StayAway);
+    let snapshot = Snapshot::new(Instant::now(), &content, AfterLeave::DoNotRejoin);
     let alive = snapshot.recovered().alive.keys();
     alive.map(ToString::to_string).collect()
 }
@@ -123,8 +123,8 @@ struct SnapshotFixture {
 impl SnapshotFixture {
     fn new(path: &Path) -> Self {
         let now = Instant::now();
-        let (file, snapshot) =
-            SnapshotFile::open(now, path, AfterLeave::StayAway).expect("the snapshot should open");
+        let (file, snapshot) = SnapshotFile::open(now, path, AfterLeave::DoNotRejoin)
+            .expect("the snapshot should open");
         Self {
             now,
             file,
@@ -134,7 +134,7 @@ impl SnapshotFixture {
 
     /// Records a member event, advances the clock by `elapsed`, and executes the resulting file commands.
     fn apply_event(&mut self, event: &MemberEvent, elapsed: Duration) {
-        self.snapshot.handle_members(self.now, event);
+        self.snapshot.record_member_event(self.now, event);
         self.now += elapsed;
         self.snapshot.handle_timeout(self.now);
         while let Some(command) = self.snapshot.poll_command() {
@@ -150,7 +150,7 @@ fn appends_continue_after_snapshot_compaction() {
     let dir = tempfile::tempdir().expect("a temporary directory should be created");
     let path = dir.path().join("snapshot");
     // The file is large enough to be compacted by the first write.
-    let garbage = vec![b'x'; COMPACT_BYTES_MIN as usize];
+    let garbage = vec![b'x'; COMPACTION_THRESHOLD_MIN as usize];
     fs::write(&path, garbage).expect("the write should succeed");
     let mut fixture = SnapshotFixture::new(&path);
     fixture.apply_event(&join_event("a"), FLUSH_INTERVAL);
@@ -210,7 +210,7 @@ fn snapshot_lock_excludes_second_agent() {
     let dir = tempfile::tempdir().expect("a temporary directory should be created");
     let path = dir.path().join("snapshot");
     let mut fixture = SnapshotFixture::new(&path);
-    let open = || SnapshotFile::open(Instant::now(), &path, AfterLeave::StayAway).map(drop);
+    let open = || SnapshotFile::open(Instant::now(), &path, AfterLeave::DoNotRejoin).map(drop);
     let is_locked = || open().is_err_and(|error| error.to_string().contains("another agent"));
     assert!(is_locked());
     for command in [

@@ -127,7 +127,7 @@ impl<C: Cluster> Server<C> {
         #[cfg(feature = "dns")]
         self.serve_dns_packets();
         #[cfg(unix)]
-        self.children.read(&mut self.read_buffer);
+        self.children.read_output(&mut self.read_buffer);
         self.run_jobs(now);
         // Defer due timers while packets are unread. Otherwise, a probe could time out even though its ack is already
         // waiting in the socket buffer.
@@ -344,7 +344,7 @@ impl<C: Cluster> Server<C> {
                     break;
                 };
                 if let Some(buffer_size) = self.node.sessions().config.socket_buffer_bytes {
-                    socket.set_buffer_bytes(buffer_size);
+                    socket.set_buffer_sizes(buffer_size);
                 }
                 let id = self.node.accept(now, peer, *service);
                 if let Err(error) = self.client_sockets.add(self.poll.registry(), socket, id) {

@@ -43,7 +43,7 @@ fn fetch_filtered_names(
 
 #[test]
 fn members_filtered_selects_current_members_by_name_status_and_tags() {
-    let mut fixture = Fixture::with_fleet(Config::default());
+    let mut fixture = Fixture::with_fake_cluster(Config::default());
     let id = fixture.connect_and_handshake();
     for (name, status, tags) in [
         (

@@ -64,7 +64,7 @@ impl Fixture {
 
 impl Fixture<FakeCluster> {
     /// Creates a server in front of a cluster to which other members can be added.
-    fn with_fleet(config: Config) -> Self {
+    fn with_fake_cluster(config: Config) -> Self {
         Self::with_cluster(Instant::now(), config, FakeCluster::new("n1"))
     }
 }

@@ -14,7 +14,7 @@ use std::ops::RangeInclusive;
 use std::time::{Duration, Instant};
 
 use super::gap::{Eviction, NACK_QUORUM};
-use super::horizon::{age_of, now_millis, time_from_age};
+use super::horizon::{age_from_time, now_millis, time_from_age};
 use super::inbox::Inbox;
 use super::log::{Millis, OriginId, StoredEvent};
 use super::wire::{EventId, Offer, RESPONSE_EVENTS_MAX, SyncRequest, SyncResponse};
@@ -39,10 +39,10 @@ pub(super) fn build_request(
         .iter()
         .filter_map(|(id, origin)| Some((id, origin.cursor()?)));
     let margin = u64::try_from(margin.as_millis()).unwrap_or(u64::MAX);
-    let max_age = age_of(now_millis(cx), inbox.horizon.time()).saturating_add(margin);
+    let max_age = age_from_time(now_millis(cx), inbox.horizon.time()).saturating_add(margin);
     SyncRequest {
         nonce: super::random_id(cx),
-        max_age: if inbox.horizon.is_replaying() {
+        max_age_ms: if inbox.horizon.is_replaying() {
             u64::MAX
         } else {
             max_age
@@ -69,7 +69,7 @@ pub(super) fn build_response<'a>(
     stall: Option<&RangeInclusive<Millis>>,
 ) -> SyncResponse<'a> {
     let now = now_millis(cx);
-    let cutoff = time_from_age(now, request.max_age);
+    let cutoff = time_from_age(now, request.max_age_ms);
     // Events that waited in the socket buffer were sent at unknown times during the stall. If the requester's
     // horizon falls within the stall, this node cannot tell which of them are stale.
     let are_send_times_reliable = stall.is_none_or(|stall| !stall.contains(&cutoff));
@@ -84,7 +84,7 @@ pub(super) fn build_response<'a>(
         let Some(local_cursor) = origin.cursor().filter(|seq| Some(*seq) > peer_cursor) else {
             continue;
         };
-        let first_retained = origin.first_retained();
+        let first_retained = origin.first_retained_seq();
         let first_seq = match peer_cursor {
             Some(cursor) => first_retained.max(cursor + 1),
             None if are_send_times_reliable || inbox.local_origin == Some(id) => {
@@ -96,11 +96,11 @@ pub(super) fn build_response<'a>(
         response.offers.push(Offer {
             origin: id,
             last_seq: local_cursor,
-            first_retained,
-            base,
-            base_age: age_of(now, base_sent_at),
-            name: if peer_cursor.is_none() {
-                &*origin.name
+            first_retained_seq: first_retained,
+            base_seq: base,
+            base_age_ms: age_from_time(now, base_sent_at),
+            sender_name: if peer_cursor.is_none() {
+                &*origin.sender_name
             } else {
                 ""
             }
@@ -124,7 +124,7 @@ pub(super) fn build_response<'a>(
     {
         response
             .events
-            .push((age_of(now, entry.sent_at), &entry.message));
+            .push((age_from_time(now, entry.sent_at), &entry.message));
         remaining_bytes = remaining_bytes.saturating_sub(entry.message.len() as u64);
         if let Some(entry) = origin.retained(seq + 1) {
             merge_heap.push(Reverse((is_after_gap, entry.ltime, id, seq + 1)));
@@ -154,7 +154,7 @@ pub(super) fn apply_response(
     //   do not look stale here. The next sync uses a larger margin.
     let (mut contiguous_origins, mut inconclusive_origins) = (BTreeSet::new(), BTreeSet::new());
     for offer in &response.offers {
-        let (id, sent_at) = (offer.origin, time_from_age(now, offer.base_age));
+        let (id, sent_at) = (offer.origin, time_from_age(now, offer.base_age_ms));
         if !inbox.record_head(
             cx,
             EventId {
@@ -165,15 +165,15 @@ pub(super) fn apply_response(
             continue;
         }
         let is_stale = sent_at < inbox.horizon.time() && !inbox.horizon.is_replaying();
-        if offer.base == 0 || is_stale {
-            inbox.open_cursor(id, offer.base, sent_at, &offer.name);
-        } else if inbox.log.entry(id).name.is_empty() {
-            inbox.log.entry(id).name = (*offer.name).into();
+        if offer.base_seq == 0 || is_stale {
+            inbox.open_cursor(id, offer.base_seq, sent_at, &offer.sender_name);
+        } else if inbox.log.entry(id).sender_name.is_empty() {
+            inbox.log.entry(id).sender_name = (*offer.sender_name).into();
         }
-        if inbox.log.cursor(id) >= Some(offer.base) {
+        if inbox.log.cursor(id) >= Some(offer.base_seq) {
             contiguous_origins.insert(id);
-        } else if offer.first_retained > offer.base {
-            let last_seq = offer.base;
+        } else if offer.first_retained_seq > offer.base_seq {
+            let last_seq = offer.base_seq;
             evictions.insert(id, Eviction { last_seq, sent_at });
         } else {
             inconclusive_origins.insert(id);
@@ -208,7 +208,7 @@ pub(super) fn apply_response(
         }
     }
     for offer in &response.offers {
-        inbox.update_state(cx, offer.origin);
+        inbox.update_origin_state(cx, offer.origin);
     }
     // A response without an offer for an origin counts as a negative acknowledgment (NACK) only if the gap was open
     // when the request was sent. Otherwise the peer may have responded before the missing event existed.
@@ -239,9 +239,9 @@ fn record_nack(
     let peer_count = gossip
         .live_count()
         .saturating_sub(1 + gossip.serf_agent_count());
-    let sender = &*origin.name;
+    let sender = &*origin.sender_name;
     let is_sender_alive = *sender != *cx.config.name && gossip.live_member(sender).is_some();
-    if gap.evicted.is_some()
+    if gap.lowest_eviction.is_some()
         && gap.nack_count() >= NACK_QUORUM.min(peer_count)
         && (gap.has_nack_from(sender) || !is_sender_alive)
     {

@@ -45,7 +45,7 @@ pub(super) struct Gap {
     /// Of the evictions that peers have reported, the one with the lowest sequence number. A NACK alone is no
     /// evidence of loss, because the peer may only be lagging: after a partition, all nodes on one side lack the
     /// same events.
-    pub(super) evicted: Option<Eviction>,
+    pub(super) lowest_eviction: Option<Eviction>,
 }
 
 impl Gap {
@@ -57,7 +57,7 @@ impl Gap {
             abandon_at: now + timeout,
             failure_count: 0,
             nack_senders: Vec::new(),
-            evicted: None,
+            lowest_eviction: None,
         }
     }
 
@@ -76,15 +76,19 @@ impl Gap {
         self.nack_senders.len()
     }
 
-    /// Records that a peer does not have the next event. `evicted` is set if the peer had the event and has evicted
+    /// Records that a peer does not have the next event. `lowest_eviction` is set if the peer had the event and has evicted
     /// it.
-    pub(super) fn record_nack(&mut self, peer: &str, evicted: Option<Eviction>) {
+    pub(super) fn record_nack(&mut self, peer: &str, lowest_eviction: Option<Eviction>) {
         if !self.has_nack_from(peer) {
             if self.nack_senders.len() == NACKS_MAX {
                 self.nack_senders.remove(0);
             }
             self.nack_senders.push(peer.into());
         }
-        self.evicted = self.evicted.into_iter().chain(evicted).min();
+        self.lowest_eviction = self
+            .lowest_eviction
+            .into_iter()
+            .chain(lowest_eviction)
+            .min();
     }
 }

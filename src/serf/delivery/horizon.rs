@@ -28,7 +28,7 @@ pub(super) fn time_from_age(now: Millis, age: u64) -> Millis {
 }
 
 /// Converts a local time to an age in milliseconds, for sending to a peer.
-pub(super) fn age_of(now: Millis, time: Millis) -> u64 {
+pub(super) fn age_from_time(now: Millis, time: Millis) -> u64 {
     now.saturating_sub(time).try_into().unwrap_or(0)
 }
 

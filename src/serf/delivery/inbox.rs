@@ -81,7 +81,7 @@ impl Inbox {
     }
 
     /// Returns the ID of this node's next event. Generates an origin ID if the node has none.
-    pub(super) fn next_id(&mut self, cx: &mut Context) -> EventId {
+    pub(super) fn next_event_id(&mut self, cx: &mut Context) -> EventId {
         let origin = *self
             .local_origin
             .get_or_insert_with(|| super::random_id(cx));
@@ -99,7 +99,7 @@ impl Inbox {
         message: &[u8],
     ) {
         if id.seq == 1 {
-            self.log.entry(id.origin).name = cx.config.name.as_str().into();
+            self.log.entry(id.origin).sender_name = cx.config.name.as_str().into();
             self.needs_capacity_check = true;
         }
         self.deliver(cx, history, id, event, to_stored_event(cx, event, message));
@@ -135,7 +135,7 @@ impl Inbox {
         } else {
             self.log.insert_pending(id.origin, id.seq, entry, false)
         };
-        self.update_state(cx, id.origin);
+        self.update_origin_state(cx, id.origin);
         is_new && is_fresh
     }
 
@@ -163,8 +163,8 @@ impl Inbox {
     /// of event `seq`.
     pub(super) fn open_cursor(&mut self, id: OriginId, seq: u64, sent_at: Millis, name: &str) {
         let origin = self.log.entry(id);
-        if origin.name.is_empty() {
-            origin.name = name.into();
+        if origin.sender_name.is_empty() {
+            origin.sender_name = name.into();
         }
         if origin.cursor().is_none() {
             self.log.skip_to(id, seq, sent_at);
@@ -188,7 +188,7 @@ impl Inbox {
         let is_wanted_for_replay =
             self.horizon.is_replaying() && event.ltime >= history.event_floor();
         let should_emit = origin.is_past_horizon || is_wanted_for_replay;
-        if history.record_identified(event) && should_emit {
+        if history.record_identified_event(event) && should_emit {
             cx.emit(Event::User(event.into()));
         }
         self.log.append(id.origin, id.seq, entry);
@@ -206,7 +206,7 @@ impl Inbox {
 
     /// Recomputes whether an origin is current, ready or has a gap. Call it after any change to the origin's cursor,
     /// head or pending events.
-    pub(super) fn update_state(&mut self, cx: &mut Context, id: OriginId) {
+    pub(super) fn update_origin_state(&mut self, cx: &mut Context, id: OriginId) {
         let Some(origin) = self.log.get(id) else {
             return;
         };
@@ -222,7 +222,7 @@ impl Inbox {
             && origin.cursor().is_some()
         {
             self.skip_events(cx, id, seq - 1, sent_at);
-            self.update_state(cx, id);
+            self.update_origin_state(cx, id);
         } else if origin.cursor() < Some(origin.head) {
             let timeout = if self.horizon.is_fixed() {
                 GAP_TIMEOUT
@@ -237,7 +237,7 @@ impl Inbox {
     }
 
     /// Whether any origin is ready, so that `deliver_ready` has events to deliver.
-    pub(super) fn has_backlog(&self) -> bool {
+    pub(super) fn has_ready_events(&self) -> bool {
         !self.ready.is_empty()
     }
 
@@ -259,7 +259,7 @@ impl Inbox {
                     self.deliver(cx, history, EventId { origin, seq }, &event, entry);
                 }
             }
-            self.update_state(cx, origin);
+            self.update_origin_state(cx, origin);
         }
     }
 
@@ -268,11 +268,11 @@ impl Inbox {
         let now = cx.now;
         let expired = self.gaps.extract_if(.., |_, gap| gap.abandon_at <= now);
         for (id, gap) in expired.collect::<Vec<_>>() {
-            if gap.evicted.is_none() && self.log.cursor(id).is_none() {
+            if gap.lowest_eviction.is_none() && self.log.cursor(id).is_none() {
                 self.discard_replays(history, id);
             }
             self.abandon_gap(cx, id, &gap);
-            self.update_state(cx, id);
+            self.update_origin_state(cx, id);
         }
     }
 
@@ -294,7 +294,12 @@ impl Inbox {
             last_seq: seq - 1,
             sent_at: entry.sent_at,
         });
-        let Some(skip_target) = gap.evicted.into_iter().chain(before_first_pending).min() else {
+        let Some(skip_target) = gap
+            .lowest_eviction
+            .into_iter()
+            .chain(before_first_pending)
+            .min()
+        else {
             // No event is pending and no peer has reported an eviction, so the missing events may never have
             // existed. Discard the head. If the events do exist, a later summary reopens the gap.
             match origin.cursor() {
@@ -307,7 +312,7 @@ impl Inbox {
         // not add up.
         let last_pending_seq = origin.pending().next_back().map(|(seq, _)| seq);
         let timed_out_through = last_pending_seq.filter(|_| gap.opened_at + GAP_TIMEOUT <= cx.now);
-        let evicted_through = gap.evicted.map(|eviction| eviction.last_seq);
+        let evicted_through = gap.lowest_eviction.map(|eviction| eviction.last_seq);
         origin.abandoned_through = timed_out_through.max(evicted_through).unwrap_or(0);
         if origin.cursor().is_none() && !self.horizon.is_fixed() {
             // A node that has never had a peer cannot have lost any events.
@@ -327,7 +332,7 @@ impl Inbox {
             return;
         }
         if origin.is_past_horizon || sent_at >= self.horizon.time() {
-            self.losses.report(cx, origin.name.clone(), count);
+            self.losses.report(cx, origin.sender_name.clone(), count);
         }
         self.log.skip_to(id, last_seq, sent_at);
         self.record_cursor_advance(cx.now, id);
@@ -379,17 +384,17 @@ impl Inbox {
     }
 
     /// Fixes the horizon on the first contact with a peer.
-    pub(super) fn handle_contact(&mut self, cx: &mut Context) {
+    pub(super) fn handle_peer_contact(&mut self, cx: &mut Context) {
         if !self.horizon.is_fixed() {
             self.horizon.fix();
-            self.restart_gaps(cx);
+            self.reset_gap_timeouts(cx);
         }
     }
 
     /// Resets the timeouts of all gaps, after a period in which this node could not repair them.
-    pub(super) fn restart_gaps(&mut self, cx: &mut Context) {
+    pub(super) fn reset_gap_timeouts(&mut self, cx: &mut Context) {
         for id in std::mem::take(&mut self.gaps).into_keys() {
-            self.update_state(cx, id);
+            self.update_origin_state(cx, id);
         }
     }
 }

@@ -75,7 +75,7 @@ impl RetainedEvents {
 #[derive(Debug, Default)]
 pub(super) struct Origin {
     /// The sender's node name, or empty until event 1 or a sync supplies it.
-    pub(super) name: NodeName,
+    pub(super) sender_name: NodeName,
     /// The highest sequence number that any peer has reported. It is an unverified hint.
     pub(super) head: u64,
     /// Gaps up to this sequence number are skipped without another repair attempt.
@@ -100,19 +100,19 @@ impl Origin {
     }
 
     /// The sequence number of the first retained event, or one past the cursor if no event is retained.
-    pub(super) fn first_retained(&self) -> u64 {
+    pub(super) fn first_retained_seq(&self) -> u64 {
         self.cursor.unwrap_or(0) + 1 - self.retained.entries.len() as u64
     }
 
     /// The sequence number of the first retained event that was sent at `time` or later.
     pub(super) fn first_seq_since(&self, time: Millis) -> u64 {
         let entries = &self.retained.entries;
-        self.first_retained() + entries.partition_point(|entry| entry.sent_at < time) as u64
+        self.first_retained_seq() + entries.partition_point(|entry| entry.sent_at < time) as u64
     }
 
     /// The event with this sequence number, if it is still retained.
     pub(super) fn retained(&self, seq: u64) -> Option<&StoredEvent> {
-        let index = seq.checked_sub(self.first_retained())?;
+        let index = seq.checked_sub(self.first_retained_seq())?;
         self.retained.entries.get(usize::try_from(index).ok()?)
     }
 
@@ -383,9 +383,9 @@ mod tests {
         // Each entry takes 100 bytes, including its overhead, so the log holds 100 entries.
         (1..=5).for_each(|seq| log.append(1, seq, entry(0, 52)));
         (1..=1000).for_each(|seq| log.append(2, seq, entry(seq as Millis, 52)));
-        assert_eq!(log.get(1).unwrap().first_retained(), 1);
+        assert_eq!(log.get(1).unwrap().first_retained_seq(), 1);
         let busy = log.get(2).unwrap();
-        let first = busy.first_retained();
+        let first = busy.first_retained_seq();
         assert!((900..920).contains(&first), "{first}");
         assert_eq!(busy.sent_at_of(1), first as Millis - 1);
     }

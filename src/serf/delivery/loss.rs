@@ -35,7 +35,7 @@ impl LossReporter {
         self.total = self.total.saturating_add(count);
         let unlogged_count = self
             .unlogged_losses
-            .current(cx.now)
+            .pending_mut(cx.now)
             .entry(sender.clone())
             .or_default();
         *unlogged_count = unlogged_count.saturating_add(count);

@@ -144,14 +144,14 @@ impl Delivery {
         };
         let mut log = EventLog::new(config.event_history_bytes_max);
         for (id, saved) in recovered.iter().flat_map(|recovered| &recovered.cursors) {
-            let sent_at = from_unix_millis(saved.unix_seconds.saturating_mul(1000));
+            let sent_at = from_unix_millis(saved.sent_at_unix_seconds.saturating_mul(1000));
             log.skip_to(
                 *id,
                 saved.seq.min(wire::SEQ_MAX),
                 sent_at.unwrap_or(DISTANT_PAST),
             );
             let origin = log.entry(*id);
-            origin.name = saved.sender.clone();
+            origin.sender_name = saved.sender.clone();
             // If the event at the cursor precedes the horizon, the events after it may be stale too, and must still
             // be checked. This happens if the previous run adopted the cursor from a member that was lagging behind.
             origin.is_past_horizon = !is_rejoining || sent_at >= saved_horizon;
@@ -199,15 +199,15 @@ impl Delivery {
         while let Some((id, origin)) = self.inbox.log.pop_dirty() {
             let cursor = SavedCursor {
                 seq: origin.cursor().unwrap_or(0),
-                unix_seconds: to_unix_millis(origin.last_sent_at()).unwrap_or(0) / 1000,
-                sender: origin.name.clone(),
+                sent_at_unix_seconds: to_unix_millis(origin.last_sent_at()).unwrap_or(0) / 1000,
+                sender: origin.sender_name.clone(),
             };
-            snapshot.handle_cursor(cx.now, id, cursor);
+            snapshot.record_cursor(cx.now, id, cursor);
         }
         if self.inbox.horizon.is_fixed()
             && let Some(horizon) = to_unix_millis(self.inbox.horizon.time())
         {
-            snapshot.handle_horizon(cx.now, horizon);
+            snapshot.record_horizon(cx.now, horizon);
         }
     }
 
@@ -241,7 +241,7 @@ impl Delivery {
         if event.content_len() > limit {
             return Err(ClusterError::EventTooLarge(limit));
         }
-        let id = self.inbox.next_id(cx);
+        let id = self.inbox.next_event_id(cx);
         self.records.clear();
         id.encode(&cx.config.name, &mut self.records);
         self.encoded.clear();
@@ -258,7 +258,7 @@ impl Delivery {
     }
 
     /// Whether an event has a valid ID. Any other event is anonymous.
-    pub(super) fn is_identified(event: &UserEventMessage<'_>) -> bool {
+    pub(super) fn has_event_id(event: &UserEventMessage<'_>) -> bool {
         EventId::decode(event.extensions).is_some()
     }
 
@@ -283,9 +283,9 @@ impl Delivery {
             self.inbox.deliver_ready(cx, history);
             // Do not forward an event that waited in the socket buffer, because receivers would mistake it for a
             // recent event.
-            return is_new && self.socket_delay(cx).is_zero();
+            return is_new && self.socket_buffer_delay(cx).is_zero();
         }
-        let is_new = history.record_anonymous(event);
+        let is_new = history.record_anonymous_event(event);
         if is_new {
             cx.emit(Event::User(event.into()));
             self.inbox.log.append_anonymous(StoredEvent {
@@ -337,17 +337,17 @@ impl Delivery {
     }
 
     /// Whether this node has ever been in contact with another serfling node, as opposed to only Serf agents.
-    pub(super) const fn has_met_serfling(&self) -> bool {
-        self.syncs.has_met_serfling()
+    pub(super) const fn has_had_serfling_peer(&self) -> bool {
+        self.syncs.has_had_serfling_peer()
     }
 
     /// Reports how many of this node's events no other member has confirmed, and whether to wait for a confirmation.
     pub(super) fn handover(&self, cx: &Context, has_failed_members: bool) -> Handover {
         let peer_count = cx.gossip.live_count() - 1;
         // Serf agents cannot confirm events, so for them it is enough that the events were sent.
-        let can_confirm = self.has_met_serfling() && peer_count > cx.gossip.serf_agent_count();
+        let can_confirm = self.has_had_serfling_peer() && peer_count > cx.gossip.serf_agent_count();
         // The failed members may merely be partitioned from this node, in which case they still need its events.
-        let is_isolated = self.has_met_serfling() && peer_count == 0 && has_failed_members;
+        let is_isolated = self.has_had_serfling_peer() && peer_count == 0 && has_failed_members;
         let unconfirmed =
             if can_confirm || is_isolated || !cx.gossip.is_flushed(BroadcastKind::Events) {
                 self.syncs.unconfirmed_event_count(&self.inbox)
@@ -392,8 +392,8 @@ impl Delivery {
     }
 
     /// Handles the extension records of a push/pull state. The state of a Serf agent has no records.
-    pub(super) fn handle_state(&mut self, cx: &mut Context, records: Extensions<'_>) {
-        self.inbox.handle_contact(cx);
+    pub(super) fn handle_push_pull_records(&mut self, cx: &mut Context, records: Extensions<'_>) {
+        self.inbox.handle_peer_contact(cx);
         if let Some(peer) = decode_sender(records) {
             let (peer, summary) = ((*peer).into(), CursorSummary::decode(records));
             self.syncs
@@ -429,7 +429,7 @@ impl Delivery {
 
     /// An upper bound on how long the packet that is being handled waited in the socket buffer. Zero unless this node
     /// has just resumed from a stall.
-    pub(super) fn socket_delay(&self, cx: &Context) -> Duration {
+    pub(super) fn socket_buffer_delay(&self, cx: &Context) -> Duration {
         let stall = self.syncs.last_stall();
         let stall = stall.filter(|stall| now_millis(cx) <= stall.end() + SOCKET_BACKLOG_MILLIS);
         let stall_millis = stall.map_or(0, |stall| stall.end().abs_diff(*stall.start()));
@@ -457,7 +457,7 @@ impl Delivery {
             && u128::from(now.abs_diff(previous_input_millis)) > stall_threshold.as_millis()
         {
             self.syncs.handle_stall(cx, previous_input_millis);
-            self.inbox.restart_gaps(cx);
+            self.inbox.reset_gap_timeouts(cx);
         }
         if is_summary_due {
             self.summary_encoded_at = Some(cx.now);
@@ -483,7 +483,7 @@ impl Delivery {
         if self.is_stopped {
             return None;
         }
-        if self.inbox.has_backlog() {
+        if self.inbox.has_ready_events() {
             return Some(cx.now);
         }
         let deadlines = self.inbox.gaps.values().map(|gap| gap.abandon_at);

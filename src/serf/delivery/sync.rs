@@ -127,7 +127,7 @@ impl SyncScheduler {
     }
 
     /// Whether any serfling node has ever sent this node a summary.
-    pub(super) const fn has_met_serfling(&self) -> bool {
+    pub(super) const fn has_had_serfling_peer(&self) -> bool {
         self.last_summary_sender.is_some()
     }
 
@@ -144,7 +144,7 @@ impl SyncScheduler {
         self.last_summary_sender = Some(peer.clone());
         for head in &summary.heads {
             if inbox.record_head(cx, *head) {
-                inbox.update_state(cx, head.origin);
+                inbox.update_origin_state(cx, head.origin);
             }
         }
         let timing = cx.gossip.timing();
@@ -239,7 +239,7 @@ impl SyncScheduler {
 
     /// Opens a sync if one is due.
     pub(super) fn handle_timeout(&mut self, cx: &mut Context, inbox: &mut Inbox) {
-        if inbox.has_backlog()
+        if inbox.has_ready_events()
             || self
                 .poll_timeout(cx, inbox)
                 .is_none_or(|deadline| deadline > cx.now)
@@ -249,9 +249,11 @@ impl SyncScheduler {
         let peer = self.next_sync_peer.take().or_else(|| {
             let gaps = inbox.gaps.iter();
             match gaps.min_by_key(|(_, gap)| gap.retry_at) {
-                Some((id, gap)) => {
-                    self.choose_peer(cx, gap, inbox.log.get(*id).map(|origin| &origin.name))
-                }
+                Some((id, gap)) => self.choose_peer(
+                    cx,
+                    gap,
+                    inbox.log.get(*id).map(|origin| &origin.sender_name),
+                ),
                 None => self.choose_peer(cx, self.handover.as_ref()?, None),
             }
         });
@@ -495,7 +497,7 @@ impl SyncScheduler {
         };
         self.batch_bytes = batch_bytes.clamp(BATCH_BYTES_MIN, BATCH_BYTES_MAX);
         history.adopt_floors(cx.now, &response.floors, FloorTrust::Verified);
-        inbox.handle_contact(cx);
+        inbox.handle_peer_contact(cx);
         exchange::apply_response(cx, inbox, history, (&message.from, requested_at), response)
     }
 }

@@ -108,7 +108,7 @@ pub(super) struct SyncRequest {
     /// A random value that the response must echo, which prevents replay attacks.
     pub(super) nonce: u64,
     /// The maximum age of events from origins without a cursor, in milliseconds.
-    pub(super) max_age: u64,
+    pub(super) max_age_ms: u64,
     /// The responder stops adding events once they total this many bytes.
     pub(super) bytes_max: u64,
     /// All cursors of the requester, sorted by origin.
@@ -130,15 +130,15 @@ pub(super) struct Offer<'a> {
     /// The responder's cursor.
     pub(super) last_seq: u64,
     /// The first event that the responder retains.
-    pub(super) first_retained: u64,
+    pub(super) first_retained_seq: u64,
     /// The sequence number just before the first offered event. A requester without a cursor adopts `base_seq` as its
     /// cursor if event `base_seq` is stale.
-    pub(super) base: u64,
+    pub(super) base_seq: u64,
     /// A lower bound on the age of event `base_seq`, in milliseconds.
-    pub(super) base_age: u64,
+    pub(super) base_age_ms: u64,
     /// The name of the node that sent the events. Omitted (empty) if the requester already has a cursor for the
     /// origin.
-    pub(super) name: Cow<'a, str>,
+    pub(super) sender_name: Cow<'a, str>,
 }
 
 /// The response to a [`SyncRequest`].
@@ -220,7 +220,7 @@ impl<'a> SyncMessage<'a> {
         writer.push(item::FROM, &[], Some(&lossless::to_bytes(&self.from)));
         writer.push(item::TO, &[], Some(&lossless::to_bytes(&self.to)));
         if let Some(request) = &self.request {
-            let numbers = [request.nonce, request.max_age, request.bytes_max];
+            let numbers = [request.nonce, request.max_age_ms, request.bytes_max];
             writer.push(item::REQUEST, &numbers, None);
             for (origin, seq) in &request.cursors {
                 writer.push(item::CURSOR, &[*origin, *seq], None);
@@ -231,20 +231,20 @@ impl<'a> SyncMessage<'a> {
             let numbers = [response.nonce, event, query, response.is_truncated.into()];
             writer.push(item::RESPONSE, &numbers, None);
             for sample in &response.floors.recent_queries {
-                writer.push(item::RECENT_QUERY, &[sample.age, sample.ltime], None);
+                writer.push(item::RECENT_QUERY, &[sample.age_ms, sample.ltime], None);
             }
             for offer in &response.offers {
                 let numbers = [
                     offer.origin,
                     offer.last_seq,
-                    offer.first_retained,
-                    offer.base,
-                    offer.base_age,
+                    offer.first_retained_seq,
+                    offer.base_seq,
+                    offer.base_age_ms,
                 ];
                 writer.push(
                     item::OFFER,
                     &numbers,
-                    Some(&lossless::to_bytes(&offer.name)),
+                    Some(&lossless::to_bytes(&offer.sender_name)),
                 );
             }
             for (age, event) in &response.events {
@@ -281,7 +281,7 @@ impl<'a> SyncMessage<'a> {
                 let [nonce, max_age, bytes_max] = read_uints(value)?;
                 self.request = Some(SyncRequest {
                     nonce,
-                    max_age,
+                    max_age_ms: max_age,
                     bytes_max,
                     cursors: Vec::new(),
                 });
@@ -307,7 +307,7 @@ impl<'a> SyncMessage<'a> {
                 let [age, ltime] = read_uints(value)?;
                 let samples = &mut self.response.as_mut()?.floors.recent_queries;
                 if samples.len() < QUERY_SAMPLES_MAX {
-                    samples.push(QuerySample { age, ltime });
+                    samples.push(QuerySample { age_ms: age, ltime });
                 }
             }
             item::OFFER => {
@@ -318,10 +318,10 @@ impl<'a> SyncMessage<'a> {
                 let offer = Offer {
                     origin,
                     last_seq,
-                    first_retained,
-                    base,
-                    base_age,
-                    name: decode_node_name(name).filter(|_| is_valid)?,
+                    first_retained_seq: first_retained,
+                    base_seq: base,
+                    base_age_ms: base_age,
+                    sender_name: decode_node_name(name).filter(|_| is_valid)?,
                 };
                 self.response.as_mut()?.offers.push(offer);
             }
@@ -348,7 +348,7 @@ mod tests {
             to: "b".into(),
             request: Some(SyncRequest {
                 nonce: 1,
-                max_age: 2,
+                max_age_ms: 2,
                 bytes_max: 3,
                 cursors: vec![(4, 5)],
             }),
@@ -357,16 +357,19 @@ mod tests {
                 floors: LamportFloors {
                     event: 7,
                     query: 8,
-                    recent_queries: vec![QuerySample { age: 15, ltime: 3 }],
+                    recent_queries: vec![QuerySample {
+                        age_ms: 15,
+                        ltime: 3,
+                    }],
                 },
                 is_truncated: true,
                 offers: vec![Offer {
                     origin: 9,
                     last_seq: 12,
-                    first_retained: 10,
-                    base: 11,
-                    base_age: 13,
-                    name: "c".into(),
+                    first_retained_seq: 10,
+                    base_seq: 11,
+                    base_age_ms: 13,
+                    sender_name: "c".into(),
                 }],
                 events: vec![(14, b"e")],
             }),

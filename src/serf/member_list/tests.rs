@@ -118,7 +118,7 @@ fn leave_intent_distinguishes_leave_from_failure() {
 #[test]
 fn status_records_start_time_and_reporter() {
     let mut fixture = Fixture::new();
-    let last_change = |fixture: &Fixture| fixture.members.status_since("a");
+    let last_change = |fixture: &Fixture| fixture.members.last_status_change("a");
     let status_change = |since, from| {
         Some(StatusChange {
             at: since,
@@ -360,7 +360,7 @@ fn node_pruned_while_running_returns_only_by_rejoining() {
     fixture.advance(Duration::from_secs(60));
     assert_eq!(fixture.join_or_refute_intent("a", 6), Ignore);
     assert!(
-        !fixture.members.remove_tombstone("a"),
+        !fixture.members.clear_tombstone_on_ack("a"),
         "the node has been running since the prune"
     );
     assert_eq!(fixture.join_or_refute_intent("a", 7), Rebroadcast);
@@ -370,7 +370,7 @@ fn node_pruned_while_running_returns_only_by_rejoining() {
     fixture.report_failed("b");
     assert_eq!(fixture.drain_events(), Vec::<String>::new());
     assert!(
-        fixture.members.remove_tombstone("b"),
+        fixture.members.clear_tombstone_on_ack("b"),
         "the node has restarted"
     );
     // A duplicate of the prune arrives from another node.

@@ -60,7 +60,7 @@ impl QueryFilters {
     ) -> Result<usize, FilterError> {
         let mut budget = Budget::for_query();
         let match_count = apply_filters(filters, nodes.collect(), &mut budget);
-        self.total_steps += budget.steps();
+        self.total_steps += budget.charged_steps();
         match_count
     }
 }

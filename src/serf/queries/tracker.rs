@@ -268,7 +268,7 @@ fn schedule_round(cx: &mut Context, query_id: QueryId, age: Duration) -> TimerKe
     let interval_max = interval_min.saturating_mul(BACKOFF_GOSSIP_INTERVALS_MAX);
     let interval = (age / BACKOFF_DIVISOR).clamp(interval_min, interval_max);
     cx.timers
-        .insert(cx.now + interval, Timer::QueryRound(query_id))
+        .insert(cx.now + interval, Timer::QueryRetransmission(query_id))
 }
 
 /// Why a member with this status cannot reply, or `None` if it can.

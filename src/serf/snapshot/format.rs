@@ -67,7 +67,7 @@ impl LastRun {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum AfterLeave {
     /// The node does not rejoin until it is explicitly joined.
-    StayAway,
+    DoNotRejoin,
     /// The node rejoins the members in its snapshot.
     Rejoin,
 }
@@ -106,7 +106,7 @@ pub struct SavedCursor {
     /// The sequence number of the last event.
     pub seq: u64,
     /// When that event was sent, in seconds since the Unix epoch; 0 if that is unknown.
-    pub unix_seconds: u64,
+    pub sent_at_unix_seconds: u64,
     /// The sender's name; empty if it is unknown.
     pub sender: NodeName,
 }
@@ -174,12 +174,12 @@ pub struct Recovered {
     /// The time before which events are stale, in milliseconds since the Unix epoch.
     pub horizon: Option<u64>,
     /// The events that were queued for handlers at shutdown, oldest first.
-    pub unhandled: Vec<UnhandledEvent>,
+    pub unhandled_events: Vec<UnhandledEvent>,
     /// The event clock at the time when the cursors were last written. If the file has a higher event clock, a Serf
     /// agent has delivered events since, and the cursors are outdated.
     pub(super) cursor_clock: u64,
     /// Number of other nodes that were alive when this node left. Zero if this node has joined a cluster since.
-    pub left_behind: usize,
+    pub former_peer_count: usize,
 }
 
 impl Recovered {
@@ -206,20 +206,20 @@ impl Recovered {
         }
         // The local node is always listed, so a second entry means that the node has joined a cluster since it left.
         if state.alive.len() > 1 {
-            state.left_behind = 0;
+            state.former_peer_count = 0;
         }
         // A Serf agent that uses the file advances the event clock, but leaves serfling's comment lines unchanged.
         // The cursors then do not cover the events that the Serf agent has delivered.
         let is_outdated = state.has_delivery_state() && state.clocks.event > state.cursor_clock;
         if is_outdated {
             state.cursors.clear();
-            state.unhandled.clear();
+            state.unhandled_events.clear();
             state.horizon = None;
         }
         if malformed_count > 0 {
             warn!("serf: Ignoring {malformed_count} malformed lines in the snapshot");
         }
-        let discarded_count = event_line_count - state.unhandled.len();
+        let discarded_count = event_line_count - state.unhandled_events.len();
         if discarded_count > 0 {
             warn!(
                 "serf: Lost {discarded_count} events that the snapshot had saved for handlers: the node has left, a Serf agent has used the file, or the file is damaged"
@@ -234,7 +234,7 @@ impl Recovered {
     /// Whether there is any state about event delivery: cursors, a horizon or unhandled events. This state is valid
     /// only while the event clock does not exceed `cursor_clock`.
     pub(super) fn has_delivery_state(&self) -> bool {
-        self.horizon.is_some() || !self.cursors.is_empty() || !self.unhandled.is_empty()
+        self.horizon.is_some() || !self.cursors.is_empty() || !self.unhandled_events.is_empty()
     }
 
     /// All nodes except `name`, with alive nodes first.
@@ -255,22 +255,24 @@ impl Recovered {
                 self.alive.remove(value);
                 self.failed.remove(value);
             }
-            "leave" if after_leave == AfterLeave::StayAway => {
+            "leave" if after_leave == AfterLeave::DoNotRejoin => {
                 let peer_count = self.alive.len().saturating_sub(1);
-                let left_behind = if peer_count > 0 {
+                let former_peer_count = if peer_count > 0 {
                     peer_count
                 } else {
-                    self.left_behind
+                    self.former_peer_count
                 };
                 *self = Self {
-                    left_behind,
+                    former_peer_count,
                     ..Self::default()
                 };
             }
             "leave" | "coordinate" => {}
             UNHANDLED_KEY => {
                 let event = UnhandledEvent::parse(value);
-                return event.map(|event| self.unhandled.push(event)).is_some();
+                return event
+                    .map(|event| self.unhandled_events.push(event))
+                    .is_some();
             }
             "#cursor" => return self.apply_cursor_line(value).is_some(),
             "#cursor-clock" => {
@@ -303,7 +305,7 @@ impl Recovered {
         let origin = u64::from_str_radix(fields.next()?, 16).ok()?;
         let cursor = SavedCursor {
             seq: fields.next()?.parse().ok()?,
-            unix_seconds: fields.next()?.parse().ok()?,
+            sent_at_unix_seconds: fields.next()?.parse().ok()?,
             sender: fields.next()?.into(),
         };
         if self

@@ -27,7 +27,7 @@ fn parse_snapshot(bytes: &[u8], after_leave: AfterLeave) -> Snapshot {
 }
 
 fn recovered(bytes: &[u8]) -> Recovered {
-    parse_snapshot(bytes, AfterLeave::StayAway)
+    parse_snapshot(bytes, AfterLeave::DoNotRejoin)
         .recovered()
         .clone()
 }
@@ -96,7 +96,7 @@ impl Fixture {
     }
 
     fn record_members(&mut self, event: &MemberEvent) {
-        self.snapshot.handle_members(self.now, event);
+        self.snapshot.record_member_event(self.now, event);
         self.execute_commands();
     }
 
@@ -109,7 +109,7 @@ impl Fixture {
             event_witnessed,
             query_witnessed: 0,
         };
-        self.snapshot.handle_clocks(self.now, clocks);
+        self.snapshot.record_clocks(self.now, clocks);
         self.execute_commands();
     }
 
@@ -122,16 +122,16 @@ use MemberEventKind::{Failed, Join, Leave, Reap};
 
 #[test]
 fn markers_distinguish_a_crash_from_a_clean_shutdown() {
-    let mut fixture = Fixture::new(b"", AfterLeave::StayAway);
+    let mut fixture = Fixture::new(b"", AfterLeave::DoNotRejoin);
     let last_run =
-        |fixture: &Fixture| parse_snapshot(&fixture.file, AfterLeave::StayAway).last_run();
+        |fixture: &Fixture| parse_snapshot(&fixture.file, AfterLeave::DoNotRejoin).last_run();
     assert_eq!(last_run(&fixture), LastRun::Unknown);
-    fixture.snapshot.start(fixture.now);
+    fixture.snapshot.record_startup(fixture.now);
     fixture.record_members(&member_event(Join, "a", 1));
     fixture.snapshot.flush(fixture.now);
     fixture.execute_commands();
     assert_eq!(last_run(&fixture), LastRun::Killed);
-    fixture.snapshot.end(fixture.now);
+    fixture.snapshot.record_shutdown(fixture.now);
     fixture.execute_commands();
     assert_eq!(last_run(&fixture), LastRun::CleanShutdown);
     // A line after the shutdown marker shows that a Serf agent, which writes no markers, has used the file since.
@@ -141,7 +141,7 @@ fn markers_distinguish_a_crash_from_a_clean_shutdown() {
 
 #[test]
 fn snapshot_written_by_serf_is_recovered() {
-    let snapshot = parse_snapshot(SERF_SNAPSHOT, AfterLeave::StayAway);
+    let snapshot = parse_snapshot(SERF_SNAPSHOT, AfterLeave::DoNotRejoin);
     let expected = Recovered {
         alive: node_map(&[("a", 26001)]),
         clocks: Clocks {
@@ -159,7 +159,7 @@ fn snapshot_written_by_serf_is_recovered() {
 #[test]
 fn comments_and_coordinates_are_skipped() {
     let text = b"# hand-made\ncoordinate: {\"Vec\":[0]}\nalive: a 127.0.0.1:1\n";
-    let snapshot = parse_snapshot(text, AfterLeave::StayAway);
+    let snapshot = parse_snapshot(text, AfterLeave::DoNotRejoin);
     assert_eq!(snapshot.recovered().alive, node_map(&[("a", 1)]));
     assert_eq!(snapshot.poll_timeout(), None);
 }
@@ -193,7 +193,7 @@ fn former_peer_count_persists_from_leave_until_rejoin() {
     let mut text = b"alive: me 127.0.0.1:1\nalive: a 127.0.0.1:2\nalive: b 127.0.0.1:3\n".to_vec();
     let mut former_peer_count_after = |line: &str| {
         text.extend_from_slice(line.as_bytes());
-        recovered(&text).left_behind
+        recovered(&text).former_peer_count
     };
     assert_eq!(former_peer_count_after(""), 0);
     assert_eq!(former_peer_count_after("leave\n"), 2);
@@ -224,7 +224,7 @@ fn zero_filled_regions_are_ignored() {
     let mut text = b"alive: a 127.0.0.1:1\n".to_vec();
     text.extend([0; 10_000]);
     text.extend(b"alive: b 127.0.0.1:2\nclock: 4\nalive: \0\0\0\0 127.0.0.1:3\n\0\0\0");
-    let fixture = Fixture::new(&text, AfterLeave::StayAway);
+    let fixture = Fixture::new(&text, AfterLeave::DoNotRejoin);
     let state = fixture.snapshot.recovered();
     assert_eq!(state.alive, node_map(&[("a", 1), ("b", 2)]));
     assert_eq!(state.clocks.member, 4);
@@ -233,7 +233,7 @@ fn zero_filled_regions_are_ignored() {
         (1, false)
     );
     // Zeros at the end alone are reason enough to replace the file.
-    let fixture = Fixture::new(b"alive: a 127.0.0.1:1\n\0\0\0", AfterLeave::StayAway);
+    let fixture = Fixture::new(b"alive: a 127.0.0.1:1\n\0\0\0", AfterLeave::DoNotRejoin);
     assert_eq!(
         (fixture.replace_count, fixture.file.contains(&0)),
         (1, false)
@@ -253,7 +253,7 @@ fn malformed_snapshot_lines_are_ignored() {
         "",
     ] {
         let text = format!("alive: a 127.0.0.1:1\nclock: 5\n{malformed_line}\n");
-        let snapshot = parse_snapshot(text.as_bytes(), AfterLeave::StayAway);
+        let snapshot = parse_snapshot(text.as_bytes(), AfterLeave::DoNotRejoin);
         assert_eq!(
             *snapshot.recovered(),
             recovered(b"alive: a 127.0.0.1:1\nclock: 5\n")
@@ -270,7 +270,7 @@ fn lines_that_are_too_long_are_ignored() {
 
 #[test]
 fn member_events_and_latest_clocks_are_appended_in_one_write() {
-    let mut fixture = Fixture::new(b"", AfterLeave::StayAway);
+    let mut fixture = Fixture::new(b"", AfterLeave::DoNotRejoin);
     fixture.record_members(&member_event(Join, "a", 1));
     fixture.record_members(&member_event(Join, "b b", 2));
     for ltime in 1..=5 {
@@ -287,7 +287,7 @@ fn member_events_and_latest_clocks_are_appended_in_one_write() {
 
 #[test]
 fn long_flush_interval_defers_writes_but_not_the_shutdown() {
-    let mut fixture = Fixture::new(b"", AfterLeave::StayAway);
+    let mut fixture = Fixture::new(b"", AfterLeave::DoNotRejoin);
     fixture
         .snapshot
         .set_flush_interval(Duration::from_secs(600));
@@ -296,7 +296,7 @@ fn long_flush_interval_defers_writes_but_not_the_shutdown() {
         fixture.advance(Duration::from_secs(10));
     }
     assert_eq!(fixture.append_count, 1);
-    fixture.snapshot.end(fixture.now);
+    fixture.snapshot.record_shutdown(fixture.now);
     fixture.advance(Duration::ZERO);
     assert_eq!(recovered(&fixture.file).clocks.event, 90);
 }
@@ -305,7 +305,7 @@ fn long_flush_interval_defers_writes_but_not_the_shutdown() {
 /// restart.
 #[test]
 fn witnessed_clock_is_persisted_separately() {
-    let mut fixture = Fixture::new(b"", AfterLeave::StayAway);
+    let mut fixture = Fixture::new(b"", AfterLeave::DoNotRejoin);
     fixture.record_clocks([0, 5, 0, 0]);
     fixture.record_clocks([0, 0, 0, 8]);
     fixture.advance(FLUSH_INTERVAL);
@@ -328,7 +328,7 @@ fn witnessed_clock_is_persisted_separately() {
 
 #[test]
 fn unchanged_state_causes_no_write() {
-    let mut fixture = Fixture::new(b"", AfterLeave::StayAway);
+    let mut fixture = Fixture::new(b"", AfterLeave::DoNotRejoin);
     fixture.record_members(&member_event(Join, "a", 1));
     fixture.record_clocks([0, 5, 0, 0]);
     fixture.advance(FLUSH_INTERVAL);
@@ -341,7 +341,7 @@ fn unchanged_state_causes_no_write() {
 
 #[test]
 fn snapshot_records_latest_member_address() {
-    let mut fixture = Fixture::new(b"", AfterLeave::StayAway);
+    let mut fixture = Fixture::new(b"", AfterLeave::DoNotRejoin);
     fixture.record_members(&member_event(Join, "a", 1));
     fixture.record_members(&member_event(Failed, "a", 1));
     fixture.record_members(&member_event(Join, "a", 2));
@@ -351,7 +351,7 @@ fn snapshot_records_latest_member_address() {
 
 #[test]
 fn failed_nodes_are_remembered_until_reaped() {
-    let mut fixture = Fixture::new(b"", AfterLeave::StayAway);
+    let mut fixture = Fixture::new(b"", AfterLeave::DoNotRejoin);
     for name in ["a", "b", "c"] {
         fixture.record_members(&member_event(Join, name, 1));
         fixture.record_members(&member_event(Failed, name, 1));
@@ -377,10 +377,10 @@ fn failed_nodes_are_remembered_until_reaped() {
 
 #[test]
 fn leave_is_flushed_and_ends_recording() {
-    let mut fixture = Fixture::new(b"", AfterLeave::StayAway);
+    let mut fixture = Fixture::new(b"", AfterLeave::DoNotRejoin);
     fixture.record_members(&member_event(Join, "a", 1));
     fixture.record_clocks([0, 3, 0, 0]);
-    fixture.snapshot.handle_leave(fixture.now);
+    fixture.snapshot.record_leave(fixture.now);
     fixture.execute_commands();
     assert!(fixture.text().contains("leave\n"));
     assert_eq!(fixture.sync_count, 1);
@@ -392,13 +392,13 @@ fn leave_is_flushed_and_ends_recording() {
 
 #[test]
 fn large_file_is_compacted() {
-    let mut fixture = Fixture::new(b"", AfterLeave::StayAway);
+    let mut fixture = Fixture::new(b"", AfterLeave::DoNotRejoin);
     fixture.record_members(&member_event(Join, "keep", 1));
     for round in 0..4000_u16 {
         fixture.record_members(&member_event(Join, "flapping", round));
         fixture.record_members(&member_event(Failed, "flapping", round));
         fixture.advance(FLUSH_INTERVAL);
-        assert!(fixture.file.len() as u64 <= COMPACT_BYTES_MIN);
+        assert!(fixture.file.len() as u64 <= COMPACTION_THRESHOLD_MIN);
     }
     assert!(
         (1..10).contains(&fixture.replace_count),
@@ -414,7 +414,7 @@ fn large_file_is_compacted() {
 
 #[test]
 fn compaction_threshold_grows_with_the_cluster() {
-    let mut fixture = Fixture::new(b"", AfterLeave::StayAway);
+    let mut fixture = Fixture::new(b"", AfterLeave::DoNotRejoin);
     let long_name = "x".repeat(200);
     for n in 0..5000 {
         fixture.record_members(&member_event(Join, &format!("{long_name}{n}"), 1));
@@ -430,7 +430,7 @@ fn compaction_threshold_grows_with_the_cluster() {
 
 #[test]
 fn failed_write_is_retried_as_a_rewrite() {
-    let mut fixture = Fixture::new(b"", AfterLeave::StayAway);
+    let mut fixture = Fixture::new(b"", AfterLeave::DoNotRejoin);
     fixture.record_members(&member_event(Join, "a", 1));
     fixture.now += FLUSH_INTERVAL;
     fixture.snapshot.handle_timeout(fixture.now);
@@ -458,11 +458,11 @@ fn failed_write_is_retried_as_a_rewrite() {
 
 #[test]
 fn changes_during_a_slow_write_are_written_together() {
-    let mut fixture = Fixture::new(b"", AfterLeave::StayAway);
+    let mut fixture = Fixture::new(b"", AfterLeave::DoNotRejoin);
     for port in 0..3 {
         fixture
             .snapshot
-            .handle_members(fixture.now, &member_event(Join, &format!("n{port}"), port));
+            .record_member_event(fixture.now, &member_event(Join, &format!("n{port}"), port));
         fixture.now += FLUSH_INTERVAL;
         fixture.snapshot.handle_timeout(fixture.now);
     }
@@ -475,7 +475,7 @@ fn changes_during_a_slow_write_are_written_together() {
     fixture.snapshot.handle_write_error(fixture.now);
     fixture
         .snapshot
-        .handle_members(fixture.now, &member_event(Failed, "n1", 1));
+        .record_member_event(fixture.now, &member_event(Failed, "n1", 1));
     fixture.snapshot.flush(fixture.now);
     fixture.execute_commands();
     assert_eq!(
@@ -491,12 +491,12 @@ fn changes_during_a_slow_write_are_written_together() {
 
 #[test]
 fn changes_during_a_hanging_write_are_bounded() {
-    let mut fixture = Fixture::new(b"", AfterLeave::StayAway);
+    let mut fixture = Fixture::new(b"", AfterLeave::DoNotRejoin);
     for has_failed_before in [false, true] {
         for round in 0..20_000_u16 {
             for kind in [Join, Failed] {
                 let event = member_event(kind, &format!("node {}", round % 100), round);
-                fixture.snapshot.handle_members(fixture.now, &event);
+                fixture.snapshot.record_member_event(fixture.now, &event);
             }
             // No command is polled in this loop, as if a write were hanging, so the changes accumulate across flush
             // intervals.
@@ -506,7 +506,7 @@ fn changes_during_a_hanging_write_are_bounded() {
             }
             let unwritten_bytes = fixture.snapshot.unwritten_lines.len();
             assert!(
-                unwritten_bytes as u64 <= COMPACT_BYTES_MIN,
+                unwritten_bytes as u64 <= COMPACTION_THRESHOLD_MIN,
                 "{unwritten_bytes}"
             );
         }
@@ -528,12 +528,12 @@ fn changes_during_a_hanging_write_are_bounded() {
 
 #[test]
 fn flush_is_retried_after_write_error() {
-    let mut fixture = Fixture::new(b"alive: a 127", AfterLeave::StayAway);
+    let mut fixture = Fixture::new(b"alive: a 127", AfterLeave::DoNotRejoin);
     assert_eq!(fixture.replace_count, 1);
     fixture.snapshot.handle_write_error(fixture.now);
     fixture
         .snapshot
-        .handle_members(fixture.now, &member_event(Join, "a", 1));
+        .record_member_event(fixture.now, &member_event(Join, "a", 1));
     let command = fixture.snapshot.poll_command();
     assert_eq!(command, None);
     fixture.snapshot.flush(fixture.now);
@@ -548,7 +548,7 @@ fn flush_is_retried_after_write_error() {
 
 #[test]
 fn names_with_line_breaks_cannot_inject_lines() {
-    let mut fixture = Fixture::new(b"", AfterLeave::StayAway);
+    let mut fixture = Fixture::new(b"", AfterLeave::DoNotRejoin);
     fixture.record_members(&member_event(Join, "x 127.0.0.1:1\nclock: 99\nalive: y", 1));
     fixture.advance(FLUSH_INTERVAL);
     assert_eq!(fixture.text(), "");
@@ -562,7 +562,7 @@ proptest! {
             prop_oneof![Just(b'\n'), Just(0), Just(b' '), Just(b':'), any::<u8>()], 0..300
         ),
     ) {
-        let mut fixture = Fixture::new(&bytes, AfterLeave::StayAway);
+        let mut fixture = Fixture::new(&bytes, AfterLeave::DoNotRejoin);
         fixture.record_members(&member_event(Join, "a", 1));
         fixture.advance(FLUSH_INTERVAL);
         prop_assert!(recovered(&fixture.file).alive.get("a") == Some(&addr(1)));
@@ -573,7 +573,7 @@ proptest! {
     fn recovered_members_match_the_event_history(
         events in proptest::collection::vec((0usize..4, 0usize..4, 0u64..3), 0..60),
     ) {
-        let mut fixture = Fixture::new(b"", AfterLeave::StayAway);
+        let mut fixture = Fixture::new(b"", AfterLeave::DoNotRejoin);
         let mut expected = BTreeMap::new();
         for (kind, name, delay_steps) in events {
             let name = ["a", "b", "c", "d"][name];
@@ -595,18 +595,18 @@ proptest! {
 fn record_delivery(fixture: &mut Fixture, seq: u64) {
     let cursor = SavedCursor {
         seq,
-        unix_seconds: 1_800_000_000,
+        sent_at_unix_seconds: 1_800_000_000,
         sender: "web 1".into(),
     };
-    fixture.snapshot.handle_horizon(fixture.now, 5000);
-    fixture.snapshot.handle_cursor(fixture.now, 0xabc, cursor);
+    fixture.snapshot.record_horizon(fixture.now, 5000);
+    fixture.snapshot.record_cursor(fixture.now, 0xabc, cursor);
     fixture.record_clocks([0, seq, 0, 0]);
     fixture.advance(FLUSH_INTERVAL);
 }
 
 #[test]
 fn cursors_and_horizon_are_comments_that_survive_compaction() {
-    let mut fixture = Fixture::new(b"", AfterLeave::StayAway);
+    let mut fixture = Fixture::new(b"", AfterLeave::DoNotRejoin);
     record_delivery(&mut fixture, 7);
     let lines = "#horizon: 5000\n#cursor: 0000000000000abc 7 1800000000 web 1\n#cursor-clock: 7\nevent-clock: 7\n";
     assert_eq!(String::from_utf8_lossy(&fixture.file), lines);
@@ -616,14 +616,14 @@ fn cursors_and_horizon_are_comments_that_survive_compaction() {
 
 #[test]
 fn cursors_are_void_after_serf_has_delivered_more_events() {
-    let mut fixture = Fixture::new(b"", AfterLeave::StayAway);
+    let mut fixture = Fixture::new(b"", AfterLeave::DoNotRejoin);
     record_delivery(&mut fixture, 7);
     let file = [&fixture.file[..], b"event-clock: 9\n"].concat();
-    let mut fixture = Fixture::new(&file, AfterLeave::StayAway);
+    let mut fixture = Fixture::new(&file, AfterLeave::DoNotRejoin);
     let state = fixture.snapshot.recovered();
     assert_eq!((state.cursors.len(), state.horizon), (0, None));
     // A later write must not make the old cursor look current.
-    fixture.snapshot.handle_horizon(fixture.now, 6000);
+    fixture.snapshot.record_horizon(fixture.now, 6000);
     fixture.advance(FLUSH_INTERVAL);
     let state = recovered(&fixture.file);
     assert_eq!((state.cursors.len(), state.horizon), (0, Some(6000)));
@@ -631,10 +631,13 @@ fn cursors_are_void_after_serf_has_delivered_more_events() {
 
 #[test]
 fn leave_voids_the_cursors_unless_the_node_will_rejoin() {
-    for (after_leave, seq) in [(AfterLeave::StayAway, None), (AfterLeave::Rejoin, Some(8))] {
+    for (after_leave, seq) in [
+        (AfterLeave::DoNotRejoin, None),
+        (AfterLeave::Rejoin, Some(8)),
+    ] {
         let mut fixture = Fixture::new(b"", after_leave);
         record_delivery(&mut fixture, 7);
-        fixture.snapshot.handle_leave(fixture.now);
+        fixture.snapshot.record_leave(fixture.now);
         record_delivery(&mut fixture, 8);
         let snapshot = parse_snapshot(&fixture.file, after_leave);
         assert_eq!(
@@ -669,12 +672,12 @@ fn file_with_unhandled_events(has_left: bool) -> Vec<u8> {
     let mut fixture = Fixture::new(b"", AfterLeave::Rejoin);
     fixture.record_clocks([0, 2, 0, 0]);
     if has_left {
-        fixture.snapshot.handle_leave(fixture.now);
+        fixture.snapshot.record_leave(fixture.now);
     }
     fixture
         .snapshot
-        .save_unhandled(fixture.now, unhandled_events());
-    fixture.snapshot.end(fixture.now);
+        .save_unhandled_events(fixture.now, unhandled_events());
+    fixture.snapshot.record_shutdown(fixture.now);
     fixture.execute_commands();
     fixture.file
 }
@@ -685,7 +688,7 @@ fn unhandled_events_are_returned_to_one_run_only() {
         let mut fixture = Fixture::new(&file_with_unhandled_events(has_left), AfterLeave::Rejoin);
         assert_eq!(fixture.snapshot.last_run(), LastRun::CleanShutdown);
         assert_eq!(
-            fixture.snapshot.take_unhandled(fixture.now),
+            fixture.snapshot.take_unhandled_events(fixture.now),
             unhandled_events()
         );
         fixture.advance(Duration::ZERO);
@@ -701,8 +704,8 @@ fn unhandled_events_are_void_after_a_leave_or_a_run_of_serf() {
     ]
     .concat();
     for file in [file_with_unhandled_events(true), file_after_serf_run] {
-        let fixture = Fixture::new(&file, AfterLeave::StayAway);
-        assert_eq!(fixture.snapshot.recovered().unhandled, []);
+        let fixture = Fixture::new(&file, AfterLeave::DoNotRejoin);
+        assert_eq!(fixture.snapshot.recovered().unhandled_events, []);
         assert!(!fixture.text().contains("#unhandled"));
     }
 }

@@ -164,7 +164,7 @@ fn cluster_is_found_only_once_name_is_undisputed() {
             config.snapshot = Some(Snapshot::new(
                 Instant::now(),
                 contents,
-                AfterLeave::StayAway,
+                AfterLeave::DoNotRejoin,
             ));
         });
         assert!(!fixture.serf.has_found_cluster());

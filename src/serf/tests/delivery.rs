@@ -154,7 +154,7 @@ fn forged_gaps_take_bounded_memory() {
 
 #[test]
 fn events_after_shutdown_are_left_for_the_next_run() {
-    let snapshot = Snapshot::new(Instant::now(), b"", AfterLeave::StayAway);
+    let snapshot = Snapshot::new(Instant::now(), b"", AfterLeave::DoNotRejoin);
     let mut fixture = Fixture::isolated(|config| config.snapshot = Some(snapshot));
     fixture.receive_encoded_state(false, &empty_state());
     receive_event(&mut fixture, [7, 1], 1);
@@ -190,7 +190,7 @@ fn saved_join_and_event_times_include_a_suspend() {
     for is_joining in [false, true] {
         SUSPENDED.set(Duration::ZERO);
         let mut fixture = Fixture::isolated(|config| {
-            config.snapshot = Some(Snapshot::new(Instant::now(), b"", AfterLeave::StayAway));
+            config.snapshot = Some(Snapshot::new(Instant::now(), b"", AfterLeave::DoNotRejoin));
             config.wall_clock = Some(Duration::from_secs(1000));
             config.suspended_time = Some(|| SUSPENDED.get());
         });
@@ -217,7 +217,10 @@ fn saved_join_and_event_times_include_a_suspend() {
             assert_eq!(saved_state(&fixture).horizon, Some(4_600_001));
         } else {
             let [origin, _] = send_event(&mut fixture);
-            assert_eq!(saved_state(&fixture).cursors[&origin].unix_seconds, 4600);
+            assert_eq!(
+                saved_state(&fixture).cursors[&origin].sent_at_unix_seconds,
+                4600
+            );
         }
     }
 }

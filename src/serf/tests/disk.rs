@@ -160,7 +160,7 @@ fn tag_change_backlog_spans_multiple_writes() {
 fn tag_writes_do_not_starve_snapshot() {
     let mut fixture = Fixture::with_config(|config| {
         config.tags_file = Some("tags".into());
-        config.snapshot = Some(Snapshot::new(Instant::now(), b"", AfterLeave::StayAway));
+        config.snapshot = Some(Snapshot::new(Instant::now(), b"", AfterLeave::DoNotRejoin));
     });
     fixture.add_member("n2", 2);
     fixture.advance(Duration::from_secs(1));

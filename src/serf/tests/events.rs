@@ -1,7 +1,7 @@
 //! Tests of user events: delivery, ordering, backpressure, size limits, and retention in the event history.
 
 use super::*;
-use crate::gossip::codec::stream::USER_STATE_BYTES_MAX;
+use crate::gossip::codec::stream::OUTBOUND_USER_STATE_BYTES_MAX;
 
 fn user_event<'a>(ltime: u64, name: &'a str) -> UserEventMessage<'a> {
     let (coalesce, payload) = (false, &b"x"[..]);
@@ -272,7 +272,11 @@ fn event_flood_keeps_history_bounded_and_recent() {
     // After 8 batches of 300 events, the newest event must still fit into this node's own state.
     fixture.receive(|out| user_event(2401, "late").encode(out));
     let state = fixture.encode_local_state();
-    assert!(state.len() < USER_STATE_BYTES_MAX, "{}", state.len());
+    assert!(
+        state.len() < OUTBOUND_USER_STATE_BYTES_MAX,
+        "{}",
+        state.len()
+    );
     let mut new_node = Fixture::new();
     new_node.receive_encoded_state(false, &state);
     let delivered = new_node.drain_user_events();

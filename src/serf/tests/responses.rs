@@ -1,7 +1,7 @@
 //! Tests of query responses and acks, and of the limits on responders and response size.
 
 use super::*;
-use crate::gossip::codec::stream::encode_user;
+use crate::gossip::codec::stream::encode_user_message;
 
 /// Sends a query that only `n2` matches.
 fn send_query_to_n2(fixture: &mut Fixture, request_ack: bool) -> QueryId {
@@ -69,7 +69,7 @@ fn oversized_response_or_name_is_dropped() {
         let mut message = Vec::new();
         reply_encoder(name, query_id, payload, 0)(&mut message);
         let mut bytes = Vec::new();
-        encode_user(&message, &mut bytes);
+        encode_user_message(&message, &mut bytes);
         let stream = StreamId::inbound(fixture.next_stream_number);
         fixture.next_stream_number += 1;
         let (now, from) = (fixture.now, addr(66));

@@ -11,7 +11,11 @@ fn restarted_node_resumes_clock_and_keeps_contacting_saved_peers() {
     let snapshot_contents =
         b"alive: me 10.0.0.1:7946\nalive: a 10.0.0.7:1\n#failed: b 10.0.0.8:2\nevent-clock: 40\n";
     let mut fixture = Fixture::with_config(|config| {
-        config.snapshot = Some(Snapshot::new(now, snapshot_contents, AfterLeave::StayAway));
+        config.snapshot = Some(Snapshot::new(
+            now,
+            snapshot_contents,
+            AfterLeave::DoNotRejoin,
+        ));
     });
     // The event clock resumes after the saved time.
     assert_eq!(read_stat(&fixture, "event_time"), 41);

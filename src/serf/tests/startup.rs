@@ -144,7 +144,7 @@ fn join_skips_old_events_unless_cluster_lists_local_node() {
 #[test]
 fn join_after_snapshot_restart_delivers_missed_events() {
     let contents = b"alive: me 10.0.0.1:7946\nalive: n2 10.0.0.2:7946\nevent-clock: 4\n";
-    let snapshot = Snapshot::new(Instant::now(), contents, AfterLeave::StayAway);
+    let snapshot = Snapshot::new(Instant::now(), contents, AfterLeave::DoNotRejoin);
     let mut fixture = Fixture::isolated(|config| config.snapshot = Some(snapshot));
     start_join(&mut fixture);
     fixture.receive_state(true, &state_with_members(&["n2", "n3"], 9));
@@ -156,7 +156,7 @@ fn join_after_snapshot_restart_delivers_missed_events() {
 
 #[test]
 fn event_floor_from_join_is_saved_in_snapshot() {
-    let snapshot = Snapshot::new(Instant::now(), b"", AfterLeave::StayAway);
+    let snapshot = Snapshot::new(Instant::now(), b"", AfterLeave::DoNotRejoin);
     let mut fixture = Fixture::isolated(|config| config.snapshot = Some(snapshot));
     fixture.receive_state(true, &state_with_members(&["n2"], 9));
     let snapshot = fixture.serf.files.snapshot.as_ref().unwrap();

@@ -103,7 +103,7 @@ impl Connections {
     }
 
     /// Returns the length of the MessagePack value at the start of `input`, or `None` if it is incomplete.
-    pub(crate) fn next_frame(
+    pub(crate) fn next_frame_len(
         &mut self,
         id: SessionId,
         input: &[u8],
@@ -180,7 +180,7 @@ impl Connections {
     }
 
     /// Queues a client whose next request is expensive for [`pop_slow`](Self::pop_slow).
-    pub(crate) fn mark_slow(&mut self, id: SessionId) {
+    pub(crate) fn push_slow_queue(&mut self, id: SessionId) {
         if self.mark_scheduled(id) {
             self.slow_queue.push_back(id);
         }

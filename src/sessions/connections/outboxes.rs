@@ -19,7 +19,7 @@ use super::records::SubscriberFields;
 use super::session::{RequestId, SubscriberPace};
 use super::{Connections, OUTBOX_HIGH_WATER_BYTES, PauseReason, SessionId, Timer};
 use crate::util::sort;
-use crate::wire::encode::{push_error_header, push_header};
+use crate::wire::encode::{push_error_header, push_success_header};
 
 /// How long a lagging subscriber may go without progress before it is considered stalled.
 const STALL_TIMEOUT: Duration = Duration::from_millis(500);
@@ -95,7 +95,7 @@ impl Connections {
     /// Queues a successful RPC response, with the body that `write_body` appends.
     pub(crate) fn respond(&mut self, request: RequestId, write_body: impl FnOnce(&mut Vec<u8>)) {
         self.append(request.session, |out| {
-            push_header(out, request.seq);
+            push_success_header(out, request.seq);
             write_body(out);
         });
     }
@@ -134,7 +134,7 @@ impl Connections {
 
     /// Wraps a list that multiple responses are built from, so that it counts against the memory budget while in
     /// use. `overhead_bytes` is the additional memory needed to build the responses.
-    pub(crate) fn share_list<T>(
+    pub(crate) fn share_snapshot<T>(
         &self,
         items: Vec<T>,
         overhead_bytes: usize,
@@ -149,7 +149,7 @@ impl Connections {
     }
 
     /// Number of records awaiting delivery.
-    pub(crate) const fn undelivered_count(&self) -> u32 {
+    pub(crate) const fn undelivered_record_count(&self) -> u32 {
         self.outbox_state.log.fresh_count()
     }
 

@@ -20,7 +20,7 @@
 use std::collections::VecDeque;
 
 use super::pool::ObjectPool;
-use crate::wire::encode::{header_len, push_header, push_uint, uint_len};
+use crate::wire::encode::{push_success_header, push_uint, success_header_len, uint_len};
 
 /// Record buffers larger than this many bytes are freed instead of pooled.
 const POOLED_RECORD_BYTES_MAX: usize = 1024;
@@ -83,7 +83,7 @@ struct Record {
 impl Record {
     /// Returns the encoded length of the record for a subscriber, in bytes.
     fn encoded_len(&self, fields: SubscriberFields) -> usize {
-        let template_len = header_len(fields.seq) + self.body.len();
+        let template_len = success_header_len(fields.seq) + self.body.len();
         // A query's ID replaces its one-byte placeholder.
         fields
             .query_id
@@ -92,7 +92,7 @@ impl Record {
 
     /// Appends the record as one subscriber receives it: a header with its `Seq`, then the body with its query ID.
     fn encode(&self, fields: SubscriberFields, out: &mut Vec<u8>) {
-        push_header(out, fields.seq);
+        push_success_header(out, fields.seq);
         match (fields.query_id, self.query_id_offset) {
             (Some(id), Some(offset)) => {
                 let (before_id, from_placeholder) = self.body.split_at(offset as usize);
@@ -182,7 +182,7 @@ impl RecordLog {
             first_number: self.first_number + start as u64,
             count,
             fields,
-            bytes: count as usize * header_len(fields.seq) + body_bytes,
+            bytes: count as usize * success_header_len(fields.seq) + body_bytes,
         };
         // A query is never batched with other records, so at most one placeholder byte is replaced by an ID.
         run.bytes += fields.query_id.map_or(0, |id| uint_len(id) - 1);

@@ -161,7 +161,7 @@ impl ListCache {
     }
 
     /// Starts a new response, or opens a cursor into a cached response.
-    pub(super) fn open(
+    pub(super) fn open_cursor(
         &mut self,
         cluster: &dyn Cluster,
         connections: &Connections,
@@ -174,7 +174,7 @@ impl ListCache {
         }
         let snapshot = self
             .snapshot
-            .get_or_insert_with(|| connections.share_list(cluster.members(), 0));
+            .get_or_insert_with(|| connections.share_snapshot(cluster.members(), 0));
         let snapshot = Arc::clone(snapshot);
         let Some(filter) = filter else {
             let cursor = self.insert(connections, snapshot, 0);
@@ -189,7 +189,7 @@ impl ListCache {
             snapshot: UsageGuard::new(&snapshot),
             examined_count: 0,
             selected: Vec::new(),
-            _reservation: UsageGuard::new(&connections.share_list(Vec::new(), overhead_bytes)),
+            _reservation: UsageGuard::new(&connections.share_snapshot(Vec::new(), overhead_bytes)),
         }))
     }
 
@@ -206,7 +206,7 @@ impl ListCache {
             selected,
             ..
         } = filter_pass;
-        let members = connections.share_list(selected, 0);
+        let members = connections.share_snapshot(selected, 0);
         let owned_bytes = size_of_val(&**members);
         let cursor = self.insert(connections, members, owned_bytes);
         // If the members changed during the filter pass, the result is valid for this client only.
@@ -313,7 +313,7 @@ impl ListCache {
     }
 
     /// Closes a client's cursor. An evicted response is freed when its last cursor is closed.
-    pub(super) fn close(&mut self, now: Instant, cursor: &ListCursor) {
+    pub(super) fn close_cursor(&mut self, now: Instant, cursor: &ListCursor) {
         let slot = cursor.slot;
         if let Some(entry) = self.entries.get_mut(slot) {
             entry.reader_count -= 1;

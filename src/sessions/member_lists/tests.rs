@@ -63,9 +63,9 @@ impl Fixture {
         push_value(&mut cache_key, request);
         let id = self.begin_list(cluster, &cache_key, MemberFilter::compile(request).ok());
         let Self(sessions) = self;
-        let (mut iterations, mut parts) = (0, Ok(Vec::new()));
+        let (mut iteration_count, mut parts) = (0, Ok(Vec::new()));
         while sessions.member_lists.requester(id).is_some() {
-            iterations += 1;
+            iteration_count += 1;
             while let Some(part) = sessions.next_list_part(cluster, id, encode_list_part) {
                 match part {
                     Ok(part) => parts.as_mut().unwrap().push(part.bytes),
@@ -73,7 +73,7 @@ impl Fixture {
                 }
             }
         }
-        (iterations, parts)
+        (iteration_count, parts)
     }
 }
 

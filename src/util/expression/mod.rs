@@ -87,7 +87,7 @@ impl Budget {
     }
 
     /// Returns the number of steps charged so far.
-    pub const fn steps(&self) -> u64 {
+    pub const fn charged_steps(&self) -> u64 {
         self.steps_max - self.remaining_steps
     }
 

@@ -135,7 +135,11 @@ fn size_estimate_rejects_patterns_cheaply() {
     ] {
         let (result, budget) = compile_with_budget(pattern);
         assert_eq!(result, Err(ExpressionError::TooLarge), "{pattern}");
-        assert!(budget.steps() < 40_000, "{pattern}: {}", budget.steps());
+        assert!(
+            budget.charged_steps() < 40_000,
+            "{pattern}: {}",
+            budget.charged_steps()
+        );
     }
 }
 
@@ -144,7 +148,7 @@ fn rejection_during_compilation_exhausts_budget() {
     // These loops use NFA memory but barely count toward the size estimate.
     let (result, mut budget) = compile_with_budget(&"(?:a*){1000}".repeat(13));
     assert_eq!(result, Err(ExpressionError::TooLarge));
-    assert_eq!(budget.steps(), REQUEST_STEPS_MAX);
+    assert_eq!(budget.charged_steps(), REQUEST_STEPS_MAX);
     let next_result = Expression::compile("a", Anchors::None, &mut budget);
     assert_eq!(next_result.err(), Some(ExpressionError::TooLarge));
 }
@@ -163,8 +167,11 @@ fn budget_is_shared_across_patterns() {
 /// Doubling the length of the pattern or the input may multiply the step count by at most 2.3.
 #[test]
 fn step_count_is_linear_in_pattern_and_input() {
-    let compile_steps =
-        |fragment: &str, count: usize| compile_with_budget(&fragment.repeat(count)).1.steps();
+    let compile_steps = |fragment: &str, count: usize| {
+        compile_with_budget(&fragment.repeat(count))
+            .1
+            .charged_steps()
+    };
     for fragment in [
         "a",
         "é",
@@ -189,7 +196,7 @@ fn step_count_is_linear_in_pattern_and_input() {
         let text = "a".repeat(length);
         let result = Matcher::default().matches(&expression, &text, &mut budget);
         assert_eq!(result, Ok(false), "{pattern}");
-        budget.steps()
+        budget.charged_steps()
     };
     for pattern in [
         "(a*)*b",
@@ -213,5 +220,5 @@ fn matching_stops_when_budget_is_exhausted() {
     let text = "a".repeat(10_000);
     let result = Matcher::default().matches(&expression, &text, &mut budget);
     assert_eq!(result, Err(OverBudget));
-    assert_eq!(budget.steps(), QUERY_STEPS_MAX);
+    assert_eq!(budget.charged_steps(), QUERY_STEPS_MAX);
 }

@@ -38,10 +38,10 @@ impl ChaosRun {
             let did_send_requests = self.pump_client_requests(node);
             self.sim.process_pending(node);
             let is_idle = !self.drain_node_events(node) && !did_send_requests;
-            let Some(process) = self.sim.get_mut(node) else {
+            let Some(process) = self.sim.process_mut(node) else {
                 return;
             };
-            let id = (node, process.run);
+            let id = (node, process.run_number);
             self.ledger.assert_clocks_monotonic(id, self.sim.serf(node));
             let did_read_responses = self.pump_client_responses(node);
             if is_idle && !did_read_responses {
@@ -52,7 +52,7 @@ impl ChaosRun {
 
     /// Handles a node's pending events. Returns whether there were any.
     pub(super) fn drain_node_events(&mut self, node: usize) -> bool {
-        let Some(process) = self.sim.get_mut(node) else {
+        let Some(process) = self.sim.process_mut(node) else {
             return false;
         };
         assert_eq!(
@@ -60,7 +60,7 @@ impl ChaosRun {
             None,
             "n{node} is about to sleep on pending work"
         );
-        let id = (node, process.run);
+        let id = (node, process.run_number);
         let mut events = std::mem::take(&mut process.events);
         events.extend(process.take_events());
         let had_events = !events.is_empty();
@@ -83,7 +83,8 @@ impl ChaosRun {
     fn handle_node_event(&mut self, id: ProcessId, event: NodeEvent) {
         let delays = self.sim.stream_delays.get_or_insert_default();
         self.history.record_stream_delays(delays);
-        self.history.record_node_event(id, self.sim.now, &event);
+        self.history
+            .check_delivery_guarantees(id, self.sim.now, &event);
         match event {
             NodeEvent::Output(Output::EventsLost { sender, count }) => {
                 self.trace(format_args!(
@@ -110,7 +111,7 @@ impl ChaosRun {
                         event.kind.as_str()
                     ));
                 }
-                self.ledger.record_event(id, &event);
+                self.ledger.record_user_event(id, &event);
                 if let Event::Member(event) = &event
                     && event.kind == MemberEventKind::Failed
                 {
@@ -190,7 +191,7 @@ impl ChaosRun {
         // After a mass crash, too few nodes may be left for a meaningful check, so ensure that at least half are
         // running.
         for node in 0..self.options.node_count / 2 {
-            if self.sim.get(node).is_none() {
+            if self.sim.process(node).is_none() {
                 self.start_node(node);
             }
         }
@@ -222,7 +223,7 @@ impl ChaosRun {
             return Some("a node has left but is still running".to_owned());
         }
         let find_client_problem = |client: &SimClient| {
-            let process = self.sim.get(client.node);
+            let process = self.sim.process(client.node);
             let dropped_count =
                 process.map_or(0, |process| process.core.sessions().rpc_stats().dropped);
             client
@@ -240,14 +241,14 @@ impl ChaosRun {
         if client.was_stalled {
             return None;
         }
-        let delivered_count = self.ledger.processes[&(client.node, client.run)]
+        let delivered_count = self.ledger.processes[&(client.node, client.run_number)]
             .delivered_events
             .len();
         client.subscriptions.values().find_map(|subscription| {
             let Subscription::Events(stream) = subscription else {
                 return None;
             };
-            let streamed_count = stream.next_index.unwrap_or(stream.start_range.1);
+            let streamed_count = stream.next_index.unwrap_or(stream.start_index_range.1);
             (streamed_count < delivered_count).then(|| {
                 format!("a stream has received {streamed_count} of {delivered_count} events")
             })
@@ -276,7 +277,7 @@ impl ChaosRun {
     /// Describes a node that holds more state than an idle node should, if any.
     fn find_leaked_state(&self) -> Option<String> {
         self.sim.running_nodes().find_map(|node| {
-            let process = self.sim.get(node)?;
+            let process = self.sim.process(node)?;
             let rpc_gauges = process.core.sessions().gauges();
             if rpc_gauges != RpcStats::default() {
                 return Some(format!("n{node} holds {rpc_gauges:?}"));

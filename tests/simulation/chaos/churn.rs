@@ -56,7 +56,7 @@ pub(crate) fn run(options: ChaosOptions) -> ChaosSummary {
             "{resident_bytes} bytes are resident, up from {baseline_bytes} at the first pause"
         );
     }
-    chaos.record_traffic();
+    chaos.copy_traffic_to_summary();
     chaos.summary
 }
 
@@ -128,7 +128,7 @@ impl ChaosRun {
         }
         self.heal_and_recover();
         for node in 0..self.options.node_count {
-            if self.sim.get(node).is_none() {
+            if self.sim.process(node).is_none() {
                 self.start_node(node);
             }
         }
@@ -150,7 +150,7 @@ impl ChaosRun {
     /// Describes a node that still holds state for departed members, if any.
     fn find_unreaped_state(&self) -> Option<String> {
         let running_count = self.sim.running_count();
-        let open_stream_ends = self.sim.stream_end_count();
+        let open_stream_ends = self.sim.stream_endpoint_count();
         let leaked_streams = (open_stream_ends > 0)
             .then(|| format!("{open_stream_ends} stream ends are still open"));
         let describe_unreaped = |node| {

@@ -22,7 +22,11 @@ impl ChaosRun {
     pub(super) fn pump_client_requests(&mut self, node: usize) -> bool {
         let now = self.sim.now;
         let client_keys = self.client_keys_of(node);
-        let Some(process) = self.sim.get_mut(node).filter(|process| !process.is_paused) else {
+        let Some(process) = self
+            .sim
+            .process_mut(node)
+            .filter(|process| !process.is_paused)
+        else {
             return false;
         };
         let mut made_progress = false;
@@ -47,7 +51,11 @@ impl ChaosRun {
     /// whether there was any progress.
     pub(super) fn pump_client_responses(&mut self, node: usize) -> bool {
         let now = self.sim.now;
-        let Some(process) = self.sim.get_mut(node).filter(|process| !process.is_paused) else {
+        let Some(process) = self
+            .sim
+            .process_mut(node)
+            .filter(|process| !process.is_paused)
+        else {
             return false;
         };
         let mut made_progress = false;
@@ -70,7 +78,7 @@ impl ChaosRun {
     fn pump_responses_to(&mut self, client_key: (usize, SessionId)) -> bool {
         let (now, session_id) = (self.sim.now, client_key.1);
         let (Some(process), Some(client)) = (
-            self.sim.get_mut(client_key.0),
+            self.sim.process_mut(client_key.0),
             self.clients.get_mut(&client_key),
         ) else {
             return false;
@@ -87,7 +95,11 @@ impl ChaosRun {
             if process.core.connections_mut().handle_flushed(session_id) == FlushAction::KeepOpen {
                 return false;
             }
-            assert_eq!(client.pending_count(), 0, "closed with requests pending");
+            assert_eq!(
+                client.pending_request_count(),
+                0,
+                "closed with requests pending"
+            );
             process.core.handle_eof(now, session_id);
             self.disconnect_client(client_key);
             return true;
@@ -122,7 +134,7 @@ impl ChaosRun {
         let Some(client) = self.clients.get_mut(&client_key) else {
             return;
         };
-        let process_id = (client_key.0, client.run);
+        let process_id = (client_key.0, client.run_number);
         match message {
             ServerMessage::Response {
                 seq,
@@ -131,12 +143,16 @@ impl ChaosRun {
                 body,
             } => {
                 self.summary.request_count += 1;
-                let delivered_count = self.ledger.record_mut(process_id).delivered_events.len();
+                let delivered_count = self
+                    .ledger
+                    .process_record_mut(process_id)
+                    .delivered_events
+                    .len();
                 // The response marks the latest point at which a stream can have started, and starts the timeout of a
                 // query.
                 match (command, client.subscriptions.get_mut(&seq)) {
                     (Command::Stream, Some(Subscription::Events(stream))) => {
-                        stream.start_range.1 = delivered_count
+                        stream.start_index_range.1 = delivered_count
                     }
                     (Command::Query, Some(_)) => client.on_query_accepted(now, seq),
                     _ => {}
@@ -162,7 +178,7 @@ impl ChaosRun {
             }
             ServerMessage::UserEvent { seq, ltime, name } => {
                 self.summary.record_count += 1;
-                let delivered = &self.ledger.record_mut(process_id).delivered_events;
+                let delivered = &self.ledger.process_record_mut(process_id).delivered_events;
                 let subscription = client.subscriptions.get_mut(&seq);
                 let Some(Subscription::Events(stream)) = subscription else {
                     panic!("an event for a subscription that is not a stream");
@@ -227,9 +243,10 @@ fn assert_stream_order(
         Some(next) if allows_gaps => assert!(index >= next, "{event:?} is reordered or duplicated"),
         Some(next) => assert_eq!(index, next, "{event:?} is not the next event"),
         None => assert!(
-            index >= stream.start_range.0 && (allows_gaps || index <= stream.start_range.1),
+            index >= stream.start_index_range.0
+                && (allows_gaps || index <= stream.start_index_range.1),
             "{event:?} has index {index}, expected within {:?}",
-            stream.start_range
+            stream.start_index_range
         ),
     }
     stream.next_index = Some(index + 1);

@@ -81,12 +81,12 @@ impl ChaosRun {
                 0 => self
                     .sim
                     .network
-                    .set_partitions(node, 1 + u8::from(node >= boundary)),
-                1 if node == boundary => self.sim.network.set_partitions(node, 3),
+                    .set_partition_mask(node, 1 + u8::from(node >= boundary)),
+                1 if node == boundary => self.sim.network.set_partition_mask(node, 3),
                 1 => self
                     .sim
                     .network
-                    .set_partitions(node, 1 + u8::from(node > boundary)),
+                    .set_partition_mask(node, 1 + u8::from(node > boundary)),
                 // Kind 2 is a firewall that blocks one node's UDP traffic, but not its TCP traffic.
                 2 if node == boundary => self.sim.network.block_udp(node),
                 2 => {}

@@ -56,7 +56,7 @@ impl ChaosRun {
             self.trace(format_args!("n{node} waits for its peers to reconnect"));
         } else if rejoins_from_snapshot {
             self.trace(format_args!("n{node} rejoins from its snapshot"));
-            self.rejoining_unaided.insert(id);
+            self.rejoining_from_snapshot.insert(id);
             self.summary.snapshot_rejoins += 1;
             self.schedule(120 * SECOND, DeferredAction::CheckRejoin(id));
         } else if uses_retry_join {
@@ -192,7 +192,7 @@ impl ChaosRun {
         let persisted_until = self.sim.now - FLUSH_INTERVAL - SECOND / 10;
         self.history
             .record_exit(node, is_disk_reliable.then_some(persisted_until));
-        self.rejoining_unaided.remove(&id);
+        self.rejoining_from_snapshot.remove(&id);
         self.pending_joins.retain(|(owner, _)| *owner != id);
         self.pending_leaves.retain(|(owner, _)| *owner != id);
         self.clients.retain(|(owner, _), _| *owner != node);

@@ -32,7 +32,7 @@ impl ChaosRun {
         self.next_peer_id += 1;
         let peer = Peer::Unix(self.next_peer_id);
         let process = self.sim.node(node);
-        let run = process.run;
+        let run = process.run_number;
         let session_id = process.core.accept(now, peer, Service::Rpc);
         if self
             .clients
@@ -52,7 +52,11 @@ impl ChaosRun {
                 Some(map([("AuthKey", token.as_str().into())])),
             );
         }
-        let delivered_count = self.ledger.record_mut((node, run)).delivered_events.len();
+        let delivered_count = self
+            .ledger
+            .process_record_mut((node, run))
+            .delivered_events
+            .len();
         if self.rng.random() {
             client.subscribe(delivered_count);
         }
@@ -111,7 +115,7 @@ impl ChaosRun {
         let Some(client) = self.clients.get_mut(&client_key) else {
             return;
         };
-        let process_id = (node, client.run);
+        let process_id = (node, client.run_number);
         match action_roll {
             0..=24 => {
                 let coalesce = action_roll < 5;
@@ -182,8 +186,8 @@ impl ChaosRun {
             // might be running again by then and would have to rejoin.
             69..=70
                 if is_responsive
-                    && client.pending_count() == 0
-                    && self.sim.get(target).is_none() =>
+                    && client.pending_request_count() == 0
+                    && self.sim.process(target).is_none() =>
             {
                 let prune = name_id.is_multiple_of(2);
                 let body = map([
@@ -195,7 +199,11 @@ impl ChaosRun {
                 self.trace(format_args!("n{node} force-leaves n{target}{prune_suffix}"));
             }
             71..=75 => {
-                let delivered_count = self.ledger.record_mut(process_id).delivered_events.len();
+                let delivered_count = self
+                    .ledger
+                    .process_record_mut(process_id)
+                    .delivered_events
+                    .len();
                 client.subscribe(delivered_count);
             }
             76..=79 => client.stop_stream(),
@@ -226,7 +234,7 @@ impl ChaosRun {
     pub(super) fn disconnect_client(&mut self, client_key: (usize, SessionId)) {
         let now = self.sim.now;
         self.clients.remove(&client_key);
-        if let Some(process) = self.sim.get_mut(client_key.0) {
+        if let Some(process) = self.sim.process_mut(client_key.0) {
             process.core.handle_disconnect(now, client_key.1);
         }
         self.pending_events

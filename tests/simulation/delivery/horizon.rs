@@ -85,9 +85,9 @@ fn restart_soon_after_a_join_delivers_no_old_events() {
 fn cursor_from_a_lagging_member_brings_no_stale_events_after_a_restart() {
     let mut scenario = Scenario::new(23, 2);
     scenario.send_at_interval(&[0], 1, SECOND);
-    scenario.sim.network.set_partitions(1, 2);
+    scenario.sim.network.set_partition_mask(1, 2);
     scenario.send_at_interval(&[0], 3, 5 * SECOND);
-    scenario.sim.network.set_partitions(2, 2);
+    scenario.sim.network.set_partition_mask(2, 2);
     scenario.start_node(2);
     scenario.sim.join(2, 1);
     scenario.run(2 * SECOND);

@@ -37,7 +37,7 @@ fn leave_during_a_partition_reports_the_events_since_the_partition() {
             let mut scenario = Scenario::new(25, 3);
             scenario.send_at_interval(&[2], 5, MILLISECOND);
             scenario.run(idle_for);
-            scenario.sim.network.set_partitions(2, 2);
+            scenario.sim.network.set_partition_mask(2, 2);
             scenario.run(partitioned_for);
             scenario.send_at_interval(&[2], 3, MILLISECOND);
             assert_eq!(
@@ -71,7 +71,7 @@ fn leave_reports_nothing_if_no_member_lacks_events() {
     scenario.send_at_interval(&[0, 1], 5, SECOND);
     scenario.run(3 * SECOND);
     // Node 0 is isolated when it leaves, but its peers have already confirmed all of its events.
-    scenario.sim.network.set_partitions(0, 2);
+    scenario.sim.network.set_partition_mask(0, 2);
     scenario.run(60 * SECOND);
     assert_eq!(scenario.leave(0), OperationOutcome::Left);
 

@@ -4,7 +4,7 @@ use rand::rngs::StdRng;
 use rand::{RngExt, SeedableRng};
 use rmpv::Value;
 use serfling::gossip::internals::{
-    Ack, Claim, Envelope, EnvelopeConfig, Message, PacketScratch, Versions,
+    Ack, Envelope, EnvelopeConfig, MembershipUpdate, Message, PacketScratch, Versions,
 };
 use serfling::serf::internals::{
     ConflictResponse, JoinMessage, LeaveMessage, QueryMessage, QueryResponseMessage,
@@ -80,22 +80,22 @@ impl Attacker {
     /// An alive message that places `node` at the attacker's address.
     fn spoofed_alive_message(&self, node: &str, incarnation: u32, meta: &[u8]) -> Vec<u8> {
         let attacker_addr = Simulation::initial_addr(self.node_count);
-        let alive = Claim {
+        let alive = MembershipUpdate {
             incarnation,
             node: node.into(),
             addr: Some(attacker_addr.ip()),
             port: attacker_addr.port(),
             meta,
             versions: Some(Versions::CURRENT),
-            ..Claim::default()
+            ..MembershipUpdate::default()
         };
-        Message::Claim(alive).to_bytes()
+        Message::Update(alive).to_bytes()
     }
 
     /// Returns the message with which the attacker leaves. In memberlist, a node leaves by declaring itself dead.
     pub(super) fn leave_message(&self) -> Option<Vec<u8>> {
-        let dead = Claim::dead(ATTACKER_NAME, LEAVE_INCARNATION, ATTACKER_NAME);
-        Some(Message::Claim(dead).to_bytes())
+        let dead = MembershipUpdate::dead(ATTACKER_NAME, LEAVE_INCARNATION, ATTACKER_NAME);
+        Some(Message::Update(dead).to_bytes())
     }
 
     /// Forges a random message: a false membership update, a spoofed member, an intent, an event, a query, or
@@ -109,8 +109,11 @@ impl Attacker {
             _ => id / 100,
         };
         match rng.random_range(0..12) {
-            0 => Message::Claim(Claim::dead(node.as_str(), incarnation, "x")).to_bytes(),
-            1 => Message::Claim(Claim::suspect(node.as_str(), incarnation, "x")).to_bytes(),
+            0 => {
+                Message::Update(MembershipUpdate::dead(node.as_str(), incarnation, "x")).to_bytes()
+            }
+            1 => Message::Update(MembershipUpdate::suspect(node.as_str(), incarnation, "x"))
+                .to_bytes(),
             2 | 3 => self.spoofed_alive_message(&format!("spoofed-{id}"), 1, b""),
             // Advertise a real member's name at the attacker's address, which causes a name conflict.
             4 => self.spoofed_alive_message(&node, incarnation, b""),

@@ -39,7 +39,7 @@ fn decode_errors_describe_the_invalid_input() {
             .contains("an address of 3 bytes, expected 4 or 16")
     );
     assert!(error_message(b"\x01\x81\xa6Target\xa1a").contains("an address of 1 bytes"));
-    let error = Claim::decode_push_pull_node(b"\x81\xa5State\x04").unwrap_err();
+    let error = MembershipUpdate::decode_push_pull_node(b"\x81\xa5State\x04").unwrap_err();
     assert!(error.to_string().contains("State is 4"));
 }
 
@@ -49,7 +49,7 @@ fn versions_must_be_six_bytes_or_empty() {
         let mut bytes = b"\x04\x81\xa3Vsn".to_vec();
         RawWriter(&mut bytes).bytes(version_bytes);
         match Message::decode(&bytes) {
-            Ok(Message::Claim(update)) => Ok(update.versions),
+            Ok(Message::Update(update)) => Ok(update.versions),
             Ok(other) => panic!("{other:?}"),
             Err(error) => Err(error.to_string()),
         }
@@ -70,16 +70,19 @@ fn node_name_length_is_limited() {
     for (length, is_valid) in [(NAME_BYTES_MAX, true), (NAME_BYTES_MAX + 1, false)] {
         let name = "x".repeat(length);
         for (node, from) in [(&*name, "x"), ("x", &*name)] {
-            let dead = Message::Claim(Claim::dead(node, 1, from)).to_bytes();
+            let dead = Message::Update(MembershipUpdate::dead(node, 1, from)).to_bytes();
             assert_eq!(Message::decode(&dead).is_ok(), is_valid);
         }
         let mut node = Vec::new();
-        Claim {
+        MembershipUpdate {
             node: (&*name).into(),
-            ..Claim::default()
+            ..MembershipUpdate::default()
         }
         .encode_push_pull_node(&mut node);
-        assert_eq!(Claim::decode_push_pull_node(&node).is_ok(), is_valid);
+        assert_eq!(
+            MembershipUpdate::decode_push_pull_node(&node).is_ok(),
+            is_valid
+        );
     }
 }
 
@@ -120,8 +123,8 @@ fn for_each_message_type(
         }),
         Message::Ack(Ack::new(*seq_or_incarnation, payload)),
         Message::Nack(*seq_or_incarnation),
-        Message::Claim(Claim::suspect(node, *seq_or_incarnation, sender)),
-        Message::Claim(Claim {
+        Message::Update(MembershipUpdate::suspect(node, *seq_or_incarnation, sender)),
+        Message::Update(MembershipUpdate {
             incarnation: *seq_or_incarnation,
             node: node.into(),
             addr: *addr,
@@ -130,9 +133,9 @@ fn for_each_message_type(
             versions: versions
                 .as_ref()
                 .and_then(|versions| Versions::from_bytes(versions)),
-            ..Claim::default()
+            ..MembershipUpdate::default()
         }),
-        Message::Claim(Claim::dead(node, *seq_or_incarnation, sender)),
+        Message::Update(MembershipUpdate::dead(node, *seq_or_incarnation, sender)),
         Message::User(payload),
     ];
     for message in messages {
@@ -213,17 +216,17 @@ proptest! {
             }
             Ok(())
         });
-        let node = Claim {
+        let node = MembershipUpdate {
             node: Cow::Borrowed(&fields.node),
             addr: fields.addr,
             port: fields.port,
             meta: &fields.payload,
             incarnation: fields.seq_or_incarnation,
             state: NodeState::Dead,
-            versions: None, ..Claim::default() };
+            versions: None, ..MembershipUpdate::default() };
         let mut bytes = Vec::new();
         node.encode_push_pull_node(&mut bytes);
-        prop_assert_eq!(Claim::decode_push_pull_node(&bytes).unwrap(), node);
+        prop_assert_eq!(MembershipUpdate::decode_push_pull_node(&bytes).unwrap(), node);
         check_canonical_encoding(&bytes)?;
     }
 

@@ -6,7 +6,7 @@ use rand::rngs::StdRng;
 
 use super::super::envelope::{EnvelopeConfig, Label, compress};
 use super::super::keyring::{Key, Keyring};
-use super::super::message::{Ack, Claim, MESSAGE_BYTES_MAX, NodeState, Ping, Versions};
+use super::super::message::{Ack, MESSAGE_BYTES_MAX, MembershipUpdate, NodeState, Ping, Versions};
 use super::*;
 use crate::util::msgpack::RawWriter;
 
@@ -24,14 +24,14 @@ fn encrypted_config() -> EnvelopeConfig {
     }
 }
 
-fn seal(config: EnvelopeConfig, sender: StreamEnd, message: &[u8]) -> Vec<u8> {
+fn seal(config: EnvelopeConfig, sender: StreamRole, message: &[u8]) -> Vec<u8> {
     Envelope::new(config).seal_stream(sender, message, &mut StdRng::seed_from_u64(1))
 }
 
 /// Decodes a whole stream.
 fn decode_stream(
     config: EnvelopeConfig,
-    sender: StreamEnd,
+    sender: StreamRole,
     bytes: &[u8],
 ) -> Result<Option<StreamMessage>, StreamError> {
     let mut reader = StreamReader::new(sender);
@@ -44,7 +44,7 @@ fn decode_stream(
 
 /// Decodes an inbound stream, which must contain a message.
 fn decode_inbound(config: EnvelopeConfig, bytes: &[u8]) -> Result<StreamMessage, StreamError> {
-    decode_stream(config, StreamEnd::Initiator, bytes)
+    decode_stream(config, StreamRole::Initiator, bytes)
         .map(|message| message.expect("the stream should contain a message"))
 }
 
@@ -54,8 +54,8 @@ fn rejection_message(config: EnvelopeConfig, bytes: &[u8]) -> String {
 }
 
 /// A node that has left. Its metadata, `\xff\x80`, is Serf's encoding of an empty tag map.
-fn left_node(name: &str) -> Claim<'_> {
-    Claim {
+fn left_node(name: &str) -> MembershipUpdate<'_> {
+    MembershipUpdate {
         node: name.into(),
         addr: Some([10, 0, 0, 1].into()),
         port: 7946,
@@ -63,7 +63,7 @@ fn left_node(name: &str) -> Claim<'_> {
         incarnation: 300,
         state: NodeState::Left,
         versions: Some(Versions::CURRENT),
-        ..Claim::default()
+        ..MembershipUpdate::default()
     }
 }
 
@@ -136,7 +136,7 @@ fn malformed_node_does_not_affect_other_nodes() {
 #[test]
 fn only_stream_message_types_are_accepted() {
     let mut user = Vec::new();
-    encode_user(b"hello", &mut user);
+    encode_user_message(b"hello", &mut user);
     assert!(matches!(
         decode_inbound(plain_config(), &user).unwrap(),
         StreamMessage::User(bytes) if bytes == b"hello"
@@ -157,14 +157,14 @@ fn only_stream_message_types_are_accepted() {
         decode_inbound(plain_config(), &error).unwrap(),
         StreamMessage::Error(text) if text == "no"
     ));
-    let suspect = Message::Claim(Claim::suspect("", 0, "")).to_bytes();
+    let suspect = Message::Update(MembershipUpdate::suspect("", 0, "")).to_bytes();
     assert!(rejection_message(plain_config(), &suspect).contains("type 3 is not expected"));
     assert!(rejection_message(plain_config(), b"\xfe").contains("type 254 is not expected"));
 }
 
 #[test]
 fn encrypted_stream_must_match_configuration_and_be_authentic() {
-    let bytes = seal(encrypted_config(), StreamEnd::Initiator, &encoded_ping());
+    let bytes = seal(encrypted_config(), StreamRole::Initiator, &encoded_ping());
     // Type 10 is an encrypted message.
     assert_eq!(bytes[0], 10);
     assert!(decode_inbound(encrypted_config(), &bytes).is_ok());
@@ -190,7 +190,7 @@ fn encrypted_stream_must_match_configuration_and_be_authentic() {
     longer[4] += 1;
     longer.push(0);
     assert!(rejection_message(encrypted_config(), &longer).contains("No installed keys"));
-    let empty = seal(encrypted_config(), StreamEnd::Initiator, b"");
+    let empty = seal(encrypted_config(), StreamRole::Initiator, b"");
     assert!(rejection_message(encrypted_config(), &empty).contains("the message is truncated"));
 }
 
@@ -201,17 +201,17 @@ fn only_initiator_sends_label() {
             label: Label::new("blue").unwrap(),
             ..config.clone()
         };
-        let request = seal(blue.clone(), StreamEnd::Initiator, &encoded_ping());
+        let request = seal(blue.clone(), StreamRole::Initiator, &encoded_ping());
         assert_eq!(request[..6], *b"\xf4\x04blue");
         assert!(decode_inbound(blue.clone(), &request).is_ok());
         assert!(
             rejection_message(config.clone(), &request).contains("unacceptable label \"blue\"")
         );
-        let unlabeled = seal(config, StreamEnd::Initiator, &encoded_ping());
+        let unlabeled = seal(config, StreamRole::Initiator, &encoded_ping());
         assert!(rejection_message(blue.clone(), &unlabeled).contains("unacceptable label \"\""));
-        let response = seal(blue.clone(), StreamEnd::Acceptor, &encoded_ping());
+        let response = seal(blue.clone(), StreamRole::Acceptor, &encoded_ping());
         assert_eq!(response, request[6..]);
-        let decoded = decode_stream(blue, StreamEnd::Acceptor, &response).unwrap();
+        let decoded = decode_stream(blue, StreamRole::Acceptor, &response).unwrap();
         assert!(matches!(decoded, Some(StreamMessage::Ping { .. })));
     }
 }
@@ -219,20 +219,20 @@ fn only_initiator_sends_label() {
 #[test]
 fn empty_stream_is_valid_but_truncated_message_is_not() {
     assert!(matches!(
-        decode_stream(plain_config(), StreamEnd::Initiator, b""),
+        decode_stream(plain_config(), StreamRole::Initiator, b""),
         Ok(None)
     ));
     let complete = encoded_push_pull(&["a"], b"state");
     for length in 1..complete.len() {
-        let decoded = decode_stream(plain_config(), StreamEnd::Initiator, &complete[..length]);
+        let decoded = decode_stream(plain_config(), StreamRole::Initiator, &complete[..length]);
         assert!(matches!(decoded, Err(StreamError::Truncated)), "{length}");
         // An encrypted payload is complete, so a truncated message inside it is an error immediately.
         let bytes = seal(
             encrypted_config(),
-            StreamEnd::Initiator,
+            StreamRole::Initiator,
             &complete[..length],
         );
-        let mut reader = StreamReader::new(StreamEnd::Initiator);
+        let mut reader = StreamReader::new(StreamRole::Initiator);
         let result = reader.handle_received(&Envelope::new(encrypted_config()), &bytes);
         assert!(matches!(result, Err(StreamError::Truncated)), "{length}");
     }
@@ -243,7 +243,7 @@ fn declared_lengths_above_limits_are_rejected() {
     // The header of an encrypted message that is one byte longer than 20 MiB.
     assert!(matches!(
         decode_inbound(encrypted_config(), b"\x0a\x01\x40\x00\x01"),
-        Err(StreamError::TooLarge(STATE_BYTES_MAX))
+        Err(StreamError::TooLarge(INBOUND_STATE_BYTES_MAX))
     ));
     let encode_header = |nodes, user_state_len| {
         let mut out = Vec::new();
@@ -262,9 +262,9 @@ fn declared_lengths_above_limits_are_rejected() {
     assert!(matches!(
         decode_inbound(
             plain_config(),
-            &encode_header(0, STATE_BYTES_MAX as u64 + 1)
+            &encode_header(0, INBOUND_STATE_BYTES_MAX as u64 + 1)
         ),
-        Err(StreamError::TooLarge(STATE_BYTES_MAX))
+        Err(StreamError::TooLarge(INBOUND_STATE_BYTES_MAX))
     ));
     // The remaining cases declare -1 nodes, a user message of 2^64 - 1 bytes, 2 GiB of compressed data, and an
     // array of 2^32 - 1 elements.
@@ -292,7 +292,7 @@ fn declared_lengths_above_limits_are_rejected() {
 #[test]
 fn endless_stream_hits_size_limit() {
     // Each node is valid, but all together are too large.
-    let mut reader = StreamReader::new(StreamEnd::Initiator);
+    let mut reader = StreamReader::new(StreamRole::Initiator);
     let envelope = Envelope::new(plain_config());
     let mut bytes = Vec::new();
     let header = PushPullHeader {
@@ -315,11 +315,11 @@ fn endless_stream_hits_size_limit() {
 
 #[test]
 fn declared_lengths_do_not_allocate() {
-    let mut reader = StreamReader::new(StreamEnd::Initiator);
+    let mut reader = StreamReader::new(StreamRole::Initiator);
     let mut bytes = Vec::new();
     let header = PushPullHeader {
         nodes: NODES_MAX,
-        user_state_len: STATE_BYTES_MAX as u64,
+        user_state_len: INBOUND_STATE_BYTES_MAX as u64,
         join: true,
         ..PushPullHeader::default()
     };
@@ -327,7 +327,7 @@ fn declared_lengths_do_not_allocate() {
     let result = reader.handle_received(&Envelope::new(plain_config()), &bytes);
     assert!(matches!(result, Ok(None)));
     assert!(reader.bytes.capacity() <= 2 * bytes.len());
-    let mut reader = StreamReader::new(StreamEnd::Initiator);
+    let mut reader = StreamReader::new(StreamRole::Initiator);
     let result = reader.handle_received(&Envelope::new(encrypted_config()), b"\x0a\x01\0\0\0rest");
     assert!(matches!(result, Ok(None)));
     assert!(reader.bytes.capacity() <= 64);
@@ -337,14 +337,14 @@ fn declared_lengths_do_not_allocate() {
 fn nested_stream_compression_is_rejected() {
     let config = EnvelopeConfig::default();
     let message = encoded_push_pull(&["same"; 50], b"");
-    let bytes = seal(config.clone(), StreamEnd::Initiator, &message);
+    let bytes = seal(config.clone(), StreamRole::Initiator, &message);
     assert!(bytes[0] == 9 && bytes.len() < message.len() / 4);
     let StreamMessage::PushPull(push_pull) = decode_inbound(plain_config(), &bytes).unwrap() else {
         panic!("expected a push/pull");
     };
     assert_eq!(push_pull.nodes_left(), 50);
     // Type 9 is a compressed message.
-    let nested_compression = seal(config, StreamEnd::Initiator, &[9; 100]);
+    let nested_compression = seal(config, StreamRole::Initiator, &[9; 100]);
     assert!(
         rejection_message(plain_config(), &nested_compression).contains("type 9 is not expected")
     );
@@ -356,7 +356,7 @@ fn decode_counting_calls(
     bytes: &[u8],
 ) -> (Result<StreamMessage, StreamError>, usize) {
     let envelope = Envelope::new(config);
-    let mut reader = StreamReader::new(StreamEnd::Initiator);
+    let mut reader = StreamReader::new(StreamRole::Initiator);
     let mut bytes = Some(bytes);
     for call_count in 1.. {
         let before = reader.buffered_bytes();
@@ -368,7 +368,7 @@ fn decode_counting_calls(
         if let Some(task) = reader.take_task() {
             reader.handle_task_output(task.run());
         }
-        assert!(reader.is_busy());
+        assert!(reader.has_pending_work());
         assert!(call_count == 1 || reader.buffered_bytes() <= before + 4 * DECODE_BYTES_PER_CALL);
     }
     unreachable!("the loop only exits by returning")
@@ -387,7 +387,7 @@ fn large_message_is_decoded_incrementally() {
     );
     let (result, encrypted_calls) = decode_counting_calls(
         encrypted_config(),
-        &seal(encrypted_config(), StreamEnd::Initiator, &message),
+        &seal(encrypted_config(), StreamRole::Initiator, &message),
     );
     assert!(matches!(result, Ok(StreamMessage::PushPull(_))));
     assert!(encrypted_calls >= plain_calls, "{encrypted_calls}");
@@ -431,7 +431,7 @@ fn each_key_is_tried_in_a_separate_call() {
     {
         let bytes = seal(
             encrypted_config(),
-            StreamEnd::Initiator,
+            StreamRole::Initiator,
             &encoded_push_pull(&[], &vec![0; user_state_len]),
         );
         let (result, call_count) = decode_counting_calls(config.clone(), &bytes);
@@ -452,7 +452,7 @@ fn compressed_message_with_unexpected_structure_is_rejected() {
         b"\x09\x91\x00",
     ] {
         assert!(
-            decode_stream(plain_config(), StreamEnd::Initiator, body).is_err(),
+            decode_stream(plain_config(), StreamRole::Initiator, body).is_err(),
             "{body:x?}"
         );
     }
@@ -483,10 +483,10 @@ proptest! {
         let names: Vec<&str> = names.iter().map(String::as_str).collect();
         let envelope = Envelope::new(config);
         let message = encoded_push_pull(&names, &user_state);
-        let bytes = envelope.seal_stream(StreamEnd::Initiator, &message, &mut StdRng::seed_from_u64(1));
+        let bytes = envelope.seal_stream(StreamRole::Initiator, &message, &mut StdRng::seed_from_u64(1));
         let mut chunk_boundaries: Vec<usize> = chunk_boundaries.iter().map(|boundary| boundary.index(bytes.len())).collect();
         chunk_boundaries.sort_unstable();
-        let mut reader = StreamReader::new(StreamEnd::Initiator);
+        let mut reader = StreamReader::new(StreamRole::Initiator);
         let mut offset = 0;
         for boundary in chunk_boundaries {
             let partial_result = reader.handle_received(&envelope, &bytes[offset..boundary]).unwrap();
@@ -510,7 +510,7 @@ fn encryption_covers_the_label() {
         label: Label::new(label).unwrap(),
         ..encrypted_config()
     };
-    let mut bytes = seal(labeled("a"), StreamEnd::Initiator, &encoded_ping());
+    let mut bytes = seal(labeled("a"), StreamRole::Initiator, &encoded_ping());
     assert!(decode_inbound(labeled("a"), &bytes).is_ok());
     // Change the label in transit. It is the third byte, after the header's type and length.
     bytes[2] = b'b';
@@ -522,9 +522,9 @@ fn encryption_covers_the_label() {
 fn contains_node_matches_exact_names_only() {
     let name = |length: usize| "n".repeat(length);
     // MessagePack's length prefix changes at 32 bytes. The 7-byte name appears only in the user state.
-    let nodes = [1, 31, 32, 128].map(|length| Claim {
+    let nodes = [1, 31, 32, 128].map(|length| MembershipUpdate {
         node: name(length).into(),
-        ..Claim::default()
+        ..MembershipUpdate::default()
     });
     let mut state = Vec::new();
     encode_push_pull(false, nodes.into_iter(), name(7).as_bytes(), &mut state);

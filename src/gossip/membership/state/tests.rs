@@ -13,24 +13,24 @@ fn addr(host: u8) -> SocketAddr {
     ([10, 0, 0, host], 7946).into()
 }
 
-fn alive(name: &str, host: u8, incarnation: u32) -> Claim<'_> {
-    Claim {
+fn alive(name: &str, host: u8, incarnation: u32) -> MembershipUpdate<'_> {
+    MembershipUpdate {
         incarnation,
         node: name.into(),
         addr: Some(addr(host).ip()),
         port: 7946,
         meta: b"",
         versions: Some(Versions::CURRENT),
-        ..Claim::default()
+        ..MembershipUpdate::default()
     }
 }
 
-fn suspect(name: &str, incarnation: u32) -> Claim<'_> {
-    Claim::suspect(name, incarnation, "x")
+fn suspect(name: &str, incarnation: u32) -> MembershipUpdate<'_> {
+    MembershipUpdate::suspect(name, incarnation, "x")
 }
 
-fn dead<'a>(name: &'a str, from: &'a str, incarnation: u32) -> Claim<'a> {
-    Claim::dead(name, incarnation, from)
+fn dead<'a>(name: &'a str, from: &'a str, incarnation: u32) -> MembershipUpdate<'a> {
+    MembershipUpdate::dead(name, incarnation, from)
 }
 
 impl Members {
@@ -53,7 +53,7 @@ impl Members {
         for host in 2..2 + count {
             let name = format!("n{host}");
             let update = alive(&name, host, 1);
-            members.apply(Instant::now(), &mut rng, &update, ClaimTrust::ThirdParty);
+            members.apply(Instant::now(), &mut rng, &update, UpdateTrust::ThirdParty);
         }
         members
     }
@@ -78,11 +78,15 @@ impl Fixture {
         fixture
     }
 
-    fn apply(&mut self, update: &Claim<'_>) -> ClaimOutcome {
-        self.apply_with_trust(update, ClaimTrust::ThirdParty)
+    fn apply(&mut self, update: &MembershipUpdate<'_>) -> UpdateOutcome {
+        self.apply_with_trust(update, UpdateTrust::ThirdParty)
     }
 
-    fn apply_with_trust(&mut self, update: &Claim<'_>, trust: ClaimTrust) -> ClaimOutcome {
+    fn apply_with_trust(
+        &mut self,
+        update: &MembershipUpdate<'_>,
+        trust: UpdateTrust,
+    ) -> UpdateOutcome {
         self.members.apply(self.now, &mut self.rng, update, trust)
     }
 
@@ -94,13 +98,13 @@ impl Fixture {
 
 const N2_ID: NodeId = 1;
 
-const STILL_ALIVE: ClaimOutcome = ClaimOutcome::Alive {
+const STILL_ALIVE: UpdateOutcome = UpdateOutcome::Alive {
     id: N2_ID,
     is_new_or_rejoined: false,
     is_meta_changed: false,
     moved_from: None,
 };
-const JOINED_OR_REJOINED: ClaimOutcome = ClaimOutcome::Alive {
+const JOINED_OR_REJOINED: UpdateOutcome = UpdateOutcome::Alive {
     id: N2_ID,
     is_new_or_rejoined: true,
     is_meta_changed: false,
@@ -110,26 +114,31 @@ const JOINED_OR_REJOINED: ClaimOutcome = ClaimOutcome::Alive {
 #[test]
 fn updates_follow_swim_precedence() {
     use NodeState::{Alive, Dead, Left, Suspect};
-    let departed = |has_left| ClaimOutcome::Departed {
+    let departed = |has_left| UpdateOutcome::Departed {
         id: N2_ID,
         has_left,
     };
     // Each case lists an earlier update, the update under test, its expected outcome, and the expected state and
     // incarnation of `n2`, which starts alive at incarnation 5.
     let cases = [
-        (None, alive("n2", 2, 5), ClaimOutcome::Unchanged, (Alive, 5)),
+        (
+            None,
+            alive("n2", 2, 5),
+            UpdateOutcome::Unchanged,
+            (Alive, 5),
+        ),
         (None, alive("n2", 2, 6), STILL_ALIVE, (Alive, 6)),
-        (None, suspect("n2", 4), ClaimOutcome::Unchanged, (Alive, 5)),
+        (None, suspect("n2", 4), UpdateOutcome::Unchanged, (Alive, 5)),
         (
             None,
             suspect("n2", 5),
-            ClaimOutcome::Suspected(N2_ID),
+            UpdateOutcome::Suspected(N2_ID),
             (Suspect, 5),
         ),
         (
             None,
             dead("n2", "x", 4),
-            ClaimOutcome::Unchanged,
+            UpdateOutcome::Unchanged,
             (Alive, 5),
         ),
         (None, dead("n2", "x", 7), departed(false), (Dead, 7)),
@@ -137,7 +146,7 @@ fn updates_follow_swim_precedence() {
         (
             Some(suspect("n2", 5)),
             alive("n2", 2, 5),
-            ClaimOutcome::Unchanged,
+            UpdateOutcome::Unchanged,
             (Suspect, 5),
         ),
         (
@@ -149,7 +158,7 @@ fn updates_follow_swim_precedence() {
         (
             Some(suspect("n2", 5)),
             suspect("n2", 5),
-            ClaimOutcome::SuspicionConfirmed(N2_ID),
+            UpdateOutcome::SuspicionConfirmed(N2_ID),
             (Suspect, 5),
         ),
         (
@@ -161,7 +170,7 @@ fn updates_follow_swim_precedence() {
         (
             Some(dead("n2", "x", 5)),
             alive("n2", 2, 5),
-            ClaimOutcome::Unchanged,
+            UpdateOutcome::Unchanged,
             (Dead, 5),
         ),
         (
@@ -173,19 +182,19 @@ fn updates_follow_swim_precedence() {
         (
             Some(dead("n2", "x", 5)),
             suspect("n2", 9),
-            ClaimOutcome::Unchanged,
+            UpdateOutcome::Unchanged,
             (Dead, 5),
         ),
         (
             Some(dead("n2", "x", 5)),
             dead("n2", "x", 9),
-            ClaimOutcome::DeclaredDeadAgain(N2_ID),
+            UpdateOutcome::DeclaredDeadAgain(N2_ID),
             (Dead, 9),
         ),
         (
             Some(dead("n2", "n2", 5)),
             dead("n2", "x", 9),
-            ClaimOutcome::Unchanged,
+            UpdateOutcome::Unchanged,
             (Left, 9),
         ),
     ];
@@ -212,12 +221,12 @@ fn updates_follow_swim_precedence() {
 #[test]
 fn address_change_requires_leave_or_validation() {
     let (existing, conflicting) = (addr(2), addr(9));
-    let conflict = |state| ClaimOutcome::Conflict {
+    let conflict = |state| UpdateOutcome::Conflict {
         existing,
         conflicting,
         state,
     };
-    let moved = ClaimOutcome::Alive {
+    let moved = UpdateOutcome::Alive {
         id: N2_ID,
         is_new_or_rejoined: true,
         is_meta_changed: false,
@@ -235,7 +244,7 @@ fn address_change_requires_leave_or_validation() {
         conflict(NodeState::Dead)
     );
     assert_eq!(
-        fixture.apply_with_trust(&alive_at_other_addr(6), ClaimTrust::Validated),
+        fixture.apply_with_trust(&alive_at_other_addr(6), UpdateTrust::Validated),
         moved
     );
     // A node that has left can move without validation, at any incarnation.
@@ -247,17 +256,17 @@ fn address_change_requires_leave_or_validation() {
 #[test]
 fn local_node_refutes_until_it_leaves() {
     let mut fixture = Fixture::new();
-    let with_other_meta = |incarnation| Claim {
+    let with_other_meta = |incarnation| MembershipUpdate {
         meta: b"x",
         ..alive("me", 1, incarnation)
     };
     for (update, expected_outcome, incarnation) in [
-        (suspect("me", 0), ClaimOutcome::Unchanged, 1),
-        (alive("me", 1, 1), ClaimOutcome::Unchanged, 1),
-        (suspect("me", 1), ClaimOutcome::Refuted, 2),
-        (dead("me", "x", 7), ClaimOutcome::Refuted, 8),
-        (with_other_meta(8), ClaimOutcome::Refuted, 9),
-        (alive("me", 1, 11), ClaimOutcome::Refuted, 12),
+        (suspect("me", 0), UpdateOutcome::Unchanged, 1),
+        (alive("me", 1, 1), UpdateOutcome::Unchanged, 1),
+        (suspect("me", 1), UpdateOutcome::Refuted, 2),
+        (dead("me", "x", 7), UpdateOutcome::Refuted, 8),
+        (with_other_meta(8), UpdateOutcome::Refuted, 9),
+        (alive("me", 1, 11), UpdateOutcome::Refuted, 12),
     ] {
         assert_eq!(fixture.apply(&update), expected_outcome, "{update:?}");
         assert_eq!(
@@ -270,7 +279,7 @@ fn local_node_refutes_until_it_leaves() {
     for update in [suspect("me", 12), dead("me", "x", 12), alive("me", 1, 20)] {
         assert_eq!(
             fixture.apply(&update),
-            ClaimOutcome::Unchanged,
+            UpdateOutcome::Unchanged,
             "{update:?}"
         );
         assert_eq!(fixture.state_and_incarnation("me").0, NodeState::Left);
@@ -282,7 +291,7 @@ fn alive_message_changes_protocol_versions() {
     let mut fixture = Fixture::new();
     let mut versions = Versions::CURRENT;
     versions.delegate.max += 1;
-    fixture.apply(&Claim {
+    fixture.apply(&MembershipUpdate {
         versions: Some(versions),
         ..alive("n2", 2, 6)
     });
@@ -294,7 +303,7 @@ fn alive_message_changes_protocol_versions() {
 fn incarnation_jump_is_accepted_only_from_node_itself() {
     let implausible_incarnation = 5 + 2 * INCARNATION_DISTANCE_MAX;
     let mut fixture = Fixture::new();
-    let implausible = |authority| ClaimOutcome::Implausible { authority };
+    let implausible = |authority| UpdateOutcome::Implausible { authority };
     assert_eq!(
         fixture.apply(&suspect("n2", implausible_incarnation)),
         implausible(None)
@@ -311,7 +320,7 @@ fn incarnation_jump_is_accepted_only_from_node_itself() {
     assert_eq!(
         fixture.apply_with_trust(
             &alive("n2", 2, implausible_incarnation),
-            ClaimTrust::Authoritative
+            UpdateTrust::Authoritative
         ),
         STILL_ALIVE
     );
@@ -343,7 +352,7 @@ proptest! {
             fixture.apply(&update);
             let before = fixture.members.get_by_name(name).map(|node| (node.state, node.incarnation));
             let repeat_outcome = fixture.apply(&update);
-            let is_refuted = matches!(repeat_outcome, ClaimOutcome::Refuted);
+            let is_refuted = matches!(repeat_outcome, UpdateOutcome::Refuted);
             let after = fixture.members.get_by_name(name).map(|node| (node.state, node.incarnation));
             prop_assert!(is_refuted || before == after, "{:?}: {:?}", update, repeat_outcome);
             let local_name = &*fixture.members.name;
@@ -354,7 +363,7 @@ proptest! {
 }
 
 /// Builds an update about `n2` from a kind (alive, dead or suspect) and an incarnation.
-fn update_about_n2((kind, incarnation): (u8, u32)) -> Claim<'static> {
+fn update_about_n2((kind, incarnation): (u8, u32)) -> MembershipUpdate<'static> {
     match kind {
         0 => alive("n2", 2, incarnation),
         1 => dead("n2", "x", incarnation),
@@ -400,17 +409,17 @@ proptest! {
 
 #[test]
 fn alive_update_must_be_newer_and_within_incarnation_distance() {
-    let implausible = ClaimOutcome::Implausible {
+    let implausible = UpdateOutcome::Implausible {
         authority: Some(N2_ID),
     };
     for (known_incarnation, reported_incarnation, expected) in [
-        (5, 5, ClaimOutcome::Unchanged),
+        (5, 5, UpdateOutcome::Unchanged),
         (5, 6, STILL_ALIVE),
-        (5, 4, ClaimOutcome::Unchanged),
+        (5, 4, UpdateOutcome::Unchanged),
         (5, 5 + INCARNATION_DISTANCE_MAX, STILL_ALIVE),
         (5, 6 + INCARNATION_DISTANCE_MAX, implausible.clone()),
         (6 + INCARNATION_DISTANCE_MAX, 5, implausible.clone()),
-        (5 + INCARNATION_DISTANCE_MAX, 5, ClaimOutcome::Unchanged),
+        (5 + INCARNATION_DISTANCE_MAX, 5, UpdateOutcome::Unchanged),
         (0, u32::MAX, implausible.clone()),
         (u32::MAX, 0, implausible),
         (u32::MAX - 1, u32::MAX, STILL_ALIVE),

@@ -13,7 +13,7 @@ use super::*;
 use crate::sessions::connections::memory_accounting::AccountedSlice;
 use crate::sessions::connections::pool::POOL_BYTES_MAX;
 use crate::sessions::connections::records::SubscriberFields;
-use crate::wire::encode::{push_header, push_uint};
+use crate::wire::encode::{push_success_header, push_uint};
 
 const CLIENT_COUNT: usize = 4;
 
@@ -292,7 +292,7 @@ impl Simulation {
             });
             let encoded = bodies.iter().take(record_limit).map(|body| {
                 let mut copy = Vec::new();
-                push_header(&mut copy, seq);
+                push_success_header(&mut copy, seq);
                 match query_id {
                     Some(id) => {
                         copy.extend_from_slice(&body[..query_id_offset]);

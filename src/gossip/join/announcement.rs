@@ -40,9 +40,9 @@ enum AnnouncementPhase {
 
 /// Sends announcements in rounds, paced by a sliding window.
 #[derive(Debug, Default)]
-pub(crate) struct Greeter {
+pub(crate) struct JoinAnnouncer {
     /// The members that have not been pinged yet in the current round.
-    queue: Vec<NodeId>,
+    pending_receivers: Vec<NodeId>,
     /// Whether the current round carries this node's alive message.
     includes_alive: bool,
     phase: AnnouncementPhase,
@@ -50,7 +50,7 @@ pub(crate) struct Greeter {
     next_round_at: Option<Instant>,
 }
 
-impl Greeter {
+impl JoinAnnouncer {
     /// Announces this node to the members, if this was its first successful join.
     pub(crate) fn handle_joined(&mut self, cx: &mut Context, members: &Members) {
         if members.live_peer_count > 0 && self.phase == AnnouncementPhase::BeforeJoin {
@@ -82,7 +82,12 @@ impl Greeter {
     /// interval ago.
     pub(crate) fn identify_members(&mut self, cx: &mut Context, members: &Members) {
         let is_allowed = self.next_round_at.is_none_or(|next| next <= cx.now);
-        if is_allowed && cx.challenges.count(&ChallengeGoal::Greeting) == 0 {
+        if is_allowed
+            && cx
+                .challenges
+                .count_with_goal(&ChallengeGoal::JoinAnnouncement)
+                == 0
+        {
             let receivers = pick_with_unknown_implementation(cx, members);
             self.start_round(cx, members, receivers, false);
         }
@@ -95,7 +100,7 @@ impl Greeter {
         receivers: Vec<NodeId>,
         includes_alive: bool,
     ) {
-        (self.queue, self.includes_alive) = (receivers, includes_alive);
+        (self.pending_receivers, self.includes_alive) = (receivers, includes_alive);
         self.next_round_at = Some(cx.now + cx.timing.probe_interval);
         self.fill_window(cx, members);
     }
@@ -104,10 +109,13 @@ impl Greeter {
     /// or is invalidated.
     pub(crate) fn fill_window(&mut self, cx: &mut Context, members: &Members) {
         while !members.has_left
-            && cx.challenges.count(&ChallengeGoal::Greeting) < UNACKED_ANNOUNCEMENTS_MAX
+            && cx
+                .challenges
+                .count_with_goal(&ChallengeGoal::JoinAnnouncement)
+                < UNACKED_ANNOUNCEMENTS_MAX
         {
-            let Some(id) = self.queue.pop() else {
-                self.queue = Vec::new();
+            let Some(id) = self.pending_receivers.pop() else {
+                self.pending_receivers = Vec::new();
                 return;
             };
             if let Some(node) = members.get(id).filter(|node| !node.is_departed()) {
@@ -119,8 +127,11 @@ impl Greeter {
 
 /// Picks the live members whose implementation is unknown, in random order.
 fn pick_with_unknown_implementation(cx: &mut Context, members: &Members) -> Vec<NodeId> {
-    let count = members.nodes.unidentified_count().min(RECEIVERS_MAX);
-    let is_unknown = |_, node: &Node| node.is_unidentified();
+    let count = members
+        .nodes
+        .unknown_implementation_count()
+        .min(RECEIVERS_MAX);
+    let is_unknown = |_, node: &Node| node.has_unknown_implementation();
     members.nodes.pick(&mut cx.rng, count, is_unknown)
 }
 
@@ -128,7 +139,7 @@ fn pick_with_unknown_implementation(cx: &mut Context, members: &Members) -> Vec<
 fn send_announcement(cx: &mut Context, members: &Members, node: &Node, includes_alive: bool) {
     let addr = node.info.socket_addr();
     let challenge = Challenge {
-        goal: ChallengeGoal::Greeting,
+        goal: ChallengeGoal::JoinAnnouncement,
         name: node.info.name.clone(),
         addr,
     };
@@ -136,7 +147,7 @@ fn send_announcement(cx: &mut Context, members: &Members, node: &Node, includes_
     if let Some(nonce) = cx.register_challenge(challenge, PingSchedule::Once { expiry }) {
         let mut messages = vec![members.encode_ping(nonce, &node.info.name)];
         if includes_alive {
-            messages.push(Message::Claim(members.nodes.local().claim()).to_bytes());
+            messages.push(Message::Update(members.nodes.local().to_update()).to_bytes());
         }
         cx.send_packet(addr, &messages, node.info.protocol.max);
     }

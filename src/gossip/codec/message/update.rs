@@ -1,7 +1,7 @@
 //! Membership updates: reports that a node is alive, suspect, dead or has left.
 //!
 //! memberlist has separate types for alive, suspect and dead messages and for the node entries of a push/pull. Their
-//! fields overlap, so [`Claim`] represents all of them.
+//! fields overlap, so [`MembershipUpdate`] represents all of them.
 
 use std::borrow::Cow;
 use std::net::{IpAddr, SocketAddr};
@@ -51,7 +51,7 @@ impl NodeState {
 /// A report about the state of one node, received through gossip or in a push/pull.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Deserialize)]
 #[serde(default, rename_all = "PascalCase")]
-pub struct Claim<'a> {
+pub struct MembershipUpdate<'a> {
     /// The node's reported state. Encoded only in push/pulls; elsewhere the message type implies the state.
     #[serde(deserialize_with = "deserialize_state")]
     pub state: NodeState,
@@ -80,12 +80,12 @@ pub struct Claim<'a> {
     pub versions: Option<Versions>,
     /// The extension records.
     #[serde(rename = "X")]
-    pub extensions: ClaimExtensions,
+    pub extensions: UpdateExtensions,
 }
 
-/// The extension records of a [`Claim`].
+/// The extension records of a [`MembershipUpdate`].
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
-pub struct ClaimExtensions {
+pub struct UpdateExtensions {
     /// In suspect messages: the outcome of the TCP ping, so that every member can diagnose the failure.
     pub tcp: TcpOutcome,
     /// In alive messages and push/pulls: the node runs serfling. Serf agents drop the record when they forward an
@@ -93,7 +93,7 @@ pub struct ClaimExtensions {
     pub is_serfling: bool,
 }
 
-impl From<Extensions<'_>> for ClaimExtensions {
+impl From<Extensions<'_>> for UpdateExtensions {
     /// Parses the records. An unknown TCP outcome code, which a newer version may send, becomes `NotAttempted`.
     fn from(records: Extensions<'_>) -> Self {
         let code = records.get(RecordType::TcpOutcome).and_then(<[u8]>::first);
@@ -106,13 +106,13 @@ impl From<Extensions<'_>> for ClaimExtensions {
     }
 }
 
-impl<'de> Deserialize<'de> for ClaimExtensions {
+impl<'de> Deserialize<'de> for UpdateExtensions {
     fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
         Extensions::deserialize(deserializer).map(Self::from)
     }
 }
 
-impl<'a> Claim<'a> {
+impl<'a> MembershipUpdate<'a> {
     /// Creates a suspect update on behalf of the node `from`.
     pub fn suspect(node: &'a str, incarnation: u32, from: &'a str) -> Self {
         Self {
@@ -365,25 +365,25 @@ mod tests {
             (is_push_pull, is_serfling) in any::<(bool, bool)>(),
             mutation in proptest::option::of((any::<proptest::sample::Index>(), any::<u8>())),
         ) {
-            let update = Claim {
+            let update = MembershipUpdate {
                 incarnation,
                 port,
                 addr: Some(addr),
                 node: Cow::Borrowed(&name),
                 meta: &meta,
                 versions: Some(Versions::CURRENT),
-                extensions: ClaimExtensions { is_serfling, ..ClaimExtensions::default() },
-                ..Claim::default()
+                extensions: UpdateExtensions { is_serfling, ..UpdateExtensions::default() },
+                ..MembershipUpdate::default()
             };
             let mut bytes = Vec::new();
             update.encode_node_fields(RawWriter(&mut bytes), is_push_pull);
-            prop_assert_eq!(Claim::decode_canonical(&bytes), Some((update, &b""[..])));
+            prop_assert_eq!(MembershipUpdate::decode_canonical(&bytes), Some((update, &b""[..])));
             if let Some((index, byte)) = mutation {
                 let index = index.index(bytes.len());
                 bytes[index] = byte;
             }
-            if let Some((update, _)) = Claim::decode_canonical(&bytes) {
-                prop_assert_eq!(decode_fields::<Claim<'_>>(MessageType::PushPull, &bytes).ok(), Some(update));
+            if let Some((update, _)) = MembershipUpdate::decode_canonical(&bytes) {
+                prop_assert_eq!(decode_fields::<MembershipUpdate<'_>>(MessageType::PushPull, &bytes).ok(), Some(update));
             }
         }
     }
@@ -403,7 +403,11 @@ mod tests {
             b"\x81\xa4Addr\xa1a",
             b"\xde\x00\x00",
         ] {
-            assert_eq!(Claim::decode_canonical(bytes), None, "{bytes:x?}");
+            assert_eq!(
+                MembershipUpdate::decode_canonical(bytes),
+                None,
+                "{bytes:x?}"
+            );
         }
     }
 }
