@@ -67,7 +67,7 @@ fn full_restart_converges_in_ten_seconds_with_monotonic_clocks() {
             sim.spawn_from_disk(node);
             let clocks_after = lamport_clocks(&sim, node);
             assert!(
-                clocks_after >= clocks_before,
+                std::iter::zip(clocks_after, clocks_before).all(|(after, before)| after >= before),
                 "n{node}: {clocks_before:?}, then {clocks_after:?}"
             );
             sim.run(Duration::from_millis(50));
