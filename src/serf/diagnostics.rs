@@ -1,4 +1,4 @@
-//! Supplies the evidence for `serfling why` (see [`why`](crate::why)), which diagnoses member failures.
+//! Supplies the evidence for `serfling why` (see [`why`]), which diagnoses member failures.
 //!
 //! Membership changes are recorded in the gossip layer's *journal* of recent observations. On request, this node
 //! turns the journal into a *report* about one member, or a *summary* that contains the reports about all members

@@ -328,7 +328,7 @@ impl Decryption {
         }
     }
 
-    /// Wraps the next [attempt](Self::attempt) in a task that owns the buffer.
+    /// Wraps the next [attempt](Self::next_attempt) in a task that owns the buffer.
     pub(in crate::gossip) fn next_attempt_task(&self, buffer: Vec<u8>) -> Task {
         let attempt = self.next_attempt();
         Task::new(buffer, move |buffer| {
