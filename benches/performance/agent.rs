@@ -140,11 +140,13 @@ pub(crate) fn measure_requests() {
         ("bare mio", &bare),
     ]);
 
-    let delivery_rate = |server| {
-        let report = run_plan(&default_plan(server, Workload::FanOut));
+    // Each round gets a new agent, because Serf can panic when subscribers disconnect while events are queued.
+    let delivery_rate = |binary| {
+        let agent = start_agent(binary);
+        let report = run_plan(&default_plan(&agent, Workload::FanOut));
         report.total.delivered_per_second
     };
-    let rates = measure_medians(&[&|| delivery_rate(&serfling), &|| delivery_rate(&serf)]);
+    let rates = measure_medians(&[&|| delivery_rate(SERFLING), &|| delivery_rate(SERF)]);
     rows.push(format_row(
         "local events to 100 subscribers, deliveries/s",
         &rates,
