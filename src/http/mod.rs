@@ -104,7 +104,7 @@ enum ActiveResponse {
 #[derive(Debug, Default)]
 struct HttpSession {
     parser: RequestParser,
-    /// The request whose body is being received.
+    /// The request whose head has been parsed, while its body is being received or its execution is deferred.
     pending_request: Option<Box<PendingRequest>>,
     /// How to frame the response to the current request.
     response_options: ResponseOptions,
@@ -279,7 +279,7 @@ impl HttpServer {
     /// is needed or the request is deferred.
     ///
     /// Between its head and its body, a request can be deferred for three reasons: a blocking query has nothing new
-    /// to report, a member list lacks memory, or the request is expensive.
+    /// to report, the memory budget cannot hold a member list, or the request is expensive.
     pub(crate) fn process_input<C: Cluster>(
         &mut self,
         sessions: &mut Sessions,

@@ -11,8 +11,9 @@
 //! - A quarter of each packet is reserved for user messages, so membership churn cannot starve them.
 //! - Targets are sampled without replacement. memberlist samples each round independently, and so misses a member of
 //!   a five-node cluster with about one query in 200.
-//! - Transmissions to unverified members (those that have never acked a ping from this node) do not count toward the
-//!   retransmit limit, so spoofed members cannot absorb a rumor.
+//! - While a gossip round has a verified target, its transmissions to unverified members (those that have never acked
+//!   a ping from this node) do not count toward the retransmit limit, so spoofed members cannot absorb a rumor in
+//!   those rounds. Piggybacked transmissions count whether or not the member is verified.
 
 use std::cmp::Reverse;
 use std::collections::VecDeque;
@@ -173,8 +174,8 @@ impl RumorMonger {
 
     /// Sends a message to a member, and piggybacks as many rumors as fit.
     ///
-    /// `is_direct_path` is false if UDP packets to the member are known to get lost. Such a packet carries no
-    /// rumors, so that the next probe is small and succeeds if only large packets are dropped.
+    /// `is_direct_path` is false if UDP packets to the member are known to get lost. The packet then carries no
+    /// rumors, so that probes stay small enough to survive a path MTU black hole.
     pub(super) fn piggyback(
         &mut self,
         cx: &mut Context,

@@ -5,8 +5,9 @@
 //! sender). The response contains the events after those cursors.
 //!
 //! If the requester has no cursor for an origin, the response starts shortly before the requester's *horizon*, the
-//! time before which events are stale. The requester then discards the stale events itself. Send times travel as
-//! ages, so a delay in transit can make a stale event look new, but can never hide a new event.
+//! time before which events are stale. The requester then discards the stale events itself. Send times are encoded
+//! as ages relative to the responder's clock, so a delay in transit can make a stale event look new, but can never
+//! hide a new event.
 
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet, BinaryHeap};
@@ -26,8 +27,8 @@ use crate::serf::message::UserEventMessage;
 pub(super) const BATCH_BYTES_MAX: usize = 256 * 1024;
 
 /// Builds a request with all cursors. For origins without a cursor, the request asks for the events since `margin`
-/// before the horizon. `margin` must exceed the round-trip time of the sync, so that the response reaches back to a
-/// stale event.
+/// before the horizon. `margin` must exceed the round-trip time of the sync, so that the response starts before the
+/// horizon despite the transit delay. That proves that no newer event was omitted.
 pub(super) fn build_request(
     cx: &mut Context,
     inbox: &Inbox,
