@@ -152,9 +152,9 @@ impl Node {
     const fn may_be_serf_agent(&self) -> bool {
         match self.implementation {
             _ if self.is_departed() => false,
-            Implementation::Unknown => !self.has_serfling_mark,
+            // Direct contact sets the mark too. A later update without it may mean a rollback to Serf.
+            Implementation::Unknown | Implementation::Serfling => !self.has_serfling_mark,
             Implementation::Serf => true,
-            Implementation::Serfling => false,
         }
     }
 
@@ -409,8 +409,7 @@ impl NodeTable {
         self.totals.unknown_implementation_count
     }
 
-    /// Whether a live member is a Serf agent, or may be one: its implementation is unknown, and its alive messages
-    /// lack the serfling mark.
+    /// Whether a live member is a Serf agent, or may be one because it lacks the serfling mark.
     pub(crate) const fn may_have_serf_agents(&self) -> bool {
         self.totals.possible_serf_agent_count > 0
     }

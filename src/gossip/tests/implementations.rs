@@ -96,8 +96,13 @@ fn serfling_record_in_alive_update_counts_until_contradicted() {
     assert!(receive_alive(&mut fixture, 1, true));
     assert!(!receive_alive(&mut fixture, 3, true));
 
+    // The same holds for a member that has already identified itself as a serfling node.
+    let (to, seq) = advance_to_next_probe(&mut fixture);
+    receive_ack_from(&mut fixture, to, seq, Extensions::EMPTY);
+    assert!(receive_alive(&mut fixture, 4, false));
+
     // A direct ack without extensions proves that the member runs Serf, whatever later updates say.
     let (to, seq) = advance_to_next_probe(&mut fixture);
     receive_ack_from(&mut fixture, to, seq, Extensions::default());
-    assert!(receive_alive(&mut fixture, 4, true));
+    assert!(receive_alive(&mut fixture, 5, true));
 }
