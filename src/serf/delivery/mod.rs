@@ -113,6 +113,8 @@ pub(super) struct Delivery {
     /// The `Instant` of the last input. Used to recognize the first input of an event loop iteration.
     last_input_at: Option<Instant>,
     summary_encoded_at: Option<Instant>,
+    /// Whether the snapshot listed other nodes when this node started.
+    has_snapshot_peers: bool,
     /// Set at shutdown. The cursors no longer advance, so the next run fetches any later events.
     is_stopped: bool,
     /// Scratch buffers for encoding.
@@ -168,6 +170,7 @@ impl Delivery {
             last_input_millis: 0,
             last_input_at: None,
             summary_encoded_at: None,
+            has_snapshot_peers: has_peers,
             is_stopped: false,
             records: Vec::new(),
             encoded: Vec::new(),
@@ -346,8 +349,14 @@ impl Delivery {
         let peer_count = cx.gossip.live_count() - 1;
         // Serf agents cannot confirm events, so for them it is enough that the events were sent.
         let can_confirm = self.has_had_serfling_peer() && peer_count > cx.gossip.serf_agent_count();
-        // The failed members may merely be partitioned from this node, in which case they still need its events.
-        let is_isolated = self.has_had_serfling_peer() && peer_count == 0 && has_failed_members;
+        // Failed members may merely be partitioned from this node, in which case they still need its events. The same
+        // goes for the nodes in the snapshot, until this node has reached one of them.
+        let has_unreachable_peers = if self.has_had_serfling_peer() {
+            has_failed_members
+        } else {
+            self.has_snapshot_peers
+        };
+        let is_isolated = peer_count == 0 && has_unreachable_peers;
         let unconfirmed =
             if can_confirm || is_isolated || !cx.gossip.is_flushed(BroadcastKind::Events) {
                 self.syncs.unconfirmed_event_count(&self.inbox)

@@ -49,6 +49,20 @@ fn leave_during_a_partition_reports_the_events_since_the_partition() {
 }
 
 #[test]
+fn leave_after_a_restart_during_a_partition_reports_all_events() {
+    let mut scenario = Scenario::new(29, 3);
+    scenario.stop_node(2);
+    scenario.sim.network.set_partition_mask(2, 2);
+    scenario.start_node(2);
+    scenario.run(15 * SECOND);
+    scenario.send_at_interval(&[2], 3, MILLISECOND);
+    assert_eq!(
+        scenario.leave(2),
+        OperationOutcome::LeftUnconfirmed { events: 3 }
+    );
+}
+
+#[test]
 fn leave_waits_for_a_short_partition_to_heal() {
     let mut scenario = Scenario::new(26, 3);
     scenario
