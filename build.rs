@@ -21,16 +21,25 @@ fn main() {
     if is_linux && is_loader_known && linker_supports(relr_arg) {
         println!("cargo::rustc-link-arg-bins={relr_arg}");
     }
-    let is_release_without_debug_info =
-        env_var("PROFILE") == "release" && env_var("DEBUG") == "false";
     if is_linux
         && is_native
-        && is_release_without_debug_info
+        && is_default_release_build()
         && let Some(discard_arg) = discard_unwind_tables_arg()
         && linker_supports(&discard_arg)
     {
         println!("cargo::rustc-link-arg-bins={discard_arg}");
     }
+}
+
+/// Whether this is a release build against glibc, without debug info or custom settings that may need unwind tables.
+/// Static C runtimes refer to the tables, other linkers may reject the script, and unwinding panics read them.
+fn is_default_release_build() -> bool {
+    env_var("PROFILE") == "release"
+        && matches!(&*env_var("OPT_LEVEL"), "3" | "z")
+        && env_var("DEBUG") == "false"
+        && env_var("CARGO_CFG_TARGET_ENV") == "gnu"
+        && env_var("CARGO_ENCODED_RUSTFLAGS").is_empty()
+        && env_var("CARGO_PROFILE_RELEASE_PANIC") != "unwind"
 }
 
 /// Returns a linker argument that discards the unwind tables, which are 7% of a release binary.
