@@ -14,8 +14,8 @@ const PLOT_RIGHT: f64 = 640.0;
 const PLOT_TOP: f64 = 48.0;
 const PLOT_BOTTOM: f64 = 384.0;
 /// The Okabe-Ito palette, whose colors remain distinguishable for color-blind readers.
-const SERIES_COLORS: [&str; 7] = [
-    "#0072b2", "#d55e00", "#009e73", "#cc79a7", "#e69f00", "#56b4e9", "#000000",
+const SERIES_COLORS: [&str; 8] = [
+    "#0072b2", "#d55e00", "#009e73", "#cc79a7", "#e69f00", "#56b4e9", "#000000", "#999999",
 ];
 
 /// One curve of a chart.
