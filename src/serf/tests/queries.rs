@@ -147,3 +147,22 @@ fn early_done_without_targets_completes_immediately() {
     fixture.advance(Duration::from_millis(1));
     assert_eq!(fixture.drain_outputs(), [Output::QueryDone { query: id }]);
 }
+
+#[test]
+fn floor_for_restarted_node_excludes_earlier_query_with_same_ltime() {
+    let start = Instant::now();
+    let mut history = History::new(start, false);
+    let second_arrival = start + Duration::from_millis(500);
+    for (id, arrival) in [(1, start), (2, second_arrival)] {
+        let query = QueryMessage {
+            id,
+            ltime: 10,
+            ..query_message("load", b"", 0)
+        };
+        assert!(history.record_query(arrival, &query));
+    }
+    // The peer restarted between the two queries, so its previous run may have executed the first.
+    let peer_uptime = Duration::from_millis(250);
+    let floors = history.recommended_floors(second_arrival);
+    assert_eq!(floors.query_floor(peer_uptime), 11);
+}
