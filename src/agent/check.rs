@@ -72,7 +72,7 @@ impl ConfigReport {
         self.record_error(daemon::catch_unused_signals());
         self.record_error(daemon::ensure_descriptor_limit());
         if let Some(facility) = config.syslog {
-            let result = Syslog::connect(facility);
+            let result = Syslog::connect(facility).map_err(StartError::Syslog);
             self.record_error(result);
         }
         // An invalid key has already been reported.

@@ -20,7 +20,7 @@ use rand::seq::IteratorRandom;
 use super::StartError;
 use super::addresses::interface_addresses;
 use super::config::Config;
-use super::error::InterfaceError;
+use super::error::{InterfaceError, MulticastError};
 use crate::cluster::Cluster;
 use crate::mdns::{self, Mdns};
 use crate::model::{MemberStatus, Operation, OperationId, OperationOutcome};
@@ -30,22 +30,6 @@ use crate::serf::Serf;
 
 /// The maximum number of discovered nodes to join per round of mDNS queries.
 const JOINS_PER_ROUND_MAX: usize = 16;
-
-/// Why no interface can be used for multicast DNS.
-#[derive(Debug, thiserror::Error)]
-pub enum MulticastError {
-    #[error("cannot use multicast DNS on interface {interface}: {source}")]
-    Open {
-        interface: String,
-        source: io::Error,
-    },
-    #[error("{0}; choose a network interface with -mdns-iface or -iface")]
-    ListInterfaces(#[source] io::Error),
-    #[error(
-        "no interface has the address {0}; choose a network interface with -mdns-iface or -iface"
-    )]
-    NoInterface(IpAddr),
-}
 
 /// The interface that discovery uses, and the address that it advertises.
 type InterfaceAndAddress = (MulticastInterface, SocketAddr);

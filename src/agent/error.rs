@@ -101,7 +101,7 @@ pub enum StartError {
     Mdns(#[from] crate::mdns::MdnsError),
     #[cfg(feature = "mdns")]
     #[error("discover: {0}")]
-    Multicast(super::discovery::MulticastError),
+    Multicast(MulticastError),
 
     #[error(
         "the file descriptor limit is {0}, but the agent needs at least {FD_LIMIT_MIN}; raise the limit (LimitNOFILE or ulimit -n)"
@@ -192,4 +192,21 @@ pub enum TagsFileError {
     Read(io::Error),
     #[error("is not a JSON object of strings: {0}")]
     Parse(serde_json::Error),
+}
+
+/// Why no interface can be used for multicast DNS.
+#[cfg(feature = "mdns")]
+#[derive(Debug, thiserror::Error)]
+pub enum MulticastError {
+    #[error("cannot use multicast DNS on interface {interface}: {source}")]
+    Open {
+        interface: String,
+        source: io::Error,
+    },
+    #[error("{0}; choose a network interface with -mdns-iface or -iface")]
+    ListInterfaces(#[source] io::Error),
+    #[error(
+        "no interface has the address {0}; choose a network interface with -mdns-iface or -iface"
+    )]
+    NoInterface(IpAddr),
 }

@@ -192,7 +192,8 @@ pub(super) fn print_to_stderr(lines: &str) {
 ///
 /// Fails if a logger is already installed, or if standard output or syslog cannot be opened.
 pub(super) fn install_logger(config: &Config) -> Result<&'static Logger, StartError> {
-    let syslog = config.syslog.map(Syslog::connect).transpose()?;
+    let syslog = config.syslog.map(Syslog::connect).transpose();
+    let syslog = syslog.map_err(StartError::Syslog)?;
     let new_logger = Logger::new(open_stdout(config.log_json)?, config.log_json, syslog);
     lock_ignoring_poison(&new_logger.writer).mode = OutputMode::Buffering(Vec::new());
     let logger = LOGGER.get_or_init(|| new_logger);

@@ -13,7 +13,6 @@ use std::path::PathBuf;
 
 use jiff::ZonedDateTime;
 
-use super::StartError;
 use crate::util::log_ring::Level;
 
 /// The paths of the syslog socket on different systems.
@@ -74,9 +73,8 @@ pub(super) struct Syslog {
 
 impl Syslog {
     /// Connects to syslog.
-    pub(super) fn connect(facility: Facility) -> Result<Self, StartError> {
+    pub(super) fn connect(facility: Facility) -> io::Result<Self> {
         Self::connect_to(SOCKET_PATHS.map(PathBuf::from).to_vec(), facility)
-            .map_err(StartError::Syslog)
     }
 
     fn connect_to(socket_paths: Vec<PathBuf>, facility: Facility) -> io::Result<Self> {

@@ -196,7 +196,7 @@ pub(super) enum CommandError {
     NoRecordOfNode { name: String, hint: String },
     #[cfg(feature = "dns")]
     #[error(transparent)]
-    Resolve(#[from] super::info::ResolveFailure),
+    Resolve(#[from] ResolveFailure),
     #[cfg(feature = "bench")]
     #[error(transparent)]
     Bench(#[from] super::bench::BenchFailure),
@@ -281,5 +281,32 @@ fn rollback_advice(key: &str, is_in_use: bool) -> String {
         String::new()
     } else {
         format!(" To roll back, run `{} keys -remove={key}`", binary_name())
+    }
+}
+
+/// Why the agent's DNS server would not resolve a name.
+#[cfg(feature = "dns")]
+#[derive(Debug, thiserror::Error)]
+pub(super) enum ResolveFailure {
+    #[error("The agent's DNS server is not enabled")]
+    Disabled,
+    #[error("The agent's DNS server only serves names that end in .{}", escape_line(.domain))]
+    OutsideDomain { domain: String },
+    #[error("The name is ambiguous: several members have names that differ only in case")]
+    Ambiguous,
+    #[error("No live member has this name or tag")]
+    NoLiveMember,
+}
+
+#[cfg(feature = "dns")]
+impl ResolveFailure {
+    /// What the user can do next.
+    pub(super) const fn hint(&self) -> &'static str {
+        match self {
+            Self::Disabled => "start the agent with -dns-addr",
+            Self::OutsideDomain { .. } => "use NAME.node or VALUE.KEY.tag, followed by the domain",
+            Self::Ambiguous => "use one of the names above",
+            Self::NoLiveMember => "run `{program} members` to list names and tags",
+        }
     }
 }

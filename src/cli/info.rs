@@ -1,6 +1,8 @@
 //! The read-only commands `info`, `rtt`, `resolve` and `version`.
 
 use super::arguments::Arguments;
+#[cfg(feature = "dns")]
+use super::error::ResolveFailure;
 use super::error::{CommandError, UsageError};
 use super::messages::binary_name;
 use super::output::{Format, print, to_json};
@@ -66,33 +68,6 @@ pub(super) fn rtt(arguments: &Arguments) -> Result {
 fn fetch_coordinate(client: &mut Client, node: &str) -> Result<Coordinate> {
     let coordinate = client.coordinate(node)?;
     coordinate.ok_or_else(|| CommandError::NoCoordinate(node.to_owned()).into())
-}
-
-/// Why the agent's DNS server would not resolve a name.
-#[cfg(feature = "dns")]
-#[derive(Debug, thiserror::Error)]
-pub(super) enum ResolveFailure {
-    #[error("The agent's DNS server is not enabled")]
-    Disabled,
-    #[error("The agent's DNS server only serves names that end in .{}", escape_line(.domain))]
-    OutsideDomain { domain: String },
-    #[error("The name is ambiguous: several members have names that differ only in case")]
-    Ambiguous,
-    #[error("No live member has this name or tag")]
-    NoLiveMember,
-}
-
-#[cfg(feature = "dns")]
-impl ResolveFailure {
-    /// What the user can do next.
-    pub(super) const fn hint(&self) -> &'static str {
-        match self {
-            Self::Disabled => "start the agent with -dns-addr",
-            Self::OutsideDomain { .. } => "use NAME.node or VALUE.KEY.tag, followed by the domain",
-            Self::Ambiguous => "use one of the names above",
-            Self::NoLiveMember => "run `{program} members` to list names and tags",
-        }
-    }
 }
 
 /// `resolve`: prints the members that a name matches on the agent's DNS server. The name is evaluated against the
