@@ -1,7 +1,7 @@
 //! Data types shared by all modules: members, events, queries, operations and the network interface.
 //!
 //! These types are plain data, and their behavior depends on neither the clock nor I/O. The module also exports the
-//! helpers that validate configuration structs, each of which reports an [`InvalidField`].
+//! helpers that validate configuration structs, each of which reports an `InvalidField`.
 
 pub(crate) mod agent_error;
 mod changes;
