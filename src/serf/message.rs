@@ -573,8 +573,11 @@ impl<'a> QueryResponseMessage<'a> {
 
     /// Length of the encoded message in bytes.
     pub fn encoded_len(&self) -> usize {
-        // The payload may contain an encryption key.
-        let mut encoded = Zeroizing::new(Vec::new());
+        // The payload may contain an encryption key. A buffer that grew would leave copies of the key in freed memory,
+        // so reserve enough space for the field names, numbers and extension records too.
+        const OVERHEAD_BYTES_MAX: usize = 512;
+        let capacity = self.from.len() + self.payload.len() + OVERHEAD_BYTES_MAX;
+        let mut encoded = Zeroizing::new(Vec::with_capacity(capacity));
         self.encode(&mut encoded);
         encoded.len()
     }

@@ -241,16 +241,18 @@ fn open_in_place(resolved: &ResolvedPath) -> io::Result<File> {
 /// Overwrites a file in place, using the crash-safe padding steps described in the module documentation.
 fn overwrite_in_place(resolved: &ResolvedPath, bytes: &[u8]) -> io::Result<()> {
     let mut file = open_in_place(resolved)?;
-    let mut old_contents = Vec::new();
+    // The file may be a keyring, so both copies of its contents are zeroized.
+    let mut old_contents = Zeroizing::new(Vec::new());
     file.read_to_end(&mut old_contents)?;
     // At most one padding is nonempty. The first reserves disk space if the file grows. The second blanks out the old
     // tail if the file shrinks.
     let extension_padding = vec![b'\n'; bytes.len().saturating_sub(old_contents.len())];
     let tail_padding = vec![b'\n'; old_contents.len().saturating_sub(bytes.len())];
+    let new_contents = Zeroizing::new([bytes, &tail_padding].concat());
     let write_result = file
         .write_all_at(&extension_padding, old_contents.len() as u64)
         .and_then(|()| file.sync_all())
-        .and_then(|()| file.write_all_at(&[bytes, &tail_padding].concat(), 0))
+        .and_then(|()| file.write_all_at(&new_contents, 0))
         .and_then(|()| file.sync_all());
     let final_len = match write_result {
         Ok(()) => bytes.len(),
