@@ -11,13 +11,16 @@
 //! [`poll_timeout`](Node::poll_timeout) allows. [`find_unpolled_output`](Node::find_unpolled_output) checks this invariant before each wait and identifies
 //! any output that was missed.
 
+mod events;
 mod exit;
 #[cfg(all(unix, feature = "serf"))]
 pub(crate) mod files;
 mod handle;
 mod persistence;
+mod requests;
 mod server;
 
+pub use events::{NodeEvent, UNPOLLED_EVENTS_MAX};
 pub use exit::{ExitReason, RunError, TERMINATION_SIGNALS};
 pub use handle::{Handle, HandleError, Reply};
 #[cfg(feature = "cli")]
@@ -32,72 +35,17 @@ use log::{info, warn};
 
 use crate::cluster::{Clock, Cluster, Output};
 #[cfg(feature = "dns")]
-use crate::dns::{self, DnsServer};
+use crate::dns::DnsServer;
 #[cfg(feature = "http")]
 use crate::http::HttpServer;
 use crate::model::{
     Event, NetworkCommand, NetworkEvent, NodeName, OperationOutcome, QueryEvent, QueryOutcome,
-    rpc_wrong_port_response,
 };
 use crate::rpc::RpcServer;
-use crate::sessions::{
-    Connections, OwnerStats, Peer, RequestId, ResponseBodyKind, Service, SessionId, Sessions,
-};
+#[cfg(feature = "http")]
+use crate::sessions::Service;
+use crate::sessions::{Connections, OwnerStats, RequestId, ResponseBodyKind, Sessions};
 use crate::util::address::RpcAddr;
-use crate::util::queue::pop_and_shrink;
-
-/// Maximum number of events queued for the application. Beyond this limit, the oldest events are dropped.
-pub const UNPOLLED_EVENTS_MAX: usize = 16 * 1024;
-
-/// An event for the embedding application.
-#[derive(Debug, Clone, PartialEq)]
-#[non_exhaustive]
-pub enum NodeEvent {
-    /// A cluster event.
-    Event(Event),
-    /// Any cluster output other than [`Output::Event`]: a reply to one of the application's queries, the result of
-    /// one of its operations, a report of lost events, a seed status update, or the node's eviction.
-    Output(Output),
-    /// This many events were dropped because the application did not poll them in time.
-    Dropped(u64),
-    /// The node has left the cluster at the request of a client or the application. The event loop is stopping. If events may
-    /// be lost, an output with [`OperationOutcome::LeftUnconfirmed`] comes first.
-    Left,
-    /// One of the watched signals arrived.
-    Signal(i32),
-    /// A local IP address was added or removed. Reported only after [`watch_addresses`](Server::watch_addresses).
-    AddressesChanged,
-    /// An event from a child process, identified by the ID in its [`ChildSpec`](crate::reactor::ChildSpec).
-    #[cfg(unix)]
-    Child(u64, crate::reactor::ChildEvent),
-    /// A multicast DNS packet arrived.
-    #[cfg(feature = "mdns")]
-    Multicast {
-        /// Whether the packet arrived on the multicast group socket or the query socket.
-        via: crate::mdns::SocketKind,
-        /// The packet's source address.
-        from: std::net::SocketAddr,
-        /// The undecoded DNS message.
-        payload: Vec<u8>,
-    },
-}
-
-impl NodeEvent {
-    /// Whether peers or clients can trigger this kind of event without limit. Such events are dropped first on overflow.
-    const fn is_droppable(&self) -> bool {
-        match self {
-            Self::Event(_) => true,
-            Self::Output(output) => !matches!(
-                output,
-                Output::Completed { .. }
-                    | Output::SeedAnswered { .. }
-                    | Output::SeedFailed { .. }
-                    | Output::Evicted { .. }
-            ),
-            _ => false,
-        }
-    }
-}
 
 /// A sans-I/O node: a cluster, its client sessions, and an event queue for the application.
 pub struct Node<C> {
@@ -198,41 +146,6 @@ impl<C: Cluster> Node<C> {
         &mut self.sessions.owner_stats
     }
 
-    /// Makes [`poll_event`](Self::poll_event) also return cluster events.
-    pub fn enable_events(&mut self) {
-        self.forwards_cluster_events = true;
-    }
-
-    /// Returns the next event for the application.
-    pub fn poll_event(&mut self) -> Option<NodeEvent> {
-        if self.dropped_event_count > 0 {
-            return Some(NodeEvent::Dropped(std::mem::take(
-                &mut self.dropped_event_count,
-            )));
-        }
-        let event = pop_and_shrink(&mut self.app_events);
-        self.offered_event_count = self.offered_event_count.min(self.app_events.len());
-        event
-    }
-
-    /// Queues an event for the application. If the queue is full, the oldest droppable event is discarded.
-    pub fn push_event(&mut self, event: NodeEvent) {
-        match &event {
-            NodeEvent::Left => self.has_left = true,
-            NodeEvent::Output(Output::Evicted { reason }) => {
-                self.eviction_reason = Some(reason.clone())
-            }
-            _ => {}
-        }
-        if self.app_events.len() >= UNPOLLED_EVENTS_MAX {
-            let oldest_droppable = self.app_events.iter().position(NodeEvent::is_droppable);
-            self.app_events.remove(oldest_droppable.unwrap_or_default());
-            self.offered_event_count = self.offered_event_count.saturating_sub(1);
-            self.dropped_event_count += 1;
-        }
-        self.app_events.push_back(event);
-    }
-
     /// Records the end of an event loop iteration, after which the application can poll the queued events.
     fn finish_iteration(&mut self, elapsed: Duration) {
         let stats = self.owner_stats_mut();
@@ -325,11 +238,6 @@ impl<C: Cluster> Node<C> {
             || self.has_unoffered_events()
     }
 
-    /// Whether there are events that the application has not had a chance to poll.
-    fn has_unoffered_events(&self) -> bool {
-        self.app_events.len() > self.offered_event_count
-    }
-
     /// Returns the client connections.
     pub const fn connections(&self) -> &Connections {
         &self.sessions.connections
@@ -338,237 +246,6 @@ impl<C: Cluster> Node<C> {
     /// Returns the client connections mutably, for use by the socket layer.
     pub const fn connections_mut(&mut self) -> &mut Connections {
         &mut self.sessions.connections
-    }
-
-    /// Registers a new client connection.
-    pub fn accept(&mut self, now: Instant, peer: Peer, service: Service) -> SessionId {
-        let id = self.connections_mut().accept(now, peer, service);
-        self.process_pending(now);
-        id
-    }
-
-    /// Handles bytes received from a client, executing the requests that they complete.
-    pub fn handle_client_bytes(&mut self, now: Instant, id: SessionId, bytes: &[u8]) {
-        self.process_requests(now, id, bytes);
-        self.process_pending(now);
-    }
-
-    /// Processes a client's requests one at a time until its time slice expires. Any remaining requests are rescheduled behind
-    /// the other clients.
-    fn process_requests(&mut self, now: Instant, id: SessionId, bytes: &[u8]) {
-        let Some(service) = self.connections().service(id) else {
-            return;
-        };
-        if self.redirect_rpc_client(id, service, bytes)
-            || self.resume_streaming_response(now, id, service, bytes)
-        {
-            return;
-        }
-        let Some(input) = self.connections_mut().take_input(now, id, bytes) else {
-            return;
-        };
-        let mut consumed = 0;
-        let mut slice = self.sessions.client_slice();
-        while self.connections().can_execute(id) {
-            let unprocessed = input.get(consumed..).unwrap_or_default();
-            let Some(request_len) = self.process_next_request(id, service, unprocessed) else {
-                break;
-            };
-            consumed += request_len;
-            // Publish the event before handling the next request, so that slow subscribers are detected early in a burst.
-            if std::mem::take(&mut self.sessions.has_undispatched_event) {
-                self.dispatch_outputs(now);
-            }
-            self.rpc.after_request(&mut self.sessions);
-            if slice.is_expired() {
-                self.connections_mut().mark_ready(id);
-                break;
-            }
-        }
-        let partial_request_bytes = self.partial_request_bytes(id, service);
-        self.connections_mut()
-            .buffer_unprocessed(id, input, consumed, partial_request_bytes);
-        self.rpc.enforce_memory_budget(&mut self.sessions);
-    }
-
-    /// Passes input to the client's protocol. Returns the number of bytes consumed, or `None` if the request is incomplete or
-    /// deferred.
-    fn process_next_request(
-        &mut self,
-        id: SessionId,
-        service: Service,
-        input: &[u8],
-    ) -> Option<usize> {
-        let (sessions, cluster) = (&mut self.sessions, &mut self.cluster);
-        match service {
-            Service::Rpc => self.rpc.process_input(sessions, cluster, id, input),
-            #[cfg(feature = "http")]
-            Service::Http | Service::Metrics => {
-                let http = self.http.as_mut()?;
-                http.process_input(sessions, cluster, id, input)
-            }
-            #[cfg(feature = "dns")]
-            Service::Dns => {
-                let dns = self.dns.as_mut()?;
-                dns.process_input(sessions, cluster, id, input)
-            }
-            #[cfg(not(all(feature = "http", feature = "dns")))]
-            _ => None,
-        }
-    }
-
-    /// Continues a response that is sent in parts: a member list or an HTTP event stream. Returns whether such a
-    /// response was in progress, in which case the client's further requests must wait. `bytes` is the newly received
-    /// input, and is empty when a deferred client is resumed.
-    #[cfg_attr(not(feature = "http"), expect(unused_variables))]
-    fn resume_streaming_response(
-        &mut self,
-        now: Instant,
-        id: SessionId,
-        service: Service,
-        bytes: &[u8],
-    ) -> bool {
-        if bytes.is_empty()
-            && let Some(requester) = self.sessions.member_lists.requester(id)
-        {
-            self.connections_mut().now = now;
-            #[cfg(feature = "http")]
-            if service != Service::Rpc
-                && let Some(http) = &mut self.http
-            {
-                http.send_list(&mut self.sessions, &self.cluster, id);
-                return true;
-            }
-            RpcServer::send_list(&mut self.sessions, &self.cluster, requester);
-            return true;
-        }
-        #[cfg(feature = "http")]
-        if service == Service::Http
-            && let Some(http) = &mut self.http
-            && http.feed_stream(&mut self.sessions, id)
-        {
-            self.rpc.enforce_memory_budget(&mut self.sessions);
-            return true;
-        }
-        false
-    }
-
-    /// Returns how many bytes of a partially received request the protocol handler has buffered itself, in addition
-    /// to the connection's input buffer. Only HTTP does so.
-    #[cfg_attr(not(feature = "http"), expect(unused_variables))]
-    fn partial_request_bytes(&self, id: SessionId, service: Service) -> usize {
-        #[cfg(feature = "http")]
-        if service != Service::Rpc
-            && let Some(http) = &self.http
-        {
-            return http.request_bytes(id);
-        }
-        0
-    }
-
-    /// Detects an RPC handshake that was sent to the HTTP, metrics or DNS port, and responds with an error that
-    /// contains the correct address. Returns whether such a response was sent.
-    fn redirect_rpc_client(&mut self, id: SessionId, service: Service, bytes: &[u8]) -> bool {
-        let service_name = match service {
-            Service::Rpc => return false,
-            Service::Http => "HTTP",
-            Service::Metrics => "metrics",
-            Service::Dns => "DNS",
-        };
-        if !self.connections().awaits_first_request(id) {
-            return false;
-        }
-        let rpc_address = self.rpc_address.as_ref().map(ToString::to_string);
-        let rpc_address = rpc_address.unwrap_or_else(|| "rpc_addr, which is disabled".to_owned());
-        let Some(response) = rpc_wrong_port_response(bytes, service_name, &rpc_address) else {
-            return false;
-        };
-        // Leave closing to the client, because Serf's client can miss the response if the server closes first.
-        let connections = self.connections_mut();
-        connections.append(id, |out: &mut Vec<u8>| out.extend(response));
-        true
-    }
-
-    /// Handles a DNS query packet and returns the response, if any.
-    #[cfg(feature = "dns")]
-    pub fn handle_dns_packet(
-        &mut self,
-        source: dns::QuerySource,
-        packet: &[u8],
-    ) -> Option<Vec<u8>> {
-        let dns = self.dns.as_mut()?;
-        dns.respond(packet, source, &self.cluster)
-    }
-
-    /// Handles end of stream from a client.
-    pub fn handle_eof(&mut self, now: Instant, id: SessionId) {
-        self.connections_mut().handle_eof(now, id);
-        self.process_pending(now);
-    }
-
-    /// Handles a client disconnecting.
-    pub fn handle_disconnect(&mut self, now: Instant, id: SessionId) {
-        self.connections_mut().handle_disconnect(id);
-        self.process_pending(now);
-    }
-
-    /// Resumes deferred requests, and returns whether more remain. Call this once per event loop iteration.
-    pub fn handle_deferred_requests(&mut self, now: Instant) -> bool {
-        self.resume_requests(now, true)
-    }
-
-    /// Resumes deferred requests, and returns whether more remain. Expensive requests keep waiting unless
-    /// `allow_expensive` is set.
-    pub(crate) fn resume_requests(&mut self, now: Instant, allow_expensive: bool) -> bool {
-        self.begin_iteration();
-        self.rpc.report_drops(&mut self.sessions);
-        RpcServer::check_cluster_capacity(&mut self.sessions, &self.cluster);
-        #[cfg(feature = "http")]
-        if let Some(http) = &mut self.http {
-            http.wake_clients(now, &mut self.sessions, &self.cluster);
-        }
-        // A client in the ready queue may have many buffered requests, so check the time slice after every client.
-        let mut slice = self.sessions.phase_slice();
-        for _ in 0..self.connections().ready_count() {
-            if let Some(id) = self.rpc.poll_ready(&mut self.sessions) {
-                self.process_requests(now, id, &[]);
-            }
-            if slice.is_expired() {
-                break;
-            }
-        }
-        // Expensive requests wait in a separate slow queue, which has its own time slice.
-        if allow_expensive && let Some(mut slice) = self.sessions.slow_queue_slice() {
-            while let Some(id) = self.sessions.poll_slow_client() {
-                self.process_requests(now, id, &[]);
-                if slice.is_expired() {
-                    break;
-                }
-            }
-        }
-        self.process_pending(now);
-        // Reset the quotas again, so that the next input does not inherit what the deferred requests used.
-        self.begin_iteration();
-        self.has_deferred_work()
-    }
-
-    /// Resets the per-iteration quotas.
-    const fn begin_iteration(&mut self) {
-        self.sessions.begin_iteration();
-        self.rpc.reset_fan_out_quota();
-    }
-
-    /// Whether any requests or streams have been deferred to the next event loop iteration.
-    pub fn has_deferred_work(&self) -> bool {
-        #[cfg(feature = "http")]
-        if let Some(http) = &self.http
-            && http.has_updates(&self.cluster)
-        {
-            return true;
-        }
-        self.sessions.has_queued_requests()
-            || self.rpc.has_drops_to_report(&self.sessions)
-            || self.connections().awaits_cluster_capacity() && self.cluster.has_event_capacity()
     }
 
     /// Sends new log lines to the clients that have subscribed with a `monitor` request.
@@ -713,45 +390,5 @@ fn log_and_clear_join_failures(output: &mut Output) {
         for failure in failures.take().into_iter().flat_map(|failures| failures.0) {
             warn!("agent: {failure}");
         }
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-    use crate::model::QueryId;
-    use crate::serf::testing::{standalone_config, standalone_node};
-
-    #[test]
-    fn unpolled_events_are_bounded_and_drops_are_reported() {
-        const OVERFLOW_COUNT: u64 = 100;
-        let now = Instant::now();
-        let sessions = Sessions::new(now, Default::default(), Arc::default()).unwrap();
-        let mut node = Node::new(now, standalone_node(now, standalone_config("n1")), sessions);
-        let query_done = |ltime| {
-            let query = QueryId { ltime, id: 1 };
-            NodeEvent::Output(Output::QueryDone { query })
-        };
-        node.push_event(NodeEvent::Signal(1));
-        for ltime in 1..UNPOLLED_EVENTS_MAX as u64 + OVERFLOW_COUNT {
-            node.push_event(query_done(ltime));
-        }
-        assert_eq!(node.poll_event(), Some(NodeEvent::Dropped(OVERFLOW_COUNT)));
-        assert_eq!(node.poll_event(), Some(NodeEvent::Signal(1)));
-        let oldest_retained = Some(query_done(OVERFLOW_COUNT + 1));
-        assert_eq!(
-            node.poll_event(),
-            oldest_retained,
-            "the oldest events are dropped first"
-        );
-        let remaining_count = std::iter::from_fn(|| node.poll_event()).count();
-        // The signal and the oldest retained event have already been polled.
-        assert_eq!(remaining_count, UNPOLLED_EVENTS_MAX - 2);
-        // The queue has capacity again.
-        node.push_event(query_done(0));
-        assert_eq!(
-            [node.poll_event(), node.poll_event()],
-            [Some(query_done(0)), None]
-        );
     }
 }

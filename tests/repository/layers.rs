@@ -139,7 +139,7 @@ fn protocol_cores_are_sans_io() {
         "UdpSocket",
         "rand::rng(",
     ];
-    const CORES: [&str; 15] = [
+    const CORES: [&str; 17] = [
         "util/address",
         "util/log_ring",
         "util/msgpack",
@@ -154,8 +154,10 @@ fn protocol_cores_are_sans_io() {
         "serf",
         "sessions",
         "agent/agent_core",
-        // Only this file: the rest of `node` is the event loop.
+        // Only these files: the rest of `node` is the event loop.
+        "node/events",
         "node/mod",
+        "node/requests",
     ];
     for (file, code) in CORES.into_iter().flat_map(module_sources) {
         for pattern in FORBIDDEN {

@@ -3,7 +3,7 @@
 
 use std::sync::Arc;
 
-use super::exchanges::{
+use super::stream_helpers::{
     accept_stream, alive_node, decode_stream, receive_bytes, sealed_push_pull, written_bytes,
 };
 use super::*;

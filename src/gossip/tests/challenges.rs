@@ -3,9 +3,9 @@
 
 use std::collections::BTreeSet;
 
-use super::exchanges::{alive_node, receive_bytes, sealed_push_pull};
 use super::probes::advance_to_next_probe;
 use super::states::node_status;
+use super::stream_helpers::{alive_node, receive_bytes, sealed_push_pull};
 use super::*;
 use crate::gossip::codec::extension::Extensions;
 use crate::gossip::codec::message::NodeState;

@@ -2,8 +2,8 @@
 
 use proptest::prelude::*;
 
-use super::exchanges::{alive_node, receive_bytes, sealed_push_pull};
 use super::states::{advance_and_find_refutation, local_incarnation, node_status};
+use super::stream_helpers::{alive_node, receive_bytes, sealed_push_pull};
 use super::*;
 use crate::gossip::codec::message::{MembershipUpdate, NodeState};
 use crate::gossip::codec::stream::StreamRole;

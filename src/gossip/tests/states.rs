@@ -178,7 +178,7 @@ fn metadata_change_after_leave_is_not_broadcast() {
 
 #[test]
 fn node_without_versions_is_not_gossiped() {
-    use super::exchanges::{
+    use super::stream_helpers::{
         accept_stream, alive_node, decode_stream, receive_bytes, sealed_push_pull, written_bytes,
     };
     use crate::gossip::codec::stream::{StreamMessage, StreamRole};

@@ -1,6 +1,6 @@
 //! Tests of compression, offloaded encryption, deadlines and memory limits of streams.
 
-use super::exchanges::{
+use super::stream_helpers::{
     accept_stream, alive_node, decode_stream, receive_bytes, sealed_push_pull, written_bytes,
 };
 use super::*;

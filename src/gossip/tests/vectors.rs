@@ -1,6 +1,8 @@
 //! Checks gossip's extension records against the test vectors in `docs/protocol.md`.
 
-use super::exchanges::{accept_stream, alive_node, receive_bytes, sealed_push_pull, written_bytes};
+use super::stream_helpers::{
+    accept_stream, alive_node, receive_bytes, sealed_push_pull, written_bytes,
+};
 use super::*;
 use crate::gossip::anti_entropy::digest::Digest;
 use crate::gossip::codec::extension::{Extensions, test_vector};

@@ -6,7 +6,11 @@ use rand::rngs::StdRng;
 
 use super::super::envelope::{EnvelopeConfig, Label, compress};
 use super::super::keyring::{Key, Keyring};
-use super::super::message::{Ack, MESSAGE_BYTES_MAX, MembershipUpdate, NodeState, Ping, Versions};
+use super::super::message::{
+    Ack, ErrorMessage, MESSAGE_BYTES_MAX, MembershipUpdate, Message, NodeState, Ping,
+    PushPullHeader, Versions,
+};
+use super::super::packet::PACKET_BYTES_MAX;
 use super::*;
 use crate::util::msgpack::RawWriter;
 

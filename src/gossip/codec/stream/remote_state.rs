@@ -1,0 +1,158 @@
+//! The state that a peer sent in a push/pull.
+//!
+//! A [`RemoteState`] keeps the raw bytes and decodes nodes lazily, so a large state can be merged over as many event
+//! loop iterations as necessary.
+
+use std::ops::Range;
+
+use super::{NODE_BYTES_MAX, scan_object};
+use crate::gossip::codec::extension::Extensions;
+use crate::gossip::codec::message::{MembershipUpdate, PushPullHeader, WireError};
+use crate::util::lossless;
+use crate::util::msgpack::frame::FrameScanner;
+
+/// The full state that a peer sent in a push/pull. Holds the raw bytes and decodes nodes lazily.
+#[derive(Debug, Default)]
+pub struct RemoteState {
+    /// The already decoded header, followed by the nodes and the delegate's state.
+    pub(super) bytes: Vec<u8>,
+    is_join: bool,
+    /// The extension records of the header.
+    records: Option<Vec<u8>>,
+    /// Offset of the first node.
+    nodes_start: usize,
+    node_count: u64,
+    /// Number of nodes that `next_node` has not returned yet.
+    nodes_left: u64,
+    /// Offset of the node that `next_node` returns next.
+    node_cursor: usize,
+    /// Offset of the delegate's state, which is also the end of the nodes.
+    pub(super) user_state_start: usize,
+    pub(super) user_state_len: u64,
+}
+
+impl RemoteState {
+    /// Creates an empty state whose nodes start at offset `nodes_start`. The reader adds the bytes once the message is
+    /// complete.
+    pub(super) fn new(header: &PushPullHeader<'_>, nodes_start: usize) -> Self {
+        Self {
+            bytes: Vec::new(),
+            is_join: header.join,
+            records: header.extensions.to_records(),
+            nodes_start,
+            node_count: header.nodes,
+            nodes_left: header.nodes,
+            node_cursor: nodes_start,
+            user_state_start: nodes_start,
+            user_state_len: header.user_state_len,
+        }
+    }
+
+    /// Whether the push/pull is part of a join rather than periodic anti-entropy.
+    pub const fn is_join(&self) -> bool {
+        self.is_join
+    }
+
+    /// The extension records of the header.
+    pub fn extensions(&self) -> Extensions<'_> {
+        let records = self.records.as_deref();
+        records.map(Extensions::new).unwrap_or_default()
+    }
+
+    /// Number of nodes that [`Self::next_node`] has not returned yet.
+    pub const fn nodes_left(&self) -> u64 {
+        self.nodes_left
+    }
+
+    /// Memory in use, in bytes.
+    pub fn buffered_bytes(&self) -> usize {
+        self.bytes.len()
+    }
+
+    /// Returns the next node. A malformed node does not affect the following nodes.
+    pub fn next_node(&mut self) -> Option<Result<MembershipUpdate<'_>, WireError>> {
+        self.nodes_left = self.nodes_left.checked_sub(1)?;
+        let node;
+        (node, self.node_cursor) =
+            decode_node_at(&self.bytes, self.node_cursor..self.user_state_start)?;
+        Some(node)
+    }
+
+    /// Whether [`Self::next_node`] returns the first node next.
+    pub const fn is_at_start(&self) -> bool {
+        self.nodes_left == self.node_count
+    }
+
+    /// Resets [`Self::next_node`] to the first node.
+    pub const fn rewind(&mut self) {
+        (self.node_cursor, self.nodes_left) = (self.nodes_start, self.node_count);
+    }
+
+    /// Iterates over the remaining nodes without consuming them.
+    pub fn nodes(&self) -> impl Iterator<Item = Result<MembershipUpdate<'_>, WireError>> {
+        self.nodes_within(usize::MAX)
+    }
+
+    /// Iterates over the nodes within the next `max_len` bytes without consuming them.
+    pub fn nodes_within(
+        &self,
+        max_len: usize,
+    ) -> impl Iterator<Item = Result<MembershipUpdate<'_>, WireError>> {
+        let mut offset = self.node_cursor;
+        let end = self.user_state_start.min(offset.saturating_add(max_len));
+        (0..self.nodes_left).map_while(move |_| {
+            let node;
+            (node, offset) = decode_node_at(&self.bytes, offset..end)?;
+            Some(node)
+        })
+    }
+
+    /// Whether a node with this name is listed. Searches for the encoded name, preceded by the last byte of its
+    /// MessagePack length prefix, because decoding thousands of nodes is slow.
+    pub fn contains_node(&self, name: &str) -> bool {
+        let name = lossless::to_bytes(name);
+        // A string shorter than 32 bytes has the one-byte prefix `0xa0 | len`. Longer prefixes end with the low byte
+        // of the length.
+        let length_byte = name.len() as u8 | if name.len() < 32 { 0xa0 } else { 0 };
+        let encoded_nodes = self.bytes.get(self.node_cursor..self.user_state_start);
+        let mut windows = encoded_nodes.unwrap_or_default().windows(name.len() + 1);
+        windows.any(|window| window.split_first() == Some((&length_byte, &*name)))
+    }
+
+    /// The delegate's state.
+    pub fn user_state(&self) -> &[u8] {
+        self.bytes.get(self.user_state_start..).unwrap_or_default()
+    }
+
+    /// Extracts the delegate's state, reusing the allocation.
+    #[must_use]
+    pub fn into_user_state(mut self) -> Vec<u8> {
+        self.bytes.drain(..self.user_state_start);
+        self.bytes
+    }
+
+    /// Total size of the encoded nodes, in bytes.
+    pub const fn encoded_nodes_len(&self) -> usize {
+        self.user_state_start - self.nodes_start
+    }
+}
+
+/// Decodes the first node in `range`, and also returns its end offset.
+fn decode_node_at(
+    bytes: &[u8],
+    range: Range<usize>,
+) -> Option<(Result<MembershipUpdate<'_>, WireError>, usize)> {
+    let (start, end) = (range.start, range.end);
+    if let Some((update, rest)) = bytes
+        .get(range.clone())
+        .and_then(MembershipUpdate::decode_canonical)
+    {
+        return Some((Ok(update), end - rest.len()));
+    }
+    let end = scan_object(bytes, range, &mut FrameScanner::new(NODE_BYTES_MAX));
+    let end = end.ok().flatten()?;
+    Some((
+        MembershipUpdate::decode_push_pull_node(bytes.get(start..end)?),
+        end,
+    ))
+}

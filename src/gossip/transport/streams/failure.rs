@@ -1,0 +1,171 @@
+//! Ends the streams that time out, are closed by the peer, or deliver invalid input.
+//!
+//! Every failure is counted. The failure of an outbound stream is also reported to the component that opened it, and
+//! the peer of an inbound stream gets an error message if it can still receive one.
+
+use std::net::SocketAddr;
+
+use log::{debug, error};
+
+use super::{Stream, StreamState, StreamTable};
+use crate::gossip::action::{Action, FailedStream, StreamPurpose};
+use crate::gossip::codec::message::ErrorMessage;
+use crate::gossip::context::Context;
+use crate::gossip::diagnostics::journal::TcpOutcome;
+use crate::gossip::diagnostics::rejections::{Reason, Transport};
+use crate::gossip::timing::Timer;
+use crate::model::StreamId;
+
+impl Stream {
+    /// Determines at which point a failed stream broke down, for the diagnostic journal.
+    fn tcp_outcome(&self, cx: &Context, reason: Reason) -> TcpOutcome {
+        // A peer that closes this late has timed out waiting for the request, rather than rejected it.
+        let is_late_close = cx.now >= self.opened_at + cx.timing.stream_timeout / 2;
+        match (self.tcp_outcome, reason) {
+            (Some(outcome), _) => outcome,
+            _ if !self.is_connected => TcpOutcome::ConnectFailed,
+            (None, Reason::Decrypt | Reason::Label) => TcpOutcome::KeyMismatch,
+            _ if !self.received_nothing || self.close_status.is_some() && !is_late_close => {
+                TcpOutcome::Closed
+            }
+            _ => TcpOutcome::NoResponse,
+        }
+    }
+}
+
+impl StreamTable {
+    /// Handles a refused connection.
+    pub(crate) fn handle_refused(&mut self, cx: &mut Context, id: StreamId) {
+        if let Some(stream) = self.streams.get_mut(&id) {
+            stream.tcp_outcome = Some(TcpOutcome::Refused);
+            self.handle_closed(cx, id, Some("connection refused".to_owned()));
+        }
+    }
+
+    /// Handles a connection that was closed or failed.
+    pub(crate) fn handle_closed(&mut self, cx: &mut Context, id: StreamId, error: Option<String>) {
+        if let Some(stream) = self.streams.get_mut(&id) {
+            stream.close_status = Some(error);
+            self.finish_if_drained(cx, id);
+        }
+    }
+
+    /// Finishes a closed stream once all of its buffered input has been processed.
+    pub(super) fn finish_if_drained(&mut self, cx: &mut Context, id: StreamId) {
+        let Some(stream) = self.streams.get(&id) else {
+            return;
+        };
+        let is_drained = !stream.reader.has_pending_work() && !stream.reader.awaits_task();
+        let Some(error) = stream.close_status.as_ref().filter(|_| is_drained) else {
+            return;
+        };
+        // `None` means that the stream has ended normally.
+        let error = match (&stream.state, error.as_deref()) {
+            (StreamState::Responding, _) => return,
+            // A peer that connects and closes without sending data is only checking that the port is open.
+            (StreamState::ReadingRequest, None) if stream.received_nothing => None,
+            (StreamState::Closing, _) => None,
+            (_, error) if !stream.is_connected => {
+                let peer = stream.peer;
+                let error = error.unwrap_or("connection closed");
+                Some(format!("dial tcp {peer}: connect: {error}"))
+            }
+            (StreamState::AwaitingResponse(StreamPurpose::PushPull(_) | StreamPurpose::NonceChallenge { .. }), None) => Some(
+                "EOF: the peer closed the connection without responding; it may use a different encryption key or label"
+                    .to_owned(),
+            ),
+            (_, error) => Some(error.unwrap_or("EOF").to_owned()),
+        };
+        match error {
+            Some(error) => self.abort_with_error(cx, id, Reason::Unfinished, &error),
+            None => self.abort(cx, id),
+        }
+    }
+
+    /// Handles the timer of a stream: fails the stream, unless its progress has moved the deadline.
+    pub(crate) fn handle_timeout(&mut self, cx: &mut Context, id: StreamId) {
+        let Some(stream) = self.streams.get_mut(&id) else {
+            return;
+        };
+        let deadline = stream.progress.deadline(cx.timing.stream_timeout);
+        if deadline > cx.now {
+            stream.timer = cx.timers.insert(deadline, Timer::Stream(id));
+            return;
+        }
+        let error = if stream.is_connected {
+            "i/o timeout".to_owned()
+        } else {
+            format!("dial tcp {}: i/o timeout", stream.peer)
+        };
+        self.abort_with_error(cx, id, Reason::Unfinished, &error);
+    }
+
+    /// Fails a stream. An inbound stream gets an error message and is closed; any other stream is aborted.
+    pub(crate) fn fail(&mut self, cx: &mut Context, id: StreamId, reason: Reason, error: &str) {
+        let stream = self.streams.get(&id);
+        let can_send_error = |state: &StreamState| {
+            matches!(state, StreamState::ReadingRequest | StreamState::Responding)
+        };
+        let Some(stream) = stream.filter(|stream| can_send_error(&stream.state)) else {
+            return self.abort_with_error(cx, id, reason, error);
+        };
+        let from = stream.peer;
+        record_stream_failure(cx, id, from, reason);
+        error!("memberlist: failed to receive: {error} from={from}");
+        let mut message = Vec::new();
+        let error = error.into();
+        ErrorMessage { error }.encode(&mut message);
+        self.write(cx, id, &message);
+        self.close(cx, id);
+    }
+
+    /// Aborts a stream that failed before completing its exchange. An outbound failure is reported to the component
+    /// that opened the stream.
+    fn abort_with_error(&mut self, cx: &mut Context, id: StreamId, reason: Reason, error: &str) {
+        let Some(stream) = self.remove(cx, id) else {
+            return;
+        };
+        let peer = stream.peer;
+        let tcp_outcome = stream.tcp_outcome(cx, reason);
+        match stream.state {
+            StreamState::AwaitingResponse(purpose) => {
+                record_stream_failure(cx, id, peer, reason);
+                cx.queue_action(Action::StreamFailed(Box::new(FailedStream {
+                    stream: id,
+                    to: peer,
+                    purpose,
+                    received_nothing: stream.received_nothing,
+                    reason,
+                    tcp_outcome,
+                    error: error.to_owned(),
+                })));
+            }
+            StreamState::ReadingRequest | StreamState::Responding => {
+                record_stream_failure(cx, id, peer, reason);
+                debug!("memberlist: failed to receive: {error} from={peer}");
+            }
+            StreamState::Closing => {}
+        }
+    }
+}
+
+/// Counts a failed stream by reason, and records the rejection against the peer.
+fn record_stream_failure(cx: &mut Context, id: StreamId, from: SocketAddr, reason: Reason) {
+    let counters = &mut cx.counters;
+    counters.streams_failed += 1;
+    match reason {
+        Reason::Label => counters.stream_label_errors += 1,
+        Reason::Decrypt => counters.stream_decrypt_errors += 1,
+        Reason::Unfinished => counters.stream_unfinished += 1,
+        Reason::Malformed | Reason::Checksum | Reason::TooLarge => {
+            counters.stream_malformed += 1;
+        }
+        // These reasons have no counter of their own, and appear only in the rejection table.
+        Reason::TooMany | Reason::NotAllowed => {}
+    }
+    // Do not record a rejection for an outbound stream that merely failed to complete, because the peer sent nothing
+    // invalid.
+    if id.is_inbound() || reason != Reason::Unfinished {
+        cx.rejections.add(cx.now, from, Transport::Stream, reason);
+    }
+}

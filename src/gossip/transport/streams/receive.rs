@@ -1,0 +1,185 @@
+//! Reads the one message that the peer sends on a stream, and sheds load when the received bytes exceed their share of
+//! the memory budget.
+
+use super::{StreamState, StreamTable};
+use crate::gossip::action::{Action, ReceivedMessage, StreamPurpose};
+use crate::gossip::codec::stream::{StreamMessage, StreamReader, StreamRole};
+use crate::gossip::context::Context;
+use crate::gossip::diagnostics::journal::TcpOutcome;
+use crate::gossip::diagnostics::rejections::Reason;
+use crate::gossip::transport::crypto_tasks::CryptoOperation;
+use crate::model::{HTTP_WRONG_PORT_RESPONSE, StreamId, is_http_request, rpc_wrong_port_response};
+
+/// Streams that hold at most this many bytes are exempt from the memory limit, so that pings always get through.
+const BUDGET_EXEMPT_BYTES_MAX: usize = 4 * 1024;
+
+impl StreamTable {
+    /// Handles received bytes. `push_pull_bytes` is the part of the memory budget that pending push/pulls are using.
+    pub(crate) fn handle_received(
+        &mut self,
+        cx: &mut Context,
+        id: StreamId,
+        bytes: &[u8],
+        push_pull_bytes: usize,
+    ) {
+        cx.counters.stream_bytes_in += bytes.len() as u64;
+        let Some(stream) = self.streams.get_mut(&id) else {
+            return;
+        };
+        stream.received_nothing = false;
+        if matches!(stream.state, StreamState::Responding | StreamState::Closing) {
+            return;
+        }
+        stream.progress.record_received(cx.now, bytes.len());
+        match stream.reader.handle_received(&cx.envelope, bytes) {
+            // Check the budget here too, because a short compressed state can expand and complete in a single call.
+            Ok(Some(StreamMessage::PushPull(state)))
+                if state.buffered_bytes() > BUDGET_EXEMPT_BYTES_MAX
+                    && state.buffered_bytes() + push_pull_bytes > cx.memory.stream_bytes() =>
+            {
+                self.fail_over_budget(cx, id);
+            }
+            Ok(Some(message)) => self.dispatch_message(cx, id, message),
+            Ok(None) => {
+                if stream.reader.has_pending_work() && !self.pending_reads.contains(&id) {
+                    self.pending_reads.push_back(id);
+                }
+                if stream.reader.awaits_task() {
+                    self.crypto_tasks.push(id, CryptoOperation::Decrypt);
+                }
+                if stream.reader.buffered_bytes() > BUDGET_EXEMPT_BYTES_MAX {
+                    self.shed_over_budget(cx, id, push_pull_bytes);
+                }
+                self.start_task(cx);
+            }
+            Err(error) if is_http_request(bytes) => {
+                self.write_bytes(cx, id, HTTP_WRONG_PORT_RESPONSE.as_bytes().to_vec());
+                let message =
+                    "received an HTTP request on the gossip port; HTTP is served on http_addr";
+                self.fail(cx, id, Reason::from_stream_error(&error), message);
+            }
+            // An RPC client that has dialed the gossip port gets a hint. Leave it to the client to close the stream,
+            // because Serf's client may miss the response if the server closes immediately.
+            Err(error) => {
+                match rpc_wrong_port_response(bytes, "gossip", "rpc_addr, by default port 7373") {
+                    Some(response) => {
+                        // Respond only once, and replace the reader so that the rejected input is freed.
+                        let bytes_max = cx.memory.stream_message_bytes();
+                        stream.reader = StreamReader::with_limit(StreamRole::Initiator, bytes_max);
+                        if stream.written_bytes == 0 {
+                            self.write_bytes(cx, id, response);
+                        }
+                    }
+                    None => self.fail(
+                        cx,
+                        id,
+                        Reason::from_stream_error(&error),
+                        &error.to_string(),
+                    ),
+                }
+            }
+        }
+    }
+
+    /// Load shedding: closes streams until the received bytes fit into the memory budget again. `receiving_id` is the
+    /// stream whose buffer has just grown. That stream is closed if all inbound streams are small enough to be exempt.
+    ///
+    /// The largest inbound streams are closed first, because any peer can open them. That protects this node's own
+    /// push/pulls during an attack, with one limitation: a stream whose message is being decrypted on the helper thread
+    /// has an empty buffer, so another stream is closed in its place.
+    fn shed_over_budget(
+        &mut self,
+        cx: &mut Context,
+        receiving_id: StreamId,
+        push_pull_bytes: usize,
+    ) {
+        while self.buffered_bytes() + push_pull_bytes > cx.memory.stream_bytes() {
+            let inbound = self.streams.iter().filter(|(id, _)| id.is_inbound());
+            let sizes = inbound.map(|(id, stream)| (stream.reader.buffered_bytes(), *id));
+            let largest = sizes
+                .max()
+                .filter(|(size, _)| *size > BUDGET_EXEMPT_BYTES_MAX);
+            let victim = largest.map_or(receiving_id, |(_, id)| id);
+            self.fail_over_budget(cx, victim);
+            if victim == receiving_id {
+                return;
+            }
+        }
+    }
+
+    fn fail_over_budget(&mut self, cx: &mut Context, id: StreamId) {
+        cx.counters.streams_shed += 1;
+        let error = "the memory budget for gossip streams is exhausted";
+        self.fail(cx, id, Reason::TooMany, error);
+    }
+
+    /// Resumes decoding the stream that has waited longest.
+    pub(crate) fn continue_reading(&mut self, cx: &mut Context, push_pull_bytes: usize) {
+        if let Some(id) = self.pending_reads.pop_front() {
+            self.handle_received(cx, id, &[], push_pull_bytes);
+            self.finish_if_drained(cx, id);
+        }
+    }
+
+    /// Dispatches a complete message if its type is valid in the stream's state, and fails the stream otherwise.
+    fn dispatch_message(&mut self, cx: &mut Context, id: StreamId, message: StreamMessage) {
+        let Some(stream) = self.streams.get_mut(&id) else {
+            return;
+        };
+        let from = stream.peer;
+        let is_expected = match (&stream.state, &message) {
+            (
+                StreamState::AwaitingResponse(
+                    StreamPurpose::Request
+                    | StreamPurpose::PushPull(_)
+                    | StreamPurpose::FallbackPing { .. }
+                    | StreamPurpose::NonceChallenge { .. },
+                ),
+                StreamMessage::Error(error),
+            ) => {
+                stream.tcp_outcome = Some(TcpOutcome::Rejected);
+                let error = format!("remote error: {error}");
+                return self.fail(cx, id, Reason::Unfinished, &error);
+            }
+            (
+                StreamState::AwaitingResponse(
+                    StreamPurpose::FallbackPing { sequence, .. }
+                    | StreamPurpose::NonceChallenge { sequence, .. },
+                ),
+                StreamMessage::Ack { seq, .. },
+            ) => seq == sequence,
+            (
+                StreamState::AwaitingResponse(StreamPurpose::PushPull(_)),
+                StreamMessage::PushPull(_),
+            )
+            | (
+                StreamState::AwaitingResponse(StreamPurpose::Request) | StreamState::ReadingRequest,
+                StreamMessage::Request(_),
+            )
+            | (
+                StreamState::ReadingRequest,
+                StreamMessage::PushPull(_) | StreamMessage::User(_) | StreamMessage::Ping { .. },
+            ) => true,
+            _ => false,
+        };
+        if !is_expected {
+            let error = "unexpected message type for this connection";
+            return self.fail(cx, id, Reason::Malformed, error);
+        }
+        let purpose = if id.is_inbound() {
+            stream.state = StreamState::Responding;
+            None
+        } else {
+            match self.begin_close(cx, id) {
+                Some(StreamState::AwaitingResponse(purpose)) => Some(purpose),
+                _ => None,
+            }
+        };
+        cx.queue_action(Action::RouteMessage(Box::new(ReceivedMessage {
+            stream: id,
+            from,
+            purpose,
+            message,
+        })));
+    }
+}

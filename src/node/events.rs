@@ -1,0 +1,148 @@
+//! The queue of events for the embedding application.
+//!
+//! The queue is bounded. If the application does not poll in time, the oldest events that peers or clients can trigger
+//! are dropped first, and the loss is reported.
+
+use super::Node;
+use crate::cluster::{Cluster, Output};
+use crate::model::Event;
+use crate::util::queue::pop_and_shrink;
+
+/// Maximum number of events queued for the application. Beyond this limit, the oldest events are dropped.
+pub const UNPOLLED_EVENTS_MAX: usize = 16 * 1024;
+
+/// An event for the embedding application.
+#[derive(Debug, Clone, PartialEq)]
+#[non_exhaustive]
+pub enum NodeEvent {
+    /// A cluster event.
+    Event(Event),
+    /// Any cluster output other than [`Output::Event`]: a reply to one of the application's queries, the result of
+    /// one of its operations, a report of lost events, a seed status update, or the node's eviction.
+    Output(Output),
+    /// This many events were dropped because the application did not poll them in time.
+    Dropped(u64),
+    /// The node has left the cluster at the request of a client or the application. The event loop is stopping. If events may
+    /// be lost, an output with [`OperationOutcome::LeftUnconfirmed`] comes first.
+    Left,
+    /// One of the watched signals arrived.
+    Signal(i32),
+    /// A local IP address was added or removed. Reported only after [`watch_addresses`](Server::watch_addresses).
+    AddressesChanged,
+    /// An event from a child process, identified by the ID in its [`ChildSpec`](crate::reactor::ChildSpec).
+    #[cfg(unix)]
+    Child(u64, crate::reactor::ChildEvent),
+    /// A multicast DNS packet arrived.
+    #[cfg(feature = "mdns")]
+    Multicast {
+        /// Whether the packet arrived on the multicast group socket or the query socket.
+        via: crate::mdns::SocketKind,
+        /// The packet's source address.
+        from: std::net::SocketAddr,
+        /// The undecoded DNS message.
+        payload: Vec<u8>,
+    },
+}
+
+impl NodeEvent {
+    /// Whether peers or clients can trigger this kind of event without limit. Such events are dropped first on overflow.
+    const fn is_droppable(&self) -> bool {
+        match self {
+            Self::Event(_) => true,
+            Self::Output(output) => !matches!(
+                output,
+                Output::Completed { .. }
+                    | Output::SeedAnswered { .. }
+                    | Output::SeedFailed { .. }
+                    | Output::Evicted { .. }
+            ),
+            _ => false,
+        }
+    }
+}
+
+impl<C: Cluster> Node<C> {
+    /// Makes [`poll_event`](Self::poll_event) also return cluster events.
+    pub fn enable_events(&mut self) {
+        self.forwards_cluster_events = true;
+    }
+
+    /// Returns the next event for the application.
+    pub fn poll_event(&mut self) -> Option<NodeEvent> {
+        if self.dropped_event_count > 0 {
+            return Some(NodeEvent::Dropped(std::mem::take(
+                &mut self.dropped_event_count,
+            )));
+        }
+        let event = pop_and_shrink(&mut self.app_events);
+        self.offered_event_count = self.offered_event_count.min(self.app_events.len());
+        event
+    }
+
+    /// Queues an event for the application. If the queue is full, the oldest droppable event is discarded.
+    pub fn push_event(&mut self, event: NodeEvent) {
+        match &event {
+            NodeEvent::Left => self.has_left = true,
+            NodeEvent::Output(Output::Evicted { reason }) => {
+                self.eviction_reason = Some(reason.clone())
+            }
+            _ => {}
+        }
+        if self.app_events.len() >= UNPOLLED_EVENTS_MAX {
+            let oldest_droppable = self.app_events.iter().position(NodeEvent::is_droppable);
+            self.app_events.remove(oldest_droppable.unwrap_or_default());
+            self.offered_event_count = self.offered_event_count.saturating_sub(1);
+            self.dropped_event_count += 1;
+        }
+        self.app_events.push_back(event);
+    }
+
+    /// Whether there are events that the application has not had a chance to poll.
+    pub(super) fn has_unoffered_events(&self) -> bool {
+        self.app_events.len() > self.offered_event_count
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::sync::Arc;
+    use std::time::Instant;
+
+    use super::*;
+    use crate::model::QueryId;
+    use crate::serf::testing::{standalone_config, standalone_node};
+    use crate::sessions::Sessions;
+
+    #[test]
+    fn unpolled_events_are_bounded_and_drops_are_reported() {
+        const OVERFLOW_COUNT: u64 = 100;
+        let now = Instant::now();
+        let sessions = Sessions::new(now, Default::default(), Arc::default()).unwrap();
+        let mut node = Node::new(now, standalone_node(now, standalone_config("n1")), sessions);
+        let query_done = |ltime| {
+            let query = QueryId { ltime, id: 1 };
+            NodeEvent::Output(Output::QueryDone { query })
+        };
+        node.push_event(NodeEvent::Signal(1));
+        for ltime in 1..UNPOLLED_EVENTS_MAX as u64 + OVERFLOW_COUNT {
+            node.push_event(query_done(ltime));
+        }
+        assert_eq!(node.poll_event(), Some(NodeEvent::Dropped(OVERFLOW_COUNT)));
+        assert_eq!(node.poll_event(), Some(NodeEvent::Signal(1)));
+        let oldest_retained = Some(query_done(OVERFLOW_COUNT + 1));
+        assert_eq!(
+            node.poll_event(),
+            oldest_retained,
+            "the oldest events are dropped first"
+        );
+        let remaining_count = std::iter::from_fn(|| node.poll_event()).count();
+        // The signal and the oldest retained event have already been polled.
+        assert_eq!(remaining_count, UNPOLLED_EVENTS_MAX - 2);
+        // The queue has capacity again.
+        node.push_event(query_done(0));
+        assert_eq!(
+            [node.poll_event(), node.poll_event()],
+            [Some(query_done(0)), None]
+        );
+    }
+}

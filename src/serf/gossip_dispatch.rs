@@ -1,0 +1,171 @@
+//! Dispatches the events of the gossip layer to the components of the node.
+//!
+//! This includes driving the merge of a peer's push/pull state, which can take several event loop iterations, and the
+//! exchange of network coordinates in probe acks.
+
+use std::time::Duration;
+
+use log::{debug, error};
+
+use super::Serf;
+use super::coordinate::{decode_payload, encode_payload};
+use super::history::FloorTrust;
+use super::members::alive_member;
+use super::push_pull::{StateMerge, send_state};
+use crate::cluster::Output;
+use crate::gossip::GossipEvent;
+use crate::gossip::codec::extension::Extensions;
+
+impl Serf {
+    /// Dispatches an event from the gossip layer to the component that is responsible for it.
+    pub(super) fn handle_gossip_event(&mut self, event: GossipEvent) {
+        let (cx, members) = (&mut self.cx, &mut self.members);
+        match event {
+            GossipEvent::Alive(node) => members.handle_alive(cx, node),
+            GossipEvent::Verified(name) => {
+                members.handle_verified(cx, &name);
+                self.conflict.cast_deferred_votes(cx, &members.list, &name);
+            }
+            GossipEvent::NameConflictLost(rival) => {
+                self.conflict.handle_rival_ack(cx, members, rival)
+            }
+            GossipEvent::NameUncontested => self.conflict.handle_rival_timeout(cx),
+            GossipEvent::Updated(node) => members.list.handle_update(alive_member(node)),
+            GossipEvent::Departed {
+                name,
+                has_left,
+                from,
+            } => {
+                members.list.handle_departure(cx.now, &name, has_left, from);
+            }
+            GossipEvent::Evicted(name) => members.list.evict(&name),
+            GossipEvent::Conflict {
+                name,
+                existing,
+                conflicting,
+            } => {
+                let addresses = (existing, conflicting);
+                self.conflict.handle_conflict(cx, members, &name, addresses);
+            }
+            GossipEvent::Message { from, message } => {
+                let age = self.delivery.socket_buffer_delay(cx);
+                self.handle_message(from, &message, age);
+            }
+            GossipEvent::LocalStateRequested(stream) => {
+                let components = (&*members, &self.history, &self.delivery);
+                send_state(cx, components, stream, self.operations.skips_past_events());
+            }
+            GossipEvent::RemoteState {
+                state,
+                join,
+                is_unsolicited,
+            } => {
+                // A state that this node did not request may be a replayed message.
+                let trust = if is_unsolicited {
+                    FloorTrust::Unverified
+                } else {
+                    FloorTrust::Verified
+                };
+                self.start_state_merge(state, join, trust);
+            }
+            GossipEvent::Request(stream, event) => {
+                self.delivery
+                    .handle_sync(cx, &mut self.history, stream, event);
+            }
+            GossipEvent::ChallengeCompleted {
+                id: challenge_id,
+                payload: response,
+            } => self.handle_challenge_result(challenge_id, response.as_deref()),
+            GossipEvent::Acked {
+                name,
+                round_trip,
+                payload,
+                records,
+            } => {
+                self.delivery
+                    .handle_ack(cx, &name, Extensions::new(&records));
+                self.update_coordinate_from_ack(&name, round_trip, &payload);
+            }
+            GossipEvent::SeedReached(seed) => self.conflict.handle_seed_response(cx, members, seed),
+            GossipEvent::SeedFailed { seed, reason } => {
+                cx.outputs.push(Output::SeedFailed { seed, reason });
+            }
+            GossipEvent::BroadcastDone(token) => {
+                self.operations.resume(cx, members, token, true);
+            }
+            GossipEvent::Joined {
+                join,
+                joined_count,
+                failures,
+            } => {
+                // A join completes only after its state is merged, so that the caller sees the new members.
+                let join_result = (join, joined_count, failures);
+                match &mut self.active_merge {
+                    Some(merge) => merge.deferred_joins.push(join_result),
+                    None => self
+                        .operations
+                        .handle_join_finished(cx, members, join_result),
+                }
+            }
+        }
+    }
+
+    /// Updates the local network coordinate from a probe ack, whose payload is the peer's coordinate.
+    fn update_coordinate_from_ack(&mut self, name: &str, round_trip: Duration, payload: &[u8]) {
+        let (Some(coordinates), false) = (&mut self.coordinates, payload.is_empty()) else {
+            return;
+        };
+        let result = decode_payload(payload)
+            .and_then(|coordinate| coordinates.observe(name, coordinate, round_trip));
+        match result {
+            Ok(()) => self.refresh_ack_payload(),
+            Err(error) => debug!("serf: Rejected coordinate from {name}: {error}"),
+        }
+    }
+
+    /// Makes future probe acks carry the current local coordinate.
+    pub(super) fn refresh_ack_payload(&mut self) {
+        if let Some(coordinates) = &self.coordinates {
+            let payload = encode_payload(coordinates.local());
+            self.cx.gossip.set_ack_payload(payload);
+        }
+    }
+
+    /// Starts merging the state that a peer sent in a push/pull. A large state takes several event loop iterations.
+    fn start_state_merge(&mut self, state: Vec<u8>, is_join: bool, trust: FloorTrust) {
+        // Finish the previous merge first. This is rarely needed, because the gossip layer holds back further states
+        // while a merge is in progress.
+        while self.active_merge.is_some() {
+            self.continue_state_merge();
+        }
+        // Decide now whether to skip the peer's past events. The decision depends on the joins in progress, which
+        // may end before the merge does.
+        let skips_events = is_join && self.operations.skips_past_events();
+        match StateMerge::new(self.cx.now, state, skips_events, trust) {
+            Ok(merge) => {
+                self.active_merge = Some(Box::new(merge));
+                self.continue_state_merge();
+            }
+            Err(error) => error!("serf: Failed to decode remote state: {error}"),
+        }
+    }
+
+    /// Continues the active merge for one time slice. When the merge finishes, completes the joins that waited for
+    /// it.
+    pub(super) fn continue_state_merge(&mut self) {
+        let (cx, members) = (&mut self.cx, &mut self.members);
+        let Some(merge) = &mut self.active_merge else {
+            return;
+        };
+        let is_finished = merge.merge_slice(cx, members, &mut self.history, &mut self.delivery);
+        cx.gossip.pause_merges(!is_finished);
+        if is_finished && let Some(merge) = self.active_merge.take() {
+            self.operations.handle_state_merged(cx, members);
+            self.conflict.handle_state_merged();
+            for join_result in merge.deferred_joins {
+                self.operations
+                    .handle_join_finished(cx, members, join_result);
+            }
+        }
+    }
+}

@@ -1,0 +1,303 @@
+//! Dispatches received Serf messages to the components of the node, and rebroadcasts the new ones.
+//!
+//! Queries are routed here in both directions. An incoming query goes to the application or, if it is internal, to the
+//! responsible component. The replies to an outgoing query go to the component that started it.
+
+use std::net::{IpAddr, SocketAddr};
+use std::time::Duration;
+
+use log::{debug, warn};
+
+use super::challenge_payload::ChallengePayload;
+use super::context::QueryOrigin;
+use super::delivery::Delivery;
+use super::history::FloorTrust;
+use super::keys::{UnconfirmedKeyQuery, execute_key_query};
+use super::message::{
+    DecodeError, FLAG_ACK, FLAG_NO_BROADCAST, Message, QueryMessage, QueryResponseMessage,
+};
+use super::queries::{INTERNAL_PREFIX, PING};
+use super::{Serf, diagnostics};
+use crate::cluster::Output;
+use crate::gossip::BroadcastKind;
+use crate::gossip::dissemination::BroadcastOptions;
+use crate::model::{ClusterError, QueryId, QueryRequest};
+
+impl Serf {
+    /// Handles a Serf message, which starts with its type byte. A malformed message is counted and logged. `age` is
+    /// an upper bound on how long the message has been queued at this node.
+    pub(super) fn handle_message(&mut self, from: SocketAddr, message: &[u8], age: Duration) {
+        if let Err(error) = self.try_handle_message(from, message, age) {
+            self.cx.invalid_message_count += 1;
+            warn!("serf: Error decoding a message: {error} from={from}");
+        }
+    }
+
+    /// Decodes and dispatches a message, and rebroadcasts it if it is new.
+    fn try_handle_message(
+        &mut self,
+        from: SocketAddr,
+        message: &[u8],
+        age: Duration,
+    ) -> Result<(), DecodeError> {
+        let mut options = BroadcastOptions::default();
+        let decoded = Message::decode(message);
+        let (cx, members) = (&mut self.cx, &mut self.members);
+        let rebroadcast_kind = match decoded? {
+            Message::Leave(leave) => {
+                debug!("serf: messageLeaveType: {}", leave.node);
+                // Key the broadcast by node name, so that a later intent replaces an earlier one in the queue.
+                options.key = Some((*leave.node).into());
+                members
+                    .handle_intent(cx, &leave.node, leave.ltime, leave.intent())
+                    .then_some(BroadcastKind::Intents)
+            }
+            Message::Join(join) => {
+                debug!("serf: messageJoinType: {}", join.node);
+                options.key = Some((*join.node).into());
+                members
+                    .handle_intent(cx, &join.node, join.ltime, join.intent())
+                    .then_some(BroadcastKind::Intents)
+            }
+            Message::UserEvent(event) => {
+                debug!("serf: messageUserEventType: {}", event.name);
+                let history = &mut self.history;
+                // A node that has just started holds events in quarantine until it can tell old events from new
+                // ones. Events with an ID bypass the quarantine: they wait in the event log until a sync with a peer
+                // determines whether to deliver them.
+                let is_quarantined = !Delivery::has_event_id(&event)
+                    && !history.replays_events()
+                    && history.quarantine.try_hold(cx.now, from, message);
+                (!is_quarantined && self.delivery.handle_event(cx, history, &event, message))
+                    .then_some(BroadcastKind::Events)
+            }
+            Message::Query(mut query) => {
+                debug!("serf: messageQueryType: {}", query.name);
+                // Deduct the time that the query has waited here, and drop the query if it has expired.
+                let Some(remaining_timeout) = Duration::from_nanos(query.timeout).checked_sub(age)
+                else {
+                    return Ok(());
+                };
+                query.set_timeout(remaining_timeout);
+                options.deadline = Some(query.deadline(cx.now));
+                let is_quarantined = self.history.quarantine.try_hold(cx.now, from, message);
+                (!is_quarantined && self.handle_received_query(from.ip(), &query, message))
+                    .then_some(BroadcastKind::Queries)
+            }
+            Message::QueryResponse(response) => {
+                debug!("serf: messageQueryResponseType: {}", response.from);
+                self.handle_query_reply(from, &response);
+                None
+            }
+            Message::Relay(relay) => {
+                debug!("serf: Relaying response to addr: {}", relay.to);
+                cx.gossip
+                    .send_user_message(cx.now, relay.to, &relay.to_name, relay.message);
+                None
+            }
+        };
+        if let Some(queue) = rebroadcast_kind {
+            self.cx.broadcast(queue, message, options);
+        }
+        Ok(())
+    }
+
+    /// Sends a query to all nodes, including the local node.
+    pub(super) fn start_query(
+        &mut self,
+        request: &QueryRequest,
+        origin: QueryOrigin,
+    ) -> Result<QueryId, ClusterError> {
+        let (cx, members) = (&mut self.cx, &self.members.list);
+        let history = &self.history;
+        let (query_id, encoded) = self.queries.start(cx, members, history, request, origin)?;
+        let mut options = BroadcastOptions {
+            direct: true,
+            ..BroadcastOptions::default()
+        };
+        if let Ok(Message::Query(query)) = Message::decode(&encoded) {
+            options.deadline = Some(query.deadline(cx.now));
+            let local_ip = cx.gossip.advertise_addr().ip();
+            if self.history.record_query(self.cx.now, &query) {
+                self.dispatch_query(local_ip, &query);
+            }
+        }
+        self.cx.broadcast(BroadcastKind::Queries, &encoded, options);
+        Ok(query_id)
+    }
+
+    /// Deduplicates a received query and dispatches it, or defers it if the time slice for queries has ended.
+    /// Returns whether to rebroadcast the query.
+    fn handle_received_query(
+        &mut self,
+        from: IpAddr,
+        query: &QueryMessage<'_>,
+        message: &[u8],
+    ) -> bool {
+        let (cx, members) = (&mut self.cx, &self.members.list);
+        if self.queries.try_handle_poll(cx, members, query)
+            || !self.history.record_query(cx.now, query)
+        {
+            return false;
+        }
+        if self.queries.deferred.try_start_processing() {
+            self.dispatch_query(from, query);
+            self.queries.deferred.record_processed();
+        } else {
+            let deadline = query.deadline(self.cx.now);
+            self.queries.deferred.push(from, message, deadline);
+        }
+        query.flags & FLAG_NO_BROADCAST == 0
+    }
+
+    /// Processes deferred queries for one time slice.
+    pub(super) fn process_deferred_queries(&mut self) {
+        while let Some((from, message, deadline)) = self.queries.deferred.pop(self.cx.now) {
+            if let Ok(Message::Query(mut query)) = Message::decode(&message) {
+                query.set_timeout(deadline - self.cx.now);
+                self.dispatch_query(from, &query);
+                self.execute_actions();
+            }
+            self.queries.deferred.record_processed();
+        }
+    }
+
+    /// Handles a new query if this node matches its filters. User queries are emitted as events, and internal
+    /// queries go to the responsible component. Sends the ack, if the query requests one.
+    fn dispatch_query(&mut self, from: IpAddr, query: &QueryMessage<'_>) {
+        let (cx, members) = (&mut self.cx, &self.members.list);
+        if self.queries.receive(cx, members, from, query) {
+            let query_id = query.query_id();
+            let payload = query.payload;
+            let will_respond = match query.name.strip_prefix(INTERNAL_PREFIX) {
+                None => true,
+                // Respond only to members: the response is large, so a spoofed reply address would allow
+                // amplification.
+                Some(PING) => {
+                    let requester_addr = SocketAddr::new(query.addr, query.port);
+                    members.has_member_at(&query.source_node, requester_addr)
+                        && diagnostics::respond_to_ping(cx, members, query_id, payload)
+                }
+                Some("conflict") => self
+                    .conflict
+                    .handle_conflict_query(cx, members, query_id, payload),
+                Some(name @ ("install-key" | "use-key" | "remove-key" | "list-keys")) => {
+                    let supports_extensions = query.extensions.is_present();
+                    let is_local = self.queries.outgoing.origin(query_id).is_some();
+                    // A remote query that modifies the keyring could be a replay, so its requester must confirm it
+                    // first.
+                    if is_local || name == "list-keys" || cx.gossip.keyring().is_none() {
+                        let files = &mut self.files;
+                        execute_key_query(
+                            cx,
+                            files,
+                            (query_id, name),
+                            payload,
+                            supports_extensions,
+                        );
+                    } else {
+                        self.keys
+                            .challenge_requester(cx, query, name, supports_extensions);
+                    }
+                    true
+                }
+                Some(name) => {
+                    warn!("serf: Unhandled internal query '{name}'");
+                    false
+                }
+            };
+            self.queries
+                .send_ack_if_requested(cx, members, query, will_respond);
+        }
+    }
+
+    /// Handles the result of a nonce challenge, which verifies that a peer's message is not a replay. `response` is
+    /// `None` if the peer did not respond.
+    ///
+    /// A challenge with an ID asks the requester of a key query to confirm the query with that ID. The response to
+    /// any other challenge supplies verified floors, the lowest Lamport times that this node should accept.
+    pub(super) fn handle_challenge_result(
+        &mut self,
+        challenge_id: Option<u32>,
+        response: Option<&[u8]>,
+    ) {
+        let challenge_payload = response.and_then(ChallengePayload::decode);
+        let cx = &mut self.cx;
+        let Some(challenge_id) = challenge_id else {
+            // A challenge sent to one of this node's own addresses comes back with the local name, and says nothing
+            // about the cluster's floors.
+            let remote_payload = challenge_payload.filter(|payload| payload.name != cx.config.name);
+            if let Some(floors) = remote_payload.and_then(|payload| payload.floors) {
+                self.history
+                    .adopt_floors(cx.now, &floors, FloorTrust::Verified);
+            }
+            return;
+        };
+        if let Some(key_query) = self.keys.handle_challenge_result(
+            cx,
+            challenge_id,
+            response.is_some(),
+            challenge_payload.as_ref(),
+        ) {
+            let UnconfirmedKeyQuery {
+                query_id,
+                name,
+                payload,
+                supports_extensions,
+                ..
+            } = key_query;
+            execute_key_query(
+                cx,
+                &mut self.files,
+                (query_id, &name),
+                &payload,
+                supports_extensions,
+            );
+        }
+    }
+
+    /// Handles a response or ack to an outgoing query, and forwards responses to the component that started the
+    /// query.
+    pub(super) fn handle_query_reply(
+        &mut self,
+        sender: SocketAddr,
+        reply: &QueryResponseMessage<'_>,
+    ) {
+        let (cx, members) = (&mut self.cx, &self.members.list);
+        let accepted = self.queries.handle_reply(cx, members, sender, reply);
+        let Some((origin, is_complete)) = accepted else {
+            return;
+        };
+        let query_id = reply.query_id();
+        match origin {
+            _ if reply.flags & FLAG_ACK != 0 => {}
+            QueryOrigin::Client => {}
+            QueryOrigin::KeyManager => {
+                if self.keys.handle_response(&reply.from, reply.payload) {
+                    self.queries.remove_outgoing(cx, query_id);
+                    return self.keys.complete_running(cx, Vec::new());
+                }
+            }
+            QueryOrigin::NameConflict => self.conflict.handle_vote(cx, reply.payload),
+        }
+        if is_complete {
+            self.finish_query(query_id);
+        }
+    }
+
+    /// Completes an outgoing query, because its deadline has passed or all nodes have responded.
+    pub(super) fn finish_query(&mut self, query_id: QueryId) {
+        let (cx, members) = (&mut self.cx, &self.members.list);
+        let Some(query) = self.queries.remove_outgoing(cx, query_id) else {
+            return;
+        };
+        match query.origin {
+            QueryOrigin::Client => cx.outputs.push(Output::QueryDone { query: query_id }),
+            QueryOrigin::KeyManager => {
+                let has_responded = |name: &str| self.queries.outgoing.has_responded(&query, name);
+                self.keys.handle_query_finished(cx, members, has_responded);
+            }
+            QueryOrigin::NameConflict => self.conflict.handle_query_finished(cx, members),
+        }
+    }
+}
