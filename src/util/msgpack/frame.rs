@@ -129,17 +129,21 @@ pub fn parse_item_header(bytes: &[u8]) -> Option<ItemHeader> {
 /// Nil yields empty contents. Returns `None` for any other type or an incomplete item.
 ///
 /// This neither allocates nor validates UTF-8, which suits untrusted lists with thousands of items.
+#[inline]
 pub fn split_text(bytes: &[u8]) -> Option<(&[u8], &[u8])> {
-    let header_len = match bytes.first()? {
-        // Fixstr and nil.
-        0xa0..=0xc0 => 1,
-        0xc4 | 0xd9 => 2,
-        0xc5 | 0xda => 3,
-        0xc6 | 0xdb => 5,
+    let (&marker, rest) = bytes.split_first()?;
+    // Fixstr and nil. The low bits of the marker hold the length, and are zero for nil.
+    if let 0xa0..=0xc0 = marker {
+        return rest.split_at_checked(usize::from(marker & 0x1f));
+    }
+    // Bin and str with an 8-, 16- or 32-bit length.
+    let (len, rest) = match (marker, rest) {
+        (0xc4 | 0xd9, [a, rest @ ..]) => (u32::from(*a), rest),
+        (0xc5 | 0xda, [a, b, rest @ ..]) => (u16::from_be_bytes([*a, *b]).into(), rest),
+        (0xc6 | 0xdb, [a, b, c, d, rest @ ..]) => (u32::from_be_bytes([*a, *b, *c, *d]), rest),
         _ => return None,
     };
-    let (item, rest) = bytes.split_at_checked(parse_item_header(bytes)?.len)?;
-    Some((item.get(header_len..)?, rest))
+    rest.split_at_checked(usize::try_from(len).ok()?)
 }
 
 #[cfg(test)]

@@ -3,26 +3,27 @@
 //! [`frame`] finds the end of an object without decoding it. [`value`] provides lenient types that accept every representation
 //! clients send. [`write`] produces the RPC protocol's encoding, and [`RawWriter`] produces the legacy encoding used by gossip.
 
+mod decoder;
 pub mod frame;
-mod root;
 pub mod value;
 
 use serde::{Deserialize, Serialize};
 
+use self::decoder::Decoder;
 use self::frame::parse_item_header;
-use self::root::RootDeserializer;
 use crate::util::lossless;
 
 const NIL_MARKER: u8 = 0xc0;
 const FALSE_MARKER: u8 = 0xc2;
 const TRUE_MARKER: u8 = 0xc3;
+const FLOAT64_MARKER: u8 = 0xcb;
 
 /// Decodes the object at the start of `bytes`, ignoring trailing data.
 ///
 /// Use this for all untrusted input. Unlike `rmp_serde::from_slice`, it limits nesting tightly enough to rule out a stack
 /// overflow.
 pub fn decode<'a, T: Deserialize<'a>>(bytes: &'a [u8]) -> Result<T, rmp_serde::decode::Error> {
-    T::deserialize(RootDeserializer(bytes))
+    T::deserialize(&mut Decoder::new(bytes)).map_err(|error| *error.0)
 }
 
 /// Appends a value in the RPC protocol's encoding. Structs become maps keyed by field name, and strings are converted back to

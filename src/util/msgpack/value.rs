@@ -69,6 +69,7 @@ impl<'a> From<&'a [u8]> for Payload<'a> {
 }
 
 /// Deserializes nil as the type's default value, as Go decodes nil to the zero value.
+#[inline(never)]
 pub(crate) fn or_zero<'de, D, T>(deserializer: D) -> Result<T, D::Error>
 where
     D: Deserializer<'de>,
@@ -110,8 +111,9 @@ impl<'de> Visitor<'de> for TextVisitor {
 }
 
 impl<'de: 'a, 'a> Deserialize<'de> for Text<'a> {
+    #[inline(never)]
     fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
-        deserializer.deserialize_any(TextVisitor)
+        deserializer.deserialize_bytes(TextVisitor)
     }
 }
 
@@ -152,8 +154,9 @@ impl<'de> Visitor<'de> for PayloadVisitor {
 }
 
 impl<'de: 'a, 'a> Deserialize<'de> for Payload<'a> {
+    #[inline(never)]
     fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
-        deserializer.deserialize_any(PayloadVisitor)
+        deserializer.deserialize_bytes(PayloadVisitor)
     }
 }
 
