@@ -172,8 +172,9 @@ impl<T> TimerWheel<T> {
             self.slots.resize_with(slot + 1, Vec::new);
         }
         self.occupied_slots[slot / SLOTS_PER_LEVEL] |= 1 << (slot % SLOTS_PER_LEVEL);
-        self.entries[index].position_in_slot = self.slots[slot].len();
-        self.slots[slot].push(index);
+        let indexes = &mut self.slots[slot];
+        self.entries[index].position_in_slot = indexes.len();
+        indexes.push(index);
     }
 
     /// Removes an entry, moving the slot's last entry into its position.
@@ -185,11 +186,11 @@ impl<T> TimerWheel<T> {
             ..
         } = self.entries.remove(index);
         let slot = self.slot_for_tick(tick);
-        self.slots[slot].swap_remove(position);
-        if let Some(moved_index) = self.slots[slot].get(position) {
+        let indexes = &mut self.slots[slot];
+        indexes.swap_remove(position);
+        if let Some(moved_index) = indexes.get(position) {
             self.entries[*moved_index].position_in_slot = position;
-        }
-        if self.slots[slot].is_empty() {
+        } else if indexes.is_empty() {
             self.occupied_slots[slot / SLOTS_PER_LEVEL] &= !(1 << (slot % SLOTS_PER_LEVEL));
         }
         if self.entries.is_empty() && self.entries.capacity() > IDLE_CAPACITY_MAX {

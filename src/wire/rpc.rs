@@ -17,8 +17,6 @@ use std::net::IpAddr;
 use serde::{Deserialize, Serialize};
 
 use crate::model::{self, MemberStatus, VersionRange};
-#[cfg(feature = "reactor")]
-use crate::util::lossless;
 use crate::util::msgpack::value::or_zero;
 pub use crate::util::msgpack::value::{Bytes, Payload, Text};
 
@@ -46,7 +44,12 @@ macro_rules! commands {
 
             /// Looks up a command by its wire name.
             pub fn from_name(name: &str) -> Option<Self> {
-                match name { $($name => Some(Self::$variant),)* _ => None }
+                Self::from_bytes(name.as_bytes())
+            }
+
+            /// Like [`from_name`](Self::from_name), for a name that has not been validated as UTF-8.
+            fn from_bytes(name: &[u8]) -> Option<Self> {
+                match name { $(_ if name == $name.as_bytes() => Some(Self::$variant),)* _ => None }
             }
 
             /// Whether a request has a body after its header.
@@ -132,7 +135,7 @@ macro_rules! messages {
 impl<'a> RequestHeader<'a> {
     /// Decodes the header encoding that nearly all clients use: a map of `Command`, as a fixstr, followed by `Seq`.
     /// This fast path takes a tenth of the instructions of the general decoder. Returns the header and its encoded
-    /// length, or `None` for any other encoding.
+    /// length, or `None` for any other encoding or an unknown command.
     #[cfg(feature = "reactor")]
     pub(crate) fn decode_canonical(bytes: &'a [u8]) -> Option<(Self, usize)> {
         let (&marker, rest) = bytes.strip_prefix(b"\x82\xa7Command")?.split_first()?;
@@ -141,7 +144,7 @@ impl<'a> RequestHeader<'a> {
         let (command, rest) = rest.split_at_checked(command_len.into())?;
         let mut rest = rest.strip_prefix(b"\xa3Seq")?;
         let seq = rmp::decode::read_int(&mut rest).ok()?;
-        let command = Text(lossless::from_bytes(command));
+        let command = Text::new(Command::from_bytes(command)?.name());
         Some((Self { command, seq }, bytes.len() - rest.len()))
     }
 }

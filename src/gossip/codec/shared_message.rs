@@ -1,5 +1,6 @@
 //! Lets several packets or streams share one encoded message without copying it.
 
+use std::iter::repeat_n;
 use std::ops::Deref;
 use std::sync::Arc;
 
@@ -12,10 +13,13 @@ use super::message::MessageType;
 pub struct SharedMessage(Arc<[u8]>);
 
 impl SharedMessage {
-    /// Encodes `body` as a user message. Collecting from an iterator of known length needs only one allocation.
+    /// Encodes `body` as a user message.
     pub(crate) fn user(body: &[u8]) -> Self {
-        let type_byte = std::iter::once(MessageType::User as u8);
-        Self(type_byte.chain(body.iter().copied()).collect())
+        // Collecting an iterator of known length needs only one allocation. Filling it and then overwriting the body
+        // takes two block operations, whereas a chained iterator would copy byte by byte.
+        let mut message: Arc<[u8]> = repeat_n(MessageType::User as u8, 1 + body.len()).collect();
+        Arc::make_mut(&mut message)[1..].copy_from_slice(body);
+        Self(message)
     }
 
     /// The body of a user message, or `None` for a message of any other type.

@@ -167,11 +167,14 @@ impl Node {
             IpAddr::V4(ip) => ip.to_ipv6_mapped(),
             IpAddr::V6(ip) => ip,
         };
+        // Each call to `update` has a fixed cost, so the short fields are hashed together.
+        let mut fixed_fields = [0; 23];
+        fixed_fields[0] = self.state as u8;
+        fixed_fields[1..5].copy_from_slice(&self.incarnation.to_be_bytes());
+        fixed_fields[5..21].copy_from_slice(&ip.octets());
+        fixed_fields[21..].copy_from_slice(&self.info.port.to_be_bytes());
         let mut crc = crc32fast::Hasher::new();
-        crc.update(&[self.state as u8]);
-        crc.update(&self.incarnation.to_be_bytes());
-        crc.update(&ip.octets());
-        crc.update(&self.info.port.to_be_bytes());
+        crc.update(&fixed_fields);
         crc.update(&lossless::to_bytes(&self.info.name));
         crc.update(self.info.meta());
         // CRC-32 is linear, so similar changes to several nodes could cancel in the sum. MurmurHash3's finalizer
@@ -431,10 +434,14 @@ impl NodeTable {
     /// Records whether the latest alive message about a remote node carried the serfling mark. The mark is ignored if
     /// the node's own messages have shown that it is a Serf agent.
     pub(crate) fn set_serfling_mark(&mut self, id: NodeId, has_serfling_mark: bool) {
-        self.update(id, |node| {
-            node.has_serfling_mark =
-                has_serfling_mark && node.implementation != Implementation::Serf;
-        });
+        let Some(node) = self.get(id) else {
+            return;
+        };
+        let has_serfling_mark = has_serfling_mark && node.implementation != Implementation::Serf;
+        // An update hashes the node twice, and the mark rarely changes.
+        if node.has_serfling_mark != has_serfling_mark {
+            self.update(id, |node| node.has_serfling_mark = has_serfling_mark);
+        }
     }
 
     /// Changes a node and keeps the table's totals consistent.

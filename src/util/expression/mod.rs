@@ -283,7 +283,10 @@ impl Matcher {
                     }
                 }
                 State::Union { alternates } => self.stack.extend_from_slice(alternates),
-                State::BinaryUnion { alt1, alt2 } => self.stack.extend([*alt1, *alt2]),
+                State::BinaryUnion { alt1, alt2 } => {
+                    self.stack.push(*alt1);
+                    self.stack.push(*alt2);
+                }
                 State::Capture { next, .. } => self.stack.push(*next),
                 State::Fail => {}
                 State::Match { .. } => {

@@ -13,6 +13,7 @@ use self::decoder::Decoder;
 use self::frame::parse_item_header;
 use crate::util::lossless;
 
+const FIXSTR_MARKER: u8 = 0xa0;
 const NIL_MARKER: u8 = 0xc0;
 const FALSE_MARKER: u8 = 0xc2;
 const TRUE_MARKER: u8 = 0xc3;
@@ -101,8 +102,12 @@ fn rewrite_items(out: &mut Vec<u8>, start: usize, write_item: impl Fn(&mut Vec<u
 /// Appends `text` as a str item that contains the original bytes.
 pub fn write_text(out: &mut Vec<u8>, text: &str) {
     let bytes = lossless::to_bytes(text);
-    // Writing to a `Vec` cannot fail, and message sizes are limited to far less than `u32::MAX`.
-    let _ = rmp::encode::write_str_len(out, u32::try_from(bytes.len()).unwrap_or(u32::MAX));
+    match bytes.len() {
+        // Fast path: a fixstr holds its length in the marker.
+        length @ 0..=31 => out.push(FIXSTR_MARKER | length as u8),
+        // Writing to a `Vec` cannot fail.
+        length => _ = rmp::encode::write_str_len(out, saturating_u32(length)),
+    }
     out.extend_from_slice(&bytes);
 }
 
@@ -141,7 +146,7 @@ impl RawWriter<'_> {
     /// Writes a byte string with the shortest legacy header: fixraw (0xa0), raw 16 (0xda) or raw 32 (0xdb).
     pub fn bytes(&mut self, bytes: &[u8]) -> &mut Self {
         match u16::try_from(bytes.len()) {
-            Ok(length @ 0..=31) => self.0.push(0xa0 | length as u8),
+            Ok(length @ 0..=31) => self.0.push(FIXSTR_MARKER | length as u8),
             Ok(length) => {
                 self.0.push(0xda);
                 self.0.extend_from_slice(&length.to_be_bytes());
