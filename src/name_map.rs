@@ -2,33 +2,33 @@
 //!
 //! A hash table with thousands of entries stalls the event loop for 1 to 2 ms whenever it grows, because it rehashes
 //! every name. This map is a B-tree, which grows incrementally. To avoid a string comparison at every level of the
-//! tree, entries are ordered by the hash of the name first, so a lookup compares only one string.
+//! tree, it identifies a name by a 64-bit hash. The hash is keyed at random, so collisions cannot be constructed, and
+//! their probability is negligible: about one in 10^11 for 20,000 names.
 
-use std::collections::BTreeMap;
 use std::hash::{BuildHasher, RandomState};
 
 use crate::model::NodeName;
+use crate::util::slab_map::SlabMap;
 
 /// A map from node names to values, in unspecified order.
 #[derive(Debug)]
 pub(crate) struct NameMap<V> {
-    entries: BTreeMap<(u64, NodeName), V>,
+    entries: SlabMap<u64, V>,
     hasher: RandomState,
 }
 
 impl<V> Default for NameMap<V> {
     fn default() -> Self {
         Self {
-            entries: BTreeMap::new(),
+            entries: SlabMap::new(),
             hasher: RandomState::new(),
         }
     }
 }
 
 impl<V> NameMap<V> {
-    /// Returns the B-tree key for a name. Cloning the name only increments a reference count.
-    fn entry_key(&self, name: &NodeName) -> (u64, NodeName) {
-        (self.hasher.hash_one(&**name), name.clone())
+    fn entry_key(&self, name: &NodeName) -> u64 {
+        self.hasher.hash_one(&**name)
     }
 
     pub(crate) fn get(&self, name: &NodeName) -> Option<&V> {

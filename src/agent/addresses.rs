@@ -12,7 +12,6 @@
 //! When the host's addresses change later, the `address_watcher` module asks [`AdvertiseHistory`] for the next
 //! address. That choice is a pure function of the host's current addresses and the previously advertised ones.
 
-use std::collections::BTreeSet;
 use std::io;
 use std::net::{IpAddr, Ipv4Addr};
 
@@ -22,6 +21,7 @@ use log::warn;
 use super::error::{InterfaceError, StartError};
 use crate::model::Cidr;
 use crate::reactor::bind::describe_local_addresses;
+use crate::util::sort;
 
 /// Private networks: the forwardable special-purpose ranges of RFC 6890. Serf includes all of `2001::/16`, except
 /// [`EXCLUDED_NETWORKS`].
@@ -69,10 +69,10 @@ pub(super) fn interface_addresses(name: &str) -> Result<Vec<Interface>, StartErr
     let (matching, others): (Vec<_>, Vec<_>) =
         interfaces.partition(|interface| interface.name == name);
     if matching.is_empty() {
-        let names: BTreeSet<String> = others.into_iter().map(|other| other.name).collect();
-        let error = InterfaceError::NotFound {
-            available: Vec::from_iter(names),
-        };
+        let mut available: Vec<String> = others.into_iter().map(|other| other.name).collect();
+        sort::by(&mut available, Ord::cmp);
+        available.dedup();
+        let error = InterfaceError::NotFound { available };
         return Err(StartError::Interface {
             name: name.to_owned(),
             error,

@@ -22,7 +22,7 @@ mod job;
 mod outcomes;
 mod queue;
 
-use std::collections::{BTreeMap, VecDeque};
+use std::collections::VecDeque;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
@@ -41,6 +41,7 @@ use crate::model::{Event, HandlerStats, Histogram, MemoryBudget, QueryId, QueryO
 use crate::reactor::{ChildError, ChildEvent};
 use crate::serf::UnhandledEvent;
 use crate::util::log_batch::LogBatch;
+use crate::util::slab_map::SlabMap;
 
 /// A command that runs longer than this is logged as slow (Serf's `warnSlow`).
 const SLOW_THRESHOLD: Duration = Duration::from_secs(1);
@@ -110,7 +111,7 @@ pub struct HandlerScheduler {
     /// When the next query's handler starts even if the blocking job is still running, to meet the query's deadline.
     forced_query_start_at: Option<Instant>,
     /// The jobs whose output is still open, by job ID.
-    jobs: BTreeMap<u64, Job>,
+    jobs: SlabMap<u64, Job>,
     outcomes: PendingOutcomes,
     next_job_id: u64,
     /// The lowest job ID that shutdown waits for. `None` until shutdown begins.

@@ -11,13 +11,12 @@
 //! The names and the format were taken from the output of a running Serf agent (go-metrics, service `serf-agent`).
 
 use std::cell::Cell;
-use std::collections::BTreeMap;
+use std::collections::HashMap;
 use std::fmt::Write as _;
 use std::io::{self, Write as _};
 use std::net::{TcpStream, UdpSocket};
 use std::sync::Arc;
-use std::sync::mpsc::{Receiver, SyncSender, sync_channel};
-use std::thread;
+use std::thread::Builder;
 use std::time::{Duration, Instant};
 
 use log::warn;
@@ -32,6 +31,8 @@ use crate::rpc::ProcessStatsFn;
 use crate::serf::Serf;
 use crate::util::address::HostPort;
 use crate::util::keepalive;
+use crate::util::slab_map::SlabMap;
+use crate::util::thread::{self, Receiver, Sender};
 
 /// The prefix of all metric names.
 const METRIC_PREFIX: &str = "serf-agent";
@@ -229,11 +230,11 @@ fn format_micros_as_millis(micros: u64) -> String {
 pub(super) struct MetricsReporter {
     hostname: String,
     /// The channels to the collector threads.
-    collectors: Vec<SyncSender<Arc<[String]>>>,
+    collectors: Vec<Sender<Arc<[String]>>>,
     /// The counter increments for the next report, by metric name.
-    pending_counts: BTreeMap<String, u64>,
+    pending_counts: SlabMap<String, u64>,
     /// The counter totals at the last report, from which the deltas are computed.
-    previous_totals: BTreeMap<&'static str, u64>,
+    previous_totals: HashMap<&'static str, u64>,
     /// When to call [`report`](Self::report).
     pub(super) next_report_at: Instant,
 }
@@ -245,10 +246,11 @@ impl MetricsReporter {
         collectors: &[(CollectorProtocol, HostPort)],
     ) -> io::Result<Self> {
         let spawn_collector = |(protocol, address): &(CollectorProtocol, HostPort)| {
-            let (sender, reports) = sync_channel(1);
+            let (sender, reports) = thread::channel();
             let (protocol, address) = (*protocol, address.clone());
-            thread::Builder::new()
-                .spawn(move || run_report_sender(protocol, &address, &reports))?;
+            thread::spawn(Builder::new(), move || {
+                run_report_sender(protocol, &address, &reports)
+            })?;
             Ok(sender)
         };
         Ok(Self {
@@ -257,8 +259,8 @@ impl MetricsReporter {
                 .iter()
                 .map(spawn_collector)
                 .collect::<io::Result<_>>()?,
-            pending_counts: BTreeMap::new(),
-            previous_totals: BTreeMap::new(),
+            pending_counts: SlabMap::new(),
+            previous_totals: HashMap::new(),
             next_report_at: now,
         })
     }
@@ -275,8 +277,7 @@ impl MetricsReporter {
             let name = name.replace([':', ' ', '|', '@', '\n'], "_");
             *self
                 .pending_counts
-                .entry(format!("{prefix}.{name}"))
-                .or_default() += 1;
+                .get_or_insert_default(format!("{prefix}.{name}")) += 1;
         }
     }
 
@@ -287,7 +288,9 @@ impl MetricsReporter {
             self.build_report_lines(&counter_totals(rpc, serf), &gauge_values(serf.gossip()));
         for collector in &self.collectors {
             // Drop the report if the thread is still busy with an earlier report.
-            let _ = collector.try_send(Arc::clone(&lines));
+            if collector.is_empty() {
+                collector.send(Arc::clone(&lines));
+            }
         }
     }
 
@@ -307,7 +310,7 @@ impl MetricsReporter {
                     .insert((*name).to_owned(), total - previous);
             }
         }
-        let counter_lines = std::mem::take(&mut self.pending_counts).into_iter();
+        let counter_lines = std::mem::take(&mut self.pending_counts).into_entries();
         let counter_lines =
             counter_lines.map(|(name, count)| format!("{METRIC_PREFIX}.{name}:{count}.000000|c\n"));
         let hostname = &self.hostname;
@@ -327,7 +330,7 @@ fn run_report_sender(
     reports: &Receiver<Arc<[String]>>,
 ) {
     let (mut connection, mut last_warning_at) = (None, None::<Instant>);
-    while let Ok(lines) = reports.recv() {
+    while let Some(lines) = reports.recv() {
         let connected = connection
             .take()
             .map_or_else(|| connect_to_collector(protocol, address), Ok);
@@ -341,7 +344,7 @@ fn run_report_sender(
                         "agent: {option} {address}: unreachable: {error}; dropping metrics until it recovers"
                     );
                 }
-                thread::sleep(COLLECTOR_RETRY_DELAY);
+                std::thread::sleep(COLLECTOR_RETRY_DELAY);
             }
         }
     }

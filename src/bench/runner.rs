@@ -1,10 +1,8 @@
 //! The coordinator of a run: opens the connections, starts the workers, decides when the run is finished, and merges
 //! the results.
 
-use std::collections::BTreeMap;
 use std::hash::{BuildHasher, RandomState};
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::mpsc::{self, Receiver};
 use std::time::{Duration, Instant};
 
 use super::BenchError;
@@ -17,6 +15,8 @@ use super::sequence::{SentEvents, SequenceTracker};
 use super::worker::{RunContext, Worker, WorkerStatus, WorkerUpdate, as_nanos_saturating};
 use crate::client::{Client, ClientError, Options, Result};
 use crate::reactor::raise_descriptor_limit;
+use crate::util::slab_map::SlabMap;
+use crate::util::thread::{Receiver, channel};
 
 /// The minimum time between two calls of the progress observer.
 const PROGRESS_INTERVAL: Duration = Duration::from_millis(200);
@@ -59,7 +59,7 @@ pub fn run(plan: &Plan, observer: &mut ProgressObserver<'_>) -> Result<Report, B
         last_progress_at: setup_start,
         connection_count: 0,
         worker_statuses: vec![None; context.plan.threads],
-        open_intervals: BTreeMap::new(),
+        open_intervals: SlabMap::new(),
         closed_intervals: Vec::new(),
     };
     let workers = (0..context.plan.threads).map(|index| coordinator.create_worker(index));
@@ -89,7 +89,7 @@ struct Coordinator<'a, 'o> {
     worker_statuses: Vec<Option<WorkerStatus>>,
     /// The reporting intervals that still await samples, keyed by index. Each holds the merged samples and the
     /// number of workers that have contributed.
-    open_intervals: BTreeMap<usize, (Samples, usize)>,
+    open_intervals: SlabMap<u64, (Samples, usize)>,
     closed_intervals: Vec<PeriodStats>,
 }
 
@@ -196,7 +196,7 @@ impl<'a> Coordinator<'a, '_> {
     /// Runs each worker on its own thread until the run is finished. Returns the first connection failure.
     fn run_workers(&mut self, workers: &mut [Worker<'_>]) -> Option<ClientError> {
         let (context, start) = (self.context, Instant::now());
-        let (sender, updates) = mpsc::channel();
+        let (sender, updates) = channel();
         std::thread::scope(|scope| {
             let spawn_worker = |worker| {
                 let sender = sender.clone();
@@ -221,7 +221,7 @@ impl<'a> Coordinator<'a, '_> {
     /// Handles updates until all workers have returned.
     fn supervise(&mut self, start: Instant, updates: &Receiver<WorkerUpdate>) {
         let plan = &self.context.plan;
-        for update in updates {
+        while let Some(update) = updates.recv() {
             match update {
                 WorkerUpdate::Progress(worker_index, status) => {
                     self.worker_statuses[worker_index] = Some(status)
@@ -261,7 +261,7 @@ impl<'a> Coordinator<'a, '_> {
 
     /// Merges one worker's samples into an interval. Returns the number of workers that have contributed so far.
     fn add_to_interval(&mut self, index: usize, samples: &Samples) -> usize {
-        let (merged, worker_count) = self.open_intervals.entry(index).or_default();
+        let (merged, worker_count) = self.open_intervals.get_or_insert_default(index as u64);
         merged.merge(samples);
         *worker_count += 1;
         *worker_count
@@ -271,7 +271,7 @@ impl<'a> Coordinator<'a, '_> {
     fn close_interval(&mut self, end_nanos: u64) {
         if let Some((index, (samples, _))) = self.open_intervals.pop_first() {
             let interval_nanos = self.context.plan.interval.map_or(0, as_nanos_saturating);
-            let stats = samples.summarize(interval_nanos * index as u64, end_nanos);
+            let stats = samples.summarize(interval_nanos * index, end_nanos);
             self.report_progress(Some(&stats));
             self.closed_intervals.push(stats);
         }
@@ -291,9 +291,9 @@ impl<'a> Coordinator<'a, '_> {
             recorder.merge(worker.recorder);
         }
         let interval_nanos = plan.interval.map_or(0, as_nanos_saturating);
-        while let Some(&index) = self.open_intervals.keys().next() {
+        while let Some(&index) = self.open_intervals.first_key() {
             let is_last = self.open_intervals.len() == 1;
-            let regular_end = interval_nanos * (index as u64 + 1);
+            let regular_end = interval_nanos * (index + 1);
             self.close_interval(match is_last {
                 true => recorder.ended_at.max(regular_end - interval_nanos),
                 false => regular_end,

@@ -11,7 +11,6 @@
 use std::collections::VecDeque;
 use std::io;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::mpsc::Sender;
 use std::time::{Duration, Instant};
 
 use mio::{Events, Poll, Token};
@@ -32,6 +31,7 @@ use super::report::{Recorder, SampleKind, Samples};
 use super::schedule::Schedule;
 use super::sequence::ArrivalOrder;
 use crate::client::{Client, ClientError, Result, decode, is_error_without_body};
+use crate::util::thread::Sender;
 use crate::wire::rpc::{QueryEventRecord, QueryRecord};
 
 /// Interval between status updates, which also bounds each sleep.
@@ -198,13 +198,13 @@ impl<'a> Worker<'a> {
                     self.schedule.end_early(now);
                 }
                 // Send errors are ignored, here and below, because the coordinator outlives its workers.
-                let _ = updates.send(WorkerUpdate::Progress(self.index, self.status(now)));
+                updates.send(WorkerUpdate::Progress(self.index, self.status(now)));
             }
             while self.interval_end().is_some_and(|end| end <= now) {
                 let samples = self.recorder.interval_samples.replace(Samples::default());
                 let update =
                     WorkerUpdate::Interval(self.interval_index, samples.unwrap_or_default());
-                let _ = updates.send(update);
+                updates.send(update);
                 self.interval_index += 1;
             }
             self.send_due_requests(now)?;

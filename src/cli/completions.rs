@@ -9,7 +9,7 @@ use std::fs::{DirBuilder, OpenOptions, Permissions};
 use std::io::{self, Write};
 use std::os::unix::fs::{DirBuilderExt, OpenOptionsExt, PermissionsExt};
 use std::path::Path;
-use std::sync::mpsc;
+use std::thread::Builder;
 use std::time::Duration;
 
 use super::arguments::{Arguments, ParseOutcome, parse};
@@ -21,6 +21,7 @@ use super::spec::{COMMANDS, CommandSpec, FlagSpec, Positionals};
 use super::{CliError, Result, man_pages, usage_error};
 use crate::client::Client;
 use crate::model::{Member, MemberStatus};
+use crate::util::thread;
 
 /// For each supported shell: its name, the script's path relative to the installation prefix, and the script.
 const COMPLETION_SCRIPTS: [(&str, &str, &str); 3] = [
@@ -280,12 +281,13 @@ fn fetch_members(arguments: &Arguments) -> Vec<Member> {
     let Ok(options) = client_options(arguments) else {
         return Vec::new();
     };
-    let (sender, receiver) = mpsc::channel();
+    let (sender, receiver) = thread::channel();
     // Connect on a separate thread that can be abandoned, because resolving the agent's hostname may block
     // indefinitely.
-    std::thread::spawn(move || {
+    // If the thread cannot be created, the sender is dropped and nothing is received.
+    let _ = thread::spawn(Builder::new(), move || {
         let members = Client::connect(&options).and_then(|mut client| client.members());
-        let _ = sender.send(members.unwrap_or_default());
+        sender.send(members.unwrap_or_default());
     });
     receiver
         .recv_timeout(FETCH_MEMBERS_TIMEOUT)

@@ -1,7 +1,7 @@
 //! The `event`, `query` and `monitor` commands: send a user event, send a query and print the responses, and stream
 //! the agent's log and events.
 
-use std::collections::BTreeSet;
+use std::collections::HashSet;
 use std::io::IsTerminal;
 use std::net::IpAddr;
 use std::ops::ControlFlow;
@@ -170,11 +170,11 @@ fn build_query_request(arguments: &Arguments) -> Result<QueryRequest> {
 /// Finds the first tag filter that matches more nodes than the user probably intends. That is either an empty
 /// regular expression, or a second filter for the same tag, which replaces the first.
 fn find_overbroad_tag_filter(filters: &[(String, String)]) -> Option<OverbroadFilter> {
-    let mut seen_tags = BTreeSet::new();
+    let mut seen_tags = HashSet::new();
     filters.iter().find_map(|(tag, regex)| {
         if regex.is_empty() {
             Some(OverbroadFilter::Empty(tag.clone()))
-        } else if !seen_tags.insert(tag) {
+        } else if !seen_tags.insert(tag.as_str()) {
             Some(OverbroadFilter::Repeated(tag.clone()))
         } else {
             None

@@ -7,7 +7,7 @@
 //! the agent. On a terminal, each list replaces the previous one; otherwise lists are separated by a blank line.
 //! Members are sorted by name, and an unchanged list is not printed again.
 
-use std::collections::{BTreeMap, HashMap};
+use std::collections::HashMap;
 use std::fmt;
 use std::io::IsTerminal;
 use std::time::{Duration, Instant};
@@ -86,6 +86,20 @@ impl fmt::Display for FailureInfo {
     }
 }
 
+/// The output of `-format=json`.
+#[derive(Serialize)]
+struct JsonMemberList<'a> {
+    members: Vec<JsonMember<'a>>,
+}
+
+/// The Serf protocol versions that a member supports and speaks.
+#[derive(Serialize)]
+struct JsonProtocol {
+    max: u8,
+    min: u8,
+    version: u8,
+}
+
 /// A member in the output of `-format=json`: Serf's fields, plus failure details if there are any.
 #[derive(Serialize)]
 struct JsonMember<'a> {
@@ -94,7 +108,7 @@ struct JsonMember<'a> {
     port: u16,
     tags: &'a Tags,
     status: &'static str,
-    protocol: BTreeMap<&'static str, u8>,
+    protocol: JsonProtocol,
     #[serde(flatten)]
     failure: Option<&'a FailureInfo>,
 }
@@ -197,11 +211,13 @@ impl ListOptions<'_> {
                 port: member.port,
                 tags: &member.tags,
                 status: member.status.as_str(),
-                protocol: sort::collect([("max", max), ("min", min), ("version", version)]),
+                protocol: JsonProtocol { max, min, version },
                 failure,
             }
         });
-        let document = BTreeMap::from([("members", members.collect::<Vec<_>>())]);
+        let document = JsonMemberList {
+            members: members.collect(),
+        };
         if self.is_watching {
             to_json_line(&document)
         } else {

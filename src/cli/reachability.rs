@@ -4,7 +4,7 @@
 //! of acks differs from the number of live members, if two nodes ack under the same name, or if a node reports a
 //! path that works over only one of UDP and TCP.
 
-use std::collections::BTreeSet;
+use std::collections::HashSet;
 use std::ops::ControlFlow;
 use std::time::Instant;
 
@@ -15,6 +15,7 @@ use super::rpc::{connect, rpc_error, run_query};
 use super::{CliError, Result};
 use crate::client::QueryReply;
 use crate::model::{MemberStatus, QueryRequest};
+use crate::util::sort;
 use crate::why::PING_QUERY;
 
 const TROUBLESHOOTING_TIPS: &str = "
@@ -34,7 +35,7 @@ pub(super) fn run(arguments: &Arguments) -> Result {
     let live_members = members
         .iter()
         .filter(|member| member.status == MemberStatus::Alive);
-    let live_names: BTreeSet<&str> = live_members.map(|member| &*member.name).collect();
+    let live_names: HashSet<&str> = live_members.map(|member| &*member.name).collect();
     let (member_count, live_count) = (members.len(), live_names.len());
     print(&format!(
         "Total members: {member_count}, live members: {live_count}"
@@ -84,11 +85,13 @@ pub(super) fn run(arguments: &Arguments) -> Result {
     if has_duplicates {
         print("Several nodes have the same name. Give each node a unique name (-node).");
     }
-    let acked_names: BTreeSet<&str> = replies.acks.keys().map(String::as_str).collect();
-    let print_names_not_in = |names: &BTreeSet<&str>, excluded: &BTreeSet<&str>| {
-        names
-            .difference(excluded)
-            .for_each(|name| print(&format!("\t{}", escape_line(name))));
+    let acked_names: HashSet<&str> = replies.acks.keys().map(String::as_str).collect();
+    let print_names_not_in = |names: &HashSet<&str>, excluded: &HashSet<&str>| {
+        let mut names: Vec<_> = names.difference(excluded).collect();
+        sort::by(&mut names, Ord::cmp);
+        for name in names {
+            print(&format!("\t{}", escape_line(name)));
+        }
     };
     if ack_count > live_count {
         print("Received more acks than live nodes! Acks from non-live nodes:");

@@ -18,6 +18,7 @@ use crate::client::{Client, ClientError, Options, QueryReply};
 use crate::model::{QueryOutcome, QueryRequest};
 use crate::util::lossless;
 use crate::util::secret::Secret;
+use crate::util::slab_map::SlabMap;
 use crate::util::sort;
 
 /// The address that is used if neither `-rpc-addr` nor `SERF_RPC_ADDR` is set.
@@ -50,7 +51,7 @@ pub(super) fn fetch_unrejoined_nodes(client: &mut Client) -> Result<BTreeSet<Str
     // The `missing` section has two kinds of entries. A suspected member has the value `from=NODE`, which names the
     // node that suspects it. A node that has not rejoined has the value `from=`.
     let unrejoined_nodes = unrejoined_nodes.filter(|(_, details)| details == "from=");
-    Ok(unrejoined_nodes.map(|(name, _)| name).collect())
+    Ok(sort::collect(unrejoined_nodes.map(|(name, _)| name)))
 }
 
 /// Returns the agent's node name.
@@ -127,7 +128,7 @@ pub(super) struct QueryReplies {
     /// The targeted nodes, if outcomes were requested.
     pub(super) targets: Vec<String>,
     /// The outcome for each node. Unless outcomes were requested, the agent reports only failures.
-    pub(super) outcomes: BTreeMap<String, QueryOutcome>,
+    pub(super) outcomes: SlabMap<String, QueryOutcome>,
     /// Estimated memory used by all replies.
     size_bytes: usize,
 }

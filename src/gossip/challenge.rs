@@ -19,12 +19,13 @@
 //!
 //! Invariant: `deadlines` and `goal_counts` are indexes over `entries`, and change together with it.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::VecDeque;
 use std::mem::{Discriminant, discriminant};
 use std::net::SocketAddr;
 use std::time::{Duration, Instant};
 
 use crate::model::NodeName;
+use crate::util::slab_map::SlabMap;
 
 /// Maximum number of outstanding challenges with the same goal.
 pub(crate) const CHALLENGES_PER_GOAL_MAX: usize = 256;
@@ -117,6 +118,7 @@ pub(crate) enum ChallengeEvent {
 /// An outstanding challenge and its schedule.
 #[derive(Debug)]
 struct ChallengeEntry {
+    nonce: u32,
     challenge: Challenge,
     /// When the next ping is due, or when the challenge expires.
     deadline: Instant,
@@ -127,9 +129,10 @@ struct ChallengeEntry {
 /// The outstanding challenges, by nonce.
 #[derive(Debug, Default)]
 pub(crate) struct ChallengeTable {
-    entries: BTreeMap<u32, ChallengeEntry>,
-    /// The deadline and nonce of each entry, earliest first.
-    deadlines: BTreeSet<(Instant, u32)>,
+    entries: SlabMap<u64, ChallengeEntry>,
+    /// The deadline and nonce of each entry, earliest first. A sorted queue suffices, because the table is bounded
+    /// and most deadlines are added near the back and removed near the front.
+    deadlines: VecDeque<(Instant, u32)>,
     /// Number of entries for each variant of `ChallengeGoal`.
     goal_counts: Vec<(Discriminant<ChallengeGoal>, usize)>,
 }
@@ -149,39 +152,47 @@ impl ChallengeTable {
         }
         *count += 1;
         let mut nonce = nonce_hint;
-        while self.entries.contains_key(&nonce) {
+        while self.entries.contains_key(&nonce.into()) {
             nonce = nonce.wrapping_add(1);
         }
         let (deadline, attempt_count) = match schedule {
             PingSchedule::Once { expiry } => (expiry, None),
             PingSchedule::Retried { start } => (start, Some(0)),
         };
-        self.deadlines.insert((deadline, nonce));
+        self.insert_deadline(deadline, nonce);
         let entry = ChallengeEntry {
+            nonce,
             challenge,
             deadline,
             attempt_count,
         };
-        self.entries.insert(nonce, entry);
+        self.entries.insert(nonce.into(), entry);
         Some(nonce)
     }
 
     /// The challenge with this nonce.
     pub(crate) fn get(&self, nonce: u32) -> Option<&Challenge> {
-        self.entries.get(&nonce).map(|entry| &entry.challenge)
+        self.entries
+            .get(&nonce.into())
+            .map(|entry| &entry.challenge)
     }
 
     /// Removes and returns the challenge with this nonce.
     pub(crate) fn take(&mut self, nonce: u32) -> Option<Challenge> {
-        let entry = self.entries.remove(&nonce)?;
-        self.deadlines.remove(&(entry.deadline, nonce));
+        let entry = self.entries.remove(&nonce.into())?;
+        if let Ok(index) = self.deadlines.binary_search(&(entry.deadline, nonce)) {
+            self.deadlines.remove(index);
+        }
         *self.count_mut(&entry.challenge.goal) -= 1;
         Some(entry.challenge)
     }
 
     /// Finds a challenge to the node `name` whose goal is the same variant as `goal`.
     pub(crate) fn find_mut(&mut self, goal: &ChallengeGoal, name: &str) -> Option<&mut Challenge> {
-        let mut challenges = self.entries.values_mut().map(|entry| &mut entry.challenge);
+        let mut challenges = self
+            .entries
+            .unordered_values_mut()
+            .map(|entry| &mut entry.challenge);
         challenges.find(|challenge| {
             discriminant(&challenge.goal) == discriminant(goal) && *challenge.name == *name
         })
@@ -192,10 +203,10 @@ impl ChallengeTable {
     pub(crate) fn cancel(&mut self, predicate: impl Fn(&ChallengeGoal, Option<Instant>) -> bool) {
         let pending_start =
             |entry: &ChallengeEntry| (entry.attempt_count == Some(0)).then_some(entry.deadline);
-        let entries = self.entries.iter();
+        let entries = self.entries.values();
         let matching =
-            entries.filter(|(_, entry)| predicate(&entry.challenge.goal, pending_start(entry)));
-        for nonce in matching.map(|(nonce, _)| *nonce).collect::<Vec<_>>() {
+            entries.filter(|entry| predicate(&entry.challenge.goal, pending_start(entry)));
+        for nonce in matching.map(|entry| entry.nonce).collect::<Vec<_>>() {
             self.take(nonce);
         }
     }
@@ -203,8 +214,8 @@ impl ChallengeTable {
     /// Empties the table after a stall. Returns the retried challenges with their next deadlines, to be issued with
     /// new nonces.
     pub(crate) fn drain_retried(&mut self) -> impl Iterator<Item = (Challenge, Instant)> + use<> {
-        let entries = std::mem::take(self).entries.into_values();
-        entries.filter_map(|entry| {
+        let entries = std::mem::take(self).entries.into_entries();
+        entries.filter_map(|(_, entry)| {
             entry
                 .attempt_count
                 .map(|_| (entry.challenge, entry.deadline))
@@ -225,6 +236,11 @@ impl ChallengeTable {
         entry.map_or(0, |(_, count)| *count)
     }
 
+    fn insert_deadline(&mut self, deadline: Instant, nonce: u32) {
+        let (Ok(index) | Err(index)) = self.deadlines.binary_search(&(deadline, nonce));
+        self.deadlines.insert(index, (deadline, nonce));
+    }
+
     fn count_mut(&mut self, goal: &ChallengeGoal) -> &mut usize {
         let kind = discriminant(goal);
         let position = self
@@ -240,7 +256,7 @@ impl ChallengeTable {
 
     /// When to call [`poll_event`](Self::poll_event) next.
     pub(crate) fn poll_timeout(&self) -> Option<Instant> {
-        self.deadlines.first().map(|(deadline, _)| *deadline)
+        self.deadlines.front().map(|(deadline, _)| *deadline)
     }
 
     /// Returns the next ping or expiry that is due.
@@ -251,34 +267,38 @@ impl ChallengeTable {
     ) -> Option<ChallengeEvent> {
         let &(_, nonce) = self
             .deadlines
-            .first()
+            .front()
             .filter(|(deadline, _)| *deadline <= now)?;
         let attempt = self
             .entries
-            .get(&nonce)?
+            .get(&nonce.into())?
             .attempt_count
             .map(|sent_count| sent_count + 1);
         let Some(attempt) = attempt.filter(|attempt| *attempt <= PING_ATTEMPTS_MAX) else {
             return self.take(nonce).map(ChallengeEvent::Expired);
         };
-        let entry = self.entries.get_mut(&nonce)?;
+        let entry = self.entries.get_mut(&nonce.into())?;
         entry.attempt_count = Some(attempt);
-        entry.deadline = now + probe_timeout / ATTEMPTS_PER_TIMEOUT;
-        self.deadlines.pop_first();
-        self.deadlines.insert((entry.deadline, nonce));
+        let deadline = now + probe_timeout / ATTEMPTS_PER_TIMEOUT;
+        entry.deadline = deadline;
         // A push/pull needs a direct connection, and a relayed ack does not show that one is possible.
         let needs_stream = matches!(entry.challenge.goal, ChallengeGoal::PushPull);
-        Some(ChallengeEvent::Ping {
+        let ping = ChallengeEvent::Ping {
             nonce,
             name: entry.challenge.name.clone(),
             addr: entry.challenge.addr,
             indirect: attempt == INDIRECT_ATTEMPT && !needs_stream,
-        })
+        };
+        self.deadlines.pop_front();
+        self.insert_deadline(deadline, nonce);
+        Some(ping)
     }
 }
 
 #[cfg(test)]
 mod tests {
+    use std::collections::BTreeSet;
+
     use super::*;
 
     const PROBE_TIMEOUT: Duration = Duration::from_millis(600);

@@ -198,12 +198,12 @@ pub(super) fn operation_response(outcome: &OperationOutcome) -> Response {
         } => {
             // Report how many nodes have each key and use it as their primary key. Only a prefix of each key is exposed, which
             // is enough to tell the keys apart.
-            let counts_by_prefix = |keys: &[(String, u64)]| -> BTreeMap<String, u64> {
+            let counts_by_prefix = |keys: &[(String, u64)]| -> serde_json::Map<_, _> {
                 let key_prefix =
                     |key: &str| key.chars().take(KEY_PREFIX_CHARS).chain(['…']).collect();
                 sort::collect(
                     keys.iter()
-                        .map(|(key, node_count)| (key_prefix(key), *node_count)),
+                        .map(|(key, node_count)| (key_prefix(key), json!(node_count))),
                 )
             };
             Response::json(&json!([{

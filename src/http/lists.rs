@@ -62,9 +62,7 @@ fn member_filter(parameters: &Fields, default_status: &str) -> Result<MemberFilt
     let request = MembersFilteredRequest {
         name: to_text(parameters.get("name").unwrap_or_default()),
         status: to_text(parameters.get("status").unwrap_or(default_status)),
-        tags: parse_tag_filters(parameters, to_text)?
-            .into_iter()
-            .collect(),
+        tags: sort::collect(parse_tag_filters(parameters, to_text)?),
     };
     MemberFilter::compile(&request).map_err(|error| bad_request(error.to_string()))
 }

@@ -3,7 +3,6 @@
 //! Field names and numeric member statuses match Consul's agent API. As in Consul, payloads are base64-encoded. A
 //! payload that is valid UTF-8 is also included as text for readability.
 
-use std::collections::BTreeMap;
 use std::time::Instant;
 
 use base64::Engine as _;
@@ -151,8 +150,8 @@ impl MetricsFormat for JsonMetrics {
         };
         let labels = labels
             .iter()
-            .map(|(label, label_value)| (*label, LossyStr(label_value)));
-        let labels: BTreeMap<_, _> = sort::collect(labels);
+            .map(|(label, label_value)| ((*label).to_owned(), json!(LossyStr(label_value))));
+        let labels: serde_json::Map<_, _> = sort::collect(labels);
         list.push(json!({"Name": name, value_field: value.as_f64(), "Labels": labels}));
     }
 

@@ -1,9 +1,8 @@
 //! Derives member events by comparing successive copies of a member list.
 
-use std::collections::BTreeMap;
-
 use super::event::MemberEventKind;
 use super::member::{Member, MemberStatus, NodeName};
+use crate::util::slab_map::SlabMap;
 
 /// Remembers a member list and reports what has changed in the next list.
 ///
@@ -20,7 +19,7 @@ use super::member::{Member, MemberStatus, NodeName};
 /// assert_eq!(differ.compare(vec![]), [(MemberEventKind::Reap, web)]);
 /// ```
 #[derive(Debug, Clone, Default)]
-pub struct MemberDiffer(BTreeMap<NodeName, Member>);
+pub struct MemberDiffer(SlabMap<NodeName, Member>);
 
 impl MemberDiffer {
     /// Compares `members` with the previous list and stores them for the next call. Returns an event for each member
@@ -29,7 +28,7 @@ impl MemberDiffer {
         let mut previous = std::mem::take(&mut self.0);
         let mut changes = Vec::new();
         for member in members {
-            let old_member = previous.remove(&member.name);
+            let old_member = previous.remove(&*member.name);
             if old_member.as_ref() != Some(&member) {
                 let old_status = old_member.map(|old_member| old_member.status);
                 changes.push((
@@ -40,8 +39,8 @@ impl MemberDiffer {
             self.0.insert(member.name.clone(), member);
         }
         // Members that are still in `previous` are missing from the new list.
-        let removed = previous.into_values();
-        changes.extend(removed.map(|member| (MemberEventKind::Reap, member)));
+        let removed = previous.into_entries();
+        changes.extend(removed.map(|(_, member)| (MemberEventKind::Reap, member)));
         changes
     }
 }

@@ -16,6 +16,7 @@ use crate::util::lossless;
 use crate::util::msgpack;
 use crate::util::msgpack::RawWriter;
 use crate::util::msgpack::value::Text;
+use crate::util::sort;
 
 /// First byte of encoded tags. Very old nodes send only their role, which never starts with this byte.
 const MAGIC_BYTE: u8 = 255;
@@ -82,14 +83,24 @@ impl Tags {
         removed: impl IntoIterator<Item = &'a str>,
         set: impl IntoIterator<Item = (&'a str, &'a str)>,
     ) -> Self {
-        // Use `extend` to keep the binary small: `collect` would instantiate a sorting routine for every caller.
-        let mut tags = BTreeMap::new();
-        tags.extend(self.iter());
-        for key in removed {
-            tags.remove(key);
-        }
-        tags.extend(set);
-        Self::from_sorted(&mut tags.into_iter())
+        let removals = removed.into_iter().map(|key| (key, None));
+        let mut changes: Vec<_> = removals.collect();
+        changes.extend(set.into_iter().map(|(key, value)| (key, Some(value))));
+        self.apply_changes(changes)
+    }
+
+    /// Returns a copy with `changes` applied in order. A value of `None` removes the tag.
+    fn apply_changes<'a>(&'a self, mut changes: Vec<(&'a str, Option<&'a str>)>) -> Self {
+        // Put the latest value of each tag first, because the sort is stable and `dedup` keeps the first of a run.
+        changes.reverse();
+        changes.extend(self.iter().map(|(key, value)| (key, Some(value))));
+        sort::by_key(&mut changes, |(key, _)| *key);
+        changes.dedup_by_key(|(key, _)| *key);
+        changes.retain(|(_, value)| value.is_some());
+        let mut pairs = changes
+            .iter()
+            .map(|(key, value)| (*key, value.unwrap_or_default()));
+        Self::from_sorted(&mut pairs)
     }
 
     /// Sets a tag. To set many at once, use [`with_changes`](Self::with_changes).

@@ -6,14 +6,14 @@
 use std::collections::VecDeque;
 use std::io;
 use std::net::{IpAddr, ToSocketAddrs};
-use std::sync::mpsc::channel;
-use std::sync::{Arc, Condvar, Mutex, PoisonError};
-use std::thread;
+use std::sync::Arc;
+use std::thread::Builder;
 use std::time::{Duration, Instant};
 
 use mio::Waker;
 
 use crate::model::ResolveError;
+use crate::util::thread::{self, Receiver, Sender};
 
 /// A blocking job. Its argument is `Ok` when it runs on a helper thread. If no thread can be spawned, the job runs on
 /// the event loop instead and receives the spawn error. It must then return without waiting for I/O.
@@ -29,50 +29,22 @@ pub(crate) struct HelperPool<T> {
     /// Number of started jobs whose results have not been collected yet.
     running_count: usize,
     queued_jobs: VecDeque<Job<T>>,
-    results: Arc<ResultQueue<T>>,
-}
-
-/// Carries the results of completed jobs back to the event loop. This replaces a channel, which would add about 10 KB
-/// of code to the binary for each result type.
-struct ResultQueue<T> {
-    queue: Mutex<VecDeque<T>>,
-    /// Notified whenever a result is added to `queue`.
-    result_available: Condvar,
-}
-
-impl<T> ResultQueue<T> {
-    fn push(&self, result: T) {
-        let mut queue = self.queue.lock().unwrap_or_else(PoisonError::into_inner);
-        queue.push_back(result);
-        drop(queue);
-        self.result_available.notify_one();
-    }
-
-    /// Removes the oldest result, waiting up to `timeout` for one.
-    fn pop(&self, timeout: Duration) -> Option<T> {
-        let mut queue = self.queue.lock().unwrap_or_else(PoisonError::into_inner);
-        if !timeout.is_zero() {
-            let wait_result = self
-                .result_available
-                .wait_timeout_while(queue, timeout, |queue| queue.is_empty());
-            (queue, _) = wait_result.unwrap_or_else(PoisonError::into_inner);
-        }
-        queue.pop_front()
-    }
+    /// Helper threads return their results through clones of this sender.
+    result_sender: Sender<T>,
+    results: Receiver<T>,
 }
 
 impl<T: Send + 'static> HelperPool<T> {
     pub(crate) fn new(name: &'static str, threads_max: usize, waker: Option<Arc<Waker>>) -> Self {
+        let (result_sender, results) = thread::channel();
         Self {
             name,
             waker,
             threads_max,
             running_count: 0,
             queued_jobs: VecDeque::new(),
-            results: Arc::new(ResultQueue {
-                queue: Mutex::default(),
-                result_available: Condvar::new(),
-            }),
+            result_sender,
+            results,
         }
     }
 
@@ -101,7 +73,7 @@ impl<T: Send + 'static> HelperPool<T> {
         let timeout = deadline.map_or(Duration::ZERO, |deadline| {
             deadline.saturating_duration_since(Instant::now())
         });
-        let result = self.results.pop(timeout)?;
+        let result = self.results.recv_timeout(timeout)?;
         self.running_count -= 1;
         self.start_queued();
         Some(result)
@@ -119,9 +91,9 @@ impl<T: Send + 'static> HelperPool<T> {
 
     /// Runs `job` on a new thread, which queues the result and wakes the event loop.
     fn spawn(&self, job: Job<T>) {
-        let (results, waker) = (Arc::clone(&self.results), self.waker.clone());
+        let (results, waker) = (self.result_sender.clone(), self.waker.clone());
         let task = move |spawn_result| {
-            results.push(job(spawn_result));
+            results.send(job(spawn_result));
             // This fails only after the event loop has shut down, when nobody needs the result.
             let _ = waker.map(|waker| waker.wake());
         };
@@ -134,10 +106,14 @@ impl<T: Send + 'static> HelperPool<T> {
 fn run_on_thread(name: &str, job: Job<()>) {
     // Pass the job through a channel instead of capturing it. A failed spawn drops its closure, and the job must
     // survive so that it can report the error.
-    let (sender, receiver) = channel::<Job<()>>();
-    let builder = thread::Builder::new().name(name.to_owned());
-    match builder.spawn(move || receiver.recv().map(|job| job(Ok(())))) {
-        Ok(_) => drop(sender.send(job)),
+    let (sender, receiver) = thread::channel::<Job<()>>();
+    let run_job = move || {
+        if let Some(job) = receiver.recv() {
+            job(Ok(()));
+        }
+    };
+    match thread::spawn(Builder::new().name(name.to_owned()), run_job) {
+        Ok(()) => sender.send(job),
         Err(error) => job(Err(error)),
     }
 }
@@ -179,6 +155,9 @@ impl Resolver {
 
 #[cfg(test)]
 mod tests {
+    use std::sync::Mutex;
+    use std::sync::mpsc::channel;
+
     use super::*;
 
     #[test]
@@ -191,7 +170,7 @@ mod tests {
             let gate = Arc::clone(&gate);
             pool.start(move |spawn_result| {
                 gate.lock().unwrap().recv().unwrap();
-                let name = thread::current().name().map(str::to_owned);
+                let name = std::thread::current().name().map(str::to_owned);
                 (job_index, name.unwrap(), spawn_result.is_ok())
             });
         }

@@ -3,13 +3,13 @@
 //! Log lines are collected in a ring buffer. A new monitor first receives the buffered lines, then each new line at
 //! or below its verbosity level.
 
-use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::sync::Arc;
 use std::time::Instant;
 
 use super::RpcServer;
 use crate::sessions::{RequestId, SessionId, Sessions};
 use crate::util::log_ring::{Level, LogLine, LogRing};
+use crate::util::slab_map::SlabMap;
 use crate::wire::rpc::{LogRecord, Text, push_value};
 
 /// Number of pending log lines that triggers an early flush to monitors. It must be below the capacity of the log's
@@ -110,8 +110,9 @@ pub(super) struct Monitors {
     log: Arc<LogRing>,
     /// The `Seq` and log level of each monitor, keyed by the numeric session ID, which is how log lines identify a
     /// client.
-    by_client: HashMap<u64, (u64, Level)>,
-    by_level: BTreeMap<Level, BTreeSet<RequestId>>,
+    by_client: SlabMap<u64, (u64, Level)>,
+    /// The levels that have monitors, least verbose first, with those monitors.
+    by_level: Vec<(Level, SlabMap<RequestId, ()>)>,
     /// Sequence number of the next line to send.
     next_line_number: u64,
 }
@@ -120,8 +121,8 @@ impl Monitors {
     pub(super) fn new(log: Arc<LogRing>) -> Self {
         Self {
             log,
-            by_client: HashMap::new(),
-            by_level: BTreeMap::new(),
+            by_client: SlabMap::new(),
+            by_level: Vec::new(),
             next_line_number: 0,
         }
     }
@@ -140,7 +141,11 @@ impl Monitors {
     fn add(&mut self, subscriber: RequestId, level: Level) {
         let monitor = (subscriber.seq, level);
         self.by_client.insert(subscriber.session.as_u64(), monitor);
-        self.by_level.entry(level).or_default().insert(subscriber);
+        let index = self.find_level(level).unwrap_or_else(|index| {
+            self.by_level.insert(index, (level, SlabMap::new()));
+            index
+        });
+        self.by_level[index].1.insert(subscriber, ());
         self.update_log_level();
     }
 
@@ -148,23 +153,26 @@ impl Monitors {
         let Some((seq, level)) = self.by_client.remove(&session.as_u64()) else {
             return;
         };
-        if let Some(monitors) = self.by_level.get_mut(&level) {
+        if let Ok(index) = self.find_level(level) {
+            let (_, monitors) = &mut self.by_level[index];
             monitors.remove(&RequestId { session, seq });
             if monitors.is_empty() {
-                self.by_level.remove(&level);
+                self.by_level.remove(index);
                 self.update_log_level();
             }
         }
-        if self.by_client.is_empty() {
-            // Release the capacity left over from a large number of monitors.
-            self.by_client = HashMap::new();
-        }
+    }
+
+    /// Returns the position of `level` in `by_level`, or the position at which to insert it.
+    fn find_level(&self, level: Level) -> Result<usize, usize> {
+        self.by_level
+            .binary_search_by_key(&level, |(level, _)| *level)
     }
 
     /// Sets the level that the log ring captures to that of the most verbose monitor.
     fn update_log_level(&self) {
-        let most_verbose = self.by_level.keys().next_back();
-        self.log.set_monitor_level(most_verbose.copied());
+        let most_verbose = self.by_level.last().map(|(level, _)| *level);
+        self.log.set_monitor_level(most_verbose);
     }
 
     /// Number of lines that have yet to be sent to monitors.
@@ -180,7 +188,7 @@ impl Monitors {
     /// verbose monitor level that includes the line. The second is the client that the line is about, if that client
     /// has a monitor, because it must not receive the line.
     fn audience_key(&self, line: &LogLine) -> (Option<Level>, Option<u64>) {
-        let least_verbose_level = self.by_level.range(line.level..).next();
+        let least_verbose_level = self.by_level.iter().find(|(level, _)| *level >= line.level);
         let subject_client = line
             .client_id
             .filter(|client| self.by_client.contains_key(client));
@@ -189,8 +197,11 @@ impl Monitors {
 
     /// Returns the monitors that should receive a line.
     fn recipients(&self, line: &LogLine) -> Vec<RequestId> {
-        let monitors = self.by_level.range(line.level..);
-        let monitors = monitors.flat_map(|(_, monitors)| monitors).copied();
+        let monitors = self
+            .by_level
+            .iter()
+            .filter(|(level, _)| *level >= line.level);
+        let monitors = monitors.flat_map(|(_, monitors)| monitors.keys()).copied();
         // Avoid a feedback loop: sending a line to a client may log another line about that client.
         let monitors = monitors.filter(|monitor| line.client_id != Some(monitor.session.as_u64()));
         monitors.collect()

@@ -8,11 +8,13 @@
 //!
 //! Clients that negotiate [extensions](crate::wire::rpc::HandshakeRequest) are not paced.
 
-use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::cmp::Reverse;
+use std::collections::{BinaryHeap, VecDeque};
 use std::time::{Duration, Instant};
 
 use super::RpcServer;
 use crate::sessions::{RequestId, SessionId, Sessions};
+use crate::util::slab_map::SlabMap;
 use crate::wire::rpc::{QueryRecord, push_value};
 
 /// Maximum number of records per burst. This is a quarter of the buffer in Serf's client library, which leaves
@@ -66,16 +68,17 @@ impl QueryPacing {
 /// Pacing state for the queries that recently sent a burst or have held-back records.
 #[derive(Debug, Default)]
 pub(super) struct Pacer {
-    queries: BTreeMap<RequestId, QueryPacing>,
+    queries: SlabMap<RequestId, QueryPacing>,
     /// When each query may send its next burst.
-    burst_deadlines: BTreeSet<(Instant, RequestId)>,
+    burst_deadlines: BinaryHeap<Reverse<(Instant, RequestId)>>,
 }
 
 impl Pacer {
     /// Admits a record to the query's current burst. Returns `false` if the record must be held back.
     fn try_admit_record(&mut self, now: Instant, request: RequestId, is_done: bool) -> bool {
-        let pacing = self.queries.entry(request).or_insert_with(|| {
-            self.burst_deadlines.insert((now + BURST_INTERVAL, request));
+        let pacing = self.queries.get_or_insert_with(request, || {
+            self.burst_deadlines
+                .push(Reverse((now + BURST_INTERVAL, request)));
             QueryPacing::default()
         });
         pacing.held_records.is_empty() && pacing.try_take_burst_slot(is_done)
@@ -98,11 +101,8 @@ impl Pacer {
 
     /// Returns the next query whose pause has ended, along with its next burst.
     fn pop_due_burst(&mut self, now: Instant) -> Option<(RequestId, Vec<HeldRecord>)> {
-        let (deadline, request) = *self
-            .burst_deadlines
-            .first()
-            .filter(|(deadline, _)| *deadline <= now)?;
-        self.burst_deadlines.pop_first();
+        self.poll_timeout().filter(|deadline| *deadline <= now)?;
+        let Reverse((deadline, request)) = self.burst_deadlines.pop()?;
         let mut burst = Vec::new();
         if let Some(pacing) = self.queries.get_mut(&request) {
             pacing.sent_count = 0;
@@ -117,11 +117,13 @@ impl Pacer {
                 self.queries.remove(&request);
             } else {
                 let lateness = now.saturating_duration_since(deadline).min(BURST_INTERVAL);
-                self.burst_deadlines.insert((
-                    now + BURST_INTERVAL + LATENESS_MULTIPLIER * lateness,
-                    request,
-                ));
+                let next_deadline = now + BURST_INTERVAL + LATENESS_MULTIPLIER * lateness;
+                self.burst_deadlines.push(Reverse((next_deadline, request)));
             }
+        }
+        if self.burst_deadlines.is_empty() {
+            // Release the capacity left over from a large number of queries.
+            self.burst_deadlines = BinaryHeap::new();
         }
         Some((request, burst))
     }
@@ -130,12 +132,21 @@ impl Pacer {
     fn remove_client(&mut self, session: SessionId) -> usize {
         let request_id = |seq| RequestId { session, seq };
         let range = request_id(0)..=request_id(u64::MAX);
-        let removed = self.queries.extract_if(range, |_, _| true);
-        removed.map(|(_, pacing)| pacing.held_bytes).sum()
+        let requests: Vec<_> = self
+            .queries
+            .range(range)
+            .map(|(request, _)| *request)
+            .collect();
+        let removed = requests
+            .iter()
+            .filter_map(|request| self.queries.remove(request));
+        removed.map(|pacing| pacing.held_bytes).sum()
     }
 
     fn poll_timeout(&self) -> Option<Instant> {
-        self.burst_deadlines.first().map(|(deadline, _)| *deadline)
+        self.burst_deadlines
+            .peek()
+            .map(|Reverse((deadline, _))| *deadline)
     }
 }
 

@@ -75,7 +75,7 @@ impl RpcServer {
         }
         sessions.subscriptions.remove_client(id);
         self.unreported_drops
-            .retain(|stream, _| stream.session != id);
+            .remove_where(|stream, _| stream.session == id);
         self.monitors.remove_client(id);
         self.drop_paced_records(sessions, id);
         self.update_monitor_gauge(sessions);
@@ -184,8 +184,8 @@ impl RpcServer {
     pub(crate) fn report_drops(&mut self, sessions: &mut Sessions) {
         let reportable_drops = self
             .unreported_drops
-            .extract_if(.., |stream, _| has_caught_up(sessions, *stream));
-        for (stream, count) in reportable_drops.collect::<Vec<_>>() {
+            .remove_where(|stream, _| has_caught_up(sessions, *stream));
+        for (stream, count) in reportable_drops {
             self.publish_record(sessions, &[stream], |out| {
                 push_missing_events_record(out, "events-dropped", "", count)
             });
@@ -289,7 +289,7 @@ impl RpcServer {
         if sessions.subscriptions.contains(subscriber) {
             sessions.connections.counters.dropped_events += dropped_count;
             if supports_extensions {
-                *self.unreported_drops.entry(subscriber).or_default() += dropped_count;
+                *self.unreported_drops.get_or_insert_default(subscriber) += dropped_count;
             }
         } else if self.monitors.monitor_seq(id) == Some(subscriber.seq) {
             sessions.connections.counters.dropped_lines += dropped_count;

@@ -14,7 +14,7 @@
 //!
 //! Source: hashicorp/serf, `serf/coalesce*.go`. Unlike this module, Serf emits only the latest event of each member.
 
-use std::collections::{BTreeMap, VecDeque};
+use std::collections::VecDeque;
 use std::time::{Duration, Instant};
 
 use crate::model::{
@@ -22,6 +22,7 @@ use crate::model::{
     check_delay,
 };
 use crate::name_map::NameMap;
+use crate::util::slab_map::SlabMap;
 use crate::util::sort;
 
 /// Both windows close early once this many members have pending changes.
@@ -177,12 +178,12 @@ impl MemberChanges {
 pub struct Coalescer {
     member_event_window: CoalescingWindow,
     /// What happened to each member since the window opened.
-    pending_members: BTreeMap<NodeName, MemberChanges>,
+    pending_members: SlabMap<NodeName, MemberChanges>,
     /// Each member's state as last reported to consumers: `Join` if present, or the kind of its departure.
     reported_states: NameMap<MemberEventKind>,
     user_event_window: CoalescingWindow,
     /// For each event name, the events with the highest Lamport time.
-    pending_user_events: BTreeMap<String, Vec<UserEvent>>,
+    pending_user_events: SlabMap<String, Vec<UserEvent>>,
     /// Bytes received since the window of user events opened.
     user_event_bytes: usize,
     ready_events: VecDeque<Event>,
@@ -206,10 +207,10 @@ impl Coalescer {
         };
         Self {
             member_event_window: window,
-            pending_members: BTreeMap::new(),
+            pending_members: SlabMap::new(),
             reported_states: NameMap::default(),
             user_event_window: window,
-            pending_user_events: BTreeMap::new(),
+            pending_user_events: SlabMap::new(),
             user_event_bytes: 0,
             ready_events: VecDeque::new(),
         }
@@ -246,8 +247,11 @@ impl Coalescer {
                     {
                         self.flush_members();
                     }
-                    let changes = self.pending_members.entry(member.name.clone());
-                    let changes = changes.or_insert_with(|| MemberChanges::new(member.clone()));
+                    let changes = self
+                        .pending_members
+                        .get_or_insert_with(member.name.clone(), || {
+                            MemberChanges::new(member.clone())
+                        });
                     changes.record(event.kind, member);
                 }
             }
@@ -257,8 +261,7 @@ impl Coalescer {
                     size_of::<UserEvent>() + event.name.len() + event.payload.len();
                 let newest = self
                     .pending_user_events
-                    .entry(event.name.clone())
-                    .or_default();
+                    .get_or_insert_default(event.name.clone());
                 // A newer event supersedes older ones with the same name. Concurrent events are all kept.
                 match newest.first().map_or(0, |newest_event| newest_event.ltime) {
                     ltime if ltime < event.ltime => *newest = vec![event],
@@ -290,8 +293,8 @@ impl Coalescer {
         if self.user_event_window.close_if_expired(now) {
             self.user_event_bytes = 0;
             let events = std::mem::take(&mut self.pending_user_events)
-                .into_values()
-                .flatten();
+                .into_entries()
+                .flat_map(|(_, events)| events);
             let mut events: Vec<UserEvent> = events.collect();
             sort::by_key(&mut events, |event| event.ltime);
             self.ready_events
@@ -318,7 +321,7 @@ impl Coalescer {
     /// Emits one event per kind, with all members that it applies to.
     fn flush_members(&mut self) {
         let mut members_by_kind = EMIT_ORDER.map(|kind| (kind, Vec::new()));
-        for (name, changes) in std::mem::take(&mut self.pending_members) {
+        for (name, changes) in std::mem::take(&mut self.pending_members).into_entries() {
             let reported_state = match changes.final_state() {
                 MemberEventKind::Reap => self.reported_states.remove(&name),
                 final_state => self.reported_states.insert(&name, final_state),

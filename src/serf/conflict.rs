@@ -19,7 +19,7 @@
 //! This module also tracks cluster discovery. A joining node reports that it has found its cluster only once its
 //! name is undisputed, because applications then make decisions based on member names.
 
-use std::collections::BTreeMap;
+use std::collections::HashMap;
 use std::net::SocketAddr;
 use std::time::Duration;
 
@@ -88,7 +88,7 @@ enum VoteState {
     #[default]
     Idle,
     /// Responses are being counted. The map holds the votes for each rival address.
-    Open(VoteTally, BTreeMap<SocketAddr, u32>),
+    Open(VoteTally, HashMap<SocketAddr, u32>),
     /// The local node has lost, and is pinging the winner to check that the winner is still running.
     Lost(VoteTally),
 }
@@ -273,7 +273,7 @@ impl NameConflictResolver {
     ) {
         match result {
             Ok(()) => {
-                self.vote = VoteState::Open(VoteTally::default(), BTreeMap::new());
+                self.vote = VoteState::Open(VoteTally::default(), HashMap::new());
                 self.round_count += 1;
             }
             Err(error) => {
@@ -308,7 +308,7 @@ impl NameConflictResolver {
         };
         let winner = votes_by_rival
             .into_iter()
-            .max_by_key(|(_, vote_count)| *vote_count);
+            .max_by_key(|(addr, vote_count)| (*vote_count, *addr));
         let winner = winner.map(|(addr, _)| addr).or(self.rival_addr);
         let is_starting = cx.uptime() < STARTUP_PERIOD;
         let voters = members.iter().filter(|member| {

@@ -16,6 +16,7 @@ use crate::gossip::diagnostics::journal::{Entry, Observation};
 use crate::gossip::diagnostics::rejections::{Reason, Rejection};
 use crate::model::{Member, MemberEventKind, MemberStatus, NodeName, QueryId};
 use crate::util::lossless;
+use crate::util::sort;
 use crate::why::{
     self, AgentState, FailureHistory, INCIDENT_WINDOW_MILLIS, Isolation, LONG_STALL_MILLIS, Record,
     Report,
@@ -267,7 +268,7 @@ fn count_failures(records: &[Record]) -> FailureHistory {
 /// first. The output has the latest record of each kind, then the second latest of each kind, and so on.
 fn sort_by_importance(records: &mut [Record]) {
     let mut counts: HashMap<Discriminant<Observation>, u32> = HashMap::new();
-    records.sort_by_cached_key(|record| {
+    sort::by_cached_key(records, |record| {
         let rank = counts.entry(discriminant(&record.observation)).or_default();
         *rank += 1;
         (*rank, record.last_age)

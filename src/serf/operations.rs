@@ -23,6 +23,7 @@ use crate::gossip::diagnostics::journal::Observation;
 use crate::gossip::dissemination::{BroadcastOptions, BroadcastToken};
 use crate::gossip::{BroadcastKind, JoinOrigin};
 use crate::model::{ClusterError, JoinFailures, MemberStatus, OperationId, OperationOutcome, Tags};
+use crate::util::slab_map::SlabMap;
 use crate::util::timer_wheel::TimerKey;
 
 /// How far the local node's graceful leave has progressed.
@@ -58,7 +59,7 @@ enum PendingStep {
 pub(super) struct Operations {
     /// The joins in progress, keyed by the gossip layer's join ID. Each value is the operation that waits for the
     /// join, and whether the join replays past events.
-    joins: HashMap<u64, (OperationId, bool)>,
+    joins: SlabMap<u64, (OperationId, bool)>,
     /// Whether this node's join intent has been broadcast, or none is needed. A node that restarts from a snapshot
     /// must broadcast one, even if a peer makes contact first.
     is_join_announced: bool,
@@ -136,7 +137,7 @@ impl Operations {
 
     /// Cancels an operation if it is a join.
     pub(super) fn cancel_join(&mut self, cx: &mut Context, operation_id: OperationId) {
-        let joins = self.joins.extract_if(|_, (id, _)| *id == operation_id);
+        let joins = self.joins.remove_where(|_, (id, _)| *id == operation_id);
         for (join_id, _) in joins {
             cx.gossip.cancel_join(cx.now, join_id);
         }

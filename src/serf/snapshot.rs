@@ -12,7 +12,6 @@
 
 mod format;
 
-use std::collections::BTreeSet;
 use std::fmt::Write as _;
 use std::time::{Duration, Instant};
 
@@ -20,6 +19,7 @@ pub use self::format::{AfterLeave, Clocks, Recovered, SavedCursor, UnhandledEven
 use self::format::{SHUTDOWN_MARKER, START_MARKER};
 use crate::model::{MemberEvent, MemberEventKind, NodeName};
 use crate::util::lossless;
+use crate::util::slab_map::SlabMap;
 use crate::why::LastRun;
 
 /// The default for the maximum delay before new lines are appended.
@@ -52,7 +52,7 @@ pub struct Snapshot {
     /// The clocks as of the last write. A line is added only for a clock that has advanced since.
     last_written_clocks: Clocks,
     /// Origins whose cursors have moved since they were last written.
-    dirty_cursors: BTreeSet<u64>,
+    dirty_cursors: SlabMap<u64, ()>,
     /// The horizon as of the last write.
     last_written_horizon: Option<u64>,
     /// Lines for the next append.
@@ -83,7 +83,7 @@ impl Snapshot {
             last_run: LastRun::from_markers(content),
             marker: None,
             last_written_clocks: state.clocks,
-            dirty_cursors: BTreeSet::new(),
+            dirty_cursors: SlabMap::new(),
             last_written_horizon: state.horizon,
             state,
             unwritten_lines: String::new(),
@@ -165,7 +165,7 @@ impl Snapshot {
         }
         self.modify_if_resumable(now, |snapshot| {
             snapshot.state.cursors.insert(origin, cursor);
-            snapshot.dirty_cursors.insert(origin);
+            snapshot.dirty_cursors.insert(origin, ());
         });
     }
 
@@ -354,7 +354,7 @@ impl Snapshot {
         self.last_written_horizon = state.horizon;
         let dirty_origins = std::mem::take(&mut self.dirty_cursors);
         for (origin, cursor) in dirty_origins
-            .iter()
+            .keys()
             .filter_map(|origin| state.cursors.get_key_value(origin))
         {
             let SavedCursor {
@@ -414,7 +414,12 @@ impl Snapshot {
             }
         }
         self.last_written_clocks = Clocks::default();
-        self.dirty_cursors = self.state.cursors.keys().copied().collect();
+        self.dirty_cursors = self
+            .state
+            .cursors
+            .keys()
+            .map(|origin| (*origin, ()))
+            .collect();
         (self.last_written_horizon, self.state.cursor_clock) = (None, 0);
         self.write_cursors_and_clocks();
         for event in &self.state.unhandled_events {

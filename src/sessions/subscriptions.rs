@@ -8,11 +8,12 @@
 //! consecutively from 1.
 
 use std::collections::hash_map::Entry;
-use std::collections::{BTreeMap, BTreeSet, HashMap, HashSet, VecDeque};
+use std::collections::{HashMap, HashSet, VecDeque};
 use std::time::Instant;
 
 use super::connections::{RequestId, SessionId};
 use crate::model::{Event, EventFilter, QueryEvent, QueryId};
+use crate::util::slab_map::SlabMap;
 
 /// The reason a stream could not be opened.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
@@ -34,7 +35,7 @@ pub(crate) enum StreamError {
 #[derive(Debug, Default)]
 struct ClientStreams {
     /// The filters of each stream, by the `Seq` of the request that opened it.
-    filters_by_seq: BTreeMap<u64, Vec<EventFilter>>,
+    filters_by_seq: SlabMap<u64, Vec<EventFilter>>,
     /// Total number of filters.
     filter_count: usize,
 }
@@ -49,7 +50,7 @@ static ALL_QUERIES: EventFilter = EventFilter::Query(None);
 #[derive(Debug, Default)]
 pub(crate) struct Subscriptions {
     clients: HashMap<SessionId, ClientStreams>,
-    streams_by_topic: HashMap<EventFilter, BTreeSet<RequestId>>,
+    streams_by_topic: HashMap<EventFilter, SlabMap<RequestId, ()>>,
 }
 
 impl Subscriptions {
@@ -98,7 +99,7 @@ impl Subscriptions {
         client.filter_count += filters.len();
         for topic in &filters {
             let streams = self.streams_by_topic.entry(topic.clone()).or_default();
-            streams.insert(stream);
+            streams.insert(stream, ());
         }
         client.filters_by_seq.insert(stream.seq, filters);
         Ok(())
@@ -117,7 +118,7 @@ impl Subscriptions {
     /// Closes all streams of a client.
     pub(crate) fn remove_client(&mut self, session: SessionId) {
         let client = self.clients.remove(&session).unwrap_or_default();
-        for (seq, filters) in client.filters_by_seq {
+        for (seq, filters) in client.filters_by_seq.into_entries() {
             self.remove_from_topics(RequestId { session, seq }, filters);
         }
         if self.streams_by_topic.is_empty() {
@@ -156,7 +157,7 @@ impl Subscriptions {
         let filters: HashSet<&EventFilter> = filters.collect();
         let streams = filters.into_iter();
         let streams = streams.filter_map(|filter| self.streams_by_topic.get(filter));
-        let mut matches: Vec<_> = streams.flatten().copied().collect();
+        let mut matches: Vec<_> = streams.flat_map(SlabMap::keys).copied().collect();
         matches.sort_unstable();
         matches.dedup();
         matches
@@ -167,7 +168,10 @@ impl Subscriptions {
         let topics = self.streams_by_topic.iter();
         let topics =
             topics.filter(|(filter, _)| matches!(filter, EventFilter::All | EventFilter::User(_)));
-        let mut matches: Vec<_> = topics.flat_map(|(_, streams)| streams).copied().collect();
+        let mut matches: Vec<_> = topics
+            .flat_map(|(_, streams)| streams.keys())
+            .copied()
+            .collect();
         matches.sort_unstable();
         matches.dedup();
         matches
@@ -205,7 +209,9 @@ impl Subscriptions {
         let streams = topics.into_iter().flatten();
         let streams = streams.filter_map(|topic| self.streams_by_topic.get(&topic));
         matches.clear();
-        matches.extend(streams.flatten());
+        for streams in streams {
+            matches.extend(streams.keys());
+        }
         // A stream with several matching filters appears more than once.
         matches.sort_unstable();
         matches.dedup();

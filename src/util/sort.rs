@@ -8,7 +8,36 @@ use std::cmp::Ordering;
 
 /// Sorts stably by a comparator, like [`slice::sort_by`].
 pub(crate) fn by<T>(items: &mut [T], mut compare: impl FnMut(&T, &T) -> Ordering) {
-    let mut permutation = sorted_indices(items.len(), &mut |a, b| compare(&items[a], &items[b]));
+    if items.len() < 2 {
+        return;
+    }
+    let permutation = sorted_indices(items.len(), &mut |a, b| compare(&items[a], &items[b]));
+    permute(items, permutation);
+}
+
+/// Sorts stably by a key, like [`slice::sort_by_key`].
+pub(crate) fn by_key<T, K: Ord>(items: &mut [T], mut key: impl FnMut(&T) -> K) {
+    by(items, |a, b| key(a).cmp(&key(b)));
+}
+
+/// Sorts stably by a key that is computed once for each element, in order, like [`slice::sort_by_cached_key`].
+pub fn by_cached_key<T, K: Ord>(items: &mut [T], key: impl FnMut(&T) -> K) {
+    let keys: Vec<K> = items.iter().map(key).collect();
+    permute(
+        items,
+        sorted_indices(keys.len(), &mut |a, b| keys[a].cmp(&keys[b])),
+    );
+}
+
+/// Collects into a `BTreeMap` or `BTreeSet` by insertion. [`Iterator::collect`] would instantiate a sort for every caller.
+pub fn collect<T, C: Default + Extend<T>>(items: impl IntoIterator<Item = T>) -> C {
+    let mut collection = C::default();
+    collection.extend(items);
+    collection
+}
+
+/// Reorders `items` according to the result of [`sorted_indices`].
+fn permute<T>(items: &mut [T], mut permutation: Vec<usize>) {
     // Apply the permutation in place, one cycle at a time. `permutation[i]` is the index of the element that belongs
     // at `i`, and is set to `i` once that element is in place.
     for start in 0..items.len() {
@@ -20,18 +49,6 @@ pub(crate) fn by<T>(items: &mut [T], mut compare: impl FnMut(&T, &T) -> Ordering
         }
         permutation[index] = index;
     }
-}
-
-/// Sorts stably by a key, like [`slice::sort_by_key`].
-pub(crate) fn by_key<T, K: Ord>(items: &mut [T], mut key: impl FnMut(&T) -> K) {
-    by(items, |a, b| key(a).cmp(&key(b)));
-}
-
-/// Collects into a `BTreeMap` or `BTreeSet` by insertion. [`Iterator::collect`] would instantiate a sort for every caller.
-pub fn collect<T, C: Default + Extend<T>>(items: impl IntoIterator<Item = T>) -> C {
-    let mut collection = C::default();
-    collection.extend(items);
-    collection
 }
 
 /// Returns the indices `0..len` in sorted order. Never inlined, so that the binary holds a single copy of the sort.
@@ -51,6 +68,9 @@ mod tests {
         fn by_key_matches_std_stable_sort(mut items in proptest::collection::vec((0u8..8, any::<u8>()), 0..100)) {
             let mut expected = items.clone();
             expected.sort_by_key(|item| item.0);
+            let mut cached = items.clone();
+            super::by_cached_key(&mut cached, |item| item.0);
+            prop_assert_eq!(&cached, &expected);
             super::by_key(&mut items, |item| item.0);
             prop_assert_eq!(items, expected);
         }

@@ -15,7 +15,7 @@
 //! maps are merged, and any other value overrides an earlier one unless it is empty, zero or false. Unlike Serf,
 //! serfling honors `enable_compression` and `validate_node_names` in files.
 
-use std::collections::BTreeMap;
+use std::collections::HashMap;
 use std::convert::Infallible;
 use std::fmt::Display;
 use std::path::PathBuf;
@@ -410,7 +410,7 @@ impl OptionSpec {
 /// Each option has a list of strings: one for a scalar, and alternating keys and values for a map. All strings are
 /// stored as `Secret`s, so that no key or token can appear in debug output.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub struct Settings(BTreeMap<&'static str, Vec<Secret>>);
+pub struct Settings(HashMap<&'static str, Vec<Secret>>);
 
 impl Settings {
     /// Returns the default settings.
@@ -503,8 +503,10 @@ impl Settings {
                 (ValueKind::List, values) => json!(values),
                 (ValueKind::Map, values) => {
                     let (pairs, _) = values.as_chunks::<2>();
-                    let pairs = pairs.iter().map(|[name, value]| (*name, *value));
-                    json!(sort::collect::<_, BTreeMap<_, _>>(pairs))
+                    let pairs = pairs
+                        .iter()
+                        .map(|[name, value]| ((*name).to_owned(), json!(value)));
+                    serde_json::Value::Object(sort::collect(pairs))
                 }
                 (ValueKind::Number, [text]) => json!(text.parse::<usize>().ok()),
                 (_, [text]) => json!(text),

@@ -1,12 +1,13 @@
 //! Tracks *jobs*. A job is one execution of an event handler's command. It lasts until the command's output is
 //! closed, which can be long after the process has exited if the command started background processes.
 
-use std::collections::{BTreeMap, VecDeque};
+use std::collections::VecDeque;
 use std::sync::Arc;
 use std::time::Instant;
 
 use crate::model::Event;
 use crate::reactor::ChildError;
+use crate::util::slab_map::SlabMap;
 
 /// Maximum number of concurrent runs of one command, for queries with different names.
 pub(super) const CONCURRENT_QUERIES_MAX: usize = 8;
@@ -86,7 +87,7 @@ impl Job {
 /// - A query waits while any command is handling a query with the same name.
 /// - A query also waits while the same command is handling `CONCURRENT_QUERIES_MAX` queries.
 pub(super) fn must_wait_for_running_job(
-    jobs: &BTreeMap<u64, Job>,
+    jobs: &SlabMap<u64, Job>,
     command: &str,
     event: &Event,
 ) -> bool {

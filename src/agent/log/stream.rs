@@ -23,6 +23,7 @@ use rustix::net::{SendFlags, send};
 
 use crate::node::files::regular_file;
 use crate::util::log_ring::lock_ignoring_poison;
+use crate::util::thread::spawn;
 
 /// Capacity of the line buffer, in bytes.
 const BUFFER_BYTES_MAX: usize = 256 * 1024;
@@ -174,7 +175,7 @@ impl OutputStream {
             .name("log".to_owned())
             .stack_size(WRITER_STACK_BYTES);
         let shared = Arc::clone(&self.0);
-        builder.spawn(move || shared.run_writer()).map(drop)
+        spawn(builder, move || shared.run_writer())
     }
 
     /// Returns the total number of dropped lines.

@@ -2,18 +2,17 @@
 //!
 //! Tables, CSV columns and thresholds all identify a metric by its path in the JSON report, such as `response.p99`.
 
-use std::collections::BTreeMap;
-
 use serde::Serialize;
 use serde_json::Value;
 
 use crate::bench::{LatencySummary, PeriodStats, Report};
 use crate::cli::output::format_columns;
 use crate::client::Options;
+use crate::util::slab_map::SlabMap;
 use crate::util::sort;
 
 /// Metric values, keyed by name.
-type MetricMap = BTreeMap<String, f64>;
+type MetricMap = SlabMap<String, f64>;
 
 /// Serializes `result` and collects its numeric fields, using dotted names such as `response.p99` for nested fields.
 /// The `plan` field is skipped because it holds settings, not measurements.
@@ -39,7 +38,7 @@ pub(super) fn flatten_metrics(result: &impl Serialize) -> MetricMap {
 /// Returns the median, minimum and maximum of each metric across `runs`. For an even number of runs, the median is
 /// the lower middle value.
 fn median_min_max(runs: &[MetricMap]) -> [MetricMap; 3] {
-    let names = || runs.first().into_iter().flat_map(BTreeMap::keys);
+    let names = || runs.first().into_iter().flat_map(SlabMap::keys);
     // Each number is a position in the sorted values, in halves of the list: 1 is the middle (median), 0 is the start
     // (minimum), and 2 is the end (maximum).
     [1, 0, 2].map(|position_in_halves| {
@@ -54,7 +53,7 @@ fn median_min_max(runs: &[MetricMap]) -> [MetricMap; 3] {
                 *values.get((values.len() - 1) * position_in_halves / 2)?,
             ))
         };
-        sort::collect(names().filter_map(select_value))
+        names().filter_map(select_value).collect()
     })
 }
 
@@ -83,7 +82,7 @@ pub(super) fn render_table(runs: &[Report], agent_count: usize) -> String {
                     let b_value = b_metrics.get(name).filter(|value| **value > 0.0)?;
                     Some((name.clone(), a_value / b_value))
                 });
-                sort::collect(ratios)
+                ratios.collect()
             };
             let ratios: Vec<MetricMap> = a_runs.iter().zip(&b_runs).map(round_ratios).collect();
             let medians = [a_runs, b_runs].map(|runs| median_min_max(&runs)[0].clone());
@@ -126,7 +125,7 @@ pub(super) fn render_table(runs: &[Report], agent_count: usize) -> String {
     let (clients, depth) = (first_run.plan.clients, first_run.plan.depth);
     let mut rows = vec![vec![first_run.workload.clone()]];
     rows[0].extend(headers.into_iter().map(str::to_owned));
-    for name in metric_columns.first().into_iter().flat_map(BTreeMap::keys) {
+    for name in metric_columns.first().into_iter().flat_map(SlabMap::keys) {
         let values = metric_columns
             .iter()
             .map(|metrics| metrics.get(name).copied());
@@ -188,7 +187,7 @@ pub(super) fn render_csv<'a>(runs: impl IntoIterator<Item = &'a Report>) -> Stri
                 let names: Vec<&str> = row.keys().map(String::as_str).collect();
                 csv = format!("agent,workload,run,rate,{}", names.join(","));
             }
-            let values: Vec<String> = row.into_values().map(format_number).collect();
+            let values: Vec<String> = row.values().copied().map(format_number).collect();
             // The workload is quoted because a mix contains commas.
             let (address, workload) = (&run.plan.agent.address, &run.workload);
             let rate = run.plan.rate.map(|rate| rate.to_string());

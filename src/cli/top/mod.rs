@@ -10,10 +10,8 @@ mod state;
 mod tests;
 mod view;
 
-use std::convert::Infallible;
 use std::io::{self, IsTerminal};
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::mpsc::{Receiver, Sender, channel};
 use std::sync::{Arc, Mutex};
 use std::thread;
 use std::time::{Duration, Instant};
@@ -31,6 +29,7 @@ use super::{Result, fail};
 use crate::client::{Client, ClientError, Options, ReconnectingStream, StreamUpdate};
 use crate::model::NodeName;
 use crate::util::log_ring::lock_ignoring_poison;
+use crate::util::thread::{Receiver, Sender, channel, spawn};
 
 /// The minimum time between two frames, which limits redrawing during a burst of events.
 const FRAME_INTERVAL_MIN: Duration = Duration::from_millis(100);
@@ -72,8 +71,12 @@ pub(super) fn run(arguments: &Arguments) -> Result {
     let should_quit = register_signal_flag(&[SIGINT, SIGTERM, SIGHUP, SIGQUIT])?;
     let (key_sender, input_quit_flag) = (wakeup_sender.clone(), Arc::clone(&should_quit));
     let result = ratatui::try_init().and_then(|mut terminal| {
-        thread::spawn(move || run_agent_loop(&options, &shared_state, &wakeup_sender));
-        thread::spawn(move || run_input_loop(&key_sender, &input_quit_flag));
+        spawn(thread::Builder::new(), move || {
+            run_agent_loop(&options, &shared_state, &wakeup_sender)
+        })?;
+        spawn(thread::Builder::new(), move || {
+            run_input_loop(&key_sender, &input_quit_flag)
+        })?;
         run_render_loop(&mut terminal, &state, &wakeups, &should_quit)
     });
     // Report an error only after the terminal has been restored.
@@ -98,7 +101,7 @@ fn run_render_loop(
                 view::remove_colors(frame);
             }
         })?;
-        let mut next_wakeup = wakeups.recv_timeout(REFRESH_INTERVAL).ok();
+        let mut next_wakeup = wakeups.recv_timeout(REFRESH_INTERVAL);
         // Limit the frame rate: wait out the frame interval, then handle all wakeups that have accumulated.
         if next_wakeup.is_some() {
             thread::sleep(
@@ -111,7 +114,7 @@ fn run_render_loop(
             {
                 return Ok(());
             }
-            next_wakeup = wakeups.try_recv().ok();
+            next_wakeup = wakeups.recv_timeout(Duration::ZERO);
         }
     }
     Ok(())
@@ -137,19 +140,13 @@ fn run_input_loop(wakeups: &Sender<Wakeup>, should_quit: &AtomicBool) {
             Event::Key(key) => Some(key.code),
             _ => None,
         };
-        if wakeups.send(wakeup).is_err() {
-            break;
-        }
+        wakeups.send(wakeup);
     }
 }
 
 /// Keeps `state` up to date for the lifetime of the process. Events arrive on a stream, and everything else is
 /// polled once per `REFRESH_INTERVAL`.
-fn run_agent_loop(
-    options: &Options,
-    state: &Mutex<DashboardState>,
-    wakeups: &Sender<Wakeup>,
-) -> Infallible {
+fn run_agent_loop(options: &Options, state: &Mutex<DashboardState>, wakeups: &Sender<Wakeup>) -> ! {
     let mut stream = ReconnectingStream::new(options, "*");
     let (mut next_round_at, mut round, mut coordinate_cursor) = (Instant::now(), 0, None);
     loop {
@@ -172,7 +169,7 @@ fn run_agent_loop(
             // The agent rejected the connection or the subscription.
             Err(error) => {
                 lock_ignoring_poison(state).connection_error = Some(error.to_string());
-                let _ = wakeups.send(None);
+                wakeups.send(None);
                 thread::sleep(REFRESH_INTERVAL);
             }
             Ok(_) => {}
@@ -188,8 +185,7 @@ fn run_agent_loop(
             }
             round += 1;
         }
-        // Sending fails only while the process is exiting.
-        let _ = wakeups.send(None);
+        wakeups.send(None);
     }
 }
 

@@ -5,7 +5,7 @@
 //! shows a snapshot, and the live data keeps updating in the background.
 
 use std::cmp::Ordering;
-use std::collections::{BTreeMap, VecDeque};
+use std::collections::VecDeque;
 use std::time::{Duration, Instant};
 
 use jiff::civil::DateTime;
@@ -16,6 +16,7 @@ use crate::cli::members;
 use crate::cli::messages::summarize_names;
 use crate::client::{Stats, StreamEvent};
 use crate::model::{Coordinate, Member, MemberEventKind, MemberStatus, NodeName};
+use crate::util::slab_map::SlabMap;
 use crate::util::sort;
 
 /// The number of lines that the event log retains. Older lines are evicted.
@@ -246,7 +247,7 @@ pub(super) struct LogLine {
 /// The cluster as reported by the agent.
 #[derive(Debug, Clone, Default)]
 pub(super) struct ClusterView {
-    pub(super) members: BTreeMap<NodeName, MemberRow>,
+    pub(super) members: SlabMap<NodeName, MemberRow>,
     /// The latest `stats` response. Serf agents report fewer values.
     pub(super) stats: Stats,
     /// Timestamped samples of four counters, oldest first: events, queries, packets received and packets sent.

@@ -543,11 +543,11 @@ fn member_list_and_events_update_members() {
     ]);
     assert_eq!(status_counts(cluster), [0, 0, 1, 1]);
     assert!(
-        cluster.members["n2"].rtt.is_some(),
+        cluster.members.get("n2").unwrap().rtt.is_some(),
         "a remaining member keeps its RTT"
     );
     cluster.apply_coordinate("n2", None);
-    assert_eq!(cluster.members["n2"].rtt, None);
+    assert_eq!(cluster.members.get("n2").unwrap().rtt, None);
 }
 
 #[test]

@@ -5,12 +5,12 @@
 //! therefore relays a ping to each spoke about once per probe interval. Random packet loss causes
 //! relayed pings too, but far less often. A leaky bucket per member separates the two rates.
 
-use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 
 use crate::gossip::context::Context;
 use crate::gossip::membership::state::Members;
 use crate::gossip::membership::table::NodeId;
+use crate::util::slab_map::SlabMap;
 
 /// A member is a spoke once its bucket holds this many relayed pings.
 const SPOKE_PING_THRESHOLD: u32 = 3;
@@ -32,17 +32,19 @@ struct RelayBucket {
 /// Tracks the spokes: members that other members can reach only through this node.
 #[derive(Debug, Default)]
 pub(super) struct HubDetector {
-    buckets: BTreeMap<NodeId, RelayBucket>,
+    /// The buckets, by `NodeId`.
+    buckets: SlabMap<u64, RelayBucket>,
 }
 
 impl HubDetector {
     /// Records that a member has acked a ping that this node relayed.
     pub(super) fn record_relayed_ack(&mut self, cx: &Context, members: &Members, id: NodeId) {
         let now = cx.now;
-        self.buckets.retain(|_, bucket| bucket.empty_at > now);
+        self.buckets
+            .remove_where(|_, bucket| bucket.empty_at <= now);
         // Each ping in a bucket postpones `empty_at` by this much.
         let leak_time = leak_interval(cx, members);
-        let bucket = self.buckets.entry(id).or_insert(RelayBucket {
+        let bucket = self.buckets.get_or_insert_with(id.into(), || RelayBucket {
             empty_at: now,
             is_spoke: false,
         });

@@ -17,7 +17,7 @@ pub(crate) mod reconnect;
 mod retry;
 mod seed;
 
-use std::collections::{BTreeMap, HashMap, VecDeque};
+use std::collections::VecDeque;
 use std::fmt::Display;
 use std::net::{IpAddr, SocketAddr};
 use std::time::Duration;
@@ -32,6 +32,7 @@ use crate::gossip::membership::state::Members;
 use crate::gossip::timing::Timer;
 use crate::model::agent_error::JOIN_FAILED;
 use crate::model::{JoinAddress, NetworkCommand, ResolveError, StreamId};
+use crate::util::slab_map::SlabMap;
 use crate::util::sort;
 use crate::util::timer_wheel::TimerKey;
 
@@ -155,13 +156,13 @@ impl JoinAttempt {
 pub(crate) struct JoinTable {
     next_join_id: u64,
     next_attempt_id: u64,
-    joins: BTreeMap<u64, Join>,
+    joins: SlabMap<u64, Join>,
     /// The attempts that have started, by attempt ID.
-    running_attempts: HashMap<u64, JoinAttempt>,
+    running_attempts: SlabMap<u64, JoinAttempt>,
     /// Attempts that are ready to dial or to finish.
     ready_attempts: VecDeque<u64>,
     /// The pool of each lookup that has not returned, by attempt ID.
-    lookups: HashMap<u64, usize>,
+    lookups: SlabMap<u64, usize>,
 }
 
 impl JoinTable {
@@ -279,8 +280,8 @@ impl JoinTable {
 
     /// Cancels a join and its attempts without reporting a result.
     pub(crate) fn cancel(&mut self, cx: &mut Context, members: &Members, join_id: u64) {
-        let belongs_to_join = |_: &u64, attempt: &mut JoinAttempt| attempt.join_id == join_id;
-        let attempts: Vec<_> = self.running_attempts.extract_if(belongs_to_join).collect();
+        let belongs_to_join = |_: &u64, attempt: &JoinAttempt| attempt.join_id == join_id;
+        let attempts = self.running_attempts.remove_where(belongs_to_join);
         for (attempt_id, attempt) in attempts {
             if let Some(timer) = attempt.lookup_timer {
                 cx.timers.cancel(timer);
@@ -351,7 +352,11 @@ impl JoinTable {
                     && join.running_count < per_join_limit
                     && next_attempt.is_some_and(is_ready)
             };
-            let joins = self.joins.values_mut().filter(can_start);
+            let joins = self
+                .joins
+                .iter_mut()
+                .map(|(_, join)| join)
+                .filter(can_start);
             let Some(join) = joins.min_by_key(|join| join.last_attempt_id) else {
                 return;
             };

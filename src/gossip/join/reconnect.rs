@@ -14,7 +14,7 @@
 //! because a single push/pull reveals the rest of the cluster. The number of departed members that never acknowledged
 //! a ping is bounded, since they may be spoofed.
 
-use std::collections::{BTreeMap, VecDeque};
+use std::collections::VecDeque;
 use std::net::SocketAddr;
 use std::time::{Duration, Instant};
 
@@ -30,6 +30,7 @@ use crate::gossip::context::Context;
 use crate::gossip::event::GossipEvent;
 use crate::gossip::membership::state::Members;
 use crate::model::NodeName;
+use crate::util::slab_map::SlabMap;
 use crate::util::sort;
 
 /// Maximum number of departed members that a node pings in one round.
@@ -67,7 +68,7 @@ struct DepartedMember {
 #[derive(Debug)]
 pub(crate) struct Reconnector {
     seeds: Vec<Seed>,
-    departed: BTreeMap<NodeName, DepartedMember>,
+    departed: SlabMap<NodeName, DepartedMember>,
     /// Number of entries in `departed` that are not verified.
     unverified_count: usize,
     /// Former addresses of members that returned at another address, oldest first.
@@ -90,7 +91,7 @@ impl Reconnector {
         Self {
             next_round_at: seeds.iter().map(|seed| seed.retry.deadline()).min(),
             seeds,
-            departed: BTreeMap::new(),
+            departed: SlabMap::new(),
             unverified_count: 0,
             vacated_addrs: VecDeque::new(),
             earliest_round_at: cx.now,
@@ -104,7 +105,7 @@ impl Reconnector {
     pub(crate) fn stop(&mut self) {
         self.is_stopped = true;
         self.seeds = Vec::new();
-        self.departed = BTreeMap::new();
+        self.departed = SlabMap::new();
         self.unverified_count = 0;
         self.next_round_at = None;
     }
@@ -226,8 +227,8 @@ impl Reconnector {
     }
 
     fn retries_mut(&mut self) -> impl Iterator<Item = &mut RetrySchedule> {
-        let departed = self.departed.values_mut();
-        let departed = departed.filter_map(|member| member.retry.as_mut());
+        let departed = self.departed.iter_mut();
+        let departed = departed.filter_map(|(_, member)| member.retry.as_mut());
         departed.chain(self.seeds.iter_mut().map(|seed| &mut seed.retry))
     }
 }
@@ -265,7 +266,7 @@ impl Reconnector {
     fn ping_departed(&mut self, cx: &mut Context, members: &Members, live_count: usize) {
         let ceiling = self.departed_backoff_ceiling(cx, live_count);
         let mut ready_targets = Vec::new();
-        for (name, member) in &mut self.departed {
+        for (name, member) in self.departed.iter_mut() {
             if let Some(retry) = &mut member.retry
                 && retry.poll(cx, live_count, ceiling)
             {

@@ -11,7 +11,7 @@
 //!
 //! Invariant: a receiver is in `scheduled_receivers`, exactly once, if and only if its `is_scheduled` flag is set.
 
-use std::collections::{BTreeMap, HashMap, VecDeque};
+use std::collections::{HashMap, VecDeque};
 use std::net::SocketAddr;
 use std::sync::Arc;
 
@@ -57,7 +57,7 @@ struct ReceiverQueue {
 /// Queues user messages, and sends each on its own TCP stream with bounded concurrency and retries.
 #[derive(Debug, Default)]
 pub(crate) struct ReliableSender {
-    receivers: BTreeMap<SocketAddr, ReceiverQueue>,
+    receivers: HashMap<SocketAddr, ReceiverQueue>,
     /// The receivers for which a stream can be opened, in the order in which they are served.
     scheduled_receivers: VecDeque<SocketAddr>,
     /// The receiver and message of each stream that has not been written to yet.
@@ -162,6 +162,10 @@ impl ReliableSender {
         if receiver.queue.is_empty() {
             if receiver.connecting_count == 0 {
                 self.receivers.remove(&to);
+                if self.receivers.is_empty() {
+                    // Release the capacity left over from a large number of receivers.
+                    self.receivers = HashMap::new();
+                }
             }
         } else if receiver.connecting_count < STREAMS_PER_RECEIVER_MAX {
             receiver.is_scheduled = true;
@@ -172,9 +176,10 @@ impl ReliableSender {
     /// Drops the oldest messages of the longest queues until `additional_bytes` bytes fit, or nothing is queued.
     fn evict_to_fit(&mut self, cx: &mut Context, additional_bytes: usize) {
         while self.buffered_bytes + additional_bytes > cx.memory.large_message_bytes() {
-            let receivers = self.receivers.values_mut();
-            let longest = receivers.max_by_key(|receiver| receiver.queue.len());
-            let Some(oldest) = longest.and_then(|receiver| receiver.queue.pop_front()) else {
+            // The address breaks ties, so that the choice does not depend on the order of the hash table.
+            let receivers = self.receivers.iter_mut();
+            let longest = receivers.max_by_key(|(addr, receiver)| (receiver.queue.len(), **addr));
+            let Some(oldest) = longest.and_then(|(_, receiver)| receiver.queue.pop_front()) else {
                 return;
             };
             cx.counters.large_messages_failed += 1;

@@ -10,7 +10,7 @@
 //! hide a new event.
 
 use std::cmp::Reverse;
-use std::collections::{BTreeMap, BTreeSet, BinaryHeap};
+use std::collections::{BinaryHeap, HashSet};
 use std::ops::RangeInclusive;
 use std::time::{Duration, Instant};
 
@@ -22,6 +22,7 @@ use super::wire::{EventId, Offer, RESPONSE_EVENTS_MAX, SyncRequest, SyncResponse
 use crate::serf::context::Context;
 use crate::serf::history::History;
 use crate::serf::message::UserEventMessage;
+use crate::util::slab_map::SlabMap;
 
 /// Maximum size of the events in a response, in bytes. The last event may exceed the limit.
 pub(super) const BATCH_BYTES_MAX: usize = 256 * 1024;
@@ -147,13 +148,13 @@ pub(super) fn apply_response(
     response: &SyncResponse<'_>,
 ) -> bool {
     let now = now_millis(cx);
-    let mut evictions = BTreeMap::new();
+    let mut evictions = SlabMap::new();
     // Each offer falls into one of three cases:
     // - Contiguous: it starts at or before this node's cursor, so its events can be delivered.
     // - Evicted: the peer no longer has the events between this node's cursor and the offer.
     // - Inconclusive: the peer omitted earlier events as stale, but the response took longer than the margin, so they
     //   do not look stale here. The next sync uses a larger margin.
-    let (mut contiguous_origins, mut inconclusive_origins) = (BTreeSet::new(), BTreeSet::new());
+    let (mut contiguous_origins, mut inconclusive_origins) = (HashSet::new(), HashSet::new());
     for offer in &response.offers {
         let (id, sent_at) = (offer.origin, time_from_age(now, offer.base_age_ms));
         if !inbox.record_head(

@@ -8,7 +8,8 @@
 //! - Otherwise it has a [`Gap`], which a sync has to repair. An origin without a cursor always has a gap, because
 //!   only a sync can tell which of its events are newer than the horizon.
 
-use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::cmp::Reverse;
+use std::collections::{BinaryHeap, VecDeque};
 use std::time::{Duration, Instant};
 
 use log::{debug, warn};
@@ -23,6 +24,7 @@ use crate::model::Event;
 use crate::serf::context::Context;
 use crate::serf::history::History;
 use crate::serf::message::UserEventMessage;
+use crate::util::slab_map::SlabMap;
 
 /// Maximum number of pending events that one call delivers. This is a count and not a time slice, because most of
 /// the cost of an event arises later, in its subscribers.
@@ -41,10 +43,10 @@ const HEAD_LIFETIME_PROBE_INTERVALS: u32 = 10;
 pub(super) struct Inbox {
     pub(super) log: EventLog,
     pub(super) horizon: Horizon,
-    pub(super) gaps: BTreeMap<OriginId, Gap>,
+    pub(super) gaps: SlabMap<OriginId, Gap>,
     /// The ready origins, ordered by the Lamport time of their next event, so that catch-up also preserves the order
     /// between senders.
-    ready: BTreeSet<(u64, OriginId)>,
+    ready: SlabMap<(u64, OriginId), ()>,
     /// The origin ID of this node's events, which is generated for the first event.
     pub(super) local_origin: Option<OriginId>,
     /// The origins whose cursors advanced most recently, newest first. Summaries list these cursors as heads.
@@ -72,8 +74,8 @@ impl Inbox {
             needs_capacity_check: log.len() > 0,
             log,
             horizon,
-            gaps: BTreeMap::new(),
-            ready: BTreeSet::new(),
+            gaps: SlabMap::new(),
+            ready: SlabMap::new(),
             local_origin: None,
             recently_advanced: VecDeque::new(),
             losses: LossReporter::default(),
@@ -215,7 +217,7 @@ impl Inbox {
             .next()
             .map(|(seq, entry)| (seq, entry.sent_at));
         if let Some(next) = origin.next_pending() {
-            self.ready.insert((next.ltime, id));
+            self.ready.insert((next.ltime, id), ());
             self.gaps.remove(&id);
         } else if let Some((seq, sent_at)) = first_pending
             && seq - 1 <= origin.abandoned_through
@@ -229,7 +231,7 @@ impl Inbox {
             } else {
                 GAP_TIMEOUT_WITHOUT_PEER
             };
-            self.gaps.entry(id).or_insert_with(|| {
+            self.gaps.get_or_insert_with(id, || {
                 let jitter = cx.rng.random_range(1.0..2.0);
                 Gap::new(cx.now, reorder_delay(cx).mul_f64(jitter), timeout)
             });
@@ -244,7 +246,7 @@ impl Inbox {
     /// Delivers one batch of pending events, in Lamport order across origins.
     pub(super) fn deliver_ready(&mut self, cx: &mut Context, history: &mut History) {
         for _ in 0..DELIVERY_BATCH_MAX {
-            let Some((_, origin)) = self.ready.pop_first() else {
+            let Some(((_, origin), ())) = self.ready.pop_first() else {
                 return;
             };
             if self
@@ -266,8 +268,7 @@ impl Inbox {
     /// Abandons the gaps whose deadlines have passed.
     pub(super) fn handle_timeout(&mut self, cx: &mut Context, history: &History) {
         let now = cx.now;
-        let expired = self.gaps.extract_if(.., |_, gap| gap.abandon_at <= now);
-        for (id, gap) in expired.collect::<Vec<_>>() {
+        for (id, gap) in self.gaps.remove_where(|_, gap| gap.abandon_at <= now) {
             if gap.lowest_eviction.is_none() && self.log.cursor(id).is_none() {
                 self.discard_replays(history, id);
             }
@@ -349,19 +350,18 @@ impl Inbox {
         let idle_origins = idle_origins.filter(|(id, origin)| {
             origin.cursor() == Some(origin.head) && Some(*id) != self.local_origin
         });
-        let mut idle_origins: Vec<_> = idle_origins
-            .map(|(id, origin)| (origin.last_sent_at(), id))
+        let mut oldest_first: BinaryHeap<_> = idle_origins
+            .map(|(id, origin)| Reverse((origin.last_sent_at(), id)))
             .collect();
-        let excess_count = idle_origins.len().saturating_sub(origin_capacity(cx));
-        if excess_count > 0 {
-            idle_origins.select_nth_unstable(excess_count);
+        let mut evicted_ids = Vec::new();
+        while oldest_first.len() > origin_capacity(cx)
+            && let Some(Reverse((sent_at, id))) = oldest_first.pop()
+        {
+            self.horizon.advance_past(now_millis(cx), sent_at);
+            self.log.remove(id);
+            evicted_ids.push(id);
         }
-        idle_origins.truncate(excess_count);
-        for (sent_at, id) in &idle_origins {
-            self.horizon.advance_past(now_millis(cx), *sent_at);
-            self.log.remove(*id);
-        }
-        idle_origins.into_iter().map(|(_, id)| id).collect()
+        evicted_ids
     }
 
     /// Summarizes the cursors for other nodes.
@@ -393,7 +393,7 @@ impl Inbox {
 
     /// Resets the timeouts of all gaps, after a period in which this node could not repair them.
     pub(super) fn reset_gap_timeouts(&mut self, cx: &mut Context) {
-        for id in std::mem::take(&mut self.gaps).into_keys() {
+        for &id in std::mem::take(&mut self.gaps).keys() {
             self.update_origin_state(cx, id);
         }
     }

@@ -8,10 +8,11 @@
 //! Invariants: the retained events of an origin are consecutive, end at its cursor, and have nondecreasing send
 //! times. Pending events are beyond the cursor.
 
-use std::collections::{BTreeMap, VecDeque};
+use std::collections::VecDeque;
 
 use crate::model::NodeName;
 use crate::serf::lamport::PUSH_PULL_WINDOW;
+use crate::util::slab_map::SlabMap;
 
 /// Identifies one run of a sender. It is drawn at random.
 pub(super) type OriginId = u64;
@@ -89,7 +90,7 @@ pub(super) struct Origin {
     retained: RetainedEvents,
     /// An upper bound on the send time of the last event that is no longer retained.
     last_evicted_sent_at: Millis,
-    pending: BTreeMap<u64, StoredEvent>,
+    pending: SlabMap<u64, StoredEvent>,
     /// Whether the origin is listed in [`EventLog::dirty`].
     is_dirty: bool,
 }
@@ -154,7 +155,7 @@ pub(super) const fn mix_bits(mut value: u64) -> u64 {
 /// The events of all origins, and the anonymous events.
 #[derive(Debug, Default)]
 pub(super) struct EventLog {
-    origins: BTreeMap<OriginId, Origin>,
+    origins: SlabMap<OriginId, Origin>,
     /// Events without an ID, such as those from Serf agents. They are retained only to be sent in push/pulls.
     anonymous: RetainedEvents,
     /// The memory limit for retained and pending events together, in bytes.
@@ -192,7 +193,7 @@ impl EventLog {
 
     /// Returns an origin, which is added without a cursor if it is unknown.
     pub(super) fn entry(&mut self, id: OriginId) -> &mut Origin {
-        self.origins.entry(id).or_default()
+        self.origins.get_or_insert_default(id)
     }
 
     pub(super) fn iter(&self) -> impl Iterator<Item = (OriginId, &Origin)> {
@@ -222,7 +223,7 @@ impl EventLog {
 
     /// Moves an origin's cursor, updates the digest, and marks the origin as dirty.
     fn set_cursor(&mut self, id: OriginId, cursor: u64) -> &mut Origin {
-        let origin = self.origins.entry(id).or_default();
+        let origin = self.origins.get_or_insert_default(id);
         self.digest = self.digest.wrapping_sub(origin.digest(id));
         origin.cursor = Some(cursor);
         origin.head = origin.head.max(cursor);
@@ -239,10 +240,11 @@ impl EventLog {
         let origin = self.set_cursor(id, seq);
         origin.last_evicted_sent_at = sent_at;
         let retained = std::mem::take(&mut origin.retained);
-        let still_pending = origin.pending.split_off(&(seq + 1));
-        let skipped = std::mem::replace(&mut origin.pending, still_pending);
+        let skipped_count = origin.pending.range(..=seq).count();
         self.retained_bytes -= retained.bytes;
-        self.pending_bytes -= skipped.values().map(StoredEvent::bytes).sum::<usize>();
+        for _ in 0..skipped_count {
+            self.pop_pending(id);
+        }
     }
 
     /// Moves the cursor to the next event, which is `seq`, and retains the event.
@@ -274,7 +276,7 @@ impl EventLog {
         if is_catch_up {
             limit = limit.saturating_add(limit.min(CATCH_UP_EXTRA_BYTES_MAX));
         }
-        let origin = self.origins.entry(id).or_default();
+        let origin = self.origins.get_or_insert_default(id);
         if let Some(existing) = origin.pending.get_mut(&seq) {
             existing.sent_at = existing.sent_at.min(entry.sent_at);
             return false;
@@ -340,7 +342,7 @@ impl EventLog {
     /// events first, so that a busy sender cannot displace the events of quiet senders.
     fn evict_to_capacity(&mut self) {
         while self.bytes() > self.capacity && self.retained_bytes > 0 {
-            let origins = self.origins.values_mut();
+            let origins = self.origins.unordered_values_mut();
             let origins = origins
                 .map(|origin| (&mut origin.retained, Some(&mut origin.last_evicted_sent_at)));
             let queues = origins.chain([(&mut self.anonymous, None)]);

@@ -1,6 +1,5 @@
 //! Reports the events that this node has had to skip: to the application immediately, and to the log in batches.
 
-use std::collections::BTreeMap;
 use std::time::Instant;
 
 use log::warn;
@@ -9,12 +8,13 @@ use crate::cluster::Output;
 use crate::model::NodeName;
 use crate::serf::context::Context;
 use crate::util::log_batch::LogBatch;
+use crate::util::slab_map::SlabMap;
 
 /// Maximum number of senders that one log line lists.
 const LISTED_SENDERS_MAX: usize = 16;
 
 /// The number of lost events for each sender name. Unknown senders are counted under the empty name.
-type LossCounts = BTreeMap<NodeName, u64>;
+type LossCounts = SlabMap<NodeName, u64>;
 
 /// Counts skipped events, and reports them to the application and the log.
 #[derive(Debug, Default)]
@@ -36,8 +36,7 @@ impl LossReporter {
         let unlogged_count = self
             .unlogged_losses
             .pending_mut(cx.now)
-            .entry(sender.clone())
-            .or_default();
+            .get_or_insert_default(sender.clone());
         *unlogged_count = unlogged_count.saturating_add(count);
         cx.outputs.push(Output::EventsLost { sender, count });
     }
@@ -92,7 +91,7 @@ mod tests {
 
     #[test]
     fn log_line_has_the_total_and_the_count_of_each_sender() {
-        let mut losses = LossCounts::from([("web1".into(), 12)]);
+        let mut losses = LossCounts::from_iter([("web1".into(), 12)]);
         assert_eq!(format_losses(&losses), "12 user events from web1");
         losses.insert("".into(), 3);
         let expected = "15 user events from an unknown node (3), web1 (12)";

@@ -259,7 +259,7 @@ impl SyncScheduler {
         });
         // A sync covers all origins, so it counts as a repair attempt for every gap.
         let delay = reorder_delay(cx);
-        for gap in inbox.gaps.values_mut().chain(&mut self.handover) {
+        for gap in inbox.gaps.unordered_values_mut().chain(&mut self.handover) {
             gap.back_off(cx.now, delay);
         }
         if let Some(peer) = peer {
@@ -434,7 +434,7 @@ impl SyncScheduler {
             debug!("serf: Event sync with {} failed", attempt.peer);
             self.failed_count += 1;
             self.has_connection_failed = true;
-            for gap in inbox.gaps.values_mut().chain(&mut self.handover) {
+            for gap in inbox.gaps.unordered_values_mut().chain(&mut self.handover) {
                 gap.failure_count += 1;
             }
             return;

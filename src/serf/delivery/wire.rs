@@ -260,7 +260,7 @@ impl<'a> SyncMessage<'a> {
         for _ in 0..ITEMS_MAX {
             let Some((kind, rest)) = bytes.split_first() else {
                 if let Some(request) = &mut message.request {
-                    request.cursors.sort_unstable();
+                    request.cursors.sort();
                 }
                 return Some(message);
             };

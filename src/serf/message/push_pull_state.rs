@@ -178,7 +178,7 @@ pub struct StateReader {
     left_name_hashes: HashSet<u64>,
     /// The Lamport time and byte offset of each event. Events are decoded only after the whole state has been
     /// scanned, when this list is sorted in descending order and popped from the end.
-    event_offsets: Vec<(u64, usize)>,
+    event_offsets: Vec<(u64, u64)>,
     current_slot: CurrentSlot,
 }
 
@@ -243,10 +243,10 @@ impl StateReader {
         } = self;
         // With no container left open, the scan is complete. Return the events one by one.
         let Some((container, remaining)) = open_containers.last_mut() else {
-            let Some((ltime, mut offset)) = event_offsets.pop() else {
+            let Some((ltime, offset)) = event_offsets.pop() else {
                 return Ok(None);
             };
-            let event = read_value(bytes, &mut offset)?;
+            let event = read_value(bytes, &mut (offset as usize))?;
             return Ok(Some(StateItem::Event(UserEventMessage { ltime, ..event })));
         };
         let container = *container;
@@ -264,10 +264,10 @@ impl StateReader {
             }
             if open_containers.is_empty() {
                 *left_name_hashes = HashSet::new();
-                // Reverse before the stable sort, so that popping from the end returns events with equal times in
-                // their original order.
+                // Popping from the end then returns the events by time, and those with equal times in their original
+                // order. The stable sort is linear for the one or two sorted runs that Serf's ring buffer produces.
+                event_offsets.sort();
                 event_offsets.reverse();
-                event_offsets.sort_by_key(|(ltime, _)| std::cmp::Reverse(*ltime));
                 return Ok(Some(StateItem::LamportTimes(*times)));
             }
             return Ok(None);
@@ -307,7 +307,7 @@ impl StateReader {
                 }
                 skip_value(bytes, offset)?;
                 if entry_count > 0 && event_offsets.len() < EVENTS_MAX {
-                    event_offsets.push((0, start));
+                    event_offsets.push((0, start as u64));
                 }
             }
             Container::Fields | Container::Slot => {

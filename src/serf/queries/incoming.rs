@@ -15,7 +15,7 @@
 //! Invariant: each query in `entries` has a timer and one entry per group in `queries_by_group`, and `group_sizes`
 //! holds the size of each group.
 
-use std::collections::{BTreeMap, HashMap};
+use std::collections::HashMap;
 use std::hash::{BuildHasher, RandomState};
 use std::net::{IpAddr, SocketAddr};
 use std::time::{Duration, Instant};
@@ -24,6 +24,7 @@ use super::INTERNAL_PREFIX;
 use crate::model::{ClusterError, QueryId};
 use crate::serf::context::Timer;
 use crate::serf::message::{OutcomeReporting, QueryMessage};
+use crate::util::slab_map::SlabMap;
 use crate::util::timer_wheel::{TimerKey, TimerWheel};
 
 /// Maximum number of open internal queries, which do not count toward the configured capacity.
@@ -89,8 +90,8 @@ pub(crate) struct IncomingQueries {
     capacity: usize,
     entries: HashMap<QueryId, IncomingQuery>,
     /// The queries keyed by group and insertion number, so that a group's oldest query is the first in its range.
-    queries_by_group: BTreeMap<(QuotaGroupId, u64), QueryId>,
-    group_sizes: HashMap<QuotaGroupId, usize>,
+    queries_by_group: SlabMap<(QuotaGroupId, u64), QueryId>,
+    group_sizes: SlabMap<QuotaGroupId, usize>,
     hasher: RandomState,
     next_sequence: u64,
     /// Number of queries that were evicted before their deadline because a group had reached its limit.
@@ -143,7 +144,7 @@ impl IncomingQueries {
         self.next_sequence += 1;
         for group in groups {
             self.queries_by_group.insert((group, sequence), id);
-            *self.group_sizes.entry(group).or_default() += 1;
+            *self.group_sizes.get_or_insert_default(group) += 1;
         }
         let entry = IncomingQuery {
             deadline,
@@ -181,7 +182,6 @@ impl IncomingQueries {
         if self.entries.is_empty() {
             // Release the capacity that a flood of queries has left allocated.
             self.entries = HashMap::new();
-            self.group_sizes = HashMap::new();
         }
     }
 

@@ -12,7 +12,7 @@
 //!
 //! Invariant: every target gets exactly one [`Output::QueryOutcome`], unless the tracker is dropped unfinished.
 
-use std::collections::{BTreeMap, VecDeque};
+use std::collections::VecDeque;
 use std::time::{Duration, Instant};
 
 use super::{INTERNAL_PREFIX, PING};
@@ -23,6 +23,8 @@ use crate::model::{
 use crate::serf::context::{Context, Timer};
 use crate::serf::member_list::MemberList;
 use crate::serf::message::{FLAG_ACK, FLAG_NO_BROADCAST, QueryMessage, QueryResponseMessage};
+use crate::util::slab_map::SlabMap;
+use crate::util::sort;
 use crate::util::timer_wheel::TimerKey;
 
 /// The maximum number of queries whose outcomes are tracked concurrently.
@@ -67,7 +69,7 @@ pub(super) fn select_targets(
     let non_members = request.filter_nodes.iter();
     let non_members = non_members.filter(|name| members.get(name).is_none());
     targets.extend(non_members.map(|name| NodeName::from(&**name)));
-    targets.sort_unstable();
+    sort::by(&mut targets, Ord::cmp);
     targets.dedup();
     if targets.is_empty() {
         return Err(ClusterError::NoMatchingMember);
@@ -82,7 +84,7 @@ pub(super) struct OutcomeTracker {
     /// The encoded query, for retransmission.
     encoded_query: Vec<u8>,
     started_at: Instant,
-    targets: BTreeMap<NodeName, TargetState>,
+    targets: SlabMap<NodeName, TargetState>,
     /// The number of targets that are not finished.
     pending_count: usize,
     /// The order in which targets are contacted. Finished targets are removed lazily.
@@ -110,7 +112,7 @@ impl OutcomeTracker {
             query_id,
             encoded_query: encoded_query.to_vec(),
             started_at: cx.now,
-            targets: BTreeMap::new(),
+            targets: SlabMap::new(),
             pending_count: 0,
             round_robin_queue: VecDeque::new(),
             round_timer: schedule_round(cx, query_id, Duration::ZERO),
@@ -225,7 +227,7 @@ impl OutcomeTracker {
 
     /// Emits the outcomes of all unfinished targets, because the deadline has passed.
     pub(super) fn expire(self, cx: &mut Context) {
-        for (name, state) in self.targets {
+        for (name, state) in self.targets.into_entries() {
             let (status, reason) = match state {
                 TargetState::Finished => continue,
                 TargetState::NoReply => (OutcomeStatus::Unreachable, "no reply before the timeout"),

@@ -31,7 +31,7 @@ pub use session::{FAILED_AUTHS_MAX, FlushAction, Peer, Service, SessionId};
 pub(crate) use session::{AuthState, ExpectedFrame, Session};
 pub(crate) use session::{PauseReason, RequestId};
 
-use std::collections::{BTreeSet, VecDeque};
+use std::collections::VecDeque;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
@@ -42,6 +42,7 @@ use self::session::{Lifecycle, SessionTable};
 use super::Config;
 use crate::model::RpcStats;
 use crate::model::agent_error::TOO_MANY_CLIENTS;
+use crate::util::slab_map::SlabMap;
 use crate::util::time_slice::TimeSlice;
 use crate::util::timer_wheel::{TimerKey, TimerWheel};
 
@@ -81,11 +82,11 @@ pub struct Connections {
     /// The most recent time passed in by the caller.
     pub(crate) now: Instant,
     session_table: SessionTable,
-    /// Unauthenticated clients in three groups: RPC and HTTP, the metrics page, and DNS.
+    /// Unauthenticated clients in three groups: RPC and HTTP, the metrics page, and DNS. The key is the numeric ID.
     ///
     /// Each group has its own small limit, so that idle connections cannot lock out other clients. At the limit, the oldest
     /// connection is evicted. A legitimate client needs only one round trip, so it is unlikely to be the oldest.
-    unauthenticated: [BTreeSet<SessionId>; 3],
+    unauthenticated: [SlabMap<u64, SessionId>; 3],
     /// Number of clients that have completed the handshake and authentication.
     authenticated_count: usize,
     timers: TimerWheel<Timer>,
@@ -207,7 +208,7 @@ impl Connections {
         };
         log!(log_level(service, Level::Info), client = id.as_u64(); "agent.ipc: Accepted client: {peer}");
         let unauthenticated = &mut self.unauthenticated[eviction_group(service)];
-        unauthenticated.insert(id);
+        unauthenticated.insert(id.as_u64(), id);
         if unauthenticated.len() > limit {
             self.evict_unauthenticated(service);
         }
@@ -224,7 +225,7 @@ impl Connections {
     /// Evicts the oldest unauthenticated connection to make way for a new one.
     pub(crate) fn evict_unauthenticated(&mut self, service: Service) {
         let mut groups = self.unauthenticated[eviction_group(service)..].iter_mut();
-        if let Some(oldest) = groups.find_map(BTreeSet::pop_first) {
+        if let Some((_, oldest)) = groups.find_map(SlabMap::pop_first) {
             self.counters.clients_evicted += 1;
             debug!(client = oldest.as_u64(); "agent.ipc: Closing the oldest unauthenticated connection to make room for a new one");
             self.close_queue.push(oldest);
@@ -249,7 +250,7 @@ impl Connections {
             session.auth_state = AuthState::Authenticated;
             self.authenticated_count += 1;
             // Only RPC and HTTP clients authenticate, and they form the first group.
-            self.unauthenticated[0].remove(&id);
+            self.unauthenticated[0].remove(&id.as_u64());
         }
         self.clear_deadline(id);
         Ok(())
@@ -340,7 +341,7 @@ impl Connections {
         if session.auth_state == AuthState::Authenticated {
             self.authenticated_count -= 1;
         } else {
-            self.unauthenticated[eviction_group(session.service)].remove(&id);
+            self.unauthenticated[eviction_group(session.service)].remove(&id.as_u64());
         }
         if self.session_table.len() == 0 {
             // Release the capacity left over from a large number of clients.

@@ -267,7 +267,7 @@ impl Connections {
             return;
         }
         let mut publishers = std::mem::take(&mut self.paused_publishers);
-        publishers.sort_unstable();
+        sort::by(&mut publishers, Ord::cmp);
         // Move the publishers that have already had their turn at going first to the back.
         let served_count = publishers.partition_point(|id| Some(*id) <= self.round_robin_cursor);
         publishers.rotate_left(served_count);
