@@ -45,7 +45,7 @@ use self::monitors::{Monitors, PENDING_LINES_MAX};
 use self::pacing::Pacer;
 use self::streams::EventBatch;
 use crate::cluster::Output;
-use crate::sessions::{RequestId, ResponseBodyKind};
+use crate::sessions::{RequestId, RequestKey, ResponseBodyKind};
 use crate::util::log_ring::LogRing;
 use crate::util::slab_map::SlabMap;
 use crate::wire::rpc::{Bytes, OutcomeInfo, QueryRecord, Text};
@@ -57,7 +57,7 @@ pub struct RpcServer {
     event_batch: EventBatch,
     /// For each stream, the number of dropped events that its client has not been told about yet. Only clients that
     /// requested serfling's protocol extensions in the handshake receive these `events-dropped` reports.
-    unreported_drops: SlabMap<RequestId, u64>,
+    unreported_drops: SlabMap<RequestKey, (RequestId, u64)>,
     /// Bytes of records queued for all subscribers during this event loop iteration. Once this reaches the *fan-out
     /// quota*, publishers wait for the next iteration, so that a burst of events cannot stall the event loop.
     fan_out_bytes: usize,

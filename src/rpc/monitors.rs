@@ -7,7 +7,7 @@ use std::sync::Arc;
 use std::time::Instant;
 
 use super::RpcServer;
-use crate::sessions::{RequestId, SessionId, Sessions};
+use crate::sessions::{RequestId, RequestKey, SessionId, Sessions};
 use crate::util::log_ring::{Level, LogLine, LogRing};
 use crate::util::slab_map::SlabMap;
 use crate::wire::rpc::{LogRecord, Text, push_value};
@@ -112,7 +112,7 @@ pub(super) struct Monitors {
     /// client.
     by_client: SlabMap<u64, (u64, Level)>,
     /// The levels that have monitors, least verbose first, with those monitors.
-    by_level: Vec<(Level, SlabMap<RequestId, ()>)>,
+    by_level: Vec<(Level, SlabMap<RequestKey, RequestId>)>,
     /// Sequence number of the next line to send.
     next_line_number: u64,
 }
@@ -145,7 +145,9 @@ impl Monitors {
             self.by_level.insert(index, (level, SlabMap::new()));
             index
         });
-        self.by_level[index].1.insert(subscriber, ());
+        self.by_level[index]
+            .1
+            .insert(subscriber.as_key(), subscriber);
         self.update_log_level();
     }
 
@@ -155,7 +157,7 @@ impl Monitors {
         };
         if let Ok(index) = self.find_level(level) {
             let (_, monitors) = &mut self.by_level[index];
-            monitors.remove(&RequestId { session, seq });
+            monitors.remove(&RequestId { session, seq }.as_key());
             if monitors.is_empty() {
                 self.by_level.remove(index);
                 self.update_log_level();
@@ -201,7 +203,9 @@ impl Monitors {
             .by_level
             .iter()
             .filter(|(level, _)| *level >= line.level);
-        let monitors = monitors.flat_map(|(_, monitors)| monitors.keys()).copied();
+        let monitors = monitors
+            .flat_map(|(_, monitors)| monitors.values())
+            .copied();
         // Avoid a feedback loop: sending a line to a client may log another line about that client.
         let monitors = monitors.filter(|monitor| line.client_id != Some(monitor.session.as_u64()));
         monitors.collect()

@@ -13,7 +13,7 @@ use std::collections::{BinaryHeap, VecDeque};
 use std::time::{Duration, Instant};
 
 use super::RpcServer;
-use crate::sessions::{RequestId, SessionId, Sessions};
+use crate::sessions::{RequestId, RequestKey, SessionId, Sessions};
 use crate::util::slab_map::SlabMap;
 use crate::wire::rpc::{QueryRecord, push_value};
 
@@ -68,7 +68,7 @@ impl QueryPacing {
 /// Pacing state for the queries that recently sent a burst or have held-back records.
 #[derive(Debug, Default)]
 pub(super) struct Pacer {
-    queries: SlabMap<RequestId, QueryPacing>,
+    queries: SlabMap<RequestKey, QueryPacing>,
     /// When each query may send its next burst.
     burst_deadlines: BinaryHeap<Reverse<(Instant, RequestId)>>,
 }
@@ -76,7 +76,7 @@ pub(super) struct Pacer {
 impl Pacer {
     /// Admits a record to the query's current burst. Returns `false` if the record must be held back.
     fn try_admit_record(&mut self, now: Instant, request: RequestId, is_done: bool) -> bool {
-        let pacing = self.queries.get_or_insert_with(request, || {
+        let pacing = self.queries.get_or_insert_with(request.as_key(), || {
             self.burst_deadlines
                 .push(Reverse((now + BURST_INTERVAL, request)));
             QueryPacing::default()
@@ -86,7 +86,7 @@ impl Pacer {
 
     /// Holds back a record for a later burst.
     fn hold(&mut self, request: RequestId, record: HeldRecord) {
-        if let Some(pacing) = self.queries.get_mut(&request) {
+        if let Some(pacing) = self.queries.get_mut(&request.as_key()) {
             pacing.held_bytes += record.memory_bytes();
             pacing.held_records.push_back(record);
         }
@@ -95,7 +95,7 @@ impl Pacer {
     /// Total size of a query's held-back records, in bytes.
     fn held_bytes(&self, request: RequestId) -> usize {
         self.queries
-            .get(&request)
+            .get(&request.as_key())
             .map_or(0, |pacing| pacing.held_bytes)
     }
 
@@ -104,7 +104,7 @@ impl Pacer {
         self.poll_timeout().filter(|deadline| *deadline <= now)?;
         let Reverse((deadline, request)) = self.burst_deadlines.pop()?;
         let mut burst = Vec::new();
-        if let Some(pacing) = self.queries.get_mut(&request) {
+        if let Some(pacing) = self.queries.get_mut(&request.as_key()) {
             pacing.sent_count = 0;
             while let Some(is_done) = pacing.held_records.front().map(|record| record.is_done)
                 && pacing.try_take_burst_slot(is_done)
@@ -114,7 +114,7 @@ impl Pacer {
             let sizes = burst.iter().map(HeldRecord::memory_bytes);
             pacing.held_bytes -= sizes.sum::<usize>();
             if burst.is_empty() {
-                self.queries.remove(&request);
+                self.queries.remove(&request.as_key());
             } else {
                 let lateness = now.saturating_duration_since(deadline).min(BURST_INTERVAL);
                 let next_deadline = now + BURST_INTERVAL + LATENESS_MULTIPLIER * lateness;
@@ -130,16 +130,10 @@ impl Pacer {
 
     /// Removes a client's queries. Returns the total size of their held-back records, in bytes.
     fn remove_client(&mut self, session: SessionId) -> usize {
-        let request_id = |seq| RequestId { session, seq };
-        let range = request_id(0)..=request_id(u64::MAX);
-        let requests: Vec<_> = self
-            .queries
-            .range(range)
-            .map(|(request, _)| *request)
-            .collect();
-        let removed = requests
-            .iter()
-            .filter_map(|request| self.queries.remove(request));
+        let key = |seq| RequestId { session, seq }.as_key();
+        let queries = self.queries.range(key(0)..=key(u64::MAX));
+        let keys: Vec<_> = queries.map(|(key, _)| *key).collect();
+        let removed = keys.iter().filter_map(|key| self.queries.remove(key));
         removed.map(|pacing| pacing.held_bytes).sum()
     }
 

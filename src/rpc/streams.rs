@@ -65,7 +65,7 @@ impl RpcServer {
             self.set_has_monitor(sessions, subscription.session, false);
         }
         sessions.subscriptions.close(subscription);
-        self.unreported_drops.remove(&subscription);
+        self.unreported_drops.remove(&subscription.as_key());
     }
 
     /// Removes all subscriptions of a disconnected client.
@@ -75,7 +75,7 @@ impl RpcServer {
         }
         sessions.subscriptions.remove_client(id);
         self.unreported_drops
-            .remove_where(|stream, _| stream.session == id);
+            .remove_where(|_, (stream, _)| stream.session == id);
         self.monitors.remove_client(id);
         self.drop_paced_records(sessions, id);
         self.update_monitor_gauge(sessions);
@@ -176,16 +176,16 @@ impl RpcServer {
     /// Whether a stream with unreported drops has caught up, so that the report can be sent.
     pub(crate) fn has_drops_to_report(&self, sessions: &Sessions) -> bool {
         self.unreported_drops
-            .keys()
-            .any(|stream| has_caught_up(sessions, *stream))
+            .values()
+            .any(|(stream, _)| has_caught_up(sessions, *stream))
     }
 
     /// Sends an `events-dropped` record to each stream with unreported drops that has caught up.
     pub(crate) fn report_drops(&mut self, sessions: &mut Sessions) {
         let reportable_drops = self
             .unreported_drops
-            .remove_where(|stream, _| has_caught_up(sessions, *stream));
-        for (stream, count) in reportable_drops {
+            .remove_where(|_, (stream, _)| has_caught_up(sessions, *stream));
+        for (_, (stream, count)) in reportable_drops {
             self.publish_record(sessions, &[stream], |out| {
                 push_missing_events_record(out, "events-dropped", "", count)
             });
@@ -289,7 +289,9 @@ impl RpcServer {
         if sessions.subscriptions.contains(subscriber) {
             sessions.connections.counters.dropped_events += dropped_count;
             if supports_extensions {
-                *self.unreported_drops.get_or_insert_default(subscriber) += dropped_count;
+                let drops = &mut self.unreported_drops;
+                let (_, count) = drops.get_or_insert_with(subscriber.as_key(), || (subscriber, 0));
+                *count += dropped_count;
             }
         } else if self.monitors.monitor_seq(id) == Some(subscriber.seq) {
             sessions.connections.counters.dropped_lines += dropped_count;

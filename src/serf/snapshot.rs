@@ -237,8 +237,8 @@ impl Snapshot {
         }
         self.is_leaving = true;
         if self.after_leave == AfterLeave::DoNotRejoin {
-            self.state.alive.clear();
-            self.state.failed.clear();
+            self.state.alive = SlabMap::new();
+            self.state.failed = SlabMap::new();
         }
         self.write_cursors_and_clocks();
         self.write_line("leave");
@@ -355,7 +355,7 @@ impl Snapshot {
         let dirty_origins = std::mem::take(&mut self.dirty_cursors);
         for (origin, cursor) in dirty_origins
             .keys()
-            .filter_map(|origin| state.cursors.get_key_value(origin))
+            .filter_map(|origin| Some((origin, state.cursors.get(origin)?)))
         {
             let SavedCursor {
                 seq,
@@ -409,7 +409,7 @@ impl Snapshot {
             ("alive", &self.state.alive),
             ("#failed", &self.state.failed),
         ] {
-            for (name, addr) in nodes {
+            for (name, addr) in nodes.iter() {
                 let _ = writeln!(self.unwritten_lines, "{key}: {name} {addr}");
             }
         }

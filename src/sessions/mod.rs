@@ -29,7 +29,7 @@ use std::collections::HashMap;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-pub(crate) use self::connections::{AuthState, ExpectedFrame, RequestId};
+pub(crate) use self::connections::{AuthState, ExpectedFrame, RequestId, RequestKey};
 pub use self::connections::{
     Connections, FAILED_AUTHS_MAX, FlushAction, GatherBuffer, OUTBOX_HIGH_WATER_BYTES, Peer,
     Service, SessionId,

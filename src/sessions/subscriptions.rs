@@ -11,7 +11,7 @@ use std::collections::hash_map::Entry;
 use std::collections::{HashMap, HashSet, VecDeque};
 use std::time::Instant;
 
-use super::connections::{RequestId, SessionId};
+use super::connections::{RequestId, RequestKey, SessionId};
 use crate::model::{Event, EventFilter, QueryEvent, QueryId};
 use crate::util::slab_map::SlabMap;
 
@@ -50,7 +50,7 @@ static ALL_QUERIES: EventFilter = EventFilter::Query(None);
 #[derive(Debug, Default)]
 pub(crate) struct Subscriptions {
     clients: HashMap<SessionId, ClientStreams>,
-    streams_by_topic: HashMap<EventFilter, SlabMap<RequestId, ()>>,
+    streams_by_topic: HashMap<EventFilter, SlabMap<RequestKey, RequestId>>,
 }
 
 impl Subscriptions {
@@ -99,7 +99,7 @@ impl Subscriptions {
         client.filter_count += filters.len();
         for topic in &filters {
             let streams = self.streams_by_topic.entry(topic.clone()).or_default();
-            streams.insert(stream, ());
+            streams.insert(stream.as_key(), stream);
         }
         client.filters_by_seq.insert(stream.seq, filters);
         Ok(())
@@ -131,7 +131,7 @@ impl Subscriptions {
     fn remove_from_topics(&mut self, stream: RequestId, topics: Vec<EventFilter>) {
         for topic in topics {
             if let Entry::Occupied(mut streams) = self.streams_by_topic.entry(topic) {
-                streams.get_mut().remove(&stream);
+                streams.get_mut().remove(&stream.as_key());
                 if streams.get().is_empty() {
                     streams.remove();
                 }
@@ -157,7 +157,7 @@ impl Subscriptions {
         let filters: HashSet<&EventFilter> = filters.collect();
         let streams = filters.into_iter();
         let streams = streams.filter_map(|filter| self.streams_by_topic.get(filter));
-        let mut matches: Vec<_> = streams.flat_map(SlabMap::keys).copied().collect();
+        let mut matches: Vec<_> = streams.flat_map(SlabMap::values).copied().collect();
         matches.sort_unstable();
         matches.dedup();
         matches
@@ -169,7 +169,7 @@ impl Subscriptions {
         let topics =
             topics.filter(|(filter, _)| matches!(filter, EventFilter::All | EventFilter::User(_)));
         let mut matches: Vec<_> = topics
-            .flat_map(|(_, streams)| streams.keys())
+            .flat_map(|(_, streams)| streams.values())
             .copied()
             .collect();
         matches.sort_unstable();
@@ -210,7 +210,7 @@ impl Subscriptions {
         let streams = streams.filter_map(|topic| self.streams_by_topic.get(&topic));
         matches.clear();
         for streams in streams {
-            matches.extend(streams.keys());
+            matches.extend(streams.values());
         }
         // A stream with several matching filters appears more than once.
         matches.sort_unstable();

@@ -227,6 +227,14 @@ impl<K: Ord, V> FromIterator<(K, V)> for SlabMap<K, V> {
     }
 }
 
+impl<K: PartialEq, V: PartialEq> PartialEq for SlabMap<K, V> {
+    fn eq(&self, other: &Self) -> bool {
+        self.iter().eq(other.iter())
+    }
+}
+
+impl<K: Eq, V: Eq> Eq for SlabMap<K, V> {}
+
 impl<K: fmt::Debug, V: fmt::Debug> fmt::Debug for SlabMap<K, V> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_map().entries(self.iter()).finish()

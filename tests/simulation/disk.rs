@@ -69,7 +69,7 @@ impl Disk {
     pub(crate) fn peer_addrs(&self, local_name: &str) -> Vec<SocketAddr> {
         let snapshot = Snapshot::new(Instant::now(), &self.snapshot, AfterLeave::DoNotRejoin);
         let recovered = snapshot.recovered();
-        let members = recovered.alive.iter().chain(&recovered.failed);
+        let members = recovered.alive_nodes().chain(recovered.failed_nodes());
         members
             .filter(|(name, _)| ***name != *local_name)
             .map(|(_, addr)| *addr)

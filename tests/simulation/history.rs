@@ -119,7 +119,10 @@ impl HistoryChecker {
         now: Instant,
         snapshot: &Recovered,
     ) {
-        let mut snapshot_members = snapshot.alive.keys().chain(snapshot.failed.keys());
+        let mut snapshot_members = snapshot
+            .alive_nodes()
+            .chain(snapshot.failed_nodes())
+            .map(|(name, _)| name);
         let snapshot_has_peers = snapshot_members.any(|name| **name != format!("n{node}"));
         let previous_state = self.receivers.remove(&node);
         let mut receiver = match previous_state {
@@ -128,7 +131,7 @@ impl HistoryChecker {
             // node was a member before, so it is allowed, but not required, to deliver older events.
             _ => ReceiverState {
                 run: None,
-                horizon: (!snapshot_has_peers && snapshot.cursors.is_empty()).then_some(now),
+                horizon: (!snapshot_has_peers && snapshot.cursors().len() == 0).then_some(now),
                 owed_since: None,
                 deliveries: Vec::new(),
                 last_index_by_sender: BTreeMap::new(),

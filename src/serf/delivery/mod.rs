@@ -145,7 +145,7 @@ impl Delivery {
             Horizon::new(config.replay)
         };
         let mut log = EventLog::new(config.event_history_bytes_max);
-        for (id, saved) in recovered.iter().flat_map(|recovered| &recovered.cursors) {
+        for (id, saved) in recovered.iter().flat_map(|recovered| recovered.cursors()) {
             let sent_at = from_unix_millis(saved.sent_at_unix_seconds.saturating_mul(1000));
             log.skip_to(
                 *id,

@@ -21,7 +21,6 @@
 //! Failed nodes are stored in comments (`#failed: NAME IP:PORT`), which Serf ignores: after an outage of the
 //! whole cluster, they are the only nodes to contact.
 
-use std::collections::BTreeMap;
 use std::fmt::Write as _;
 use std::net::SocketAddr;
 
@@ -32,6 +31,7 @@ use log::warn;
 use crate::gossip::codec::packet::PACKET_BYTES_MAX;
 use crate::model::{NodeName, UserEvent};
 use crate::util::lossless;
+use crate::util::slab_map::SlabMap;
 use crate::why::LastRun;
 
 /// Maximum length of a line without an event. Even a line with the longest node name is far shorter.
@@ -164,13 +164,13 @@ impl UnhandledEvent {
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Recovered {
     /// Nodes that were alive, including the local node.
-    pub alive: BTreeMap<NodeName, SocketAddr>,
+    pub(crate) alive: SlabMap<NodeName, SocketAddr>,
     /// Nodes that had failed.
-    pub failed: BTreeMap<NodeName, SocketAddr>,
+    pub(crate) failed: SlabMap<NodeName, SocketAddr>,
     /// Last Lamport times.
     pub clocks: Clocks,
     /// The cursors, by origin.
-    pub cursors: BTreeMap<u64, SavedCursor>,
+    pub(crate) cursors: SlabMap<u64, SavedCursor>,
     /// The time before which events are stale, in milliseconds since the Unix epoch.
     pub horizon: Option<u64>,
     /// The events that were queued for handlers at shutdown, oldest first.
@@ -183,6 +183,21 @@ pub struct Recovered {
 }
 
 impl Recovered {
+    /// The nodes that were alive, including the local node, in name order.
+    pub fn alive_nodes(&self) -> impl ExactSizeIterator<Item = (&NodeName, &SocketAddr)> {
+        self.alive.iter()
+    }
+
+    /// The nodes that had failed, in name order.
+    pub fn failed_nodes(&self) -> impl ExactSizeIterator<Item = (&NodeName, &SocketAddr)> {
+        self.failed.iter()
+    }
+
+    /// The cursors with their origin IDs, in ID order.
+    pub fn cursors(&self) -> impl ExactSizeIterator<Item = (&u64, &SavedCursor)> {
+        self.cursors.iter()
+    }
+
     /// Parses a file. Also returns whether the file must be rewritten, because it has malformed or obsolete lines.
     pub(super) fn parse(content: &[u8], after_leave: AfterLeave) -> (Self, bool) {
         let mut state = Self::default();
@@ -212,7 +227,7 @@ impl Recovered {
         // The cursors then do not cover the events that the Serf agent has delivered.
         let is_outdated = state.has_delivery_state() && state.clocks.event > state.cursor_clock;
         if is_outdated {
-            state.cursors.clear();
+            state.cursors = SlabMap::new();
             state.unhandled_events.clear();
             state.horizon = None;
         }
@@ -239,7 +254,7 @@ impl Recovered {
 
     /// All nodes except `name`, with alive nodes first.
     pub(in crate::serf) fn nodes_except(&self, name: &str) -> Vec<(NodeName, SocketAddr)> {
-        let nodes = self.alive.iter().chain(&self.failed);
+        let nodes = self.alive.iter().chain(self.failed.iter());
         let other_nodes = nodes.filter(|(other, _)| ***other != *name);
         other_nodes
             .map(|(name, addr)| (name.clone(), *addr))

@@ -162,7 +162,7 @@ fn events_after_shutdown_are_left_for_the_next_run() {
     receive_event(&mut fixture, [7, 2], 2);
     assert_eq!(drain_delivered_ltimes(&mut fixture), [1]);
     let snapshot = fixture.serf.files.snapshot.as_ref().unwrap();
-    assert_eq!(snapshot.recovered().cursors[&7].seq, 1);
+    assert_eq!(snapshot.recovered().cursors.get(&7).unwrap().seq, 1);
 }
 
 #[test]
@@ -218,7 +218,11 @@ fn saved_join_and_event_times_include_a_suspend() {
         } else {
             let [origin, _] = send_event(&mut fixture);
             assert_eq!(
-                saved_state(&fixture).cursors[&origin].sent_at_unix_seconds,
+                saved_state(&fixture)
+                    .cursors
+                    .get(&origin)
+                    .unwrap()
+                    .sent_at_unix_seconds,
                 4600
             );
         }

@@ -29,7 +29,7 @@ pub use outbox::GatherBuffer;
 pub use session::{FAILED_AUTHS_MAX, FlushAction, Peer, Service, SessionId};
 
 pub(crate) use session::{AuthState, ExpectedFrame, Session};
-pub(crate) use session::{PauseReason, RequestId};
+pub(crate) use session::{PauseReason, RequestId, RequestKey};
 
 use std::collections::VecDeque;
 use std::sync::Arc;

@@ -51,6 +51,16 @@ pub(crate) struct RequestId {
     pub(crate) seq: u64,
 }
 
+impl RequestId {
+    /// Returns the ID as integers that sort like the ID, so that maps of requests share their code with other maps.
+    pub(crate) const fn as_key(self) -> RequestKey {
+        (self.session.as_u64(), self.seq)
+    }
+}
+
+/// A [`RequestId`] as the key of a map.
+pub(crate) type RequestKey = (u64, u64);
+
 /// The remote end of a connection, for log lines and `stats`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 #[non_exhaustive]
