@@ -380,7 +380,8 @@ fn encode_stats<C: Cluster>(sessions: &Sessions, cluster: &C) -> Vec<u8> {
             match value {
                 // Fast path for single digits, because most counters are zero.
                 StatValue::Count(digit @ 0..10) => {
-                    out.extend_from_slice(&[FIXSTR_MARKER | 1, b'0' + digit as u8]);
+                    out.push(FIXSTR_MARKER | 1);
+                    out.push(b'0' + digit as u8);
                 }
                 StatValue::Count(count) => {
                     push_msgpack_str(&mut out, itoa::Buffer::new().format(count))

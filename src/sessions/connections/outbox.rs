@@ -273,6 +273,7 @@ impl Outbox {
     }
 
     /// Returns the outbox's memory usage, excluding shared records.
+    #[inline]
     pub(crate) fn memory(&self) -> MemoryUsage {
         let queue_memory = |queue: &Queue| MemoryUsage {
             responses: queue.buffer.capacity(),

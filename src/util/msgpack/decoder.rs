@@ -31,7 +31,15 @@ const NESTING_DEPTH_MAX: usize = 16;
 /// A decoding error, boxed so that the result of every field stays small.
 #[derive(Debug, thiserror::Error)]
 #[error(transparent)]
-pub(super) struct BoxedError(pub(super) Box<Error>);
+pub(super) struct BoxedError(Box<Error>);
+
+impl BoxedError {
+    #[cold]
+    #[inline(never)]
+    pub(super) fn into_inner(self) -> Error {
+        *self.0
+    }
+}
 
 impl From<Error> for BoxedError {
     #[cold]

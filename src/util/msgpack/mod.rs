@@ -9,7 +9,7 @@ pub mod value;
 
 use serde::{Deserialize, Serialize};
 
-use self::decoder::Decoder;
+use self::decoder::{BoxedError, Decoder};
 use self::frame::parse_item_header;
 use crate::util::lossless;
 
@@ -24,7 +24,7 @@ const FLOAT64_MARKER: u8 = 0xcb;
 /// Use this for all untrusted input. Unlike `rmp_serde::from_slice`, it limits nesting tightly enough to rule out a stack
 /// overflow.
 pub fn decode<'a, T: Deserialize<'a>>(bytes: &'a [u8]) -> Result<T, rmp_serde::decode::Error> {
-    T::deserialize(&mut Decoder::new(bytes)).map_err(|error| *error.0)
+    T::deserialize(&mut Decoder::new(bytes)).map_err(BoxedError::into_inner)
 }
 
 /// Appends a value in the RPC protocol's encoding. Structs become maps keyed by field name, and strings are converted back to
