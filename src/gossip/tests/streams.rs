@@ -243,14 +243,40 @@ fn streams_that_await_decryption_count_against_the_budget() {
     // Each request takes slightly more than a quarter of the limit, so only three of the ten fit.
     assert_eq!(fixture.gossip.counters().streams_shed, 7);
     let task = drain_task(&mut fixture).unwrap();
-    // The running task keeps its buffer even after all streams have timed out.
+    assert_eq!(fixture.gossip.buffered_bytes(), 3 * forged.len());
+    // The task's output is discarded, because all streams have timed out.
     fixture.advance(Duration::from_secs(3600));
-    assert_eq!(fixture.gossip.buffered_bytes(), forged.len());
     fixture.handle_network(NetworkEvent::Computed(task.run()));
     assert_eq!(
         (fixture.gossip.buffered_bytes(), drain_task(&mut fixture)),
         (0, None)
     );
+}
+
+#[test]
+fn largest_stream_is_shed_even_while_it_is_being_decrypted() {
+    let mut fixture = encrypted_fixture();
+    let limit = fixture.gossip.memory().stream_bytes();
+    let [forged, valid @ ..] = [0, 1, 2].map(|index| accept_stream(&mut fixture, index));
+    let forged_request = encrypted_join_request(key(9), limit * 45 / 100);
+    receive_bytes(&mut fixture, forged, &forged_request);
+    let forged_task = drain_task(&mut fixture).unwrap();
+    // The valid requests exceed the limit only together with the forged one.
+    let valid_request = encrypted_join_request(key(1), limit * 30 / 100);
+    for stream in valid {
+        receive_bytes(&mut fixture, stream, &valid_request);
+    }
+    let commands = fixture.drain_commands();
+    assert_eq!(
+        commands.last(),
+        Some(&NetworkCommand::Close { stream: forged })
+    );
+    assert_eq!(fixture.gossip.counters().streams_shed, 1);
+
+    fixture.handle_network(NetworkEvent::Computed(forged_task.run()));
+    let task = drain_task(&mut fixture).unwrap();
+    fixture.handle_network(NetworkEvent::Computed(task.run()));
+    assert!(advance_and_check_state_requested(&mut fixture, valid[0]));
 }
 
 #[test]

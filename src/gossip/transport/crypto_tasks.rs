@@ -61,11 +61,11 @@ impl CryptoTaskQueue {
             .map(|(id, operation, _)| (id, operation))
     }
 
-    /// Size of the running task's buffer in bytes, or 0 unless that task performs `operation`.
-    pub(super) fn running_task_bytes(&self, operation: CryptoOperation) -> usize {
-        let running = self
-            .running
-            .filter(|(_, running_operation, _)| *running_operation == operation);
-        running.map_or(0, |(_, _, bytes)| bytes)
+    /// Size of the running task's buffer in bytes, or 0 unless that task is an encryption.
+    pub(super) const fn running_encryption_bytes(&self) -> usize {
+        match self.running {
+            Some((_, CryptoOperation::Encrypt, bytes)) => bytes,
+            _ => 0,
+        }
     }
 }

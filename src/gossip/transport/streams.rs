@@ -95,15 +95,12 @@ impl StreamTable {
     }
 
     /// Bytes buffered by all stream readers, including a message that is being decrypted.
+    ///
+    /// If a stream closes during its decryption, the task's buffer is no longer counted, because closing other
+    /// streams would not free it. Only one task runs at a time, so the excess is at most one message.
     pub(crate) fn buffered_bytes(&self) -> usize {
-        let buffered = self
-            .streams
-            .values()
-            .map(|stream| stream.reader.buffered_bytes());
-        buffered.sum::<usize>()
-            + self
-                .crypto_tasks
-                .running_task_bytes(CryptoOperation::Decrypt)
+        let streams = self.streams.values();
+        streams.map(|stream| stream.reader.buffered_bytes()).sum()
     }
 
     /// Bytes written to open streams, including messages that are still being compressed or encrypted.
@@ -113,10 +110,7 @@ impl StreamTable {
         let written_bytes = self.streams.values().map(|stream| {
             stream.written_bytes + stream.encryption_task.as_ref().map_or(0, Task::size)
         });
-        written_bytes.chain(queued).sum::<usize>()
-            + self
-                .crypto_tasks
-                .running_task_bytes(CryptoOperation::Encrypt)
+        written_bytes.chain(queued).sum::<usize>() + self.crypto_tasks.running_encryption_bytes()
     }
 
     /// Whether a large message is being compressed.

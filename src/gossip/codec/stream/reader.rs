@@ -53,8 +53,12 @@ pub struct StreamReader {
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum TaskState {
     Idle,
-    /// The reader cannot continue until it is given the task's output.
+    /// The reader cannot continue until its task has been taken and run.
     Pending,
+    /// The task has been taken, and holds the reader's buffer.
+    Running {
+        buffer_len: usize,
+    },
     /// The output has arrived, but is not processed yet.
     Completed {
         is_authentic: bool,
@@ -130,15 +134,20 @@ impl StreamReader {
     }
 
     /// Whether decoding is blocked on a decryption task. See [`Self::take_task`].
-    pub fn awaits_task(&self) -> bool {
-        self.task_state == TaskState::Pending
+    pub const fn awaits_task(&self) -> bool {
+        matches!(
+            self.task_state,
+            TaskState::Pending | TaskState::Running { .. }
+        )
     }
 
     /// Returns the decryption task that the reader waits for, if any. The received bytes move into the task. Pass the
     /// output to [`Self::handle_task_output`].
     pub fn take_task(&mut self) -> Option<Task> {
         match &self.stage {
-            DecodeStage::Decrypt(decryption) if self.awaits_task() && !self.bytes.is_empty() => {
+            DecodeStage::Decrypt(decryption) if self.task_state == TaskState::Pending => {
+                let buffer_len = self.bytes.len();
+                self.task_state = TaskState::Running { buffer_len };
                 Some(decryption.next_attempt_task(std::mem::take(&mut self.bytes)))
             }
             _ => None,
@@ -154,13 +163,15 @@ impl StreamReader {
         }
     }
 
-    /// Memory in use, in bytes.
+    /// Memory in use, in bytes. This includes the buffer while a decryption task holds it.
     pub fn buffered_bytes(&self) -> usize {
-        let decompressed_bytes = match &self.stage {
-            DecodeStage::Decompress(decompression) => decompression.out.len() + LZW_DECODER_BYTES,
-            _ => 0,
-        };
-        self.bytes.len() + decompressed_bytes
+        match (&self.stage, self.task_state) {
+            (_, TaskState::Running { buffer_len }) => buffer_len,
+            (DecodeStage::Decompress(decompression), _) => {
+                self.bytes.len() + decompression.out.len() + LZW_DECODER_BYTES
+            }
+            _ => self.bytes.len(),
+        }
     }
 
     /// Adds received bytes, and returns the message once it is complete. Further bytes are dropped. A large message

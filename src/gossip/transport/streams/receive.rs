@@ -85,8 +85,7 @@ impl StreamTable {
     /// stream whose buffer has just grown. That stream is closed if all inbound streams are small enough to be exempt.
     ///
     /// The largest inbound streams are closed first, because any peer can open them. That protects this node's own
-    /// push/pulls during an attack, with one limitation: a stream whose message is being decrypted on the helper thread
-    /// has an empty buffer, so another stream is closed in its place.
+    /// push/pulls during an attack.
     fn shed_over_budget(
         &mut self,
         cx: &mut Context,
