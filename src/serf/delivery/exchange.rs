@@ -8,6 +8,10 @@
 //! time before which events are stale. The requester then discards the stale events itself. Send times are encoded
 //! as ages relative to the responder's clock, so a delay in transit can make a stale event look new, but can never
 //! hide a new event.
+//!
+//! The responder's own events are an exception: those that no member has confirmed are included even if they are
+//! stale. The requester retains stale events without delivering them. A sender can therefore take any member's cursor
+//! as proof that its events up to that cursor have reached another node.
 
 use std::cmp::Reverse;
 use std::collections::{BinaryHeap, HashSet};
@@ -26,6 +30,14 @@ use crate::util::slab_map::SlabMap;
 
 /// Maximum size of the events in a response, in bytes. The last event may exceed the limit.
 pub(super) const BATCH_BYTES_MAX: usize = 256 * 1024;
+
+/// What a node remembers about a request until the response arrives.
+#[derive(Debug, Clone, Copy)]
+pub(super) struct OutstandingRequest {
+    pub(super) nonce: u64,
+    pub(super) sent_at: Instant,
+    pub(super) max_age_ms: u64,
+}
 
 /// Builds a request with all cursors. For origins without a cursor, the request asks for the events since `margin`
 /// before the horizon. `margin` must exceed the round-trip time of the sync, so that the response starts before the
@@ -63,12 +75,14 @@ pub(super) fn is_behind(inbox: &Inbox, request: &SyncRequest) -> bool {
 /// Builds the response to a request. For each origin of which this node has newer events than the requester, the
 /// response has an `Offer` that describes the available range. The events themselves follow in Lamport order (a
 /// k-way merge), up to the size limit. `stall` is the last period during which this node was stalled or suspended.
+/// `unconfirmed_count` is the number of this node's last events that no other member is known to have.
 pub(super) fn build_response<'a>(
     cx: &Context,
     inbox: &'a Inbox,
     history: &History,
     request: &SyncRequest,
     stall: Option<&RangeInclusive<Millis>>,
+    unconfirmed_count: u64,
 ) -> SyncResponse<'a> {
     let now = now_millis(cx);
     let cutoff = time_from_age(now, request.max_age_ms);
@@ -89,9 +103,11 @@ pub(super) fn build_response<'a>(
         let first_retained = origin.first_retained_seq();
         let first_seq = match peer_cursor {
             Some(cursor) => first_retained.max(cursor + 1),
-            None if are_send_times_reliable || inbox.local_origin == Some(id) => {
-                origin.first_seq_since(cutoff)
+            None if inbox.local_origin == Some(id) => {
+                let first_unconfirmed = first_retained.max(local_cursor + 1 - unconfirmed_count);
+                first_unconfirmed.min(origin.first_seq_since(cutoff))
             }
+            None if are_send_times_reliable => origin.first_seq_since(cutoff),
             None => continue,
         };
         let (base, base_sent_at) = (first_seq - 1, origin.sent_at_of(first_seq - 1));
@@ -138,13 +154,12 @@ pub(super) fn build_response<'a>(
     response
 }
 
-/// Applies the response from `peer` to a request that was sent at `requested_at`. Returns whether it contained
-/// deliverable events.
+/// Applies the response from `peer` to `request`. Returns whether it contained deliverable events.
 pub(super) fn apply_response(
     cx: &mut Context,
     inbox: &mut Inbox,
     history: &mut History,
-    (peer, requested_at): (&str, Instant),
+    (peer, request): (&str, OutstandingRequest),
     response: &SyncResponse<'_>,
 ) -> bool {
     let now = now_millis(cx);
@@ -192,12 +207,16 @@ pub(super) fn apply_response(
             continue;
         };
         let is_contiguous = contiguous_origins.contains(&id.origin);
-        let is_offered = inbox
-            .log
-            .get(id.origin)
-            .is_some_and(|origin| id.seq <= origin.head);
-        if is_offered && (is_contiguous || evictions.contains_key(&id.origin)) {
-            let (sent_at, message) = (time_from_age(now, *age), (*message).into());
+        let Some(origin) = inbox.log.get(id.origin) else {
+            continue;
+        };
+        let sent_at = time_from_age(now, *age);
+        // Like an offer, an event is inconclusive if it is stale according to the peer, but does not look stale here.
+        let is_inconclusive =
+            !origin.is_past_horizon && *age > request.max_age_ms && sent_at >= inbox.horizon.time();
+        let is_offered = id.seq <= origin.head;
+        if is_offered && !is_inconclusive && (is_contiguous || evictions.contains_key(&id.origin)) {
+            let message = (*message).into();
             let entry = StoredEvent {
                 sent_at,
                 ltime,
@@ -216,7 +235,7 @@ pub(super) fn apply_response(
     // when the request was sent. Otherwise the peer may have responded before the missing event existed.
     let nacked_gaps = inbox.gaps.iter().filter(|(id, gap)| {
         let may_have_event = contiguous_origins.contains(id) || inconclusive_origins.contains(id);
-        evictions.contains_key(id) || !may_have_event && gap.opened_at <= requested_at
+        evictions.contains_key(id) || !may_have_event && gap.opened_at <= request.sent_at
     });
     for id in nacked_gaps.map(|(id, _)| *id).collect::<Vec<_>>() {
         record_nack(cx, inbox, id, peer, evictions.get(&id).copied());

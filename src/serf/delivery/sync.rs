@@ -22,7 +22,7 @@ use std::time::{Duration, Instant};
 
 use log::debug;
 
-use super::exchange::{self, BATCH_BYTES_MAX};
+use super::exchange::{self, BATCH_BYTES_MAX, OutstandingRequest};
 use super::gap::{GAP_TIMEOUT, Gap, NACK_QUORUM};
 use super::horizon::now_millis;
 use super::inbox::{Inbox, reorder_delay};
@@ -63,8 +63,7 @@ struct SyncAttempt {
 #[derive(Debug)]
 pub(super) struct SyncScheduler {
     attempts: Vec<SyncAttempt>,
-    /// The nonce and send time of each outstanding request.
-    outstanding_nonces: VecDeque<(u64, Instant)>,
+    outstanding_requests: VecDeque<OutstandingRequest>,
     /// The member that sent the last summary. It is the first choice for repairs, because it was reachable a moment
     /// ago. It also changes with every probe, which spreads the load.
     last_summary_sender: Option<NodeName>,
@@ -103,7 +102,7 @@ impl SyncScheduler {
     pub(super) const fn new() -> Self {
         Self {
             attempts: Vec::new(),
-            outstanding_nonces: VecDeque::new(),
+            outstanding_requests: VecDeque::new(),
             last_summary_sender: None,
             next_sync_peer: None,
             digest_mismatch_backoff: None,
@@ -184,7 +183,7 @@ impl SyncScheduler {
     /// the ages in their responses are out of date.
     pub(super) fn handle_stall(&mut self, cx: &Context, started_at: Millis) {
         self.stall = Some(started_at..=now_millis(cx));
-        self.outstanding_nonces.clear();
+        self.outstanding_requests.clear();
         self.digest_mismatch_backoff = None;
     }
 
@@ -325,10 +324,14 @@ impl SyncScheduler {
             .batch_bytes
             .min(cx.gossip.memory().stream_message_bytes() / 4);
         let request = exchange::build_request(cx, inbox, margin, bytes_max);
-        if self.outstanding_nonces.len() == OUTSTANDING_REQUESTS_MAX {
-            self.outstanding_nonces.pop_front();
+        if self.outstanding_requests.len() == OUTSTANDING_REQUESTS_MAX {
+            self.outstanding_requests.pop_front();
         }
-        self.outstanding_nonces.push_back((request.nonce, cx.now));
+        self.outstanding_requests.push_back(OutstandingRequest {
+            nonce: request.nonce,
+            sent_at: cx.now,
+            max_age_ms: request.max_age_ms,
+        });
         request
     }
 
@@ -342,6 +345,7 @@ impl SyncScheduler {
         stream: StreamId,
     ) {
         let request = self.new_request(cx, inbox);
+        let unconfirmed_count = self.unconfirmed_event_count(inbox);
         let Some(attempt) = self
             .attempts
             .iter_mut()
@@ -351,7 +355,8 @@ impl SyncScheduler {
         };
         let peer_request = attempt.peer_request.take();
         let response = peer_request.map(|request| {
-            exchange::build_response(cx, inbox, history, &request, self.stall.as_ref())
+            let stall = self.stall.as_ref();
+            exchange::build_response(cx, inbox, history, &request, stall, unconfirmed_count)
         });
         attempt.allows_follow_up = response
             .as_ref()
@@ -398,12 +403,13 @@ impl SyncScheduler {
         let request =
             (is_behind || self.wants_sync(cx, history)).then(|| self.new_request(cx, inbox));
         let peer_request = message.request.as_ref();
+        let (stall, unconfirmed_count) = (self.stall.as_ref(), self.unconfirmed_event_count(inbox));
         let reply = SyncMessage {
             from: cx.config.name.as_str().into(),
             to: message.from,
             request,
             response: peer_request.map(|request| {
-                exchange::build_response(cx, inbox, history, request, self.stall.as_ref())
+                exchange::build_response(cx, inbox, history, request, stall, unconfirmed_count)
             }),
         };
         let reply = reply.encode();
@@ -459,9 +465,9 @@ impl SyncScheduler {
     /// Whether the message contains a response to an outstanding request.
     fn responds_to_outstanding_request(&self, message: &SyncMessage<'_>) -> bool {
         let nonce = message.response.as_ref().map(|response| response.nonce);
-        self.outstanding_nonces
+        self.outstanding_requests
             .iter()
-            .any(|(expected, _)| Some(*expected) == nonce)
+            .any(|request| Some(request.nonce) == nonce)
     }
 
     /// Applies the response in a message if it echoes an outstanding nonce. Returns whether it contained deliverable
@@ -477,17 +483,16 @@ impl SyncScheduler {
             return false;
         };
         let index = self
-            .outstanding_nonces
+            .outstanding_requests
             .iter()
-            .position(|(nonce, _)| *nonce == response.nonce);
-        let Some((_, requested_at)) = index.and_then(|index| self.outstanding_nonces.remove(index))
-        else {
+            .position(|request| request.nonce == response.nonce);
+        let Some(request) = index.and_then(|index| self.outstanding_requests.remove(index)) else {
             return false;
         };
         self.has_connection_failed = false;
         self.last_round_trip = cx
             .now
-            .saturating_duration_since(requested_at)
+            .saturating_duration_since(request.sent_at)
             .min(GAP_TIMEOUT);
         let is_fast = self.last_round_trip < cx.gossip.timing().probe_interval;
         let batch_bytes = if is_fast {
@@ -498,6 +503,6 @@ impl SyncScheduler {
         self.batch_bytes = batch_bytes.clamp(BATCH_BYTES_MIN, BATCH_BYTES_MAX);
         history.adopt_floors(cx.now, &response.floors, FloorTrust::Verified);
         inbox.handle_peer_contact(cx);
-        exchange::apply_response(cx, inbox, history, (&message.from, requested_at), response)
+        exchange::apply_response(cx, inbox, history, (&message.from, request), response)
     }
 }

@@ -10,6 +10,7 @@ use std::cell::Cell;
 use super::*;
 use crate::gossip::codec::extension::RecordType;
 use crate::gossip::codec::stream::encode_request;
+use crate::serf::delivery::push_sender;
 use crate::serf::message::records::{push_uint_record, read_uints};
 use crate::serf::message::{StateItem, StateReader};
 
@@ -126,6 +127,59 @@ fn response_without_a_matching_nonce_moves_no_cursor() {
     assert_eq!(read_stat(&fixture, "invalid_messages"), 0);
     receive_event(&mut fixture, [7, 1], 1);
     assert_eq!(drain_delivered_ltimes(&mut fixture), [1]);
+}
+
+/// Longer than a summary lists a cursor explicitly. Afterward, only the digest covers the cursor.
+const HEAD_EXPIRY_WAIT: Duration = Duration::from_secs(11);
+
+/// Passes `peer`'s current summary of its cursors to the node, as a push/pull from `n2` does.
+fn receive_summary(fixture: &mut Fixture, peer: &Fixture) {
+    let (serf, peer, mut records) = (&mut fixture.serf, &peer.serf, Vec::new());
+    push_sender(&mut records, "n2");
+    peer.delivery
+        .encode_summary(&peer.cx, &peer.history, &mut records);
+    serf.delivery
+        .handle_push_pull_records(&mut serf.cx, Extensions::new(&records));
+}
+
+#[test]
+fn equal_digest_confirms_local_events() {
+    let (mut sender, mut peer) = (Fixture::new(), Fixture::new());
+    let event_ids = [(); 2].map(|()| send_event(&mut sender));
+    // With only the first event, the peer's digest differs, and does not reveal which event is missing.
+    for (event_id, unconfirmed_count) in event_ids.into_iter().zip([2, 0]) {
+        receive_event(&mut peer, event_id, event_id[1]);
+        peer.advance(HEAD_EXPIRY_WAIT);
+        peer.serf.handle_timeout(peer.now);
+        receive_summary(&mut sender, &peer);
+        let has_failed_members = true;
+        let handover = sender
+            .serf
+            .delivery
+            .handover(&sender.serf.cx, has_failed_members);
+        assert_eq!(handover.unconfirmed_count, unconfirmed_count);
+    }
+}
+
+#[test]
+fn new_member_is_sent_stale_events_only_if_they_are_unconfirmed() {
+    let (mut sender, mut peer) = (Fixture::new(), Fixture::new());
+    let [confirmed_id, _, _] = [(); 3].map(|()| send_event(&mut sender));
+    receive_event(&mut peer, confirmed_id, 1);
+    receive_summary(&mut sender, &peer);
+    sender.advance(Duration::from_secs(5));
+    // A sync request from `n3` to `me` without cursors, for up to 65,535 bytes of events from the last 127 ms.
+    let bytes = &encode_request(b"\x01\xa3\xa2n3\x02\xa3\xa2me\x03\xa5\x01\x7f\xcd\xff\xff");
+    let (now, stream, from) = (sender.now, StreamId::inbound(0), addr(3));
+    let serf = &mut sender.serf;
+    serf.handle_network(now, NetworkEvent::Accepted { stream, from });
+    serf.handle_network(now, NetworkEvent::Received { stream, bytes });
+    let reply = std::iter::from_fn(|| serf.poll_network()).find_map(|command| match command {
+        NetworkCommand::Write { stream: id, bytes } if id == stream => Some(bytes),
+        _ => None,
+    });
+    let reply = String::from_utf8_lossy(&reply.unwrap()).into_owned();
+    assert_eq!(reply.matches("local").count(), 2);
 }
 
 #[test]

@@ -80,6 +80,28 @@ fn leave_waits_for_a_short_partition_to_heal() {
 }
 
 #[test]
+fn member_that_joined_after_the_events_passes_them_on() {
+    let mut scenario = Scenario::new(30, 3);
+    scenario.sim.network.set_partition_mask(2, 2);
+    scenario.send_at_interval(&[2], 3, MILLISECOND);
+    // Wait until the events are no longer gossiped.
+    scenario.run(15 * SECOND);
+    scenario.start_node(3);
+    scenario.sim.network.set_partition_mask(3, 2);
+    scenario.sim.join(3, 2);
+    scenario.run(3 * SECOND);
+    assert_eq!(scenario.leave(2), OperationOutcome::Left);
+    scenario.destroy_node(2);
+    scenario.sim.network.heal();
+    scenario.sim.join(3, 0);
+    scenario.run(10 * SECOND);
+    assert_eq!(
+        [0, 1, 3].map(|node| scenario.history.delivered_count(node)),
+        [3, 3, 0]
+    );
+}
+
+#[test]
 fn leave_reports_nothing_if_no_member_lacks_events() {
     let mut scenario = Scenario::new(27, 3);
     scenario.send_at_interval(&[0, 1], 5, SECOND);
