@@ -41,6 +41,20 @@ fn batched_messages_are_processed_in_send_order() {
 }
 
 #[test]
+fn rumors_in_one_packet_are_processed_in_broadcast_order() {
+    let mut fixture = Fixture::with_unprobed_peers(1);
+    // The queue orders rumors by length, which must not affect their order in the packet.
+    for text in ["1", "222", "33"] {
+        fixture.broadcast(BroadcastKind::Events, text.as_bytes());
+    }
+    fixture.advance(Duration::from_secs(3));
+    let mut received = drain_user_messages_to(&mut fixture, 2);
+    received.retain(|packet| !packet.is_empty());
+    received.dedup();
+    assert_eq!(received, ["1 222 33"]);
+}
+
+#[test]
 fn newcomer_is_not_sent_events_or_queries_from_before_it_joined() {
     let mut fixture = Fixture::with_unprobed_peers(1);
     fixture.send_direct(b"local");
