@@ -156,10 +156,17 @@ fn stream_limit_evicts_idle_streams_first() {
             }
         }
         assert_eq!(fixture.drain_commands(), []);
-        let new_stream = accept_stream(&mut fixture, 1000);
+        let new_stream = StreamId::inbound(1000);
+        fixture.handle_network(NetworkEvent::Accepted {
+            stream: new_stream,
+            from: addr(51),
+        });
         let stream = StreamId::inbound(evicted_index);
         assert_eq!(fixture.drain_commands(), [NetworkCommand::Reset { stream }]);
         assert_eq!(fixture.gossip.counters().streams_refused, 1);
+        let rejections = fixture.gossip.rejections().iter();
+        let rejected_peers: Vec<_> = rejections.map(|rejection| rejection.source).collect();
+        assert_eq!(rejected_peers, [addr(50).ip()]);
         let bytes = sealed_push_pull(&fixture, StreamRole::Initiator, false, &[]);
         receive_bytes(&mut fixture, new_stream, &bytes);
         assert_eq!(

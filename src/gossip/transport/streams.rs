@@ -199,10 +199,11 @@ impl StreamTable {
             // Prefer a stream that has sent nothing, and among equals the oldest.
             let victim = incomplete
                 .min_by_key(|(_, stream)| (!stream.received_nothing, stream.progress.opened_at()));
+            let rejected_peer = victim.map_or(from, |(_, stream)| stream.peer);
             let victim = victim.map(|(id, _)| *id);
             cx.counters.streams_refused += 1;
             cx.rejections
-                .add(cx.now, from, Transport::Stream, Reason::TooMany);
+                .add(cx.now, rejected_peer, Transport::Stream, Reason::TooMany);
             let Some(victim) = victim else {
                 return cx.queue_command(NetworkCommand::Reset { stream: id });
             };
