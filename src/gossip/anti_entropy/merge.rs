@@ -122,7 +122,8 @@ impl MergeQueue {
         !self.queue.is_empty() && !self.is_paused
     }
 
-    /// Whether the queue has no capacity for another state.
+    /// Whether the queue has no capacity for another state. Incoming push/pulls take at most [`PUSH_PULLS_MAX`] slots,
+    /// so one more slot is left for a push/pull that this node has started.
     pub(crate) fn is_full(&self) -> bool {
         self.queue.len() > PUSH_PULLS_MAX
     }

@@ -9,7 +9,7 @@ use super::{NODE_BYTES_MAX, scan_object};
 use crate::gossip::codec::extension::Extensions;
 use crate::gossip::codec::message::{MembershipUpdate, PushPullHeader, WireError};
 use crate::util::lossless;
-use crate::util::msgpack::frame::FrameScanner;
+use crate::util::msgpack::frame::{FrameScanner, split_text};
 
 /// The full state that a peer sent in a push/pull. Holds the raw bytes and decodes nodes lazily.
 #[derive(Debug, Default)]
@@ -107,16 +107,18 @@ impl RemoteState {
         })
     }
 
-    /// Whether a node with this name is listed. Searches for the encoded name, preceded by the last byte of its
-    /// MessagePack length prefix, because decoding thousands of nodes is slow.
+    /// Whether a node with this name is listed. Searches the raw bytes for the `Name` field, because decoding
+    /// thousands of nodes is slow. A tag that is also called `Name` and has this value causes a false positive.
     pub fn contains_node(&self, name: &str) -> bool {
+        const NAME_KEY: &[u8] = b"\xa4Name";
         let name = lossless::to_bytes(name);
-        // A string shorter than 32 bytes has the one-byte prefix `0xa0 | len`. Longer prefixes end with the low byte
-        // of the length.
-        let length_byte = name.len() as u8 | if name.len() < 32 { 0xa0 } else { 0 };
         let encoded_nodes = self.bytes.get(self.node_cursor..self.user_state_start);
-        let mut windows = encoded_nodes.unwrap_or_default().windows(name.len() + 1);
-        windows.any(|window| window.split_first() == Some((&length_byte, &*name)))
+        let encoded_nodes = encoded_nodes.unwrap_or_default();
+        let windows = encoded_nodes.windows(NAME_KEY.len()).enumerate();
+        windows
+            .filter(|(_, window)| *window == NAME_KEY)
+            .filter_map(|(offset, _)| split_text(encoded_nodes.get(offset + NAME_KEY.len()..)?))
+            .any(|(listed_name, _)| *listed_name == *name)
     }
 
     /// The delegate's state.

@@ -542,3 +542,20 @@ fn contains_node_matches_exact_names_only() {
         [true, false, false, false, true, true, false, false, true]
     );
 }
+
+#[test]
+fn contains_node_ignores_tag_values_and_field_names() {
+    let node = MembershipUpdate {
+        node: "n9".into(),
+        // The tag `role=web`, as Serf encodes it.
+        meta: b"\xff\x81\xa4role\xa3web",
+        ..MembershipUpdate::default()
+    };
+    let mut state = Vec::new();
+    encode_push_pull(false, [node].into_iter(), b"", &mut state);
+    let Ok(StreamMessage::PushPull(state)) = decode_inbound(plain_config(), &state) else {
+        panic!("expected a push/pull");
+    };
+    let is_listed = ["n9", "web", "role", "Port"].map(|name| state.contains_node(name));
+    assert_eq!(is_listed, [true, false, false, false]);
+}
