@@ -135,7 +135,9 @@ fn run_rounds(session: &BenchSession, arguments: &Arguments, plans: &[Plan]) -> 
         (ReportFormat::Json, runs) => to_json(&runs)?,
         (ReportFormat::Text, runs) => report::render_table(runs, plans.len()),
     });
-    if let (Some(file), Some(last_run)) = (histogram_file, runs.last()) {
+    // The histogram and the thresholds cover only the first plan. The agents in `-compare` are just baselines.
+    let main_agent_runs = runs.iter().step_by(plans.len());
+    if let (Some(file), Some(last_run)) = (histogram_file, main_agent_runs.clone().next_back()) {
         file.write(&report::render_hgrm(last_run))?;
     }
     for (run_number, run) in (1..).zip(&runs) {
@@ -146,8 +148,6 @@ fn run_rounds(session: &BenchSession, arguments: &Arguments, plans: &[Plan]) -> 
             }
         }
     }
-    // Thresholds apply only to the runs of the first plan. The agents in `-compare` are just baselines.
-    let main_agent_runs = runs.iter().step_by(plans.len());
     let violations: Vec<_> = main_agent_runs
         .flat_map(|run| session.threshold_violations(run))
         .collect();

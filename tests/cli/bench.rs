@@ -534,6 +534,34 @@ fn runs_can_be_repeated_compared_and_split_into_intervals() {
     assert!(matches!(interval_end.parse(), Ok(0.1..=1.0)), "{report}");
 }
 
+#[test]
+fn histogram_of_a_comparison_covers_the_main_agent() {
+    let agents = [(); 2].map(|()| Agent::start(AgentKind::Serfling, &[]));
+    let dir = tempfile::tempdir().expect("a temporary directory");
+    let histogram_path = dir.path().join("times.hgrm");
+    let compare_flag = format!("-compare={}", rpc_address(&agents[1]));
+    let histogram_flag = format!("-histogram={}", histogram_path.display());
+    let flags = [
+        &compare_flag,
+        &histogram_flag,
+        "-repeat=1",
+        "-duration=200ms",
+        "stats",
+    ];
+    let runs = run_for_json_report(&rpc_address(&agents[0]), &flags);
+    // The runs are limited by time, so their request counts tell them apart.
+    let histogram = std::fs::read_to_string(histogram_path).expect("failed to read the histogram");
+    let last_row = histogram
+        .lines()
+        .next_back()
+        .expect("the histogram has rows");
+    let total_count = last_row
+        .split_whitespace()
+        .nth(2)
+        .and_then(|count| count.parse().ok());
+    assert_eq!(total_count, Some(report_count(&runs[0], "answered")));
+}
+
 /// Starts a one-minute benchmark, and returns once it has printed its first interval.
 fn start_long_run(agent: &Agent, workload: &str) -> std::process::Child {
     let mut command = Command::new(env!("CARGO_BIN_EXE_serfling"));
