@@ -13,7 +13,8 @@ use super::view::{JsonMetrics, LossyStr, MemberView, status_page, with_payload};
 use super::{ActiveResponse, HttpServer, PendingRequest, SSE_HEARTBEAT, blocking, lists};
 use crate::cluster::Cluster;
 use crate::model::{
-    ClusterError, EventFilter, KeyOperation, Operation, OperationOutcome, QueryRequest, Tags,
+    ClusterError, EventFilter, KeyOperation, KeyReport, Operation, OperationOutcome, QueryRequest,
+    Tags,
 };
 use crate::sessions::{PauseReason, RequestId, STATS_SECTIONS, SessionId, Sessions};
 use crate::util::lossless;
@@ -195,23 +196,7 @@ pub(super) fn operation_response(outcome: &OperationOutcome) -> Response {
         OperationOutcome::Keys {
             report,
             error: None,
-        } => {
-            // Report how many nodes have each key and use it as their primary key. Only a prefix of each key is exposed, which
-            // is enough to tell the keys apart.
-            let counts_by_prefix = |keys: &[(String, u64)]| -> serde_json::Map<_, _> {
-                let key_prefix =
-                    |key: &str| key.chars().take(KEY_PREFIX_CHARS).chain(['…']).collect();
-                sort::collect(
-                    keys.iter()
-                        .map(|(key, node_count)| (key_prefix(key), json!(node_count))),
-                )
-            };
-            Response::json(&json!([{
-                "Keys": counts_by_prefix(report.keys.as_deref().unwrap_or_default()),
-                "PrimaryKeys": counts_by_prefix(&report.primary_keys),
-                "NumNodes": report.nodes,
-            }]))
-        }
+        } => Response::json(&keyring_summary(report)),
         OperationOutcome::Done(Err(error))
         | OperationOutcome::Keys {
             error: Some(error), ..
@@ -222,6 +207,34 @@ pub(super) fn operation_response(outcome: &OperationOutcome) -> Response {
         } => Response::error("502 Bad Gateway", &failures.to_string()),
         OperationOutcome::Joined { count, .. } => Response::json(&json!({ "Joined": count })),
     }
+}
+
+/// Reports how many nodes have each encryption key, and how many use it as their primary key. A key is identified only
+/// by its prefix. Keys with the same prefix are numbered, as in `BwcH…` and `BwcH… (2)`.
+fn keyring_summary(report: &KeyReport) -> Value {
+    let installed_keys = report.keys.as_deref().unwrap_or_default();
+    let all_keys = installed_keys.iter().chain(&report.primary_keys);
+    let mut sorted_keys: Vec<&str> = all_keys.map(|(key, _)| key.as_str()).collect();
+    sort::by(&mut sorted_keys, Ord::cmp);
+    sorted_keys.dedup();
+    let rank = |text: &str| sorted_keys.partition_point(|key| *key < text);
+    let counts_by_label = |keys: &[(String, u64)]| {
+        let mut counts = serde_json::Map::new();
+        for (key, node_count) in keys {
+            let prefix: String = key.chars().take(KEY_PREFIX_CHARS).collect();
+            let label = match rank(key) - rank(&prefix) {
+                0 => format!("{prefix}…"),
+                index => format!("{prefix}… ({})", index + 1),
+            };
+            counts.insert(label, (*node_count).into());
+        }
+        counts
+    };
+    json!([{
+        "Keys": counts_by_label(installed_keys),
+        "PrimaryKeys": counts_by_label(&report.primary_keys),
+        "NumNodes": report.nodes,
+    }])
 }
 
 /// Maps a cluster error to an HTTP error response.

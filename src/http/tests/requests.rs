@@ -166,9 +166,12 @@ fn history_covers_time_since_startup() {
 }
 
 #[test]
-fn keyring_shows_only_key_prefixes() {
+fn keyring_shows_only_key_prefixes_and_numbers_equal_ones() {
     let mut config = standalone_config("n1");
-    config.gossip.envelope.keyring = Some(Keyring::new(Key::new(&[7; 16]).unwrap()));
+    // The keys differ only after the prefix.
+    let mut keyring = Keyring::new(Key::new(&[7; 32]).unwrap());
+    keyring.install(Key::new(&[7; 16]).unwrap()).unwrap();
+    config.gossip.envelope.keyring = Some(keyring);
     let mut fixture = Fixture::with_cluster(
         rpc::Config::default(),
         standalone_node(Instant::now(), config),
@@ -176,11 +179,11 @@ fn keyring_shows_only_key_prefixes() {
     let id = fixture.start_request("GET /v1/operator/keyring", "", "");
     fixture.advance(Duration::from_secs(60));
     let keyring = parse_responses(&fixture.drain_output(id))[0].json();
-    // The first four base64 characters of the key.
-    let keys = json!({"BwcH…": 1});
+    // The first four base64 characters of each key.
+    let (keys, primary_keys) = (json!({"BwcH…": 1, "BwcH… (2)": 1}), json!({"BwcH… (2)": 1}));
     assert_eq!(
         keyring,
-        json!([{"Keys": keys, "PrimaryKeys": keys, "NumNodes": 1}])
+        json!([{"Keys": keys, "PrimaryKeys": primary_keys, "NumNodes": 1}])
     );
 }
 
