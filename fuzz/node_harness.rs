@@ -14,6 +14,7 @@
 mod initial_push_pull;
 
 use std::collections::HashSet;
+use std::io::ErrorKind;
 use std::net::{IpAddr, SocketAddr};
 use std::time::{Duration, Instant};
 
@@ -513,7 +514,7 @@ impl Fixture {
             match command {
                 // There are no real peers, so every connection is refused.
                 NetworkCommand::Connect { stream, .. } => {
-                    let error = Some("connection refused".to_owned());
+                    let error = Some(ErrorKind::ConnectionRefused.into());
                     self.serf
                         .handle_network(now, NetworkEvent::Closed { stream, error });
                 }
@@ -544,7 +545,7 @@ impl Fixture {
             let result = match file_command {
                 FileCommand::Keyring(_) => Ok(()),
                 FileCommand::Tags(_) | FileCommand::Snapshot(_) => {
-                    Err(std::io::ErrorKind::StorageFull.into())
+                    Err(ErrorKind::StorageFull.into())
                 }
             };
             self.serf.handle_file_written(self.now, result);

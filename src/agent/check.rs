@@ -27,11 +27,12 @@ use crate::model::JoinAddress;
 use crate::node::files::{check_replaceable, check_unlocked, error_with_path, is_unwritable};
 use crate::node::{ServerError, exposure_warning};
 use crate::reactor::socket::PacketSocket;
-use crate::reactor::{GossipPort, Listener, bind, system_random};
+use crate::reactor::{GossipPort, Listener, system_random};
 use crate::rpc::Service;
 use crate::serf::Serf;
 use crate::util::address::{DEFAULT_GOSSIP_PORT, HostPort, RpcAddr};
 use crate::util::keepalive::connect_to_first;
+use crate::util::os_error::os_error_message;
 use crate::util::secret::Secret;
 
 /// Timeout for connecting to another agent.
@@ -59,7 +60,7 @@ impl ConfigReport {
         if let Some(path) = path
             && let Err(error) = check_replaceable(path)
         {
-            let (path, reason) = (path.display(), bind::os_error_message(&error));
+            let (path, reason) = (path.display(), os_error_message(&error));
             let warning = format!("{description} cannot be saved to {path}: {reason}");
             self.warnings.push(warning);
         }
@@ -197,7 +198,7 @@ impl ConfigReport {
         }
         for (protocol, address) in &config.collectors {
             if let Err(error) = address.resolve() {
-                let (option, reason) = (protocol.option_name(), bind::os_error_message(&error));
+                let (option, reason) = (protocol.option_name(), os_error_message(&error));
                 self.warnings.push(format!(
                     "{option} {address}: {reason}; the agent will keep retrying"
                 ));
@@ -309,7 +310,7 @@ fn failures_if_all_unreachable(
     }
     let reasons = failures
         .iter()
-        .map(|(address, error)| format!("{address}: {}", bind::os_error_message(error)));
+        .map(|(address, error)| format!("{address}: {}", os_error_message(error)));
     let reasons = reasons.collect::<Vec<_>>().join(", ");
     failures.pop().map(|(_, error)| (reasons, error))
 }

@@ -9,9 +9,9 @@ use super::config::{ConfigFileError, OptionError};
 use crate::gossip::KeyringFileError;
 use crate::model::InvalidField;
 use crate::node::ServerError;
-use crate::reactor::bind;
 use crate::serf::SerfError;
 use crate::util::address::HostPort;
+use crate::util::os_error::os_error_message;
 
 /// Minimum file descriptor limit. With fewer descriptors, the agent could not open its sockets and files and still
 /// serve clients.
@@ -59,7 +59,7 @@ pub enum StartError {
     KeyNotInKeyring(PathBuf),
     #[error("cannot write the RPC address to {}: {source}", .path.display())]
     RpcAddressFile { path: PathBuf, source: io::Error },
-    #[error("event_handlers: cannot run {command}: {}", bind::os_error_message(.source))]
+    #[error("event_handlers: cannot run {command}: {}", os_error_message(.source))]
     HandlerNotExecutable { command: String, source: io::Error },
 
     #[error("cannot resolve the {role} address {address}: {source}{}", iface_flag_advice(.address, *.is_interface))]

@@ -19,7 +19,7 @@ use super::StartError;
 use super::config::Config;
 use crate::gossip::codec::keyring::{Key, Keyring};
 use crate::node::files::{FileAccess, regular_file, write_atomically};
-use crate::reactor::bind;
+use crate::util::os_error::os_error_message;
 
 /// Returns the initial keyring, or `None` if encryption is off. Problems that do not prevent startup are appended to
 /// `warnings`.
@@ -104,7 +104,7 @@ pub(super) fn persist_keyring(config: &Config, keyring: &Keyring) -> Option<Path
     match write_atomically(&path, json.as_bytes(), FileAccess::Secret) {
         Ok(()) => Some(path),
         Err(error) => {
-            let (path, reason) = (path.display(), bind::os_error_message(&error));
+            let (path, reason) = (path.display(), os_error_message(&error));
             warn!(
                 "agent: Cannot save key changes to {path}: {reason}; the agent will revert to encrypt_key after a restart"
             );

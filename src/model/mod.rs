@@ -32,7 +32,7 @@ pub use member::{
 pub use memory::MemoryBudget;
 pub use network::{
     Cidr, InvalidAddress, InvalidCidr, JoinAddress, NetworkCommand, NetworkEvent, ResolveError,
-    StreamId,
+    SocketError, StreamId,
 };
 pub use operation::{
     ClusterError, JoinFailures, KeyOperation, KeyReport, Operation, OperationId, OperationOutcome,

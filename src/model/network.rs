@@ -4,11 +4,13 @@
 //! [`NetworkEvent`]s. The driver is either the reactor, which uses real sockets, or the simulator.
 
 use std::fmt;
+use std::io;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 use std::str::FromStr;
 
 use super::task::{Task, TaskOutput};
 use crate::util::address::{AddrError, HostPort};
+use crate::util::os_error::os_error_message;
 
 /// Identifies a byte stream (a TCP connection) between this node and another.
 ///
@@ -98,8 +100,8 @@ pub enum NetworkEvent<'a> {
     PacketFailed {
         /// The peer's gossip address.
         to: SocketAddr,
-        /// A human-readable reason.
-        error: String,
+        /// Why the datagram could not be sent.
+        error: SocketError,
     },
     /// A hostname lookup completed.
     Resolved {
@@ -137,12 +139,58 @@ pub enum NetworkEvent<'a> {
     Closed {
         /// The ID from [`NetworkCommand::Connect`] or [`NetworkEvent::Accepted`].
         stream: StreamId,
-        /// A human-readable error, or `None` if the stream closed normally.
-        error: Option<String>,
+        /// Why the stream failed, or `None` if it closed normally.
+        error: Option<SocketError>,
     },
     /// The task of the last [`NetworkCommand::Compute`] has completed.
     Computed(TaskOutput),
 }
+
+/// Why a socket operation failed.
+///
+/// Unlike [`io::Error`], this type can be copied and compared, because it keeps only the error's kind and operating
+/// system code. It is displayed as Serf displays the error: in lowercase and without the code.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct SocketError {
+    kind: io::ErrorKind,
+    os_code: Option<i32>,
+}
+
+impl SocketError {
+    /// The category of the error.
+    pub const fn kind(self) -> io::ErrorKind {
+        self.kind
+    }
+}
+
+impl From<io::ErrorKind> for SocketError {
+    fn from(kind: io::ErrorKind) -> Self {
+        Self {
+            kind,
+            os_code: None,
+        }
+    }
+}
+
+impl From<&io::Error> for SocketError {
+    fn from(error: &io::Error) -> Self {
+        Self {
+            kind: error.kind(),
+            os_code: error.raw_os_error(),
+        }
+    }
+}
+
+impl fmt::Display for SocketError {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let error = self
+            .os_code
+            .map_or_else(|| self.kind.into(), io::Error::from_raw_os_error);
+        f.write_str(&os_error_message(&error))
+    }
+}
+
+impl std::error::Error for SocketError {}
 
 /// Why a hostname lookup failed. The messages match those of Go's resolver, which Serf reports.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
@@ -281,6 +329,14 @@ impl JoinAddress {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    #[cfg(target_os = "linux")]
+    fn socket_error_is_displayed_as_in_serf() {
+        let error = SocketError::from(&io::Error::from(rustix::io::Errno::CONNRESET));
+        assert_eq!(error.kind(), io::ErrorKind::ConnectionReset);
+        assert_eq!(error.to_string(), "connection reset by peer");
+    }
 
     #[test]
     fn cidr_contains_addresses_with_matching_prefix() {

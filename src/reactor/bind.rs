@@ -12,6 +12,7 @@ use rustix::io::Errno;
 use socket2::{Domain, Socket, Type};
 
 use crate::util::address::RpcAddr;
+use crate::util::os_error::os_error_message;
 
 /// Listen backlog, equal to Linux's default limit.
 const LISTEN_BACKLOG: i32 = 4096;
@@ -212,15 +213,6 @@ fn format_bind_error_with_hint(port: u16, port_kind: &str, error: &io::Error) ->
         _ => return os_error_message(error),
     };
     format!("{}: {hint}", os_error_message(error))
-}
-
-/// Formats an OS error as Serf does: in lowercase and without the error number.
-pub(crate) fn os_error_message(error: &io::Error) -> String {
-    let message = error.to_string();
-    let message = message.split(" (os error").next().unwrap_or(&message);
-    let mut chars = message.chars();
-    let lowercase_initial = chars.next().into_iter().flat_map(char::to_lowercase);
-    lowercase_initial.chain(chars).collect()
 }
 
 /// Lists the local addresses and their interfaces for an error message.

@@ -20,7 +20,7 @@ use super::helpers::{HelperPool, Resolver};
 use super::listener::Listener;
 use super::socket::{IoOutcome, PacketSocket, StreamSocket};
 use super::{bind, process};
-use crate::model::{NetworkCommand, NetworkEvent, StreamId, TaskOutput};
+use crate::model::{NetworkCommand, NetworkEvent, SocketError, StreamId, TaskOutput};
 use crate::sessions::Peer;
 use crate::util::time_slice::{Clock, ITERATION_SLICE};
 
@@ -201,7 +201,7 @@ impl NetworkDriver {
                     None => Err(io::ErrorKind::NotConnected.into()),
                 };
                 if let Err(error) = send_result {
-                    let error = bind::os_error_message(&error);
+                    let error = SocketError::from(&error);
                     sink(NetworkEvent::PacketFailed { to, error });
                 }
             }
@@ -378,7 +378,7 @@ impl NetworkDriver {
         if error.is_some_and(is_connection_refused) {
             sink(NetworkEvent::Refused { stream });
         } else {
-            let error = error.map(bind::os_error_message);
+            let error = error.map(SocketError::from);
             sink(NetworkEvent::Closed { stream, error });
         }
     }

@@ -6,6 +6,7 @@ pub(crate) mod backoff;
 pub(crate) mod keepalive;
 #[cfg(feature = "serf")]
 pub(crate) mod log_batch;
+pub(crate) mod os_error;
 #[cfg(feature = "serf")]
 pub(crate) mod token_bucket;
 

@@ -18,6 +18,7 @@ mod agent_driver;
 mod streams;
 
 use std::collections::HashMap;
+use std::io::ErrorKind;
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -29,8 +30,8 @@ use serfling::agent::config::Config;
 use serfling::cluster::Cluster;
 use serfling::log_ring::LogRing;
 use serfling::model::{
-    MemberStatus, NetworkCommand, NetworkEvent, Operation, OperationId, ResolveError, StreamId,
-    TaskOutput,
+    MemberStatus, NetworkCommand, NetworkEvent, Operation, OperationId, ResolveError, SocketError,
+    StreamId, TaskOutput,
 };
 use serfling::node::{Node, NodeEvent};
 use serfling::reactor::ChildEvent;
@@ -80,7 +81,7 @@ enum Input {
     Connected(StreamId),
     Received(StreamId, Vec<u8>),
     /// A stream has closed, with an error message if it did not close cleanly.
-    Closed(StreamId, Option<String>),
+    Closed(StreamId, Option<SocketError>),
     /// A connection attempt was refused because no process listens at the address.
     Refused(StreamId),
     /// The result of the DNS lookup with this request ID.
@@ -762,7 +763,7 @@ impl Simulation {
                 notify(NetworkEvent::Packet { from, payload });
             }
             Input::Unreachable(to) => {
-                let error = "connection refused".to_owned();
+                let error = ErrorKind::ConnectionRefused.into();
                 notify(NetworkEvent::PacketFailed { to, error });
             }
             Input::IncomingConnection { from, stream } => self.accept(node, from, stream),
@@ -926,7 +927,7 @@ impl Simulation {
                 );
             }
             NetworkCommand::Reset { stream } => {
-                let reset_error = Some("connection reset by peer".to_owned());
+                let reset_error = Some(ErrorKind::ConnectionReset.into());
                 self.close_stream(node, stream, reset_error);
             }
         }

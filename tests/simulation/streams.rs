@@ -1,11 +1,12 @@
 //! Simulated TCP streams. Data arrives in order, but may be fragmented or delayed by retransmission, and streams may
 //! break.
 
+use std::io::ErrorKind;
 use std::net::SocketAddr;
 use std::time::{Duration, Instant};
 
 use rand::RngExt;
-use serfling::model::{NetworkEvent, StreamId};
+use serfling::model::{NetworkEvent, SocketError, StreamId};
 
 use super::{Input, Simulation};
 use crate::network::{SEGMENT_RTO, SYN_RTO};
@@ -21,8 +22,8 @@ pub(super) struct StreamEndpoint {
 }
 
 /// The error with which a reset stream closes.
-fn reset_error() -> Option<String> {
-    Some("connection reset by peer".to_owned())
+fn reset_error() -> Option<SocketError> {
+    Some(ErrorKind::ConnectionReset.into())
 }
 
 impl Simulation {
@@ -150,7 +151,12 @@ impl Simulation {
 
     /// Closes one end of a stream, with a reset if `error` is set. The peer is notified after all data has arrived.
     /// A lost FIN is retransmitted, but a lost reset is not.
-    pub(super) fn close_stream(&mut self, node: usize, stream: StreamId, error: Option<String>) {
+    pub(super) fn close_stream(
+        &mut self,
+        node: usize,
+        stream: StreamId,
+        error: Option<SocketError>,
+    ) {
         let Some(end) = self.streams.remove(&(node, stream)) else {
             return;
         };

@@ -1,5 +1,7 @@
 //! Tests of a node's first streams: dialing, the nonce challenge, the push/pull of a join, and the first contact.
 
+use std::io::ErrorKind;
+
 use super::stream_helpers::{
     accept_stream, ack_challenge, alive_node, decode_stream, receive_bytes, run_until_event,
     sealed_push_pull, written_bytes,
@@ -158,7 +160,7 @@ fn resolved_addresses_are_dialed_concurrently() {
     assert_eq!(fixture.drain_commands(), [(0, 7), (1, 8)].map(connect));
     fixture.handle_network(NetworkEvent::Closed {
         stream: StreamId::outbound(0),
-        error: Some("connection refused".to_owned()),
+        error: Some(ErrorKind::ConnectionRefused.into()),
     });
     // The second address accepts the connection but does not respond.
     let stream = StreamId::outbound(1);

@@ -1,6 +1,7 @@
 //! Tests of join scheduling: no join can starve another.
 
 use std::collections::BTreeSet;
+use std::io::ErrorKind;
 
 use proptest::prelude::*;
 
@@ -234,7 +235,7 @@ impl JoinModel {
                         *index.get(&self.streams.iter().copied().collect::<Vec<_>>());
                     self.streams.remove(&stream_index);
                     let stream = StreamId::outbound(stream_index);
-                    let error = Some("refused".to_owned());
+                    let error = Some(ErrorKind::ConnectionRefused.into());
                     let closed = NetworkEvent::Closed { stream, error };
                     self.fixture.handle_network(closed);
                 }

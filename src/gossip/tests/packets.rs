@@ -3,6 +3,7 @@
 
 use std::collections::BTreeSet;
 use std::convert::Infallible;
+use std::io::ErrorKind;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
@@ -239,7 +240,7 @@ fn unreachable_receiver_is_retried_without_blocking_others() {
     while !streams.is_empty() {
         attempt_count += streams.iter().filter(|(_, to)| *to == addr(2)).count();
         for (stream, _) in streams {
-            let error = Some("no route to host".to_owned());
+            let error = Some(ErrorKind::HostUnreachable.into());
             let closed = NetworkEvent::Closed { stream, error };
             fixture.handle_network(closed);
         }

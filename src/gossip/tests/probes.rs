@@ -1,5 +1,7 @@
 //! Tests of the failure detector: direct, indirect and TCP probes, suspicion timeouts, and the local health score.
 
+use std::io::ErrorKind;
+
 use super::*;
 use crate::gossip::codec::message::{NodeState, Ping};
 use crate::model::StreamId;
@@ -178,7 +180,7 @@ fn tcp_ack_completes_probe_and_switches_events_to_streams() {
 fn send_failure_starts_indirect_probes_immediately() {
     let mut fixture = Fixture::with_peers(6);
     let (to, _) = advance_to_next_probe(&mut fixture);
-    let error = "network is unreachable".to_owned();
+    let error = ErrorKind::NetworkUnreachable.into();
     fixture.handle_network(NetworkEvent::PacketFailed { to, error });
     let indirect_pings = fixture
         .drain_messages()

@@ -30,7 +30,7 @@ use crate::gossip::context::Context;
 use crate::gossip::diagnostics::journal::TcpOutcome;
 use crate::gossip::diagnostics::rejections::{Reason, Transport};
 use crate::gossip::timing::Timer;
-use crate::model::{NetworkCommand, StreamId, Task, TaskOutput};
+use crate::model::{NetworkCommand, SocketError, StreamId, Task, TaskOutput};
 use crate::util::timer_wheel::TimerKey;
 
 /// Maximum number of inbound streams, if the memory budget allows that many connections.
@@ -70,7 +70,7 @@ struct Stream {
     /// True until the first bytes arrive.
     received_nothing: bool,
     /// `Some` once the connection has closed, with the error if it failed. Buffered input must still be processed.
-    close_status: Option<Option<String>>,
+    close_status: Option<Option<SocketError>>,
 }
 
 /// The open inbound and outbound streams.

@@ -1,5 +1,7 @@
 //! Tests for the `members-filtered`, `join`, `stats` and `leave` commands.
 
+use std::io::ErrorKind;
+
 use super::*;
 use crate::model::{Member, MemberStatus, NetworkCommand, NetworkEvent, StreamId};
 use crate::node::NodeEvent;
@@ -137,7 +139,7 @@ fn pending_join_blocks_only_its_own_client() {
     // Fail the join's connection attempt, which completes the join and unblocks the queued `members` request.
     let event = NetworkEvent::Closed {
         stream: StreamId::outbound(0),
-        error: Some("connection refused".into()),
+        error: Some(ErrorKind::ConnectionRefused.into()),
     };
     fixture
         .node

@@ -1,6 +1,8 @@
 //! Tests of joins, whether a client requests them or the node starts them itself through its seeds (configured
 //! addresses), and of canceled operations.
 
+use std::io::ErrorKind;
+
 use super::*;
 
 fn join_operation(addresses: &[&str]) -> Operation {
@@ -92,7 +94,7 @@ fn failed_join_broadcasts_no_intent() {
     fixture.add_member("n2", 2);
     let operation_id = fixture.start(join_operation(&["10.0.0.8:77"]));
     for (stream, _) in drain_opened_streams(&mut fixture) {
-        let error = Some("connection refused".to_owned());
+        let error = Some(ErrorKind::ConnectionRefused.into());
         let closed = NetworkEvent::Closed { stream, error };
         fixture.serf.handle_network(fixture.now, closed);
     }
@@ -148,7 +150,7 @@ fn seed_failure_and_first_response_are_reported_once() {
     for _ in 0..10 {
         fixture.advance(Duration::from_secs(3));
         for (stream, _) in drain_opened_streams(&mut fixture) {
-            let error = Some("connection refused".to_owned());
+            let error = Some(ErrorKind::ConnectionRefused.into());
             let closed = NetworkEvent::Closed { stream, error };
             fixture.serf.handle_network(fixture.now, closed);
         }

@@ -3,6 +3,7 @@
 //! Every failure is counted. The failure of an outbound stream is also reported to the component that opened it, and
 //! the peer of an inbound stream gets an error message if it can still receive one.
 
+use std::io::ErrorKind;
 use std::net::SocketAddr;
 
 use log::{debug, error};
@@ -14,7 +15,7 @@ use crate::gossip::context::Context;
 use crate::gossip::diagnostics::journal::TcpOutcome;
 use crate::gossip::diagnostics::rejections::{Reason, Transport};
 use crate::gossip::timing::Timer;
-use crate::model::StreamId;
+use crate::model::{SocketError, StreamId};
 
 impl Stream {
     /// Determines at which point a failed stream broke down, for the diagnostic journal.
@@ -38,12 +39,17 @@ impl StreamTable {
     pub(crate) fn handle_refused(&mut self, cx: &mut Context, id: StreamId) {
         if let Some(stream) = self.streams.get_mut(&id) {
             stream.tcp_outcome = Some(TcpOutcome::Refused);
-            self.handle_closed(cx, id, Some("connection refused".to_owned()));
+            self.handle_closed(cx, id, Some(ErrorKind::ConnectionRefused.into()));
         }
     }
 
     /// Handles a connection that was closed or failed.
-    pub(crate) fn handle_closed(&mut self, cx: &mut Context, id: StreamId, error: Option<String>) {
+    pub(crate) fn handle_closed(
+        &mut self,
+        cx: &mut Context,
+        id: StreamId,
+        error: Option<SocketError>,
+    ) {
         if let Some(stream) = self.streams.get_mut(&id) {
             stream.close_status = Some(error);
             self.finish_if_drained(cx, id);
@@ -56,25 +62,24 @@ impl StreamTable {
             return;
         };
         let is_drained = !stream.reader.has_pending_work() && !stream.reader.awaits_task();
-        let Some(error) = stream.close_status.as_ref().filter(|_| is_drained) else {
+        let Some(error) = stream.close_status.filter(|_| is_drained) else {
             return;
         };
+        let peer = stream.peer;
         // `None` means that the stream has ended normally.
-        let error = match (&stream.state, error.as_deref()) {
+        let error = match (&stream.state, error) {
             (StreamState::Responding, _) => return,
             // A peer that connects and closes without sending data is only checking that the port is open.
             (StreamState::ReadingRequest, None) if stream.received_nothing => None,
             (StreamState::Closing, _) => None,
-            (_, error) if !stream.is_connected => {
-                let peer = stream.peer;
-                let error = error.unwrap_or("connection closed");
-                Some(format!("dial tcp {peer}: connect: {error}"))
-            }
+            (_, Some(error)) if !stream.is_connected => Some(format!("dial tcp {peer}: connect: {error}")),
+            (_, None) if !stream.is_connected => Some(format!("dial tcp {peer}: connect: connection closed")),
             (StreamState::AwaitingResponse(StreamPurpose::PushPull(_) | StreamPurpose::NonceChallenge { .. }), None) => Some(
                 "EOF: the peer closed the connection without responding; it may use a different encryption key or label"
                     .to_owned(),
             ),
-            (_, error) => Some(error.unwrap_or("EOF").to_owned()),
+            (_, Some(error)) => Some(error.to_string()),
+            (_, None) => Some("EOF".to_owned()),
         };
         match error {
             Some(error) => self.abort_with_error(cx, id, Reason::Unfinished, &error),

@@ -1,0 +1,12 @@
+//! Formats operating system errors for messages that match Serf's.
+
+use std::io;
+
+/// Formats an OS error as Serf does: in lowercase and without the error number.
+pub(crate) fn os_error_message(error: &io::Error) -> String {
+    let message = error.to_string();
+    let message = message.split(" (os error").next().unwrap_or(&message);
+    let mut chars = message.chars();
+    let lowercase_initial = chars.next().into_iter().flat_map(char::to_lowercase);
+    lowercase_initial.chain(chars).collect()
+}
