@@ -38,7 +38,7 @@ use self::index::{Candidates, NameIndex};
 use self::name::{NameTarget, QueryName};
 use self::request::Request;
 use crate::cluster::Cluster;
-use crate::model::{InvalidField, Member, MemberStatus};
+use crate::model::{InvalidField, InvalidValue, Member, MemberStatus};
 use crate::sessions::{SessionId, Sessions};
 use crate::util::lossless;
 use crate::wire::dns::{CompressedRecord, Name, Rdata, labels, name_from_labels, name_from_text};
@@ -88,9 +88,10 @@ impl DnsServer {
     pub fn new(domain: &str, ttl: u32, rng: StdRng) -> Result<Self, InvalidField> {
         let domain = domain.strip_suffix('.').unwrap_or(domain);
         if domain.len() > DOMAIN_BYTES_MAX || !name::is_valid_host_name(domain) {
-            let reason = format!(
-                "{domain:?} is not a valid domain; use letters, digits, hyphens and dots, up to {DOMAIN_BYTES_MAX} bytes"
-            );
+            let reason = InvalidValue::MalformedDomain {
+                domain: domain.to_owned(),
+                bytes_max: DOMAIN_BYTES_MAX,
+            };
             return Err(InvalidField::new("dns_domain", reason));
         }
         let domain = domain.to_ascii_lowercase();

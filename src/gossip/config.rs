@@ -11,8 +11,8 @@ use super::codec::packet::PACKET_BYTES_RANGE;
 use super::timing::Timing;
 use crate::model::agent_error::NETWORK_NOT_ALLOWED;
 use crate::model::{
-    Cidr, InvalidField, MemoryBudget, NodeInfo, NodeInfoInterner, check_address, check_capacity,
-    check_name, check_within,
+    Cidr, InvalidField, InvalidValue, MemoryBudget, NodeInfo, NodeInfoInterner, check_address,
+    check_capacity, check_name, check_within,
 };
 
 /// Limits on unverified nodes, which have never acked a ping from this node.
@@ -70,8 +70,9 @@ impl GossipConfig {
         check_name("node.name", &node.name, NAME_BYTES_MAX)?;
         check_address("node.addr", node.socket_addr())?;
         check_within("node.meta", node.meta().len(), 0..=META_BYTES_MAX)?;
-        check_ip_allowed(&self.allowed_cidrs, node.addr).map_err(|reason| {
-            InvalidField::new("allowed_cidrs", format!("this node's own address {reason}"))
+        check_ip_allowed(&self.allowed_cidrs, node.addr).map_err(|_| {
+            let reason = InvalidValue::LocalAddressNotAllowed(node.addr.to_canonical());
+            InvalidField::new("allowed_cidrs", reason)
         })?;
         self.timing.validate()?;
         let packet_bytes = self.envelope.packet_bytes;

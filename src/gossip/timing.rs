@@ -7,7 +7,7 @@ use std::ops::RangeInclusive;
 use std::time::Duration;
 
 use super::membership::table::NodeId;
-use crate::model::{InvalidField, StreamId, check_within};
+use crate::model::{InvalidField, InvalidValue, StreamId, check_duration_within, check_within};
 use crate::util::timer_wheel::TimerWheel;
 
 /// Shortest valid interval or timeout. The timer wheel has millisecond resolution.
@@ -163,10 +163,10 @@ impl Timing {
             ("timing.stream_timeout", self.stream_timeout),
             ("timing.reconnect_interval", self.reconnect_interval),
         ] {
-            check_within(field, duration, TIMING_DURATION_MIN..=TIMING_DURATION_MAX)?;
+            check_duration_within(field, duration, TIMING_DURATION_MIN..=TIMING_DURATION_MAX)?;
         }
         let gossip_to_the_dead = self.gossip_to_the_dead;
-        check_within(
+        check_duration_within(
             "timing.gossip_to_the_dead",
             gossip_to_the_dead,
             Duration::ZERO..=TIMING_DURATION_MAX,
@@ -177,7 +177,7 @@ impl Timing {
             ("timing.retransmit_mult", self.retransmit_mult),
             ("timing.awareness_max", self.awareness_max),
         ] {
-            check_within(field, multiplier, 1..=FACTOR_MAX)?;
+            check_within(field, multiplier as usize, 1..=FACTOR_MAX as usize)?;
         }
         let fan_out_max = FACTOR_MAX as usize;
         check_within("timing.gossip_nodes", self.gossip_nodes, 1..=fan_out_max)?;
@@ -189,10 +189,10 @@ impl Timing {
             BROADCAST_RATE_RANGE,
         )?;
         if self.probe_timeout >= self.probe_interval {
-            let reason = format!(
-                "{:?} must be shorter than the probe_interval of {:?}, to leave time for indirect probes",
-                self.probe_timeout, self.probe_interval
-            );
+            let reason = InvalidValue::ProbeTimeoutTooLong {
+                timeout: self.probe_timeout,
+                interval: self.probe_interval,
+            };
             return Err(InvalidField::new("timing.probe_timeout", reason));
         }
         Ok(())

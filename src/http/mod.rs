@@ -43,7 +43,7 @@ use self::response::{Response, ResponseOptions, push_stream_head};
 use self::router::{Endpoint, Route, resolve_route};
 use self::streams::{EventStream, EventStreams};
 use crate::cluster::{Cluster, Output};
-use crate::model::{Event, InvalidField};
+use crate::model::{Event, InvalidField, InvalidValue};
 use crate::sessions::{CHEAP_REQUEST_BYTES_MAX, PauseReason, SessionId, Sessions};
 
 /// A comment line sent periodically on idle streams, so that proxies and routers do not drop the connection.
@@ -133,7 +133,7 @@ impl HttpServer {
             ("proxy_host_names", &config.proxy_host_names),
         ] {
             if names.iter().any(String::is_empty) {
-                return Err(InvalidField::new(field, "names must not be empty"));
+                return Err(InvalidField::new(field, InvalidValue::EmptyHostName));
             }
         }
         Ok(Self {

@@ -45,12 +45,14 @@ pub use stats::{GossipStats, HandlerStats, Histogram, RpcStats, StatValue, StatV
 pub(crate) use stats::{StatKind, StatSpec};
 pub use tags::{Tags, TagsError};
 pub use task::{Task, TaskOutput};
-#[cfg(any(feature = "reactor", feature = "serf"))]
-pub use validation::InvalidField;
 #[cfg(feature = "reactor")]
 pub(crate) use validation::check_auth_token;
+#[cfg(any(feature = "reactor", feature = "serf"))]
+pub use validation::{InvalidField, InvalidValue};
 #[cfg(feature = "serf")]
-pub(crate) use validation::{check_address, check_delay, check_name, check_within};
+pub(crate) use validation::{
+    check_address, check_delay, check_duration_within, check_name, check_within,
+};
 #[cfg(any(feature = "reactor", feature = "serf"))]
 pub(crate) use validation::{check_capacity, check_duration};
 #[cfg(any(feature = "reactor", feature = "serf"))]

@@ -1,10 +1,13 @@
 //! Validation of the configurations that applications supply. Each error identifies the offending field.
 
-use std::fmt::Debug;
+use std::net::IpAddr;
 #[cfg(feature = "serf")]
 use std::net::SocketAddr;
 use std::ops::RangeInclusive;
 use std::time::Duration;
+
+use super::agent_error::NETWORK_NOT_ALLOWED;
+use crate::util::address::AddrError;
 
 /// Maximum configurable duration. This is Go's maximum `time.Duration`, about 292 years, so every value that is valid
 /// in a Serf configuration file is accepted.
@@ -18,27 +21,124 @@ pub struct InvalidField {
     /// The path to the field, such as `timing.probe_interval`.
     pub field: &'static str,
     /// Why the value is invalid.
-    pub reason: String,
+    pub reason: InvalidValue,
 }
 
 impl InvalidField {
-    pub(crate) fn new(field: &'static str, reason: impl Into<String>) -> Self {
-        let reason = reason.into();
+    pub(crate) const fn new(field: &'static str, reason: InvalidValue) -> Self {
         Self { field, reason }
     }
 }
 
-/// Checks that a value is within bounds.
-pub(crate) fn check_within<T: PartialOrd + Debug>(
+/// Why the value of a configuration field is invalid.
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+#[non_exhaustive]
+pub enum InvalidValue {
+    /// A number is outside the allowed range.
+    #[error("must be between {min} and {max}, got {value}")]
+    NumberOutOfRange {
+        /// The rejected value.
+        value: usize,
+        /// The smallest allowed value.
+        min: usize,
+        /// The largest allowed value.
+        max: usize,
+    },
+    /// A duration is outside the allowed range.
+    #[error("must be between {min:?} and {max:?}, got {value:?}")]
+    DurationOutOfRange {
+        /// The rejected value.
+        value: Duration,
+        /// The shortest allowed duration.
+        min: Duration,
+        /// The longest allowed duration.
+        max: Duration,
+    },
+    /// The probe timeout is not shorter than the probe interval.
+    #[error(
+        "{timeout:?} must be shorter than the probe_interval of {interval:?}, to leave time for indirect probes"
+    )]
+    ProbeTimeoutTooLong {
+        /// The rejected probe timeout.
+        timeout: Duration,
+        /// The probe interval.
+        interval: Duration,
+    },
+    /// A node name is empty.
+    #[error("must not be empty")]
+    EmptyName,
+    /// A node name is too long.
+    #[error("must be at most {bytes_max} bytes, got {len}")]
+    NameTooLong {
+        /// The length of the name, in bytes.
+        len: usize,
+        /// The maximum length, in bytes.
+        bytes_max: usize,
+    },
+    /// A node name contains a control character.
+    #[error("must not contain control characters")]
+    ControlCharacter,
+    /// A list of host names contains an empty name.
+    #[error("names must not be empty")]
+    EmptyHostName,
+    /// An auth token is set, but empty.
+    #[error("must not be empty; use None to disable authentication")]
+    EmptyAuthToken,
+    /// A DNS domain is malformed or too long.
+    #[error(
+        "{domain:?} is not a valid domain; use letters, digits, hyphens and dots, up to {bytes_max} bytes"
+    )]
+    MalformedDomain {
+        /// The rejected domain.
+        domain: String,
+        /// The maximum length, in bytes.
+        bytes_max: usize,
+    },
+    /// An address cannot be parsed.
+    #[error(transparent)]
+    MalformedAddress(AddrError),
+    /// An advertised address is the unspecified address or a multicast address.
+    #[error("{0} is not a unicast address")]
+    NotUnicast(IpAddr),
+    /// An advertised address has port 0.
+    #[error("port 0 is not reachable; bind first, then pass the assigned port")]
+    PortZero,
+    /// The allowed networks exclude this node's own address.
+    #[error("this node's own address {0} {NETWORK_NOT_ALLOWED}")]
+    LocalAddressNotAllowed(IpAddr),
+    /// A snapshot path is set, but the snapshot has not been loaded.
+    #[error("the file is not open; Server::serf opens it")]
+    SnapshotNotOpen,
+    /// A file is configured on a platform other than Unix.
+    #[error("files are not supported on this platform")]
+    FilesUnsupported,
+}
+
+/// Checks that a number is within bounds.
+pub(crate) fn check_within(
     field: &'static str,
-    value: T,
-    bounds: RangeInclusive<T>,
+    value: usize,
+    bounds: RangeInclusive<usize>,
 ) -> Result<(), InvalidField> {
     if bounds.contains(&value) {
         return Ok(());
     }
     let (min, max) = bounds.into_inner();
-    let reason = format!("must be between {min:?} and {max:?}, got {value:?}");
+    let reason = InvalidValue::NumberOutOfRange { value, min, max };
+    Err(InvalidField::new(field, reason))
+}
+
+/// Checks that a duration is within bounds.
+pub(crate) fn check_duration_within(
+    field: &'static str,
+    value: Duration,
+    bounds: RangeInclusive<Duration>,
+) -> Result<(), InvalidField> {
+    if bounds.contains(&value) {
+        return Ok(());
+    }
+    let (min, max) = bounds.into_inner();
+    let reason = InvalidValue::DurationOutOfRange { value, min, max };
     Err(InvalidField::new(field, reason))
 }
 
@@ -50,13 +150,13 @@ pub(crate) fn check_capacity(field: &'static str, value: usize) -> Result<(), In
 /// Checks a duration that will be added to an `Instant`. It must be positive and at most 292 years, which covers
 /// every value that Serf accepts.
 pub(crate) fn check_duration(field: &'static str, value: Duration) -> Result<(), InvalidField> {
-    check_within(field, value, Duration::from_nanos(1)..=DURATION_MAX)
+    check_duration_within(field, value, Duration::from_nanos(1)..=DURATION_MAX)
 }
 
 /// Like [`check_duration`], but also accepts zero.
 #[cfg(feature = "serf")]
 pub(crate) fn check_delay(field: &'static str, value: Duration) -> Result<(), InvalidField> {
-    check_within(field, value, Duration::ZERO..=DURATION_MAX)
+    check_duration_within(field, value, Duration::ZERO..=DURATION_MAX)
 }
 
 /// Checks a node name of at most `bytes_max` bytes.
@@ -67,9 +167,9 @@ pub(crate) fn check_name(
     bytes_max: usize,
 ) -> Result<(), InvalidField> {
     let reason = match name.len() {
-        0 => "must not be empty".to_owned(),
-        length if length > bytes_max => format!("must be at most {bytes_max} bytes, got {length}"),
-        _ if name.contains(char::is_control) => "must not contain control characters".to_owned(),
+        0 => InvalidValue::EmptyName,
+        len if len > bytes_max => InvalidValue::NameTooLong { len, bytes_max },
+        _ if name.contains(char::is_control) => InvalidValue::ControlCharacter,
         _ => return Ok(()),
     };
     Err(InvalidField::new(field, reason))
@@ -80,9 +180,9 @@ pub(crate) fn check_name(
 pub(crate) fn check_address(field: &'static str, addr: SocketAddr) -> Result<(), InvalidField> {
     let ip = addr.ip().to_canonical();
     let reason = if ip.is_unspecified() || ip.is_multicast() {
-        format!("{ip} is not a unicast address")
+        InvalidValue::NotUnicast(ip)
     } else if addr.port() == 0 {
-        "port 0 is not reachable; bind first, then pass the assigned port".to_owned()
+        InvalidValue::PortZero
     } else {
         return Ok(());
     };
@@ -96,8 +196,7 @@ pub(crate) fn check_auth_token(
     auth_token: Option<&str>,
 ) -> Result<(), InvalidField> {
     if auth_token.is_some_and(str::is_empty) {
-        let reason = "must not be empty; use None to disable authentication";
-        return Err(InvalidField::new(field, reason));
+        return Err(InvalidField::new(field, InvalidValue::EmptyAuthToken));
     }
     Ok(())
 }

@@ -34,9 +34,9 @@ use crate::cluster::Cluster;
 use crate::dns::DnsServer;
 #[cfg(feature = "http")]
 use crate::http::{self, HttpServer};
-#[cfg(feature = "serf")]
-use crate::model::JoinAddress;
 use crate::model::{InvalidField, Operation};
+#[cfg(feature = "serf")]
+use crate::model::{InvalidValue, JoinAddress};
 #[cfg(unix)]
 use crate::reactor::ChildSpec;
 #[cfg(target_os = "linux")]
@@ -210,8 +210,10 @@ impl Server<Serf> {
         }
         // Validate the seed addresses now, so that a typo fails at startup instead of at the first join attempt.
         for seed in &config.gossip.seeds {
-            JoinAddress::parse(seed, config.advertise.port())
-                .map_err(|error| InvalidField::new("seeds", error.reason().to_string()))?;
+            JoinAddress::parse(seed, config.advertise.port()).map_err(|error| {
+                let reason = InvalidValue::MalformedAddress(error.reason().clone());
+                InvalidField::new("seeds", reason)
+            })?;
         }
         Self::serf_with_port(
             gossip_port,
@@ -238,9 +240,7 @@ impl Server<Serf> {
         if !cfg!(unix)
             && let Some(field) = config.first_configured_file_field()
         {
-            return Err(
-                InvalidField::new(field, "files are not supported on this platform").into(),
-            );
+            return Err(InvalidField::new(field, InvalidValue::FilesUnsupported).into());
         }
         #[cfg(unix)]
         config
