@@ -2,74 +2,8 @@
 //! and the watchdog times out work that the backend never completes.
 
 use super::*;
-use crate::cluster::Output;
-use crate::model::{
-    ClusterError, JoinFailures, Member, Operation, OperationId, OperationOutcome, QueryId,
-    QueryRequest,
-};
+use crate::model::{ClusterError, JoinFailures, OperationOutcome};
 use crate::wire::rpc::Command;
-
-/// A cluster that completes every operation with the same outcome. Without an outcome, it never completes operations or queries.
-struct FixedOutcomeCluster {
-    inner: FakeCluster,
-    outcome: Option<OperationOutcome>,
-}
-
-impl Cluster for FixedOutcomeCluster {
-    fn local(&self) -> &Member {
-        self.inner.local()
-    }
-
-    fn members_version(&self) -> u64 {
-        self.inner.members_version()
-    }
-
-    fn visit_members(&self, visit: &mut dyn FnMut(&Member)) {
-        self.inner.visit_members(visit);
-    }
-
-    fn member_count(&self) -> usize {
-        self.inner.member_count()
-    }
-
-    fn user_event(
-        &mut self,
-        now: Instant,
-        name: &str,
-        payload: &[u8],
-        coalesce: bool,
-    ) -> Result<(), ClusterError> {
-        self.inner.user_event(now, name, payload, coalesce)
-    }
-
-    fn query(&mut self, now: Instant, request: QueryRequest) -> Result<QueryId, ClusterError> {
-        self.inner.query(now, request)
-    }
-
-    fn respond(&mut self, now: Instant, id: QueryId, payload: &[u8]) -> Result<(), ClusterError> {
-        self.inner.respond(now, id, payload)
-    }
-
-    fn start(&mut self, now: Instant, operation: Operation) -> OperationId {
-        self.inner.start(now, operation)
-    }
-
-    fn poll_output(&mut self) -> Option<Output> {
-        loop {
-            match (self.inner.poll_output()?, &self.outcome) {
-                (Output::Completed { operation_id, .. }, Some(outcome)) => {
-                    let outcome = outcome.clone();
-                    return Some(Output::Completed {
-                        operation_id,
-                        outcome,
-                    });
-                }
-                (Output::Completed { .. } | Output::QueryDone { .. }, None) => {}
-                (output, _) => return Some(output),
-            }
-        }
-    }
-}
 
 #[test]
 fn response_shape_matches_command_for_every_outcome() {
@@ -99,9 +33,8 @@ fn response_shape_matches_command_for_every_outcome() {
         (keys_outcome(None), ""),
         (keys_outcome(Some(backend_error())), "backend error"),
     ] {
-        let inner = FakeCluster::new("n1");
-        let outcome = Some(outcome);
-        let cluster = FixedOutcomeCluster { inner, outcome };
+        let mut cluster = FakeCluster::new("n1");
+        cluster.operation_outcome = Some(outcome);
         let mut fixture = Fixture::with_cluster(Instant::now(), Config::default(), cluster);
         let id = fixture.connect_and_handshake();
         let mut requests = sample_requests();
@@ -129,11 +62,8 @@ fn response_shape_matches_command_for_every_outcome() {
 }
 
 /// Returns a server whose cluster never completes anything, and a connected client.
-fn unresponsive_fixture() -> (Fixture<FixedOutcomeCluster>, SessionId) {
-    let inner = FakeCluster::new("n1");
-    let outcome = None;
-    let cluster = FixedOutcomeCluster { inner, outcome };
-    let mut fixture = Fixture::with_cluster(Instant::now(), Config::default(), cluster);
+fn unresponsive_fixture() -> (Fixture<FakeCluster>, SessionId) {
+    let mut fixture = Fixture::with_fake_cluster(Config::default());
     let id = fixture.connect_and_handshake();
     (fixture, id)
 }
