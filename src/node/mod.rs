@@ -81,6 +81,7 @@ pub struct Node<C> {
 
 impl<C: Cluster> Node<C> {
     /// Creates a node and dispatches any outputs that the cluster already has.
+    #[cfg_attr(not(unix), expect(unused_mut))]
     pub fn new(now: Instant, cluster: C, mut sessions: Sessions) -> Self {
         #[cfg(unix)]
         {

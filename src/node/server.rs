@@ -60,6 +60,7 @@ const WAKER_TOKEN: Token = Token(0);
 const SIGNALS_TOKEN: Token = Token(1);
 const GOSSIP_UDP_TOKEN: Token = Token(2);
 const GOSSIP_TCP_TOKEN: Token = Token(3);
+#[cfg(target_os = "linux")]
 const ADDRESS_WATCH_TOKEN: Token = Token(4);
 const DNS_UDP_TOKEN: Token = Token(5);
 /// Sources that exist in variable numbers each own a range of poll tokens, which starts at one of the `FIRST_*_TOKEN`
@@ -229,6 +230,7 @@ impl Server<Serf> {
     ///
     /// # Errors
     /// Returns [`ServerError::Snapshot`], [`ServerError::Serf`], or any error from [`new`](Self::new).
+    #[cfg_attr(not(unix), expect(unused_variables, reason = "snapshots require Unix"))]
     pub(crate) fn serf_with_port(
         gossip_port: GossipPort,
         mut config: SerfConfig,

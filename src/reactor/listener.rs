@@ -14,7 +14,9 @@ use std::os::unix::fs::FileTypeExt;
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
-use log::{error, warn};
+use log::error;
+#[cfg(unix)]
+use log::warn;
 use mio::event::Source;
 use mio::net::TcpListener;
 #[cfg(unix)]

@@ -40,6 +40,7 @@ fn orphan_pipe_budget(limit: u64) -> u64 {
 }
 
 /// Maximum number of orphan pipes that this process drains itself. Further pipes are handed off to `cat` processes.
+#[cfg(unix)]
 pub(super) fn orphan_pipes_max() -> usize {
     let limit = descriptor_limit().unwrap_or(u64::MAX);
     usize::try_from(orphan_pipe_budget(limit)).unwrap_or(usize::MAX)

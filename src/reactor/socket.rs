@@ -81,6 +81,7 @@ impl StreamSocket {
     }
 
     /// Sets the kernel buffer sizes of a TCP socket, which disables buffer autotuning.
+    #[cfg_attr(not(unix), expect(irrefutable_let_patterns))]
     pub(crate) fn set_buffer_sizes(&self, bytes: usize) {
         if let Self::Tcp(stream) = self {
             let socket = socket2::SockRef::from(stream);

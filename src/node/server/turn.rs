@@ -12,10 +12,11 @@ use signal_hook::consts::SIGCHLD;
 use super::ADDRESS_WATCH_TOKEN;
 #[cfg(feature = "mdns")]
 use super::FIRST_MULTICAST_TOKEN;
+#[cfg(any(unix, feature = "mdns"))]
+use super::FIRST_STREAM_TOKEN;
 use super::{
-    DNS_UDP_TOKEN, FIRST_CHILD_TOKEN, FIRST_LISTENER_TOKEN, FIRST_STREAM_TOKEN, GOSSIP_TCP_TOKEN,
-    GOSSIP_UDP_TOKEN, POLL_EVENTS_MAX, SHUTDOWN_LINGER_TIMEOUT, SIGNALS_TOKEN, Server,
-    ShutdownState, WAKER_TOKEN,
+    DNS_UDP_TOKEN, FIRST_CHILD_TOKEN, FIRST_LISTENER_TOKEN, GOSSIP_TCP_TOKEN, GOSSIP_UDP_TOKEN,
+    POLL_EVENTS_MAX, SHUTDOWN_LINGER_TIMEOUT, SIGNALS_TOKEN, Server, ShutdownState, WAKER_TOKEN,
 };
 use crate::cluster::Cluster;
 #[cfg(feature = "dns")]
