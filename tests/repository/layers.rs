@@ -7,7 +7,7 @@ use std::path::{Path, PathBuf};
 const LAYERS: &[(&str, &[&str])] = &[
     ("util", &[]),
     ("model", &["util"]),
-    ("name_map", &["model"]),
+    ("name_map", &["model", "util"]),
     ("wire", &["model", "util"]),
     ("mdns", &["util", "wire"]),
     ("cluster", &["model", "util"]),
