@@ -67,7 +67,7 @@ pub(super) fn force_leave(arguments: &Arguments) -> Result {
     // After a restart, the agent remembers its former peers from the snapshot. A peer that has not rejoined is
     // missing from the member list, but can still be forced to leave.
     let is_awaiting_rejoin =
-        previous_status.is_none() && fetch_unrejoined_nodes(&mut client)?.contains(node.as_str());
+        previous_status.is_none() && fetch_unrejoined_nodes(&mut client)?.contains(node);
     let prune = arguments.is_enabled("prune");
     client.force_leave(node, prune)?;
     // As in Serf, the command succeeds without waiting for the outcome. The cases below are only warnings because

@@ -1,7 +1,7 @@
 //! Helpers shared by the commands that use RPC: connecting, running queries, handling signals, and adding hints to
 //! errors.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::ffi::{OsStr, OsString};
 use std::ops::ControlFlow;
 use std::os::unix::ffi::{OsStrExt, OsStringExt};
@@ -45,13 +45,13 @@ pub(super) fn connect(arguments: &Arguments) -> Result<Client> {
 }
 
 /// Returns the nodes that the agent remembers from before its restart, and that have not rejoined the cluster since.
-pub(super) fn fetch_unrejoined_nodes(client: &mut Client) -> Result<BTreeSet<String>> {
+pub(super) fn fetch_unrejoined_nodes(client: &mut Client) -> Result<Vec<String>> {
     let mut stats = client.stats().map_err(rpc_error("Error querying agent"))?;
     let unrejoined_nodes = stats.remove("missing").into_iter().flatten();
     // The `missing` section has two kinds of entries. A suspected member has the value `from=NODE`, which names the
     // node that suspects it. A node that has not rejoined has the value `from=`.
     let unrejoined_nodes = unrejoined_nodes.filter(|(_, details)| details == "from=");
-    Ok(sort::collect(unrejoined_nodes.map(|(name, _)| name)))
+    Ok(unrejoined_nodes.map(|(name, _)| name).collect())
 }
 
 /// Returns the agent's node name.

@@ -4,32 +4,32 @@
 //! The command queries all members for their [`Report`]s, passes the reports to [`why::diagnose`], and checks the
 //! gossip port of members that are down. Reports state how long ago something happened instead of a timestamp, so all
 //! times are displayed according to the local clock and clock skew does not matter.
+//!
+//! Members are sorted by name and reports by reporter, so that lookups are binary searches.
 
-mod advice;
-mod diagnosis;
+mod output;
 mod port_check;
 mod timeline;
 
-use std::collections::{BTreeMap, BTreeSet, HashSet};
 use std::ops::ControlFlow;
 use std::time::{Duration, Instant};
 
 use jiff::ZonedDateTime;
 
-use self::diagnosis::{Diagnosis, format_summary};
-use self::port_check::{PortState, check_ports};
+use self::output::format_summary;
+use self::port_check::check_ports;
 use super::arguments::Arguments;
 use super::error::{CommandError, UsageError};
-use super::messages::{did_you_mean, summarize_names};
+use super::messages::{suggest_similar, summarize_names};
 use super::output::{Format, StatusLine, print, to_json};
 use super::rpc::{client_options, connect, fetch_unrejoined_nodes, rpc_error, run_query};
 use super::{CliError, Result, fail, usage_error};
-use crate::agent::config::similar_names;
 use crate::client::{Client, ClientError, QueryReply};
 use crate::gossip::diagnostics::journal::Observation;
 use crate::gossip::diagnostics::rejections::Reason;
 use crate::model::{Member, MemberStatus, QueryRequest};
-use crate::why::{self, FailureHistory, PING_QUERY, Report};
+use crate::util::sort;
+use crate::why::{self, Finding, INCIDENT_WINDOW_MILLIS, PING_QUERY, Report, Symptom};
 
 /// The exit code if a diagnosed member is down. Exit code 1 means that the command itself failed.
 const MEMBER_DOWN_EXIT_CODE: u8 = 2;
@@ -43,264 +43,181 @@ pub(super) fn run(arguments: &Arguments) -> Result {
     let names = arguments.positional_strings();
     let format = Format::from_arguments(arguments)?;
     let mut client = connect(arguments)?;
-    let members = client
-        .members()
-        .map_err(rpc_error("Error getting members"))?;
-    let is_agent_local = client_options(arguments)?.address.is_local();
-    let is_down = match &names[..] {
-        [] => diagnose_cluster(&mut client, &members, is_agent_local, format)?,
-        [name] => diagnose_member(&mut client, name, &members, is_agent_local, format)?,
+    let mut members = (client.members()).map_err(rpc_error("Error getting members"))?;
+    sort::by(&mut members, |a, b| str::cmp(&a.name, &b.name));
+    let (mut diagnoses, down_names) = match &names[..] {
+        [] => {
+            let mut down_names = fetch_unrejoined_nodes(&mut client)?;
+            down_names.extend(names_with_status(&members, MemberStatus::Failed).map(str::to_owned));
+            let reports = collect_reports(&mut client, None, &members)?;
+            (diagnose_cluster(reports, &members, &down_names), down_names)
+        }
+        [name] => {
+            let reports = collect_reports(&mut client, Some(name), &members)?;
+            let diagnosis = Diagnosis::new(name, reports, &members);
+            let is_member = find_member(&members, name).is_some();
+            if !is_member && diagnosis.reports.iter().all(Report::is_empty) {
+                return fail_with_unknown_member(&mut client, name, &members);
+            }
+            let down_name = why::is_down(name, &diagnosis.reports).then(|| name.clone());
+            (vec![diagnosis], Vec::from_iter(down_name))
+        }
         _ => return usage_error(UsageError::WhyArgumentCount),
     };
-    if is_down {
-        return Err(CliError::ExitCode(MEMBER_DOWN_EXIT_CODE));
+    let now = ZonedDateTime::now();
+    let is_agent_local = client_options(arguments)?.address.is_local();
+    check_ports(&mut diagnoses, is_agent_local);
+    let views = Vec::from_iter(diagnoses.iter().map(|diagnosis| diagnosis.to_view(&now)));
+    print(&match (format, &names[..], &views[..]) {
+        (Format::Text, [_], [view]) => view.to_text(),
+        (Format::Json, [_], [view]) => to_json(view)?,
+        (Format::Text, ..) => format_summary(&views, &down_names),
+        (Format::Json, ..) => to_json(&views)?,
+    });
+    match down_names[..] {
+        [] => Ok(()),
+        _ => Err(CliError::ExitCode(MEMBER_DOWN_EXIT_CODE)),
     }
-    Ok(())
 }
 
-/// Prints the diagnosis of one member, with a timeline. Returns whether the member is down.
-fn diagnose_member(
-    client: &mut Client,
-    name: &str,
-    members: &[Member],
-    is_agent_local: bool,
-    format: Format,
-) -> Result<bool> {
-    let mut reports: Vec<Report> = query_members(client, name, members)?
-        .iter()
-        .filter_map(|response| {
-            Some(Report::decode(&response.from, &response.payload)?.aged(response.age))
-        })
-        .collect();
-    remove_non_members(&mut reports, members);
-    let is_member = members.iter().any(|member| *member.name == *name);
-    if !is_member && reports.iter().all(Report::is_empty) {
-        return fail_with_unknown_member(client, name, members).map(|()| false);
-    }
-    let now = ZonedDateTime::now();
-    let mut diagnosis = Diagnosis::new(name, reports, members);
-    run_port_checks(
-        std::slice::from_mut(&mut diagnosis),
-        members,
-        is_agent_local,
-    );
-    match format {
-        Format::Text => print(&diagnosis.to_text(&now)),
-        Format::Json => print(&to_json(&diagnosis.to_json(&now))?),
-    }
-    Ok(diagnosis.is_down)
+/// The findings about one member, and the evidence that they are based on.
+struct Diagnosis<'a> {
+    subject: String,
+    /// The member list of the local agent.
+    members: &'a [Member],
+    reports: Vec<Report>,
+    /// The most recent finding comes first.
+    findings: Vec<Finding>,
+    /// The timeline entry of the port check, if one was made.
+    port_check: Option<String>,
 }
 
-/// Prints the diagnosis of each member that is down or unhealthy. Returns whether any member is down.
-fn diagnose_cluster(
-    client: &mut Client,
-    members: &[Member],
-    is_agent_local: bool,
-    format: Format,
-) -> Result<bool> {
-    let mut down_names = fetch_unrejoined_nodes(client)?;
-    let failed = members
-        .iter()
-        .filter(|member| member.status == MemberStatus::Failed);
-    down_names.extend(failed.map(|member| member.name.to_string()));
-    let responses = query_members(client, "", members)?;
-    let now = ZonedDateTime::now();
-    let mut diagnoses = diagnose_summaries(&responses, members, &down_names);
-    run_port_checks(&mut diagnoses, members, is_agent_local);
-    match format {
-        Format::Text => print(&format_summary(&diagnoses, &down_names, &now)),
-        Format::Json => {
-            let output: Vec<_> = diagnoses
-                .iter()
-                .map(|diagnosis| diagnosis.to_json(&now))
-                .collect();
-            print(&to_json(&output)?);
+impl<'a> Diagnosis<'a> {
+    /// Diagnoses `subject` from the first report of each member.
+    ///
+    /// Reports are untrusted input, so those of non-members are dropped, as are the names of non-members in the records.
+    fn new(subject: &str, mut reports: Vec<Report>, members: &'a [Member]) -> Self {
+        let is_member = |name: &str| find_member(members, name).is_some();
+        reports.retain(|report| is_member(&report.reporter));
+        sort::by(&mut reports, |a, b| a.reporter.cmp(&b.reporter));
+        reports.dedup_by(|a, b| a.reporter == b.reporter);
+        for record in reports.iter_mut().flat_map(|report| &mut report.records) {
+            match &mut record.observation {
+                Observation::DegradedProbe(probe) => probe.relays.retain(|name| is_member(name)),
+                Observation::Suspected(name, _) | Observation::Failed(Some(name))
+                    if !is_member(name) =>
+                {
+                    *name = "an unnamed member".into();
+                }
+                _ => {}
+            }
+        }
+        Self {
+            subject: subject.to_owned(),
+            members,
+            findings: why::diagnose(subject, &reports),
+            reports,
+            port_check: None,
         }
     }
-    Ok(!down_names.is_empty())
+
+    /// Whether there is a recent, conclusive finding that points at the subject rather than at other members.
+    fn implicates_subject(&self) -> bool {
+        let has_reported = (self.reports.iter()).any(|report| report.reporter == self.subject);
+        self.findings.iter().any(|finding| match finding.symptom {
+            Symptom::PeersStalled | Symptom::PeersFailing | Symptom::Unconfirmed => false,
+            Symptom::Isolated => has_reported,
+            _ => !finding.is_tentative && finding.span.last_age <= INCIDENT_WINDOW_MILLIS,
+        })
+    }
 }
 
 /// Diagnoses the members in `down_names`, and the live members that have a problem of their own. Live members come first, because a
 /// problem of the local node can make all others appear to be down.
-fn diagnose_summaries(
-    responses: &[MemberResponse],
-    members: &[Member],
-    down_names: &BTreeSet<String>,
-) -> Vec<Diagnosis> {
-    let mut reports_by_subject: BTreeMap<String, Vec<Report>> = BTreeMap::new();
-    // A summary lists only the members with which the responder has had a problem. For each responder, keep a report
-    // without any records, which represents that responder's view of every member that it did not list.
-    let mut baseline_reports = Vec::new();
-    for response in responses {
-        for (subject, report) in Report::decode_summary(&response.from, &response.payload) {
-            let report = report.aged(response.age);
-            if subject == response.from {
-                baseline_reports.push(Report {
-                    failures: FailureHistory::default(),
-                    records: Vec::new(),
-                    ..report.clone()
-                });
-            }
-            reports_by_subject.entry(subject).or_default().push(report);
+fn diagnose_cluster<'a>(
+    mut reports: Vec<Report>,
+    members: &'a [Member],
+    down_names: &[String],
+) -> Vec<Diagnosis<'a>> {
+    // A member that did not list a live subject has had no problem with it. That member's report about itself, without the
+    // records, then serves as evidence that the subject is reachable.
+    let mut baselines = reports.clone();
+    baselines.retain(|report| report.subject == report.reporter);
+    for baseline in &mut baselines {
+        (baseline.failures, baseline.records) = Default::default();
+    }
+    sort::by(&mut reports, |a, b| a.subject.cmp(&b.subject));
+    let (mut live, mut down) = (Vec::new(), Vec::new());
+    for reports in reports.chunk_by(|a, b| a.subject == b.subject) {
+        let subject = &reports[0].subject;
+        let status = find_member(members, subject).map(|member| member.status);
+        if down_names.contains(subject) {
+            let diagnosis = Diagnosis::new(subject, reports.to_vec(), members);
+            down.extend((!diagnosis.reports.is_empty()).then_some(diagnosis));
+        } else if status == Some(MemberStatus::Alive) {
+            let diagnosis = Diagnosis::new(subject, [reports, &baselines].concat(), members);
+            live.extend(diagnosis.implicates_subject().then_some(diagnosis));
         }
     }
-    let alive_names = live_names(members);
-    let (mut diagnoses, mut down_diagnoses) = (Vec::new(), Vec::new());
-    for (subject, mut reports) in reports_by_subject {
-        let is_down = down_names.contains(&subject);
-        if !is_down {
-            // A responder that did not list the subject has had no problem with it. Add that responder's baseline
-            // report as evidence that the subject is reachable.
-            let reporters: HashSet<String> = reports
-                .iter()
-                .map(|report| report.reporter.clone())
-                .collect();
-            let implied_reports = baseline_reports
-                .iter()
-                .filter(|report| !reporters.contains(&report.reporter));
-            reports.extend(implied_reports.cloned());
-        }
-        remove_non_members(&mut reports, members);
-        if reports.is_empty() || !is_down && !alive_names.contains(&*subject) {
-            continue;
-        }
-        let diagnosis = Diagnosis::new(&subject, reports, members);
-        if is_down {
-            down_diagnoses.push(diagnosis);
-        } else if diagnosis.implicates_subject() {
-            diagnoses.push(diagnosis);
-        }
-    }
-    diagnoses.append(&mut down_diagnoses);
-    diagnoses
+    live.append(&mut down);
+    live
 }
 
-/// Checks the gossip ports of the members that are down, and adds the results to their diagnoses.
-///
-/// An unreachable port counts as evidence only if this command runs on the agent's host. Other hosts may have no route
-/// to the gossip network at all.
-fn run_port_checks(diagnoses: &mut [Diagnosis], members: &[Member], is_agent_local: bool) {
-    let targets: Vec<_> = diagnoses
-        .iter_mut()
-        .filter_map(|diagnosis| Some((diagnosis.port_check_addr(members)?, diagnosis)))
-        .collect();
-    let states = check_ports(targets.iter().map(|(addr, _)| *addr));
-    for ((addr, diagnosis), state) in targets.into_iter().zip(states) {
-        if let Some(state) =
-            state.filter(|state| is_agent_local || *state != PortState::Unreachable)
-        {
-            diagnosis.add_port_check(addr, state);
-        }
-    }
+fn find_member<'a>(members: &'a [Member], name: &str) -> Option<&'a Member> {
+    let index = members.binary_search_by(|member| str::cmp(&member.name, name));
+    members.get(index.ok()?)
 }
 
-/// Drops reports from non-members, and removes the names of non-members from the remaining records. Reports are
-/// untrusted input, so such names may be spoofed.
-fn remove_non_members(reports: &mut Vec<Report>, members: &[Member]) {
-    let names: HashSet<&str> = members.iter().map(|member| &*member.name).collect();
-    reports.retain(|report| names.contains(&*report.reporter));
-    for record in reports.iter_mut().flat_map(|report| &mut report.records) {
-        match &mut record.observation {
-            Observation::DegradedProbe(probe) => {
-                probe.relays.retain(|relay| names.contains(&**relay));
-            }
-            Observation::Suspected(reported_by, _) | Observation::Failed(Some(reported_by))
-                if !reported_by.is_empty() && !names.contains(&**reported_by) =>
-            {
-                *reported_by = "a former member".into();
-            }
-            _ => {}
-        }
-    }
+fn names_with_status(members: &[Member], status: MemberStatus) -> impl Iterator<Item = &str> {
+    let members = members.iter().filter(move |member| member.status == status);
+    members.map(|member| &*member.name)
 }
 
-fn live_names(members: &[Member]) -> BTreeSet<&str> {
-    members
-        .iter()
-        .filter(|member| member.status == MemberStatus::Alive)
-        .map(|member| &*member.name)
-        .collect()
-}
-
-/// A member's response to the query.
-struct MemberResponse {
-    from: String,
-    payload: Vec<u8>,
-    /// Time since the response arrived. With packet loss, responses can arrive seconds apart.
-    age: Duration,
-}
-
-/// Queries all members for their report about `subject`, the member being diagnosed. If `subject` is empty, each
-/// member instead sends a summary, which has one report for every member with which it has had a problem.
-fn query_members(
+/// Queries all members for their report about `subject`. Without a subject, each member instead sends a summary, which has one
+/// report about itself and one for every member with which it has had a problem.
+fn collect_reports(
     client: &mut Client,
-    subject: &str,
+    subject: Option<&str>,
     members: &[Member],
-) -> Result<Vec<MemberResponse>> {
-    let alive_names = live_names(members);
+) -> Result<Vec<Report>> {
+    let live_names: Vec<&str> = names_with_status(members, MemberStatus::Alive).collect();
     let request = QueryRequest {
         name: PING_QUERY.to_owned(),
-        payload: Some(why::encode_request(subject)),
+        payload: Some(why::encode_request(subject.unwrap_or_default())),
         request_ack: true,
         relay_factor: RELAY_FACTOR,
         ..QueryRequest::default()
     };
     let progress = StatusLine::new();
-    let mut arrival_times = BTreeMap::new();
-    let mut grace_period_start = None;
-    let replies = run_query(client, &request, |reply, replies| {
-        if let Some(QueryReply::Response { from, .. }) = reply {
-            arrival_times.insert(from.clone(), Instant::now());
+    let (mut arrivals, mut deadline, mut is_isolated) = (Vec::new(), None, false);
+    let result = run_query(client, &request, |reply, replies| {
+        let now = Instant::now();
+        if let Some(QueryReply::Response { from, payload }) = reply {
+            for report in Report::decode(from, subject, payload) {
+                is_isolated |= report.agent.isolation.is_some();
+                arrivals.push((now, report));
+            }
         }
-        let (ack_count, member_count) = (replies.acks.len(), alive_names.len());
-        progress.show(&format!(
-            "{ack_count} of {member_count} members have responded"
-        ));
-        let all_acked = alive_names
-            .iter()
-            .all(|name| replies.acks.contains_key(*name));
+        let (acked, total) = (replies.acks.len(), live_names.len());
+        progress.show(&format!("{acked} of {total} members have responded"));
+        let has_acked = |name: &&str| replies.acks.contains_key(*name);
+        let has_responded = |name: &&str| replies.responses.contains_key(*name);
         // The local agent responds first. If it is isolated, no other response will arrive.
-        if all_acked || reply.is_some_and(is_from_isolated_member) {
-            grace_period_start.get_or_insert_with(Instant::now);
-        }
-        let is_complete = grace_period_start.is_some_and(|start: Instant| {
-            start.elapsed() >= RESPONSE_GRACE_PERIOD
-                || alive_names
-                    .iter()
-                    .all(|name| replies.responses.contains_key(*name))
-        });
-        if is_complete {
-            return ControlFlow::Break(());
+        if is_isolated || live_names.iter().all(has_acked) {
+            let deadline = *deadline.get_or_insert(now + RESPONSE_GRACE_PERIOD);
+            if now >= deadline || live_names.iter().all(has_responded) {
+                return ControlFlow::Break(());
+            }
         }
         ControlFlow::Continue(())
     });
-    let replies = replies.map_err(|error| match error {
-        CliError::Client(error @ ClientError::Agent(_)) => {
-            CommandError::WhyUnsupported(error).into()
-        }
-        error => error,
-    })?;
-    let responses = replies.responses.into_iter();
-    let responses = responses.map(|(from, payload)| MemberResponse {
-        age: arrival_times
-            .get(&from)
-            .map_or(Duration::ZERO, Instant::elapsed),
-        from,
-        payload,
-    });
-    Ok(responses.collect())
-}
-
-/// Whether `reply` is a response in which the sender reports that it cannot reach any other member.
-fn is_from_isolated_member(reply: &QueryReply) -> bool {
-    let QueryReply::Response { from, payload } = reply else {
-        return false;
-    };
-    Report::decode_summary(from, payload)
-        .into_iter()
-        .map(|(_, report)| report)
-        .chain(Report::decode(from, payload))
-        .any(|report| report.agent.isolation.is_some())
+    if let Err(CliError::Client(error @ ClientError::Agent(_))) = result {
+        return fail(CommandError::WhyUnsupported(error));
+    }
+    result?;
+    // With packet loss, responses can arrive seconds apart.
+    let reports = arrivals.into_iter();
+    Ok((reports.map(|(at, report)| report.aged(at.elapsed()))).collect())
 }
 
 /// Fails with the error that no member has a record of `name`. If the agent is rejecting gossip from some addresses,
@@ -308,13 +225,13 @@ fn is_from_isolated_member(reply: &QueryReply) -> bool {
 fn fail_with_unknown_member(client: &mut Client, name: &str, members: &[Member]) -> Result {
     let stats = client.stats()?;
     let rejections = stats.get("refused").into_iter().flatten();
-    let sources: BTreeSet<String> = rejections
-        .filter_map(|(key, _)| describe_rejection(key))
-        .collect();
+    let mut sources = Vec::from_iter(rejections.filter_map(|(key, _)| describe_rejection(key)));
+    sort::by(&mut sources, String::cmp);
+    sources.dedup();
     let hint = if sources.is_empty() {
         let names: Vec<&str> = members.iter().map(|member| &*member.name).collect();
         let fallback = "the node never joined or was removed long ago; check its log";
-        did_you_mean(&similar_names(name, &names), fallback)
+        suggest_similar(name, &names, fallback)
     } else {
         let sources = summarize_names(sources.iter().map(String::as_str));
         format!("the node may be one of those that the agent is rejecting: {sources}")
@@ -326,8 +243,7 @@ fn fail_with_unknown_member(client: &mut Client, name: &str, members: &[Member])
 /// Describes a `stats` key of the form `ADDRESS TRANSPORT REASON`, if the reason is a configuration mismatch.
 fn describe_rejection(key: &str) -> Option<String> {
     let (address, _) = key.split_once(' ')?;
-    let (_, reason) = key.rsplit_once(' ')?;
-    let reason = match Reason::from_name(reason)? {
+    let reason = match Reason::from_name(key.rsplit_once(' ')?.1)? {
         Reason::Decrypt => "encryption key mismatch",
         Reason::Label => "gossip_label mismatch",
         Reason::NotAllowed => "not in gossip_allowed_cidrs",

@@ -129,10 +129,8 @@ fn encode_summary(cx: &Context, members: &MemberList, max_len: usize) -> Vec<u8>
             .map(|member| &member.name)
             .filter(|name| *name != local_name && has_recent_problem(name)),
     );
-    let reports = subjects
-        .iter()
-        .map(|name| (name.to_string(), build_report(cx, members, name)));
-    Report::encode_summary(reports, subjects.len(), max_len)
+    let reports = subjects.iter().map(|name| build_report(cx, members, name));
+    Report::encode_summary(reports, max_len)
 }
 
 /// Builds this node's report about a member, or about itself.
@@ -170,6 +168,7 @@ fn build_report(cx: &Context, members: &MemberList, subject: &str) -> Report {
     sort_by_importance(&mut records);
     Report {
         reporter: cx.config.name.clone(),
+        subject: subject.to_owned(),
         status,
         addr,
         peer_count: saturating_u32(count_peers(members).saturating_sub(is_peer.into())),

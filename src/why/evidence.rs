@@ -16,8 +16,11 @@ pub(crate) const SETTLE_TIME_MILLIS: u32 = 10_000;
 /// The total stall time from which probes start to fail, in milliseconds.
 pub(crate) const LONG_STALL_MILLIS: u32 = 2000;
 
+/// Selects records by their observation. Dynamic dispatch keeps a single copy of each query in the binary.
+type Filter<'a> = &'a dyn Fn(&Observation) -> bool;
+
 /// A time interval, as ages in milliseconds. `first_age` is the older and therefore larger one.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[derive(Debug, Clone, Copy)]
 pub(crate) struct Span {
     pub first_age: u32,
     pub last_age: u32,
@@ -25,42 +28,30 @@ pub(crate) struct Span {
 
 impl Span {
     /// The present moment.
-    pub(crate) const NOW: Self = Self::at(0);
+    pub(crate) const NOW: Self = Self::new(0, 0);
 
-    /// The single instant that lies `age` milliseconds in the past.
-    pub(super) const fn at(age: u32) -> Self {
+    pub(super) const fn new(first_age: u32, last_age: u32) -> Self {
         Self {
-            first_age: age,
-            last_age: age,
+            first_age,
+            last_age,
         }
     }
 
     /// The span from the indefinite past until `age` milliseconds ago.
     pub(super) const fn until(age: u32) -> Self {
-        Self {
-            first_age: u32::MAX,
-            last_age: age,
-        }
-    }
-
-    /// The smallest span that covers all of `records`, or `None` if there are none.
-    pub(super) fn covering<'a>(records: impl IntoIterator<Item = &'a Record>) -> Option<Self> {
-        records.into_iter().map(Self::of).reduce(|a, b| Self {
-            first_age: a.first_age.max(b.first_age),
-            last_age: a.last_age.min(b.last_age),
-        })
+        Self::new(u32::MAX, age)
     }
 
     /// The span of one record. A stall is recorded when it ends, so it began that much earlier.
     pub(super) const fn of(record: &Record) -> Self {
-        let duration = match record.observation {
-            Observation::Stalled(millis) => millis,
-            _ => 0,
-        };
-        Self {
-            first_age: record.first_age.saturating_add(duration),
-            last_age: record.last_age,
-        }
+        let first_age = record.first_age.saturating_add(stall_millis(record));
+        Self::new(first_age, record.last_age)
+    }
+
+    /// The smallest span that covers all of `records`, or `None` if there are none.
+    pub(super) fn covering(records: &[&Record]) -> Option<Self> {
+        let spans = records.iter().map(|record| Self::of(record));
+        spans.reduce(|a, b| Self::new(a.first_age.max(b.first_age), a.last_age.min(b.last_age)))
     }
 
     /// Whether `record` lies within this span, with a margin of `SETTLE_TIME_MILLIS` at both ends.
@@ -72,117 +63,89 @@ impl Span {
 
 /// The reports about the subject, and the records of its latest incident.
 pub(super) struct Evidence<'a> {
-    /// The name of the member being diagnosed.
-    pub subject: &'a str,
     pub reports: &'a [Report],
-    /// Whether the cluster considers the subject failed or left. See [`is_down`].
+    /// The subject's report about itself.
+    pub self_report: Option<&'a Report>,
+    /// The reports of all other members.
+    pub peer_reports: Vec<&'a Report>,
     pub is_down: bool,
-    /// Whether the subject is down, or has not responded since its latest failed probe.
     pub is_unresponsive: bool,
     /// Age of the oldest record that can belong to the incident.
     pub horizon: u32,
     /// The records of the incident that no finding has explained yet, each with the report that contains it.
-    unexplained: Vec<(&'a Report, &'a Record)>,
+    pub unexplained: Vec<(&'a Report, &'a Record)>,
 }
 
 impl<'a> Evidence<'a> {
     /// Selects the records of the latest incident from `reports`. All of them start out unexplained.
-    pub(super) fn new(subject: &'a str, reports: &'a [Report]) -> Self {
+    pub(super) fn new(subject: &str, reports: &'a [Report]) -> Self {
         let is_down = is_down(subject, reports);
-        let horizon = incident_horizon(reports, is_down);
-        let unexplained = reports
-            .iter()
-            .flat_map(|report| report.records.iter().map(move |record| (report, record)))
-            .filter(|(_, record)| record.last_age <= horizon)
-            .collect();
+        let horizon = incident_age(reports, is_down).saturating_add(INCIDENT_WINDOW_MILLIS);
+        let records = reports.iter().flat_map(Report::paired_records);
+        let unexplained = records.filter(|(_, record)| record.last_age <= horizon);
+        let is_subject = |report: &&Report| report.reporter == subject;
         Self {
-            subject,
             reports,
+            self_report: reports.iter().find(is_subject),
+            peer_reports: reports.iter().filter(|peer| !is_subject(peer)).collect(),
             is_down,
             is_unresponsive: is_unresponsive(subject, reports),
             horizon,
-            unexplained,
+            unexplained: unexplained.collect(),
         }
     }
 
-    /// The subject's report about itself.
-    pub(super) fn self_report(&self) -> Option<&'a Report> {
-        self.reports
-            .iter()
-            .find(|report| report.reporter == self.subject)
+    /// The unexplained records that match.
+    pub(super) fn records(&self, filter: Filter<'_>) -> Vec<&'a Record> {
+        let records = self.unexplained.iter().map(|(_, record)| *record);
+        (records.filter(|record| filter(&record.observation))).collect()
     }
 
-    /// The reports of all other members.
-    pub(super) fn peer_reports(&self) -> impl Iterator<Item = &'a Report> + Clone {
-        self.reports
-            .iter()
-            .filter(|report| report.reporter != self.subject)
+    /// The span of the unexplained records that match, or `None` if there are none.
+    pub(super) fn span(&self, filter: Filter<'_>) -> Option<Span> {
+        Span::covering(&self.records(filter))
     }
 
-    /// The unexplained records of the incident, each with the report that contains it.
-    pub(super) fn unexplained_records(
-        &self,
-    ) -> impl Iterator<Item = (&'a Report, &'a Record)> + Clone {
-        self.unexplained.iter().copied()
+    /// Whether any unexplained record matches.
+    pub(super) fn has(&self, filter: Filter<'_>) -> bool {
+        self.span(filter).is_some()
     }
 
-    /// The unexplained records whose observation matches.
-    pub(super) fn matching(
-        &self,
-        predicate: impl Fn(&Observation) -> bool + Clone,
-    ) -> impl Iterator<Item = &'a Record> + Clone {
-        self.unexplained_records()
-            .map(|(_, record)| record)
-            .filter(move |record| predicate(&record.observation))
-    }
-
-    /// The most recent unexplained record whose observation matches.
-    pub(super) fn latest(&self, predicate: impl Fn(&Observation) -> bool) -> Option<&'a Record> {
-        self.matching(&predicate)
-            .min_by_key(|record| record.last_age)
+    /// The unexplained attempts to reach the subject that got no ack at all, and had this TCP outcome.
+    ///
+    /// Push/pulls and other members' suspicions count only while the subject is down. Otherwise, a failed push/pull shows a
+    /// partial fault, and a suspicion may come from a member whose own network is at fault.
+    pub(super) fn tcp_attempts(&self, outcome: TcpOutcome) -> Vec<&'a Record> {
+        self.records(&|observation| match observation {
+            Observation::DegradedProbe(probe) => probe.ack == AckPath::None && probe.tcp == outcome,
+            Observation::Suspected(_, tcp) | Observation::PushPullFailed(tcp) => {
+                self.is_down && *tcp == outcome
+            }
+            Observation::Undecryptable => outcome == TcpOutcome::KeyMismatch,
+            _ => false,
+        })
     }
 
     /// The *observers*: members with an unexplained degraded probe or failed push/pull.
     pub(super) fn observers(&self) -> Vec<&'a Report> {
-        let mut observers: Vec<&Report> = self
-            .unexplained_records()
+        let mut observers: Vec<&Report> = (self.unexplained.iter())
             .filter(|(_, record)| is_failed_attempt(&record.observation))
-            .map(|(report, _)| report)
+            .map(|(report, _)| *report)
             .collect();
         // The entries of one report are adjacent.
         observers.dedup_by_key(|report| std::ptr::from_ref(*report));
         observers
     }
 
-    /// The TCP outcome of an attempt that got no ack at all.
-    ///
-    /// Push/pulls and other members' suspicions count only while the subject is down. Otherwise, a failed push/pull shows a
-    /// partial fault, and a suspicion may come from a member whose own network is at fault.
-    pub(super) fn tcp_outcome(&self, observation: &Observation) -> Option<TcpOutcome> {
-        match observation {
-            Observation::DegradedProbe(probe) if probe.ack == AckPath::None => Some(probe.tcp),
-            Observation::Suspected(_, tcp) | Observation::PushPullFailed(tcp) if self.is_down => {
-                Some(*tcp)
-            }
-            Observation::Undecryptable => Some(TcpOutcome::KeyMismatch),
-            _ => None,
-        }
-    }
-
     /// Whether the subject's agent has been running throughout `span`, according to its own report.
     pub(super) fn was_running(&self, span: Span) -> bool {
-        self.self_report()
-            .is_some_and(|report| report.agent.uptime >= span.first_age)
+        (self.self_report).is_some_and(|report| report.agent.uptime >= span.first_age)
     }
 
-    /// Marks the records within `span` as explained, if `is_side_effect` holds for them.
-    pub(super) fn explain_away(
-        &mut self,
-        span: Span,
-        is_side_effect: impl Fn(&Observation) -> bool,
-    ) {
+    /// Marks the matching records within `span` as explained.
+    pub(super) fn explain_away(&mut self, span: Span, filter: Filter<'_>) {
         self.unexplained
-            .retain(|(_, record)| !(span.contains(record) && is_side_effect(&record.observation)));
+            .retain(|(_, record)| !(span.contains(record) && filter(&record.observation)));
     }
 }
 
@@ -192,82 +155,61 @@ pub(crate) fn is_down(subject: &str, reports: &[Report]) -> bool {
         .iter()
         .filter(|report| matches!(report.status, MemberStatus::Alive | MemberStatus::Leaving))
         .count();
-    !has_reported(subject, reports) && 2 * alive_count <= reports.len()
+    reports.iter().all(|report| report.reporter != subject) && 2 * alive_count <= reports.len()
 }
 
 /// Whether the subject is down, or has shown no sign of life since its latest failed probe.
 pub(crate) fn is_unresponsive(subject: &str, reports: &[Report]) -> bool {
-    let last_seen_age = latest_age(reports, is_sign_of_life).unwrap_or(u32::MAX);
-    // Probes of the old address keep failing for a while after a move.
-    let move_age = latest_age(reports, |observation| {
-        matches!(observation, Observation::AddressChanged(_))
-    });
-    let last_seen_age = move_age.map_or(last_seen_age, |age| {
-        last_seen_age.min(age.saturating_sub(SETTLE_TIME_MILLIS))
-    });
-    // Ages count backward, so a smaller age is more recent.
-    let is_silent = latest_age(reports, is_unacked_probe).is_some_and(|age| age < last_seen_age);
-    is_down(subject, reports) || is_silent && !has_reported(subject, reports)
+    let is_silent = latest_age(reports, &is_unacked_probe) < latest_age(reports, &is_sign_of_life);
+    is_down(subject, reports) || is_silent && reports.iter().all(|peer| peer.reporter != subject)
 }
 
-fn has_reported(name: &str, reports: &[Report]) -> bool {
-    reports.iter().any(|report| report.reporter == name)
-}
-
-/// The age of the oldest record that can belong to the latest incident.
-fn incident_horizon(reports: &[Report], is_down: bool) -> u32 {
-    let departure_age = latest_age(reports, Observation::is_departure);
-    if is_down {
-        return departure_age
-            .unwrap_or_default()
-            .saturating_add(INCIDENT_WINDOW_MILLIS);
-    }
-    let problem_age = latest_age(reports, Observation::is_problem).unwrap_or(u32::MAX);
-    let recovery_age = latest_age(reports, |observation| {
-        *observation == Observation::Recovered
-    });
-    // Members that are down are not probed, so the evidence of a long outage lies at its beginning.
-    let start_age = match (departure_age, recovery_age) {
-        (Some(departure_age), Some(age))
-            if age <= problem_age.saturating_add(INCIDENT_WINDOW_MILLIS) =>
-        {
-            departure_age
-        }
+/// The age of the latest incident. Members that are down are not probed, so an outage is dated by its beginning.
+fn incident_age(reports: &[Report], is_down: bool) -> u32 {
+    let problem_age = latest_age(reports, &Observation::is_problem);
+    let recovery_age = latest_age(reports, &|seen| *seen == Observation::Recovered);
+    let follows_outage = recovery_age <= problem_age.saturating_add(INCIDENT_WINDOW_MILLIS);
+    match latest(reports, &Observation::is_departure) {
+        Some(departure) if is_down || follows_outage => departure.last_age,
+        None if is_down => 0,
         _ => problem_age,
-    };
-    start_age.saturating_add(INCIDENT_WINDOW_MILLIS)
+    }
 }
 
-/// The age of the latest matching record in any report, whether explained or not.
-pub(crate) fn latest_age(reports: &[Report], predicate: fn(&Observation) -> bool) -> Option<u32> {
+/// The latest matching record in any report, whether explained or not.
+pub(crate) fn latest<'a>(reports: &'a [Report], filter: Filter<'_>) -> Option<&'a Record> {
     reports
         .iter()
         .flat_map(|report| &report.records)
-        .filter(|record| predicate(&record.observation))
-        .map(|record| record.last_age)
-        .min()
+        .filter(|record| filter(&record.observation))
+        .min_by_key(|record| record.last_age)
 }
 
-/// The names of the members that sent `reports`.
-pub(super) fn reporter_names<'a>(reports: impl IntoIterator<Item = &'a Report>) -> Vec<String> {
-    reports
-        .into_iter()
-        .map(|report| report.reporter.clone())
-        .collect()
+/// The age of the [`latest`] matching record, or `u32::MAX` if there is none.
+pub(crate) fn latest_age(reports: &[Report], filter: Filter<'_>) -> u32 {
+    latest(reports, filter).map_or(u32::MAX, |record| record.last_age)
+}
+
+/// The length of the longest stall in `record`, or 0 if the record is not about stalls.
+pub(super) const fn stall_millis(record: &Record) -> u32 {
+    match record.observation {
+        Observation::Stalled(millis) => millis,
+        _ => 0,
+    }
 }
 
 /// Whether the subject acked a probe on any path, which proves that it can both receive and send.
 pub(super) fn is_ack(observation: &Observation) -> bool {
     match observation {
         Observation::DegradedProbe(probe) => probe.ack != AckPath::None,
-        Observation::DirectAck(_) => true,
-        _ => false,
+        other => matches!(other, Observation::DirectAck(_)),
     }
 }
 
 /// Whether the subject acked a probe or announced that it is alive. An announcement proves only that it can send.
 pub(super) fn is_sign_of_life(observation: &Observation) -> bool {
-    is_ack(observation) || matches!(observation, Observation::Refuted | Observation::Recovered)
+    use Observation::{AddressChanged, Recovered, Refuted};
+    is_ack(observation) || matches!(observation, Refuted | Recovered | AddressChanged(_))
 }
 
 pub(super) fn is_unacked_probe(observation: &Observation) -> bool {
@@ -276,8 +218,6 @@ pub(super) fn is_unacked_probe(observation: &Observation) -> bool {
 
 /// Whether a probe got no direct ack in time, or a push/pull failed.
 pub(super) const fn is_failed_attempt(observation: &Observation) -> bool {
-    matches!(
-        observation,
-        Observation::DegradedProbe(_) | Observation::PushPullFailed(_)
-    )
+    use Observation::{DegradedProbe, PushPullFailed};
+    matches!(observation, DegradedProbe(_) | PushPullFailed(_))
 }

@@ -1,15 +1,19 @@
-//! The result of a diagnosis: observed symptoms, each with its candidate causes. The *subject* is the member being
-//! diagnosed, and a *reporter* is a member that sent evidence about the subject.
+//! The result of a diagnosis: an observed symptom with its candidate causes. The log, `top` and the status page show a
+//! [`Finding`] on one line, through its `Display` implementation.
 
-use std::net::SocketAddr;
+use std::fmt;
 
-use super::cause::Cause;
-use super::connectivity::ProbeStats;
+use super::catalog::{Cause, Symptom};
 use super::evidence::Span;
-use super::report::LastRun;
+use super::report::Report;
+
+/// Maximum number of names listed in a sentence.
+const NAMES_MAX: usize = 8;
+/// Names are untrusted input, so they are truncated to this many characters.
+const NAME_CHARS_MAX: usize = 64;
 
 /// A symptom, when it was observed, and what may have caused it.
-#[derive(Debug, Clone, PartialEq, Eq)]
+#[derive(Debug)]
 pub(crate) struct Finding {
     pub symptom: Symptom,
     /// The causes that fit the evidence, most likely first. Empty if the symptom needs no further explanation.
@@ -18,65 +22,75 @@ pub(crate) struct Finding {
     pub span: Span,
     /// Whether there is too little evidence to tell the symptom from ordinary noise, such as a single lost packet.
     pub is_tentative: bool,
+    /// Continues the symptom's clause, for example with an address.
+    pub(super) detail: String,
+    /// Replaces `{members}` in the text of the symptom and of the candidates.
+    members: String,
 }
 
 impl Finding {
-    pub(crate) fn new(symptom: Symptom, span: Span, candidates: impl Into<Vec<Cause>>) -> Self {
+    pub(crate) fn new(symptom: Symptom, span: Span, candidates: &[Cause]) -> Self {
         Self {
             symptom,
-            candidates: candidates.into(),
+            candidates: candidates.to_vec(),
             span,
             is_tentative: false,
+            detail: String::new(),
+            members: String::new(),
         }
+    }
+
+    /// Appends each cause whose condition holds to the candidates.
+    pub(super) fn with_candidates(mut self, causes: &[(Cause, bool)]) -> Self {
+        let fitting = causes.iter().filter(|(_, fits)| *fits);
+        self.candidates.extend(fitting.map(|(cause, _)| cause));
+        self
+    }
+
+    pub(super) fn with_detail(self, detail: String) -> Self {
+        Self { detail, ..self }
+    }
+
+    /// Sets the members that the text names to the senders of `reports`.
+    pub(super) fn with_members(mut self, reports: &[&Report]) -> Self {
+        let names: Vec<&str> = reports.iter().map(|report| &*report.reporter).collect();
+        self.members = format_names(&names);
+        self
+    }
+
+    pub(crate) fn symptom_text(&self) -> String {
+        self.symptom.text().replace("{members}", &self.members) + &self.detail
+    }
+
+    pub(crate) fn cause_text(&self, cause: Cause) -> String {
+        cause.text().replace("{members}", &self.members)
     }
 }
 
-/// Something that members observed directly.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub(crate) enum Symptom {
-    /// The subject left gracefully.
-    Left,
-    /// The subject was removed with `force-leave`, on the given member if known.
-    Removed(Option<String>),
-    /// The subject moved from the first address to the second.
-    AddressChanged(SocketAddr, SocketAddr),
-    /// Agents at both addresses use the subject's name.
-    NameConflict(SocketAddr, SocketAddr),
-    /// The given member receives the pings that are addressed to the subject.
-    AddressInUse(String),
-    /// The subject's agent restarted. `rebooted` is set if its host restarted too.
-    Restarted { last_run: LastRun, rebooted: bool },
-    /// The event loops of `peers` stalled, or that of the subject if `peers` is empty. `millis` is the length of the
-    /// longest stall.
-    Stalled { peers: Vec<String>, millis: u32 },
-    /// The subject knows no other members.
-    NoPeers,
-    /// No member responds to any of the reporters.
-    Isolated {
-        reporters: Vec<String>,
-        receives_pings: bool,
-    },
-    /// These members had trouble reaching most of their peers, and no other member had trouble reaching the subject.
-    PeersFailing(Vec<String>),
-    /// Traffic exchanged with the subject could not be decrypted, or had another label.
-    KeyMismatch,
-    /// The subject's agent responded with an error.
-    Rejected,
-    /// The subject is heard from at `source`, but acks no pings. Members list it at `advertised`.
-    OneWay {
-        source: SocketAddr,
-        advertised: SocketAddr,
-    },
-    /// The subject's host refused TCP connections.
-    ConnectionRefused,
-    /// A process accepts connections at the subject's address, but does not identify itself as the subject.
-    ForeignListener,
-    /// The subject's host accepted TCP connections, but no data arrived.
-    Unresponsive,
-    /// Neither UDP nor TCP reached the subject's host.
-    Unreachable,
-    /// Some probes or push/pulls failed, but the subject responded in between.
-    Degraded(ProbeStats),
-    /// The subject was suspected or declared failed, by the given member if known, and no report shows why.
-    Unconfirmed(Option<String>),
+impl fmt::Display for Finding {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(&self.symptom_text())?;
+        for (index, cause) in self.candidates.iter().enumerate() {
+            let separator = if index == 0 { ": " } else { ", or " };
+            write!(f, "{separator}{}", self.cause_text(*cause))?;
+        }
+        Ok(())
+    }
+}
+
+/// Formats names as "a, b and c", or as "a, b, … and 5 more".
+pub(crate) fn format_names(names: &[&str]) -> String {
+    let mut items = Vec::new();
+    for name in names.iter().take(NAMES_MAX) {
+        let ellipsis = name.chars().nth(NAME_CHARS_MAX).map_or("", |_| "…");
+        items.push(format!("{name:.NAME_CHARS_MAX$}{ellipsis}"));
+    }
+    if names.len() > NAMES_MAX {
+        items.push(format!("{} more", names.len() - NAMES_MAX));
+    }
+    match items.pop() {
+        None => "some members".to_owned(),
+        Some(only) if items.is_empty() => only,
+        Some(last) => format!("{} and {last}", items.join(", ")),
+    }
 }

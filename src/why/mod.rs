@@ -5,10 +5,10 @@
 //! [journal](crate::gossip::diagnostics::journal) records about the subject, and its own condition. Clocks are not synchronized,
 //! so all times are ages in milliseconds.
 //!
-//! [`diagnose`] turns the reports into [`Finding`]s. A finding separates what was observed from what is inferred:
+//! [`diagnose`] turns the reports into `Finding`s. A finding separates what was observed from what is inferred:
 //!
-//! - Its [`Symptom`] states only what a member saw, such as a refused connection or the subject's own restart.
-//! - Its candidates list every [`Cause`] that fits the symptom. Direct evidence can rule a candidate out, but a guess never
+//! - Its `Symptom` states only what a member saw, such as a refused connection or the subject's own restart.
+//! - Its candidates list every `Cause` that fits the symptom. Direct evidence can rule a candidate out, but a guess never
 //!   does. A failed probe implicates both ends, for example, so the observer's network remains a candidate if the observer
 //!   could reach few other members.
 //!
@@ -16,33 +16,32 @@
 //! |---|---|
 //! | `report` | The wire format of a report. |
 //! | `evidence` | Selects the records of the latest incident, and tracks which ones are still unexplained. |
-//! | `detectors` | One function per symptom, in order of directness. |
-//! | `connectivity` | Probe statistics and candidates for a subject that responds only some of the time. |
-//! | `finding`, `cause`, `messages` | The result, and its text. |
+//! | `detectors` | Finds the symptoms, in order of directness. |
+//! | `connectivity` | The detectors for missing responses, whose causes can only be inferred. |
+//! | `finding`, `catalog` | The result, and the table of all symptoms and causes with their text and advice. |
 //!
 //! This module performs no I/O. `serf::diagnostics` builds a node's reports, and `cli::why` collects and prints them.
 
-mod cause;
+mod catalog;
 mod connectivity;
 mod detectors;
 mod evidence;
 mod finding;
-pub(crate) mod messages;
 mod report;
 #[cfg(test)]
 pub(crate) mod testing;
 #[cfg(test)]
 mod tests;
 
-#[cfg(any(test, feature = "cli"))]
-pub(crate) use self::cause::Cause;
 pub(crate) use self::detectors::diagnose;
 pub(crate) use self::evidence::{INCIDENT_WINDOW_MILLIS, LONG_STALL_MILLIS};
-#[cfg(feature = "cli")]
-pub(crate) use self::evidence::{SETTLE_TIME_MILLIS, Span, is_down, is_unresponsive, latest_age};
-#[cfg(any(test, feature = "cli"))]
-pub(crate) use self::finding::{Finding, Symptom};
 pub(crate) use self::report::{AgentState, FailureHistory, Isolation, LastRun, Record, Report};
+#[cfg(feature = "cli")]
+pub(crate) use self::{
+    catalog::{Cause, Symptom},
+    evidence::{SETTLE_TIME_MILLIS, Span, is_down, is_unresponsive, latest, latest_age},
+    finding::{Finding, format_names},
+};
 use crate::gossip::codec::extension::{Extensions, RecordType};
 
 /// The internal query that carries a request for reports.

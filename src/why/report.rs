@@ -2,7 +2,7 @@
 //! MessagePack.
 //!
 //! A report must fit in one query response, so the encoder drops records from the end of the list. Any host with the cluster's
-//! encryption key can respond, so the decoder truncates lists to the lengths that an honest member sends.
+//! encryption key can respond, so the decoder truncates the list to the length that an honest member sends.
 
 use std::net::SocketAddr;
 
@@ -26,6 +26,9 @@ pub(crate) struct Report {
     /// The reporter's name. It is taken from the query response, so it is not encoded.
     #[serde(skip)]
     pub reporter: String,
+    /// The subject's name. It is encoded only in a summary, next to the report.
+    #[serde(skip)]
+    pub subject: String,
     /// The subject's status in the reporter's member list.
     pub status: MemberStatus,
     /// The subject's advertised address. Without a status, it comes from the reporter's snapshot.
@@ -112,6 +115,11 @@ impl Report {
         self.degraded_peer_count > self.peer_count.min(PROBED_PEERS_MAX) / 2
     }
 
+    /// The records, each paired with this report.
+    pub(crate) fn paired_records(&self) -> impl Iterator<Item = (&Self, &Record)> {
+        self.records.iter().map(move |record| (self, record))
+    }
+
     /// Whether the reporter knows nothing about the subject.
     pub(crate) fn is_empty(&self) -> bool {
         self.status == MemberStatus::None && self.addr.is_none() && self.records.is_empty()
@@ -119,29 +127,24 @@ impl Report {
 
     /// Encodes the report in at most `max_len` bytes.
     pub(crate) fn encode(self, max_len: usize) -> Vec<u8> {
-        encode_payload(&self.truncated(max_len, 0))
+        [vec![VERSION], to_msgpack(&self.truncated(max_len, 0))].concat()
     }
 
-    /// Encodes reports about `subject_count` subjects, which share `max_len` bytes. Trailing reports that do not fit are omitted.
+    /// Encodes a summary of `reports`, which share `max_len` bytes. Trailing reports that do not fit are omitted.
     pub(crate) fn encode_summary(
-        reports: impl Iterator<Item = (String, Self)>,
-        subject_count: usize,
+        reports: impl ExactSizeIterator<Item = Self>,
         max_len: usize,
     ) -> Vec<u8> {
         let mut remaining_bytes = max_len.saturating_sub(HEADER_BYTES);
-        let bytes_per_subject = remaining_bytes / subject_count.max(1);
-        let mut summary = Vec::new();
-        for (subject, report) in reports {
-            let report =
-                report.abridged(bytes_per_subject.saturating_sub(subject.len() + HEADER_BYTES));
-            let entry = (subject, report);
-            match remaining_bytes.checked_sub(to_msgpack(&entry).len()) {
-                Some(len) => remaining_bytes = len,
-                None => break,
-            }
-            summary.push(entry);
-        }
-        encode_payload(&summary)
+        let bytes_per_subject = remaining_bytes / reports.len().max(1);
+        let summary = reports.map_while(|report| {
+            let report_bytes =
+                bytes_per_subject.saturating_sub(report.subject.len() + HEADER_BYTES);
+            let entry = (report.subject.clone(), report.abridged(report_bytes));
+            remaining_bytes = remaining_bytes.checked_sub(to_msgpack(&entry).len())?;
+            Some(entry)
+        });
+        [vec![VERSION], to_msgpack(&Vec::from_iter(summary))].concat()
     }
 
     /// Drops the records that do not fit in `max_len` bytes, but always keeps the first `min_records`.
@@ -177,21 +180,23 @@ impl Report {
 /// The receiving side.
 #[cfg(any(test, feature = "cli"))]
 impl Report {
-    /// Maximum number of relay names in one record.
-    const RELAYS_MAX: usize = 4;
+    /// Decodes a response about `subject`, or a summary if there is no subject. A payload that is invalid or has another
+    /// version yields no reports.
+    pub(crate) fn decode(reporter: &str, subject: Option<&str>, payload: &[u8]) -> Vec<Self> {
+        use crate::gossip::diagnostics::journal::ENTRIES_PER_MEMBER_MAX;
+        use crate::util::msgpack::decode;
 
-    /// Decodes a report. Returns `None` if the payload is invalid or has another version.
-    pub(crate) fn decode(reporter: &str, payload: &[u8]) -> Option<Self> {
-        Self::decode_payload::<Self>(payload).map(|report| report.sanitized(reporter))
-    }
-
-    /// Decodes a summary into subjects and their reports. An invalid payload yields an empty list.
-    pub(crate) fn decode_summary(reporter: &str, payload: &[u8]) -> Vec<(String, Self)> {
-        let summary: Vec<(String, Self)> = Self::decode_payload(payload).unwrap_or_default();
-        summary
-            .into_iter()
-            .map(|(subject, report)| (subject, report.sanitized(reporter)))
-            .collect()
+        let entries = match (payload, subject) {
+            ([VERSION, body @ ..], Some(name)) => decode(body).map(|one| vec![(name.into(), one)]),
+            ([VERSION, body @ ..], None) => decode::<Vec<(String, Self)>>(body),
+            _ => return Vec::new(),
+        };
+        let reports = entries.into_iter().flatten().map(|(subject, mut report)| {
+            (report.reporter, report.subject) = (reporter.to_owned(), subject);
+            report.records.truncate(ENTRIES_PER_MEMBER_MAX);
+            report
+        });
+        reports.collect()
     }
 
     /// Adds `elapsed` to every age, so that reports that arrived at different times are comparable.
@@ -209,31 +214,12 @@ impl Report {
         }
         self
     }
-
-    fn decode_payload<T: serde::de::DeserializeOwned>(payload: &[u8]) -> Option<T> {
-        crate::util::msgpack::decode(payload.strip_prefix(&[VERSION])?).ok()
-    }
-
-    /// Sets the reporter's name, and truncates the untrusted lists to the lengths that an honest member sends.
-    fn sanitized(mut self, reporter: &str) -> Self {
-        reporter.clone_into(&mut self.reporter);
-        self.records
-            .truncate(crate::gossip::diagnostics::journal::ENTRIES_PER_MEMBER_MAX);
-        for record in &mut self.records {
-            if let Observation::DegradedProbe(probe) = &mut record.observation {
-                probe.relays.truncate(Self::RELAYS_MAX);
-            }
-        }
-        self
-    }
 }
 
-/// Encodes `value` as MessagePack, preceded by the version byte.
-fn encode_payload(value: &impl Serialize) -> Vec<u8> {
-    [&[VERSION][..], &to_msgpack(value)].concat()
-}
-
-/// Encodes `value` as MessagePack. Serializing plain data into a vector cannot fail.
+/// Encodes `value` as MessagePack. `rmp_serde::to_vec` has its own writer type, which would duplicate every serializer in the binary.
 fn to_msgpack(value: &impl Serialize) -> Vec<u8> {
-    rmp_serde::to_vec(value).unwrap_or_default()
+    let mut serializer = rmp_serde::Serializer::new(Vec::new());
+    // Serializing plain data into a vector cannot fail.
+    let _ = value.serialize(&mut serializer);
+    serializer.into_inner()
 }

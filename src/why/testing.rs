@@ -60,6 +60,7 @@ pub(crate) fn failed() -> Observation {
 pub(crate) fn alive(reporter: &str, records: impl Into<Vec<Record>>) -> Report {
     Report {
         reporter: reporter.to_owned(),
+        subject: SUBJECT.to_owned(),
         status: MemberStatus::Alive,
         addr: Some(addr(4)),
         peer_count: 3,

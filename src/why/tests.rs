@@ -1,9 +1,10 @@
 //! Tests of the analysis. Each case builds the members' reports and compares the findings, written as
 //! `Symptom: Candidate, Candidate`. Semicolons separate findings, and `?` marks a tentative one.
 
-use std::fmt::Debug;
 use std::time::Duration;
 
+use super::catalog::Cause;
+use super::finding::format_names;
 use super::testing::*;
 use super::*;
 use crate::gossip::diagnostics::journal::AckPath::{self, Late, Relayed};
@@ -18,20 +19,16 @@ const REFUSED: &str = "ConnectionRefused: AgentStopped, FirewallRejects";
 const UNRESPONSIVE: &str = "Unresponsive: Suspended, Overloaded, AddressReused";
 const STALLED: &str = "Stalled: Suspended, Overloaded";
 
-fn variant_name(value: &impl Debug) -> String {
-    let debug = format!("{value:?}");
-    debug
-        .chars()
-        .take_while(char::is_ascii_alphabetic)
-        .collect()
-}
-
 /// Diagnoses the subject, and formats the findings in the notation that the module comment describes.
 fn summarize(reports: &[Report]) -> String {
     let summaries = diagnose(SUBJECT, reports).into_iter().map(|finding| {
-        let mut text = variant_name(&finding.symptom);
+        let mut text = format!("{:?}", finding.symptom);
         text.extend(finding.is_tentative.then_some('?'));
-        let candidates: Vec<String> = finding.candidates.iter().map(variant_name).collect();
+        let candidates: Vec<String> = finding
+            .candidates
+            .iter()
+            .map(|cause| format!("{cause:?}"))
+            .collect();
         if candidates.is_empty() {
             return text;
         }
@@ -77,8 +74,8 @@ fn abridge(report: &Report) -> Report {
     report.records.sort_by_key(|record| record.last_age);
     let reporter = report.reporter.clone();
     // The 100 subjects share 950 bytes, about the capacity of one query response.
-    let payload = Report::encode_summary([(SUBJECT.to_owned(), report)].into_iter(), 100, 950);
-    Report::decode_summary(&reporter, &payload).remove(0).1
+    let payload = Report::encode_summary(std::iter::repeat_n(report, 100), 950);
+    Report::decode(&reporter, None, &payload).remove(0)
 }
 
 /// A probe that failed 9 seconds ago with this outcome, and the resulting failure.
@@ -108,8 +105,8 @@ fn tcp_outcome_determines_symptom_of_failed_member() {
         (ConnectFailed, UNREACHABLE),
         (Refused, REFUSED),
         (NoResponse, UNRESPONSIVE),
-        (Closed, "ForeignListener: AddressReused, WrongKey"),
-        (TcpOutcome::KeyMismatch, "KeyMismatch: WrongKey"),
+        (Closed, "ForeignListener: AddressReused, WrongRemoteKey"),
+        (TcpOutcome::KeyMismatch, "KeyMismatch: WrongRemoteKey"),
         (TcpOutcome::Rejected, "Rejected"),
     ] {
         assert_findings([down("n1", failure_records(tcp))], expected);
@@ -143,8 +140,8 @@ fn failure_without_evidence_is_unconfirmed() {
 fn suspected_member_needs_several_timeouts_but_only_one_refusal() {
     assert_findings([alive("n1", [once(1, unacked(Refused))])], REFUSED);
     let timeouts = |count| [alive("n1", [repeated(count, 4, 1, unacked(ConnectFailed))])];
-    assert_findings(timeouts(2), "Degraded?: LinkDown, PacketLoss, HostDown");
-    assert_findings(timeouts(3), UNREACHABLE);
+    assert_findings(timeouts(2), "Degraded?: PacketLoss, LinkDown, HostDown");
+    assert_findings(timeouts(3), &format!("{UNREACHABLE}, PacketLoss"));
 }
 
 #[test]
@@ -186,34 +183,23 @@ fn leave_and_removal_are_distinguished() {
 
 #[test]
 fn self_report_reveals_restart_and_reboot() {
-    // Returns whether the host rebooted, or `None` unless a restart is the only finding.
-    let reboot_verdict = |reports: &[Report]| match diagnose(SUBJECT, reports)[..] {
-        [
-            Finding {
-                symptom: Symptom::Restarted { rebooted, .. },
-                ..
-            },
-        ] => Some(rebooted),
-        _ => None,
-    };
     let rejoined =
         |membership_secs: u32| alive("n1", [once(4, JoinIntent(membership_secs * 1000))]);
     let suspected = alive("n1", [once(9, unacked(Refused)), once(7, Refuted)]);
     for (peer, (agent_uptime, host_uptime), expected) in [
-        (past_outage(ConnectFailed), (8, 30), Some(true)),
-        (past_outage(Refused), (8, 30), Some(true)),
-        (past_outage(ConnectFailed), (8, 9000), Some(false)),
-        (suspected, (8, 9000), Some(false)),
+        (past_outage(ConnectFailed), (8, 30), "Rebooted"),
+        (past_outage(Refused), (8, 30), "Rebooted"),
+        (past_outage(ConnectFailed), (8, 9000), "Restarted"),
+        (suspected, (8, 9000), "Restarted"),
         // No probe failed, so only the join intent reveals the restart.
-        (rejoined(60), (5, 9000), Some(false)),
-        (rejoined(60), (5, 9), Some(true)),
+        (rejoined(60), (5, 9000), "Restarted"),
+        (rejoined(60), (5, 9), "Rebooted"),
         // The join intent of a first start was delayed, or the agent joined again without restarting.
-        (rejoined(4), (9, 9000), None),
-        (rejoined(600), (500, 9000), None),
+        (rejoined(4), (9, 9000), ""),
+        (rejoined(600), (500, 9000), ""),
     ] {
         let subject = alive(SUBJECT, []).with_uptime(agent_uptime, host_uptime);
-        let reports = [peer, subject];
-        assert_eq!(reboot_verdict(&reports), expected, "{reports:#?}");
+        assert_findings([peer, subject], expected);
     }
 }
 
@@ -310,9 +296,12 @@ fn pings_from_failed_member_reveal_one_way_path() {
     };
     assert_findings(
         with_ping(ConnectFailed, 8, addr(4)),
-        "OneWay: InboundBlocked",
+        "OneWay: InboundBlocked, DuplicateAddress",
     );
-    assert_findings(with_ping(Refused, 8, addr(4)), "OneWay: InboundBlocked");
+    assert_findings(
+        with_ping(Refused, 8, addr(4)),
+        "OneWay: InboundBlocked, DuplicateAddress",
+    );
     let expected = "OneWay: WrongAdvertiseAddress, InboundBlocked";
     assert_findings(with_ping(ConnectFailed, 8, addr(9)), expected);
     // A member that has just resumed has had no time to ack yet.
@@ -344,23 +333,22 @@ fn fault_after_kill_gets_its_own_finding() {
         ];
         [down("n1", records)]
     };
-    let expected = format!("ForeignListener: AddressReused, WrongKey; {REFUSED}");
+    let expected = format!("ForeignListener: AddressReused, WrongRemoteKey; {REFUSED}");
     assert_findings(killed_then(PushPullFailed(Closed)), &expected);
     let other_port = (addr(4).ip(), 7999).into();
     let expected = format!("OneWay: InboundBlocked, WrongAdvertiseAddress; {REFUSED}");
     assert_findings(killed_then(HeardFrom(other_port)), &expected);
-    let expected = format!("KeyMismatch: WrongKey; {REFUSED}");
+    let expected = format!("KeyMismatch: WrongRemoteKey; {REFUSED}");
     assert_findings(killed_then(Undecryptable), &expected);
 }
 
 #[test]
 fn key_mismatch_implicates_smaller_side() {
     let report = down("n1", [repeated(5, 20, 1, Undecryptable)]);
-    let local = Cause::WrongKey(vec!["n1".to_owned()]);
-    let remote = Cause::WrongKey(Vec::new());
+    let (local, remote) = (Cause::WrongLocalKey, Cause::WrongRemoteKey);
     for (report, expected) in [
-        (report.clone(), vec![remote.clone()]),
-        (report.clone().with_all_peers_lost(4), vec![local.clone()]),
+        (report.clone(), vec![remote]),
+        (report.clone().with_all_peers_lost(4), vec![local]),
         (report.with_all_peers_lost(1), vec![local, remote]),
     ] {
         assert_eq!(diagnose(SUBJECT, &[report])[0].candidates, expected);
@@ -421,7 +409,7 @@ fn healthy_member_is_not_blamed_when_all_others_were_suspended() {
         let findings = diagnose(SUBJECT, reports);
         findings
             .iter()
-            .map(|finding| finding.symptom.to_string())
+            .map(|finding| finding.symptom_text())
             .collect()
     };
 
@@ -565,9 +553,18 @@ fn one_line_text_states_evidence_direction_and_candidates() {
         receives_from_subject: Some(true),
         ..alive("n1", [repeated(4, 20, 1, acked(Relayed))])
     };
-    let expected = "connectivity from n1 to the node was degraded (4 probes succeeded only through other members, \
+    let expected = "connectivity from n1 to the node was degraded (4 probes succeeded only indirectly, \
         packets from the node still arrive): the direct path between these hosts is blocked, or there is random packet loss";
     assert_eq!(diagnose(SUBJECT, &[report])[0].to_string(), expected);
+}
+
+#[test]
+fn long_names_and_lists_are_truncated() {
+    let long_name = "é".repeat(65);
+    let expected = format!("{}… and b", "é".repeat(64));
+    assert_eq!(format_names(&[&long_name, "b"]), expected);
+    let expected = "a, a, a, a, a, a, a, a and 2 more";
+    assert_eq!(format_names(&["a"; 10]), expected);
 }
 
 #[test]

@@ -28,18 +28,15 @@ const PROVISIONAL_CAUSES: [&str; 9] = [
 ];
 
 /// Pairs of an intermediate cause and the final cause. A suspended agent is unresponsive until it can report its own stall, and
-/// a replaced agent first stops and then looks like a foreign service. A move looks like a conflict until the new address is
-/// verified, and a member that receives nothing looks down until its first ping arrives.
-const INTERMEDIATE_CAUSES: [(&str, &str); 10] = [
+/// a replaced agent first stops and then looks like a foreign service. A member with a stale address looks unreachable between
+/// its refutations, until its pings have continued for a while.
+const INTERMEDIATE_CAUSES: [(&str, &str); 7] = [
     ("agent-unresponsive", "stalled"),
     ("agent-stopped", "key-mismatch"),
     ("agent-stopped", "address-reused"),
     ("foreign-service", "key-mismatch"),
     ("foreign-service", "address-reused"),
     ("no-peers", "key-mismatch"),
-    ("name-conflict", "address-changed"),
-    ("unreachable", "inbound-blocked"),
-    ("agent-stopped", "inbound-blocked"),
     ("unreachable", "address-mismatch"),
 ];
 
@@ -97,6 +94,18 @@ fn diagnose_with(
         inject(cluster);
         wait_for_cause(&cluster.hosts[0], "db", cause, &cluster.all_nodes())
     })
+}
+
+/// Waits until a member has received several pings from db while db was suspected or down. Until then, a member that receives
+/// nothing cannot be told from one that has stopped.
+fn wait_for_pings_from_db(cluster: &Cluster<'_>) {
+    let nodes = cluster.all_nodes();
+    wait_until("pings from db arrive", DIAGNOSIS_TIMEOUT, &nodes, || {
+        let timeline = why_text(&cluster.hosts[0], &["db"]);
+        let mut lines = timeline.lines();
+        lines.any(|line| line.contains("heard from the node") && line.contains("times until"))
+    });
+    cluster.wait_for_failure();
 }
 
 #[track_caller]
@@ -248,7 +257,8 @@ fn mtu_black_hole_is_diagnosed() {
 #[ignore = "needs namespaces"]
 fn dropped_inbound_traffic_is_diagnosed() {
     diagnose("inbound-blocked", |cluster| {
-        drop_at(cluster.db_host(), "input", "")
+        drop_at(cluster.db_host(), "input", "");
+        wait_for_pings_from_db(cluster);
     });
 }
 
@@ -257,8 +267,7 @@ fn dropped_inbound_traffic_is_diagnosed() {
 fn rejected_inbound_traffic_is_diagnosed() {
     diagnose("inbound-blocked", |cluster| {
         reject_inbound(cluster.db_host());
-        // Until its pings arrive, the host appears to be up without an agent.
-        cluster.wait_for_failure();
+        wait_for_pings_from_db(cluster);
     });
 }
 
@@ -303,7 +312,14 @@ fn disconnected_agent_reports_its_own_isolation() {
 #[ignore = "needs namespaces"]
 fn address_change_is_reported() {
     diagnose("address-changed", |cluster| {
-        renumber(cluster.db_host(), "10.0.0.4")
+        renumber(cluster.db_host(), "10.0.0.4");
+        // A move looks like a name conflict until the new address is verified.
+        wait_until(
+            "n1 lists the new address",
+            DIAGNOSIS_TIMEOUT,
+            &cluster.all_nodes(),
+            || cluster.nodes[0].run_cli("members").contains("10.0.0.9"),
+        );
     });
 }
 

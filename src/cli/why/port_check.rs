@@ -7,82 +7,88 @@
 
 use std::io::ErrorKind;
 use std::net::{SocketAddr, TcpStream};
-use std::thread;
+use std::thread::Builder;
 use std::time::Duration;
 
-use crate::why::{Cause, Finding, Span, Symptom};
+use super::{Diagnosis, find_member};
+use crate::model::MemberStatus;
+use crate::util::thread;
+use crate::why::{self, Cause::*, Finding, Span, Symptom, Symptom::*};
 
 /// The timeout of a connection attempt. It allows for one lost SYN, which is retransmitted after a second.
 const CONNECT_TIMEOUT: Duration = Duration::from_millis(1500);
 /// Maximum number of members that one command checks.
 const CHECKED_PORTS_MAX: usize = 32;
 
-/// The result of a connection attempt.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum PortState {
-    /// Some process accepted the connection.
-    Open,
-    /// The host or a firewall refused the connection.
-    Refused,
-    /// The attempt timed out or failed for another reason.
-    Unreachable,
+/// Checks the ports of up to [`CHECKED_PORTS_MAX`] subjects concurrently, and adds the results to their diagnoses.
+///
+/// An unreachable port counts as evidence only if this command runs on the agent's host. Other hosts may have no route
+/// to the gossip network at all.
+pub(super) fn check_ports(diagnoses: &mut [Diagnosis<'_>], is_agent_local: bool) {
+    let (sender, receiver) = thread::channel();
+    let addrs = diagnoses.iter().map(Diagnosis::port_check_addr).enumerate();
+    let addrs = addrs.filter_map(|(index, addr)| Some((index, addr?)));
+    for (index, addr) in addrs.take(CHECKED_PORTS_MAX) {
+        let sender = sender.clone();
+        let task = move || sender.send((index, addr, check_port(addr)));
+        // Without a thread, the diagnosis rests on the reports alone.
+        let _ = thread::spawn(Builder::new(), task);
+    }
+    drop(sender);
+    while let Some((index, addr, symptom)) = receiver.recv() {
+        if is_agent_local || symptom != Unreachable {
+            diagnoses[index].add_port_check(addr, symptom);
+        }
+    }
 }
 
-impl PortState {
-    fn probe(addr: SocketAddr) -> Self {
-        match TcpStream::connect_timeout(&addr, CONNECT_TIMEOUT) {
-            Ok(_) => Self::Open,
-            Err(error) if error.kind() == ErrorKind::ConnectionRefused => Self::Refused,
-            Err(_) => Self::Unreachable,
+/// Connects to the port of a member that is down, and returns the symptom that the result amounts to.
+fn check_port(addr: SocketAddr) -> Symptom {
+    match TcpStream::connect_timeout(&addr, CONNECT_TIMEOUT) {
+        Ok(_) => ForeignListener,
+        Err(error) if error.kind() == ErrorKind::ConnectionRefused => ConnectionRefused,
+        Err(_) => Unreachable,
+    }
+}
+
+/// What [`check_port`] would have returned when the members observed `finding`, if the symptom determines that.
+const fn implied_result(finding: &Finding) -> Option<Symptom> {
+    match finding.symptom {
+        ForeignListener | KeyMismatch | Rejected | Unresponsive => Some(ForeignListener),
+        ConnectionRefused | Unreachable => Some(finding.symptom),
+        _ => None,
+    }
+}
+
+impl Diagnosis<'_> {
+    /// Returns the subject's gossip address if the subject is down, and its latest symptom is either unconfirmed or implies a
+    /// result to compare with.
+    fn port_check_addr(&self) -> Option<SocketAddr> {
+        let latest = self.findings.first()?;
+        let can_refine = implied_result(latest).is_some() || latest.symptom == Unconfirmed;
+        match find_member(self.members, &self.subject) {
+            _ if !can_refine || !why::is_down(&self.subject, &self.reports) => None,
+            Some(member) => (member.status == MemberStatus::Failed).then(|| member.socket_addr()),
+            // The subject is not in the member list, but a reporter may remember its address from a snapshot.
+            None => self.reports.iter().find_map(|report| report.addr),
         }
     }
 
-    /// Returns the state that the port was in when the members observed `symptom`, if the symptom determines it.
-    pub(super) const fn implied_by(symptom: &Symptom) -> Option<Self> {
-        match symptom {
-            Symptom::ConnectionRefused => Some(Self::Refused),
-            Symptom::Unreachable => Some(Self::Unreachable),
-            Symptom::ForeignListener
-            | Symptom::Unresponsive
-            | Symptom::KeyMismatch
-            | Symptom::Rejected => Some(Self::Open),
-            _ => None,
-        }
-    }
-
-    /// Returns the symptom and the possible causes for a member that is down and whose port is now in this state.
-    pub(super) fn to_finding(self) -> Finding {
-        let (symptom, candidates) = match self {
-            Self::Open => (
-                Symptom::ForeignListener,
-                vec![
-                    Cause::AddressReused,
-                    Cause::UdpBlocked,
-                    Cause::WrongKey(Vec::new()),
-                    Cause::RejoinPending,
-                ],
-            ),
-            Self::Refused => (
-                Symptom::ConnectionRefused,
-                vec![Cause::AgentStopped, Cause::FirewallRejects],
-            ),
-            Self::Unreachable => (
-                Symptom::Unreachable,
-                vec![Cause::HostDown, Cause::LinkDown, Cause::InboundBlocked],
-            ),
+    /// Adds the result of a port check to the timeline, and to the findings if it differs from what the members last observed.
+    pub(super) fn add_port_check(&mut self, addr: SocketAddr, symptom: Symptom) {
+        #[rustfmt::skip]
+        let (result, causes): (_, &[_]) = match symptom {
+            ForeignListener => ("connection accepted", &[AddressReused, UdpBlocked, WrongRemoteKey, RejoinPending]),
+            ConnectionRefused => ("connection refused", &[AgentStopped, FirewallRejects]),
+            _ => ("no response", &[HostDown, LinkDown, InboundBlocked]),
         };
-        Finding::new(symptom, Span::NOW, candidates)
+        self.port_check = Some(format!(
+            "this command tried a TCP connection to {addr}: {result}"
+        ));
+        let findings = &mut self.findings;
+        findings.retain(|finding| finding.symptom != Unconfirmed);
+        if findings.first().and_then(implied_result) != Some(symptom) {
+            findings.insert(0, Finding::new(symptom, Span::NOW, causes));
+        }
     }
-}
-
-/// Checks the first [`CHECKED_PORTS_MAX`] addresses concurrently. A result is `None` if no thread could be started for it.
-pub(super) fn check_ports(addrs: impl Iterator<Item = SocketAddr>) -> Vec<Option<PortState>> {
-    let threads: Vec<_> = addrs
-        .take(CHECKED_PORTS_MAX)
-        .map(|addr| thread::Builder::new().spawn(move || PortState::probe(addr)))
-        .collect();
-    threads
-        .into_iter()
-        .map(|thread| thread.ok()?.join().ok())
-        .collect()
 }

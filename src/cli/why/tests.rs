@@ -4,8 +4,8 @@ use std::net::Ipv4Addr;
 
 use super::*;
 use crate::gossip::diagnostics::journal::{AckPath, TcpOutcome};
+use crate::why::Record;
 use crate::why::testing::*;
-use crate::why::{Record, Symptom};
 
 /// The size limit for an encoded summary, which leaves room for headers in a query response.
 const SUMMARY_BYTES_MAX: usize = 950;
@@ -17,7 +17,9 @@ fn now() -> ZonedDateTime {
 
 fn live_members(names: &[&str]) -> Vec<Member> {
     let member = |name: &&str| Member::alive(*name, Ipv4Addr::LOCALHOST.into(), 7946);
-    names.iter().map(member).collect()
+    let mut members: Vec<Member> = names.iter().map(member).collect();
+    members.sort_by_key(|member| member.name.to_string());
+    members
 }
 
 /// The records of a failure `age` seconds ago, and of the unacked probe and the suspicion four seconds earlier.
@@ -29,27 +31,31 @@ fn failure_records(age: u32, tcp: TcpOutcome) -> Vec<Record> {
     ]
 }
 
-fn diagnosis(reports: impl Into<Vec<Report>>) -> Diagnosis {
-    Diagnosis::new(SUBJECT, reports.into(), &live_members(&["n1", "n2"]))
+fn diagnosis_text(reports: impl Into<Vec<Report>>, members: &[&str]) -> String {
+    let members = live_members(members);
+    let diagnosis = Diagnosis::new(SUBJECT, reports.into(), &members);
+    diagnosis.to_view(&now()).to_text()
 }
 
-/// A member's response to `why` without a node name: one report for each listed subject.
-fn summary_response(from: &str, reports: Vec<(&str, Report)>) -> MemberResponse {
-    let count = reports.len();
-    let reports = reports
-        .into_iter()
-        .map(|(subject, report)| (subject.to_owned(), report));
-    MemberResponse {
-        from: from.to_owned(),
-        payload: Report::encode_summary(reports, count, SUMMARY_BYTES_MAX),
-        age: Duration::ZERO,
-    }
+/// A member's response to `why` without a node name, as it is received: one report for each listed subject.
+fn summary_response(from: &str, reports: Vec<(&str, Report)>) -> Vec<Report> {
+    let reports = reports.into_iter().map(|(subject, report)| Report {
+        subject: subject.to_owned(),
+        ..report
+    });
+    Report::decode(
+        from,
+        None,
+        &Report::encode_summary(reports, SUMMARY_BYTES_MAX),
+    )
 }
 
-fn summary_text(responses: &[MemberResponse], alive: &[&str], down: &[&str]) -> String {
-    let down: BTreeSet<String> = down.iter().map(ToString::to_string).collect();
-    let diagnoses = diagnose_summaries(responses, &live_members(alive), &down);
-    format_summary(&diagnoses, &down, &now())
+fn summary_text(responses: &[Vec<Report>], alive: &[&str], down: &[&str]) -> String {
+    let members = live_members(alive);
+    let down: Vec<String> = down.iter().map(ToString::to_string).collect();
+    let diagnoses = diagnose_cluster(responses.concat(), &members, &down);
+    let views = diagnoses.iter().map(|diagnosis| diagnosis.to_view(&now()));
+    format_summary(&Vec::from_iter(views), &down)
 }
 
 #[test]
@@ -60,26 +66,29 @@ Possible causes:
   - The host was down or suspended. Check the host's power and console.
   - The host was cut off from the network. Check its cable, link and address, and any firewalls along the path.
 
-  05:46:14  n1 probed the node: no direct response, no response to indirect probes through n2, TCP connection failed
+  05:46:14  n1 probed the node: no direct response, TCP connection failed, no response to indirect probes through n2
   05:46:14  n1 marked the node as suspect
   05:46:18  n1 declared the node failed
 
 No report from n2. Serf agents do not record failure causes, and responses can be lost.";
     let records = failure_records(5, TcpOutcome::ConnectFailed);
     assert_eq!(
-        diagnosis([down("n1", records.clone())]).to_text(&now()),
+        diagnosis_text([down("n1", records.clone())], &["n1", "n2"]),
         expected
     );
 
-    let text = diagnosis([down("n1", records.clone()), down("n2", records)]).to_text(&now());
-    let merged_line = "  05:46:14  n1 and n2 probed the node: no direct response, no response to indirect probes through each other,";
+    let reports = [down("n1", records.clone()), down("n2", records)];
+    let text = diagnosis_text(reports, &["n1", "n2"]);
+    let merged_line = "  05:46:14  n1 and n2 probed the node: no direct response,";
     assert!(text.contains(merged_line), "{text}");
 }
 
 #[test]
 fn json_lists_findings_with_candidates() {
-    let diagnosis = diagnosis([down("n1", failure_records(5, TcpOutcome::Refused))]);
-    let json = serde_json::to_value(diagnosis.to_json(&now())).unwrap();
+    let members = live_members(&["n1"]);
+    let report = down("n1", failure_records(5, TcpOutcome::Refused));
+    let diagnosis = Diagnosis::new(SUBJECT, vec![report], &members);
+    let json = serde_json::to_value(diagnosis.to_view(&now())).unwrap();
     assert_eq!(json["cause"], "agent-stopped");
     let candidates = &json["findings"][0]["candidates"];
     assert_eq!(candidates[0]["cause"], "agent-stopped");
@@ -89,17 +98,19 @@ fn json_lists_findings_with_candidates() {
 #[test]
 fn port_check_adds_finding_only_if_state_has_changed() {
     for (state, expected) in [
-        (PortState::Refused, vec![Symptom::ConnectionRefused]),
+        (Symptom::ConnectionRefused, vec![Symptom::ConnectionRefused]),
         (
-            PortState::Open,
+            Symptom::ForeignListener,
             vec![Symptom::ForeignListener, Symptom::ConnectionRefused],
         ),
         (
-            PortState::Unreachable,
+            Symptom::Unreachable,
             vec![Symptom::Unreachable, Symptom::ConnectionRefused],
         ),
     ] {
-        let mut checked = diagnosis([down("n1", failure_records(40, TcpOutcome::Refused))]);
+        let members = live_members(&["n1"]);
+        let report = down("n1", failure_records(40, TcpOutcome::Refused));
+        let mut checked = Diagnosis::new(SUBJECT, vec![report], &members);
         checked.add_port_check(addr(4), state);
         let symptoms: Vec<Symptom> = checked
             .findings
@@ -118,7 +129,8 @@ fn node_names_cannot_forge_lines() {
         3,
         Observation::Suspected(malicious_name.into(), TcpOutcome::NotAttempted),
     ));
-    let text = diagnosis([down(malicious_name, records)]).to_text(&now());
+    let text = diagnosis_text([down(malicious_name, records)], &[malicious_name]);
+    assert!(text.contains("n2 confessed"), "{text}");
     assert!(!text.contains('\x1b'), "{text:?}");
     assert!(!text.contains("\n  05:46:14  n2 confessed"), "{text}");
 }
@@ -135,12 +147,8 @@ fn malicious_member_cannot_flood_output() {
         })
         .collect();
     let payload = down("n1", records).encode(usize::MAX);
-    let mut reports = vec![
-        Report::decode("n1", &payload).unwrap(),
-        Report::decode(&long_name(0), &payload).unwrap(),
-    ];
-    remove_non_members(&mut reports, &live_members(&["n1"]));
-    let text = diagnosis(reports).to_text(&now());
+    let reports = ["n1", &long_name(0)].map(|from| Report::decode(from, Some(SUBJECT), &payload));
+    let text = diagnosis_text(reports.concat(), &["n1"]);
     assert!(text.len() < 4000 && !text.contains("xxx"), "{text}");
 }
 

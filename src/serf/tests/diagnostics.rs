@@ -2,7 +2,7 @@
 
 use super::*;
 use crate::gossip::diagnostics::journal::{Observation, TcpOutcome};
-use crate::why::{AgentState, PING_QUERY, Report, Symptom, diagnose, encode_request};
+use crate::why::{AgentState, PING_QUERY, Report, diagnose, encode_request};
 
 /// Sends the query that `serfling why` sends about `subject`, and returns the payload of the local node's response.
 fn request_encoded_report(fixture: &mut Fixture, subject: &str) -> Option<Vec<u8>> {
@@ -23,15 +23,19 @@ fn request_encoded_report(fixture: &mut Fixture, subject: &str) -> Option<Vec<u8
 }
 
 fn request_report(fixture: &mut Fixture, subject: &str) -> Option<Report> {
-    Report::decode("me", &request_encoded_report(fixture, subject)?)
+    Report::decode(
+        "me",
+        Some(subject),
+        &request_encoded_report(fixture, subject)?,
+    )
+    .pop()
 }
 
-fn latest_symptom(subject: &str, report: Report) -> Symptom {
+fn latest_symptom(subject: &str, report: Report) -> String {
     // No peer responds in these tests, so the node considers itself isolated. Reset the agent's state so that this
     // does not mask the subject's symptom.
     let agent = AgentState::default();
-    let mut findings = diagnose(subject, &[Report { agent, ..report }]);
-    findings.swap_remove(0).symptom
+    diagnose(subject, &[Report { agent, ..report }])[0].symptom_text()
 }
 
 #[test]
@@ -50,7 +54,7 @@ fn report_includes_membership_changes() {
     assert_eq!(record.observation, Observation::Failed(Some("n9".into())));
     assert!((3000..3100).contains(&record.last_age), "{record:?}");
     assert_eq!(report.failures.count, 1);
-    let expected = Symptom::Unconfirmed(Some("n9".to_owned()));
+    let expected = "the cause is unknown (reported by n9)";
     assert_eq!(latest_symptom("n2", report), expected);
 
     let force_leave = Operation::ForceLeave {
@@ -59,7 +63,7 @@ fn report_includes_membership_changes() {
     };
     fixture.serf.start(fixture.now, force_leave);
     let report = request_report(&mut fixture, "n2").unwrap();
-    let expected = Symptom::Removed(Some("me".to_owned()));
+    let expected = "the node was removed with force-leave on me";
     assert_eq!(latest_symptom("n2", report), expected);
 }
 
@@ -75,8 +79,12 @@ fn summary_covers_local_node_failed_members_and_recent_problems() {
     fixture
         .gossip_mut()
         .record_observation(now, "degraded", observation);
-    let summary = Report::decode_summary("me", &request_encoded_report(&mut fixture, "").unwrap());
-    let subjects: Vec<&str> = summary.iter().map(|(subject, _)| &**subject).collect();
+    let summary = Report::decode(
+        "me",
+        None,
+        &request_encoded_report(&mut fixture, "").unwrap(),
+    );
+    let subjects: Vec<&str> = summary.iter().map(|report| &*report.subject).collect();
     assert_eq!(subjects, ["me", "failed", "degraded"]);
 }
 
