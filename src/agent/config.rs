@@ -13,6 +13,7 @@
 
 mod derived;
 mod directory;
+mod duration;
 mod error;
 mod files;
 mod memory;
@@ -26,9 +27,9 @@ use std::hash::{BuildHasher, RandomState};
 use std::path::PathBuf;
 use std::time::Duration;
 
-use jiff::fmt::friendly::{Designator, Spacing, SpanParser, SpanPrinter};
 use zeroize::Zeroizing;
 
+pub use self::duration::{format_duration, parse_duration};
 pub use self::error::{ConfigFileError, OptionError, ValueError};
 pub use self::files::PipePolicy;
 pub(super) use self::files::decode_utf8_lossy;
@@ -447,32 +448,6 @@ pub(super) fn host_name() -> String {
 fn is_valid_node_name(name: &str) -> bool {
     let is_allowed = |byte: u8| byte.is_ascii_alphanumeric() || matches!(byte, b'-' | b'.');
     (1..=NODE_NAME_BYTES_MAX).contains(&name.len()) && name.bytes().all(is_allowed)
-}
-
-/// Parses a duration such as `500ms`, `30s` or `1h30m`.
-///
-/// # Errors
-///
-/// Fails if the input is malformed, negative, or longer than Go's maximum of 292 years.
-pub fn parse_duration(text: &str) -> Result<Duration, ValueError> {
-    if text == "0" {
-        return Ok(Duration::ZERO);
-    }
-    // `jiff` accepts more formats than Go does, so allow only the characters of Go's syntax.
-    let is_go_syntax = text.chars().all(|char| "0123456789.hmsuµμn".contains(char));
-    let parsed = SpanParser::new().parse_unsigned_duration(text).ok();
-    parsed
-        .filter(|_| is_go_syntax)
-        .filter(|duration| duration.as_nanos() <= i64::MAX as u128)
-        .ok_or_else(|| ValueError::InvalidDuration(text.to_owned()))
-}
-
-/// Formats a duration in the syntax of [`parse_duration`].
-pub fn format_duration(duration: Duration) -> String {
-    let printer = SpanPrinter::new().designator(Designator::Compact);
-    printer
-        .spacing(Spacing::None)
-        .unsigned_duration_to_string(&duration)
 }
 
 fn parse_gossip_addr(text: &str) -> Result<HostPort, AddrError> {

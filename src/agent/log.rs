@@ -13,20 +13,16 @@ mod stream;
 use std::borrow::Cow;
 use std::fmt::{self, Write as _};
 use std::io;
-use std::path::Path;
 use std::sync::atomic::{AtomicU8, Ordering};
 use std::sync::{Arc, Mutex, OnceLock};
 use std::thread::{self, ThreadId};
 use std::time::{Duration, Instant};
 
-use jiff::tz::TimeZone;
-use jiff::{Timestamp, ZonedDateTime};
-
 use self::stream::OutputStream;
 use super::StartError;
+use super::calendar::ZonedTime;
 use super::config::Config;
 use super::syslog::Syslog;
-use crate::node::files::regular_file;
 use crate::util::log_ring::{
     CLIENT_KEY, Level, LogRing, client_id_of, level_name, lock_ignoring_poison,
 };
@@ -43,9 +39,6 @@ const TYPICAL_LINE_BYTES: usize = 160;
 
 /// The suffix of a truncated line.
 const TRUNCATION_SUFFIX: &str = " [cut]";
-
-/// The directories that may hold the time zone database.
-const ZONEINFO_DIRS: [&str; 3] = ["/usr/share/zoneinfo", "/usr/lib/zoneinfo", "/etc/zoneinfo"];
 
 /// The global logger, set by [`install_logger`].
 static LOGGER: OnceLock<Logger> = OnceLock::new();
@@ -126,7 +119,7 @@ impl Logger {
 
     fn print_status_at(&self, level: Level, text: &str) {
         self.stdout.push(&if self.is_json {
-            status_to_json(&local_time(), level, text)
+            status_to_json(&ZonedTime::now(), level, text)
         } else {
             format!("{text}\n")
         });
@@ -220,26 +213,6 @@ fn install_panic_hook(logger: &'static Logger) {
     }));
 }
 
-/// The current local time, for display. The time zone lookup is cached, even if it finds none.
-pub(super) fn local_time() -> ZonedDateTime {
-    static ZONE: OnceLock<TimeZone> = OnceLock::new();
-    let zone = ZONE.get_or_init(|| load_time_zone(&std::env::var("TZ").unwrap_or_default()));
-    Timestamp::now().to_zoned_datetime(zone.clone())
-}
-
-/// Loads the time zone named by the `TZ` variable, such as `Europe/Berlin`, or else the system's zone.
-///
-/// The zone file is read directly, because `jiff` would keep an index of all zones in memory to look up a name.
-fn load_time_zone(tz_variable: &str) -> TimeZone {
-    let name = tz_variable.trim_start_matches(':');
-    let mut candidate_paths = ZONEINFO_DIRS
-        .map(|dir| Path::new(dir).join(name))
-        .into_iter();
-    let zone = candidate_paths
-        .find_map(|path| TimeZone::tzif(name, &regular_file::read(&path).ok()?).ok());
-    zone.unwrap_or_else(TimeZone::system)
-}
-
 fn open_stdout(is_json: bool) -> Result<OutputStream, StartError> {
     OutputStream::open(io::stdout(), move |count| {
         format_drop_notice(is_json, count)
@@ -283,7 +256,7 @@ impl ::log::Log for Logger {
         };
         let client_id = client_id_of(record);
         let writer = &mut *lock_ignoring_poison(&self.writer);
-        let now = local_time();
+        let now = ZonedTime::now();
         let line = format_line(
             &now,
             level,
@@ -338,21 +311,21 @@ impl WriterState {
 fn format_drop_notice(is_json: bool, dropped_count: u64) -> String {
     let message =
         format_args!("agent: Dropped {dropped_count} log lines: standard output was blocked");
-    let now = local_time();
+    let now = ZonedTime::now();
     let line = format_line(&now, Level::Warn, &message);
     format_for_stdout(is_json, &now, Level::Warn, None, &line)
 }
 
 /// Formats a log line without a newline, escaping control characters and truncating it to `LINE_BYTES_MAX`.
-fn format_line(now: &ZonedDateTime, level: Level, message: &fmt::Arguments<'_>) -> String {
-    let (year, month, day) = (now.year(), now.month(), now.day());
-    let (hour, minute, second) = (now.hour(), now.minute(), now.second());
+fn format_line(now: &ZonedTime, level: Level, message: &fmt::Arguments<'_>) -> String {
+    let now = now.local();
+    let (year, month, day) = now.date();
     let mut log_line = String::with_capacity(TYPICAL_LINE_BYTES);
-    // Format the time by hand, because `strftime` would dominate the cost. This is a hot path: every received
-    // message is logged, even if only for monitors.
+    // Writing to a string cannot fail.
     let _ = write!(
         log_line,
-        "{year}/{month:02}/{day:02} {hour:02}:{minute:02}:{second:02} [{}] {message}",
+        "{year}/{month:02}/{day:02} {} [{}] {message}",
+        now.time_of_day(),
         level_name(level)
     );
     if let Cow::Owned(escaped) = printable::escape_log_entry(&log_line) {
@@ -373,7 +346,7 @@ fn strip_time_and_level(line: &str) -> &str {
 /// Formats a log line for standard output, including the newline.
 fn format_for_stdout(
     is_json: bool,
-    now: &ZonedDateTime,
+    now: &ZonedTime,
     level: Level,
     client_id: Option<u64>,
     line: &str,
@@ -389,7 +362,7 @@ fn format_for_stdout(
 }
 
 /// Formats status text as newline-terminated JSON objects, skipping empty lines.
-fn status_to_json(now: &ZonedDateTime, level: Level, text: &str) -> String {
+fn status_to_json(now: &ZonedTime, level: Level, text: &str) -> String {
     let messages = text.lines().map(str::trim);
     let messages = messages.map(|line| line.strip_prefix("==> ").unwrap_or(line));
     let messages = messages.filter(|line| !line.is_empty());
@@ -398,9 +371,9 @@ fn status_to_json(now: &ZonedDateTime, level: Level, text: &str) -> String {
         .collect()
 }
 
-fn json_record(now: &ZonedDateTime, level: Level, message: &str) -> serde_json::Value {
+fn json_record(now: &ZonedTime, level: Level, message: &str) -> serde_json::Value {
     serde_json::json!({
-        "time": format!("{:.3}", now.timestamp()),
+        "time": now.to_rfc3339(),
         "level": level_name(level),
         "message": message,
     })

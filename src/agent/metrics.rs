@@ -21,8 +21,9 @@ use std::time::{Duration, Instant};
 
 use log::warn;
 
+use super::calendar::ZonedTime;
 use super::config::{CollectorProtocol, Config, host_name};
-use super::log::{Logger, local_time};
+use super::log::Logger;
 use crate::gossip::{BroadcastKind, Gossip};
 use crate::model::{Event, MemberEventKind, RpcStats, StatValue};
 use crate::node::Node;
@@ -99,8 +100,7 @@ fn gauge_values(gossip: &Gossip) -> [(&'static str, u64); 4] {
 /// Formats the metrics dump that is printed on SIGUSR1.
 pub(super) fn format_signal_dump(node: &Node<Serf>) -> String {
     let (serf, sessions) = (node.cluster(), node.sessions());
-    let now = local_time().timestamp();
-    let timestamp = now.strftime("[%Y-%m-%d %H:%M:%S +0000 UTC]").to_string();
+    let timestamp = format!("[{} +0000 UTC]", ZonedTime::now().utc());
     let gossip = serf.gossip();
     let mut dump = String::new();
     // Writing to a `String` cannot fail.
@@ -148,7 +148,7 @@ impl ProcessStartTime {
     fn now() -> Self {
         Self {
             uptime_at_start: system_uptime(),
-            last_reported_secs: Cell::new(local_time().timestamp().as_second()),
+            last_reported_secs: Cell::new(ZonedTime::now().unix_secs()),
         }
     }
 
@@ -183,8 +183,7 @@ impl ProcessSample {
             taken_at: Instant::now(),
             cpu_time: cpu_time(),
             descriptor_limit: descriptor_limit(),
-            start_time: start
-                .start_unix_secs(local_time().timestamp().as_second(), system_uptime()),
+            start_time: start.start_unix_secs(ZonedTime::now().unix_secs(), system_uptime()),
         }
     }
 }

@@ -6,6 +6,7 @@
 mod address_watcher;
 mod addresses;
 pub mod agent_core;
+pub(crate) mod calendar;
 pub mod check;
 pub mod config;
 pub mod daemon;

@@ -11,7 +11,7 @@ use std::io;
 use std::os::unix::net::UnixDatagram;
 use std::path::PathBuf;
 
-use jiff::ZonedDateTime;
+use super::calendar::ZonedTime;
 
 use crate::util::log_ring::Level;
 
@@ -89,7 +89,7 @@ impl Syslog {
 
     /// Sends a line, preceded by a notice if earlier lines were dropped. If the notice cannot be sent, the line is
     /// dropped too.
-    pub(super) fn send(&mut self, now: &ZonedDateTime, level: Level, message: &str) {
+    pub(super) fn send(&mut self, now: &ZonedTime, level: Level, message: &str) {
         let count = self.unreported_drop_count;
         let notice = format!("agent: Dropped {count} log lines: syslog did not accept them");
         if count > 0 && self.send_datagram(now, Level::Warn, &notice) {
@@ -102,13 +102,15 @@ impl Syslog {
     }
 
     /// Sends a datagram, reconnecting once on failure. Returns whether syslog accepted the datagram.
-    fn send_datagram(&mut self, now: &ZonedDateTime, level: Level, message: &str) -> bool {
+    fn send_datagram(&mut self, now: &ZonedTime, level: Level, message: &str) -> bool {
         // `Level` counts from 1 (error) to 5 (trace). Serf's `levelPriority` maps these to the severities 3 to 7.
         let severity = level as u8 + 2;
         // The priority value packs the facility above the three bits of the severity (RFC 3164, section 4.1.1).
         let priority = self.facility.0 * 8 + severity;
         let pid = std::process::id();
-        let timestamp = now.strftime("%b %e %H:%M:%S");
+        let now = now.local();
+        let (month, (_, _, day)) = (now.month_abbreviation(), now.date());
+        let timestamp = format_args!("{month} {day:2} {}", now.time_of_day());
         let datagram = format!("<{priority}>{timestamp} {SYSLOG_TAG}[{pid}]: {message}");
         match self.socket.send(datagram.as_bytes()) {
             Ok(_) => true,
@@ -139,10 +141,9 @@ mod tests {
 
     use super::*;
 
-    /// Returns the timestamp used for all lines.
-    fn fixed_time() -> ZonedDateTime {
-        let now: jiff::Timestamp = "2026-11-24T05:00:00Z".parse().unwrap();
-        now.to_zoned_datetime(jiff::tz::TimeZone::UTC)
+    /// Returns the timestamp used for all lines, 2026-11-24 at 05:00 UTC.
+    fn fixed_time() -> ZonedTime {
+        ZonedTime::utc_from_unix_millis(1_795_496_400_000)
     }
 
     fn connect(path: &Path) -> io::Result<Syslog> {

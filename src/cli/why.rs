@@ -14,8 +14,6 @@ mod timeline;
 use std::ops::ControlFlow;
 use std::time::{Duration, Instant};
 
-use jiff::ZonedDateTime;
-
 use self::output::format_summary;
 use self::port_check::check_ports;
 use super::arguments::Arguments;
@@ -24,6 +22,7 @@ use super::messages::{suggest_similar, summarize_names};
 use super::output::{Format, StatusLine, print, to_json};
 use super::rpc::{client_options, connect, fetch_unrejoined_nodes, rpc_error, run_query};
 use super::{CliError, Result, fail, usage_error};
+use crate::agent::calendar::ZonedTime;
 use crate::client::{Client, ClientError, QueryReply};
 use crate::gossip::diagnostics::journal::Observation;
 use crate::gossip::diagnostics::rejections::Reason;
@@ -64,7 +63,7 @@ pub(super) fn run(arguments: &Arguments) -> Result {
         }
         _ => return usage_error(UsageError::WhyArgumentCount),
     };
-    let now = ZonedDateTime::now();
+    let now = ZonedTime::now();
     let is_agent_local = client_options(arguments)?.address.is_local();
     check_ports(&mut diagnoses, is_agent_local);
     let views = Vec::from_iter(diagnoses.iter().map(|diagnosis| diagnosis.to_view(&now)));

@@ -5,7 +5,7 @@
 
 # Columns: features, maximum number of crates including this one, and crates that must not be among them.
 sockets='mio|rustix|signal-hook'
-daemon='jiff|serde_json|ratatui|if-addrs'
+daemon='tz-rs|serde_json|ratatui|if-addrs'
 while read -r features capacity forbidden; do
   crates=$(cargo tree --locked -e normal --no-default-features --features "$features" --prefix none --format '{p}' |
     cut -d' ' -f1 | sort -u)
@@ -18,7 +18,7 @@ client        25  $sockets|$daemon
 serf          60  $sockets|$daemon
 reactor       40  $daemon
 serf,reactor  75  $daemon
-http          45  jiff|ratatui|if-addrs
+http          45  tz-rs|ratatui|if-addrs
 END
 
 for features in client serf reactor serf,reactor http dns mdns cli top bench; do

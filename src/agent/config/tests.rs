@@ -342,36 +342,6 @@ fn directory_is_read_in_name_order_following_links_without_recursion() {
 }
 
 #[test]
-fn durations_use_go_syntax() {
-    for (text, nanos, formatted) in [
-        ("0", Some(0), "0s"),
-        ("1h30m", Some(5_400_000_000_000), "1h30m"),
-        ("1.5s", Some(1_500_000_000), "1s500ms"),
-        ("500ms", Some(500_000_000), "500ms"),
-        ("12µs", Some(12_000), "12µs"),
-        (
-            "2562047h47m16s",
-            Some(9_223_372_036_000_000_000),
-            "2562047h47m16s",
-        ),
-        ("2562048h", None, ""),
-        ("5", None, ""),
-        ("-5s", None, ""),
-        ("5d", None, ""),
-        ("5 s", None, ""),
-        ("5secs", None, ""),
-        ("", None, ""),
-    ] {
-        let duration = parse_duration(text).ok();
-        assert_eq!(duration, nanos.map(Duration::from_nanos), "{text:?}");
-        assert_eq!(
-            duration.map_or_else(String::new, format_duration),
-            formatted
-        );
-    }
-}
-
-#[test]
 fn encryption_keys_of_all_sizes_are_read() {
     for key_len in [16, 24, 32] {
         let key_bytes: Vec<u8> = (0..).take(key_len).collect();

@@ -132,20 +132,6 @@ fn file_output_is_batched_except_for_warnings_and_other_threads() {
 }
 
 #[test]
-fn time_zones_are_found_by_name() {
-    let summer: Timestamp = "2026-07-01T12:00:00Z".parse().unwrap();
-    for (name, expected) in [
-        ("Europe/Berlin", "14:00"),
-        (":America/New_York", "08:00"),
-        ("/usr/share/zoneinfo/Asia/Tokyo", "21:00"),
-        ("UTC", "12:00"),
-    ] {
-        let time = summer.to_zoned_datetime(load_time_zone(name));
-        assert_eq!(time.strftime("%H:%M").to_string(), expected, "{name}");
-    }
-}
-
-#[test]
 fn startup_lines_follow_banner_and_survive_overflow() {
     let (logger, reader) = piped_logger(false);
     lock_ignoring_poison(&logger.writer).mode = OutputMode::Buffering(Vec::new());
@@ -180,8 +166,7 @@ fn failed_startup_prints_buffered_warnings() {
 
 #[test]
 fn lines_are_escaped_truncated_and_formatted_as_text_or_json() {
-    let now = Timestamp::from_millisecond(1_795_447_128_042).unwrap();
-    let now = now.to_zoned_datetime(TimeZone::UTC);
+    let now = ZonedTime::utc_from_unix_millis(1_795_447_128_042);
     let text = format_args!("serf: [odd] \"name\"\n\x1b");
     let formatted = format_line(&now, Level::Warn, &text);
     let expected = "2026/11/23 15:18:48 [WARN] serf: [odd] \"name\"\\n\\x1b";

@@ -5,7 +5,7 @@
 
 use std::time::Duration;
 
-use jiff::civil::DateTime;
+use crate::agent::calendar::CivilTime;
 
 use crate::client::{Client, ClientError};
 use crate::model::MemberEventKind;
@@ -18,7 +18,7 @@ const BACKLOG_IDLE_TIMEOUT: Duration = Duration::from_millis(100);
 #[derive(Debug, PartialEq, Eq)]
 pub(super) struct PastEvent {
     /// When the event was logged, according to the agent's clock.
-    pub(super) timestamp: DateTime,
+    pub(super) timestamp: CivilTime,
     /// The event type as the agent's event stream names it, such as `member-join` or `user`.
     pub(super) kind: &'static str,
     /// The name of the member, user event or query.
@@ -73,7 +73,7 @@ enum ParsedLine<'a> {
 /// event.
 fn parse_line(line: &str) -> Option<ParsedLine<'_>> {
     let (timestamp_text, rest) = line.split_at_checked("2026/12/31 23:59:59".len())?;
-    let timestamp = DateTime::strptime("%Y/%m/%d %H:%M:%S", timestamp_text).ok()?;
+    let timestamp = CivilTime::parse_log_timestamp(timestamp_text)?;
     let past_event = |kind, subject: &str| PastEvent {
         timestamp,
         kind,

@@ -16,7 +16,6 @@ use std::sync::{Arc, Mutex};
 use std::thread;
 use std::time::{Duration, Instant};
 
-use jiff::ZonedDateTime;
 use ratatui::crossterm::event::{self, Event, KeyCode, KeyModifiers};
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
 use signal_hook::consts::{SIGHUP, SIGINT, SIGQUIT, SIGTERM};
@@ -26,6 +25,7 @@ use super::arguments::Arguments;
 use super::error::CommandError;
 use super::rpc::{client_options, register_signal_flag};
 use super::{Result, fail};
+use crate::agent::calendar::ZonedTime;
 use crate::client::{Client, ClientError, Options, ReconnectingStream, StreamUpdate};
 use crate::model::NodeName;
 use crate::util::log_ring::lock_ignoring_poison;
@@ -61,7 +61,7 @@ pub(super) fn run(arguments: &Arguments) -> Result {
     let mut state = DashboardState::new(Instant::now(), &options.address.to_string());
     // Connect before switching to the alternate screen, so that an error stays visible.
     let past_events = backlog::fetch_past_events(&mut Client::connect(&options)?)?;
-    let wall_clock_now = ZonedDateTime::now().datetime();
+    let wall_clock_now = ZonedTime::now().local();
     state
         .live
         .apply_past_events(Instant::now(), wall_clock_now, past_events);
@@ -158,7 +158,7 @@ fn run_agent_loop(options: &Options, state: &Mutex<DashboardState>, wakeups: &Se
                 round = 0;
             }
             Ok(Some(StreamUpdate::Event(event))) => {
-                let timestamp = ZonedDateTime::now().datetime();
+                let timestamp = ZonedTime::now().local();
                 lock_ignoring_poison(state)
                     .live
                     .apply_event(Instant::now(), timestamp, &event);

@@ -8,7 +8,7 @@ use std::cmp::Ordering;
 use std::collections::VecDeque;
 use std::time::{Duration, Instant};
 
-use jiff::civil::DateTime;
+use crate::agent::calendar::CivilTime;
 use ratatui::crossterm::event::KeyCode;
 
 use super::backlog::PastEvent;
@@ -237,7 +237,7 @@ pub(super) struct MemberRow {
 pub(super) struct LogLine {
     /// The line's sequence number. Unlike an index, it stays valid when older lines are evicted.
     seq: u64,
-    pub(super) timestamp: DateTime,
+    pub(super) timestamp: CivilTime,
     pub(super) received_at: Instant,
     /// The event type as the agent's event stream names it, such as `member-join` or `user`.
     pub(super) kind: &'static str,
@@ -273,7 +273,7 @@ impl ClusterView {
     }
 
     /// Updates the members and the log from a stream event.
-    pub(super) fn apply_event(&mut self, now: Instant, timestamp: DateTime, event: &StreamEvent) {
+    pub(super) fn apply_event(&mut self, now: Instant, timestamp: CivilTime, event: &StreamEvent) {
         self.received_at = Some(now);
         let (kind, text) = match event {
             StreamEvent::Member(event) => {
@@ -309,7 +309,7 @@ impl ClusterView {
     pub(super) fn apply_past_events(
         &mut self,
         now: Instant,
-        wall_clock_now: DateTime,
+        wall_clock_now: CivilTime,
         events: Vec<PastEvent>,
     ) {
         for PastEvent {
@@ -318,8 +318,7 @@ impl ClusterView {
             subject: text,
         } in events
         {
-            let age =
-                Duration::try_from(wall_clock_now.duration_since(timestamp)).unwrap_or_default();
+            let age = wall_clock_now.saturating_duration_since(timestamp);
             let received_at = now.checked_sub(age).unwrap_or(now);
             self.push_log_line(timestamp, received_at, kind, text);
         }
@@ -327,7 +326,7 @@ impl ClusterView {
 
     fn push_log_line(
         &mut self,
-        timestamp: DateTime,
+        timestamp: CivilTime,
         received_at: Instant,
         kind: &'static str,
         text: String,

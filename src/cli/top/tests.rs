@@ -2,7 +2,6 @@
 
 use std::time::{Duration, Instant};
 
-use jiff::civil::{DateTime, datetime};
 use proptest::prelude::*;
 use ratatui::Terminal;
 use ratatui::backend::TestBackend;
@@ -10,10 +9,13 @@ use ratatui::crossterm::event::KeyCode;
 
 use super::state::{ClusterView, DashboardState};
 use super::view;
+use crate::agent::calendar::CivilTime;
 use crate::client::{Stats, StreamEvent};
 use crate::model::{Coordinate, Member, MemberEvent, MemberEventKind, MemberStatus, UserEvent};
 
-const EVENT_TIMESTAMP: DateTime = datetime(2026, 3, 1, 12, 0, 0, 0);
+fn event_timestamp() -> CivilTime {
+    CivilTime::parse_log_timestamp("2026/03/01 12:00:00").unwrap()
+}
 
 fn member(name: &str, status: MemberStatus, tags: &[(&str, &str)]) -> Member {
     Member::alive(name, [10, 0, 0, 1].into(), 7946)
@@ -111,7 +113,7 @@ fn sample_state(start: Instant) -> (DashboardState, Instant) {
         query_event("load"),
     ];
     for event in events {
-        state.live.apply_event(now, EVENT_TIMESTAMP, &event);
+        state.live.apply_event(now, event_timestamp(), &event);
     }
     (state, now)
 }
@@ -239,7 +241,7 @@ fn footer_shows_filter_pause_and_connection_error() {
     press_keys(&mut state, "\np");
     state
         .live
-        .apply_event(now, EVENT_TIMESTAMP, &query_event("late"));
+        .apply_event(now, event_timestamp(), &query_event("late"));
     let screen = render(&mut state, now, 80, 24);
     assert!(
         screen[23].starts_with("paused (1 new)  filter \"WEB\"  q quit"),
@@ -459,7 +461,7 @@ fn paused_view_is_frozen_until_resumed() {
     let later = now + Duration::from_secs(30);
     let failed = member("n2", MemberStatus::Failed, &[]);
     let event = member_event(MemberEventKind::Failed, &[failed]);
-    state.live.apply_event(later, EVENT_TIMESTAMP, &event);
+    state.live.apply_event(later, event_timestamp(), &event);
     let after = render(&mut state, later, 80, 24);
     assert_eq!(before[..23], after[..23], "rates are frozen too");
     press_keys(&mut state, "p");
@@ -476,7 +478,7 @@ fn new_events_do_not_move_scrolled_log() {
     for number in 0..40 {
         state.live.apply_event(
             now,
-            EVENT_TIMESTAMP,
+            event_timestamp(),
             &user_event(&format!("e{number}"), b""),
         );
     }
@@ -488,7 +490,7 @@ fn new_events_do_not_move_scrolled_log() {
     assert!(scrolled[3].ends_with("e29"), "{scrolled:?}");
     state
         .live
-        .apply_event(now, EVENT_TIMESTAMP, &user_event("more", b""));
+        .apply_event(now, event_timestamp(), &user_event("more", b""));
     assert_eq!(log_pane(&render(&mut state, now, 80, 24)), scrolled);
     press_keys(&mut state, "gg");
     assert!(log_pane(&render(&mut state, now, 80, 24))[0].ends_with("member-join    n4"));
@@ -502,12 +504,12 @@ fn control_characters_from_cluster_are_escaped() {
     let malicious = member("\x1b[2Jn0", MemberStatus::Alive, &[("a\nb", "\x07")]);
     state.live.apply_event(
         now,
-        EVENT_TIMESTAMP,
+        event_timestamp(),
         &member_event(MemberEventKind::Join, &[malicious]),
     );
     state.live.apply_event(
         now,
-        EVENT_TIMESTAMP,
+        event_timestamp(),
         &user_event("x\x1b]0;t\x07", b"\xff\r\n"),
     );
     let screen = render(&mut state, now, 100, 24).join("\n");
@@ -533,7 +535,7 @@ fn member_list_and_events_update_members() {
     let reaped = [member("n3", MemberStatus::Left, &[])];
     cluster.apply_event(
         now,
-        EVENT_TIMESTAMP,
+        event_timestamp(),
         &member_event(MemberEventKind::Reap, &reaped),
     );
     assert_eq!(status_counts(cluster), [3, 0, 0, 0]);
@@ -560,7 +562,7 @@ fn coordinate_requests_rotate_through_live_peers() {
     let failed = [member("n3", MemberStatus::Failed, &[])];
     cluster.apply_event(
         Instant::now(),
-        EVENT_TIMESTAMP,
+        event_timestamp(),
         &member_event(MemberEventKind::Failed, &failed),
     );
     let peers_after = |node: Option<&str>, count| -> Vec<String> {
@@ -585,7 +587,7 @@ fn log_truncates_names_payloads_and_history() {
         .collect();
     cluster.apply_event(
         now,
-        EVENT_TIMESTAMP,
+        event_timestamp(),
         &member_event(MemberEventKind::Join, &members),
     );
     assert!(
@@ -593,11 +595,11 @@ fn log_truncates_names_payloads_and_history() {
         "{:?}",
         cluster.log[0]
     );
-    cluster.apply_event(now, EVENT_TIMESTAMP, &user_event("big", &[b'x'; 5000]));
+    cluster.apply_event(now, event_timestamp(), &user_event("big", &[b'x'; 5000]));
     // The payload is cut to 256 bytes and followed by an ellipsis.
     assert_eq!(cluster.log[1].text.chars().count(), "big ".len() + 256 + 1);
     for _ in 0..2000 {
-        cluster.apply_event(now, EVENT_TIMESTAMP, &query_event("q"));
+        cluster.apply_event(now, event_timestamp(), &query_event("q"));
     }
     assert_eq!((cluster.log.len(), cluster.logged_line_count), (1000, 2002));
 }
@@ -641,17 +643,17 @@ proptest! {
                 Step::Join(number) => {
                     let name = format!("n{number}");
                     let joined = [member(&name, MemberStatus::Alive, &[])];
-                    state.live.apply_event(now, EVENT_TIMESTAMP, &member_event(MemberEventKind::Join, &joined));
+                    state.live.apply_event(now, event_timestamp(), &member_event(MemberEventKind::Join, &joined));
                     expected_names.insert(name);
                 }
                 Step::Reap(number) => {
                     let name = format!("n{number}");
                     let reaped = [member(&name, MemberStatus::Left, &[])];
-                    state.live.apply_event(now, EVENT_TIMESTAMP, &member_event(MemberEventKind::Reap, &reaped));
+                    state.live.apply_event(now, event_timestamp(), &member_event(MemberEventKind::Reap, &reaped));
                     expected_names.remove(&name);
                 }
                 Step::UserEvent(payload) => {
-                    state.live.apply_event(now, EVENT_TIMESTAMP, &user_event("e", &payload));
+                    state.live.apply_event(now, event_timestamp(), &user_event("e", &payload));
                 }
                 Step::Draw(width, height) => {
                     render(&mut state, now, width, height);

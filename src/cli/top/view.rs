@@ -384,9 +384,12 @@ fn draw_log(frame: &mut Frame<'_>, state: &DashboardState, area: Rect, now: Inst
 
 /// Formats a line of the event log. Events that are at least a day old also show their date.
 fn format_log_line(line: &LogLine, now: Instant) -> Line<'static> {
-    let time_format = match now.saturating_duration_since(line.received_at) {
-        age if age < ONE_DAY => "%H:%M:%S",
-        _ => "%d %b %H:%M",
+    let time = line.timestamp.time_of_day();
+    let timestamp = if now.saturating_duration_since(line.received_at) < ONE_DAY {
+        time.to_string()
+    } else {
+        let (month, (_, _, day)) = (line.timestamp.month_abbreviation(), line.timestamp.date());
+        format!("{day:02} {month} {:02}:{:02}", time.hour, time.minute)
     };
     let color = match line.kind {
         "user" => Color::Cyan,
@@ -395,10 +398,7 @@ fn format_log_line(line: &LogLine, now: Instant) -> Line<'static> {
         _ => Color::Reset,
     };
     vec![
-        Span::styled(
-            line.timestamp.strftime(time_format).to_string(),
-            Modifier::DIM,
-        ),
+        Span::styled(timestamp, Modifier::DIM),
         Span::styled(format!("  {:<13}  ", line.kind), color),
         sanitize(&line.text).into(),
     ]

@@ -2,11 +2,11 @@
 
 use std::time::Duration;
 
-use jiff::ZonedDateTime;
 use serde::Serialize;
 
 use super::timeline::{TimelineEntry, build_timeline, format_time};
 use super::{Diagnosis, find_member, names_with_status};
+use crate::agent::calendar::ZonedTime;
 use crate::agent::config::format_duration;
 use crate::cli::messages::{expand_binary_name, summarize_names};
 use crate::gossip::diagnostics::journal::Observation;
@@ -61,7 +61,7 @@ struct CandidateView {
 }
 
 impl FindingView {
-    fn new(finding: &Finding, now: &ZonedDateTime) -> Self {
+    fn new(finding: &Finding, now: &ZonedTime) -> Self {
         use Symptom::{AddressInUse, ConnectionRefused, Degraded, OneWay, PeersStalled, Stalled};
         let (id, advice) = match (finding.symptom, &finding.candidates[..]) {
             // Even a short stall is a fact.
@@ -88,7 +88,7 @@ impl FindingView {
 }
 
 impl Diagnosis<'_> {
-    pub(super) fn to_view(&self, now: &ZonedDateTime) -> DiagnosisView<'_> {
+    pub(super) fn to_view(&self, now: &ZonedTime) -> DiagnosisView<'_> {
         let (mut findings, mut sentences) = (Vec::new(), Vec::new());
         for finding in &self.findings {
             findings.push(FindingView::new(finding, now));
@@ -126,7 +126,7 @@ impl Diagnosis<'_> {
     }
 
     /// Describes whether the subject is down, unresponsive or alive, and since when. The text follows the subject's name.
-    fn describe_state(&self, now: &ZonedDateTime) -> String {
+    fn describe_state(&self, now: &ZonedTime) -> String {
         let time = |age| format_time(now, age);
         let time_and_age = |age| format!("{} ({} ago)", time(age), format_age(age));
         let was_removed = (self.findings.iter()).any(|finding| finding.symptom == Symptom::Removed);

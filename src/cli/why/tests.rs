@@ -10,9 +10,9 @@ use crate::why::testing::*;
 /// The size limit for an encoded summary, which leaves room for headers in a query response.
 const SUMMARY_BYTES_MAX: usize = 950;
 
-fn now() -> ZonedDateTime {
-    let timestamp: jiff::Timestamp = "2026-12-22T05:46:23Z".parse().unwrap();
-    timestamp.to_zoned_datetime(jiff::tz::TimeZone::UTC)
+fn now() -> ZonedTime {
+    // 2026-12-22 at 05:46:23.
+    ZonedTime::utc_from_unix_millis(1_797_918_383_000)
 }
 
 fn live_members(names: &[&str]) -> Vec<Member> {

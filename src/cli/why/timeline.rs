@@ -3,10 +3,10 @@
 use std::cmp::Reverse;
 use std::time::Duration;
 
-use jiff::ZonedDateTime;
 use serde::Serialize;
 
 use super::Diagnosis;
+use crate::agent::calendar::ZonedTime;
 use crate::gossip::diagnostics::journal::Observation::{self, *};
 use crate::gossip::diagnostics::journal::{AckPath, TcpOutcome};
 use crate::util::sort;
@@ -73,7 +73,7 @@ fn merge_records(reports: &[Report]) -> Vec<Occurrence<'_>> {
 }
 
 /// Returns the timeline, oldest line first.
-pub(super) fn build_timeline(diagnosis: &Diagnosis<'_>, now: &ZonedDateTime) -> Vec<TimelineEntry> {
+pub(super) fn build_timeline(diagnosis: &Diagnosis<'_>, now: &ZonedTime) -> Vec<TimelineEntry> {
     let occurrences = merge_records(&diagnosis.reports);
     let entry = |age: u32, text| TimelineEntry {
         time: format_time(now, age),
@@ -100,11 +100,15 @@ pub(super) fn build_timeline(diagnosis: &Diagnosis<'_>, now: &ZonedDateTime) -> 
 }
 
 /// Formats the time `age_ms` milliseconds ago, including the date if it is not today.
-pub(super) fn format_time(now: &ZonedDateTime, age_ms: u32) -> String {
-    let at = now - Duration::from_millis(age_ms.into());
-    let is_today = at.date() == now.date();
-    let format = if is_today { "%T" } else { "%F %T" };
-    at.strftime(format).to_string()
+pub(super) fn format_time(now: &ZonedTime, age_ms: u32) -> String {
+    let time = now
+        .saturating_sub(Duration::from_millis(age_ms.into()))
+        .local();
+    if time.date() == now.local().date() {
+        time.time_of_day().to_string()
+    } else {
+        time.to_string()
+    }
 }
 
 fn format_name_set(mut names: Vec<&str>) -> String {

@@ -1,0 +1,141 @@
+//! Durations in the syntax of Go's `time.ParseDuration`, which Serf uses in its configuration files and flags.
+//!
+//! A duration is a sequence of decimal numbers, each with an optional fraction and a unit, such as `300ms`, `1.5h` or
+//! `2h45m`. Go also accepts a sign, but no option can be negative.
+
+use std::time::Duration;
+
+use super::ValueError;
+
+/// The units that [`format_duration`] writes and their lengths in nanoseconds, longest first.
+const UNITS: [(&str, u64); 6] = [
+    ("h", 3_600_000_000_000),
+    ("m", 60_000_000_000),
+    ("s", 1_000_000_000),
+    ("ms", 1_000_000),
+    ("µs", 1_000),
+    ("ns", 1),
+];
+
+/// Parses a duration such as `500ms`, `30s` or `1h30m`.
+///
+/// # Errors
+///
+/// Fails if the input is malformed, negative, or longer than Go's maximum of 292 years.
+pub fn parse_duration(text: &str) -> Result<Duration, ValueError> {
+    parse_nanos(text)
+        .filter(|nanos| i64::try_from(*nanos).is_ok())
+        .map(Duration::from_nanos)
+        .ok_or_else(|| ValueError::InvalidDuration(text.to_owned()))
+}
+
+/// Formats a duration in the syntax of [`parse_duration`], omitting the units that are zero.
+pub fn format_duration(duration: Duration) -> String {
+    if duration.is_zero() {
+        return "0s".to_owned();
+    }
+    let mut text = String::new();
+    let mut remaining_nanos = duration.as_nanos();
+    for (unit, unit_nanos) in UNITS {
+        let count = remaining_nanos / u128::from(unit_nanos);
+        remaining_nanos %= u128::from(unit_nanos);
+        if count > 0 {
+            text += &format!("{count}{unit}");
+        }
+    }
+    text
+}
+
+/// Sums the components of a duration. Returns `None` on a syntax error or an overflow.
+fn parse_nanos(text: &str) -> Option<u64> {
+    // Zero is the only number that needs no unit.
+    if text == "0" {
+        return Some(0);
+    }
+    let is_number_char = |ch: char| ch == '.' || ch.is_ascii_digit();
+    let mut total_nanos = 0_u64;
+    let mut rest = text;
+    loop {
+        let (number, tail) = rest.split_at(rest.find(|ch| !is_number_char(ch))?);
+        let (unit, tail) = tail.split_at(tail.find(is_number_char).unwrap_or(tail.len()));
+        total_nanos = total_nanos.checked_add(scale_decimal(number, unit_nanos(unit)?)?)?;
+        if tail.is_empty() {
+            return Some(total_nanos);
+        }
+        rest = tail;
+    }
+}
+
+fn unit_nanos(unit: &str) -> Option<u64> {
+    // Microseconds can also be written in ASCII, or with the Greek letter mu instead of the micro sign.
+    let unit = match unit {
+        "us" | "\u{3bc}s" => "µs",
+        _ => unit,
+    };
+    let (_, nanos) = UNITS.iter().find(|(name, _)| *name == unit)?;
+    Some(*nanos)
+}
+
+/// Multiplies a decimal number such as `2`, `1.5` or `.5` by `factor` in integer arithmetic, rounding down.
+fn scale_decimal(number: &str, factor: u64) -> Option<u64> {
+    let (whole, fraction) = number.split_once('.').unwrap_or((number, ""));
+    let whole: u64 = match whole {
+        "" if !fraction.is_empty() => 0,
+        _ => whole.parse().ok()?,
+    };
+    // Horner's method, starting with the least significant digit.
+    let scaled_fraction = fraction.chars().rev().try_fold(0, |carry, digit| {
+        Some((carry + u64::from(digit.to_digit(10)?) * factor) / 10)
+    })?;
+    whole.checked_mul(factor)?.checked_add(scaled_fraction)
+}
+
+#[cfg(test)]
+mod tests {
+    use proptest::prelude::*;
+
+    use super::*;
+
+    #[test]
+    fn go_syntax_is_parsed_and_normalized() {
+        for (text, nanos, normalized) in [
+            ("0", 0, "0s"),
+            ("1h30m", 5_400_000_000_000, "1h30m"),
+            ("30m1h", 5_400_000_000_000, "1h30m"),
+            ("1.5s", 1_500_000_000, "1s500ms"),
+            (".25h", 900_000_000_000, "15m"),
+            ("5.s", 5_000_000_000, "5s"),
+            ("1.9ns", 1, "1ns"),
+            ("500ms", 500_000_000, "500ms"),
+            ("12µs", 12_000, "12µs"),
+            ("12\u{3bc}s", 12_000, "12µs"),
+            ("12us", 12_000, "12µs"),
+            (
+                "2562047h47m16s",
+                9_223_372_036_000_000_000,
+                "2562047h47m16s",
+            ),
+        ] {
+            let duration = parse_duration(text).unwrap();
+            assert_eq!(duration, Duration::from_nanos(nanos), "{text}");
+            assert_eq!(format_duration(duration), normalized);
+        }
+    }
+
+    #[test]
+    fn malformed_negative_and_overflowing_durations_are_rejected() {
+        let malformed = ["", "5", "s", ".s", "1.2.3s", "1m5", "5d", "5 s", "5secs"];
+        let out_of_range = ["-5s", "2562048h", "99999999999h", "99999999999999999999ns"];
+        for text in malformed.into_iter().chain(out_of_range) {
+            assert!(parse_duration(text).is_err(), "{text:?}");
+        }
+    }
+
+    proptest! {
+        #[test]
+        fn formatted_duration_parses_to_same_value(nanos in 0..=i64::MAX.unsigned_abs()) {
+            let duration = Duration::from_nanos(nanos);
+            prop_assert_eq!(parse_duration(&format_duration(duration)).ok(), Some(duration));
+        }
+    }
+}
