@@ -105,11 +105,13 @@ pub(in crate::agent) fn build_child_spec(event: &Event, local_member: &Member) -
 /// The name of the environment variable for a tag: `SERF_TAG_` plus the tag name in uppercase, with every character
 /// other than ASCII letters and digits replaced by `_`.
 fn tag_variable_name(tag: &str) -> String {
-    let uppercase = tag.to_uppercase();
-    let is_allowed = |char: char| char.is_ascii_uppercase() || char.is_ascii_digit() || char == '_';
-    let sanitized = uppercase
-        .chars()
-        .map(|char| if is_allowed(char) { char } else { '_' });
+    let sanitized = tag.chars().map(|char| match char {
+        // Go converts one character at a time, and only these two have an uppercase form in ASCII.
+        'ı' => 'I',
+        'ſ' => 'S',
+        _ if char.is_ascii_alphanumeric() => char.to_ascii_uppercase(),
+        _ => '_',
+    });
     "SERF_TAG_".chars().chain(sanitized).collect()
 }
 
@@ -225,6 +227,12 @@ mod tests {
             );
             assert_eq!(&*handler.script, script, "{text:?}");
         }
+    }
+
+    #[test]
+    fn non_ascii_tag_names_map_to_same_variables_as_in_serf() {
+        assert_eq!(tag_variable_name("größe"), "SERF_TAG_GR__E");
+        assert_eq!(tag_variable_name("ſı"), "SERF_TAG_SI");
     }
 
     #[test]
