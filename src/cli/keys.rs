@@ -28,7 +28,7 @@ fn operation_messages(operation: &KeyOperation) -> [String; 3] {
     [
         format!("{action} on all members..."),
         format!("Successfully {success}!"),
-        format!("Error {}", action.to_lowercase()),
+        format!("Error {}", action.to_ascii_lowercase()),
     ]
 }
 

@@ -35,7 +35,7 @@ pub(super) fn render_all() -> Vec<(String, String)> {
 
 /// Renders the sections that come from a command's definition: synopsis, description, flags and titled lists.
 fn render_page(title: &str, command: &CommandSpec) -> String {
-    let (name, uppercase_title) = (escape_roff(title), escape_roff(title).to_uppercase());
+    let (name, uppercase_title) = (escape_roff(title), escape_roff(title).to_ascii_uppercase());
     let (summary, usage) = (
         escape_roff(command.summary),
         escape_roff(&command.synopsis()),
@@ -89,7 +89,7 @@ fn render_section<T: AsRef<str>, D: AsRef<str>>(
     title: &str,
     items: impl Iterator<Item = (T, D)>,
 ) -> String {
-    let mut section = format!(".SH {}\n", escape_roff(title).to_uppercase());
+    let mut section = format!(".SH {}\n", escape_roff(title).to_ascii_uppercase());
     for (term, description) in items {
         let (term, description) = (
             escape_roff(term.as_ref()),

@@ -241,7 +241,7 @@ impl FlagSpec {
     fn from_option(option: &OptionSpec) -> Self {
         let help = match describe_option(option).split_at_checked(1) {
             Some((first, rest)) if option.default == "true" => {
-                format!("Do not {}{rest}", first.to_lowercase())
+                format!("Do not {}{rest}", first.to_ascii_lowercase())
             }
             _ => describe_option(option),
         };

@@ -7,6 +7,6 @@ pub(crate) fn os_error_message(error: &io::Error) -> String {
     let message = error.to_string();
     let message = message.split(" (os error").next().unwrap_or(&message);
     let mut chars = message.chars();
-    let lowercase_initial = chars.next().into_iter().flat_map(char::to_lowercase);
-    lowercase_initial.chain(chars).collect()
+    let lowercase_initial = chars.next().map(|char| char.to_ascii_lowercase());
+    lowercase_initial.into_iter().chain(chars).collect()
 }
